@@ -1,11 +1,12 @@
 """Refuses phrases that readers have to puzzle over, in comments, messages, names of functions and documents.
 
-Usage: python3 .ci/plain_words.py [PATH ...]     without paths: all tracked .rs, .md, .proto and .toml files
+Usage: python3 .ci/plain_words.py [PATH ...]     without paths: the .rs, .md, .proto, .toml, .py and .ts files
 """
 
 import re
-import subprocess
 import sys
+
+from files import linted
 
 # Only phrases that are always wrong here. A node, a message or a transaction is "it".
 PHRASES = [
@@ -31,6 +32,8 @@ RUST_TEXT = re.compile(r'"(?:[^"\\]|\\.)*(?:"|$)|//.*|\bfn \w+')
 
 
 def text_of(path, line):
+    if path.endswith(".py") and re.match(r"\s*(async )?def ", line):
+        return line.replace("_", " ")
     if not path.endswith(".rs"):
         return line
     return " | ".join(part.replace("_", " ") if part.startswith("fn ") else part for part in RUST_TEXT.findall(line))
@@ -38,8 +41,7 @@ def text_of(path, line):
 
 def main(paths):
     if not paths:
-        command = ["git", "ls-files", "*.rs", "*.md", "*.proto", "*.toml"]
-        paths = subprocess.run(command, check=True, capture_output=True, text=True).stdout.splitlines()
+        paths = linted("*.rs", "*.md", "*.proto", "*.toml", "*.py", "*.ts")
     count = 0
     for path in paths:
         with open(path, encoding="utf-8") as file:

@@ -1,0 +1,10 @@
+import js from "@eslint/js";
+import globals from "globals";
+import typescript from "typescript-eslint";
+
+export default [
+  js.configs.recommended,
+  ...typescript.configs.recommended,
+  { ignores: ["server/src/**"], languageOptions: { globals: globals.node } },
+  { files: ["server/src/**", "server/tests/browser/**"], languageOptions: { globals: globals.browser } },
+];
