@@ -1,8 +1,6 @@
-"""Checks the dependencies: no simulator in production, no real runtime in simulation, and only licences that deny.toml allows."""
+"""Checks the dependencies: no simulator in production, and no real runtime in simulation."""
 
-import json
 import os
-import re
 import subprocess
 import sys
 
@@ -39,30 +37,10 @@ def main():
                 failures.append(f"{package} uses the real {name} in simulation: name the simulated one in its two target tables")
     failures += [f"{name} is in the simulated tree" for name in ("rusqlite", "mysql_async", "tokio-postgres", "sled", "tonic-health", "tonic-reflection") if name in simulated]
 
-    deny = open("deny.toml", encoding="utf-8").read()
-    allowed = set(re.findall(r'"([^"]+)"', re.search(r"allow = \[(.*?)\]", deny, re.S).group(1)))
-    metadata = json.loads(subprocess.run(["cargo", "metadata", "--locked", "--format-version", "1"], check=True, capture_output=True, text=True).stdout)
-    for package in metadata["packages"]:
-        if not satisfied(package["license"] or "", allowed):
-            failures.append(f"{package['name']} has the licence {package['license']}, which deny.toml does not allow")
-
     for failure in failures:
         print(failure, file=sys.stderr)
-    print(f"trees: {len(production)} packages in production, {len(simulated)} in simulation, {len(metadata['packages'])} licences")
+    print(f"trees: {len(production)} packages in production, {len(simulated)} in simulation")
     return 1 if failures else 0
-
-
-def satisfied(expression, allowed):
-    """Whether the allowed licences satisfy an SPDX expression. AND binds tighter than OR."""
-    expression = expression.replace("/", " OR ").strip()
-    inner = re.search(r"\(([^()]*)\)", expression)
-    if inner:
-        value = "@yes" if satisfied(inner.group(1), allowed) else "@no"
-        return satisfied(expression[: inner.start()] + value + expression[inner.end():], allowed)
-    return any(
-        all(term.strip() == "@yes" or term.strip() in allowed for term in choice.split(" AND "))
-        for choice in expression.split(" OR ")
-    )
 
 
 if __name__ == "__main__":

@@ -1,102 +1,301 @@
-"""Puts typical mistakes into a copy of the outbox, one after the other, and checks that a test fails.
+"""Puts typical mistakes into a copy of the outbox, one after the other, and checks that a test finds each.
 
-Usage: python3 client/outbox/tests/seeded_bugs.py [M120 ...]     without numbers: all of them
+Usage: source .ci/env && python3 client/outbox/tests/seeded_bugs.py [M120 ...]
+
+Without numbers: all of them, or a share if VERDICT_TEST_TURN is set and VERDICT_TEST_FULL is not.
+A bug is found if its test passes without it, and fails with it at the expected assertion.
 """
 
+import json
 import os
-import pathlib
+import re
 import shutil
 import subprocess
 import sys
+from collections import namedtuple
+from pathlib import Path
 
-ROOT = pathlib.Path(__file__).parents[3]
+ROOT = Path(__file__).resolve().parents[3]
+OUTBOX = ROOT / "client/outbox"
 COPY = ROOT / "target/outbox-bugs"
+# Faults are random, and only some of them reveal a given bug.
+ATTEMPTS = 10
 
-# What is wrong, the test that finds it, the file, and each piece of code with what replaces it.
+# `symptom` matches the message or the source line of the failed assertion. `edits` are pairs of old and new code.
+Bug = namedtuple("Bug", "mistake test symptom file edits")
+DISORDER = (
+    r"is published twice|is repeated at another position|all events are published"
+    r"|assert_eq!\(before \+ 1, version|assert_eq!\(published, "
+)
 BUGS = {
-    "M33": ("an event is published before its commit", "events_from_mariadb", "mysql/store.rs", [
-        ("ISOLATION LEVEL READ COMMITTED", "ISOLATION LEVEL READ UNCOMMITTED"),
-    ]),
-    "M34": ("an event is deleted before its publish is confirmed", "events_from_postgresql", "relay/lease.rs", [
-        ("let published = std::mem::replace(&mut self.batch, next).numbers;", "let published = next.numbers.clone(); self.batch = next;"),
-    ]),
-    "M120": ("the relay reads only above the largest number that it has read", "events_from_postgresql", "postgres/store.rs", [
-        ("tx = ANY ($2::text[]::xid8[]) AND seq + 0 <= $4", "tx = ANY ($2::text[]::xid8[]) AND seq + $4 < 0"),
-        ("tx >= $3::text::xid8 AND seq + 0 <= $4", "tx >= $3::text::xid8 AND seq + $4 < 0"),
-    ]),
-    "M121": ("late events of transactions that began after the last read are overlooked", "events_from_postgresql", "postgres/store.rs", [
-        ("tx >= $3::text::xid8 AND seq + 0 <= $4", "tx >= $3::text::xid8 AND seq + $4 < 0"),
-    ]),
-    "M122": ("a batch is published before it is recorded", "events_from_postgresql", "relay/lane.rs", [
-        ("self.record(numbers, Moves { park: &park, ..Moves::default() }).await?;\n", ""),
-        (".collect();\n        self.publish(messages, false).await\n    }\n\n    /// Reads which keys", ".collect();\n        self.publish(messages, false).await?;\n        self.record(numbers, Moves { park: &park, ..Moves::default() }).await\n    }\n\n    /// Reads which keys"),
-    ]),
-    "M123": ("a relay that was taken over goes on", "events_from_postgresql", "postgres/store.rs", [
-        ("WHERE lane = $1 AND n = $2 RETURNING 1", "WHERE lane = $1 AND $2 >= 0 RETURNING 1"),
-    ]),
-    "M124": ("numbers below the largest one are not looked for in MariaDB", "a_branch_in_doubt_in_mariadb", "mysql/store.rs", [
-        ("if !self.open.is_empty() {", "if false {"),
-    ]),
-    "M127": ("parked events return with new numbers", "events_from_postgresql", "postgres/store.rs", [
-        ("INSERT INTO verdict_outbox (lane, seq, id,", "INSERT INTO verdict_outbox (lane, id,"),
-        ("    OVERRIDING SYSTEM VALUE\n    SELECT lane, seq, id, topic, key, version, payload, headers, xid, at FROM returned", "    SELECT lane, id, topic, key, version, payload, headers, xid, at FROM returned"),
-    ]),
-    "M125": ("events are deleted with a list, which waits for branches in doubt", "a_branch_in_doubt_in_mariadb", "mysql/store.rs", [
-        (""""DELETE o FROM ({gone}) l STRAIGHT_JOIN verdict_outbox o FORCE INDEX (PRIMARY) \\
-                 ON o.lane = {lane} AND o.seq = l.seq WHERE @held = 1; \"""", """"DELETE FROM verdict_outbox WHERE lane = {lane} AND seq IN ({}) AND @held = 1; ",
-                gone.replace("SELECT ", "").replace(" AS seq", "").replace(" UNION ALL ", ", ")"""),
-    ]),
-    "M128": ("a relay takes the lane of another one with its name", "an_outage_of_the_broker", "relay/lease.rs", [
-        ("state.holder.is_empty() ||", "state.holder.is_empty() || state.holder == \"one name\" ||"),
-    ]),
-    "M129": ("NATS is not told which number a message must get", "nats_stores_each_event_once", "nats.rs", [
-        (".expected_last_sequence(sequence)", ""),
-    ]),
-    "M131": ("a message that RabbitMQ returns counts as published", "s96_s127", "rabbitmq.rs", [
-        ("Confirmation::Ack(None) => Ok(()),", "Confirmation::Ack(_) => Ok(()),"),
-    ]),
-    "M134": ("an inbox forgets by the wall clock", "sqlite_applies", "inbox/mod.rs", [
-        ("newest.first().map_or(0, |row| row[0].integer())", "micros(std::time::SystemTime::now()).max(newest.len() as i64)"),
-    ]),
-    "M135": ("a change is applied before the one that it follows", "sqlite_applies", "inbox/apply.rs", [
-        ("if version > last + 1 {", "if version > last + 100 {"),
-    ]),
-    "M136": ("a consumer of a queue remembers the highest position instead of ids", "s124", "inbox/mod.rs", [
-        ("self.remember(&mut database, message, true).await\n", "self.newer(database, \"\", message.position).await\n"),
-    ]),
+    "M33": Bug(
+        "an event is published before its commit",
+        "events_from_mariadb",
+        DISORDER,
+        "mysql/store.rs",
+        [("ISOLATION LEVEL READ COMMITTED", "ISOLATION LEVEL READ UNCOMMITTED")],
+    ),
+    "M34": Bug(
+        "an event is deleted before its publish is confirmed",
+        "events_from_postgresql",
+        DISORDER,
+        "relay/lease.rs",
+        [
+            (
+                "let published = std::mem::replace(&mut self.batch, next).numbers;",
+                "let published = next.numbers.clone(); self.batch = next;",
+            )
+        ],
+    ),
+    "M120": Bug(
+        "the relay reads only above the largest number that it has read",
+        "events_from_postgresql",
+        DISORDER,
+        "postgres/store.rs",
+        [
+            ("tx = ANY ($2::text[]::xid8[]) AND seq + 0 <= $4", "tx = ANY ($2::text[]::xid8[]) AND seq + $4 < 0"),
+            ("tx >= $3::text::xid8 AND seq + 0 <= $4", "tx >= $3::text::xid8 AND seq + $4 < 0"),
+        ],
+    ),
+    "M121": Bug(
+        "late events of transactions that began after the last read are overlooked",
+        "events_from_postgresql",
+        DISORDER,
+        "postgres/store.rs",
+        [("tx >= $3::text::xid8 AND seq + 0 <= $4", "tx >= $3::text::xid8 AND seq + $4 < 0")],
+    ),
+    "M122": Bug(
+        "a batch is published before it is recorded",
+        "events_from_postgresql",
+        DISORDER,
+        "relay/lane.rs",
+        [
+            ("self.record(numbers, Moves { park: &park, ..Moves::default() }).await?;\n", ""),
+            (
+                ".collect();\n        self.publish(messages, false).await\n    }\n\n    /// Reads which keys",
+                ".collect();\n"
+                "        self.publish(messages, false).await?;\n"
+                "        self.record(numbers, Moves { park: &park, ..Moves::default() }).await\n"
+                "    }\n"
+                "\n"
+                "    /// Reads which keys",
+            ),
+        ],
+    ),
+    "M123": Bug(
+        "a relay that was taken over goes on",
+        "events_from_postgresql",
+        DISORDER,
+        "postgres/store.rs",
+        [("WHERE lane = $1 AND n = $2 RETURNING 1", "WHERE lane = $1 AND $2 >= 0 RETURNING 1")],
+    ),
+    "M124": Bug(
+        "numbers below the largest one are not looked for in MariaDB",
+        "a_branch_in_doubt_in_mariadb",
+        r"not within \w+: 202 events",
+        "mysql/store.rs",
+        [("if !self.open.is_empty() {", "if false {")],
+    ),
+    "M125": Bug(
+        "events are deleted with a list, which waits for branches in doubt",
+        "a_branch_in_doubt_in_mariadb",
+        r"not within \w+: \d+1 events|in_doubt\.is_finished",
+        "mysql/store.rs",
+        [
+            (
+                '"DELETE o FROM ({gone}) l STRAIGHT_JOIN verdict_outbox o FORCE INDEX (PRIMARY) \\\n'
+                '                 ON o.lane = {lane} AND o.seq = l.seq WHERE @held = 1; "',
+                '"DELETE FROM verdict_outbox WHERE lane = {lane} AND seq IN ({}) AND @held = 1; ",\n'
+                '                gone.replace("SELECT ", "").replace(" AS seq", "").replace(" UNION ALL ", ", ")',
+            )
+        ],
+    ),
+    "M127": Bug(
+        "parked events return with new numbers",
+        "events_from_postgresql",
+        DISORDER,
+        "postgres/store.rs",
+        [
+            ("INSERT INTO verdict_outbox (lane, seq, id,", "INSERT INTO verdict_outbox (lane, id,"),
+            (
+                "    OVERRIDING SYSTEM VALUE\n"
+                "    SELECT lane, seq, id, topic, key, version, payload, headers, xid, at FROM returned",
+                "    SELECT lane, id, topic, key, version, payload, headers, xid, at FROM returned",
+            ),
+        ],
+    ),
+    "M128": Bug(
+        "a relay takes the lane of another one with its name",
+        "an_outage_of_the_broker",
+        r"one name, not one lane|takeovers <=",
+        "relay/lease.rs",
+        [("state.holder.is_empty() ||", 'state.holder.is_empty() || state.holder == "one name" ||')],
+    ),
+    "M129": Bug(
+        "NATS is not told which number a message must get",
+        "nats_stores_each_event_once",
+        DISORDER,
+        "nats.rs",
+        [(".expected_last_sequence(sequence)", "")],
+    ),
+    "M131": Bug(
+        "a message that RabbitMQ returns counts as published",
+        "s96_s127",
+        r"relay\.stats\(\)\.published, outbox\.parked",
+        "rabbitmq.rs",
+        [("Confirmation::Ack(None) => Ok(()),", "Confirmation::Ack(_) => Ok(()),")],
+    ),
+    "M134": Bug(
+        "an inbox forgets by the wall clock",
+        "sqlite_applies",
+        r"left: 2\s+right: 0",
+        "inbox/mod.rs",
+        [
+            (
+                "newest.first().map_or(0, |row| row[0].integer())",
+                "micros(std::time::SystemTime::now()).max(newest.len() as i64)",
+            )
+        ],
+    ),
+    "M135": Bug(
+        "a change is applied before the one that it follows",
+        "sqlite_applies",
+        r"left: Now\s+right: Parked",
+        "inbox/apply.rs",
+        [("if version > last + 1 {", "if version > last + 100 {")],
+    ),
+    "M136": Bug(
+        "a consumer of a queue remembers the highest position instead of ids",
+        "s124",
+        r"messages arrived",
+        "inbox/mod.rs",
+        [("self.remember(&mut database, message, true).await\n", 'self.newer(database, "", message.position).await\n')],
+    ),
+}
+# Their tests need no server.
+QUICK = ["M128", "M134", "M135"]
+NOT_COVERED = {
+    "M126": "the relay's database session has no timeout",
+    "M130": "a batch is written to Redis without MULTI",
+    "M132": "a consumer acknowledges a message before its commit",
+    "M133": "the inbox row and the effect are in two transactions",
 }
 
 
+def share():
+    turn = os.environ.get("VERDICT_TEST_TURN")
+    if not turn or os.environ.get("VERDICT_TEST_FULL") == "1":
+        return list(BUGS)
+    slow = [number for number in BUGS if number not in QUICK]
+    return [numbers[int(turn) % len(numbers)] for numbers in (slow, QUICK)]
+
+
+def with_bug(number):
+    bug = BUGS[number]
+    code = (OUTBOX / "src" / bug.file).read_text()
+    for old, new in bug.edits:
+        if code.count(old) != 1:
+            sys.exit(f"{number}: {bug.file} does not contain this exactly once: {old}")
+        code = code.replace(old, new)
+    return code
+
+
+def cargo(*arguments):
+    output = subprocess.check_output(["cargo", *arguments, "--quiet", "--locked", "--all-features"], cwd=ROOT)
+    return [json.loads(line) for line in output.splitlines()]
+
+
+def rustc_command():
+    """Compiles against the libraries of the main build.
+
+    Cargo would build them again for a copy, or overwrite the main build's outbox with the one that has the bug.
+    """
+    (metadata,) = cargo("metadata", "--format-version=1")
+    (package,) = (package for package in metadata["packages"] if package["name"] == "verdict-outbox")
+    (node,) = (node for node in metadata["resolve"]["nodes"] if node["id"] == package["id"])
+    messages = cargo("test", "--workspace", "--no-run", "--message-format=json-render-diagnostics")
+    command = ["rustc", f"--edition={package['edition']}", "--cap-lints=allow", "-Cincremental=incremental"]
+    command += [f"-Ldependency={metadata['target_directory']}/debug/deps"]
+    command += sorted({f"-L{path}" for message in messages for path in message.get("linked_paths", [])})
+    command += [f'--cfg=feature="{feature}"' for feature in node["features"]]
+    for dependency in node["deps"]:
+        # A library that build scripts use too is built twice. Theirs is not optimized.
+        _, library = max(
+            (message["profile"]["opt_level"], file)
+            for message in messages
+            if message.get("package_id") == dependency["pkg"]
+            for file in message.get("filenames", [])
+            if file.endswith((".rlib", ".so"))
+        )
+        command.append(f"--extern={dependency['name']}={library}")
+    return command
+
+
+def compiles(rustc):
+    library = ["--crate-name=verdict_outbox", "--crate-type=lib", "src/lib.rs"]
+    suite = ["--crate-name=suite", "--test", "--extern=verdict_outbox=libverdict_outbox.rlib", "tests/suite/main.rs"]
+    return all(subprocess.run(rustc + crate, cwd=COPY).returncode == 0 for crate in (library, suite))
+
+
 def run_test(name):
-    command = ["cargo", "test", "--quiet", "-p", "verdict-outbox", "--all-features", "--test", "suite", name]
-    environment = dict(os.environ, CARGO_TARGET_DIR=str(ROOT / "target"), RUST_BACKTRACE="0")
+    """Whether exactly one test ran and passed, and its output."""
+    command = [sys.executable, ROOT / ".ci/limit.py", "180", COPY / "suite", name]
+    environment = dict(os.environ, RUST_BACKTRACE="0")
     result = subprocess.run(command, cwd=COPY, env=environment, capture_output=True, text=True)
-    output = result.stdout + result.stderr
-    assert "error: could not compile" not in output, output
-    return result.returncode == 0, output
+    return result.returncode == 0 and "ok. 1 passed" in result.stdout, result.stdout + result.stderr
+
+
+def shows(symptom, output):
+    panics = re.findall(r"panicked at (tests/\S+):(\d+):\d+:\n(.*(?:\n .*)*)", output)
+    return any(
+        re.search(symptom, (COPY / file).read_text().splitlines()[int(line) - 1] + message)
+        for file, line, message in panics
+    )
+
+
+def search(bug, rustc):
+    if not compiles(rustc):
+        return "DOES NOT COMPILE"
+    for attempt in range(1, ATTEMPTS + 1):
+        passed, output = run_test(bug.test)
+        if not passed and shows(bug.symptom, output):
+            return f"found by {bug.test}, run {attempt}"
+        if not passed:
+            print(output)
+            return "THE TEST FAILS FOR ANOTHER REASON"
+    return "NOT FOUND"
 
 
 def main(numbers):
+    if unknown := set(numbers) - set(BUGS):
+        sys.exit(f"no such bug: {' '.join(sorted(unknown))}. There are: {' '.join(BUGS)}")
+    # All of them, so that a change that outdates one fails at once.
+    code = {number: with_bug(number) for number in BUGS}
     shutil.rmtree(COPY, ignore_errors=True)
-    shutil.copytree(ROOT, COPY, ignore=shutil.ignore_patterns("target", ".git"))
-    missed = []
-    for number in numbers or BUGS:
-        wrong, test, file, edits = BUGS[number]
-        path = COPY / "client/outbox/src" / file
-        original = path.read_text()
-        code = original
-        for old, new in edits:
-            assert code.count(old) == 1, f"{number}: {file} does not contain this exactly once: {old}"
-            code = code.replace(old, new)
-        path.write_text(code)
-        # Faults are random: a mistake that only some of them reveal gets three attempts.
-        found = next((attempt for attempt in range(1, 4) if not run_test(test)[0]), None)
-        path.write_text(original)
-        print(f"{number:<5} {f'found by {test}, run {found}' if found else 'NOT FOUND'}: {wrong}", flush=True)
-        missed += [] if found else [number]
+    shutil.copytree(OUTBOX, COPY)
+    rustc = rustc_command()
+    if not compiles(rustc):
+        sys.exit("the copy does not compile without a bug")
+    controls = {test: run_test(test) for test in sorted({BUGS[number].test for number in numbers})}
+    found = 0
+    for number in numbers:
+        bug = BUGS[number]
+        passed, output = controls[bug.test]
+        if passed:
+            (COPY / "src" / bug.file).write_text(code[number])
+            result = search(bug, rustc)
+            shutil.copy(OUTBOX / "src" / bug.file, COPY / "src" / bug.file)
+        else:
+            print(output)
+            result = "THE TEST DOES NOT PASS WITHOUT THE BUG"
+        found += result.startswith("found")
+        print(f"{number:<5} {result}: {bug.mistake}", flush=True)
+    for number, mistake in NOT_COVERED.items():
+        print(f"{number:<5} not covered: {mistake}")
+    print(f"{found} of {len(numbers)} found, {len(BUGS) - len(numbers)} not run, {len(NOT_COVERED)} not covered")
     shutil.rmtree(COPY)
-    return 1 if missed else 0
+    return 0 if found == len(numbers) else 1
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(main(sys.argv[1:] or share()))
