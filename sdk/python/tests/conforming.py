@@ -4,8 +4,6 @@ import sqlite3
 import sys
 import threading
 
-import verdict
-
 
 def reserve(db, branch):
     if branch.payload == b"no":
@@ -32,6 +30,9 @@ with sqlite3.connect(file) as database:
         print(*(database.execute(count, (state,)).fetchone()[0] for state in ("reserved", "confirmed")))
         sys.exit()
 database.close()
+# Only now: the suite reads the effects very often, each time in a new process.
+import verdict  # noqa: E402
+
 # Nobody inquires at this address.
 client = verdict.Client(["127.0.0.1:1"])
 participants = verdict.Participants(client, {"test": verdict.BranchTable(file, reserve, confirm, cancel)})

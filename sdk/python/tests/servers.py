@@ -3,8 +3,10 @@
 Each test file is run as: python FILE PATH_OF_THE_VERDICT_BINARY
 """
 
+import contextlib
 import json
 import os
+import random
 import shutil
 import signal
 import socket
@@ -15,7 +17,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
 sys.path.append(str(ROOT / ".ci"))
-from python_examples import execute, first_free_port, is_up, query, start_postgres, wait_for  # noqa: E402
+from python_examples import execute, is_up, query, start_postgres, wait_for  # noqa: E402
 
 __all__ = [
     "BINARY",
@@ -37,14 +39,25 @@ for name in ("VERDICT_NODES", "VERDICT_TOKEN"):
     os.environ.pop(name, None)
 
 
+def first_free_port(count):
+    """The first of up to 15 free ports in a row, below those of outgoing connections.
+
+    This process holds the port before them until it ends, so test files that run side by side get different ones.
+    """
+    blocks = range(22_400, 32_000, 16)
+    for first in random.SystemRandom().sample(blocks, len(blocks)):
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+            sockets = [stack.enter_context(socket.socket()) for _ in range(count + 1)]
+            for port, one in enumerate(sockets, first):
+                one.bind(("127.0.0.1", port))
+            sockets[0].detach()
+            return first + 1
+    raise RuntimeError("no free ports")
+
+
 def free_ports(count):
-    sockets = [socket.socket() for _ in range(count)]
-    for one in sockets:
-        one.bind(("127.0.0.1", 0))
-    ports = [one.getsockname()[1] for one in sockets]
-    for one in sockets:
-        one.close()
-    return ports
+    first = first_free_port(count)
+    return list(range(first, first + count))
 
 
 def stop(process):

@@ -10,14 +10,16 @@ import sys
 import threading
 import time
 import unittest
+from unittest import mock
 
 import psycopg
 import sqlalchemy
 import verdict
 from psycopg_pool import ConnectionPool
-from servers import Bank, ImpatientCluster, execute, query, wait_for
+from servers import BINARY, Bank, ImpatientCluster, execute, query, wait_for
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
+from verdict.testing import Node
 from verdict.types import new_xid
 
 MOVE = "UPDATE account SET balance = balance + %s WHERE id = %s"
@@ -123,10 +125,15 @@ class Transfers(unittest.TestCase):
         self.assert_balances(80, 120)
 
     def test_the_cluster_learns_that_branches_are_settled(self):
-        transfer = self.transfer(5)
-        transfer.commit()
-        # Without the report, the cluster looks the branches up after a second.
-        wait_for("the transaction has ended", lambda: self.client.get(transfer.xid).state == "ENDED", 0.8)
+        # Without the report, this node would look the branches up only after a minute.
+        resources, config = {"bank": self.server.bank, "shop": self.server.shop}, '[timeouts]\nsettle_grace = "60s"'
+        with Node(resources, binary=BINARY, config=config) as node, node.client() as self.client:
+            with mock.patch.object(self.client._calls, "call_once", return_value=()), self.transfer(5) as unreported:
+                pass
+            transfer = self.transfer(5)
+            transfer.commit()
+            wait_for("the transaction has ended", lambda: self.client.get(transfer.xid).state == "ENDED")
+            self.assertEqual(self.client.get(unreported.xid).state, "DECIDED")
 
     def test_a_swallowed_sql_error_is_a_refusal(self):
         transfer = self.transfer(5)
@@ -184,9 +191,12 @@ class Transfers(unittest.TestCase):
 
         self.shop.cursor_factory = Cursor
         transfer = self.transfer(5)
-        self.assertIn("the connection is lost", transfer.commit().reason)
-        # The cluster rolls it back at once, and does not wait until it may presume that.
-        wait_for("no branch is prepared", lambda: self.server.count_prepared() == 0, 2)
+        with mock.patch.object(self.client._calls, "call", wraps=self.client._calls.call) as call:
+            self.assertIn("the connection is lost", transfer.commit().reason)
+        # With this flag the cluster rolls it back before the end, and does not wait until it may presume that.
+        self.assertEqual([branch.may_be_prepared for branch in call.call_args.args[2].branches], [False, True])
+        wait_for("the transaction has ended", lambda: self.client.get(transfer.xid).state == "ENDED")
+        self.assertEqual(self.server.count_prepared(), 0)
         self.assertEqual(self.server.balances(), [100, 100])
 
     def test_a_refused_commit_rolls_back(self):
@@ -256,27 +266,29 @@ class Transfers(unittest.TestCase):
         self.assert_balances(95, 105)
 
     def test_a_cancelled_handler_leaves_nothing_open(self):
-        async def handler(client, bank, pause):
+        async def handler(client, bank, pause, worked):
             async with client.transaction() as transfer:
                 await transfer.enlist_database("bank", bank)
                 await bank.execute(MOVE, [-5, 1])
-                await asyncio.sleep(pause)
+                worked.set()
+                if pause:
+                    await asyncio.sleep(pause)
             return transfer
 
-        async def cancel(pause, after):
+        async def cancel(pause):
             async with (
                 verdict.AsyncClient(self.cluster.nodes) as client,
                 await psycopg.AsyncConnection.connect(self.server.bank) as bank,
             ):
-                task = asyncio.create_task(handler(client, bank, pause))
-                await asyncio.sleep(after)
+                task = asyncio.create_task(handler(client, bank, pause, worked := asyncio.Event()))
+                await asyncio.wait_for(worked.wait(), 60)
                 task.cancel()
                 with self.assertRaises(asyncio.CancelledError):
                     await task
                 self.assertEqual(bank.info.transaction_status, psycopg.pq.TransactionStatus.IDLE)
             self.assertEqual(self.server.count_prepared(), 0)
 
-        asyncio.run(cancel(pause=30, after=0.5))
+        asyncio.run(cancel(pause=30))
         self.assert_balances(100, 100)
         # During the commit, which is finished first.
         execute(
@@ -290,7 +302,7 @@ class Transfers(unittest.TestCase):
             "FOR EACH ROW EXECUTE FUNCTION slow()",
         )
         try:
-            asyncio.run(cancel(pause=0, after=0.5))
+            asyncio.run(cancel(pause=0))
         finally:
             execute(self.server.bank, "DROP TRIGGER slow ON account")
         self.assert_balances(95, 100)

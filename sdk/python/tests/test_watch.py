@@ -8,6 +8,7 @@ import signal
 import threading
 import time
 import unittest
+from unittest import mock
 
 import verdict
 from servers import Cluster, ImpatientCluster, free_ports
@@ -107,9 +108,12 @@ class Watching(unittest.TestCase):
         self.cluster.signal_node(node + 1, signal.SIGSTOP)
         try:
             booked = self.book("bus 3, seat 1")
-            started = time.monotonic()
-            until(watch, booked.xid, "ENDED")
-            self.assertLess(time.monotonic() - started, 8)
+            with mock.patch.object(watch, "_move_on", wraps=watch._move_on) as move_on:
+                until(watch, booked.xid, "ENDED")
+            # The watch's own timeout has ended the stream, not the later keepalive of gRPC.
+            (error,) = move_on.call_args_list[0].args
+            self.assertTrue(error is None or error.cancelled(), error)
+            self.assertLess(verdict.watch._EVENT_TIMEOUT, 8)
         finally:
             self.cluster.signal_node(node + 1, signal.SIGCONT)
         self.assertNotEqual(watch._node, node)

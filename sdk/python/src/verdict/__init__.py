@@ -4,7 +4,8 @@
 - `Participants` serves a `BranchTable`, or a `ResourceManager` of your own, to the cluster.
 - `AsyncClient` and `AsyncParticipants` are for asyncio.
 - `verdict.context` hands a transaction on to other services.
-- `Outbox` and `Inbox` are for events.
+- `Outbox` and `Inbox` are for events, like `AsyncOutbox` and `AsyncInbox`.
+- `verdict.testing` starts a node for tests.
 """
 
 from .async_client import AsyncClient, AsyncSaga, AsyncSession, AsyncTransaction
@@ -13,14 +14,18 @@ from .branch_table import AsyncBranchTable, BranchTable
 from .client import Client, Saga, Session, Transaction
 from .context import NoTransaction, TransactionContext
 from .contract import AsyncResourceManager, Branch, Done, ReadOnly, Refusal, ResourceManager, Settled, Stamp
-from .events import Event, Inbox, Outbox
+from .events import Applied, AsyncInbox, AsyncOutbox, Effect, Event, Inbox, Order, Outbox, Window
 from .participants import Participants
-from .types import Decision, Existing, Refused, Status, Tls, Unknown
+from .types import Aborted, Decision, Existing, Refused, SagaStatus, Status, Tls, UncheckedAbortWarning, Unknown
 from .watch import AsyncWatch, Gap, Mark, Transition, Watch, WatchEvent
 
 __all__ = [
+    "Aborted",
+    "Applied",
     "AsyncBranchTable",
     "AsyncClient",
+    "AsyncInbox",
+    "AsyncOutbox",
     "AsyncParticipants",
     "AsyncResourceManager",
     "AsyncSaga",
@@ -32,12 +37,14 @@ __all__ = [
     "Client",
     "Decision",
     "Done",
+    "Effect",
     "Event",
     "Existing",
     "Gap",
     "Inbox",
     "Mark",
     "NoTransaction",
+    "Order",
     "Outbox",
     "Participants",
     "ReadOnly",
@@ -45,6 +52,7 @@ __all__ = [
     "Refused",
     "ResourceManager",
     "Saga",
+    "SagaStatus",
     "Session",
     "Settled",
     "Stamp",
@@ -53,7 +61,9 @@ __all__ = [
     "Transaction",
     "TransactionContext",
     "Transition",
+    "UncheckedAbortWarning",
     "Unknown",
     "Watch",
     "WatchEvent",
+    "Window",
 ]

@@ -10,6 +10,7 @@ kinds of database connections:
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import os
 import random
@@ -76,7 +77,12 @@ def run(steps: Steps[T]) -> T:
     value = None
     while True:
         try:
-            value = steps.send(value)
+            if inspect.iscoroutine(value):
+                value.close()
+                text = f"{value.__qualname__} is a coroutine, and would never run: use AsyncBranchTable or AsyncInbox"
+                value = steps.throw(TypeError(text))
+            else:
+                value = steps.send(value)
         except StopIteration as end:
             return end.value
 
@@ -154,12 +160,16 @@ _fork_gate = _ForkGate()
 class Channels:
     """The connections of a client, made when they are needed. A forked process makes its own."""
 
-    def __init__(self, tls: Tls | None, token: str | None, *, is_async: bool):
+    def __init__(self, tls: Tls | None, token: str | None, *, is_async: bool, use_proxy: bool = False):
+        self.use_proxy = use_proxy
         self.tls = tls or Tls.from_environment()
         self.token = token or os.environ.get("VERDICT_TOKEN")
         self.metadata = (("authorization", f"Bearer {self.token}"),) if self.token else ()
         self._is_async = is_async
         self._channels: dict[tuple[int, str], Any] = {}
+
+    def drop_credentials(self) -> None:
+        self.tls, self.token, self.metadata = None, None, ()
 
     def get(self, node: str) -> Any:
         key = (os.getpid(), node)
@@ -169,6 +179,7 @@ class Channels:
     def _connect(self, node: str) -> Any:
         library = grpc.aio if self._is_async else grpc
         options: list[tuple[str, Any]] = [("grpc.keepalive_time_ms", 10_000), ("grpc.max_reconnect_backoff_ms", 1000)]
+        options.append(("grpc.enable_http_proxy", int(self.use_proxy)))
         if self.tls is None:
             return library.insecure_channel(node, options=options)
         options.append(("grpc.ssl_target_name_override", self.tls.server_name))
@@ -216,6 +227,8 @@ class Router:
     """Knows which node to call next."""
 
     def __init__(self, nodes: Iterable[str] | None):
+        if nodes and isinstance(nodes, str):
+            nodes = nodes.split(",")
         self.nodes = list(nodes or os.environ.get("VERDICT_NODES", "127.0.0.1:7401").split(","))
         self.preferred = random.choice(self.nodes)
 

@@ -16,10 +16,10 @@ The Rust crate has the same table, in rules.rs.
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
 from enum import IntEnum
 
+from ._values import decode_result, encode
 from .contract import Branch, Done, ReadOnly, Refusal, Settled
 
 
@@ -158,10 +158,16 @@ def after_reserve(answer: Done | ReadOnly | None, branch: Branch, *, one_phase: 
 
 def encode_result(answer: Answer) -> bytes:
     """The result of a step, as it is sent and stored."""
-    return json.dumps(answer.result).encode() if isinstance(answer, Done) and answer.result is not None else b""
+    return encode(answer.result) if isinstance(answer, Done) and answer.result is not None else b""
 
 
 def _output(row: Row) -> Done | None:
     if not row.result and row.state != State.DONE:
         return None
-    return Done(json.loads(row.result) if row.result else None, confirm=row.state != State.DONE)
+    return Done(_stored_result(row.result) if row.result else None, confirm=row.state != State.DONE)
+
+
+def _stored_result(data: bytes) -> object:
+    """A value that is sent as exactly these bytes. A service in another language may have written them."""
+    value = decode_result(data)
+    return value if encode_result(Done(value)) == data else data

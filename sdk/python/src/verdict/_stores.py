@@ -6,16 +6,16 @@ import functools
 import sqlite3
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
 from importlib import resources
 from typing import Any
 
 from ._calls import Steps, run, run_async, with_block
+from ._formats import FORMAT, migrate, read_format
 from ._rules import Row, State
 from .contract import Branch, Refusal, Stamp
 
-FORMAT = 2
 PURGE_BATCH = 256
 # PQTRANS_IDLE: the connection has no open transaction.
 _IDLE = 0
@@ -34,6 +34,16 @@ class Sqlite:
         self._lock = threading.RLock()
         self._is_guarded = False
         self._db = sqlite3.connect(path, timeout=5, isolation_level=None, check_same_thread=False)
+        try:
+            self._create_tables()
+        except BaseException:
+            self._db.close()
+            raise
+
+    def _create_tables(self) -> None:
+        if read_format(self._db) == 1:
+            with self.transaction() as db:
+                migrate(db)
         journal = self._db.execute("PRAGMA journal_mode = WAL").fetchone()[0]
         if journal != "wal":
             raise ValueError(f"journal_mode is {journal}, must be wal: open the table on a plain file")
@@ -132,7 +142,12 @@ class Postgres:
 
         self._psycopg, self._url = psycopg, url
         self._idle: list[Any] = []
-        self._create_tables()
+        try:
+            self._create_tables()
+        except BaseException:
+            for db in self._idle:
+                db.close()
+            raise
 
     def _create_tables(self) -> None:
         with self.transaction() as db:
@@ -141,6 +156,7 @@ class Postgres:
                     raise ValueError(f"{setting} is off: with it a vote is not durable, turn it on")
             # Concurrent creation of the same tables would fail.
             db.execute("SELECT pg_advisory_xact_lock(hashtextextended('verdict_branch', 0))")
+            migrate(db)
             names = ("verdict_branch", "verdict_stamp", "verdict_horizon")
             if any(db.execute("SELECT to_regclass(%s) IS NULL", [name]).fetchone()[0] for name in names):
                 db.execute(_schema("postgres"))
@@ -153,20 +169,31 @@ class Postgres:
     @contextmanager
     def transaction(self) -> Iterator[Any]:
         """psycopg refuses a commit or rollback by the service's code."""
-        try:
-            db = self._idle.pop()
-        except IndexError:
-            db = self._psycopg.connect(self._url, autocommit=True)
-            db.isolation_level = self._psycopg.IsolationLevel.READ_COMMITTED
-        try:
-            with db.transaction():
+        while True:
+            try:
+                db, is_new = self._idle.pop(), False
+            except IndexError:
+                db, is_new = self._psycopg.connect(self._url, autocommit=True), True
+                db.isolation_level = self._psycopg.IsolationLevel.READ_COMMITTED
+            with ExitStack() as stack:
+                stack.callback(self._put_back, db)
+                try:
+                    stack.enter_context(db.transaction())
+                except self._psycopg.Error:
+                    if is_new or not db.closed:
+                        raise
+                    # It has died while it was idle.
+                    continue
                 yield db
-        finally:
-            # Any other connection is closed, or did not answer the end of the transaction.
-            if db.pgconn.transaction_status == _IDLE:
-                self._idle.append(db)
-            else:
-                db.close()
+                return
+
+    @_steps
+    def _put_back(self, db: Any) -> Steps[None]:
+        # Any other connection is closed, or did not answer the end of the transaction.
+        if db.pgconn.transaction_status == _IDLE:
+            self._idle.append(db)
+        else:
+            yield db.close()
 
     @contextmanager
     def guard(self) -> Iterator[None]:
@@ -252,19 +279,22 @@ class AsyncPostgres(Postgres):
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[Any]:
-        try:
-            db = self._idle.pop()
-        except IndexError:
-            db = await self._psycopg.AsyncConnection.connect(self._url, autocommit=True)
-            await db.set_isolation_level(self._psycopg.IsolationLevel.READ_COMMITTED)
-        try:
-            async with db.transaction():
+        while True:
+            try:
+                db, is_new = self._idle.pop(), False
+            except IndexError:
+                db, is_new = await self._psycopg.AsyncConnection.connect(self._url, autocommit=True), True
+                await db.set_isolation_level(self._psycopg.IsolationLevel.READ_COMMITTED)
+            async with AsyncExitStack() as stack:
+                stack.push_async_callback(self._put_back, db)
+                try:
+                    await stack.enter_async_context(db.transaction())
+                except self._psycopg.Error:
+                    if is_new or not db.closed:
+                        raise
+                    continue
                 yield db
-        finally:
-            if db.pgconn.transaction_status == _IDLE:
-                self._idle.append(db)
-            else:
-                await db.close()
+                return
 
 
 def _schema(database: str) -> str:
@@ -290,6 +320,4 @@ def _values(row: Row) -> tuple[object, ...]:
     refusal = row.refusal
     if refusal is None:
         return int(row.state), row.payload, None, None, None
-    # PostgreSQL's text type can't hold this character.
-    text, code = [value.replace("\0", "\ufffd") for value in (refusal.text, refusal.code)]
-    return int(row.state), row.payload, text, code, refusal.retryable
+    return int(row.state), row.payload, refusal.text, refusal.code, refusal.retryable

@@ -21,6 +21,7 @@ import grpc
 
 from . import _api
 from ._calls import Calls
+from ._values import describe
 from .types import Refused
 
 _log = logging.getLogger("verdict")
@@ -103,7 +104,7 @@ class Attachment:
             getattr(reply, field).CopyFrom(self._answer(kind, getattr(ask, kind)))
         except Exception as error:
             reply.not_answered.code = grpc.StatusCode.UNAVAILABLE.value[0]
-            reply.not_answered.text = str(error)
+            reply.not_answered.text = describe(error)
         frames.add(reply)
 
 

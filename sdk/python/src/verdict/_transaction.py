@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
+import sys
 import uuid
+import warnings
+import weakref
 from collections.abc import Sequence
 from typing import Any
 
-from . import _api
+from . import _api, _sessions
 from ._calls import Calls, Steps, millis
-from ._databases import DatabaseBranch
+from ._databases import DatabaseBranch, PostgresBranch
+from ._drivers import type_name
+from ._values import decode_result, describe, encode
+from ._xa import XaBranch
 from .context import OutgoingCalls, TransactionContext, current
-from .types import Decision, Existing, Refused, Status, Unknown, new_xid
+from .types import Aborted, Decision, Existing, Refused, SagaStatus, Status, UncheckedAbortWarning, Unknown, new_xid
 
 _STATES, _OUTCOMES = _api.enum("State"), _api.enum("Outcome")
 
@@ -23,14 +28,39 @@ class BaseTransaction:
 
     def __init__(self, calls: Calls, vote_timeout: float, session: Any = None):
         self.xid: uuid.UUID = new_xid()
-        self.decision: Decision | None = None
-        """The outcome, once it is known."""
+        self._decision: Decision | None = None
+        self._warning: Any = None
+        """Warns when the transaction is dropped, unless its abort is read before."""
         self._calls, self._vote_timeout, self._session = calls, vote_timeout, session
         self._last_number = 0
         self._branches: list[Any] = []
         self._databases: list[DatabaseBranch] = []
         self._is_commit_sent = False
-        self._outgoing = OutgoingCalls(self.call)
+        self._blocks: list[OutgoingCalls] = []
+
+    @property
+    def decision(self) -> Decision | None:
+        """The outcome, once it is known."""
+        self._cancel_warning()
+        return self._decision
+
+    @decision.setter
+    def decision(self, value: Decision | None) -> None:
+        self._decision = value
+
+    def _cancel_warning(self) -> None:
+        if self._warning is not None:
+            self._warning.detach()
+
+    def _enter_block(self) -> None:
+        caller = sys._getframe(2)
+        self._place = (caller.f_code.co_filename, caller.f_lineno)
+        self._blocks.append(OutgoingCalls(self.call))
+        self._blocks[-1].begin()
+
+    def _leave_block(self) -> None:
+        # It refers to the transaction, and would delay the warning until the next garbage collection.
+        self._blocks.pop().end()
 
     def add(self, resource: str, payload: bytes | str) -> int:
         """Adds a branch. The participant gets the payload. Returns the branch's number."""
@@ -51,8 +81,20 @@ class BaseTransaction:
         return self._last_number
 
     def _enlist_steps(self, resource: str, session: Any) -> Steps[None]:
+        if self._is_commit_sent or self._decision is not None:
+            raise ValueError("commit or rollback was requested: enlist the database in a new transaction")
+        opened = yield from _sessions.open_session(session, is_async=self._calls.channels._is_async, user="Client")
+        if not opened.driver.can_prepare:
+            raise TypeError(
+                f"{type_name(opened.driver.raw)} can't prepare a transaction: use psycopg 3 or 2, asyncpg or PyMySQL, "
+                "or a BranchTable for SQLite"
+            )
+        if any(database.uses(opened) for database in self._databases):
+            raise ValueError("the connection is already enlisted: each branch needs its own")
         cluster = yield from self._calls.cluster()
-        branch = yield from DatabaseBranch.enlist(cluster, self.xid, self._next_number(), resource, session)
+        kind = XaBranch if opened.driver.dialect == "mysql" else PostgresBranch
+        branch = kind(self._next_number(), resource, opened)
+        yield from branch.enlist(cluster, self.xid)
         self._databases.append(branch)
 
     def _begin_steps(self, key: str, timeout: float) -> Steps[None]:
@@ -62,6 +104,17 @@ class BaseTransaction:
             raise Existing(found)
 
     def _commit_steps(self) -> Steps[Decision]:
+        self._cancel_warning()
+        try:
+            outcome = yield from self._decide()
+        finally:
+            yield from self._detach(bool(self._decision))
+        if outcome:
+            for database in self._databases:
+                database.run_commit_hooks()
+        return outcome
+
+    def _decide(self) -> Steps[Decision]:
         for database in self._databases:
             yield from database.prepare()
         branches = [*self._branches, *[database.message for database in self._databases]]
@@ -79,50 +132,58 @@ class BaseTransaction:
                 with contextlib.suppress(Refused, Unknown):
                     yield from self._rollback_steps(f"its commit was refused: {refused}")
             raise
-        except Unknown:
-            self._detach()
-            raise
-        self.decision = decision(reply)
+        self._decision = decision(reply)
         yield from self._settle({each.number: each.credential for each in reply.credentials})
-        return self.decision
+        return self._decision
 
     def _rollback_steps(self, reason: str) -> Steps[Decision]:
         for database in self._databases:
             yield from database.abandon()
         try:
-            self.decision = yield from rollback(self._calls, self.xid, reason)
+            self._decision = yield from rollback(self._calls, self.xid, reason)
             # If it has committed, then with another list of branches: the cluster knows which.
-            if not self.decision:
+            if not self._decision:
                 yield from self._settle({})
-            return self.decision
+            return self._decision
         finally:
-            self._detach()
+            yield from self._detach(False)
 
     def _settle(self, credentials: dict[int, bytes]) -> Steps[None]:
         """Ends the prepared branches as decided, and reports that. Otherwise the cluster looks each of them up."""
         message, settled = _api.message("SettledBranch"), []
         for database in self._databases:
             number = database.message.number
-            if (yield from database.settle(bool(self.decision))) and number in credentials:
+            if (yield from database.settle(bool(self._decision))) and number in credentials:
                 done = _api.value("Settlement", "DONE")
                 settled.append(message(number=number, settlement=done, credential=credentials[number]))
         if settled:
             request = _api.message("ReportSettledRequest")(xid=self.xid.bytes, branches=settled)
             yield from self._calls.call_once("Branches", "ReportSettled", request)
 
-    def _detach(self) -> None:
+    def _detach(self, committed: bool) -> Steps[None]:
         for database in self._databases:
-            database.detach()
+            yield from database.detach(committed)
 
     def _exit_steps(self, error: BaseException | None) -> Steps[None]:
         """The end of a `with` block. After a commit without an answer, nothing may be changed."""
-        if self.decision is None and not self._is_commit_sent:
+        if self._decision is None and not self._is_commit_sent:
             if error is None:
-                yield from self._commit_steps()
+                if not (outcome := (yield from self._commit_steps())):
+                    text = f"transaction {self.xid} was aborted ({outcome.reason!r}), and its `decision` was never read"
+                    warning = (f"{text}: use `client.atomic()`, which raises", UncheckedAbortWarning, *self._place)
+                    self._warning = weakref.finalize(self, warnings.warn_explicit, *warning)
             else:
                 # The application's error matters more than an unreachable cluster.
-                with contextlib.suppress(Refused, Unknown):
-                    yield from self._rollback_steps(str(error) or type(error).__name__)
+                with contextlib.suppress(Refused, Unknown, OSError):
+                    yield from self._rollback_steps(describe(error) or type(error).__name__)
+
+    def _require_commit_steps(self) -> Steps[None]:
+        """The end of `atomic`. The outcome is missing if the block has caught the error of its own commit."""
+        outcome = self.decision
+        if outcome is None:
+            outcome = yield from self._commit_steps()
+        if not outcome:
+            raise Aborted(outcome, self.xid)
 
 
 class BaseSaga:
@@ -133,26 +194,31 @@ class BaseSaga:
         self._calls, self._key, self._time_limit = calls, key, time_limit
         self._steps: list[Any] = []
 
-    def step(self, resource: str, payload: object, *, after: Sequence[int] = ()) -> int:
-        """A step that can be undone. It runs when those in `after` are done. Returns its number."""
+    def step(self, resource: str, payload: object, *, after: Sequence[int] | None = None) -> int:
+        """A step that can be undone. Returns its number.
+
+        It follows the step that was added before it, or those in `after`. With `after=[]` it runs at once.
+        """
         return self._add(resource, payload, "STEP", after)
 
     def pivot(self, resource: str, payload: object) -> int:
         """The step that can't be undone. It runs after all others and decides the saga."""
         return self._add(resource, payload, "PIVOT", ())
 
-    def retriable(self, resource: str, payload: object, *, after: Sequence[int] = ()) -> int:
+    def retriable(self, resource: str, payload: object, *, after: Sequence[int] | None = None) -> int:
         """A step that runs after the saga has committed, and is repeated until it is done."""
         return self._add(resource, payload, "RETRIABLE", after)
 
-    def _add(self, resource: str, payload: object, kind: str, after: Sequence[int]) -> int:
+    def _add(self, resource: str, payload: object, kind: str, after: Sequence[int] | None) -> int:
         number = len(self._steps) + 1
-        data = payload if isinstance(payload, bytes) else json.dumps(payload).encode()
+        if after is None:
+            after = [number - 1] if self._steps else []
+        data = encode(payload)
         values = {"resource": resource, "payload": data, "kind": _api.value("StepKind", kind), "after": after}
         self._steps.append(_api.message("SagaStep")(number=number, **values))
         return number
 
-    def _run_steps(self) -> Steps[Status]:
+    def _run_steps(self) -> Steps[SagaStatus]:
         request = _api.message("RunSagaRequest")(
             xid=self.xid.bytes,
             steps=self._steps,
@@ -161,7 +227,7 @@ class BaseSaga:
             reply_when=_api.value("ReplyWhen", "END"),
         )
         reply = yield from self._calls.call("Transactions", "RunSaga", request, within=self._time_limit or 60)
-        return status(reply)
+        return SagaStatus(**vars(status(reply)))
 
 
 def get(calls: Calls, xid: uuid.UUID) -> Steps[Status]:
@@ -169,7 +235,7 @@ def get(calls: Calls, xid: uuid.UUID) -> Steps[Status]:
 
 
 def rollback(calls: Calls, xid: uuid.UUID, reason: str) -> Steps[Decision]:
-    request = _api.message("RollbackRequest")(xid=xid.bytes, reason=reason)
+    request = _api.message("RollbackRequest")(xid=xid.bytes, reason=describe(reason or ""))
     return decision((yield from calls.call("Transactions", "Rollback", request)))
 
 
@@ -188,9 +254,11 @@ def enlist(calls: Calls, resource: str, payload: bytes | str, context: Transacti
 
 def status(reply: Any) -> Status:
     known = decision(reply) if reply.outcome else None
-    results = {result.number: json.loads(result.value) for result in reply.results if result.value}
-    return Status(uuid.UUID(bytes=reply.xid), _STATES[reply.state], known, results)
+    raw = {result.number: result.value for result in reply.results if result.value}
+    results = {number: decode_result(value) for number, value in raw.items()}
+    return Status(uuid.UUID(bytes=reply.xid), _STATES[reply.state], known, results, raw, reply.results_dropped)
 
 
 def decision(reply: Any) -> Decision:
-    return Decision(_OUTCOMES[reply.outcome], reply.reason.text, reply.reason.code)
+    reason = reply.reason
+    return Decision(_OUTCOMES[reply.outcome], reason.text, reason.code, reason.source_code, reason.retryable)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
 from . import _transaction as steps
 from ._calls import Calls, Channels, Router, Steps, T, run_async
 from .context import TransactionContext
-from .types import Decision, Status, Tls
+from .types import Decision, SagaStatus, Status, Tls
 from .watch import AsyncWatch
 
 
@@ -24,8 +25,9 @@ class AsyncClient:
         tls: Tls | None = None,
         token: str | None = None,
         deadline: float = 10,
+        use_proxy: bool = False,
     ):
-        self._calls = Calls(Channels(tls, token, is_async=True), Router(nodes), deadline)
+        self._calls = Calls(Channels(tls, token, is_async=True, use_proxy=use_proxy), Router(nodes), deadline)
 
     async def close(self) -> None:
         """Closes the connections."""
@@ -37,6 +39,12 @@ class AsyncClient:
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+    def atomic(
+        self, key: str | None = None, *, timeout: float = 0, vote_timeout: float = 0
+    ) -> AbstractAsyncContextManager[AsyncTransaction]:
+        """Like `Client.atomic`, for `async with`."""
+        return _atomic(self.transaction(vote_timeout=vote_timeout), key, timeout)
 
     def transaction(self, *, vote_timeout: float = 0) -> AsyncTransaction:
         """Makes a transaction. As an async context manager, it commits at the end of the block, and rolls back after an
@@ -82,6 +90,12 @@ class AsyncSession:
     def __init__(self, calls: Calls, reference: Any):
         self._calls, self._reference = calls, reference
 
+    def atomic(
+        self, key: str | None = None, *, timeout: float = 0, vote_timeout: float = 0
+    ) -> AbstractAsyncContextManager[AsyncTransaction]:
+        """Like `AsyncClient.atomic`, in this session."""
+        return _atomic(self.transaction(vote_timeout=vote_timeout), key, timeout)
+
     def transaction(self, *, vote_timeout: float = 0) -> AsyncTransaction:
         """Like `AsyncClient.transaction`, in this session."""
         return AsyncTransaction(self._calls, vote_timeout, self._reference)
@@ -101,7 +115,7 @@ class AsyncTransaction(steps.BaseTransaction):
     """
 
     async def enlist_database(self, resource: str, session: Any) -> None:
-        """Like `Transaction.enlist_database`, with a psycopg `AsyncConnection` or an `AsyncSession` of SQLAlchemy."""
+        """Like `Transaction.enlist_database`, with asyncpg, or the async classes of psycopg 3 or SQLAlchemy."""
         await run_async(self._enlist_steps(resource, session))
 
     async def commit(self) -> Decision:
@@ -113,19 +127,19 @@ class AsyncTransaction(steps.BaseTransaction):
         return await _run_to_the_end(self._rollback_steps(reason))
 
     async def __aenter__(self) -> AsyncTransaction:
-        self._outgoing.begin()
+        self._enter_block()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
-        self._outgoing.end()
+        self._leave_block()
         await _run_to_the_end(self._exit_steps(error))
 
 
 class AsyncSaga(steps.BaseSaga):
     """Steps that take effect at once, each in a participant, and are undone if the saga is aborted."""
 
-    async def run(self) -> Status:
-        """Runs the saga to its end. It goes on if this process dies, or if this call is cancelled."""
+    async def run(self) -> SagaStatus:
+        """Runs the saga to its end. The result is false after an abort. It goes on if this process dies, or if this call is cancelled."""
         return await run_async(self._run_steps())
 
 
@@ -143,3 +157,12 @@ async def _run_to_the_end(work: Steps[T]) -> T:
         task.exception()
         raise cancelled
     return task.result()
+
+
+@asynccontextmanager
+async def _atomic(transaction: AsyncTransaction, key: str | None, timeout: float) -> AsyncIterator[AsyncTransaction]:
+    if key is not None or timeout:
+        await run_async(transaction._begin_steps(key or "", timeout))
+    async with transaction:
+        yield transaction
+    await run_async(transaction._require_commit_steps())

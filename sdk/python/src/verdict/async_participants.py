@@ -32,7 +32,11 @@ class AsyncParticipants:
     ):
         calls, loop = client._calls, asyncio.get_running_loop()
         channels = calls.channels
-        self._client = Client(calls.router.nodes, tls=channels.tls, token=channels.token, deadline=calls.deadline)
+        self._client = Client(
+            calls.router.nodes, tls=channels.tls, token=channels.token, deadline=calls.deadline, use_proxy=channels.use_proxy
+        )
+        if channels.tls is None and not channels.token:
+            self._client._calls.channels.drop_credentials()
         blocking: dict[str, Any] = {
             name: _Blocking(manager, loop) if isinstance(manager, AsyncResourceManager) else manager
             for name, manager in managers.items()

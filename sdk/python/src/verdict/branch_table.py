@@ -7,17 +7,23 @@ both are durable or neither is. The tables are those of the Rust crate: docs/bra
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import inspect
 import logging
+import os
 import random
 import threading
 import time
 import uuid
+import warnings
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any
 
 from . import _rules
 from ._calls import Steps, run, run_async, with_block
+from ._locations import locate
+from ._mysql_store import MysqlStore
 from ._rules import Answer, Plan, Row, State
 from ._stores import PURGE_BATCH, AsyncPostgres, Postgres, Sqlite
 from .contract import AsyncResourceManager, Branch, Done, ReadOnly, Refusal, ResourceManager, Settled, Stamp
@@ -42,27 +48,29 @@ class _NewStamp(Exception):
 
 
 class BranchTable(ResourceManager):
-    """A participant with an SQLite file or a PostgreSQL database.
+    """A participant with an SQLite file, or a PostgreSQL, MariaDB or MySQL database.
 
-    `database` is a path, or a URL postgres://…, for which psycopg 3 is needed. Missing tables are created. Each function gets a
-    connection (of sqlite3 or psycopg) in an open transaction, and the branch. It must neither begin nor end a transaction, and
+    `database` is a path; postgres://… or `host=… dbname=…`, which needs psycopg 3; or mysql://…, which needs PyMySQL. Missing
+    tables are created, and those of an earlier release are migrated. Each function gets a
+    connection of that driver in an open transaction, and the branch. It must neither begin nor end a transaction, and
     it may run again if the database has aborted the transaction.
 
     - `reserve` does what may fail, such as taking a seat. Raise `Refusal` for a business reason. A violated constraint refuses
       too. Return `Done` if a saga's step has taken effect.
     - `confirm` makes the reservation effective, and must not fail for a business reason.
-    - `cancel` releases it, or undoes the step of a saga.
+    - `cancel` releases it, or undoes the step of a saga. `branch.result` is what the step has returned.
     """
 
     def __init__(
         self,
-        database: str,
+        database: str | os.PathLike[str],
         reserve: Callable[[Any, Branch], Done | ReadOnly | None],
         confirm: Callable[[Any, Branch], None],
         cancel: Callable[[Any, Branch], None],
     ):
-        is_postgres = database.startswith(("postgres://", "postgresql://"))
-        self._store: Any = Postgres(database) if is_postgres else Sqlite(database)
+        if any(inspect.iscoroutinefunction(function) for function in (reserve, confirm, cancel)):
+            raise TypeError("a BranchTable can't run coroutines: use verdict.AsyncBranchTable")
+        self._store: Any = _open_store(database)
         self._table = _Table(self._store, time.sleep, reserve, confirm, cancel)
 
     def close(self) -> None:
@@ -103,7 +111,13 @@ class AsyncBranchTable(AsyncResourceManager):
         confirm: Callable[[Any, Branch], Awaitable[None]],
         cancel: Callable[[Any, Branch], Awaitable[None]],
     ):
-        self._store = AsyncPostgres(database)
+        if not isinstance(database, str):
+            raise TypeError(f"expected a connection string of PostgreSQL, got {type(database).__name__}")
+        kind, location = locate(database) if database else ("postgres", "")
+        # libpq has more keywords than `locate` knows.
+        if kind == "mysql" or (kind == "sqlite" and "=" not in location):
+            raise ValueError("an AsyncBranchTable needs PostgreSQL: use a BranchTable, which AsyncParticipants serves too")
+        self._store = AsyncPostgres(location)
         self._table = _Table(self._store, asyncio.sleep, reserve, confirm, cancel)
 
     async def close(self) -> None:
@@ -129,6 +143,23 @@ class AsyncBranchTable(AsyncResourceManager):
     async def recover(self, limit: int) -> list[tuple[uuid.UUID, int]]:
         """See `ResourceManager`."""
         return await run_async(self._table.recover(limit))
+
+
+def _open_store(database: str | os.PathLike[str]) -> Any:
+    if isinstance(database, os.PathLike):
+        return Sqlite(os.fspath(database))
+    if not isinstance(database, str):
+        raise TypeError(f"expected a path or a connection string, got {type(database).__name__}: the table connects by itself")
+    if os.path.isfile(database):
+        # An earlier release took a connection string for a path. The file may hold prepared branches.
+        with contextlib.suppress(ValueError):
+            if locate(database)[0] == "sqlite":
+                return Sqlite(database)
+        text = "opened an SQLite file whose name is this connection string: move the file away to use the server"
+        warnings.warn(text, RuntimeWarning, stacklevel=3)
+        return Sqlite(database)
+    kind, location = locate(database)
+    return {"postgres": Postgres, "mysql": MysqlStore, "sqlite": Sqlite}[kind](location)
 
 
 class _Table:
@@ -197,9 +228,12 @@ class _Table:
             if plan.row is None:
                 raise _RollBack(plan.answer)
             if plan.run:
+                # An outcome that the participant had to ask for comes without the payload.
+                recorded = replace(branch, payload=row.payload) if row else branch
+                if result := (row or plan.row).result:
+                    recorded = replace(recorded, results={**branch.results, branch.number: result})
                 with self._store.guard():
-                    # An outcome that the participant had to ask for comes without the payload.
-                    yield self._functions[plan.run](db, replace(branch, payload=row.payload) if row else branch)
+                    yield self._functions[plan.run](db, recorded)
             # The outcome may come again, and must not meet a record that was just deleted.
             yield self._store.save(db, branch, plan.row, horizon + _HOUR_MS if born < horizon else born)
             return plan.answer

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from . import _transaction as steps
 from ._calls import Calls, Channels, Router, run
 from .context import TransactionContext
-from .types import Decision, Status, Tls
+from .types import Decision, SagaStatus, Status, Tls
 from .watch import Watch
 
 
@@ -18,7 +19,7 @@ class Client:
 
     `nodes` are addresses such as 127.0.0.1:7401. Name all of them. By default they come from VERDICT_NODES, TLS from the
     variables of `Tls.from_environment`, and the bearer token from VERDICT_TOKEN. `deadline` is how long a call is repeated,
-    in seconds.
+    in seconds. The variables grpc_proxy, https_proxy and http_proxy apply only with `use_proxy`.
     """
 
     def __init__(
@@ -28,8 +29,9 @@ class Client:
         tls: Tls | None = None,
         token: str | None = None,
         deadline: float = 10,
+        use_proxy: bool = False,
     ):
-        self._calls = Calls(Channels(tls, token, is_async=False), Router(nodes), deadline)
+        self._calls = Calls(Channels(tls, token, is_async=False, use_proxy=use_proxy), Router(nodes), deadline)
 
     def close(self) -> None:
         """Closes the connections."""
@@ -40,6 +42,15 @@ class Client:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def atomic(
+        self, key: str | None = None, *, timeout: float = 0, vote_timeout: float = 0
+    ) -> AbstractContextManager[Transaction]:
+        """A transaction for a `with` block, which ends normally only if it has committed. Otherwise it raises `Aborted`.
+
+        After an error in the block it rolls back, and raises that error. `key` and `timeout` are those of `begin_once`.
+        """
+        return _atomic(self.transaction(vote_timeout=vote_timeout), key, timeout)
 
     def transaction(self, *, vote_timeout: float = 0) -> Transaction:
         """Makes a transaction. As a context manager, it commits at the end of the block, and rolls back after an error."""
@@ -98,6 +109,12 @@ class Session:
     def __init__(self, calls: Calls, reference: Any):
         self._calls, self._reference = calls, reference
 
+    def atomic(
+        self, key: str | None = None, *, timeout: float = 0, vote_timeout: float = 0
+    ) -> AbstractContextManager[Transaction]:
+        """Like `Client.atomic`, in this session."""
+        return _atomic(self.transaction(vote_timeout=vote_timeout), key, timeout)
+
     def transaction(self, *, vote_timeout: float = 0) -> Transaction:
         """Like `Client.transaction`, in this session."""
         return Transaction(self._calls, vote_timeout, self._reference)
@@ -118,8 +135,9 @@ class Transaction(steps.BaseTransaction):
     def enlist_database(self, resource: str, session: Any) -> None:
         """Makes the open transaction of a database session a branch: all that it has done, and will do before the commit.
 
-        `session` is a connection of psycopg 3, or a session of SQLAlchemy over psycopg 3. `commit` and `rollback` end its
-        transaction. Do not end it yourself. The resource is the same database in the cluster's configuration.
+        `session` is a connection of psycopg 3 or 2, PyMySQL or Django, or a session or connection of SQLAlchemy. With MariaDB
+        and MySQL, enlist it before its first statement. `commit` and `rollback` end its transaction. Do not end it yourself.
+        The resource is the same database in the cluster's configuration.
         """
         run(self._enlist_steps(resource, session))
 
@@ -132,17 +150,26 @@ class Transaction(steps.BaseTransaction):
         return run(self._rollback_steps(reason))
 
     def __enter__(self) -> Transaction:
-        self._outgoing.begin()
+        self._enter_block()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
-        self._outgoing.end()
+        self._leave_block()
         run(self._exit_steps(error))
 
 
 class Saga(steps.BaseSaga):
     """Steps that take effect at once, each in a participant, and are undone if the saga is aborted."""
 
-    def run(self) -> Status:
-        """Runs the saga to its end. It goes on if this process dies."""
+    def run(self) -> SagaStatus:
+        """Runs the saga to its end. The result is false after an abort. It goes on if this process dies."""
         return run(self._run_steps())
+
+
+@contextmanager
+def _atomic(transaction: Transaction, key: str | None, timeout: float) -> Iterator[Transaction]:
+    if key is not None or timeout:
+        run(transaction._begin_steps(key or "", timeout))
+    with transaction:
+        yield transaction
+    run(transaction._require_commit_steps())

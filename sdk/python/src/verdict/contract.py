@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import uuid
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
+
+from ._values import decode_result, describe, parse_json
 
 
 class Refusal(Exception):
@@ -16,7 +17,7 @@ class Refusal(Exception):
 
     def __init__(self, text: str, code: str = "", *, retryable: bool = False):
         super().__init__(text)
-        self.text, self.code, self.retryable = text[:500], code[:500], retryable
+        self.text, self.code, self.retryable = describe(text), describe(code), retryable
 
 
 @dataclass(frozen=True)
@@ -24,7 +25,7 @@ class Done:
     """The answer of a saga's step that has taken effect, with its result for later steps and the client."""
 
     result: object = None
-    """Anything that JSON can express, in at most 1 KiB."""
+    """Anything that JSON can express, or bytes, in at most 1 KiB."""
     confirm: bool = False
     """Whether the step is to be committed after the saga, for example to clear a pending mark."""
 
@@ -68,7 +69,7 @@ class Branch:
     is_step: bool = False
     """Whether it is a step of a saga. Then it takes effect at once."""
     results: dict[int, bytes] = field(default_factory=dict)
-    """What the steps before it have returned, as JSON, by their numbers."""
+    """What the steps before it have returned, by their numbers. In `confirm` and `cancel`: the step's own result."""
     retriable: bool = False
     """The saga has committed, and the step can't refuse."""
     fence: bool = False
@@ -81,8 +82,18 @@ class Branch:
         return f"{self.xid}/{self.number}"
 
     def json(self) -> object:
-        """The payload, if the client has sent JSON."""
-        return json.loads(self.payload)
+        """The payload, if the client has sent JSON. A number that a float would round is a `Decimal`."""
+        return parse_json(self.payload)
+
+    @property
+    def raw_result(self) -> bytes:
+        """In `confirm` and `cancel` of a branch table: the exact bytes that this step has returned."""
+        return self.results.get(self.number, b"")
+
+    @property
+    def result(self) -> object:
+        """`raw_result` as in `Status.results`. None if the step has returned nothing."""
+        return decode_result(self.raw_result) if self.raw_result else None
 
 
 class ResourceManager(ABC):

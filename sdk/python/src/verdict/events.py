@@ -1,62 +1,32 @@
-"""Outbox and inbox over any DB-API connection: psycopg, PyMySQL, sqlite3.
+"""Outbox and inbox, in the transactions of psycopg, asyncpg, PyMySQL, sqlite3, SQLAlchemy and Django.
 
 `verdict outbox init` creates the tables, and `verdict relay` publishes the events.
 """
 
 from __future__ import annotations
 
-import json
-import time
 import uuid
-import zlib
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+from ._calls import run, run_async
+from ._event import Event
+from ._inbox import BaseInbox, Effect, Window
+from ._ordering import Applied, Order
+from ._outbox import BaseOutbox
+
+__all__ = ["Applied", "AsyncInbox", "AsyncOutbox", "Effect", "Event", "Inbox", "Order", "Outbox", "Window"]
 
 
-@dataclass(frozen=True)
-class Event:
-    """An event as it was published."""
+class Outbox(BaseOutbox):
+    """Writes events in the transactions of its caller.
 
-    id: uuid.UUID
-    topic: str
-    key: str
-    payload: bytes
-    written_at: int
-    """Microseconds since 1970."""
-    source: str
-    position: int
-    version: int | None = None
-    headers: Mapping[str, str] = field(default_factory=dict)
-
-    @classmethod
-    def read(cls, headers: Mapping[str, object], payload: bytes) -> Event:
-        """Reads a message of a broker: its headers, as texts or bytes, and its payload."""
-        texts = {_text(name): _text(value) for name, value in headers.items()}
-        ours = {name.removeprefix("verdict-"): value for name, value in texts.items() if name.startswith("verdict-")}
-        if "id" not in ours:
-            raise ValueError("the message has no header verdict-id: it was not published by `verdict relay`")
-        return cls(
-            id=uuid.UUID(ours["id"]),
-            topic=ours["topic"],
-            key=ours["key"],
-            payload=payload,
-            written_at=int(ours["time"]),
-            source=ours["source"],
-            position=int(ours["position"]),
-            version=int(ours["version"]) if "version" in ours else None,
-            headers={name: value for name, value in texts.items() if not name.startswith("verdict-")},
-        )
-
-
-class Outbox:
-    """Writes events in the transactions of its caller. `lanes` is the number of lanes of the outbox, usually one."""
-
-    def __init__(self, lanes: int = 1):
-        self._lanes = lanes
+    The number of lanes is read from the database, once for each connection. If `lanes` is given, it must be the same.
+    """
 
     def add(
         self,
-        connection,
+        connection: Any,
         topic: str,
         *,
         key: str,
@@ -69,63 +39,112 @@ class Outbox:
 
         Change the object that the event is about first. A payload that is not bytes is written as JSON.
         """
-        event = uuid.uuid4()
-        row = {
-            "lane": zlib.crc32(key.encode()) % self._lanes,
-            "id": str(event),
-            "topic": topic,
-            "key": key,
-            "version": version,
-            "payload": payload if isinstance(payload, bytes) else json.dumps(payload).encode(),
-            "headers": json.dumps(dict(headers or {})),
-            "xid": xid.bytes if xid else None,
-        }
-        if _database(connection) == "sqlite3":
-            row["at"] = time.time_ns() // 1000
-        _insert(connection, "verdict_outbox", row)
-        return event
+        return run(self._add(connection, topic, key, payload, version, headers, xid))
 
 
-class Inbox:
-    """What a consumer has applied, in the database that it changes."""
+class AsyncOutbox(BaseOutbox):
+    """An `Outbox` for the connections and sessions of asyncio."""
 
-    def __init__(self, consumer: str):
-        self._consumer = consumer
+    _is_async = True
 
-    def once(self, connection, event: Event) -> bool:
+    async def add(
+        self,
+        connection: Any,
+        topic: str,
+        *,
+        key: str,
+        payload: object,
+        version: int | None = None,
+        headers: Mapping[str, str] | None = None,
+        xid: uuid.UUID | None = None,
+    ) -> uuid.UUID:
+        """Like `Outbox.add`."""
+        return await run_async(self._add(connection, topic, key, payload, version, headers, xid))
+
+
+class Inbox(BaseInbox):
+    """What a consumer has applied, in the database that it changes. `clean` needs the `window`."""
+
+    def once(self, connection: Any, event: Event) -> bool:
         """Records that the connection's transaction applies an event. False if one has done so before: then skip it.
 
         Acknowledge the message after the commit in either case.
         """
-        row = {"consumer": self._consumer, "id": str(event.id), "written_at": event.written_at, "finished": 1}
-        return _insert(connection, "verdict_inbox", row, once=True) == 1
+        return run(self._once(connection, event))
+
+    def newer(self, connection: Any, key: str, version: int) -> bool:
+        """For events that hold the whole state. False if this version or a later one was applied: then skip it."""
+        return run(self._newer(connection, key, version))
+
+    def apply(self, connection: Any, event: Event, order: Order, handler: Callable[[Any, Event], object]) -> Applied:
+        """Calls `handler(connection, event)` once and in this order, also for parked events whose turn has come.
+
+        If the handler raises `Refusal`, its changes are undone and the event is parked. After other errors, roll back.
+        """
+        return run(self._apply(connection, event, order, handler))
+
+    def apply_released(self, connection: Any, handler: Callable[[Any, Event], object]) -> int:
+        """Applies what `verdict inbox redrive` or `skip` has released. Returns the number of applied events."""
+        return run(self._apply_released(connection, handler))
+
+    def begin_effect(self, connection: Any, event: Event) -> Effect:
+        """Records that an effect outside the database begins: a payment, an SMS. Commit before you cause it."""
+        return run(self._begin_effect(connection, event))
+
+    def finish_effect(self, connection: Any, event: Event) -> None:
+        """Records that an effect outside the database is known to have happened."""
+        run(self._finish_effect(connection, event))
+
+    def position(self, connection: Any, log: str) -> int:
+        """The offset up to which the consumer has applied a log that it reads by itself. 0 at first."""
+        return run(self._position(connection, log))
+
+    def advance(self, connection: Any, log: str, start: int, end: int) -> bool:
+        """Moves the position. False if another consumer has moved it: then roll back, and read on from the new one."""
+        return run(self._advance(connection, log, start, end))
+
+    def clean(self, connection: Any) -> int:
+        """Forgets events that were written longer than the window before the newest applied one. Returns how many."""
+        return run(self._clean(connection))
 
 
-def _text(value: object) -> str:
-    return value.decode() if isinstance(value, bytes) else str(value)
+class AsyncInbox(BaseInbox):
+    """An `Inbox` for the connections and sessions of asyncio. Its handlers are coroutines."""
 
+    _is_async = True
 
-def _database(connection) -> str:
-    """The driver: psycopg, psycopg2, pymysql, MySQLdb, mysql or sqlite3."""
-    return type(connection).__module__.split(".")[0]
+    async def once(self, connection: Any, event: Event) -> bool:
+        """Like `Inbox.once`."""
+        return await run_async(self._once(connection, event))
 
+    async def newer(self, connection: Any, key: str, version: int) -> bool:
+        """Like `Inbox.newer`."""
+        return await run_async(self._newer(connection, key, version))
 
-def _insert(connection, table: str, row: Mapping[str, object], *, once: bool = False) -> int:
-    """Inserts a row and returns the number of inserted rows: with `once`, 0 if it exists."""
-    driver = _database(connection)
-    is_mysql = driver in ("pymysql", "MySQLdb", "mysql")
-    quote, place = ("`" if is_mysql else '"'), ("?" if driver == "sqlite3" else "%s")
-    columns = ", ".join(f"{quote}{column}{quote}" for column in row)
-    existing = " ON CONFLICT DO NOTHING" if once and not is_mysql else ""
-    sql = f"INSERT INTO {table} ({columns}) VALUES ({', '.join([place] * len(row))}){existing}"
-    cursor = connection.cursor()
-    try:
-        cursor.execute(sql, tuple(row.values()))
-        return cursor.rowcount
-    except Exception as error:
-        # MariaDB and MySQL report the row that exists. The transaction can go on.
-        if once and is_mysql and error.args and error.args[0] == 1062:
-            return 0
-        raise
-    finally:
-        cursor.close()
+    async def apply(self, connection: Any, event: Event, order: Order, handler: Callable[[Any, Event], Awaitable[object]]) -> Applied:
+        """Like `Inbox.apply`."""
+        return await run_async(self._apply(connection, event, order, handler))
+
+    async def apply_released(self, connection: Any, handler: Callable[[Any, Event], Awaitable[object]]) -> int:
+        """Like `Inbox.apply_released`."""
+        return await run_async(self._apply_released(connection, handler))
+
+    async def begin_effect(self, connection: Any, event: Event) -> Effect:
+        """Like `Inbox.begin_effect`."""
+        return await run_async(self._begin_effect(connection, event))
+
+    async def finish_effect(self, connection: Any, event: Event) -> None:
+        """Like `Inbox.finish_effect`."""
+        await run_async(self._finish_effect(connection, event))
+
+    async def position(self, connection: Any, log: str) -> int:
+        """Like `Inbox.position`."""
+        return await run_async(self._position(connection, log))
+
+    async def advance(self, connection: Any, log: str, start: int, end: int) -> bool:
+        """Like `Inbox.advance`."""
+        return await run_async(self._advance(connection, log, start, end))
+
+    async def clean(self, connection: Any) -> int:
+        """Like `Inbox.clean`."""
+        return await run_async(self._clean(connection))

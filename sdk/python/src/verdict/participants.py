@@ -6,6 +6,7 @@ thread. Other threads ask the cluster about branches that have been prepared for
 
 from __future__ import annotations
 
+import inspect
 import logging
 import threading
 import time
@@ -18,8 +19,10 @@ import grpc
 
 from . import _api
 from ._calls import branch_id, millis, run
+from ._repeats import RunningRequests, StillRunning
 from ._rules import encode_result
 from ._stream import Attachment
+from ._values import describe
 from .client import Client
 from .contract import Branch, Done, ReadOnly, Refusal, ResourceManager, Settled, Stamp
 from .types import Unknown
@@ -40,6 +43,12 @@ class Participants:
     """
 
     def __init__(self, client: Client, managers: Mapping[str, ResourceManager], *, threads: int = 16):
+        if client._calls.channels._is_async:
+            raise TypeError("the client is for asyncio: use verdict.AsyncParticipants")
+        for name, manager in managers.items():
+            if any(inspect.iscoroutinefunction(getattr(manager, method, None)) for method in _ANSWERS):
+                raise TypeError(f"{name} has coroutines: serve an AsyncResourceManager with verdict.AsyncParticipants")
+        self._running = RunningRequests()
         self._client, self._managers, self._threads = client, dict(managers), threads
         self._executor = ThreadPoolExecutor(threads, "verdict-participant")
         self._stopping = threading.Event()
@@ -111,7 +120,7 @@ class Participants:
             try:
                 return self._answer(kind, message)
             except Exception as error:
-                context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
+                context.abort(grpc.StatusCode.UNAVAILABLE, describe(error))
 
         return grpc.unary_unary_rpc_method_handler(handle, request.FromString, reply.SerializeToString)
 
@@ -121,10 +130,14 @@ class Participants:
         if manager is None:
             names = ", ".join(self._managers)
             raise LookupError(f"no resource {request.resource} here, only {names}: check the cluster's configuration")
+        branch = None if kind == "recover" else (request.branch.xid, request.branch.number)
         try:
-            return _ANSWERS[kind](manager, request)
+            with self._running.claim((request.resource, kind, branch, getattr(request, "fence", False))):
+                return _ANSWERS[kind](manager, request)
+        except StillRunning:
+            raise
         except Exception as error:
-            _log.warning("did not answer %s of %s, it will come again: %r", kind, request.resource, error)
+            _log.warning("did not answer %s of %s, it will come again: %r", kind, request.resource, error, exc_info=True)
             raise
 
     def _inquire(self, resource: str, manager: ResourceManager) -> None:
@@ -141,7 +154,7 @@ class Participants:
             except Unknown as error:
                 _log.warning("could not ask for the outcome of branches of %s, will retry: %s", resource, error)
             except Exception as error:
-                _log.warning("could not list the branches of %s, will retry: %r", resource, error)
+                _log.warning("could not list the branches of %s, will retry: %r", resource, error, exc_info=True)
 
     def _try_to_settle(self, resource: str, manager: ResourceManager, xid: uuid.UUID, number: int, held: float) -> None:
         """A branch that cannot be settled does not keep others from that. Raises `Unknown` if no node answers."""
@@ -150,7 +163,7 @@ class Participants:
         except Unknown:
             raise
         except Exception as error:
-            _log.warning("could not settle branch %s of %s at %s, will retry: %r", number, xid, resource, error)
+            _log.warning("could not settle branch %s of %s at %s, will retry: %r", number, xid, resource, error, exc_info=True)
 
     def _settle(self, resource: str, manager: ResourceManager, xid: uuid.UUID, number: int, held: float) -> None:
         request = _api.message("InquireRequest")(branch=branch_id(xid, number), held_ms=millis(held))
@@ -177,7 +190,7 @@ def _prepare(manager: ResourceManager, request: Any) -> Any:
 def _settle_with(name: str) -> Callable[[ResourceManager, Any], Any]:
     def settle(manager: ResourceManager, request: Any) -> Any:
         answer = getattr(manager, name)(_branch(request)) or Settled("DONE")
-        reason = _api.message("Reason")(code="REFUSED", text=answer.text) if answer.text else None
+        reason = _api.message("Reason")(code="REFUSED", text=describe(answer.text)) if answer.text else None
         return _api.message("SettleResponse")(settlement=_api.value("Settlement", answer.settlement), reason=reason)
 
     return settle

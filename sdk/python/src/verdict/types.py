@@ -56,6 +56,10 @@ class Decision:
     outcome: str
     reason: str = ""
     code: str = ""
+    source_code: str = field(default="", compare=False)
+    """The code of the participant or database that refused, such as SOLD_OUT or 23505."""
+    retryable: bool = field(default=False, compare=False)
+    """Whether the same work may succeed in a new transaction."""
 
     def __bool__(self) -> bool:
         """Whether it has committed."""
@@ -72,7 +76,40 @@ class Status:
     decision: Decision | None
     """None while it is not decided."""
     results: dict[int, object] = field(default_factory=dict)
-    """What the steps of a saga have returned, by their numbers."""
+    """What the steps of a saga have returned, by their numbers: the value of JSON, and bytes otherwise.
+
+    A number that a float would round is a `Decimal`.
+    """
+    raw_results: dict[int, bytes] = field(default_factory=dict, compare=False)
+    """The exact bytes of the results."""
+    results_dropped: bool = field(default=False, compare=False)
+    """Whether steps have returned results that the cluster no longer keeps."""
+
+
+class SagaStatus(Status):
+    """The status at the end of a saga."""
+
+    def __bool__(self) -> bool:
+        """Whether it has committed."""
+        return bool(self.decision)
+
+    def __eq__(self, other: object) -> bool:
+        return Status(**vars(self)) == Status(**vars(other)) if isinstance(other, Status) else NotImplemented
+
+
+class Aborted(Exception):
+    """The transaction of an `atomic` block was aborted. `decision` has the reason."""
+
+    def __init__(self, decision: Decision, xid: uuid.UUID):
+        super().__init__(decision, xid)
+        self.decision, self.xid = decision, xid
+
+    def __str__(self) -> str:
+        return f"transaction {self.xid} was aborted: {self.decision.reason or self.decision.code}"
+
+
+class UncheckedAbortWarning(RuntimeWarning):
+    """A `with client.transaction()` block ended in an abort, and the program never read the decision."""
 
 
 class Existing(Exception):

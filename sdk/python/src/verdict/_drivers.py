@@ -1,0 +1,268 @@
+"""One interface to database drivers, for branches, the outbox and the inbox.
+
+`Driver` works with a DB-API connection. A subclass overrides what its library does differently. Methods yield what they
+wait for: see _calls.py. No library is imported before the application has passed one of its objects.
+"""
+
+from __future__ import annotations
+
+import inspect
+import itertools
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from ._calls import Steps, with_block
+
+# PQTRANS_IDLE in libpq, STATUS_READY in psycopg2, and two flags in each reply of MariaDB and MySQL.
+_IDLE, _READY, _IN_TRANSACTION, _AUTOCOMMIT = 0, 1, 1, 2
+_DUPLICATE_ENTRY = 1062
+
+
+@dataclass(frozen=True)
+class Result:
+    """The reply to a statement."""
+
+    rows: list[tuple[Any, ...]]
+    changed: int
+    status: str = ""
+    """PostgreSQL's command tag."""
+
+
+class Driver:
+    """A connection. One of an unknown library is taken for PostgreSQL, and serves only the outbox and the inbox."""
+
+    dialect: Literal["postgres", "mysql", "sqlite"] = "postgres"
+    placeholder = "%s"
+    is_async = False
+    can_prepare = False
+
+    def __init__(self, raw: Any):
+        self.raw = raw
+
+    def identity(self) -> object:
+        """The same object each time that a pool hands out this connection."""
+        return self.raw
+
+    def execute(self, sql: str, *values: object) -> Steps[Result]:
+        """Runs a statement that has `?` for each value."""
+        with closing(self._cursor()) as cursor:
+            yield cursor.execute(*self._arguments(sql, values))
+            return _result(cursor, cursor.fetchall() if cursor.description else [])
+
+    def _cursor(self) -> Any:
+        return self.raw.cursor()
+
+    def _arguments(self, sql: str, values: Sequence[object]) -> tuple[object, ...]:
+        return (sql.replace("?", self.placeholder), values) if values else (sql,)
+
+    def value(self, sql: str, *values: object) -> Steps[Any]:
+        """The first column of the first row, or None."""
+        rows = (yield from self.execute(sql, *values)).rows
+        return rows[0][0] if rows else None
+
+    def insert_new(self, sql: str, *values: object) -> Steps[bool]:
+        """Runs an INSERT. Returns False if the row exists; the transaction can go on."""
+        changed = (yield from self.execute(f"{sql} ON CONFLICT DO NOTHING", *values)).changed
+        if changed not in (0, 1):
+            raise TypeError(f"{type_name(self.raw)} does not report changed rows: use psycopg")
+        return changed == 1
+
+    def commits_at_once(self) -> bool:
+        """Whether the next statement would run outside of a transaction."""
+        return False
+
+    def begin(self) -> Steps[None]:
+        """Makes sure that the next statement runs in a transaction."""
+        if self.commits_at_once():
+            yield from self.execute("BEGIN")
+
+    def execute_alone(self, sql: str) -> Steps[None]:
+        """Runs a statement after PREPARE TRANSACTION, without a BEGIN before it."""
+        yield from self.execute(sql)
+
+    def reset(self) -> Steps[None]:
+        """Corrects the library's own state after a statement has ended the transaction."""
+        yield from ()
+
+    def close(self) -> Steps[None]:
+        yield self.raw.close()
+
+
+class Sqlite(Driver):
+    dialect = "sqlite"
+    placeholder = "?"
+
+    def _cursor(self) -> Any:
+        cursor = self.raw.cursor()
+        cursor.row_factory = None
+        return cursor
+
+    def commits_at_once(self) -> bool:
+        autocommit = self.raw.isolation_level is None or getattr(self.raw, "autocommit", None) is True
+        return autocommit and not self.raw.in_transaction
+
+
+class Mysql(Driver):
+    dialect = "mysql"
+    can_prepare = True
+
+    def insert_new(self, sql: str, *values: object) -> Steps[bool]:
+        # INSERT IGNORE would hide other errors too.
+        try:
+            yield from self.execute(sql, *values)
+        except Exception as error:
+            if error_number(error) == _DUPLICATE_ENTRY:
+                return False
+            raise
+        return True
+
+    def commits_at_once(self) -> bool:
+        return getattr(self.raw, "server_status", 0) & (_IN_TRANSACTION | _AUTOCOMMIT) == _AUTOCOMMIT
+
+    def close(self) -> Steps[None]:
+        # After PyMySQL's `close`, the application's own `close` would raise.
+        yield getattr(self.raw, "_force_close", self.raw.close)()
+
+
+class Psycopg(Driver):
+    can_prepare = True
+
+    def __init__(self, raw: Any):
+        super().__init__(raw)
+        self.is_async = hasattr(raw, "__aenter__")
+
+    def execute(self, sql: str, *values: object) -> Steps[Result]:
+        cursor = self.raw.cursor(row_factory=lambda _: tuple)
+
+        def send(_: object = None) -> Steps[None]:
+            yield cursor.execute(*self._arguments(sql, values))
+
+        # In a pipeline the reply is read only at the end of a block.
+        yield from with_block(self.raw.pipeline(), send) if self.raw.pgconn.pipeline_status else send()
+        return _result(cursor, (yield cursor.fetchall()) if cursor.description else [])
+
+    def commits_at_once(self) -> bool:
+        return bool(self.raw.autocommit and self.raw.pgconn.transaction_status == _IDLE)
+
+    def begin(self) -> Steps[None]:
+        if getattr(self.raw, "_num_transactions", 0):
+            raise ValueError("end `with connection.transaction()` first: it would commit the branch")
+        yield from super().begin()
+
+    def execute_alone(self, sql: str) -> Steps[None]:
+        autocommit = self.raw.autocommit
+        yield self.raw.set_autocommit(True)
+        try:
+            yield from self.execute(sql)
+        finally:
+            yield self.raw.set_autocommit(autocommit)
+
+
+class Psycopg2(Driver):
+    can_prepare = True
+
+    def commits_at_once(self) -> bool:
+        if not self.raw.autocommit or self.raw.get_transaction_status() != _IDLE:
+            return False
+        # `with connection:` begins a transaction despite autocommit, but only with its first statement.
+        with self.raw.cursor() as cursor:
+            cursor.execute("SELECT 1")
+        return bool(self.raw.get_transaction_status() == _IDLE)
+
+    def reset(self) -> Steps[None]:
+        # Otherwise psycopg2 sends no BEGIN before the next statement. The BEGIN here avoids a warning of the server.
+        if self.raw.status != _READY:
+            yield from self.execute("BEGIN")
+            self.raw.rollback()
+
+
+class Asyncpg(Driver):
+    is_async = can_prepare = True
+    _transaction: Any = None
+
+    def identity(self) -> object:
+        return getattr(self.raw, "_con", self.raw)
+
+    def execute(self, sql: str, *values: object) -> Steps[Result]:
+        if values:
+            numbers = itertools.count(1)
+            sql = re.sub(r"\?", lambda _: f"${next(numbers)}", sql)
+        if sql.startswith("SELECT"):
+            rows = yield self.raw.fetch(sql, *values)
+            return Result([tuple(row) for row in rows], 0)
+        status = yield self.raw.execute(sql, *values)
+        count = status.rpartition(" ")[2]
+        return Result([], int(count) if count.isdigit() else 0, status)
+
+    def commits_at_once(self) -> bool:
+        return not self.raw.is_in_transaction()
+
+    def begin(self) -> Steps[None]:
+        # After a plain BEGIN, asyncpg would refuse the application's nested `transaction()`.
+        if self.commits_at_once():
+            self._transaction = self.raw.transaction()
+            yield self._transaction.start()
+
+    def reset(self) -> Steps[None]:
+        # A transaction object that is still open needs a transaction to end.
+        if self.raw._top_xact is not None and self.commits_at_once():
+            yield from self.execute("BEGIN")
+        if self._transaction is not None:
+            yield self._transaction.rollback()
+
+
+_BLOCKING: dict[str, type[Driver]] = {
+    "psycopg2": Psycopg2,
+    "pymysql": Mysql,
+    "MySQLdb": Mysql,
+    "mysql": Mysql,
+    "sqlite3": Sqlite,
+}
+
+
+def driver_for(raw: Any) -> Driver:
+    """Raises `TypeError` for a pool, an engine, a cursor, a URL, or an unknown library for asyncio."""
+    if callable(getattr(raw, "cursor", None)):
+        found = libraries(raw)
+        if hasattr(raw, "pgconn"):
+            return Psycopg(raw)
+        if "asyncpg" in found:
+            return Asyncpg(raw)
+        is_async = hasattr(raw, "__aenter__") or inspect.iscoroutinefunction(getattr(raw, "commit", None))
+        if not is_async and not getattr(raw, "async_", False):
+            return next((kind for name, kind in _BLOCKING.items() if name in found), Driver)(raw)
+    raise TypeError(
+        "expected one connection of psycopg 3 or 2, asyncpg, PyMySQL or sqlite3, or over one of these a Session or "
+        f"Connection of SQLAlchemy or Django's `connection`; got {type_name(raw)}"
+    )
+
+
+def libraries(value: object) -> set[str]:
+    """The packages of an object's classes. `__class__` sees through the proxies of tracing libraries."""
+    return {kind.__module__.partition(".")[0] for kind in value.__class__.__mro__}
+
+
+def type_name(value: object) -> str:
+    return f"{type(value).__module__}.{type(value).__name__}"
+
+
+def error_number(error: BaseException) -> int:
+    """The number of an error that MariaDB or MySQL has sent. 0 for those of the client, which has 2000 to 2999."""
+    number = error.args[0] if error.args else 0
+    return number if isinstance(number, int) and number >= 1000 and not 2000 <= number < 3000 else 0
+
+
+def error_code(error: BaseException) -> str:
+    """The database's code for an error: `23505`, or `1062 (23000)`. Empty if the database has not sent the error."""
+    state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or ""
+    if number := error_number(error):
+        return f"{number} ({state})" if state else str(number)
+    return state
+
+
+def _result(cursor: Any, rows: Sequence[Any]) -> Result:
+    plain = [tuple(row.values() if isinstance(row, Mapping) else row) for row in rows]
+    return Result(plain, cursor.rowcount, getattr(cursor, "statusmessage", None) or "")

@@ -1,0 +1,59 @@
+"""Payloads, results and diagnostics, as they are sent and stored."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from decimal import Decimal
+
+_MAX_TEXT = 500
+# The module json writes no given digits as a number. So they are written as a text with a mark that no input has.
+_MARK = os.urandom(16).hex()
+_MARKED_NUMBER = re.compile(f'"{_MARK}([^"]+)"')
+
+
+def encode(value: object) -> bytes:
+    """Bytes stay as they are. Anything else becomes JSON, and a `Decimal` a number with all its digits."""
+    if isinstance(value, bytes):
+        return value
+    return _MARKED_NUMBER.sub(r"\1", json.dumps(value, default=_mark_number)).encode()
+
+
+def _mark_number(value: object) -> str:
+    if isinstance(value, Decimal) and value.is_finite():
+        return f"{_MARK}{value}"
+    raise TypeError(f"this {type(value).__name__} can't be written as JSON")
+
+
+def parse_json(data: bytes | str) -> object:
+    """A number that a float would round becomes a `Decimal`."""
+    return json.loads(data, parse_float=_parse_number)
+
+
+def _parse_number(text: str) -> float | Decimal:
+    exact, near = Decimal(text), float(text)
+    # Programs print a float in its shortest form, or with 17 digits.
+    return near if exact in (Decimal(repr(near)), Decimal(f"{near:.17g}")) else exact
+
+
+def decode_result(data: bytes) -> object:
+    """The value of a JSON result. Any other result stays bytes."""
+    try:
+        return parse_json(data.decode())
+    except (ValueError, ArithmeticError, RecursionError):
+        return data
+
+
+def as_text(value: object) -> str:
+    """Some drivers and brokers return texts as bytes."""
+    return bytes(value).decode() if isinstance(value, bytes | bytearray | memoryview) else str(value)
+
+
+def describe(cause: object) -> str:
+    """A short text that protobuf and every database accept. It never fails, since a rollback may depend on it."""
+    try:
+        text = str(cause)
+    except Exception:
+        text = type(cause).__name__
+    return text[:_MAX_TEXT].encode(errors="backslashreplace").decode().replace("\0", "\ufffd")[:_MAX_TEXT]

@@ -1,0 +1,115 @@
+"""Branches in the application's own MariaDB or MySQL session.
+
+    XA START ── work ── a row in verdict_branches, XA END, XA PREPARE ──▶ prepared ── XA COMMIT, XA ROLLBACK
+                                                                            └── the connection is closed
+
+Names and rows are those of the Rust crate, so the cluster's agent can settle a branch whose connection is closed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import uuid
+import weakref
+
+from ._calls import Steps, run
+from ._databases import ENDED_BY_APPLICATION, DatabaseBranch
+from ._drivers import error_number
+from ._mysql import DEADLOCK, LOCK_WAIT_TIMEOUT, NO_SUCH_TABLE, check_server, quote, read_statements
+from ._values import as_text
+from .contract import Refusal
+
+# "VRDT".
+_FORMAT = 0x5652_4454
+_MAX_RESOURCE = 60
+_XAER_RMFAIL, _XAER_OUTSIDE = 1399, 1400
+# XA_RBROLLBACK, XA_RBTIMEOUT, XA_RBDEADLOCK.
+_ROLLED_BACK = (1402, 1613, 1614)
+
+# Connections whose server and table were found in order.
+_checked: weakref.WeakSet[object] = weakref.WeakSet()
+
+
+class XaBranch(DatabaseBranch):
+    holds_connection = True
+    _is_open = False
+
+    def _begin(self, cluster: bytes, xid: uuid.UUID) -> Steps[None]:
+        resource, driver = self.message.resource, self._driver
+        if len(resource.encode()) > _MAX_RESOURCE:
+            raise ValueError(f"{resource}: the name is longer than {_MAX_RESOURCE} bytes, the maximum in an XA name")
+        gtrid, bqual = cluster + xid.bytes, self.message.number.to_bytes(4, "big") + resource.encode()
+        self._key = f"X'{gtrid.hex()}',X'{bqual.hex()}'"
+        self._name = f"{self._key},{_FORMAT}"
+        ((self._connection_id, current),) = (yield from driver.execute("SELECT CONNECTION_ID(), DATABASE()")).rows
+        # The application may have changed the session's database since it connected.
+        database = getattr(driver.raw, "db", None) or current
+        if not database:
+            raise ValueError(f"{resource}: the connection names no database: connect to that of the resource")
+        self._table = f"{quote(as_text(database))}.verdict_branches"
+        yield from self._start()
+        if driver.raw not in _checked:
+            # XA START has shown that the application has no open transaction, which CREATE TABLE would commit.
+            yield from self._roll_back()
+            yield from check_server(driver, for_xa=True)
+            yield from self._create_table()
+            _checked.add(driver.raw)
+            yield from self._start()
+        self._session.intercept_end(lambda: run(self._roll_back()))
+
+    def _start(self) -> Steps[None]:
+        try:
+            yield from self._driver.execute(f"XA START {self._name}")
+        except Exception as error:
+            if error_number(error) not in (_XAER_OUTSIDE, _XAER_RMFAIL):
+                raise
+            raise ValueError(
+                f"{self.message.resource}: the connection has an open transaction, which MariaDB and MySQL can't make "
+                "a branch: enlist it before its first statement, or commit first"
+            ) from error
+        self._is_open = True
+
+    def _create_table(self) -> Steps[None]:
+        try:
+            yield from self._driver.execute(f"SELECT 1 FROM {self._table} LIMIT 0")
+        except Exception as error:
+            if error_number(error) != NO_SUCH_TABLE:
+                raise
+            create = read_statements("mysql_xa.sql")[0].replace("verdict_branches", self._table)
+            try:
+                yield from self._driver.execute(create)
+            except Exception as refused:
+                raise RuntimeError(f"a table is missing ({refused}). Have an administrator run:\n{create}") from refused
+        yield from self._driver.execute("ROLLBACK")
+
+    def _prepare(self) -> Steps[bool]:
+        if not self._is_open:
+            raise Refusal(ENDED_BY_APPLICATION, "25000")
+        # The row proves a commit. A driver that has reconnected is outside of the branch, and must not write it.
+        insert = f"""INSERT INTO {self._table} (gtrid, bqual, connection_id)
+            SELECT {self._key}, CONNECTION_ID() FROM DUAL WHERE CONNECTION_ID() = {self._connection_id}"""
+        if (yield from self._driver.execute(insert)).changed != 1:
+            raise Refusal("the connection was lost, and the branch with it", retryable=True)
+        yield from self._driver.execute(f"XA END {self._name}")
+        self.message.payload = str(self._connection_id).encode()
+        self.message.may_be_prepared = True
+        yield from self._driver.execute(f"XA PREPARE {self._name}")
+        return True
+
+    def _roll_back(self) -> Steps[None]:
+        if not self._is_open:
+            yield from self._driver.execute("ROLLBACK")
+            return
+        # It fails in a branch that a deadlock has ended.
+        with contextlib.suppress(Exception):
+            yield from self._driver.execute(f"XA END {self._name}")
+        yield from self._finish("ROLLBACK")
+
+    def _finish(self, verb: str) -> Steps[None]:
+        yield from self._driver.execute(f"XA {verb} {self._name}")
+        self._is_open = False
+
+    def _is_retryable(self, error: Exception) -> bool:
+        number = error_number(error)
+        had_deadlock = number == _XAER_RMFAIL and "ROLLBACK ONLY" in str(error)
+        return had_deadlock or number in (0, DEADLOCK, LOCK_WAIT_TIMEOUT, *_ROLLED_BACK)

@@ -1,0 +1,249 @@
+"""Outbox and inbox in each database library, beside the operator's commands.
+
+Usage: python test_events.py PATH_OF_THE_VERDICT_BINARY
+"""
+
+import asyncio
+import contextlib
+import copy
+import logging
+import random
+import re
+import sqlite3
+import unittest
+import uuid
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from types import SimpleNamespace
+
+import psycopg
+import pymysql
+import verdict
+from databases import MariaDb, Postgres, Sqlite, new_event, play
+from libraries import Library, all_libraries, for_each
+from servers import ROOT
+from verdict import Applied, Effect, Order
+from verdict._calls import run, run_async
+from verdict._event import to_headers
+
+ODD = "it's 100% \\ ? %s $1 :x 🚌"
+
+
+class Consumer:
+    """Its handler adds 1 to the balance, and then refuses the events in `refused`."""
+
+    def __init__(self, library):
+        self.library, self.name, self.applied, self.refused = library, str(uuid.uuid4()), [], []
+        window = verdict.Window(*[timedelta(microseconds=25)] * 4)
+        self.inbox = (verdict.AsyncInbox if library.is_async else verdict.Inbox)(self.name, window)
+
+    def call(self, method, *arguments):
+        def work():
+            return (yield getattr(self.inbox, method)(self.library.db, *arguments))
+
+        return self.library.locally(work())
+
+    def handle(self, db, event):
+        def work():
+            assert db is self.library.db
+            yield self.library.add(1)
+            if event in self.refused:
+                raise verdict.Refusal(f"{ODD} \0 \udcff")
+            self.applied.append(event)
+
+        return (run_async if self.library.is_async else run)(work())
+
+    def apply(self, order, *events):
+        results = []
+        for event in events:
+            results.append((yield from self.call("apply", event, order, self.handle)))
+        return results
+
+    def operate(self, command, key):
+        self.library.server.command("inbox", command, "--consumer", self.name, "--key", key)
+        return self.call("apply_released", self.handle)
+
+
+class Events(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        logging.getLogger("verdict").addHandler(logging.NullHandler())
+        cls.servers = []
+        for kind in (Postgres, MariaDb, Sqlite):
+            cls.servers.append(server := kind())
+            cls.addClassCleanup(server.stop)
+            server.command("outbox", "init", "--lanes", "3")
+        cls.postgres, cls.mariadb, cls.sqlite = cls.servers
+        cls.libraries = all_libraries(cls.postgres, cls.mariadb)
+        cls.libraries.append(Library("sqlite3", cls.sqlite, lambda: sqlite3.connect(cls.sqlite.url)))
+        cls.drivers = [each for each in cls.libraries if each.name in ("psycopg", "asyncpg", "PyMySQL", "sqlite3")]
+
+    def test_events_are_written_in_the_callers_transaction_and_the_databases_lanes(self):
+        def scenario(library):
+            kind = verdict.AsyncOutbox if library.is_async else verdict.Outbox
+            keys, xid, payload = [f"{ODD} {number}" for number in range(6)], uuid.uuid4(), bytes(range(256))
+
+            def write(*outboxes):
+                for outbox in outboxes:
+                    for key in keys:
+                        yield outbox.add(library.db, key, key=key, payload=payload, version=2**62 + 1, xid=xid)
+
+            with self.assertRaisesRegex(ValueError, "lanes is 1, but the database's outbox has 3"):
+                yield from library.locally(write(kind(3), kind(1)))
+            yield from library.locally(write(kind()))
+            rows = library.server.sql("SELECT lane, topic, payload, version, xid FROM verdict_outbox ORDER BY seq")
+            self.assertEqual(rows, [(zlib.crc32(key.encode()) % 3, key, payload, 2**62 + 1, xid.bytes) for key in keys])
+            if library.is_async:
+                with self.assertRaisesRegex(TypeError, "use verdict.AsyncOutbox"):
+                    verdict.Outbox().add(library.db, "t", key="k", payload={})
+                with self.assertRaisesRegex(TypeError, "use verdict.AsyncInbox"):
+                    verdict.Inbox("c").once(library.db, new_event())
+            else:
+                with self.assertRaisesRegex(TypeError, "use verdict.Outbox"):
+                    asyncio.run(verdict.AsyncOutbox().add(library.db, "t", key="k", payload={}))
+
+        for_each(self, self.libraries, scenario)
+
+    def test_the_pooled_connection_under_a_session_of_sqlalchemy(self):
+        def write(session):
+            verdict.Outbox().add(session.connection().connection, "t", key="k", payload={})
+
+        def scenario(library):
+            yield library.db.run_sync(write) if library.is_async else write(library.db)
+            yield library.db.commit()
+            self.assertEqual(library.server.state(), (100, 1))
+
+        for_each(self, [each for each in self.libraries if "ORM" in each.name and each.driver != "asyncpg"], scenario)
+
+    def test_a_missing_outbox_and_a_writer_that_may_not_read_the_lanes(self):
+        url, login = self.postgres.url, self.mariadb.login
+        empty = [psycopg.connect(url, dbname="shop"), pymysql.connect(**{**login, "database": "mysql"})]
+        for db in [*empty, sqlite3.connect(":memory:")]:
+            with contextlib.closing(db), self.assertRaisesRegex(RuntimeError, "verdict outbox init"):
+                verdict.Outbox().add(db, "t", key="k", payload={})
+        for server, connect in [
+            (self.postgres, lambda: psycopg.connect(url, user="writer")),
+            (self.mariadb, lambda: pymysql.connect(**{**login, "user": "writer"})),
+        ]:
+            server.reset()
+            server.sql("CREATE USER writer")
+            server.sql("GRANT INSERT ON verdict_outbox TO writer")
+            with connect() as db, self.assertWarnsRegex(RuntimeWarning, "SELECT on verdict_relay"):
+                verdict.Outbox(3).add(db, "t", key="k", payload={})
+                db.commit()
+            self.assertEqual(server.state(), (100, 1))
+
+    def test_ids_versions_offsets_effects_and_clean_up(self):
+        def scenario(library):
+            consumer = Consumer(library)
+            old, effect, parked, edge, newest = [new_event(written_at=at) for at in (899, 1, 1, 900, 1000)]
+            consumer.refused = [parked]
+            for expected, *call in [
+                (0, "clean"),
+                *[(True, "once", event) for event in (old, edge, newest)],
+                (False, "once", old),
+                *[(is_new, "newer", ODD, n) for is_new, n in [(True, 2), (False, 2), (False, 1), (True, 5)]],
+                (0, "position", ODD),
+                (True, "advance", ODD, 0, 7),
+                (False, "advance", ODD, 0, 9),
+                (True, "advance", ODD, 7, 7),
+                (True, "advance", ODD, 7, 2**62 + 1),
+                (2**62 + 1, "position", ODD),
+                (Effect.NEW, "begin_effect", effect),
+                (Applied.PARKED, "apply", parked, Order.ANY, consumer.handle),
+                (Applied.NOW, "apply", new_event(written_at=950), Order.ANY, consumer.handle),
+                (1, "clean"),
+                (Effect.INTERRUPTED, "begin_effect", effect),
+                (None, "finish_effect", effect),
+                (Effect.FINISHED, "begin_effect", effect),
+                *[(event is old, "once", event) for event in (old, edge, parked)],
+            ]:
+                self.assertEqual((yield from consumer.call(*call)), expected, call)
+            early, first = new_event("v", 2, bytes(range(256))), new_event("v", 1)
+            yield from consumer.apply(Order.VERSION, early, first)
+            self.assertEqual(consumer.applied[1:], [first, early])
+            self.assertEqual(library.server.state()[0], 103, "the refused event has changed nothing")
+
+        for_each(self, self.libraries, scenario)
+
+    def test_order_of_versions_with_redrive_and_skip(self):
+        def scenario(library):
+            consumer = Consumer(library)
+            events = [new_event(ODD, n, headers={"a": ODD}, xid=uuid.uuid4()) for n in (1, 2, 3, 5)]
+            one, two, three, five = events
+            consumer.refused = [two]
+            results = yield from consumer.apply(Order.VERSION, five, three, two, new_event(), two, one, one)
+            self.assertEqual(results, [Applied.PARKED] * 4 + [Applied.BEFORE, Applied.NOW, Applied.BEFORE])
+            self.assertEqual((yield from consumer.operate("redrive", ODD)), 0, "it is refused again")
+            consumer.refused = []
+            self.assertEqual((yield from consumer.call("apply_released", consumer.handle)), 0)
+            self.assertEqual((yield from consumer.operate("redrive", ODD)), 2)
+            self.assertEqual((yield from consumer.operate("skip", ODD)), 1)
+            self.assertEqual(list(map(vars, consumer.applied)), list(map(vars, events)))
+            self.assertEqual(library.server.state()[0], 104)
+
+        for_each(self, self.drivers, scenario)
+
+    def test_order_of_arrival(self):
+        def scenario(library):
+            consumer, other = Consumer(library), new_event("other")
+            events = [new_event() for _ in range(4)]
+            consumer.refused = events[:1]
+            results = yield from consumer.apply(Order.ARRIVAL, *events, events[1], other)
+            self.assertEqual(results, [Applied.PARKED] * 4 + [Applied.BEFORE, Applied.NOW])
+            self.assertEqual((yield from consumer.operate("skip", "k")), 3)
+            self.assertEqual(consumer.applied, [other, *events[1:]])
+
+        for_each(self, self.drivers, scenario)
+
+    def test_three_consumers_apply_shuffled_copies_in_order(self):
+        events = [new_event("k", version) for version in range(1, 21)]
+
+        def consume(original, applied, seed):
+            consumer = Consumer(library := copy.copy(original))
+            consumer.inbox, consumer.applied = type(consumer.inbox)(original.name), applied
+            yield from library.open()
+            yield from consumer.apply(Order.VERSION, *random.Random(seed).sample(events, len(events)))
+            yield from library.close()
+
+        for library in self.drivers:
+            with self.subTest(library.name), ThreadPoolExecutor(3) as pool:
+                applied = []
+                list(pool.map(play, [consume(library, applied, seed) for seed in range(3)], [library.is_async] * 3))
+                self.assertEqual(applied, events)
+
+    def test_mistakes_that_would_lose_an_event(self):
+        async def handler(db, event):
+            pass
+
+        inbox = verdict.Inbox("careless")
+        for server in self.servers:
+            with self.subTest(server.kind), contextlib.closing(server.connect()) as db:
+                with self.assertWarnsRegex(RuntimeWarning, "no open transaction"):
+                    self.assertTrue(inbox.once(db, new_event()))
+                with self.assertRaisesRegex(ValueError, "no open transaction"):
+                    inbox.apply(db, new_event(), Order.ANY, print)
+                with self.assertRaisesRegex(ValueError, "Window"):
+                    inbox.clean(db)
+                db.cursor().execute("BEGIN")
+                with self.assertRaisesRegex(TypeError, "AsyncInbox"):
+                    inbox.apply(db, new_event(), Order.ANY, handler)
+        with psycopg.connect(self.postgres.url) as db, db.pipeline():
+            self.assertEqual([inbox.once(db, event) for event in [new_event()] * 2], [True, False])
+        with self.mariadb.connect() as db, self.assertRaisesRegex(ValueError, "256 characters"):
+            verdict.Outbox().add(db, "t", key="k" * 256, payload={})
+
+    def test_the_examples_of_the_readme(self):
+        section = (ROOT / "sdk/python/README.md").read_text().split("\n## Events\n")[1].split("\n## ")[0]
+        message = SimpleNamespace(headers=to_headers(new_event("7", 1)), data=b'{"points": 3}')
+        self.postgres.reset()
+        with self.postgres.connect() as db:
+            db.execute("CREATE TABLE trips AS SELECT 7 id, 1 free; CREATE TABLE wallets AS SELECT 7 id, 0 points")
+            source = "".join(re.findall(r"```python\n(.*?)```", section, re.S))
+            exec(source * 2, {"verdict": verdict, "db": db, "message": message})
+        self.assertEqual((self.postgres.value("SELECT points FROM wallets"), self.postgres.state()[1]), (53, 2))
+
+
+if __name__ == "__main__":
+    unittest.main()

@@ -1,0 +1,70 @@
+"""The installed package: its pytest fixtures, and the oldest dependencies that it allows.
+
+Usage: python test_package.py PATH_OF_THE_VERDICT_BINARY
+"""
+
+import os
+import re
+import socket
+import subprocess
+import sys
+import tempfile
+import unittest
+from pathlib import Path
+from unittest import mock
+
+from servers import BINARY, ROOT
+from verdict.testing import Node
+
+OLDEST = """
+def test_oldest(verdict_node):
+    import google.protobuf, grpc
+    assert (grpc.__version__, google.protobuf.__version__) == ("{grpcio}.0", "{protobuf}.0")
+    with verdict.Client() as client, pytest.raises(verdict.Refused, match="resource"), client.atomic() as order:
+        order.add("missing", "")
+"""
+
+
+class Package(unittest.TestCase):
+    def run_pytest(self, more="", **variables):
+        """Runs the README's test."""
+        readme = (ROOT / "sdk/python/README.md").read_text()
+        source = re.search(r"## Test your application\n.*?```python\n(.*?)```", readme, re.S)[1]
+        with tempfile.TemporaryDirectory() as folder:
+            Path(folder, "test_it.py").write_text(source + more)
+            variables = {**os.environ, "VERDICT_BINARY": str(BINARY), **variables}
+            command = [sys.executable, "-m", "pytest", "-q", f"--basetemp={folder}/tmp"]
+            ran = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True)
+        self.assertEqual(ran.returncode, 0, ran.stdout + ran.stderr)
+
+    def test_the_fixtures_ignore_the_developers_own_cluster(self):
+        self.run_pytest(VERDICT_CA="missing.pem", VERDICT_SERVER_NAME="nodes.shop", VERDICT_NODE="7")
+
+    def test_p26_the_oldest_protobuf_and_grpcio(self):
+        oldest = dict(re.findall(r'"(grpcio|protobuf)>=([\d.]+)"', (ROOT / "sdk/python/pyproject.toml").read_text()))
+        with tempfile.TemporaryDirectory() as folder:
+            install = [sys.executable, "-m", "pip", "install", "-qq", "--no-deps", "--no-compile", "--target", folder]
+            subprocess.run([*install, *map("==".join, oldest.items())], check=True)
+            self.run_pytest(OLDEST.format(**oldest), PYTHONPATH=folder)
+
+    def test_a_node_leaves_nothing_behind(self):
+        with Node(binary=BINARY) as node, node.client() as client:
+            self.assertTrue(client.transaction().commit())
+        self.assertIsNotNone(node._processes[-1].poll())
+        self.assertFalse(node._folder.exists())
+
+    def test_a_node_whose_port_is_taken_chooses_another(self):
+        with socket.create_server(("127.0.0.1", 0)) as taken:
+            probes = [taken.dup(), socket.create_server(("127.0.0.1", 0))]
+            with mock.patch("socket.create_server", side_effect=probes), Node(binary=BINARY) as node:
+                self.assertNotEqual(node.address, f"127.0.0.1:{taken.getsockname()[1]}")
+
+    def test_a_node_that_cannot_start_reports_why(self):
+        with self.assertRaisesRegex(RuntimeError, "nonsense"):
+            Node(binary=BINARY, config="[nonsense]")
+        with self.assertRaisesRegex(FileNotFoundError, "VERDICT_BINARY"):
+            Node(binary="no-such-verdict")
+
+
+if __name__ == "__main__":
+    unittest.main()

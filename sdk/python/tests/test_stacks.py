@@ -1,0 +1,316 @@
+"""Transactions in each database library, on PostgreSQL and MariaDB, and the recipes of stacks.md.
+
+Usage: python test_stacks.py PATH_OF_THE_VERDICT_BINARY
+"""
+
+import ast
+import asyncio
+import contextlib
+import logging
+import re
+import sqlite3
+import unittest
+from unittest import mock
+
+import asyncpg
+import psycopg
+import psycopg2
+import pymysql
+import sqlalchemy
+import verdict
+from databases import MariaDb, Postgres, new_event, play
+from django.db import connection, connections, models, transaction
+from libraries import all_libraries, engine_for, for_each
+from servers import BINARY, ROOT, wait_for
+from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import AsyncSession
+from verdict._api import message
+from verdict._calls import run, with_block
+from verdict.testing import Node
+
+PAY = "UPDATE account SET balance = balance - 5 WHERE id = 1"
+
+
+class Account(orm.declarative_base()):
+    __tablename__ = "account"
+    id = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)
+    balance = sqlalchemy.Column(sqlalchemy.Integer)
+
+
+def reserve(db, branch):
+    if branch.payload == b"taken":
+        raise verdict.Refusal("the seat is taken", "SOLD_OUT")
+
+
+def lose_reply_to_commit(client):
+    original = client._calls.call
+
+    def call(service, name, *arguments, **options):
+        reply = yield from original(service, name, *arguments, **options)
+        if name == "Commit":
+            raise verdict.Unknown("the reply is lost")
+        return reply
+
+    return mock.patch.object(client._calls, "call", call)
+
+
+class Stacks(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.addClassCleanup((stack := contextlib.ExitStack()).close)
+        for name, kind in [("postgres", Postgres), ("mariadb", MariaDb)]:
+            setattr(cls, name, server := kind())
+            stack.callback(server.stop)
+            server.command("outbox", "init")
+        resources = {"bank": cls.postgres.url, "shop": cls.mariadb.url, "seats": "stream"}
+        cls.node = stack.enter_context(Node(resources, binary=BINARY))
+        cls.client = stack.enter_context(cls.node.client())
+        seats = verdict.BranchTable(cls.postgres.url, reserve, lambda *_: None, lambda *_: None)
+        stack.callback(seats.close)
+        stack.enter_context(verdict.Participants(cls.client, {"seats": seats})).attach()
+        cls.libraries = all_libraries(cls.postgres, cls.mariadb)
+        stack.callback(connections.close_all)
+
+    def setUp(self):
+        self.postgres.reset()
+        self.mariadb.reset()
+
+    def for_each(self, scenario):
+        def with_client(library):
+            client = self.node.async_client() if library.is_async else self.node.client()
+            return with_block(client, lambda _: scenario(library, client))
+
+        for_each(self, self.libraries, with_client)
+
+    def wait_until_ended(self, order):
+        wait_for("the transaction has ended", lambda: self.client.get(order.xid).state == "ENDED")
+        status = run(self.client._calls.call("Operator", "ClusterStatus", message("ClusterStatusRequest")()))
+        self.assertEqual(status.heuristic, 0, "the evidence agrees with the decision")
+
+    def test_work_and_events_follow_the_outcome(self):
+        def scenario(library, client):
+            server, outbox = library.server, verdict.AsyncOutbox() if library.is_async else verdict.Outbox()
+
+            def buy(seat, price):
+                def work(order):
+                    yield order.enlist_database(server.resource, library.db)
+                    order.add("seats", seat)
+                    yield outbox.add(library.db, "bought", key="1", payload={})
+                    yield library.add(-price)
+
+                return with_block(client.atomic(), work)
+
+            def fail_locally():
+                yield library.add(1)
+                raise ZeroDivisionError
+
+            yield from buy("free", 5)
+            self.assertEqual(server.state(), (95, 1))
+            with self.assertRaises(ZeroDivisionError):
+                yield from library.locally(fail_locally())
+            with self.assertRaises(verdict.Aborted) as aborted:
+                yield from buy("taken", 5)
+            self.assertEqual(aborted.exception.decision.source_code, "SOLD_OUT")
+            with self.assertRaisesRegex(Exception, "(?i)constraint"):
+                yield from buy("free", 500)
+            yield from buy("free", 5)
+            self.assertEqual((server.state(), server.count_prepared()), ((90, 2), 0))
+
+        self.for_each(scenario)
+        self.assertNotIn("no transaction in progress", (self.postgres.folder / "postgres.log").read_text())
+
+    def test_the_cluster_settles_after_an_unknown_outcome(self):
+        orders = []
+
+        def scenario(library, client):
+            order = client.transaction()
+            orders.append((order, library.server))
+            yield order.enlist_database(library.server.resource, library.db)
+            yield library.execute(f"INSERT INTO sale VALUES ('{order.xid}')")
+            with lose_reply_to_commit(client), self.assertRaises(verdict.Unknown):
+                yield order.commit()
+            if not library.name.startswith("PyMySQL"):
+                yield library.execute("SELECT * FROM account")
+            self.assertTrue((yield order.commit()))
+
+        for server in (self.postgres, self.mariadb):
+            server.sql("CREATE TABLE sale (xid text)")
+        with self.assertNoLogs("verdict", logging.WARNING):
+            self.for_each(scenario)
+        for order, server in orders:
+            self.wait_until_ended(order)
+            self.assertEqual(server.value(f"SELECT count(*) FROM sale WHERE xid = '{order.xid}'"), 1)
+
+    def test_xa_with_a_connection_that_breaks_after_each_statement(self):
+        for last, outcome in [("INSERT", False), ("XA END", False), ("XA PREPARE", False), ("XA COMMIT", True)]:
+
+            class Cursor(pymysql.cursors.Cursor):
+                def execute(self, query, args=None, last=last):
+                    super().execute(query, args)
+                    if query.startswith(last):
+                        self.connection._force_close()
+                        raise pymysql.OperationalError(2013, "lost")
+
+            with self.subTest(last), self.mariadb.connect() as shop, self.postgres.connect() as bank:
+                order = self.client.transaction()
+                for name, db in [("bank", bank), ("shop", shop)]:
+                    order.enlist_database(name, db)
+                    db.cursor().execute(PAY)
+                shop.cursorclass = Cursor
+                self.assertEqual(bool(order.commit()), outcome)
+                self.wait_until_ended(order)
+                for server in (self.postgres, self.mariadb):
+                    self.assertEqual((server.state()[0], server.count_prepared()), (95 if outcome else 100, 0))
+
+    def test_xa_refuses_what_it_cannot_keep(self):
+        with pymysql.connect(**self.mariadb.login) as db:
+            db.cursor().execute(PAY)
+            with self.assertRaisesRegex(ValueError, "before its first statement"):
+                self.client.transaction().enlist_database("shop", db)
+            db.commit()
+            self.assertEqual(self.mariadb.state(), (95, 0), "the open transaction is untouched")
+            self.mariadb.sql("SET GLOBAL innodb_flush_log_at_trx_commit = 2")
+            try:
+                with self.assertRaisesRegex(ValueError, "innodb_flush_log_at_trx_commit is 2"):
+                    self.client.transaction().enlist_database("shop", db)
+            finally:
+                self.mariadb.sql("SET GLOBAL innodb_flush_log_at_trx_commit = 1")
+            with self.assertRaisesRegex(verdict.Aborted, "connection was lost"), self.client.atomic() as order:
+                order.enlist_database("shop", db)
+                db.close()
+                db.connect()
+        self.mariadb.sql("CREATE DATABASE `new?%`")
+        with pymysql.connect(**{**self.mariadb.login, "database": "new?%"}) as db:
+            (order := self.client.transaction()).enlist_database("shop", db)
+            order.rollback()
+        self.assertEqual(self.mariadb.sql("SHOW TABLES FROM `new?%`"), [("verdict_branches",)])
+
+    def test_the_orm_fails_at_flush_or_ends_the_transaction(self):
+        for server, driver, code in [(self.postgres, "psycopg", "23514"), (self.mariadb, "pymysql", "4025")]:
+            self.addCleanup((engine := engine_for(server, driver)).dispose)
+            with self.subTest(driver), orm.Session(engine) as db:
+                with self.assertRaises(verdict.Aborted) as aborted, self.client.atomic() as order:
+                    order.enlist_database(server.resource, db)
+                    db.get(Account, 1).balance -= 5000
+                self.assertIn(code, aborted.exception.decision.source_code)
+                with self.assertWarns(verdict.UncheckedAbortWarning):
+                    with self.client.transaction() as order:
+                        order.enlist_database(server.resource, db)
+                        db.get(Account, 1).balance -= 5000
+                    del order
+                for end in (db.rollback, db.close):
+                    with self.assertRaisesRegex(verdict.Aborted, "ended the tr"), self.client.atomic() as order:
+                        order.enlist_database(server.resource, db)
+                        db.execute(sqlalchemy.text(PAY))
+                        end()
+                if driver == "pymysql":
+                    with self.assertRaisesRegex(RuntimeError, "by itself"), self.client.atomic() as order:
+                        order.enlist_database("shop", db)
+                        db.execute(sqlalchemy.text(PAY))
+                        db.commit()
+                db.get(Account, 1).balance -= 1
+                db.commit()
+                self.assertEqual(server.state(), (99, 0))
+
+    def test_hooks_of_django_run_only_after_a_commit(self):
+        def buy(server, alias, is_outer, is_raw, seat):
+            db, seen = connections[alias], []
+            server.reset()
+            db.ensure_connection()
+            with transaction.atomic(alias) if is_outer else contextlib.nullcontext():
+                with contextlib.suppress(verdict.Aborted), self.client.atomic() as order:
+                    order.enlist_database(server.resource, db.connection if is_raw else db)
+                    order.add("seats", seat)
+                    with transaction.atomic(alias):
+                        db.cursor().execute(PAY)
+                        transaction.on_commit(lambda: seen.append(server.state()[0]), alias)
+                    transaction.set_rollback(seat == "doomed", alias)
+            self.assertTrue(db.get_autocommit())
+            return seen, server.state()[0]
+
+        for place in [(self.postgres, "default"), (self.mariadb, "shop")]:
+            for form in [(False, False), (True, False), (True, True)]:
+                with self.subTest(place[1], form=form):
+                    ends = [buy(*place, *form, seat) for seat in ("taken", "doomed", "free")]
+                    self.assertEqual(ends, [([], 100), ([], 100), ([95], 95)])
+        order, hook = self.client.transaction(), mock.Mock()
+        order.enlist_database("bank", connection)
+        transaction.on_commit(hook)
+        with lose_reply_to_commit(self.client), self.assertRaises(verdict.Unknown):
+            order.commit()
+        hook.assert_not_called()
+        self.assertTrue(order.commit() and order.commit())
+        hook.assert_called_once()
+
+    def test_what_cannot_be_enlisted_raises_at_once(self):
+        def scenario(library):
+            if library.is_async:
+                with self.assertRaisesRegex(TypeError, "use verdict.AsyncClient"):
+                    self.client.transaction().enlist_database("bank", library.db)
+            else:
+                with self.assertRaisesRegex(TypeError, "use verdict.Client"):
+                    asyncio.run(self.node.async_client().transaction().enlist_database("bank", library.db))
+            yield from ()
+
+        for_each(self, self.libraries, scenario)
+        engine, order = engine_for(self.postgres, "psycopg"), self.client.transaction()
+        self.addCleanup(engine.dispose)
+        with self.postgres.connect() as db, contextlib.closing(sqlite3.connect(":memory:")) as lite:
+            for wrong in (self.postgres.url, engine, db.cursor(), lite, None, orm.sessionmaker(engine)):
+                with self.assertRaisesRegex(TypeError, "psycopg 3 or 2"):
+                    order.enlist_database("bank", wrong)
+            with orm.Session(engine, binds={Account: engine_for(self.mariadb, "pymysql")}) as several:
+                with self.assertWarnsRegex(RuntimeWarning, "several engines"), self.client.atomic() as other:
+                    other.enlist_database("bank", several)
+            order.enlist_database("bank", db)
+            with self.assertRaisesRegex(ValueError, "already enlisted"):
+                order.enlist_database("bank", db)
+            order.rollback()
+            with self.assertRaisesRegex(ValueError, "new transaction"):
+                order.enlist_database("bank", db)
+
+    def test_the_transfer_of_the_readme(self):
+        readme = (ROOT / "sdk/python/README.md").read_text()
+        source = re.search(r"## Your own database sessions\n.*?```python\n(.*?)```", readme, re.S)[1]
+        self.addCleanup((engine := engine_for(self.mariadb, "pymysql")).dispose)
+        exec(source, {"BANK": self.postgres.url, "shop_engine": engine, "client": self.client, "Account": Account})
+        self.assertEqual((self.postgres.state()[0], self.mariadb.state()[0]), (95, 105))
+
+    def test_recipes(self):
+        class DjangoAccount(models.Model):
+            balance = models.IntegerField()
+
+            class Meta:
+                app_label, db_table = "bank", "account"
+
+        def cook(name, source, is_async):
+            names = {module.__name__: module for module in (asyncpg, contextlib, psycopg, psycopg2, pymysql)}
+            names.update(URL=self.postgres.url, LOGIN=self.mariadb.login, event=new_event(), send_receipt=receipt)
+            names.update(Session=orm.Session, AsyncSession=AsyncSession, text=sqlalchemy.text, F=models.F)
+            names.update(
+                connection=connection,
+                transaction=transaction,
+                Account=DjangoAccount if name == "Django" else Account,
+                engine=engine_for(self.postgres, "asyncpg" if is_async else "psycopg"),
+                client=self.node.async_client() if is_async else self.node.client(),
+                outbox=verdict.AsyncOutbox() if is_async else verdict.Outbox(),
+                inbox=(verdict.AsyncInbox if is_async else verdict.Inbox)("recipes"),
+            )
+            for _ in range(2):
+                yield eval(compile(source, name, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
+            yield names["client"].close()
+            yield names["engine"].dispose()
+
+        receipt = mock.Mock()
+        recipes = re.findall(r"## ([^\n]+)\n\n```python\n(.*?)```", (ROOT / "sdk/python/stacks.md").read_text(), re.S)
+        self.assertEqual(len(recipes), 8)
+        for name, source in recipes:
+            with self.subTest(name):
+                (server := self.mariadb if name == "PyMySQL" else self.postgres).reset()
+                play(cook(name, source, "await" in source), "await" in source)
+                self.assertEqual(server.state(), (140, 2), "charged twice, and the event is applied once")
+        self.assertEqual(receipt.call_count, 2)
+
+
+if __name__ == "__main__":
+    unittest.main()
