@@ -1,9 +1,12 @@
 /** The messages of Verdict's gRPC API, from the descriptors in verdict.binpb. */
 
+import { isUtf8 } from "node:buffer";
 import { randomBytes } from "node:crypto";
 import { readFileSync } from "node:fs";
 import type { Metadata, MethodDefinition, ServiceDefinition } from "@grpc/grpc-js";
 import { loadFileDescriptorSetFromBuffer } from "@grpc/proto-loader";
+import { parseJson, writeJson } from "./json.js";
+import { wellFormed } from "./report.js";
 
 // Numbers are exact up to 2^53. Times, terms and log indexes stay below that.
 const OPTIONS = { longs: Number, enums: String, defaults: true };
@@ -47,6 +50,8 @@ function withCamelCase(definition: MethodDefinition<unknown, unknown>): MethodDe
 }
 
 function renameFields(value: unknown, rename: (name: string) => string): unknown {
+  // A node cannot decode a message with invalid UTF-8.
+  if (typeof value === "string") return wellFormed(value);
   if (Array.isArray(value)) return value.map((item) => renameFields(item, rename));
   if (typeof value !== "object" || value === null || value instanceof Uint8Array) return value;
   return Object.fromEntries(Object.entries(value).map(([name, field]) => [rename(name), renameFields(field, rename)]));
@@ -92,6 +97,7 @@ export interface TransactionStatus {
   branches: { number: number; resource: string; vote: string; settlement: string; lastError: string }[];
   credentials: { number: number; credential: Buffer }[];
   results: { number: number; value: Buffer }[];
+  resultsDropped?: boolean;
 }
 
 /** The outcome of a transaction, with the reason for an abort. */
@@ -103,6 +109,8 @@ export interface Decision {
   reason: string;
   /** Why it was aborted, for programs: `REFUSED`, `DEADLINE` and others. */
   code: string;
+  /** The code of the participant that refused, such as `SOLD_OUT` or a SQLSTATE. Missing if it sent none. */
+  sourceCode?: string;
   /** Whether the same action may succeed in a new transaction. */
   retryable: boolean;
 }
@@ -119,6 +127,10 @@ export interface Status {
   branches: BranchStatus[];
   /** What the steps of a saga have returned, by their numbers. */
   results: Map<number, unknown>;
+  /** The same results as exact bytes. The client always sets it. */
+  rawResults?: Map<number, Buffer>;
+  /** Whether there were results that the cluster no longer keeps. The client always sets it. */
+  resultsDropped?: boolean;
 }
 
 /** A branch of a transaction. */
@@ -140,29 +152,37 @@ export interface ErrorDetail {
 
 /** @internal */
 export function readDecision({ outcome, reason }: Pick<TransactionStatus, "outcome" | "reason">): Decision {
-  const { text = "", code = "", retryable = false } = reason ?? {};
-  return { committed: outcome === "COMMITTED", outcome: outcome as Outcome, reason: text, code, retryable };
+  const { text = "", code = "", sourceCode = "", retryable = false } = reason ?? {};
+  const committed = outcome === "COMMITTED";
+  return { committed, outcome: outcome as Outcome, reason: text, code, ...(sourceCode && { sourceCode }), retryable };
 }
 
 /** @internal */
 export function readStatus(reply: TransactionStatus): Status {
-  const { state, saga, ageMs } = reply;
+  const { state, saga, ageMs, resultsDropped = false } = reply;
   const branches = reply.branches.map(({ number, resource, settlement, lastError }) => ({
     number,
     resource,
     ...(settlement !== "SETTLEMENT_UNSPECIFIED" && { settlement: settlement as Settlement }),
     lastError,
   }));
-  const results = new Map(reply.results.map(({ number, value }) => [number, readResult(value)]));
+  const results = readResults(reply.results);
   const decision = reply.outcome === "OUTCOME_UNSPECIFIED" ? undefined : readDecision(reply);
-  return { xid: xidText(reply.xid), state, ...(decision && { decision }), saga, ageMs, branches, results };
+  return { xid: xidText(reply.xid), state, ...(decision && { decision }), saga, ageMs, branches, ...results, resultsDropped };
+}
+
+export function readResults(steps: TransactionStatus["results"]): Pick<Status, "results" | "rawResults"> {
+  return {
+    results: new Map(steps.map(({ number, value }) => [number, readResult(value)])),
+    rawResults: new Map(steps.map(({ number, value }) => [number, value])),
+  };
 }
 
 /** A step's result, which is JSON unless the participant decides otherwise. */
 export function readResult(value: Buffer): unknown {
   if (value.length === 0) return undefined;
   try {
-    return JSON.parse(value.toString());
+    return isUtf8(value) ? parseJson(value.toString()) : value;
   } catch {
     return value;
   }
@@ -249,5 +269,5 @@ export function payloadBytes(payload: Uint8Array | string): Buffer {
 
 /** Bytes as they are, anything else as JSON. */
 export function jsonBytes(payload: unknown): Buffer {
-  return payload instanceof Uint8Array ? Buffer.from(payload) : Buffer.from(JSON.stringify(payload ?? null));
+  return payload instanceof Uint8Array ? Buffer.from(payload) : Buffer.from(writeJson(payload ?? null));
 }

@@ -1,5 +1,5 @@
 /**
- * A branch table in PostgreSQL or SQLite: makes a service with such a database a participant.
+ * A branch table in PostgreSQL, MariaDB, MySQL or SQLite: makes a service with such a database a participant.
  *
  * The table `verdict_branch` records the state of each branch, in the local transaction in which the service works. So either
  * both are durable or neither is. Nothing is answered before the commit. Several processes can serve one resource with the
@@ -7,15 +7,20 @@
  */
 
 import { setTimeout as sleep } from "node:timers/promises";
-import { jsonBytes, readResult, xidBytes } from "./api.js";
+import { jsonBytes, readResult, readResults, xidBytes } from "./api.js";
+import { type MysqlConnection, isSqlite, kindOf } from "./driver.js";
+import { type MysqlPool, type MysqlPoolConnection, type PostgresPool, isMysqlPool, isPostgresPool } from "./lease.js";
 import type {
   BranchCall, BranchId, OnePhaseCall, OnePhaseReply, Participant, PrepareCall, PrepareReply, SettleReply, StepContext,
 } from "./participant.js";
-import type { Pool, Queryable } from "./postgres.js";
-import { type Fence, type Reply, type Request, type WorkResult, admit, afterWork, plan } from "./rules.js";
+import type { Pool, PoolConnection, Queryable } from "./postgres.js";
+import { type Fence, type Reply, type Request, type Row, type WorkResult, admit, afterWork, plan } from "./rules.js";
+import { RunningCalls } from "./running-calls.js";
+import { MysqlStore } from "./store-mysql.js";
 import { PostgresStore } from "./store-postgres.js";
 import { type SqliteDatabase, SqliteStore } from "./store-sqlite.js";
-import { type LockedBranch, PURGE_BATCH, type Store, type Work, reasonOf, wait } from "./store.js";
+import { type LockedBranch, PURGE_BATCH, type Store, reasonOf } from "./store.js";
+import { type Work, wait } from "./work.js";
 
 /** Thrown by a service's function to refuse a branch for a business reason. */
 export class Refusal extends Error {
@@ -31,11 +36,11 @@ export class Refusal extends Error {
   }
 }
 
-/** What a function of a service returns: a promise with PostgreSQL. With SQLite, the functions are synchronous. */
-export type HandlerResult<Database, Value> = Database extends Queryable ? Promise<Value> : Value;
+/** What a function of a service returns: a promise. With SQLite, the functions are synchronous. */
+export type HandlerResult<Database, Value> = Database extends Queryable | MysqlConnection ? Promise<Value> : Value;
 
 /**
- * A service's code. Each function works in the local transaction `db`, and must neither begin nor end one. It may run again,
+ * A service's code. Each function works in the local transaction `db`, and must not end it. It may run again,
  * because the database may abort its transaction.
  */
 export interface BranchHandler<Database = Queryable> {
@@ -66,10 +71,24 @@ export interface StepCall<Input> {
   key: string;
   /** The results of the steps before it, by their numbers. Empty in `undo` and `confirm`. */
   results: Map<number, unknown>;
+  /** In `undo` and `confirm`: what `run` has returned, such as the id of the charge to refund. */
+  result?: unknown;
+  /** The exact bytes of `input`. */
+  rawInput?: Buffer;
+  /** The exact bytes of `results`. */
+  rawResults?: Map<number, Buffer>;
+  /** The exact bytes of `result`. */
+  rawResult?: Buffer;
 }
 
 // eslint-disable-next-line @typescript-eslint/no-explicit-any
 type Handler = BranchHandler<any> | StepHandler<any, any>;
+
+/** The missing function lets TypeScript infer the parameters of `confirm`, which both kinds have. */
+type EitherHandler<Database> =
+  | (BranchHandler<Database> & { run?: undefined })
+  // eslint-disable-next-line @typescript-eslint/no-explicit-any
+  | (StepHandler<any, Database> & { reserve?: undefined });
 
 const MAX_RESULT = 1024;
 const MAX_RETRIES = 10;
@@ -81,6 +100,7 @@ const HOUR_MS = 3_600_000;
 export class BranchTable implements Participant {
   #seen: Fence = { incarnation: 0, term: 0, horizonMs: 0 };
   #purgeAtMs = 0;
+  readonly #running = new RunningCalls();
 
   private constructor(
     private readonly store: Store,
@@ -88,18 +108,25 @@ export class BranchTable implements Participant {
   ) {}
 
   /**
-   * Opens the branch table of a database, and creates its tables if they are missing. Throws if the settings of the database do
-   * not make a commit durable. `database` is a pool of `pg`, or a connection of `better-sqlite3`, which the service may also use.
+   * Opens the branch table of a database, and creates or migrates its tables. Throws if the settings of the database do
+   * not make a commit durable. `database` is a pool of `pg` or `mysql2`, or a connection of `better-sqlite3`, which the service
+   * may also use.
    */
+  static async open<Connection extends PoolConnection>(
+    database: PostgresPool<Connection>, handler: EitherHandler<Connection>,
+  ): Promise<BranchTable>;
+  static async open<Connection extends MysqlPoolConnection>(
+    database: MysqlPool<Connection>, handler: EitherHandler<Connection>,
+  ): Promise<BranchTable>;
+  static async open<Database extends SqliteDatabase>(database: Database, handler: EitherHandler<Database>): Promise<BranchTable>;
   // eslint-disable-next-line @typescript-eslint/no-explicit-any
   static async open(database: Pool, handler: BranchHandler | StepHandler<any>): Promise<BranchTable>;
   static async open<Database extends SqliteDatabase>(
     // eslint-disable-next-line @typescript-eslint/no-explicit-any
     database: Database, handler: BranchHandler<Database> | StepHandler<any, Database>,
   ): Promise<BranchTable>;
-  static async open(database: Pool | SqliteDatabase, handler: Handler): Promise<BranchTable> {
-    const store = "connect" in database ? await PostgresStore.open(database) : new SqliteStore(database);
-    return new BranchTable(store, handler);
+  static async open(database: unknown, handler: Handler): Promise<BranchTable> {
+    return new BranchTable(await openStore(database), handler);
   }
 
   prepare(call: PrepareCall): Promise<PrepareReply> {
@@ -122,8 +149,12 @@ export class BranchTable implements Participant {
     return this.store.inDoubt(MAX_IN_DOUBT);
   }
 
-  /** Runs a call, with retries after deadlocks. After `voteTimeoutMs` nothing needs to be reserved any more. */
   async #run(request: Request, voteTimeoutMs = 0): Promise<Reply> {
+    return this.#running.join(request, () => this.#retry(request, voteTimeoutMs));
+  }
+
+  /** Runs a call, with retries after deadlocks. After `voteTimeoutMs` nothing needs to be reserved any more. */
+  async #retry(request: Request, voteTimeoutMs: number): Promise<Reply> {
     const by = voteTimeoutMs > 0 ? performance.now() + voteTimeoutMs : Infinity;
     let work: WorkResult | undefined;
     for (let retries = 0; ; ) {
@@ -133,15 +164,16 @@ export class BranchTable implements Participant {
         this.#purge();
         return reply;
       } catch (error) {
+        const cause = driverErrorOf(error);
         if (error instanceof WithoutEffect) {
           work = error.work;
         } else if (error instanceof NewStamp) {
           await this.store.saveStamp(request.call.stamp);
-        } else if (this.store.isConflict(error) && retries < MAX_RETRIES && isInTime) {
+        } else if (this.store.isConflict(cause) && retries < MAX_RETRIES && isInTime) {
           retries += 1;
           await sleep(Math.min(2 ** retries, 100) * (0.5 + Math.random()));
         } else {
-          const reason = this.store.refusalOf(error);
+          const reason = this.store.refusalOf(cause);
           if (!reason || work || !isInTime || !isRefusable(request, reason.retryable)) throw error;
           // The next attempt records this refusal if the branch is still unknown.
           [work, retries] = [{ vote: "REFUSED", reason }, 0];
@@ -184,7 +216,7 @@ export class BranchTable implements Participant {
       todo = afterWork(request, result);
     }
     if (!todo.row) throw new Unchanged(todo.reply as Reply);
-    if (todo.run) yield* this.#finish(locked.db, todo.run, call.branch, (locked.row ?? call).payload ?? Buffer.alloc(0));
+    if (todo.run) yield* this.#finish(locked.db, todo.run, call.branch, locked.row ?? { ...todo.row, payload: call.payload });
     yield* wait(locked.save(todo.row, bornAtMs < fence.horizonMs ? fence.horizonMs + HOUR_MS : bornAtMs));
     return todo.reply as Reply;
   }
@@ -194,7 +226,7 @@ export class BranchTable implements Participant {
     const { handler } = this;
     try {
       if (!("run" in handler)) {
-        const vote = (yield* wait(handler.reserve(db, branch, payload))) ?? "PREPARED";
+        const vote = (yield* wait(handler.reserve(db, branch, payload))) === "READ_ONLY" ? "READ_ONLY" : "PREPARED";
         return { vote, result: Buffer.alloc(0), noConfirm: false };
       }
       const value = yield* wait(handler.run(db, stepCall(branch, payload, step)));
@@ -207,10 +239,11 @@ export class BranchTable implements Participant {
     }
   }
 
-  *#finish(db: unknown, what: "confirm" | "cancel", branch: BranchId, payload: Buffer): Work<void> {
+  *#finish(db: unknown, what: "confirm" | "cancel", branch: BranchId, row: Row): Work<void> {
+    const { payload = Buffer.alloc(0), result = Buffer.alloc(0) } = row;
     const { handler } = this;
     if (!("run" in handler)) return yield* wait(handler[what](db, branch, payload));
-    const call = stepCall(branch, payload, null);
+    const call = { ...stepCall(branch, payload, null), result: readResult(result), rawResult: result };
     return yield* wait(what === "cancel" ? handler.undo(db, call) : handler.confirm?.(db, call));
   }
 
@@ -252,6 +285,18 @@ function isRefusable(request: Request, isTemporary: boolean): boolean {
 }
 
 function stepCall(branch: BranchId, payload: Buffer, step: StepContext | null): StepCall<unknown> {
-  const results = new Map((step?.results ?? []).map(({ number, value }) => [number, readResult(value)]));
-  return { branch, input: readResult(payload), key: `${branch.xid}/${branch.number}`, results };
+  const key = `${branch.xid}/${branch.number}`;
+  return { branch, input: readResult(payload), rawInput: payload, key, ...readResults(step?.results ?? []) };
+}
+
+async function openStore(database: unknown): Promise<Store> {
+  if (isMysqlPool(database)) return MysqlStore.open(database);
+  if (isPostgresPool(database)) return PostgresStore.open(database);
+  if (isSqlite(database)) return new SqliteStore(database);
+  throw new TypeError(`a branch table needs a pool of pg or mysql2, or a Database of better-sqlite3, not ${kindOf(database)}`);
+}
+
+/** Drizzle wraps the driver's error in one that has the query and its parameters. */
+function driverErrorOf(error: unknown): unknown {
+  return error instanceof Error && "query" in error && "params" in error ? (error.cause ?? error) : error;
 }

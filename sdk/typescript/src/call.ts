@@ -78,6 +78,13 @@ export interface ConnectionOptions {
   token?: string;
   /** How long a call is repeated. Default: 10,000 ms. */
   deadlineMs?: number;
+  /** Connect through the proxy in `grpc_proxy`, `https_proxy` or `http_proxy`, except for `no_proxy`. Default: false. */
+  useProxy?: boolean;
+  /**
+   * Take neither TLS nor a token from the environment.
+   * @internal
+   */
+  ignoreEnvironment?: boolean;
 }
 
 /** An error of a single attempt. */
@@ -125,8 +132,9 @@ export class Caller {
     this.#nodes = nodes;
     this.#preferred = start;
     this.deadlineMs = options.deadlineMs ?? 10_000;
-    this.#token = options.token ?? (process.env.VERDICT_TOKEN || undefined);
-    const tls = options.tls ?? tlsFromEnvironment();
+    const env = options.ignoreEnvironment ? {} : process.env;
+    this.#token = options.token ?? (env.VERDICT_TOKEN || undefined);
+    const tls = options.tls ?? tlsFromEnvironment(env);
     this.#credentials = tls ? loadTls(tls) : grpc.credentials.createInsecure();
     this.#options = {
       // A dead connection is noticed after 4 seconds.
@@ -134,6 +142,7 @@ export class Caller {
       "grpc.keepalive_timeout_ms": 2000,
       "grpc.initial_reconnect_backoff_ms": 100,
       "grpc.max_reconnect_backoff_ms": 1000,
+      "grpc.enable_http_proxy": options.useProxy ? 1 : 0,
       ...(tls && { "grpc.ssl_target_name_override": tls.serverName }),
     };
   }
@@ -306,8 +315,8 @@ export function isRetry(next: Retry | RefusalCode): next is Retry {
   return next.startsWith("RETRY_");
 }
 
-function tlsFromEnvironment(): Tls | undefined {
-  const { VERDICT_CA: ca, VERDICT_CERT: cert, VERDICT_KEY: key, VERDICT_SERVER_NAME: serverName } = process.env;
+function tlsFromEnvironment(env: NodeJS.ProcessEnv): Tls | undefined {
+  const { VERDICT_CA: ca, VERDICT_CERT: cert, VERDICT_KEY: key, VERDICT_SERVER_NAME: serverName } = env;
   if (!ca && !cert && !key && !serverName) return undefined;
   if (!ca || !serverName) throw new TypeError("TLS needs both VERDICT_CA and VERDICT_SERVER_NAME");
   return { ca, cert, key, serverName };

@@ -1,11 +1,13 @@
 /** The client of a cluster. */
 
 import { randomBytes } from "node:crypto";
+import { Aborted } from "./aborted.js";
 import {
   type Decision, type Message, type Status, type TransactionStatus, newXid, readDecision, readStatus, xidBytes,
 } from "./api.js";
 import { Caller, type ConnectionOptions, hasOutcome } from "./call.js";
 import { runInScope } from "./context.js";
+import { checkText, diagnostic } from "./report.js";
 import { Saga, type SagaOptions } from "./saga.js";
 import { Transaction, type TransactionOptions } from "./transaction.js";
 import { Watch, type WatchQuery } from "./watch.js";
@@ -56,6 +58,16 @@ export class Client {
     return new Transaction(this, newXid(), options);
   }
 
+  /** Like `run`, but returns what the function returns, and throws `Aborted` unless the transaction commits. */
+  async atomic<T>(work: (transaction: Transaction) => T | PromiseLike<T>, options: TransactionOptions = {}): Promise<T> {
+    let done!: { xid: string; value: T };
+    const decision = await this.run(async (transaction) => {
+      done = { xid: transaction.xid, value: await work(transaction) };
+    }, options);
+    if (!decision.committed) throw new Aborted(done.xid, decision);
+    return done.value;
+  }
+
   /**
    * Runs a function in a transaction, and commits it at the end. If the function throws, the transaction is rolled back, and
    * the error is thrown again. Within the function, `currentTransaction` returns the transaction.
@@ -66,7 +78,7 @@ export class Client {
       await runInScope(transaction, () => work(transaction));
     } catch (error) {
       // If the rollback gets lost, the transaction's timeout has the same effect.
-      if (!transaction.decision) await transaction.rollback(String(error)).catch(() => undefined);
+      if (!transaction.decision) await transaction.rollback(diagnostic(error)).catch(() => undefined);
       throw error;
     }
     return transaction.decision ?? transaction.commit();
@@ -79,7 +91,7 @@ export class Client {
   async beginOnce(key: string, options: TransactionOptions & { timeoutMs?: number } = {}): Promise<Transaction> {
     const transaction = this.transaction(options);
     const { timeoutMs, session } = options;
-    const request = { xid: xidBytes(transaction.xid), key, timeoutMs, session };
+    const request = { xid: xidBytes(transaction.xid), key: checkText("the key", String(key ?? "")), timeoutMs, session };
     const status = readStatus(await this.caller.call("Transactions/Begin", request));
     if (status.xid !== transaction.xid) throw new Existing(status);
     return transaction;
@@ -91,14 +103,14 @@ export class Client {
    * `beginOnce`.
    */
   async openSession(name: string): Promise<Session> {
-    const request = { name, instance: randomBytes(16) };
+    const request = { name: checkText("the name", String(name ?? "")), instance: randomBytes(16) };
     const { epoch } = await this.caller.call<{ epoch: number }>("Sessions/Open", request);
     return { name, epoch };
   }
 
   /** Makes a saga. With a key it runs once: a repeated call gets the outcome of the first one. */
   saga(key = "", options: SagaOptions = {}): Saga {
-    return new Saga(this, newXid(), key, options);
+    return new Saga(this, newXid(), checkText("the key", String(key ?? "")), options);
   }
 
   /** Looks a transaction up. */
@@ -125,7 +137,7 @@ export class Client {
 
   /** Aborts a transaction or a saga, unless it has committed. Returns the recorded outcome. */
   async rollback(xid: string, reason = ""): Promise<Decision> {
-    const request = { xid: xidBytes(xid), reason };
+    const request = { xid: xidBytes(xid), reason: diagnostic(reason) };
     return readDecision(await this.caller.call("Transactions/Rollback", request, 0, hasOutcome));
   }
 

@@ -1,13 +1,15 @@
 /**
- * Outbox and inbox in PostgreSQL, over any object with a function `query`, and in SQLite, over `better-sqlite3`.
+ * Events and the outbox.
  *
  * `verdict outbox init` creates the tables, and `verdict relay` publishes the events.
  */
 
 import { randomUUID } from "node:crypto";
 import { jsonBytes, xidBytes } from "./api.js";
-import type { Queryable } from "./postgres.js";
+import { type Adapter, type AnyDatabase, type AsyncDatabase, type SqlValue, execute, runWith } from "./driver.js";
+import { checkText, warnOnce } from "./report.js";
 import type { SqliteDatabase } from "./store-sqlite.js";
+import type { Work } from "./work.js";
 
 /** An event that `Outbox.add` writes. */
 export interface NewEvent {
@@ -21,6 +23,9 @@ export interface NewEvent {
   /** A transaction: the event is published when all its branches are settled, if the relay is configured to wait. */
   xid?: string;
 }
+
+/** Its version may also be a `bigint`. */
+type WrittenEvent = Omit<NewEvent, "version"> & { version?: number | bigint };
 
 /** An event as it was published. */
 export class Event {
@@ -36,6 +41,10 @@ export class Event {
     readonly position: number,
     readonly version: number | undefined,
     readonly headers: Record<string, string>,
+    /** The transaction that wrote the event, if it named one. */
+    readonly xid?: string,
+    /** The digits of `version`, which is exact only up to 2^53. The inbox uses these. */
+    readonly rawVersion?: string,
   ) {}
 
   /** Reads a message of a broker: its headers, as texts or bytes, and its payload. */
@@ -48,66 +57,103 @@ export class Event {
       if (name.startsWith("verdict-")) own[name.slice("verdict-".length)] = text;
       else others[name] = text;
     }
-    const { id, topic, key, time, source, position, version } = own;
+    const { id, topic, key, time, source, position, version, xid } = own;
     if (!id || topic === undefined || key === undefined || !time || !source || !position) {
       throw new TypeError("the message lacks headers such as verdict-id: it was not published by `verdict relay`");
     }
+    if (!Number.isSafeInteger(Number(version ?? 0))) {
+      warnOnce("VERDICT_ROUNDED", "the version of an event does not fit a number: read event.rawVersion");
+    }
     const number = version === undefined ? undefined : Number(version);
-    return new Event(id, topic, key, Buffer.from(payload), Number(time), source, Number(position), number, others);
+    return new Event(id, topic, key, Buffer.from(payload), Number(time), source, Number(position), number, others, xid, version);
   }
 }
 
+export function versionOf({ rawVersion, version }: Event): bigint | undefined {
+  const known = rawVersion ?? version;
+  return known === undefined ? undefined : BigInt(known);
+}
+
+/** The headers from which `Event.read` makes the event again. */
+export function headersOf(event: Event): Record<string, string> {
+  const { id, topic, key, writtenAtUs: time, source, position, xid } = event;
+  const headers = { ...event.headers };
+  for (const [name, value] of Object.entries({ id, topic, key, time, source, position, version: versionOf(event), xid })) {
+    if (value !== undefined) headers[`verdict-${name}`] = String(value);
+  }
+  return headers;
+}
+
+/** Throws unless the database stores a text as it is. Without strict mode, MySQL would cut it off. */
+export function checkName(db: Adapter, what: string, text: string, limit = 255): void {
+  checkText(what, text);
+  if (db.dialect === "mysql" && [...text].length > limit) throw new RangeError(`${what} has more than ${limit} characters`);
+}
+
+/** Lanes are numbered from 0. MAX reads one entry of the index, however many old rows a snapshot keeps. */
+const LANES = "SELECT MAX(lane) + 1 AS lanes FROM verdict_relay";
+/** The size of a TEXT column. */
+const MYSQL_MAX_HEADERS = 65_535;
+
 /** Writes events in the transactions of its caller. */
 export class Outbox {
-  /** `lanes` is the number of lanes of the outbox, usually one. */
-  constructor(private readonly lanes = 1) {}
+  /** The number of lanes comes from the database. If `lanes` is given and differs, `add` throws. */
+  constructor(private readonly lanes?: number) {}
 
   /**
    * Writes an event. It is published if the transaction of `db` commits. Returns the event's id.
    *
    * Change the object that the event is about first: the lock on its row keeps the events of a key in order.
    */
-  add(db: Queryable, topic: string, event: NewEvent): Promise<string>;
+  add(db: AsyncDatabase, topic: string, event: WrittenEvent): Promise<string>;
   /** In SQLite, which is synchronous. */
-  add(db: SqliteDatabase, topic: string, event: NewEvent): string;
-  add(db: Queryable | SqliteDatabase, topic: string, event: NewEvent): Promise<string> | string {
-    const id = randomUUID();
-    const { key, payload, version = null, headers = {}, xid } = event;
-    const values = [
-      crc32(Buffer.from(key)) % this.lanes, id, topic, key, version, jsonBytes(payload), JSON.stringify(headers),
-      xid === undefined ? null : xidBytes(xid),
-    ];
-    const columns = "lane, id, topic, key, version, payload, headers, xid";
-    if ("query" in db) {
-      const sql = `INSERT INTO verdict_outbox (${columns}) VALUES ($1, $2, $3, $4, $5, $6, $7, $8)`;
-      return db.query(sql, values).then(() => id);
+  add(db: SqliteDatabase, topic: string, event: WrittenEvent): string;
+  add(db: AnyDatabase, topic: string, event: WrittenEvent): Promise<string> | string {
+    return runWith(db, "warn if pg", (adapter) => this.#insert(adapter, rowOf(adapter, topic, event)));
+  }
+
+  *#insert(db: Adapter, row: OutboxRow): Work<string> {
+    const [hash, values] = [crc32(Buffer.from(row.key)), Object.values(row)];
+    const columns = Object.keys(row).map((name) => (db.dialect === "mysql" ? `\`${name}\`` : name));
+    const [insert, marks] = [`INSERT INTO verdict_outbox (lane, ${columns.join(", ")})`, values.map(() => "?").join(", ")];
+    // One statement saves a round trip, and lets SQLite wait for its write lock. In MySQL it would lock the relay's row.
+    if (db.dialect !== "mysql") {
+      const sql = `${insert} SELECT CAST(? AS bigint) % lanes, ${marks} FROM (${LANES}) relay
+        WHERE lanes = COALESCE(?, lanes) RETURNING 1`;
+      if ((yield* execute(db, sql, hash, ...values, this.lanes ?? null)).changed === 1) return row.id;
     }
-    const sql = `INSERT INTO verdict_outbox (${columns}, at) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)`;
-    db.prepare(sql).run(...values, Date.now() * 1000);
-    return id;
+    const lanes = Number((yield* execute(db, LANES)).rows[0]?.lanes);
+    if (!lanes) throw new Error("the outbox has no lanes: run `verdict outbox init`");
+    if (lanes !== Number(this.lanes ?? lanes)) {
+      throw new RangeError(`the outbox has ${lanes} lanes, not ${this.lanes}: use new Outbox() without a number`);
+    }
+    yield* execute(db, `${insert} VALUES (?, ${marks})`, hash % lanes, ...values);
+    return row.id;
   }
 }
 
-/** What a consumer has applied, in the database that it changes. */
-export class Inbox {
-  /** `consumer` is the consumer's name: each has an inbox of its own. */
-  constructor(private readonly consumer: string) {}
+type OutboxRow = { id: string; key: string } & Record<string, SqlValue>;
 
-  /**
-   * Records that the transaction of `db` applies an event. False if one has done so before: then skip the event.
-   *
-   * Acknowledge the message after the commit in either case.
-   */
-  once(db: Queryable, event: Event): Promise<boolean>;
-  /** In SQLite, which is synchronous. */
-  once(db: SqliteDatabase, event: Event): boolean;
-  once(db: Queryable | SqliteDatabase, event: Event): Promise<boolean> | boolean {
-    const values = [this.consumer, event.id, event.writtenAtUs];
-    const sql = `INSERT INTO verdict_inbox (consumer, id, written_at, finished) VALUES ($1, $2, $3, 1)
-      ON CONFLICT DO NOTHING RETURNING id`;
-    if ("query" in db) return db.query(sql, values).then(({ rows }) => rows.length === 1);
-    return db.prepare(sql.replace(/\$\d/g, "?")).all(...values).length === 1;
+/** Throws if the relay could not read the row. */
+function rowOf(db: Adapter, topic: string, { key, payload, version, headers = {}, xid }: WrittenEvent): OutboxRow {
+  checkName(db, "the topic", topic);
+  checkName(db, "the key", key);
+  if (Symbol.iterator in Object(headers)) throw new TypeError("the headers must be a plain object: use Object.fromEntries");
+  for (const [name, value] of Object.entries(headers ?? {})) {
+    if (value !== undefined) checkText(`the header ${checkText("a header's name", name)}`, value);
   }
+  const text = JSON.stringify(headers ?? {});
+  if (db.dialect === "mysql" && Buffer.byteLength(text) > MYSQL_MAX_HEADERS) {
+    throw new RangeError(`the headers have more than ${MYSQL_MAX_HEADERS} bytes`);
+  }
+  const digits = version?.toString();
+  if (digits !== undefined && !(/^-?\d+$/.test(digits) && BigInt.asIntN(64, BigInt(digits)) === BigInt(digits))) {
+    throw new RangeError(`the version is ${digits}: expected an integer of 64 bits`);
+  }
+  return {
+    id: randomUUID(), topic, key, version: digits === undefined ? null : BigInt(digits), payload: jsonBytes(payload),
+    headers: text, xid: xid === undefined ? null : xidBytes(xid), ...(db.dialect === "sqlite" && { at: Date.now() * 1000 }),
+  };
 }
 
 /** The CRC-32 of IEEE 802.3. Node has this function only since version 20.15. */

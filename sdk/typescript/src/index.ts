@@ -1,5 +1,6 @@
 /** Client of the Verdict transaction manager: a transaction over several databases and services commits in all, or in none. */
 
+export { Aborted } from "./aborted.js";
 export type { BranchStatus, Decision, Outcome, Reason, Settlement, State, Status } from "./api.js";
 export { BranchTable, Refusal } from "./branch-table.js";
 export type { BranchHandler, HandlerResult, StepCall, StepHandler } from "./branch-table.js";
@@ -9,8 +10,18 @@ export { Client, Existing } from "./client.js";
 export type { ListFilter, Session } from "./client.js";
 export { InvalidContext, TransactionContext, currentTransaction, transactionFetch, transactionMiddleware } from "./context.js";
 export type { HeaderSource, TransactionScope } from "./context.js";
-export { Event, Inbox, Outbox } from "./events.js";
+export type {
+  AnyDatabase, AsyncDatabase, Driver, DrizzleTransaction, KnexTransaction, MysqlConnection, Returned, SqlResult, SqlValue,
+} from "./driver.js";
+export { Event, Outbox } from "./events.js";
 export type { NewEvent } from "./events.js";
+export { Inbox } from "./inbox.js";
+export type { Effect, EventHandler, InboxWindow } from "./inbox.js";
+export type { Applied } from "./inbox-order.js";
+export type { Order } from "./inbox-tables.js";
+export type { MysqlPool, MysqlPoolConnection, PostgresPool } from "./lease.js";
+export { MysqlResource } from "./mysql.js";
+export type { MysqlSession } from "./mysql.js";
 export { Participants } from "./participant.js";
 export type * from "./participant.js";
 export { PostgresResource } from "./postgres.js";

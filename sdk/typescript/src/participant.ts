@@ -13,6 +13,7 @@ import {
 } from "./api.js";
 import { Unknown, pauseMs, within } from "./call.js";
 import type { Client } from "./client.js";
+import { logError, messageOf } from "./report.js";
 
 /** Identifies a branch: the transaction's id, and the branch's number in it. */
 export interface BranchId {
@@ -78,7 +79,7 @@ export interface OnePhaseReply {
 }
 
 /**
- * What a participant does. `BranchTable` implements it for services with a PostgreSQL database.
+ * What a participant does. `BranchTable` implements it for services with a SQL database.
  *
  * Each call can come late, twice and out of order: docs/protocol.md lists all cases. If a function throws, the call counts as
  * not answered, and the cluster repeats it.
@@ -99,6 +100,11 @@ export interface EndpointTls {
   ca: string;
   cert: string;
   key: string;
+}
+
+export interface ParticipantsOptions {
+  /** Gets each error that a participant throws. Default: it is written to standard error, with its stack. */
+  onError?(error: unknown, where: { resource: string; call: string; branch?: BranchId }): void;
 }
 
 /** A request on the stream: its id, and one of these calls. */
@@ -133,6 +139,7 @@ export class Participants {
   constructor(
     private readonly client: Client,
     private readonly participants: Record<string, Participant>,
+    private readonly options: ParticipantsOptions = {},
   ) {
     for (const [resource, participant] of Object.entries(participants)) void this.#inquire(resource, participant);
   }
@@ -157,7 +164,7 @@ export class Participants {
       }
       return this.#answer(name, call.request).then(
         (answer) => reply(null, answer),
-        (error: unknown) => reply({ code: grpc.status.UNAVAILABLE, details: textOf(error) }),
+        (error: unknown) => reply({ code: grpc.status.UNAVAILABLE, details: messageOf(error) }),
       );
     };
     server.addService(service("Participant"), Object.fromEntries(CALLS.map((name) => [name, handler(name)])));
@@ -180,20 +187,32 @@ export class Participants {
   }
 
   async #answer(name: Call, request: Message): Promise<Message> {
-    const participant = this.participants[request.resource as string];
+    const resource = request.resource as string;
+    const participant = this.participants[resource];
     if (!participant) throw new Error(`this participant does not serve ${String(request.resource)}: check the addresses`);
     const late = () => {
       throw new Error(`the participant took longer than ${CALL_TIMEOUT_MS} ms`);
     };
     if (name === "recover") {
-      const prepared = await within(CALL_TIMEOUT_MS, participant.recover(), late);
+      const prepared = await within(CALL_TIMEOUT_MS, this.#reporting({ resource, call: name }, () => participant.recover()), late);
       return { prepared: prepared.slice(0, MAX_RECOVERED).map(({ xid, number }) => ({ xid: xidBytes(xid), number })) };
     }
     const { xid, number } = request.branch as { xid: Buffer; number: number };
     const branch = { xid: xidText(xid), number };
     if (!isXid(branch.xid)) throw new Error("the request names no valid transaction");
     const call = { ...request, branch } as unknown as PrepareCall & OnePhaseCall;
-    return within<object>(CALL_TIMEOUT_MS, participant[name](call), late) as Promise<Message>;
+    const reply = this.#reporting<object>({ resource, call: name, branch }, () => participant[name](call));
+    return within(CALL_TIMEOUT_MS, reply, late) as Promise<Message>;
+  }
+
+  /** Reports the error of a participant's function. The cluster gets only its message. */
+  async #reporting<T>(where: { resource: string; call: Call; branch?: BranchId }, work: () => Promise<T>): Promise<T> {
+    try {
+      return await work();
+    } catch (error) {
+      (this.options.onError ?? logError)(error, where);
+      throw error;
+    }
   }
 
   /** Keeps a stream open to the leader. */
@@ -296,7 +315,7 @@ export class Participants {
       const answer = await this.#answer(call, ask[call]!);
       return { id, [call === "commit" || call === "rollback" ? "settle" : call]: answer };
     } catch (error) {
-      return { id, notAnswered: { code: grpc.status.UNAVAILABLE, text: textOf(error) } };
+      return { id, notAnswered: { code: grpc.status.UNAVAILABLE, text: messageOf(error) } };
     }
   }
 
@@ -306,7 +325,7 @@ export class Participants {
     const { signal } = this.#stopping;
     const options = { signal, ref: false };
     while (await sleep(SWEEP_INTERVAL_MS, true, options).catch(() => false)) {
-      const prepared = await participant.recover().catch(() => undefined);
+      const prepared = await this.#reporting({ resource, call: "recover" }, () => participant.recover()).catch(() => undefined);
       // The database is unreachable. The branches stay prepared.
       if (!prepared) continue;
       const now = performance.now();
@@ -333,18 +352,14 @@ export class Participants {
     const request = { branch: { xid: xidBytes(branch.xid), number: branch.number }, heldMs: Math.floor(heldMs) };
     const { instruction, retryAfterMs, stamp } = await this.client.caller.call<Instruction>("Branches/Inquire", request);
     const call = { stamp, branch, resource, payload: Buffer.alloc(0) };
-    if (instruction === "COMMIT") await participant.commit(call);
-    if (instruction === "ROLLBACK") await participant.rollback(call);
+    if (instruction === "COMMIT") await this.#reporting({ resource, call: "commit", branch }, () => participant.commit(call));
+    if (instruction === "ROLLBACK") await this.#reporting({ resource, call: "rollback", branch }, () => participant.rollback(call));
     return retryAfterMs;
   }
 }
 
 function keyOf({ xid, number }: BranchId): string {
   return `${xid}/${number}`;
-}
-
-function textOf(error: unknown): string {
-  return error instanceof Error ? error.message : String(error);
 }
 
 /** Whether a certificate belongs to a node of the cluster. */

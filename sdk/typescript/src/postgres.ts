@@ -7,6 +7,9 @@
 
 import type { Outcome, Settlement } from "./api.js";
 import type { Client } from "./client.js";
+import { Guard } from "./guard.js";
+import { type Connect, type Lease, type PostgresPool, connectPostgres, takeLive } from "./lease.js";
+import { messageOf } from "./report.js";
 import type { LocalBranch, LocalVote, Transaction } from "./transaction.js";
 
 /** What `query` of a PostgreSQL driver returns. */
@@ -65,64 +68,63 @@ export function evidenceOf(transaction: string, system: string, timeline: string
 }
 
 /** A PostgreSQL database that the cluster has as a resource, with the same login role. */
-export class PostgresResource {
+export class PostgresResource<Connection extends PoolConnection = PoolConnection> {
+  private readonly connect: Connect<Connection>;
+
   constructor(
     private readonly client: Client,
     /** Its name in the cluster's configuration. */
     readonly resource: string,
-    private readonly pool: Pool,
-  ) {}
+    pool: PostgresPool<Connection>,
+  ) {
+    this.connect = connectPostgres(pool);
+  }
 
   /**
    * Begins a branch of a transaction in a session of the database. Work in it with `query`, and do not end its transaction:
    * `commit` and `rollback` of `transaction` do.
    */
-  async enlist(transaction: Transaction): Promise<PostgresSession> {
+  async enlist(transaction: Transaction): Promise<PostgresSession<Connection>> {
     const cluster = await this.client.clusterId();
-    const connection = await this.pool.connect();
-    connection.on("error", ignore);
-    try {
-      await connection.query(BEGIN);
-    } catch (error) {
-      connection.release(true);
-      throw error;
-    } finally {
-      // The session has its own.
-      connection.removeListener("error", ignore);
-    }
-    const number = transaction.add(this.resource, "");
-    const session = new PostgresSession(this.resource, connection, nameOf(cluster, transaction.xid, number));
-    transaction.driveLocally(number, session);
+    const number = transaction.reserveNumber();
+    const [lease] = await takeLive(this.connect, (connection) => connection.query(BEGIN));
+    const session = new PostgresSession(this.resource, lease, nameOf(cluster, transaction.xid, number));
+    transaction.addLocal(number, this.resource, session);
     return session;
   }
 }
 
 /** A session in which the application works on its branch. */
-export class PostgresSession implements Queryable, LocalBranch {
+export class PostgresSession<Connection extends PoolConnection = PoolConnection> implements Queryable, LocalBranch {
+  /** The connection, for Knex, Drizzle and other libraries. Their transactions become savepoints. */
+  readonly connection: Connection;
+  readonly #guard: Guard<Connection>;
   /** "busy" while a statement of ours runs that ends or prepares the branch. */
   #state: "open" | "busy" | "prepared" | "released" = "open";
 
   /** @internal */
   constructor(
     private readonly resource: string,
-    private readonly connection: PoolConnection,
+    private readonly lease: Lease<Connection>,
     private readonly name: string,
   ) {
-    connection.on("error", ignore);
+    this.#guard = new Guard(lease.connection, resource);
+    this.connection = this.#guard.connection;
   }
 
   /** Runs a statement in the branch. */
   async query(text: string, values?: unknown[]): Promise<QueryResult> {
-    if (this.#state !== "open") throw new Error(`${this.resource}: the transaction has ended, so the session has too`);
     return this.connection.query(text, values);
   }
 
   /** Called by `Transaction.commit`. */
   async prepare(): Promise<LocalVote> {
     this.#state = "busy";
+    const fault = this.#guard.close();
+    if (fault) return this.#refuse(fault, "25000");
     let payload: string;
     try {
-      const results = (await this.connection.query(BEFORE_PREPARE)) as unknown as QueryResult[];
+      const results = (await this.lease.connection.query(BEFORE_PREPARE)) as unknown as QueryResult[];
       const { open, transaction, system, timeline } = results.at(-1)?.rows[0] ?? {};
       if (!open) {
         return await this.#refuse("the application ended the transaction itself: its work may be committed", "25000");
@@ -133,7 +135,7 @@ export class PostgresSession implements Queryable, LocalBranch {
       return this.#refuse(error);
     }
     try {
-      const { command } = await this.connection.query(`PREPARE TRANSACTION '${this.name}'`);
+      const { command } = await this.lease.connection.query(`PREPARE TRANSACTION '${this.name}'`);
       if (command === "PREPARE") {
         this.#state = "prepared";
         return { vote: "PREPARED", payload };
@@ -147,6 +149,7 @@ export class PostgresSession implements Queryable, LocalBranch {
 
   /** Called by `Transaction.commit` and `Transaction.rollback`. */
   async settle(outcome: Outcome): Promise<Settlement | undefined> {
+    this.#guard.close();
     const wasOpen = this.#state === "open";
     const verb = outcome === "COMMITTED" ? "COMMIT" : "ROLLBACK";
     const isDone = await this.#end(wasOpen ? "ROLLBACK" : `${verb} PREPARED '${this.name}'`);
@@ -161,7 +164,7 @@ export class PostgresSession implements Queryable, LocalBranch {
 
   /** The branch has written nothing, so it needs no outcome. */
   async #endReadOnly(): Promise<LocalVote> {
-    const { command } = await this.connection.query("COMMIT");
+    const { command } = await this.lease.connection.query("COMMIT");
     if (command !== "COMMIT") return this.#refuse("a statement had failed, so PostgreSQL rolled back", "25P02");
     this.#release(false);
     return { vote: "READ_ONLY" };
@@ -169,7 +172,7 @@ export class PostgresSession implements Queryable, LocalBranch {
 
   async #refuse(error: unknown, sourceCode = isServerError(error) ? error.code : ""): Promise<LocalVote> {
     await this.#end("ROLLBACK");
-    const text = `${this.resource}: ${error instanceof Error ? error.message : String(error)}`;
+    const text = `${this.resource}: ${messageOf(error)}`;
     // Deadlocks, lack of resources, and shutdowns: the same work may succeed in another transaction.
     return { vote: "REFUSED", reason: { text, sourceCode, retryable: /^(|08...|40...|53...|57...)$/.test(sourceCode) } };
   }
@@ -178,7 +181,7 @@ export class PostgresSession implements Queryable, LocalBranch {
   async #end(statement: string): Promise<boolean> {
     if (this.#state === "released") return false;
     this.#state = "busy";
-    const isDone = await this.connection.query(statement).then(() => true, () => false);
+    const isDone = await this.lease.connection.query(statement).then(() => true, () => false);
     this.#release(!isDone);
     return isDone;
   }
@@ -186,8 +189,8 @@ export class PostgresSession implements Queryable, LocalBranch {
   #release(destroy: boolean): void {
     if (this.#state === "released") return;
     this.#state = "released";
-    this.connection.removeListener("error", ignore);
-    this.connection.release(destroy);
+    this.#guard.close();
+    this.lease.end(!destroy);
   }
 }
 
@@ -195,6 +198,3 @@ export class PostgresSession implements Queryable, LocalBranch {
 export function isServerError(error: unknown): error is ServerError {
   return error instanceof Error && (error as ServerError).severity === "ERROR";
 }
-
-/** A lost connection is reported by the next statement. Without a listener the process would end. */
-function ignore(): void {}

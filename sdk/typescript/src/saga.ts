@@ -1,5 +1,6 @@
 /** Sagas: steps that take effect at once, in an order. If one fails, those before it are undone. */
 
+import { Aborted, warnIfUnread } from "./aborted.js";
 import { type Message, type Status, jsonBytes, readStatus, xidBytes } from "./api.js";
 import { hasOutcome } from "./call.js";
 import type { Client } from "./client.js";
@@ -72,6 +73,15 @@ export class Saga {
     const request = {
       xid: xidBytes(this.xid), steps: this.#steps, key: this.key, timeLimitMs, undoAtOnce, replyWhen: "END",
     };
-    return readStatus(await this.client.caller.call("Transactions/RunSaga", request, timeLimitMs, hasOutcome));
+    const status = readStatus(await this.client.caller.call("Transactions/RunSaga", request, timeLimitMs, hasOutcome));
+    warnIfUnread(status.xid, status.decision!);
+    return status;
+  }
+
+  /** Like `run`, but throws `Aborted` unless the saga commits. */
+  async runOrThrow(): Promise<Status> {
+    const status = await this.run();
+    if (!status.decision!.committed) throw new Aborted(status.xid, status.decision!);
+    return status;
   }
 }

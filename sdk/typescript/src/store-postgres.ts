@@ -2,16 +2,18 @@
 
 import { readFileSync } from "node:fs";
 import { type Reason, xidBytes, xidText } from "./api.js";
+import { adapt } from "./driver.js";
+import { Guard } from "./guard.js";
+import { connectPostgres, takeLive } from "./lease.js";
 import type { BranchId, Stamp } from "./participant.js";
 import { type Pool, type PoolConnection, type QueryResult, isServerError } from "./postgres.js";
 import type { Row } from "./rules.js";
 import {
-  type LockedBranch, PURGE_BATCH, type Store, type Work, checkFormat, readRow, reasonOf, valuesOf, xidPrefix,
+  IN_PROGRESS, type LockedBranch, PURGE_BATCH, type Store, migrate, readRow, reasonOf, valuesOf, xidPrefix,
 } from "./store.js";
+import { type Work, runAsync } from "./work.js";
 
 const SCHEMA = new URL("../verdict_branch.sql", import.meta.url);
-/** The value of `state` while the first transaction of a branch runs. */
-const IN_PROGRESS = 5;
 
 export class PostgresStore implements Store {
   private constructor(
@@ -35,7 +37,8 @@ export class PostgresStore implements Store {
         ON space.oid = relnamespace WHERE pg_class.oid = to_regclass('verdict_branch')`);
       const store = new PostgresStore(pool, schema.rows[0].schema);
       const stamp = await db.query(`SELECT format::int FROM ${store.schema}.verdict_stamp`);
-      checkFormat(stamp.rows[0]?.format);
+      const findResult = "SELECT 1 FROM pg_attribute WHERE attrelid = to_regclass('verdict_branch') AND attname = 'result'";
+      await runAsync(migrate(adapt(db), `${store.schema}.`, stamp.rows[0]?.format, findResult));
       return store;
     });
   }
@@ -54,7 +57,10 @@ export class PostgresStore implements Store {
     return inTransaction(this.pool, lock, (db, results) => {
       const [stamp, , found, horizon] = results.slice(2).map((result) => result.rows[0]);
       if (!found) throw new Error("the branch's row was deleted at this moment");
+      const guard = new Guard(db, "the branch table");
       const save = async (row: Row, keepUntilMs: number) => {
+        const fault = guard.close();
+        if (fault) throw new Error(fault);
         const written = await ownStatement(db.query(
           `UPDATE ${this.schema}.verdict_branch SET state = $1, payload = $2, reason = $3, source_code = $4, retryable = $5,
            keep_until_ms = $6, result = $7 WHERE ${key} AND pg_current_xact_id()::text = $8`,
@@ -68,7 +74,8 @@ export class PostgresStore implements Store {
         term: 0,
         horizonMs: Number(horizon.horizon_ms),
       };
-      return runAsync(work({ db, fence, row: found.state === IN_PROGRESS ? undefined : readRow(found), save }));
+      const row = found.state === IN_PROGRESS ? undefined : readRow(found);
+      return runAsync(work({ db: guard.connection, fence, row, save })).finally(() => guard.close());
     });
   }
 
@@ -116,56 +123,35 @@ export class PostgresStore implements Store {
   }
 
   async #query(sql: string, values?: unknown[]): Promise<QueryResult> {
-    const connection = await this.pool.connect();
-    connection.on("error", ignore);
-    let isDone = false;
-    try {
-      const result = await connection.query(sql, values);
-      isDone = true;
-      return result;
-    } finally {
-      connection.removeListener("error", ignore);
-      connection.release(!isDone);
-    }
+    const [lease, result] = await takeLive(connectPostgres(this.pool), (connection) => connection.query(sql, values));
+    lease.end(true);
+    return result;
   }
-}
-
-/** A lost connection is reported by the next statement. Without a listener the process would end. */
-const ignore = () => undefined;
-
-async function runAsync<T>(work: Work<T>): Promise<T> {
-  let step = work.next();
-  while (!step.done) {
-    step = await Promise.resolve(step.value).then((value) => work.next(value), (error: unknown) => work.throw(error));
-  }
-  return step.value;
 }
 
 /** Runs a function in a local transaction that `begin` begins. Rolls back if it throws. */
 async function inTransaction<T>(
   pool: Pool, begin: string, work: (db: PoolConnection, results: QueryResult[]) => Promise<T>,
 ): Promise<T> {
-  const connection = await pool.connect();
-  connection.on("error", ignore);
+  const [lease, results] = await ownStatement(takeLive(connectPostgres(pool), (taken) => taken.query(begin)));
+  const { connection } = lease;
   let isClean = false;
   try {
-    const results = (await ownStatement(connection.query(begin))) as unknown as QueryResult[];
-    const value = await work(connection, results);
+    const value = await work(connection, results as unknown as QueryResult[]);
     const { command } = await connection.query("COMMIT");
     isClean = true;
     if (command !== "COMMIT") throw new Error("the service went on after a statement had failed: it must throw the error");
     return value;
   } finally {
     isClean ||= await connection.query("ROLLBACK").then(() => true, () => false);
-    connection.removeListener("error", ignore);
-    connection.release(!isClean);
+    lease.end(isClean);
   }
 }
 
 /** For statements that are not the service's work: if the database rejects them, the branch is not refused. */
-async function ownStatement(statement: Promise<QueryResult>): Promise<QueryResult> {
+async function ownStatement<T>(statement: Promise<T>): Promise<T> {
   return statement.catch((error: Error) => {
-    throw isConflict(error) ? error : new Error(error.message, { cause: error });
+    throw isConflict(error) || !isServerError(error) ? error : new Error(error.message, { cause: error });
   });
 }
 

@@ -2,16 +2,19 @@
 
 import { readFileSync } from "node:fs";
 import { type Reason, xidBytes, xidText } from "./api.js";
+import { adapt } from "./driver.js";
 import type { BranchId, Stamp } from "./participant.js";
 import type { Row } from "./rules.js";
 import {
-  type LockedBranch, PURGE_BATCH, type Store, type Work, checkFormat, readRow, reasonOf, valuesOf, xidPrefix,
+  FORMAT, type LockedBranch, PURGE_BATCH, type Store, checkFormat, migrate, readRow, reasonOf, valuesOf, xidPrefix,
 } from "./store.js";
+import { type Work, runSync } from "./work.js";
 
 /** A statement of `SqliteDatabase`. */
 export interface SqliteStatement {
   run(...values: unknown[]): { changes: number | bigint };
   all(...values: unknown[]): unknown[];
+  safeIntegers?(enabled: boolean): unknown;
 }
 
 /** A connection of the package `better-sqlite3`. */
@@ -33,14 +36,20 @@ export class SqliteStore implements Store {
   #failure: unknown;
 
   constructor(private readonly db: SqliteDatabase) {
+    const format = () => this.#all("SELECT format FROM verdict_stamp WHERE id = 1")[0]?.format;
+    // Before anything is written: a table of a newer format stays as it is.
+    if (this.#all("SELECT 1 FROM sqlite_master WHERE name = 'verdict_stamp'").length > 0) checkFormat(format() ?? FORMAT);
     const [journal] = this.#all("PRAGMA journal_mode = WAL");
     if (journal?.journal_mode !== "wal") {
       throw new Error(`journal_mode is ${journal?.journal_mode}, must be wal: open the branch table on a plain file`);
     }
     // The last two matter only on macOS, where a plain fsync does not reach the disk.
     db.exec("PRAGMA synchronous = FULL; PRAGMA fullfsync = ON; PRAGMA checkpoint_fullfsync = ON");
-    this.#transaction(() => db.exec(readFileSync(SCHEMA, "utf8")));
-    checkFormat(this.#all("SELECT format FROM verdict_stamp WHERE id = 1")[0]?.format);
+    const findResult = "SELECT 1 FROM pragma_table_info('verdict_branch') WHERE name = 'result'";
+    this.#transaction(() => {
+      db.exec(readFileSync(SCHEMA, "utf8"));
+      runSync(migrate(adapt(db), "", format(), findResult));
+    });
   }
 
   async transaction<T>({ xid, number }: BranchId, work: (locked: LockedBranch) => Work<T>): Promise<T> {
@@ -127,18 +136,4 @@ export class SqliteStore implements Store {
 
 function codeOf(error: unknown): string {
   return String((error as { code?: unknown } | undefined)?.code);
-}
-
-function runSync<T>(work: Work<T>): T {
-  let step = work.next();
-  while (!step.done) {
-    if (step.value instanceof Promise) {
-      // It fails when it goes on without its transaction.
-      step.value.catch(() => undefined);
-      step = work.throw(new Error("with SQLite, the functions of the service must be synchronous"));
-    } else {
-      step = work.next(step.value);
-    }
-  }
-  return step.value;
 }

@@ -1,24 +1,19 @@
 /** What a branch table needs of a database. */
 
 import type { Reason } from "./api.js";
+import { type Adapter, execute } from "./driver.js";
+import { DUPLICATE_COLUMN, hasErrno } from "./mysql-server.js";
 import type { BranchId, Stamp } from "./participant.js";
+import { diagnostic, messageOf } from "./report.js";
 import { type Fence, type Row, State } from "./rules.js";
+import type { Work } from "./work.js";
 
 /** The value of `verdict_stamp.format` that this package reads and writes. */
 export const FORMAT = 2;
 /** The number of records that one call of `Store.purge` deletes at most. */
 export const PURGE_BATCH = 256;
-
-/**
- * Work in a local transaction. It waits with `yield* wait(…)` and not with `await`, because a transaction of SQLite has to end
- * before other code of the process runs.
- */
-export type Work<T> = Generator<unknown, T, unknown>;
-
-/** Waits for a value that the database or the service returns, now or as a promise. */
-export function* wait<T>(value: T): Work<Awaited<T>> {
-  return (yield value) as Awaited<T>;
-}
+/** The value of `state` while the first transaction of a branch runs. */
+export const IN_PROGRESS = 5;
 
 /** A branch that is locked until the local transaction ends. */
 export interface LockedBranch {
@@ -48,7 +43,7 @@ export interface Store {
 }
 
 export function reasonOf(text: string, sourceCode: string, retryable: boolean): Reason {
-  return { code: "REFUSED", text, sourceCode, retryable };
+  return { code: "REFUSED", text: diagnostic(text), sourceCode: diagnostic(sourceCode), retryable };
 }
 
 /** Reads a row of `verdict_branch`. */
@@ -77,6 +72,34 @@ export function xidPrefix(timeMs: number): Buffer {
   return prefix;
 }
 
+/** Throws unless this package can use or migrate a table of this format. */
 export function checkFormat(format: unknown): void {
-  if (Number(format) !== FORMAT) throw new Error(`the branch table has format ${format}, this program needs ${FORMAT}`);
+  if (format === undefined) throw new Error("the row of verdict_stamp is missing: restore it");
+  if (![1, FORMAT].includes(Number(format))) {
+    throw new Error(`the branch table has format ${format}, this program needs ${FORMAT}: update verdict-client`);
+  }
+}
+
+/**
+ * Brings a table of format 1 to format 2. The format is set last, so an interrupted migration runs again. `prefix` qualifies
+ * the tables' names. The query `findResult` returns a row if the column `result` exists.
+ */
+export function* migrate(db: Adapter, prefix: string, format: unknown, findResult: string): Work<void> {
+  checkFormat(format);
+  if (Number(format) === FORMAT) return;
+  const statements = [`UPDATE ${prefix}verdict_stamp SET format = 2 WHERE format = 1`];
+  if ((yield* execute(db, findResult)).rows.length === 0) {
+    statements.unshift(`ALTER TABLE ${prefix}verdict_branch ADD COLUMN result ${db.dialect === "postgres" ? "bytea" : "BLOB"}`);
+  }
+  for (const [index, statement] of statements.entries()) {
+    try {
+      yield* execute(db, statement);
+    } catch (error) {
+      // In MySQL each statement commits, and another process may migrate at the same time.
+      if (hasErrno(error, DUPLICATE_COLUMN)) continue;
+      const sql = statements.slice(db.dialect === "mysql" ? index : 0).join(";\n");
+      const text = `cannot migrate the branch table from format 1: ${messageOf(error)}. Have its owner run:\n${sql};`;
+      throw new Error(text, { cause: error });
+    }
+  }
 }

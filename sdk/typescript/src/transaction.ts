@@ -1,5 +1,6 @@
 /** A transaction, and branches that the client prepares and settles itself. */
 
+import { warnIfUnread } from "./aborted.js";
 import {
   type Decision, type Outcome, type Settlement, type TransactionStatus, payloadBytes, readDecision, xidBytes,
 } from "./api.js";
@@ -65,6 +66,7 @@ export class Transaction implements TransactionScope {
   readonly #branches: Branch[] = [];
   #lastNumber = 0;
   #lastResource?: number;
+  #isEnding = false;
 
   /** @internal */
   constructor(
@@ -99,6 +101,27 @@ export class Transaction implements TransactionScope {
   }
 
   /**
+   * Takes the number for `addLocal`. If the branch fails to begin, the transaction can go on without it.
+   * @internal
+   */
+  reserveNumber(): number {
+    return this.#nextNumber();
+  }
+
+  /**
+   * Adds a branch that has begun in a database session.
+   * @internal
+   */
+  addLocal(number: number, resource: string, local: LocalBranch): void {
+    if (this.#isEnding) {
+      local.release?.();
+      throw new Error(`${resource}: commit or rollback was requested, so the transaction accepts no more branches`);
+    }
+    this.#branches.push({ number, resource, payload: Buffer.alloc(0), local });
+    this.#branches.sort((first, second) => first.number - second.number);
+  }
+
+  /**
    * Lets one branch decide, because it is the only one, or because its participant cannot prepare: it commits after all
    * others have prepared. If the participant is then unreachable, the transaction waits for it.
    */
@@ -121,6 +144,7 @@ export class Transaction implements TransactionScope {
    * cluster settles them. Call `commit` again for the outcome.
    */
   async commit(): Promise<Decision> {
+    this.#isEnding = true;
     const request = {
       xid: xidBytes(this.xid),
       branches: await Promise.all(this.#branches.map((branch) => this.#prepare(branch))),
@@ -143,11 +167,13 @@ export class Transaction implements TransactionScope {
     await this.#settle(this.decision.outcome);
     // Those that did not prepare in time have nothing to settle.
     this.#releaseAll();
+    warnIfUnread(this.xid, this.decision);
     return this.decision;
   }
 
   /** Aborts the transaction, unless it has committed. Returns the recorded outcome. */
   async rollback(reason = ""): Promise<Decision> {
+    this.#isEnding = true;
     const untouched = this.#branches.filter((branch) => branch.local && !branch.vote);
     // They were never prepared, so they need no decision.
     const abandoned = untouched.map(async (branch) => {

@@ -6,6 +6,7 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { after, before, describe, test } from "node:test";
 import Database from "better-sqlite3";
+import mysql from "mysql2/promise";
 import pg from "pg";
 import { BranchTable, Event, Inbox, Outbox, type PrepareCall, Refusal } from "verdict-client";
 import { Servers, VERDICT, execute } from "./servers.js";
@@ -48,6 +49,30 @@ async function openPostgres(): Promise<Service> {
   return { table, seats: () => execute(url, "SELECT name, sold FROM seat ORDER BY name"), close: () => pool.end() };
 }
 
+async function openMariadb(): Promise<Service> {
+  const [url = ""] = await servers.startMariadb(["seats"]);
+  await execute(url, "CREATE TABLE seat (name varchar(20) PRIMARY KEY, sold boolean NOT NULL)");
+  const pool = mysql.createPool(url);
+  const table = await BranchTable.open(pool, {
+    async reserve(db, _branch, seat) {
+      await db.query("INSERT INTO seat VALUES (?, false)", [seat.toString()]);
+      if (seat.toString() === "broken") throw new Refusal("the seat is broken", "BROKEN");
+      return seat.toString() === "read" ? "READ_ONLY" : undefined;
+    },
+    async confirm(db, _branch, seat) {
+      await db.execute("UPDATE seat SET sold = true WHERE name = ?", [seat.toString()]);
+    },
+    async cancel(db, _branch, seat) {
+      await db.query("DELETE FROM seat WHERE name = ?", [seat.toString()]);
+    },
+  });
+  const seats = async () => {
+    const rows = await execute(url, "SELECT name, sold FROM seat ORDER BY name");
+    return rows.map(({ name, sold }) => ({ name, sold: sold === 1 }));
+  };
+  return { table, seats, close: () => pool.end() };
+}
+
 async function openSqlite(): Promise<Service> {
   const database = new Database(join(servers.folder, "seats.db"));
   database.exec("CREATE TABLE seat (name text PRIMARY KEY, sold text NOT NULL)");
@@ -73,7 +98,9 @@ async function openSqlite(): Promise<Service> {
 
 after(() => servers.stop());
 
-for (const [name, open, duplicate] of [["PostgreSQL", openPostgres, "23505"], ["SQLite", openSqlite, "1555"]] as const) {
+for (const [name, open, duplicate] of [
+  ["PostgreSQL", openPostgres, "23505"], ["MariaDB", openMariadb, "1062 (23000)"], ["SQLite", openSqlite, "1555"],
+] as const) {
   describe(name, () => {
     let service: Service;
     let table: BranchTable;
@@ -199,4 +226,11 @@ test("SQLite: events are written and applied in the transactions of their caller
 test("the package has the present schema for SQLite", () => {
   const schema = readFileSync("../../client/participant/src/sqlite/verdict_branch.sql", "utf8");
   assert.equal(readFileSync("verdict_branch_sqlite.sql", "utf8"), schema, "copy verdict_branch_sqlite.sql again");
+});
+
+test("the package has the present schemas for MySQL", () => {
+  for (const [copy, file] of [["verdict_branch", "table/verdict_branch"], ["verdict_branches", "verdict_branches"]]) {
+    const schema = readFileSync(`../../client/participant/src/mysql/${file}.sql`, "utf8");
+    assert.equal(readFileSync(`${copy}_mysql.sql`, "utf8"), schema, `copy ${copy}_mysql.sql again`);
+  }
 });

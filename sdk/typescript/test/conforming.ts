@@ -1,7 +1,7 @@
 /** A participant for the conformance suite: conforming.js HOST:PORT FILE, or conforming.js effects FILE */
 
 import Database from "better-sqlite3";
-import { BranchTable, type BranchHandler, Client, Participants, Refusal } from "verdict-client";
+import type { BranchHandler } from "verdict-client";
 
 const [address = "", file = ""] = process.argv.slice(2);
 const database = new Database(file);
@@ -12,6 +12,8 @@ if (address === "effects") {
   process.exit();
 }
 
+// Loaded only here: the suite counts effects many times, each time in a new process.
+const { BranchTable, Client, Participants, Refusal } = await import("verdict-client");
 const name = (branch: { xid: string; number: number }) => `${branch.xid}/${branch.number}`;
 const work: BranchHandler<Database.Database> = {
   reserve(db, branch, payload) {

@@ -1,4 +1,4 @@
-/** The servers that the tests run against: `verdict dev` and PostgreSQL, on loopback. */
+/** The servers that the tests run against: `verdict dev`, PostgreSQL and MariaDB, on loopback. */
 
 import { type ChildProcess, execFileSync, spawn } from "node:child_process";
 import {
@@ -9,6 +9,7 @@ import { type AddressInfo, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
+import mysql from "mysql2/promise";
 import pg from "pg";
 
 /** The program under test. */
@@ -27,24 +28,30 @@ export async function waitFor(what: string, condition: () => unknown, seconds = 
   }
 }
 
-/** Listens at a port of 127.0.0.1 for a moment. Returns undefined if it is not free. */
-async function probePort(port: number): Promise<number | undefined> {
+/** Listens at a port of 127.0.0.1 for a moment, or until the process ends. Returns undefined if it is not free. */
+async function probePort(port: number, keep = false): Promise<number | undefined> {
   const server = createServer();
   return new Promise((done) => {
     server.once("error", () => done(undefined));
     server.listen(port, "127.0.0.1", () => {
       const found = (server.address() as AddressInfo).port;
-      server.close(() => done(found));
+      if (!keep) return void server.close(() => done(found));
+      server.unref();
+      done(found);
     });
   });
 }
 
 export async function freePort(): Promise<number> {
-  return (await probePort(0))!;
+  return firstFreePort(1);
 }
 
+const PORT_BLOCK = 16;
+
+/** Test files run side by side. Each claims a block of ports by listening at its last one. */
 export async function firstFreePort(count: number): Promise<number> {
-  for (let first = 12_000 + (process.pid % 10_000); first < 32_000; first += count) {
+  for (let first = 12_000 + (process.pid % 1000) * PORT_BLOCK; first < 32_000; first += PORT_BLOCK) {
+    if (!(await probePort(first + PORT_BLOCK - 1, true))) continue;
     const ports = await Promise.all(Array.from({ length: count }, (_, offset) => probePort(first + offset)));
     if (!ports.includes(undefined)) return first;
   }
@@ -54,7 +61,8 @@ export async function firstFreePort(count: number): Promise<number> {
 async function stop(child: ChildProcess): Promise<void> {
   if (child.exitCode !== null || child.signalCode !== null) return;
   const ended = new Promise((done) => child.once("exit", done));
-  child.kill("SIGINT");
+  // MariaDB ignores SIGINT.
+  child.kill(child.spawnfile === "mariadbd" ? "SIGKILL" : "SIGINT");
   const timer = setTimeout(() => child.kill("SIGKILL"), 30_000);
   await ended;
   clearTimeout(timer);
@@ -64,6 +72,40 @@ async function stop(child: ChildProcess): Promise<void> {
 export class Servers {
   readonly #children: ChildProcess[] = [];
   readonly folder = mkdtempSync(join(tmpdir(), "verdict-typescript-"));
+
+  constructor() {
+    // The test runner sends this signal at the time limit.
+    process.once("SIGTERM", () => void this.stop().finally(() => process.exit(1)));
+  }
+
+  /** Starts a MariaDB server with these databases. Returns the URL of each. */
+  async startMariadb(databases: string[]): Promise<string[]> {
+    const data = join(this.folder, "mariadb");
+    const env = { ...process.env, PATH: `${process.env.PATH}:/usr/sbin` };
+    const flags = [
+      "--no-defaults", `--datadir=${data}`, `--tmpdir=${this.folder}`, "--innodb-buffer-pool-size=16M",
+      "--innodb-log-file-size=8M", "--skip-name-resolve", ...(process.getuid?.() === 0 ? ["--user=root"] : []),
+    ];
+    // With --user, the script would change the owner of installed files.
+    const install = [...flags.filter((flag) => flag !== "--user=root"), "--auth-root-authentication-method=normal"];
+    execFileSync("mariadb-install-db", [...install, "--skip-test-db"], { env, stdio: "pipe" });
+    const port = await freePort();
+    const listen = [`--port=${port}`, "--bind-address=127.0.0.1", `--socket=${data}/socket`];
+    this.#children.push(spawn("mariadbd", [...flags, ...listen], { env, stdio: "ignore" }));
+    const url = (name: string) => `mysql://root@127.0.0.1:${port}/${name}`;
+    await waitFor("MariaDB is up", () => execute(url("mysql"), "SELECT 1").then(() => true, () => false));
+    for (const name of databases) await execute(url("mysql"), `CREATE DATABASE ${name}`);
+    return databases.map(url);
+  }
+
+  /** Runs `verdict outbox …` or `verdict inbox …` on the database with this URL, or on a file of SQLite. */
+  operate(database: string, ...command: string[]): string {
+    const kind = /^(\w+):\/\//.exec(database)?.[1];
+    const settings = kind ? `kind = "${kind}"\ndsn_file = "relay.dsn"` : `kind = "sqlite"\npath = "${database}"`;
+    writeFileSync(join(this.folder, "relay.toml"), `[database]\n${settings}\n`);
+    writeFileSync(join(this.folder, "relay.dsn"), database, { mode: 0o600 });
+    return execFileSync(VERDICT, command, { cwd: this.folder, encoding: "utf8" });
+  }
 
   /** Starts a PostgreSQL server with these databases. Returns the URL of each. */
   async startPostgres(databases: string[]): Promise<string[]> {
@@ -151,6 +193,11 @@ export class Servers {
 
 /** Runs statements on a connection of their own. Returns the rows of the last one. */
 export async function execute(url: string, sql: string): Promise<Record<string, unknown>[]> {
+  if (url.startsWith("mysql:")) {
+    const connection = await mysql.createConnection({ uri: url, multipleStatements: true });
+    const [results] = await connection.query(`DO 0; ${sql}`).finally(() => connection.end());
+    return (results as Record<string, unknown>[][]).at(-1)!;
+  }
   const database = new pg.Client(url);
   await database.connect();
   try {

@@ -1,0 +1,166 @@
+/** The inbox's statements. The tables are shared with the Rust library and `verdict inbox`. */
+
+import { type Adapter, type SqlValue, execute } from "./driver.js";
+import { Event, checkName, headersOf } from "./events.js";
+import { DUPLICATE_ENTRY, hasErrno } from "./mysql-server.js";
+import type { Work } from "./work.js";
+
+/** By their numbers in the column `apply_order`. */
+export const ORDERS = ["any", "arrival", "version"] as const;
+
+/**
+ * In which order the events of a key are applied. `any`: a refused event holds back no other. `arrival`: it holds back the
+ * later ones. `version`: 1, 2, 3 …, and an early event is parked until those before it are applied.
+ */
+export type Order = (typeof ORDERS)[number];
+
+/** An event that was set aside. */
+export interface Parked {
+  event: Event;
+  order: Order;
+  /** Grows with each event of a key. The version, if that is the order. */
+  place: bigint;
+  reason: string;
+  /** An operator has requested that it is applied. */
+  released: boolean;
+}
+
+const OF_KEY = "WHERE consumer = ? AND event_key = ?";
+const OF_ID = "WHERE consumer = ? AND id = ?";
+const RELEASED_KEYS = 100;
+
+const integer = (column: unknown) => BigInt(String(column ?? 0));
+
+/** The rows of one consumer. */
+export class InboxTables {
+  readonly #forUpdate: string;
+
+  constructor(
+    readonly db: Adapter,
+    readonly consumer: string,
+  ) {
+    checkName(db, "the consumer's name", consumer);
+    this.#forUpdate = db.dialect === "sqlite" ? "" : " FOR UPDATE";
+  }
+
+  /** False if the event was remembered before. */
+  remember({ id, writtenAtUs }: Event, isFinished = true): Work<boolean> {
+    checkName(this.db, "the event's id", id, 36);
+    return this.#insert("verdict_inbox", { id, written_at: writtenAtUs, finished: Number(isFinished) });
+  }
+
+  *isFinished({ id }: Event): Work<boolean> {
+    return Number((yield* this.#first(`SELECT finished FROM verdict_inbox ${OF_ID}`, id))?.finished) === 1;
+  }
+
+  *finish({ id }: Event): Work<void> {
+    yield* execute(this.db, `UPDATE verdict_inbox SET finished = 1 ${OF_ID}`, this.consumer, id);
+  }
+
+  *clean(windowUs: bigint): Work<number> {
+    const row = yield* this.#first("SELECT MAX(written_at) AS newest FROM verdict_inbox WHERE consumer = ?");
+    const clean = `DELETE FROM verdict_inbox WHERE consumer = ? AND written_at < ? AND finished = 1
+      AND id NOT IN (SELECT id FROM verdict_inbox_parked WHERE consumer = ?)`;
+    return (yield* execute(this.db, clean, this.consumer, integer(row?.newest) - windowUs, this.consumer)).changed;
+  }
+
+  *position(log: string): Work<bigint> {
+    return integer((yield* this.#first("SELECT position FROM verdict_inbox_log WHERE consumer = ? AND log = ?", log))?.position);
+  }
+
+  *advance(log: string, from: bigint, to: bigint): Work<boolean> {
+    checkName(this.db, "the log's name", log);
+    if (from === 0n && (yield* this.#insert("verdict_inbox_log", { log, position: to }))) return true;
+    const update = "UPDATE verdict_inbox_log SET position = ? WHERE consumer = ? AND log = ? AND position = ?";
+    return yield* this.#changeOne(update, to, this.consumer, log, from);
+  }
+
+  /** Locks a key, so that one consumer at a time works on it. Returns the last applied version, `initial` for a new key. */
+  *lockKey(key: string, initial = 0n): Work<bigint> {
+    checkName(this.db, "the key", key);
+    const existing = this.db.dialect === "mysql" ? "ON DUPLICATE KEY UPDATE version = version" : "ON CONFLICT DO NOTHING";
+    const insert = `INSERT INTO verdict_inbox_key (consumer, event_key, version) VALUES (?, ?, ?) ${existing}`;
+    yield* execute(this.db, insert, this.consumer, key, initial);
+    return integer((yield* this.#first(`SELECT version FROM verdict_inbox_key ${OF_KEY}${this.#forUpdate}`, key))?.version);
+  }
+
+  /** False if the key has this version or a later one. */
+  raiseVersion(key: string, version: bigint): Work<boolean> {
+    const update = `UPDATE verdict_inbox_key SET version = ? ${OF_KEY} AND version < ?`;
+    return this.#changeOne(update, version, this.consumer, key, version);
+  }
+
+  *isParked({ id }: Event): Work<boolean> {
+    return (yield* this.#first(`SELECT id FROM verdict_inbox_parked ${OF_ID}${this.#forUpdate}`, id)) !== undefined;
+  }
+
+  *lastPlace(key: string): Work<bigint> {
+    const last = `SELECT place FROM verdict_inbox_parked ${OF_KEY} ORDER BY place DESC LIMIT 1${this.#forUpdate}`;
+    return integer((yield* this.#first(last, key))?.place);
+  }
+
+  *park(event: Event, order: Order, place: bigint, reason: string): Work<void> {
+    const { id, key, topic, payload } = event;
+    yield* this.#insert("verdict_inbox_parked", {
+      id, event_key: key, place, apply_order: ORDERS.indexOf(order), topic, payload,
+      headers: JSON.stringify(headersOf(event)), reason, released: 0, parked_at: Date.now() * 1000,
+    });
+  }
+
+  /** The first parked event of a key, or the one that follows `after`. */
+  *nextParked(key: string, after?: Parked): Work<Parked | undefined> {
+    const next = `SELECT id, place, apply_order, reason, released, payload, headers FROM verdict_inbox_parked ${OF_KEY}
+      ${after ? "AND (place > ? OR place = ? AND id > ?)" : ""} ORDER BY place, id LIMIT 1${this.#forUpdate}`;
+    const row = yield* this.#first(next, key, ...(after ? [after.place, after.place, after.event.id] : []));
+    if (!row) return undefined;
+    try {
+      const event = Event.read(JSON.parse(String(row.headers)), row.payload as Buffer);
+      const order = ORDERS[Number(row.apply_order)] ?? "any";
+      return { event, order, place: integer(row.place), reason: String(row.reason), released: Number(row.released) === 1 };
+    } catch (error) {
+      throw new Error(`the row ${row.id} of verdict_inbox_parked is damaged: repair or delete it`, { cause: error });
+    }
+  }
+
+  *parkAgain({ id }: Event, reason: string): Work<void> {
+    yield* execute(this.db, `UPDATE verdict_inbox_parked SET reason = ?, released = 0 ${OF_ID}`, reason, this.consumer, id);
+  }
+
+  *unpark({ id }: Event): Work<void> {
+    yield* execute(this.db, `DELETE FROM verdict_inbox_parked ${OF_ID}`, this.consumer, id);
+  }
+
+  *releasedKeys(): Work<string[]> {
+    const keys = `SELECT DISTINCT event_key FROM verdict_inbox_parked WHERE consumer = ? AND released = 1
+      ORDER BY event_key LIMIT ${RELEASED_KEYS}`;
+    return (yield* execute(this.db, keys, this.consumer)).rows.map((row) => String(row.event_key));
+  }
+
+  *cancelRelease(key: string): Work<void> {
+    yield* execute(this.db, `UPDATE verdict_inbox_parked SET released = 0 ${OF_KEY} AND released = 1`, this.consumer, key);
+  }
+
+  /** The query's first parameter is the consumer. */
+  *#first(sql: string, ...values: SqlValue[]): Work<Record<string, unknown> | undefined> {
+    return (yield* execute(this.db, sql, this.consumer, ...values)).rows[0];
+  }
+
+  *#changeOne(sql: string, ...values: SqlValue[]): Work<boolean> {
+    // A `Queryable` need not report a row count.
+    return (yield* execute(this.db, this.db.dialect === "postgres" ? `${sql} RETURNING 1` : sql, ...values)).changed === 1;
+  }
+
+  /** False if a row with this key exists. The transaction can go on. */
+  *#insert(table: string, row: Record<string, SqlValue>): Work<boolean> {
+    const [names, values] = [Object.keys(row), [this.consumer, ...Object.values(row)]];
+    const sql = `INSERT INTO ${table} (consumer, ${names.join(", ")}) VALUES (${values.map(() => "?").join(", ")})`;
+    if (this.db.dialect !== "mysql") return yield* this.#changeOne(`${sql} ON CONFLICT DO NOTHING`, ...values);
+    // INSERT IGNORE would hide other errors too.
+    try {
+      return yield* this.#changeOne(sql, ...values);
+    } catch (error) {
+      if (hasErrno(error, DUPLICATE_ENTRY)) return false;
+      throw error;
+    }
+  }
+}

@@ -1,0 +1,194 @@
+/**
+ * XA branches in the application's own MariaDB or MySQL sessions, over the package `mysql2`.
+ *
+ * Each branch writes a row into `verdict_branches` before it is prepared. If the application dies, the cluster finds the branch
+ * by its name. The row shows which session holds the branch, and later whether it was committed.
+ */
+
+import { type Outcome, type Settlement, xidBytes } from "./api.js";
+import type { Client } from "./client.js";
+import { type SqlResult, type SqlValue, mysqlDriver } from "./driver.js";
+import { Guard } from "./guard.js";
+import { type Connect, type Lease, type MysqlPool, type MysqlPoolConnection, connectMysql, takeLive } from "./lease.js";
+import {
+  DEADLOCK, LOCK_WAIT_TIMEOUT, checkServer, createTables, hasErrno, isMysqlError, probe, sourceCodeOf,
+} from "./mysql-server.js";
+import { messageOf } from "./report.js";
+import type { LocalBranch, LocalVote, Transaction } from "./transaction.js";
+
+/** "VRDT". */
+const FORMAT_ID = 0x56524454;
+/** A bqual has 64 bytes, of which the branch number takes four. */
+const MAX_RESOURCE = 60;
+const XAER_RMFAIL = 1399;
+/** XA_RBROLLBACK, XA_RBTIMEOUT and XA_RBDEADLOCK. */
+const XA_ROLLED_BACK = [1402, 1613, 1614];
+
+/** The gtrid and the bqual of a branch, as two literals. */
+function xaKey(cluster: string, xid: string, number: number, resource: string): string {
+  const bqual = number.toString(16).padStart(8, "0") + Buffer.from(resource).toString("hex");
+  return `X'${cluster}${xidBytes(xid).toString("hex")}',X'${bqual}'`;
+}
+
+/** A MariaDB or MySQL database that the cluster has as a resource. */
+export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolConnection> {
+  private constructor(
+    /** Its name in the cluster's configuration. */
+    readonly resource: string,
+    private readonly cluster: string,
+    private readonly database: string,
+    private readonly connect: Connect<Connection>,
+  ) {}
+
+  /**
+   * Checks that the cluster has the resource, and that the server's settings make votes durable. Creates the table
+   * `verdict_branches` if it is missing. The pool must name the same database as the cluster does.
+   */
+  static async open<Connection extends MysqlPoolConnection>(
+    client: Client, resource: string, pool: MysqlPool<Connection>,
+  ): Promise<MysqlResource<Connection>> {
+    const connect = connectMysql(pool);
+    if (Buffer.byteLength(resource) > MAX_RESOURCE) {
+      throw new RangeError(`${resource}: the name is longer than ${MAX_RESOURCE} bytes, the maximum in an XA name`);
+    }
+    const cluster = await client.clusterId();
+    const [lease, database] = await takeLive(connect, async (connection) => {
+      const db = mysqlDriver(connection);
+      const name = await checkServer(db, resource, true);
+      if (!(await probe(db, "SELECT 1 FROM verdict_branches LIMIT 0"))) await createTables(db, "verdict_branches_mysql.sql");
+      // Without autocommit, the query has begun a transaction.
+      await db.run("COMMIT", []);
+      return name;
+    });
+    lease.end(true);
+    // A branch of an unknown resource could stay prepared for ever. The cluster checks the name when a branch registers.
+    const trial = client.transaction();
+    await trial.enlist(resource, "");
+    // If the rollback gets lost, the transaction's timeout has the same effect.
+    await trial.rollback("a program has checked whether the resource is configured").catch(() => undefined);
+    return new MysqlResource(resource, cluster, database, connect);
+  }
+
+  /** Begins a branch in a session of the database. With `readOnly` the server rejects writes, and nothing is prepared. */
+  async enlist(transaction: Transaction, { readOnly = false } = {}): Promise<MysqlSession<Connection>> {
+    const number = transaction.reserveNumber();
+    const key = readOnly ? undefined : xaKey(this.cluster, transaction.xid, number, this.resource);
+    const begin = key ? `XA START ${key},${FORMAT_ID}` : "START TRANSACTION READ ONLY";
+    const [lease] = await takeLive(this.connect, (connection) => mysqlDriver(connection).run(begin, []));
+    const session = new MysqlSession(this.resource, lease, this.database, key);
+    transaction.addLocal(number, this.resource, session);
+    return session;
+  }
+}
+
+/** A session in which the application works on its branch. */
+export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConnection> implements LocalBranch {
+  readonly dialect = "mysql";
+  /** The connection, for Knex, Drizzle and other libraries. Their transactions become savepoints. */
+  readonly connection: Connection;
+  /** `query` of `mysql2`, in the branch. */
+  readonly query: Connection["query"];
+  /** `execute` of `mysql2`, in the branch. */
+  readonly execute: Connection["execute"];
+  readonly #guard: Guard<Connection>;
+  /** "busy" while a statement of ours runs that ends or prepares the branch. */
+  #state: "open" | "busy" | "prepared" | "released" = "open";
+
+  /** @internal */
+  constructor(
+    private readonly resource: string,
+    private readonly lease: Lease<Connection>,
+    private readonly database: string,
+    /** A read-only branch has no key, because it is a plain transaction. */
+    private readonly key: string | undefined,
+  ) {
+    this.#guard = new Guard(lease.connection, resource);
+    this.connection = this.#guard.connection;
+    this.query = this.connection.query;
+    this.execute = this.connection.execute;
+  }
+
+  /** Makes the session a `Driver`, for the outbox and the inbox. */
+  run(sql: string, values: SqlValue[]): Promise<SqlResult> {
+    return mysqlDriver(this.connection).run(sql, values);
+  }
+
+  /** Called by `Transaction.commit`. */
+  async prepare(): Promise<LocalVote> {
+    const fault = this.#guard.close();
+    if (fault) {
+      await this.#rollBack();
+      return { vote: "REFUSED", reason: { text: `${this.resource}: ${fault}`, sourceCode: "25000" } };
+    }
+    // The connection's number is for operators. The cluster reads it from the branch's row.
+    const payload = String((this.lease.connection as { threadId?: number }).threadId ?? "");
+    try {
+      if (!this.key) {
+        await this.#send("COMMIT");
+        this.#release(true);
+        return { vote: "READ_ONLY" };
+      }
+      await this.#send(`INSERT INTO ${this.database}.verdict_branches (gtrid, bqual, connection_id)
+        VALUES (${this.key}, CONNECTION_ID())`);
+      await this.#xa("END");
+      await this.#xa("PREPARE");
+      if (this.#state === "busy") this.#state = "prepared";
+      return { vote: "PREPARED", payload };
+    } catch (error) {
+      const text = `${this.resource}: ${messageOf(error)}`;
+      if (!isMysqlError(error) || !(await this.#rollBack())) {
+        this.#release(false);
+        return { vote: "REFUSED", reason: { text, retryable: true }, mayBePrepared: Boolean(this.key), payload };
+      }
+      const hadDeadlock = error.errno === XAER_RMFAIL && error.message.includes("ROLLBACK ONLY");
+      const retryable = hadDeadlock || hasErrno(error, DEADLOCK, LOCK_WAIT_TIMEOUT, ...XA_ROLLED_BACK);
+      const hint = hadDeadlock ? ": an earlier statement met a deadlock" : "";
+      return { vote: "REFUSED", reason: { text: text + hint, sourceCode: sourceCodeOf(error), retryable } };
+    }
+  }
+
+  /** Called by `Transaction.commit` and `Transaction.rollback`. */
+  async settle(outcome: Outcome): Promise<Settlement | undefined> {
+    this.#guard.close();
+    const verb = outcome === "COMMITTED" ? "COMMIT" : "ROLLBACK";
+    const isDone = await (this.#state === "open" ? this.#rollBack() : this.#end(this.#xa(verb)));
+    // "No such branch" does not show how it ended. The cluster finds that out from the branch's row.
+    return isDone ? "DONE" : undefined;
+  }
+
+  /** Called if the outcome is unknown. Closes the connection: on MariaDB no other session can settle the branch before. */
+  release(): void {
+    this.#release(false);
+  }
+
+  async #rollBack(): Promise<boolean> {
+    if (!this.key) return this.#end(this.#send("ROLLBACK"));
+    // Fails in a branch that a deadlock has ended.
+    await this.#xa("END").catch(() => undefined);
+    return this.#end(this.#xa("ROLLBACK"));
+  }
+
+  /** Waits for the last statement, and returns the connection to its pool, or closes it after an error. */
+  async #end(statement: Promise<void>): Promise<boolean> {
+    const isDone = await statement.then(() => true, () => false);
+    this.#release(isDone);
+    return isDone;
+  }
+
+  #xa(verb: string): Promise<void> {
+    return this.#send(`XA ${verb} ${this.key},${FORMAT_ID}`);
+  }
+
+  async #send(sql: string): Promise<void> {
+    if (this.#state === "released") throw new Error("the session has ended");
+    this.#state = "busy";
+    await mysqlDriver(this.lease.connection).run(sql, []);
+  }
+
+  #release(isClean: boolean): void {
+    if (this.#state === "released") return;
+    this.#state = "released";
+    this.#guard.close();
+    this.lease.end(isClean);
+  }
+}

@@ -1,0 +1,7 @@
+/** The suites that share one PostgreSQL server, one MariaDB server and one node. */
+
+import "./databases/stacks.js";
+import "./databases/xa.js";
+import "./databases/events.js";
+import "./databases/tables.js";
+import "./databases/readme.js";

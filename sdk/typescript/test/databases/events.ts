@@ -1,0 +1,172 @@
+/** Outbox and inbox in each database, with the command line as the operator. */
+
+import assert from "node:assert/strict";
+import { join } from "node:path";
+import { before, beforeEach, describe, test } from "node:test";
+import Database from "better-sqlite3";
+import mysql from "mysql2/promise";
+import pg from "pg";
+import { type AnyDatabase, type Event, Inbox, type NewEvent, type Order, Outbox, Refusal } from "verdict-client";
+import { eventOf } from "../messages.js";
+import { LIMIT, bankUrl, closing, createDatabase, servers, shopUrl } from "./shared.js";
+
+interface Connection {
+  db: AnyDatabase;
+  sql(text: string): Promise<unknown> | unknown[];
+}
+
+async function connect(url: string): Promise<Connection> {
+  if (url.startsWith("postgres:")) {
+    const db = new pg.Client(url);
+    await db.connect();
+    closing.push(() => db.end());
+    return { db, sql: async (text) => (await db.query({ text, rowMode: "array" })).rows };
+  }
+  if (url.startsWith("mysql:")) {
+    // Neither setting may change what the package writes or reads.
+    const db = await mysql.createConnection({ uri: url, rowsAsArray: true });
+    await db.query("SET sql_mode = 'NO_BACKSLASH_ESCAPES'");
+    closing.push(() => db.end());
+    return { db, sql: async (text) => (await db.query(text))[0] };
+  }
+  const db = new Database(url);
+  closing.push(() => db.close());
+  return { db, sql: (text) => (text.startsWith("SELECT") ? db.prepare(text).raw().all() : [db.exec(text)]) };
+}
+
+const ODD = "it's \\' ? $1 🚌";
+const LARGE = 2n ** 53n + 1n;
+
+for (const [name, server] of [["PostgreSQL", bankUrl], ["MariaDB", shopUrl], ["SQLite", ""]] as const) {
+  describe(`events in ${name}`, LIMIT, () => {
+    const inbox = new Inbox("wallet", { retriesMs: 1, outageMs: 2, redriveMs: 3, replayMs: 4 });
+    const refused = new Set<string>();
+    let [url, handled] = ["", [] as Event[]];
+    let main: Connection;
+
+    before(async () => {
+      url = server ? await createDatabase(server, "events") : join(servers.folder, "events.db");
+      servers.operate(url, "outbox", "init", "--lanes", "3");
+      main = await connect(url);
+      await main.sql("CREATE TABLE effect (n int, name text)");
+    });
+    beforeEach(async () => {
+      for (const table of ["", "_key", "_parked"]) await main.sql(`DELETE FROM verdict_inbox${table}`);
+      await main.sql("DELETE FROM effect");
+      refused.clear();
+      handled = [];
+    });
+
+    const values = async (sql: string) => ((await main.sql(sql)) as unknown[][]).flat().map(String);
+    const effects = () => values("SELECT name FROM effect ORDER BY n");
+    const handler = (on: Connection) => (_db: unknown, event: Event) => {
+      const written = on.sql(`INSERT INTO effect VALUES (${handled.push(event)}, '${event.payload}')`);
+      const check = () => {
+        if (refused.has(String(event.payload))) throw new Refusal("no\0wallet");
+      };
+      return written instanceof Promise ? written.then(check) : check();
+    };
+    const committed = async <T>(on: Connection, work: () => T) => {
+      await on.sql("BEGIN");
+      const value = await work();
+      await on.sql("COMMIT");
+      return value;
+    };
+    const apply = async (order: Order, events: Event[], on = main) => {
+      const results = [];
+      for (const event of events) results.push(await committed(on, () => inbox.apply(on.db, event, order, handler(on))));
+      return results;
+    };
+    const operate = (command: string, key = "k") => {
+      servers.operate(url, "inbox", command, "--consumer", "wallet", "--key", key);
+      return committed(main, () => inbox.applyReleased(main.db, handler(main)));
+    };
+    const numbered = (key: string, ...versions: number[]) => versions.map((version) => eventOf(key, version, `${version}`));
+
+    test("a writer takes the lanes from the database, and writes only rows that can be read", async () => {
+      const add = async (outbox: Outbox, more: object = {}) => {
+        const event: NewEvent = { key: "123456789", payload: { id: LARGE }, ...more };
+        return outbox.add(main.db as pg.Client, ODD, event);
+      };
+      for (const lanes of [1, 4]) await assert.rejects(add(new Outbox(lanes)), /has 3 lanes/);
+      for (const more of [{ headers: { a: 1 } }, { headers: new Map() }, { key: "\udcff" }, { version: 1.5 }]) {
+        await assert.rejects(add(new Outbox(), more), /must be|expected an integer/);
+      }
+      if (name === "MariaDB") await assert.rejects(add(new Outbox(), { key: "k".repeat(256) }), /more than 255/);
+      for (const outbox of [new Outbox(), new Outbox(3)]) await add(outbox, { version: LARGE, xid: eventOf("k").xid });
+      // The check value of CRC-32.
+      const row = [String(0xcbf43926 % 3), ODD, `{"id":${LARGE}}`, "0"];
+      assert.deepEqual(await values(`SELECT lane, topic, payload, version - ${LARGE} FROM verdict_outbox`), [...row, ...row]);
+    });
+
+    test("by version: early events wait, and come back as they were", async () => {
+      const [first, second, third] = numbered(ODD, 1, 2, 3) as [Event, Event, Event];
+      const results = await apply("version", [third, third, second, first, second, eventOf(ODD)]);
+      assert.deepEqual(results, ["parked", "before", "parked", "now", "before", "parked"]);
+      assert.deepEqual(handled, [first, second, third]);
+      assert.match(servers.operate(url, "inbox", "parked"), /the message has no version/);
+    });
+
+    test("by version: a refusal among the parked holds the key until a redrive, a gap until a skip", async () => {
+      refused.add("2");
+      await apply("version", numbered(ODD, 5, 3, 3, 2, 1));
+      assert.deepEqual([await operate("redrive", ODD), await effects()], [0, ["1"]]);
+      refused.clear();
+      assert.equal(await committed(main, () => inbox.applyReleased(main.db, handler(main))), 0);
+      assert.deepEqual([await operate("redrive", ODD), await operate("skip", ODD)], [2, 1]);
+      assert.deepEqual([await effects(), await values("SELECT id FROM verdict_inbox_parked")], [["1", "2", "3", "5"], []]);
+    });
+
+    test("a refusal holds back its key in the order of arrival, and nothing in any order", async () => {
+      refused.add("1");
+      assert.deepEqual(await apply("arrival", [...numbered("k", 1, 3, 2), ...numbered("K", 4)]), ["parked", "parked", "parked", "now"]);
+      assert.deepEqual(await apply("any", numbered("m", 1, 5)), ["parked", "now"]);
+      refused.clear();
+      assert.deepEqual([await operate("skip"), await operate("redrive", "m")], [2, 1]);
+      assert.deepEqual(await effects(), ["4", "5", "3", "2", "1"]);
+    });
+
+    if (server) {
+      test("two consumers apply shuffled and doubled events once and in order", async () => {
+        const events = numbered("k", 4, 8, 1, 6, 2, 9, 5, 3, 7);
+        const other = await connect(url);
+        await Promise.all([apply("version", events), apply("version", [...events].reverse(), other)]);
+        assert.equal((await effects()).join(""), "123456789");
+      });
+    }
+
+    test("apply records nothing outside a transaction", async () => {
+      await assert.rejects(async () => inbox.apply(main.db, eventOf("k"), "any", handler(main)), /needs an open transaction/);
+      assert.deepEqual(await values("SELECT id FROM verdict_inbox"), []);
+    });
+
+    test("versions and offsets are exact", async () => {
+      const { db } = main;
+      for (const [version, isNew] of [[0, true], [LARGE - 1n, true], [LARGE, true], [LARGE, false], [5, false]] as const) {
+        assert.equal(await inbox.newer(db, "k", version), isNew);
+      }
+      assert.deepEqual(await apply("version", [2n, 1n].map((n) => eventOf("k", LARGE + n, `${n}`))), ["parked", "now"]);
+      assert.deepEqual([await effects(), await inbox.position(db, "log")], [["1", "2"], 0n]);
+      for (const [from, to, moves] of [[0, 7, true], [0, 8, false], [7, LARGE, true], [LARGE - 1n, 9, false]] as const) {
+        assert.equal(await inbox.advance(db, "log", from, to), moves);
+      }
+      assert.equal(await inbox.position(db, "log"), LARGE);
+      await assert.rejects(async () => inbox.advance(db, "log", 0, 2 ** 53), RangeError);
+    });
+
+    test("clean-up goes by the newest event, and keeps parked events and unfinished effects", async () => {
+      const { db } = main;
+      const at = (timeMs: number) => eventOf("k", 1, `${timeMs}`, timeMs);
+      const [effect, events] = [at(1), [2, 89, 90, 100].map(at)];
+      refused.add("2");
+      assert.equal(await inbox.beginEffect(db, effect), "new");
+      await apply("any", events);
+      assert.equal(await inbox.clean(db), 1);
+      assert.deepEqual(await apply("any", events), ["before", "now", "before", "before"]);
+      assert.equal(await inbox.beginEffect(db, effect), "interrupted");
+      await inbox.finishEffect(db, effect);
+      assert.equal(await inbox.beginEffect(db, effect), "finished");
+      assert.throws(() => new Inbox("wallet").clean(db), /needs a window/);
+    });
+  });
+}

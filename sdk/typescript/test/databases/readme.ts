@@ -1,0 +1,29 @@
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { readFileSync } from "node:fs";
+import { resolve } from "node:path";
+import { test } from "node:test";
+import { VERDICT, execute, freePort } from "../servers.js";
+import { LIMIT, bankUrl, column, createDatabase, servers, shopUrl } from "./shared.js";
+
+test("the code of the README runs, and prints what its comments show", LIMIT, async () => {
+  const [bank, shop] = [await createDatabase(bankUrl, "readme"), await createDatabase(shopUrl, "readme")];
+  for (const url of [bank, shop]) {
+    await execute(url, "CREATE TABLE account (id int PRIMARY KEY, balance int); INSERT INTO account VALUES (1, 100)");
+    servers.operate(url, "outbox", "init");
+  }
+  await execute(bank, "CREATE TABLE rooms (room text, held_by text, sold boolean); INSERT INTO rooms VALUES ('101')");
+  const nodes = (await servers.startCluster([`bank=${bank}`, `shop=${shop}`, "rooms=stream", "cars=stream"])).join();
+  const cwd = servers.folder;
+  execFileSync(VERDICT, ["init", "--cluster", "shop", "--nodes", nodes, "--out", "shop"], { cwd });
+  execFileSync(VERDICT, ["certs", "create", "client", "checkout", "--folder", "shop"], { cwd });
+  const env = { VERDICT_NODES: nodes, VERDICT_BINARY: VERDICT, BANK_URL: bank, SHOP_URL: shop, PORT: `${await freePort()}` };
+
+  const program = resolve("build/test/readme.generated.js");
+  const output = execFileSync(process.execPath, [program], { cwd, env, encoding: "utf8", ...LIMIT });
+  assert.deepEqual(output.trim().split("\n"), readFileSync("README.md", "utf8").match(/(?<=\/\/ prints: ).*/g));
+  const inBoth = (sql: string) => Promise.all([bank, shop].map((url) => column(url, sql)));
+  assert.deepEqual(await inBoth("SELECT balance FROM account ORDER BY id"), [["143", "0", "0"], ["105"]]);
+  assert.deepEqual(await inBoth("SELECT topic FROM verdict_outbox ORDER BY seq"), [["charged", "opened"], ["paid"]]);
+  assert.deepEqual(await column(bank, "SELECT room FROM rooms WHERE held_by IS NOT NULL"), ["101"]);
+});
