@@ -1,8 +1,9 @@
 //! The timeline of a seed for the report: leaders, outages and faults as bars over simulated time.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use serde::Serialize;
+use verdict_client::wire::millis;
 
 use crate::{
     history::{Event, EventKind},
@@ -57,10 +58,6 @@ impl Open {
             self.rows.entry(row.to_owned()).or_default().push(Bar { kind, from, to, what });
         }
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Chart {

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use verdict_client::WatchEvent;
+use verdict_client::{WatchEvent, wire::millis};
 use verdict_protocol::{BranchId, Outcome, StepKind, Vote, Xid};
 
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
     invariants::Evidence,
     plan::Host,
     report::Counters,
-    world::{Span, majorities},
+    shared::{Span, majorities},
 };
 
 /// The counters of a run, and how long its branches were in doubt.
@@ -69,7 +69,7 @@ impl Counting<'_> {
         self.add("events that a watcher received", received.count() as u64 - gaps);
         self.add("gaps that a watcher received", gaps);
         self.add("watches resumed", segments.len().saturating_sub(1) as u64);
-        let recovered = evidence.recovered.as_ref().map_or(0, |took| u64::try_from(took.as_millis()).unwrap_or(0));
+        let recovered = evidence.recovered.as_ref().map_or(0, |took| millis(*took));
         self.add("milliseconds until everything settled, at most", recovered);
         self.add("seeds that took more than 5 s to settle", u64::from(recovered > 5_000));
         self.count_reconnected_majorities();

@@ -57,7 +57,7 @@ async fn restart_exited(world: Arc<World>) {
 
 /// Kills the processes that [`Shared::request_kill`] names, and restarts them after a while.
 ///
-/// [`Shared::request_kill`]: crate::world::Shared::request_kill
+/// [`Shared::request_kill`]: crate::shared::Shared::request_kill
 async fn kill_on_request(world: Arc<World>, mut random: StdRng) {
     loop {
         world.shared.kill_requested.notified().await;

@@ -6,12 +6,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
 
-use crate::{
-    faults::draw_pause,
-    history::EventKind,
-    plan::Host,
-    world::{World, lock},
-};
+use crate::{faults::draw_pause, history::EventKind, plan::Host, world::World};
 
 /// How long a node may take to detect that its folder is an older copy, while nothing happens to the leader.
 const DETECTED_WITHIN: Duration = Duration::from_secs(3);
@@ -22,7 +17,7 @@ pub(crate) fn mark_damaged(world: &World, node: u64) -> bool {
     let statuses = world.shared.statuses();
     let has_data =
         |other: u64| statuses.get(&other).is_some_and(|status| status.applied.is_some_and(|at| at.index > 0));
-    let mut damaged = lock(&world.shared.damaged_node);
+    let mut damaged = world.shared.damaged_node.lock();
     let allowed = damaged.is_none() && (1..=world.shared.plan.nodes).all(|other| other == node || has_data(other));
     if allowed {
         *damaged = Some(node);

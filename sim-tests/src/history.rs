@@ -4,11 +4,12 @@
 
 use std::{
     fmt::{self, Write as _},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use madsim::time::TimeHandle;
+use parking_lot::Mutex;
 use verdict_protocol::{BranchId, Outcome, Settlement, State, Vote, Xid};
 
 use crate::{
@@ -252,7 +253,7 @@ impl History {
 
     pub fn record(&self, host: Host, kind: EventKind) {
         let event = Event { at: now(), host, kind };
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         inner.feed(format_args!("{event}"));
         inner.events.push(event);
     }
@@ -260,7 +261,7 @@ impl History {
     /// Records something frequent: it is hashed, and kept only in a full trace.
     pub fn note(&self, host: Host, text: fmt::Arguments<'_>) {
         let at = now();
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         inner.feed(format_args!("{}{text}", Head { at, host }));
         if inner.full_trace {
             inner.events.push(Event { at, host, kind: EventKind::Note(text.to_string()) });
@@ -269,7 +270,7 @@ impl History {
 
     /// Numbers a request.
     pub fn next_request(&self) -> u64 {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         inner.requests += 1;
         inner.requests
     }
@@ -277,17 +278,13 @@ impl History {
     /// The hash of all events and notes, and their number.
     #[must_use]
     pub fn hash(&self) -> (u64, u64) {
-        let inner = self.inner();
+        let inner = self.0.lock();
         (inner.hash.value(), inner.lines)
     }
 
     #[must_use]
     pub fn events(&self) -> Vec<Event> {
-        self.inner().events.clone()
-    }
-
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().events.clone()
     }
 }
 

@@ -15,6 +15,7 @@
 //! Everything here is compiled only with `--cfg madsim`.
 #![cfg(madsim)]
 
+pub mod addresses;
 pub mod chart;
 pub mod classic;
 pub mod coverage;
@@ -25,6 +26,7 @@ pub mod histogram;
 pub mod history;
 pub mod invariants;
 pub mod logs;
+pub mod network;
 pub mod oracle;
 pub mod overrides;
 pub mod participant;
@@ -35,6 +37,7 @@ pub mod report_page;
 pub mod run;
 pub mod runner;
 pub mod seeded_bugs;
+pub mod shared;
 pub mod shrink;
 pub mod watcher;
 pub mod workload;

@@ -9,11 +9,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use verdict_raft_log::{Position, files::testing::SimDisk};
 
 use crate::{history::now, randomness::Fnv};
@@ -71,14 +72,10 @@ pub fn is_segment(name: &str) -> bool {
 }
 
 impl LogObserver {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A node wrote these bytes to a file of its log.
     pub fn record_write(&self, node: u64, file: &str, bytes: &[u8]) {
         let Some((first, bodies)) = read_batch(bytes) else { return };
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         inner.record_entries(node, file, first, &bodies);
         let log = inner.written.entry(node).or_default();
         drop(log.split_off(&first));
@@ -91,7 +88,7 @@ impl LogObserver {
 
     /// A node has applied everything up to here, or received it in a snapshot.
     pub fn record_applied(&self, node: u64, up_to: Position) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         let last_applied = inner.last_applied.entry(node).or_default();
         *last_applied = up_to.index.max(*last_applied);
         let Inner { written, applied, applied_at, wrong, .. } = &mut *inner;
@@ -120,7 +117,7 @@ impl LogObserver {
 
     /// A node has synced this file.
     pub fn record_sync(&self, node: u64, file: &str) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         // Entries that a power loss tore off still count until they are overwritten. This errs in favour of the node.
         for position in inner.unsynced.remove(&(node, segment(file))).unwrap_or_default() {
             inner.synced.entry(position).or_default().entry(node).or_insert_with(now);
@@ -129,7 +126,7 @@ impl LogObserver {
 
     /// A node has a snapshot up to here.
     pub fn record_snapshot(&self, node: u64, up_to: u64) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         let snapshots = inner.snapshots.entry(node).or_default();
         if snapshots.last().is_none_or(|(last, _)| *last < up_to) {
             snapshots.push((up_to, now()));
@@ -139,7 +136,7 @@ impl LogObserver {
     /// Checks that a new leader has every entry that was committed in earlier terms. A candidate that was paused may
     /// still become leader of a term that is over; it lacks what was committed since then.
     pub fn check_leader(&self, node: u64, term: u64, last: u64) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         let Inner { written, applied, last_applied, wrong, .. } = &mut *inner;
         let from = last_applied.get(&node).map_or(0, |index| index + 1);
         let own = written.get(&node);
@@ -159,7 +156,7 @@ impl LogObserver {
 
     #[must_use]
     pub fn durability(&self) -> Durability {
-        let inner = self.lock();
+        let inner = self.0.lock();
         let term = |(index, (_, body)): (&u64, &(u64, Bytes))| Some((*index, term(body)?));
         Durability {
             synced: inner.synced.clone(),
@@ -171,13 +168,13 @@ impl LogObserver {
     /// When the first node had applied each entry.
     #[must_use]
     pub fn applied_at(&self) -> BTreeMap<u64, Duration> {
-        self.lock().applied_at.clone()
+        self.0.lock().applied_at.clone()
     }
 
     /// The log that the nodes agree on, and where they disagree.
     #[must_use]
     pub fn applied_log(&self) -> (AppliedLog, Vec<String>) {
-        let inner = self.lock();
+        let inner = self.0.lock();
         let mut wrong = inner.wrong.clone();
         let mut log = AppliedLog::new();
         let next = inner.applied.last_key_value().map_or(0, |(last, _)| last + 1);

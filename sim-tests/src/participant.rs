@@ -12,9 +12,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
+use parking_lot::Mutex;
 use verdict_participant::{Reservation, memory::MemoryService};
 use verdict_protocol::{BranchId, Reason, StepOutput, StepResult, Xid};
 
@@ -183,17 +184,13 @@ impl Participant {
 
     #[must_use]
     pub fn tables(&self) -> Tables {
-        self.lock().clone()
+        self.tables.lock().clone()
     }
 
     /// How often the transaction is in the list.
     #[must_use]
     pub fn appended(&self, list: u32, xid: Xid) -> usize {
-        self.lock().lists.get(&list).map_or(0, |list| list.iter().filter(|other| **other == xid).count())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Tables> {
-        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tables.lock().lists.get(&list).map_or(0, |list| list.iter().filter(|other| **other == xid).count())
     }
 
     fn record(&self, branch: BranchId, effect: Effect) {
@@ -203,7 +200,7 @@ impl Participant {
     /// Applies a branch's operation, even if it is not reserved.
     pub fn apply(&self, branch: BranchId, payload: &[u8]) {
         let Some(operation) = Operation::parse(payload) else { return };
-        self.lock().confirm(branch, operation);
+        self.tables.lock().confirm(branch, operation);
         self.record(branch, Effect::Confirmed);
     }
 }
@@ -216,7 +213,7 @@ impl MemoryService for Participant {
         if matches!(operation, Operation::Money { change: 0, .. }) {
             return Reservation::ReadOnly;
         }
-        let reserved = self.lock().reserve(branch, operation);
+        let reserved = self.tables.lock().reserve(branch, operation);
         if let Err(reason) = reserved {
             if reason.source_code == SEAT_RESERVED {
                 self.history.record(self.host, EventKind::SeatConflict { branch });
@@ -231,7 +228,7 @@ impl MemoryService for Participant {
         let (Some(mode), Some(operation)) = (StepMode::of(payload), Operation::parse(payload)) else {
             return self.reserve(branch, payload);
         };
-        let tables = &mut *self.lock();
+        let tables = &mut *self.tables.lock();
         if mode == StepMode::Busy && tables.busy.insert(branch) {
             return Reservation::Refused(Reason::refused("busy", "BUSY", false));
         }
@@ -254,10 +251,10 @@ impl MemoryService for Participant {
 
     fn cancel(&mut self, branch: BranchId, payload: &[u8]) {
         if let (Some(_), Some(operation)) = (StepMode::of(payload), Operation::parse(payload)) {
-            self.lock().undo(branch, operation);
+            self.tables.lock().undo(branch, operation);
             self.record(branch, Effect::Undone);
         } else {
-            self.lock().cancel(branch);
+            self.tables.lock().cancel(branch);
             self.record(branch, Effect::Cancelled);
         }
     }

@@ -44,7 +44,7 @@ fn report(batch: &Batch, totals: &Totals, took: Duration) -> Value {
     let counters = totals.counters.iter().filter(|(name, _)| !name.starts_with("! "));
     let histograms = totals.histograms.iter().filter(|(_, histogram)| histogram.count() > 0);
     let longest = totals.longest.as_ref().map(|(lasted, seed, what)| {
-        let lasted = millis(*lasted);
+        let lasted = fractional_ms(*lasted);
         json!({ "lasted": lasted, "seed": seed, "what": what })
     });
     let seeds = |seeds: &[SeedSummary]| seeds.iter().map(|summary| seed(batch, summary)).collect::<Vec<_>>();
@@ -68,14 +68,14 @@ fn report(batch: &Batch, totals: &Totals, took: Duration) -> Value {
 }
 
 fn durations(name: &str, histogram: &Histogram) -> Value {
-    let steps = histogram.steps().into_iter().map(|(to, count)| (millis(to), count));
+    let steps = histogram.steps().into_iter().map(|(to, count)| (fractional_ms(to), count));
     json!({
         "name": name,
         "count": histogram.count(),
-        "p50": millis(histogram.quantile(0.5)),
-        "p99": millis(histogram.quantile(0.99)),
-        "p999": millis(histogram.quantile(0.999)),
-        "max": millis(histogram.max()),
+        "p50": fractional_ms(histogram.quantile(0.5)),
+        "p99": fractional_ms(histogram.quantile(0.99)),
+        "p999": fractional_ms(histogram.quantile(0.999)),
+        "max": fractional_ms(histogram.max()),
         // The upper end of each step, and how many durations are in it.
         "steps": steps.collect::<Vec<_>>(),
     })
@@ -91,6 +91,6 @@ fn seed(batch: &Batch, summary: &SeedSummary) -> Value {
     })
 }
 
-fn millis(duration: Duration) -> f64 {
+fn fractional_ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1_000.0
 }

@@ -27,8 +27,9 @@ use crate::{
     participant::Tables,
     plan::{Host, Plan},
     report::{Report, Violation},
+    shared::Shared,
     workload::look_up,
-    world::{Shared, World},
+    world::World,
     xa_database::SimDatabase,
 };
 

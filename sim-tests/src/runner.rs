@@ -1,10 +1,8 @@
 //! Runs seeds, each on a thread of its own and with a timeout in wall time.
 
-use std::{
-    sync::{Mutex, PoisonError, mpsc},
-    thread,
-    time::Duration,
-};
+use std::{sync::mpsc, thread, time::Duration};
+
+use parking_lot::Mutex;
 
 use crate::{
     flaws::Flaw,
@@ -65,7 +63,7 @@ pub fn run_batch(batch: &Batch, mut next: impl FnMut(&Report) -> Flow) -> Totals
             scope.spawn(move || {
                 loop {
                     let seed = {
-                        let mut next = next_seed.lock().unwrap_or_else(PoisonError::into_inner);
+                        let mut next = next_seed.lock();
                         let seed = *next;
                         *next = next.saturating_add(1);
                         seed

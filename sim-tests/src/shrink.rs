@@ -14,6 +14,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use verdict_client::wire::millis;
+
 use crate::{
     flaws::Flaw,
     overrides::Overrides,
@@ -131,7 +133,7 @@ impl Search<'_> {
     fn shorter(&mut self) {
         for share in [0.25, 0.5, 0.75, 0.9] {
             loop {
-                let length_ms = u64::try_from(self.best.size.length.mul_f64(share).as_millis()).unwrap_or(u64::MAX);
+                let length_ms = millis(self.best.size.length.mul_f64(share));
                 let smaller = Overrides { length_ms: Some(length_ms), ..self.best.overrides.clone() };
                 if length_ms < 20 || !self.attempt(smaller) {
                     break;

@@ -5,13 +5,10 @@
 //! it is restarted it reads its disk. It aborts transactions that have begun without a decision, because their votes
 //! are lost, and it sends the decisions again.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use madsim::runtime::{Handle, NodeHandle};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, mpsc},
     time::sleep,
@@ -69,10 +66,6 @@ struct World {
     crash: Notify,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl World {
     fn start(crash_after_commit: bool) -> (Arc<Self>, NodeHandle) {
         let handle = Handle::current();
@@ -100,7 +93,7 @@ impl World {
 
     fn open(&self, address: Address) -> mpsc::Receiver<Message> {
         let (sender, inbox) = mpsc::channel(INBOX);
-        lock(&self.inboxes).insert(address, sender);
+        self.inboxes.lock().insert(address, sender);
         inbox
     }
 
@@ -115,7 +108,7 @@ impl World {
     }
 
     fn deliver(&self, to: Address, message: Message) {
-        if let Some(inbox) = lock(&self.inboxes).get(&to) {
+        if let Some(inbox) = self.inboxes.lock().get(&to) {
             // The inbox of a machine that is down is closed.
             let full = matches!(inbox.try_send(message), Err(mpsc::error::TrySendError::Full(_)));
             assert!(!full, "more messages than the scenario has");
@@ -125,7 +118,7 @@ impl World {
     async fn force(&self, transaction: u128, outcome: Outcome) {
         sleep(FSYNC).await;
         self.observed.add(Observation::Forced);
-        lock(&self.disk).insert(transaction, Some(outcome));
+        self.disk.lock().insert(transaction, Some(outcome));
         if self.crash_after_commit && outcome == Outcome::Committed {
             self.crash.notify_one();
             std::future::pending().await
@@ -163,7 +156,7 @@ async fn participant(world: Arc<World>, number: usize, row: Row<u128>) {
 /// The coordinator's process.
 async fn coordinator(world: Arc<World>) {
     let mut inbox = world.open(Address::Coordinator);
-    let found = lock(&world.disk).clone();
+    let found = world.disk.lock().clone();
     for (transaction, decided) in found {
         let outcome = decided.unwrap_or(Outcome::Aborted);
         if decided.is_none() {
@@ -177,7 +170,7 @@ async fn coordinator(world: Arc<World>) {
     while let Some(message) = inbox.recv().await {
         match message {
             Message::Begin { transaction, votes: will } => {
-                lock(&world.disk).insert(transaction, None);
+                world.disk.lock().insert(transaction, None);
                 votes.insert(transaction, BTreeMap::new());
                 for (to, yes) in will.into_iter().enumerate() {
                     world.observed.add(Observation::PrepareSent);

@@ -1,11 +1,8 @@
 //! Observations of a transaction, and the figures that follow from them. They are the same for both coordinators.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use verdict_protocol::Outcome;
 
 use super::WALLET;
@@ -37,15 +34,15 @@ pub(super) struct Observed(Arc<Mutex<Vec<(Duration, Observation)>>>);
 
 impl Observed {
     pub(super) fn add(&self, what: Observation) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push((now(), what));
+        self.0.lock().push((now(), what));
     }
 
     pub(super) fn events(&self) -> Vec<(Duration, Observation)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     pub(super) fn clear(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.0.lock().clear();
     }
 }
 

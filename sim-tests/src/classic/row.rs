@@ -1,10 +1,8 @@
 //! The only row of a participant: transactions queue for its lock, and each forced write takes [`FSYNC`].
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
+use parking_lot::Mutex;
 use tokio::{
     sync::{Mutex as Lock, OwnedMutexGuard},
     time::sleep,
@@ -30,7 +28,7 @@ impl<K: Copy + Ord> Row<K> {
     }
 
     fn holders<T>(&self, with: impl FnOnce(&mut BTreeMap<K, OwnedMutexGuard<()>>) -> T) -> T {
-        with(&mut self.holders.lock().unwrap_or_else(PoisonError::into_inner))
+        with(&mut self.holders.lock())
     }
 
     async fn force(&self) {

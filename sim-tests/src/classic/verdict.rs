@@ -9,16 +9,17 @@ use std::{
     fmt,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
 use madsim::runtime::{Handle, NodeHandle};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, time::sleep};
 use tonic::transport::Server;
-use verdict_client::{Clock, LogTime, Verdict};
+use verdict_client::{Clock, LogTime, Verdict, wire::millis};
 use verdict_participant::{
     ParticipantOptions, Participants, Reservation, ResourceManager,
     memory::{Memory, MemoryService},
@@ -85,7 +86,7 @@ struct World {
 
 impl World {
     fn services(&self) -> MutexGuard<'_, BTreeMap<u64, (NodeHandle, Services)>> {
-        self.services.lock().unwrap_or_else(PoisonError::into_inner)
+        self.services.lock()
     }
 }
 
@@ -118,7 +119,7 @@ struct TrueClock;
 
 impl Clock for TrueClock {
     fn now(&self) -> LogTime {
-        LogTime::from_millis(1_900_000_000_000 + u64::try_from(now().as_millis()).unwrap_or(0))
+        LogTime::from_millis(1_900_000_000_000 + millis(now()))
     }
 }
 

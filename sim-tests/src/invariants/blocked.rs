@@ -22,7 +22,8 @@ use super::Evidence;
 use crate::{
     history::{Effect, EventKind},
     plan::Host,
-    world::{ELECTION_MOST, GRACE, Span, majorities},
+    shared::{Span, majorities},
+    world::{ELECTION_MOST, GRACE},
 };
 
 /// Ten times the largest election timeout.

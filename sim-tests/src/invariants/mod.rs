@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use verdict_client::wire::millis;
 use verdict_protocol::{BranchId, Outcome, Vote, Xid};
 
 use crate::{
@@ -22,8 +23,7 @@ use crate::{
     participant::{Operation, Tables},
     plan::{Fault, Plan},
     report::Violation,
-    watcher::WatchSegment,
-    world::{BEGINNING_MS, Timeline},
+    shared::{BEGINNING_MS, Timeline, WatchSegment},
 };
 
 type Check = fn(&Evidence) -> Vec<String>;
@@ -121,7 +121,7 @@ fn log_time(evidence: &Evidence) -> Vec<String> {
     const TOLERANCE_MS: u64 = 6_000;
     let at = evidence.oracle.at();
     let beginning = BEGINNING_MS.unsigned_abs();
-    let end = beginning + u64::try_from(evidence.end.as_millis()).unwrap_or(u64::MAX);
+    let end = beginning + millis(evidence.end);
     if at == 0 || (beginning - TOLERANCE_MS..=end + TOLERANCE_MS).contains(&at) {
         return Vec::new();
     }

@@ -11,7 +11,7 @@ use verdict_client::{Step, Transition, WatchEvent};
 use verdict_protocol::{BranchId, Outcome, Xid};
 
 use super::Evidence;
-use crate::watcher::WatchSegment;
+use crate::shared::WatchSegment;
 
 /// A watcher that receives nothing for longer than this was cut off, or its node does not continue.
 const BEHIND: Duration = Duration::from_secs(8);

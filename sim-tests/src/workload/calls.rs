@@ -9,9 +9,9 @@ use verdict_protocol::{State, Xid};
 
 use super::Worker;
 use crate::{
+    addresses::participant_of,
     history::{Answer, EventKind, Request},
     participant::Operation,
-    world::participant_of,
 };
 
 impl Worker {

@@ -10,7 +10,7 @@ use verdict_participant::{NotAnswered, Settled, Voted, xa::BranchName};
 use verdict_protocol::{BranchId, Outcome, Reason, Xid};
 
 use super::Worker;
-use crate::{history::EventKind, world::participant_of, xa_database::Connection};
+use crate::{addresses::participant_of, history::EventKind, xa_database::Connection};
 
 /// A session in which one branch has been prepared.
 #[derive(Debug)]
@@ -64,7 +64,7 @@ impl Worker {
             return Some((DatabaseSession { worker: self.clone(), connection, name, voted }, Bytes::new()));
         };
         let name = BranchName { cluster, branch: id };
-        let prepared = connection.prepare(&self.shared, name, branch.payload.clone()).await;
+        let prepared = connection.prepare(&self.shared.network, name, branch.payload.clone()).await;
         let (voted, evidence) = match prepared {
             Ok((voted, evidence)) => (Ok(voted), evidence),
             Err(error) => (Err(error.to_string()), Bytes::new()),
@@ -80,7 +80,7 @@ impl LocalBranch for DatabaseSession {
     }
 
     async fn settle(&self, branch: BranchId, outcome: Outcome) -> Result<Settled, NotAnswered> {
-        self.connection.finish(&self.worker.shared, self.name, outcome).await?;
+        self.connection.finish(&self.worker.shared.network, self.name, outcome).await?;
         self.worker.history().record(self.worker.host, EventKind::SettledByClient { branch });
         Ok(Settled::DONE)
     }

@@ -12,10 +12,11 @@ use verdict_client::{BranchId, ClusterSettings, ListQuery, State, Verdict};
 use verdict_protocol::{OperatorNote, Role, Token};
 
 use crate::{
+    addresses::resource_name,
     history::EventKind,
     plan::Host,
     randomness::{pick, stream},
-    world::{Shared, resource_name},
+    shared::Shared,
 };
 
 const HOST: Host = Host::Admin;
@@ -26,12 +27,11 @@ pub(crate) async fn run_intruder(shared: Arc<Shared>) {
     let admin = shared.verdict(HOST);
     let (client, client_token) = Token::issue(Role::Client, "mallory", [1; 32]);
     let (participant, participant_token) = Token::issue(Role::Participant, "spy", [2; 32]);
-    let hex = |token: &Token| token.sha256.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let toml = format!(
         "[tenants.intruders]\nclients = [\"mallory\"]\nopen = 3\n[tokens.mallory]\nrole = \"client\"\nsha256 = \"{}\"\n\
          [tokens.spy]\nrole = \"participant\"\nsha256 = \"{}\"\n",
-        hex(&client),
-        hex(&participant)
+        hex::encode(client.sha256),
+        hex::encode(participant.sha256)
     );
     while change(&admin, toml.clone()).await.is_none() {
         if shared.registry.is_closing() {

@@ -14,10 +14,10 @@ use super::{
     calls::{decided, failed},
 };
 use crate::{
+    addresses::{participant_of, resource_name},
     flaws::Flaw,
     history::{Answer, EventKind, Request},
     participant::Operation,
-    world::{participant_of, resource_name},
 };
 
 /// The number of a branch that is prepared and not listed.

@@ -8,24 +8,22 @@ mod keys_and_sessions;
 mod local_branches;
 mod operations;
 mod operator;
-mod registry;
 mod sagas;
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
-use verdict_client::{Branch, Transaction, Verdict};
+use verdict_client::{Branch, Transaction, Verdict, wire::millis};
 
-pub use self::{calls::look_up, registry::TransactionRegistry};
+pub use self::calls::look_up;
 pub(crate) use self::{intruder::run_intruder, operator::run_operator};
 use crate::{
+    addresses::resource_name,
     history::{EventKind, History},
     plan::Host,
-    world::{Shared, lock, resource_name},
+    shared::Shared,
 };
 
 /// The process of a client. Its workers run transactions until no new ones may begin.
@@ -117,7 +115,7 @@ const PATTERNS: [(Pattern, u32); 16] = [
 
 impl Worker {
     fn random(&self) -> MutexGuard<'_, StdRng> {
-        lock(&self.random)
+        self.random.lock()
     }
 
     fn history(&self) -> &History {
@@ -128,7 +126,7 @@ impl Worker {
         while self.shared.registry.begin(client) {
             self.run_transaction().await;
             self.shared.registry.end(client);
-            let max_pause_ms = u64::try_from(self.shared.plan.max_pause.as_millis()).unwrap_or(0);
+            let max_pause_ms = millis(self.shared.plan.max_pause);
             let pause_ms = self.random().random_range(0..=max_pause_ms.max(1));
             sleep(Duration::from_millis(pause_ms)).await;
         }

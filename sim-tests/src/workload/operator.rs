@@ -13,7 +13,7 @@ use crate::{
     history::{EventKind, Request},
     plan::Host,
     randomness::{pick, stream},
-    world::Shared,
+    shared::Shared,
 };
 
 const HOST: Host = Host::Admin;

@@ -14,11 +14,11 @@ use super::{
     operations,
 };
 use crate::{
+    addresses::resource_name,
     history::{Answer, EventKind, Request},
     participant::{Operation, StepMode},
     plan::ACCOUNTS,
     randomness::pick,
-    world::resource_name,
 };
 
 /// The longest time limit. Clients may wait for so long after the last fault.

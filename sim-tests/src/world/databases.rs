@@ -10,10 +10,12 @@ use verdict_participant::{
 use verdict_protocol::{ClusterId, Outcome, ResourceName, Settlement};
 use verdict_server::Databases;
 
-use super::{ELECTION_MOST, Shared, Timeline, network::LOST_CALL_TIMEOUT, resource_name};
+use super::{ELECTION_MOST, links::LOST_CALL_TIMEOUT};
 use crate::{
+    addresses::resource_name,
     history::{EventKind, now},
     plan::Host,
+    shared::{Shared, Timeline},
     xa_database::SimDatabase,
 };
 

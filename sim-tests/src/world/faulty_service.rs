@@ -28,8 +28,7 @@ use verdict_proto::{
     },
 };
 
-use super::{host_of, network::SimNetwork};
-use crate::{history::EventKind, plan::Host};
+use crate::{addresses::host_of, history::EventKind, network::SimNetwork, plan::Host};
 
 /// Longer than any client waits for a reply that was lost.
 const NEVER: Duration = Duration::from_secs(60);

@@ -3,15 +3,16 @@
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
-    sync::{Arc, Mutex, atomic::AtomicBool},
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
 use futures_util::future::join;
+use parking_lot::Mutex;
 use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::time::timeout;
 use tonic::transport::Server;
-use verdict_client::Clock;
+use verdict_client::{Clock, wire::millis, with_causes};
 use verdict_participant::{InquiryOptions, ParticipantOptions, Participants, ResourceManager};
 use verdict_proto::{
     peer::v1::peer_server::PeerServer,
@@ -24,18 +25,18 @@ use verdict_raft_log::{NodeId, files::Spawn};
 use verdict_server::{DatabaseOptions, Environment, Node, Options, ParticipantAddress, Services};
 
 use super::{
-    Shared, address_of, databases,
+    databases,
     disk::WatchedDisk,
     faulty_service::{FaultyService, Ingress},
-    lock,
-    network::FaultyLinks,
-    participant_server::SimParticipant,
-    resource_name,
+    links::FaultyLinks,
 };
-use crate::{history::EventKind, plan::Host, watcher, workload};
-
-pub(super) const NODE_PORT: u16 = 7100;
-const PARTICIPANT_PORT: u16 = 7200;
+use crate::{
+    addresses::{NODE_PORT, PARTICIPANT_PORT, address_of, resource_name},
+    history::EventKind,
+    plan::Host,
+    shared::{Shared, SimParticipant},
+    watcher, workload,
+};
 
 /// How often a node's coordinator statistics are recorded.
 const STATS_EVERY: Duration = Duration::from_millis(250);
@@ -78,7 +79,7 @@ fn options(shared: &Shared, node: u64) -> Options {
     options.timeouts.max_vote_ms = MAX_VOTE_MS;
     options.timeouts.transaction_ms = 5_000;
     options.timeouts.grace_ms = MAX_VOTE_MS + 500;
-    options.timeouts.settle_grace_ms = shared.plan.settle_grace.as_millis().try_into().unwrap_or(u64::MAX);
+    options.timeouts.settle_grace_ms = millis(shared.plan.settle_grace);
     options.rules = shared.plan.rules;
     options.log.election_max = Duration::from_millis(ELECTION_MAX_MS);
     options.log.snapshot_every = shared.plan.snapshot_every;
@@ -120,7 +121,7 @@ pub(super) async fn node(shared: Arc<Shared>, node: u64) {
     };
     history.record(host, EventKind::Started);
     // A damaged node must first be repaired by the others. Until then it is not part of a majority.
-    let is_damaged = *lock(&shared.damaged_node) == Some(node);
+    let is_damaged = *shared.damaged_node.lock() == Some(node);
     if !is_damaged {
         shared.timeline.set_serving(host, true);
     }
@@ -152,14 +153,14 @@ async fn record_status(shared: &Shared, node: u64, started: &Node, mut is_damage
     loop {
         if let Some(why) = status.stopped {
             shared.history.record(host, EventKind::Stopped(why));
-            lock(&shared.statuses).remove(&node);
+            shared.statuses.lock().remove(&node);
             shared.timeline.set_serving(host, false);
             return;
         }
         let is_repaired = is_damaged && status.waiting.is_none();
         // Later damage is for the next process.
         is_damaged &= !is_repaired;
-        if is_repaired && lock(&shared.damaged_node).take_if(|damaged| *damaged == node).is_some() {
+        if is_repaired && shared.damaged_node.lock().take_if(|damaged| *damaged == node).is_some() {
             shared.timeline.set_serving(host, true);
         }
         let leads = status.leads().then_some(status.term);
@@ -178,9 +179,9 @@ async fn record_status(shared: &Shared, node: u64, started: &Node, mut is_damage
         for up_to in [status.snapshot, status.applied].into_iter().flatten() {
             shared.log_observer.record_applied(node, up_to);
         }
-        lock(&shared.statuses).insert(node, status.clone());
+        shared.statuses.lock().insert(node, status.clone());
         status = loop {
-            lock(&shared.coordinator_stats).insert(node, started.coordinator_stats());
+            shared.coordinator_stats.lock().insert(node, started.coordinator_stats());
             if let Ok(changed) = timeout(STATS_EVERY, started.status_changed(&status)).await {
                 break changed;
             }
@@ -201,7 +202,7 @@ pub(super) async fn participant(shared: Arc<Shared>, participant: usize) {
         memory,
         last_stamp: Arc::clone(&shared.last_stamp),
     };
-    lock(&shared.servers).insert(participant, server.clone());
+    shared.servers.lock().insert(participant, server.clone());
     let inquiry = InquiryOptions {
         inquire_after: Duration::from_millis(1_500),
         sweep_every: Duration::from_millis(500),
@@ -246,15 +247,4 @@ pub(super) async fn admin(shared: Arc<Shared>) {
         join(workload::run_operator(Arc::clone(&shared)), workload::run_intruder(shared)).await;
     }
     std::future::pending().await
-}
-
-/// An error and its causes in one line.
-fn with_causes(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text = format!("{text}: {cause}");
-        source = cause.source();
-    }
-    text
 }

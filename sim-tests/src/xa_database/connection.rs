@@ -14,7 +14,7 @@ use verdict_participant::{
 use verdict_protocol::{Outcome, Settlement};
 
 use super::SimDatabase;
-use crate::{history::EventKind, world::Shared};
+use crate::{history::EventKind, network::SimNetwork};
 
 /// How long a client waits for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,11 +43,11 @@ impl Connection {
     /// [`NotAnswered`] if it is unknown whether the branch is prepared, or will be.
     pub async fn prepare(
         self: &Arc<Self>,
-        shared: &Shared,
+        network: &SimNetwork,
         name: BranchName,
         payload: Bytes,
     ) -> Result<(Voted, Bytes), NotAnswered> {
-        self.send(shared, move |own| own.database.prepare(own.number, name, &payload)).await?
+        self.send(network, move |own| own.database.prepare(own.number, name, &payload)).await?
     }
 
     /// Ends a branch that was prepared on this connection.
@@ -56,7 +56,7 @@ impl Connection {
     /// [`NotAnswered`] unless the branch was prepared, and has ended as requested.
     pub async fn finish(
         self: &Arc<Self>,
-        shared: &Shared,
+        network: &SimNetwork,
         name: BranchName,
         outcome: Outcome,
     ) -> Result<(), NotAnswered> {
@@ -73,18 +73,18 @@ impl Connection {
                 other => Err(NotAnswered::unavailable(format!("{name}: {other:?}"))),
             }
         };
-        self.send(shared, finish).await?
+        self.send(network, finish).await?
     }
 
     /// Sends a request. It is executed even if nobody waits for the reply any more.
     async fn send<T: Send + 'static>(
         self: &Arc<Self>,
-        shared: &Shared,
+        network: &SimNetwork,
         request: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, NotAnswered> {
         let (own, (reply, replied)) = (Arc::clone(self), oneshot::channel());
         let (there, back) = (self.database.draw_delay(), self.database.draw_delay());
-        shared.network.spawn_in_transit(async move {
+        network.spawn_in_transit(async move {
             sleep(there).await;
             let result = request(&own);
             sleep(back).await;

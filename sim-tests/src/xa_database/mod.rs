@@ -23,13 +23,14 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
 use verdict_participant::{
@@ -45,7 +46,6 @@ use crate::{
     participant::{Participant, Tables},
     plan::{Host, Plan},
     randomness::{pick, stream},
-    world::lock,
 };
 
 /// The real database that it resembles.
@@ -140,7 +140,7 @@ impl SimDatabase {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.0.state)
+        self.0.state.lock()
     }
 
     #[must_use]

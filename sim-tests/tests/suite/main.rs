@@ -3,5 +3,6 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod scenarios;
+mod seeded_bugs;
 mod seeds;
 mod shrink;

@@ -4,14 +4,9 @@ mod records;
 mod scratch;
 mod search;
 
-use std::{
-    path::Path,
-    process::ExitCode,
-    sync::{Mutex, PoisonError},
-    thread,
-    time::Instant,
-};
+use std::{path::Path, process::ExitCode, thread, time::Instant};
 
+use parking_lot::Mutex;
 use verdict_sim_tests::{
     runner::{self, Batch, Flow},
     seeded_bugs::{self, How, SeededBug},
@@ -162,23 +157,19 @@ fn search_all(
         for _ in 0..arguments.jobs.max(1) {
             scope.spawn(|| {
                 loop {
-                    let Some((at, bug)) = lock(&next).next() else { return };
+                    let Some((at, bug)) = next.lock().next() else { return };
                     let row = one(bug, arguments.seeds, first, edited, killers);
                     if let Ok(row) = &row {
                         println!("{}", records::line(row));
                     }
-                    lock(&rows).push((at, row));
+                    rows.lock().push((at, row));
                 }
             });
         }
     });
-    let mut rows = rows.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let mut rows = rows.into_inner();
     rows.sort_by_key(|(at, _)| *at);
     rows.into_iter().map(|(_, row)| row).collect()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn one(bug: &SeededBug, seeds: u64, first: u64, edited: Option<&Edited>, killers: &Killers) -> Result<Row, String> {

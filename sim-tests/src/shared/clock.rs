@@ -13,7 +13,7 @@ use crate::{history::now, plan::Skew};
 pub const BEGINNING_MS: i64 = 1_900_000_000_000;
 
 #[derive(Clone, Debug)]
-pub(super) struct SkewedClock {
+pub(crate) struct SkewedClock {
     pub skew: Skew,
     pub jump_ms: Arc<AtomicI64>,
     /// The resolution of the clock.

@@ -1,5 +1,4 @@
 //! Edits still fit after the code has moved or been reformatted. If it has changed, they say where it probably is.
-#![cfg(madsim)]
 
 use std::path::PathBuf;
 

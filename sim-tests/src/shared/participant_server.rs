@@ -2,11 +2,12 @@
 //! break the protocol.
 
 use std::{
-    sync::{Arc, Mutex, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
 use verdict_participant::{
@@ -16,12 +17,12 @@ use verdict_participant::{
 };
 use verdict_protocol::{BranchId, Conclusion, Outcome, Reason, StepContext, StepResult};
 
+use super::Shared;
 use crate::{
     flaws::Flaw,
     history::{EventKind, History},
     participant::Participant,
     plan::{Host, ParticipantFaults},
-    world::{Shared, lock},
 };
 
 #[derive(Clone, Debug)]
@@ -98,7 +99,7 @@ impl SimParticipant {
             return Misbehavior::default();
         }
         let ParticipantFaults { refuses, stalls, dies_voting, dies_in_doubt } = self.shared.plan.participant_faults;
-        let random = &mut *lock(&self.random);
+        let random = &mut *self.random.lock();
         let stall = Duration::from_millis(random.random_range(1..=LONGEST_STALL_MS));
         let soon = Duration::from_millis(random.random_range(1..=DIES_WITHIN_MS));
         Misbehavior {
@@ -142,7 +143,7 @@ impl ResourceManager for SimParticipant {
         let branch = request.branch;
         self.record(EventKind::PrepareReceived { branch, term: request.stamp.term });
         self.record_step_call(branch, request.step.as_ref());
-        *lock(&self.last_stamp) = Some(request.stamp);
+        *self.last_stamp.lock() = Some(request.stamp);
         let Misbehavior { refuses, stalls, stalls_first, dies } = self.draw_misbehavior();
         if stalls_first {
             sleep(stalls).await;

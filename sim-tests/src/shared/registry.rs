@@ -2,16 +2,14 @@
 //!
 //! The registry outlives the clients: when one dies, another may resume its transactions, as a restarted process would.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
+use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng};
 use verdict_client::Branch;
 use verdict_protocol::{BranchId, BranchNumber, Xid};
 
-use crate::world::{lock, participant_of};
+use crate::addresses::participant_of;
 
 #[derive(Debug)]
 pub struct TransactionRegistry(Mutex<Inner>);
@@ -51,37 +49,33 @@ impl TransactionRegistry {
         }))
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        lock(&self.0)
-    }
-
     /// From now on no new transactions begin. Those in progress are completed.
     pub fn close(&self) {
-        self.inner().closing = true;
+        self.0.lock().closing = true;
     }
 
-    pub(super) fn is_closing(&self) -> bool {
-        self.inner().closing
+    pub(crate) fn is_closing(&self) -> bool {
+        self.0.lock().closing
     }
 
     #[must_use]
     pub fn busy_workers(&self) -> usize {
-        self.inner().busy.iter().sum()
+        self.0.lock().busy.iter().sum()
     }
 
     pub(crate) fn client_died(&self, client: usize) {
-        self.inner().busy[client] = 0;
+        self.0.lock().busy[client] = 0;
     }
 
     #[must_use]
     pub fn xids(&self) -> Vec<Xid> {
-        self.inner().created.keys().copied().collect()
+        self.0.lock().created.keys().copied().collect()
     }
 
     /// All branches, with their participants.
     #[must_use]
     pub fn all_branches(&self) -> BTreeSet<(usize, BranchId)> {
-        let inner = self.inner();
+        let inner = self.0.lock();
         let mut all = inner.unlisted.clone();
         for (xid, branches) in &inner.created {
             let id = |number| BranchId { xid: *xid, number };
@@ -91,8 +85,8 @@ impl TransactionRegistry {
     }
 
     /// A worker of a client begins a transaction. Returns false if it must not.
-    pub(super) fn begin(&self, client: usize) -> bool {
-        let mut inner = self.inner();
+    pub(crate) fn begin(&self, client: usize) -> bool {
+        let mut inner = self.0.lock();
         if inner.closing || inner.remaining == 0 {
             return false;
         }
@@ -102,48 +96,48 @@ impl TransactionRegistry {
     }
 
     /// The worker is done with the transaction.
-    pub(super) fn end(&self, client: usize) {
-        let mut inner = self.inner();
+    pub(crate) fn end(&self, client: usize) {
+        let mut inner = self.0.lock();
         inner.busy[client] = inner.busy[client].saturating_sub(1);
     }
 
-    pub(super) fn add(&self, xid: Xid, branches: Vec<Branch>) {
-        let mut inner = self.inner();
+    pub(crate) fn add(&self, xid: Xid, branches: Vec<Branch>) {
+        let mut inner = self.0.lock();
         inner.created.insert(xid, branches);
         inner.open.insert(xid);
     }
 
-    pub(super) fn branches(&self, xid: Xid) -> Vec<Branch> {
-        self.inner().created.get(&xid).cloned().unwrap_or_default()
+    pub(crate) fn branches(&self, xid: Xid) -> Vec<Branch> {
+        self.0.lock().created.get(&xid).cloned().unwrap_or_default()
     }
 
     /// Nobody may resume the transaction until [`Self::set_listed`]: it is not known yet which branches Commit lists.
-    pub(super) fn withhold(&self, xid: Xid) {
-        self.inner().open.remove(&xid);
+    pub(crate) fn withhold(&self, xid: Xid) {
+        self.0.lock().open.remove(&xid);
     }
 
-    pub(super) fn set_listed(&self, xid: Xid, branches: Vec<Branch>) {
-        let mut inner = self.inner();
+    pub(crate) fn set_listed(&self, xid: Xid, branches: Vec<Branch>) {
+        let mut inner = self.0.lock();
         inner.listed.insert(xid, branches);
         inner.open.insert(xid);
     }
 
-    pub(super) fn set_delegate(&self, xid: Xid, number: BranchNumber) {
-        self.inner().delegates.insert(xid, number);
+    pub(crate) fn set_delegate(&self, xid: Xid, number: BranchNumber) {
+        self.0.lock().delegates.insert(xid, number);
     }
 
-    pub(super) fn add_unlisted(&self, participant: usize, branch: BranchId) {
-        self.inner().unlisted.insert((participant, branch));
+    pub(crate) fn add_unlisted(&self, participant: usize, branch: BranchId) {
+        self.0.lock().unlisted.insert((participant, branch));
     }
 
     /// A client has received the outcome.
-    pub(super) fn mark_decided(&self, xid: Xid) {
-        self.inner().open.remove(&xid);
+    pub(crate) fn mark_decided(&self, xid: Xid) {
+        self.0.lock().open.remove(&xid);
     }
 
     /// Draws a transaction to resume, with the branches that Commit lists and the delegate.
-    pub(super) fn draw_open(&self, random: &mut StdRng) -> Option<(Xid, Vec<Branch>, Option<BranchNumber>)> {
-        let inner = self.inner();
+    pub(crate) fn draw_open(&self, random: &mut StdRng) -> Option<(Xid, Vec<Branch>, Option<BranchNumber>)> {
+        let inner = self.0.lock();
         let at = random.random_range(0..inner.open.len().max(1));
         let xid = *inner.open.iter().nth(at)?;
         let listed = inner.listed.get(&xid).or_else(|| inner.created.get(&xid));

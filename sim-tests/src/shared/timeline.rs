@@ -2,11 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
-use super::lock;
+use parking_lot::Mutex;
+
 use crate::{history::now, plan::Host};
 
 /// A beginning and an end.
@@ -30,29 +31,29 @@ enum Change {
 
 impl Timeline {
     fn add(&self, change: Change) {
-        lock(&self.0).push((now(), change));
+        self.0.lock().push((now(), change));
     }
 
-    pub(super) fn set_serving(&self, host: Host, is: bool) {
+    pub(crate) fn set_serving(&self, host: Host, is: bool) {
         self.add(Change::Serving(host, is));
     }
 
-    pub(super) fn set_paused(&self, host: Host, is: bool) {
+    pub(crate) fn set_paused(&self, host: Host, is: bool) {
         self.add(Change::Paused(host, is));
     }
 
-    pub(super) fn set_cut(&self, from: Host, to: Host, is: bool) {
+    pub(crate) fn set_cut(&self, from: Host, to: Host, is: bool) {
         self.add(Change::Cut(from, to, is));
     }
 
-    pub(super) fn record_slow_reply(&self, host: Host, since: Duration) {
+    pub(crate) fn record_slow_reply(&self, host: Host, since: Duration) {
         self.add(Change::Slow(host, since));
     }
 
     /// When the host was slow to answer: disjoint spans, in order.
     #[must_use]
     pub fn slow_replies(&self, of: Host) -> Vec<Span> {
-        let changes = lock(&self.0);
+        let changes = self.0.lock();
         let slow = changes.iter().filter_map(|(at, change)| match change {
             Change::Slow(host, since) if *host == of => Some((*since, *at)),
             Change::Slow(..) | Change::Serving(..) | Change::Paused(..) | Change::Cut(..) => None,
@@ -76,7 +77,7 @@ impl Timeline {
         let mut cuts = BTreeSet::new();
         let mut spans = Vec::new();
         let mut since = None;
-        for (at, change) in lock(&self.0).iter() {
+        for (at, change) in self.0.lock().iter() {
             match change {
                 Change::Serving(host, is) => {
                     if let Some(serves) = serving.get_mut(host) {

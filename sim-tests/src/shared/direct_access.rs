@@ -1,23 +1,23 @@
 //! Clients that use participants and single nodes directly, not through the cluster.
 
-use verdict_client::Verdict;
+use verdict_client::{Verdict, wire::millis};
 use verdict_participant::{Prepare, ResourceManager as _, Settle, Stamp};
 use verdict_protocol::{BranchId, ClusterId, LogTime, Settlement, Vote, Xid};
 
-use super::{BEGINNING_MS, Shared, lock, participant_server::SimParticipant, resource_name};
-use crate::{history::now, participant::Operation, plan::Host};
+use super::{BEGINNING_MS, Shared, participant_server::SimParticipant};
+use crate::{addresses::resource_name, history::now, participant::Operation, plan::Host};
 
 impl Shared {
     /// The server of a participant, and the newest stamp that any participant has received. `None` until there is
     /// one.
     pub(crate) fn participant_server(&self, participant: usize) -> Option<(SimParticipant, Stamp)> {
-        let stamp = (*lock(&self.last_stamp))?;
-        Some((lock(&self.servers).get(&participant)?.clone(), stamp))
+        let stamp = (*self.last_stamp.lock())?;
+        Some((self.servers.lock().get(&participant)?.clone(), stamp))
     }
 
     /// The cluster's id, once a participant has received it.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
-        lock(&self.last_stamp).map(|stamp| stamp.cluster)
+        self.last_stamp.lock().map(|stamp| stamp.cluster)
     }
 
     /// A client on `host` that sends its requests to one node only.
@@ -29,7 +29,7 @@ impl Shared {
     /// Returns wrong answers.
     pub(crate) async fn probe_unknown_branches(&self) -> Vec<String> {
         let mut wrong = Vec::new();
-        let born = BEGINNING_MS.unsigned_abs() + u64::try_from(now().as_millis()).unwrap_or(0);
+        let born = BEGINNING_MS.unsigned_abs() + millis(now());
         for participant in 0..self.memories.len() {
             let Some((server, stamp)) = self.participant_server(participant) else { continue };
             let (unique, resource) = (participant as u64, resource_name(participant));
@@ -61,7 +61,7 @@ impl Shared {
             }
         }
         // The servers hold [`Shared`], which holds them.
-        lock(&self.servers).clear();
+        self.servers.lock().clear();
         wrong
     }
 }
