@@ -63,6 +63,10 @@ impl Counting<'_> {
         self.add("transactions committed", committed);
         self.add("transactions aborted", all - committed);
         self.add("fault-free seeds", u64::from(evidence.plan.is_fault_free()));
+        self.add(
+            "! a transaction committed while all clocks were far ahead of log time",
+            evidence.oracle.committed_ahead,
+        );
         let segments = &evidence.watched;
         let received = segments.iter().flat_map(|segment| &segment.received);
         let gaps = received.clone().filter(|event| matches!(event, WatchEvent::Gap { .. })).count() as u64;
@@ -194,7 +198,8 @@ impl Counting<'_> {
             EventKind::SessionConnected { .. } => {
                 self.add("! a prepared branch still belonged to a connected session", 1)
             }
-            EventKind::Intruded { .. } => self.add("! an intruder tried to use the transaction of another tenant", 1),
+            EventKind::Intruded { attempt, .. } => self.add(attempt.situation(), 1),
+            EventKind::FoundByName { .. } => self.add("! an agent found a commit by name, without evidence", 1),
             EventKind::SettingsChangedTwice { .. } => self.add("! two admins changed the settings at the same time", 1),
             EventKind::ForgedVote { .. } => self.add("! a client voted with another branch's credential", 1),
             EventKind::Answered {
@@ -225,6 +230,7 @@ impl Counting<'_> {
             | EventKind::NotAnswered { .. }
             | EventKind::EndReported { .. }
             | EventKind::Started
+            | EventKind::AllClocksSet { .. }
             | EventKind::FaultBegan(_)
             | EventKind::FaultEnded(_)
             | EventKind::AllFaultsEnded

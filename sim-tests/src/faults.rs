@@ -12,7 +12,7 @@ use verdict_raft_log::NodeId;
 use crate::{
     folders,
     history::EventKind,
-    plan::{Fault, Host, LARGE_OFFSETS_MS},
+    plan::{COMMON_OFFSETS_MS, Fault, Host, LARGE_OFFSETS_MS},
     randomness::{pick, stream},
     world::World,
     xa_database::SimDatabase,
@@ -195,6 +195,11 @@ async fn inject(world: &World, fault: Fault, random: &mut StdRng) {
         Fault::BitFlip => flip(world, random).await,
         Fault::RemoveFolder => folders::remove(world, random).await,
         Fault::PutBackFolder => folders::put_back(world, random).await,
+        Fault::AllClocksJump => {
+            let offset_ms = *pick(random, &COMMON_OFFSETS_MS);
+            world.shared.history.record(Host::Admin, EventKind::AllClocksSet { offset_ms });
+            world.shared.common_jump_ms.store(offset_ms, Ordering::Relaxed);
+        }
         Fault::ClockJump => {
             let by = *pick(random, &LARGE_OFFSETS_MS);
             world.record_fault(Host::Node(world.shared.plan.skewed_node), format!("sets its clock off by {by} ms"));

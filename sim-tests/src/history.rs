@@ -31,6 +31,34 @@ pub enum Request {
     Forget,
 }
 
+/// What a hostile caller requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Intrusion {
+    Rollback,
+    Commit,
+    Enlist,
+    Get,
+    List,
+    Inquire,
+}
+
+impl Intrusion {
+    pub const ALL: [Self; 6] = [Self::Rollback, Self::Commit, Self::Enlist, Self::Get, Self::List, Self::Inquire];
+
+    /// The name of its counter.
+    #[must_use]
+    pub const fn situation(self) -> &'static str {
+        match self {
+            Self::Rollback => "! an intruder tried to roll back a foreign transaction (I29)",
+            Self::Commit => "! an intruder tried to commit a foreign transaction (I29)",
+            Self::Enlist => "! an intruder tried to join a foreign transaction (I29)",
+            Self::Get => "! an intruder tried to read a foreign transaction (I29)",
+            Self::List => "! an intruder tried to list a foreign transaction (I29)",
+            Self::Inquire => "! an intruder tried to inquire about a foreign branch (I29)",
+        }
+    }
+}
+
 /// What a client receives.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
@@ -129,6 +157,10 @@ pub enum EventKind {
     SettledByAgent {
         branch: BranchId,
     },
+    /// An agent without evidence learned from the database that a branch has committed.
+    FoundByName {
+        branch: BranchId,
+    },
     /// A branch could not be settled, because the session that prepared it is still connected.
     SessionConnected {
         branch: BranchId,
@@ -138,9 +170,9 @@ pub enum EventKind {
         branch: BranchId,
         accepted: bool,
     },
-    /// A hostile caller tried something with a transaction that is not its own.
+    /// A hostile caller tried something with a transaction that is not its own, and the cluster judged the request.
     Intruded {
-        attempt: &'static str,
+        attempt: Intrusion,
         xid: Xid,
         succeeded: bool,
     },
@@ -213,6 +245,10 @@ pub enum EventKind {
         power: bool,
         led: bool,
         prepared: usize,
+    },
+    /// From now on all wall clocks are off by so much, in addition to their own errors.
+    AllClocksSet {
+        offset_ms: i64,
     },
     FaultBegan(Fault),
     FaultEnded(Fault),
@@ -357,6 +393,7 @@ impl fmt::Display for EventKind {
             Self::SettledByAgent { branch } => {
                 write!(f, "had {branch} prepared by a client that is gone: its agent settled it")
             }
+            Self::FoundByName { branch } => write!(f, "finds the commit of {branch} by its name"),
             Self::SessionConnected { branch } => {
                 write!(f, "cannot settle {branch}: the session that prepared it is connected")
             }
@@ -364,7 +401,7 @@ impl fmt::Display for EventKind {
                 write!(f, "votes for {branch} with another branch's credential; accepted: {accepted}")
             }
             Self::Intruded { attempt, xid, succeeded } => {
-                write!(f, "an intruder {attempt} {xid}; succeeded: {succeeded}")
+                write!(f, "an intruder sends {attempt:?} for {xid}; succeeded: {succeeded}")
             }
             Self::SettingsChangedTwice { version, merged } => {
                 write!(f, "two changes of the settings of version {version}; merged: {merged}")
@@ -396,6 +433,7 @@ impl fmt::Display for EventKind {
                 let led = if *led { ", leading" } else { "" };
                 write!(f, "{how}{led}, {prepared} branches in doubt")
             }
+            Self::AllClocksSet { offset_ms } => write!(f, "FAULT sets all clocks off by {offset_ms} ms"),
             Self::FaultBegan(fault) => write!(f, "FAULT {fault} begins"),
             Self::FaultEnded(fault) => write!(f, "FAULT {fault} ended"),
             Self::AllFaultsEnded => f.write_str("FAULT all faults ended, no new transactions begin"),

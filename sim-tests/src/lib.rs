@@ -34,6 +34,7 @@ pub mod plan;
 pub mod randomness;
 pub mod report;
 pub mod report_page;
+pub mod rotation;
 pub mod run;
 pub mod runner;
 pub mod seeded_bugs;

@@ -4,13 +4,16 @@
 //! It is simpler than the product's ledger because it forgets nothing. Where the product's ledger refuses or ignores
 //! a command, nothing changes here.
 
+mod time;
+
 use std::collections::BTreeMap;
 
 use verdict_protocol::{
     BranchId, ClientVote, Command, Conclusion, Entry, Instance, Key, ListedBranch, NewBranch, Outcome, Resolution,
-    Rules, SagaPlan, SessionName, SessionRef, StepKind, StepOrder, Vote, Xid,
+    Rules, SagaPlan, SessionName, SessionRef, Settlement, StepKind, StepOrder, Vote, Xid,
 };
 
+use self::time::Time;
 use crate::logs::AppliedLog;
 
 #[derive(Clone, Debug, Default)]
@@ -84,7 +87,11 @@ pub struct Oracle {
     rules: Option<Rules>,
     /// The instances that opened each session, in order: the last one holds it, and their number is the epoch.
     sessions: BTreeMap<SessionName, Vec<Instance>>,
-    at: u64,
+    /// How each branch was first logged as settled, and the index of that entry.
+    pub settlements: BTreeMap<BranchId, (u64, Settlement)>,
+    /// The number of commits whose ids only the recorded offset of the clocks admitted.
+    pub committed_ahead: u64,
+    time: Time,
     position: (u64, u64),
 }
 
@@ -99,7 +106,7 @@ impl Oracle {
             let Some(command) = &applied.command else { continue };
             let entry =
                 Entry::decode(command).map_err(|error| format!("the entry at {index} cannot be decoded: {error}"))?;
-            oracle.at = oracle.at.max(entry.at.as_millis());
+            oracle.time.advance(entry.at.as_millis());
             oracle.position = (*index, applied.term);
             for command in &entry.commands {
                 oracle.apply(command);
@@ -111,27 +118,35 @@ impl Oracle {
     /// The log time of the last entry, in milliseconds.
     #[must_use]
     pub fn at(&self) -> u64 {
-        self.at
+        self.time.at
     }
 
     /// Transactions that were created before this log time may have been forgotten.
     #[must_use]
     pub fn horizon(&self) -> u64 {
-        let rules = self.rules.unwrap_or_default();
-        self.at.saturating_sub(rules.retention_ms).saturating_sub(rules.max_lifetime_ms)
+        self.time.furthest_horizon
     }
 
     fn apply(&mut self, command: &Command) {
-        if let Command::InitCluster { settings, .. } = command {
-            self.rules.get_or_insert(settings.rules);
+        if let Command::InitCluster { settings, .. } = command
+            && self.rules.is_none()
+        {
+            self.rules = Some(settings.rules);
+            self.time.start(&settings.rules);
         }
         let Some(rules) = self.rules else { return };
         let index = self.position.0;
         match command {
-            Command::InitCluster { .. } | Command::Forget { .. } | Command::RecordClockOffset { .. } => {}
+            Command::InitCluster { .. } | Command::Forget { .. } => {}
+            Command::RecordClockOffset { offset_ms } => self.time.set_offset(*offset_ms),
             // No bound that the oracle judges by.
             Command::ChangeSettings { .. } | Command::Audit { .. } => {}
-            Command::Settled { items } => self.settled.extend(items.iter().map(|item| (index, item.branch))),
+            Command::Settled { items } => {
+                for item in items {
+                    self.settled.push((index, item.branch));
+                    self.settlements.entry(item.branch).or_insert((index, item.settlement));
+                }
+            }
             Command::Begin { xid, timeout_ms, key, session, .. } => {
                 let taken = key.as_ref().is_some_and(|key| self.holds(key, *xid));
                 if self.may_begin(*xid, &rules) && !taken && self.admits(session.as_ref()) {
@@ -196,11 +211,11 @@ impl Oracle {
     }
 
     fn is_expired(&self, xid: Xid) -> bool {
-        xid.created_at().as_millis() < self.horizon()
+        xid.created_at().as_millis() < self.time.horizon
     }
 
     fn is_skewed(&self, xid: Xid, rules: &Rules) -> bool {
-        xid.created_at().as_millis() > self.at + rules.max_skew_ms
+        xid.created_at().as_millis() > self.time.latest() + rules.max_skew_ms
     }
 
     fn may_begin(&self, xid: Xid, rules: &Rules) -> bool {
@@ -382,6 +397,8 @@ impl Oracle {
             transaction.decision = Some(Decision { outcome, index, term });
             if outcome == Outcome::Committed {
                 transaction.promise_retriable_steps();
+                let admitted = self.time.at + self.rules.unwrap_or_default().max_skew_ms;
+                self.committed_ahead += u64::from(xid.created_at().as_millis() > admitted);
             }
             self.decided.push((index, xid, outcome));
         }

@@ -65,10 +65,12 @@ pub enum Fault {
     RemoveFolder,
     /// A node's data folder is replaced by an older copy. Only one node is damaged at a time.
     PutBackFolder,
+    /// The wall clocks of all machines jump together, as after a suspend or a correction of their time server.
+    AllClocksJump,
 }
 
 impl Fault {
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
         Self::KillNode,
         Self::PowerLoss,
         Self::PowerLossEverywhere,
@@ -89,6 +91,7 @@ impl Fault {
         Self::ClockJump,
         Self::RemoveFolder,
         Self::PutBackFolder,
+        Self::AllClocksJump,
     ];
 
     /// The name of the kind's random stream.
@@ -112,6 +115,7 @@ impl Fault {
             | Self::PauseOther => (800, 5_000),
             Self::Isolate | Self::SlowSync | Self::KillAtVote => (1_500, 6_000),
             Self::ClockJump => (1_000, 6_000),
+            Self::AllClocksJump => (2_000, 10_000),
             Self::PowerLossEverywhere
             | Self::KillAll
             | Self::FailSync
@@ -234,7 +238,7 @@ impl Plan {
             let (least, most) = fault.gaps();
             // These kinds were added later. They have a stream of their own, so that older seeds still give the same
             // plan.
-            let added_later = matches!(fault, Fault::RemoveFolder | Fault::PutBackFolder);
+            let added_later = matches!(fault, Fault::RemoveFolder | Fault::PutBackFolder | Fault::AllClocksJump);
             let random = if added_later { &mut *folders } else { &mut *random };
             let (drawn, gap) = (random.random_bool(share), random.random_range(least..=most));
             if drawn && !fault_free {
@@ -316,6 +320,9 @@ fn streams(seed: u64, participants: usize) -> BTreeSet<usize> {
 const YEAR_MS: i64 = 365 * 24 * 3_600_000;
 /// Offsets of a clock that is far off, in milliseconds.
 pub const LARGE_OFFSETS_MS: [i64; 6] = [-YEAR_MS, -3_600_000, -2_000, 2_000, 3_600_000, YEAR_MS];
+/// Offsets of all clocks together, in milliseconds. Each step exceeds the skew that the rules allow, and some exceed the
+/// retention of outcomes. None reaches that of idempotency keys, which the oracle keeps forever.
+pub const COMMON_OFFSETS_MS: [i64; 5] = [-600_000, 0, 600_000, 1_800_000, 3 * 3_600_000];
 
 fn message_faults(random: &mut StdRng) -> MessageFaults {
     MessageFaults {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-use crate::{chart::Chart, histogram::Histogram};
+use crate::{chart::Chart, histogram::Histogram, history::Intrusion};
 
 /// An invariant that did not hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -130,7 +130,7 @@ const LEAST: u64 = 10;
 const LEAST_IN: u64 = 400;
 
 /// Situations that a batch must reach: the dangerous ones.
-pub const REQUIRED_SITUATIONS: [&str; 38] = [
+pub const REQUIRED_SITUATIONS: [&str; 47] = [
     "! a leader died while branches were in doubt",
     "! the leader died between the last vote and its append",
     "! a participant died between vote and outcome",
@@ -168,6 +168,15 @@ pub const REQUIRED_SITUATIONS: [&str; 38] = [
     "! a step of a saga was undone",
     "! the pivot of a saga was called",
     "! a retriable step was called",
+    "! a transaction committed while all clocks were far ahead of log time",
+    "! an agent found a commit by name, without evidence",
+    "! two admins changed the settings at the same time",
+    Intrusion::Rollback.situation(),
+    Intrusion::Commit.situation(),
+    Intrusion::Enlist.situation(),
+    Intrusion::Get.situation(),
+    Intrusion::List.situation(),
+    Intrusion::Inquire.situation(),
     "fault-free seeds",
 ];
 

@@ -190,6 +190,7 @@ async fn final_answers(world: &Arc<World>) -> BTreeMap<Xid, Answer> {
 
 const IN_DOUBT: &str = "time in doubt per branch";
 const BLOCKED: &str = "time in doubt per branch, with a majority connected (I7)";
+const STEPS: &str = "time waiting after its turn per step of a saga, with a majority connected (I7)";
 const LATE: &str = "time undecided after the deadline per transaction, with a majority connected (I7)";
 
 fn check(plan: Plan, history: &History, finished: &Finished) -> Report {
@@ -225,10 +226,12 @@ fn check(plan: Plan, history: &History, finished: &Finished) -> Report {
     let violations = invariants::check(&evidence);
     let (counters, in_doubt) = coverage::count(&evidence);
     let (blocked, late) = (blocked::in_doubt(&evidence), blocked::undecided(&evidence));
-    let longest = blocked.iter().chain(&late).max_by_key(|one| one.duration);
+    let steps = blocked::saga_steps(&evidence);
+    let longest = blocked.iter().chain(&late).chain(&steps).max_by_key(|one| one.duration);
     let longest = longest.map(|one| (one.duration, one.what.clone()));
     let durations = |all: Vec<blocked::Blocked>| all.into_iter().map(|one| one.duration).collect();
-    let histograms = [(IN_DOUBT, in_doubt), (BLOCKED, durations(blocked)), (LATE, durations(late))];
+    let histograms =
+        [(IN_DOUBT, in_doubt), (BLOCKED, durations(blocked)), (LATE, durations(late)), (STEPS, durations(steps))];
     Report {
         seed,
         simulated: finished.simulated,

@@ -9,17 +9,20 @@
 //! - A branch of an unknown transaction counts from the end of its grace period. Its participant begins the period
 //!   when it prepares the branch, and again when it is restarted. For a branch of a database, the leader's agent begins
 //!   it when it first sees the branch: at the latest after the last change of the leader.
-//! - The time that a database takes to answer a question does not count, if it is longer than any election timeout.
+//! - A step of a saga counts from its turn until its participant has acknowledged, see [`saga_steps`].
+//! - A slow reply does not count for a branch that cannot be settled without it: a reply about that branch, or the
+//!   listing by which an agent finds it. For all other branches it counts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use verdict_protocol::{BranchId, Xid};
+use verdict_protocol::{BranchId, Outcome, StepKind, Xid};
 
-use super::Evidence;
+use super::{Evidence, sagas::before};
 use crate::{
+    addresses::participant_of,
     history::{Effect, EventKind},
     plan::Host,
     shared::{Span, majorities},
@@ -38,8 +41,12 @@ pub struct Blocked {
 
 pub(super) fn check(evidence: &Evidence) -> Vec<String> {
     let (undecided, in_doubt) = (undecided(evidence), in_doubt(evidence));
-    let mut long: Vec<Blocked> =
-        undecided.into_iter().chain(in_doubt).filter(|blocked| blocked.duration > BOUND).collect();
+    let mut long: Vec<Blocked> = undecided
+        .into_iter()
+        .chain(in_doubt)
+        .chain(saga_steps(evidence))
+        .filter(|blocked| blocked.duration > BOUND)
+        .collect();
     long.sort_by_key(|blocked| std::cmp::Reverse(blocked.duration));
     long.into_iter()
         .map(|blocked| format!("{} for {:?} with a majority connected", blocked.what, blocked.duration))
@@ -57,9 +64,20 @@ fn longest_within(spans: &[Span], slow: &[Span], from: Duration, to: Duration) -
     spans.iter().copied().map(counted).max().unwrap_or_default()
 }
 
+/// When a participant was connected to a majority.
+fn reachable(evidence: &Evidence, host: Host) -> Vec<Span> {
+    let connected = |nodes: Vec<Host>| evidence.timeline.connected(&[nodes.as_slice(), &[host]].concat(), evidence.end);
+    majorities(evidence.plan.nodes).into_iter().flat_map(connected).collect()
+}
+
+fn delegated_at(evidence: &Evidence, xid: Xid) -> Option<Duration> {
+    let (index, _) = evidence.oracle.delegated.iter().find(|(_, delegated)| *delegated == xid)?;
+    evidence.applied_at.get(index).copied()
+}
+
 /// When each transaction should have been decided, in simulated time.
 fn deadlines(evidence: &Evidence) -> BTreeMap<Xid, Duration> {
-    let transactions = evidence.oracle.transactions.iter().filter(|(_, transaction)| transaction.delegate.is_none());
+    let transactions = evidence.oracle.transactions.iter();
     let due = transactions.filter_map(|(xid, transaction)| {
         let (index, after_ms) = transaction.due?;
         Some((*xid, *evidence.applied_at.get(&index)? + Duration::from_millis(after_ms)))
@@ -73,7 +91,8 @@ pub fn undecided(evidence: &Evidence) -> Vec<Blocked> {
     let majorities = majorities(evidence.plan.nodes).into_iter();
     let spans: Vec<Span> = majorities.flat_map(|hosts| evidence.timeline.connected(&hosts, evidence.end)).collect();
     let blocked = |(xid, due): (Xid, Duration)| {
-        let duration = longest_within(&spans, &[], due, evidence.decided_at(xid).unwrap_or(evidence.end));
+        let until = delegated_at(evidence, xid).or(evidence.decided_at(xid)).unwrap_or(evidence.end);
+        let duration = longest_within(&spans, &[], due, until);
         Blocked { what: format!("{xid}, due at {due:?}, stayed undecided"), duration }
     };
     deadlines(evidence).into_iter().map(blocked).collect()
@@ -82,9 +101,9 @@ pub fn undecided(evidence: &Evidence) -> Vec<Blocked> {
 /// How long branches stayed in doubt after their deadline.
 #[must_use]
 pub fn in_doubt(evidence: &Evidence) -> Vec<Blocked> {
-    let majorities = majorities(evidence.plan.nodes);
-    let mut reached: BTreeMap<Host, (Vec<Span>, Vec<Span>)> = BTreeMap::new();
-    let due = deadlines(evidence);
+    let mut reached: BTreeMap<Host, Vec<Span>> = BTreeMap::new();
+    let mut due = deadlines(evidence);
+    due.retain(|xid, _| evidence.oracle.transactions[xid].delegate.is_none());
     let led = evidence
         .events
         .iter()
@@ -98,11 +117,8 @@ pub fn in_doubt(evidence: &Evidence) -> Vec<Blocked> {
     let mut prepared: BTreeMap<BranchId, Duration> = BTreeMap::new();
     let mut all = Vec::new();
     let mut ended = |host: Host, branch: BranchId, prepared: Duration, settled: Duration| {
-        let (spans, slow) = reached.entry(host).or_insert_with(|| {
-            let with = |nodes: &Vec<Host>| [nodes.as_slice(), &[host]].concat();
-            let spans = majorities.iter().flat_map(|nodes| evidence.timeline.connected(&with(nodes), evidence.end));
-            (spans.collect(), evidence.timeline.slow_replies(host))
-        });
+        let spans = reached.entry(host).or_insert_with(|| reachable(evidence, host));
+        let slow = &evidence.timeline.slow_replies(host, branch);
         let decided = evidence.decided_at(branch.xid);
         let duration = if let Some(due) = due.get(&branch.xid) {
             let from = decided.map_or(*due, |decided| decided.min(*due)).max(prepared);
@@ -133,7 +149,7 @@ pub fn in_doubt(evidence: &Evidence) -> Vec<Blocked> {
     let mut hosts = BTreeMap::new();
     for event in &evidence.events {
         match &event.kind {
-            // The steps of a saga wait for each other.
+            // The steps of a saga wait for each other, see `saga_steps`.
             EventKind::Effect { branch, effect: Effect::Reserved } if !evidence.is_saga(branch.xid) => {
                 prepared.insert(*branch, event.at);
                 hosts.insert(*branch, event.host);
@@ -148,6 +164,55 @@ pub fn in_doubt(evidence: &Evidence) -> Vec<Blocked> {
     }
     for (branch, since) in prepared {
         ended(hosts[&branch], branch, since, evidence.end);
+    }
+    all
+}
+
+/// How long steps of sagas waited after their turn had come. Before the decision, [`undecided`] bounds the whole saga.
+///
+/// The turn of the pivot comes with the delegation, and that of a confirmation with the decision. An undo also waits for
+/// the steps behind it, and a retriable step for the retriable ones before it. These count as settled once that is in the
+/// log, because a new leader has to call them again until then.
+#[must_use]
+pub fn saga_steps(evidence: &Evidence) -> Vec<Blocked> {
+    let mut acknowledged = BTreeMap::new();
+    for event in &evidence.events {
+        if let EventKind::Settled { branch, .. } | EventKind::Concluded { branch, .. } = &event.kind {
+            acknowledged.entry(*branch).or_insert(event.at);
+        }
+    }
+    let logged = |branch: BranchId| evidence.applied_at.get(&evidence.oracle.settlements.get(&branch)?.0).copied();
+    let mut reached: BTreeMap<Host, Vec<Span>> = BTreeMap::new();
+    let mut all = Vec::new();
+    for (&xid, saga) in &evidence.oracle.transactions {
+        let (Some(plan), Some(decision)) = (&saga.saga, saga.decision) else { continue };
+        let kind = |number: u32| saga.order(number).map(|order| order.kind);
+        for step in &plan.steps {
+            let number = step.branch.number;
+            let branch = BranchId { xid, number };
+            // Some steps need no message. I5 finds those that need one and never get it.
+            let Some(until) = acknowledged.get(&branch).copied().into_iter().chain(logged(branch)).min() else {
+                continue;
+            };
+            let goes_first = |other: &u32| match decision.outcome {
+                Outcome::Aborted => !plan.undo_at_once && before(saga, *other).contains(&number),
+                Outcome::Committed => kind(*other) == Some(StepKind::Retriable) && before(saga, number).contains(other),
+            };
+            let turn = if step.order.kind == StepKind::Pivot {
+                delegated_at(evidence, xid)
+            } else {
+                let first = saga.branches.keys().copied().filter(goes_first);
+                first.filter_map(|number| logged(BranchId { xid, number })).chain(evidence.decided_at(xid)).max()
+            };
+            let Some(turn) = turn else { continue };
+            let host = Host::Participant(participant_of(&step.branch.resource));
+            let spans = reached.entry(host).or_insert_with(|| reachable(evidence, host));
+            let duration = longest_within(spans, &evidence.timeline.slow_replies(host, branch), turn, until);
+            all.push(Blocked {
+                what: format!("step {branch} at {host}, whose turn came at {turn:?}, waited"),
+                duration,
+            });
+        }
     }
     all
 }

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use verdict_protocol::{BranchId, Outcome, Vote, Xid};
+use verdict_protocol::{BranchId, Outcome, Settlement, Vote, Xid};
 
 use super::Evidence;
 use crate::{
@@ -150,6 +150,12 @@ pub(super) fn settled_after_acknowledgement(evidence: &Evidence) -> Vec<String> 
         }
     }
     wrong
+}
+
+/// Nobody ends a branch by hand in the simulation, so every heuristic settlement is a false alarm.
+pub(super) fn no_heuristic(evidence: &Evidence) -> Vec<String> {
+    let heuristic = evidence.oracle.settlements.iter().filter(|(_, (_, settlement))| *settlement != Settlement::Done);
+    heuristic.map(|(branch, (index, settlement))| format!("entry {index} settles {branch} as {settlement:?}")).collect()
 }
 
 /// A committed branch of a database counts as settled only once the database has committed it.

@@ -29,11 +29,12 @@ use crate::{
 type Check = fn(&Evidence) -> Vec<String>;
 
 /// The recorded killers of seeded bugs (`sim-tests/seeds/killers`) name the first invariant that a bug breaks.
-const INVARIANTS: [(&str, Check); 39] = [
+const INVARIANTS: [(&str, Check); 40] = [
     ("I1 one outcome", outcomes::one_outcome),
     ("I2 an outcome never changes", outcomes::unchanged_outcome),
     ("I3 committed only with every vote", outcomes::every_vote),
     ("I4 without faults it commits", outcomes::commits_without_faults),
+    ("no branch is reported as heuristic", branches::no_heuristic),
     ("I5 everything settles", outcomes::everything_settles),
     ("I6 acknowledged data is durable", durability::acknowledged_entries),
     ("I7 nothing is blocked while a majority is connected", blocked::check),
@@ -120,12 +121,16 @@ fn log_time(evidence: &Evidence) -> Vec<String> {
     /// How far log time may be off, with the clocks that the plan sets slightly wrong.
     const TOLERANCE_MS: u64 = 6_000;
     let at = evidence.oracle.at();
-    let beginning = BEGINNING_MS.unsigned_abs();
-    let end = beginning + millis(evidence.end);
+    let (least, most) = evidence.events.iter().fold((0, 0), |(least, most), event| match event.kind {
+        EventKind::AllClocksSet { offset_ms } => (offset_ms.min(least), offset_ms.max(most)),
+        _ => (least, most),
+    });
+    let beginning = (BEGINNING_MS + least).unsigned_abs();
+    let end = (BEGINNING_MS + most).unsigned_abs() + millis(evidence.end);
     if at == 0 || (beginning - TOLERANCE_MS..=end + TOLERANCE_MS).contains(&at) {
         return Vec::new();
     }
-    vec![format!("log time is {at} ms, and the run went from {beginning} to {end}")]
+    vec![format!("log time is {at} ms, and the clocks went from {beginning} to {end}")]
 }
 
 /// The cluster cannot detect an id that is used again: it would answer with the outcome of the earlier transaction.
@@ -214,7 +219,9 @@ impl Evidence {
                 EventKind::Answered { xid, request, answer, .. } => {
                     to_client(receiver(format!("{request:?}")), *xid, answer)
                 }
-                EventKind::OutcomeReceived { branch, outcome, .. } if !self.has_no_part(*branch, *outcome) => {
+                EventKind::OutcomeReceived { branch, outcome, .. }
+                    if !self.has_no_part(*branch, *outcome) && !self.is_outdated_reply(*branch, *outcome, event.at) =>
+                {
                     let receiver = receiver(format!("branch {}", branch.number));
                     Some(ReportedOutcome { receiver, xid: branch.xid, outcome: *outcome, index: None })
                 }
@@ -267,6 +274,19 @@ impl Evidence {
         outcome == Outcome::Aborted
             && transaction.closed
             && listed.is_none_or(|(_, vote)| *vote == Some(Vote::ReadOnly))
+    }
+
+    /// Whether this is the ROLLBACK with which the cluster answers an inquiry about a forgotten transaction, for a branch
+    /// that has acknowledged its commit since it inquired.
+    fn is_outdated_reply(&self, branch: BranchId, outcome: Outcome, at: Duration) -> bool {
+        let acknowledges = |event: &Event| match event.kind {
+            EventKind::Settled { branch: own, outcome: Outcome::Committed, .. } => own == branch && event.at < at,
+            _ => false,
+        };
+        outcome == Outcome::Aborted
+            && self.is_committed(branch)
+            && self.may_be_forgotten(branch.xid)
+            && self.events.iter().any(acknowledges)
     }
 
     /// Whether the cluster may have forgotten this transaction.

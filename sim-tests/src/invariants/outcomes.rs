@@ -48,6 +48,10 @@ pub(super) fn unchanged_outcome(evidence: &Evidence) -> Vec<String> {
         if expired && !evidence.may_be_forgotten(*xid) {
             wrong.push(format!("{xid} is reported as expired too early"));
         }
+        if let (Answer::Undecided(State::Unknown), Some(decision)) = (answer, evidence.decision(*xid)) {
+            wrong
+                .push(format!("{xid} was {} by entry {}, and is unknown at the end", decision.outcome, decision.index));
+        }
     }
     wrong
 }

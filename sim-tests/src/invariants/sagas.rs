@@ -47,7 +47,7 @@ fn histories(evidence: &Evidence) -> Histories {
 }
 
 /// The steps before this one, direct or not.
-fn before(saga: &TransactionState, number: u32) -> BTreeSet<u32> {
+pub(super) fn before(saga: &TransactionState, number: u32) -> BTreeSet<u32> {
     let kind = |number| saga.order(number).map(|order| order.kind);
     let mut before = BTreeSet::new();
     let mut next = vec![number];

@@ -30,7 +30,7 @@ pub struct SeededBug {
 pub enum How {
     Wrapper(Flaw),
     Edits(Vec<Edit>),
-    /// It is not available, for this reason.
+    /// The simulation does not cover it, for this reason.
     Missing(String),
 }
 
@@ -48,6 +48,11 @@ impl SeededBug {
     #[must_use]
     pub fn name(&self) -> String {
         format!("M{}", self.number)
+    }
+
+    #[must_use]
+    pub fn is_missing(&self) -> bool {
+        matches!(self.how, How::Missing(_))
     }
 
     fn new(name: &str, entry: Entry) -> Result<Self, String> {

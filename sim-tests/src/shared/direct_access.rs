@@ -11,7 +11,8 @@ impl Shared {
     /// The server of a participant, and the newest stamp that any participant has received. `None` until there is
     /// one.
     pub(crate) fn participant_server(&self, participant: usize) -> Option<(SimParticipant, Stamp)> {
-        let stamp = (*self.last_stamp.lock())?;
+        // A horizon holds for one participant only: another one would delete records that it still needs.
+        let stamp = Stamp { horizon: LogTime::default(), ..(*self.last_stamp.lock())? };
         Some((self.servers.lock().get(&participant)?.clone(), stamp))
     }
 

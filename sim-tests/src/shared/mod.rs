@@ -34,7 +34,7 @@ pub(crate) use self::participant_server::SimParticipant;
 pub use self::{
     clock::BEGINNING_MS,
     registry::TransactionRegistry,
-    timeline::{Span, Timeline, majorities},
+    timeline::{Span, Subject, Timeline, majorities},
     watch_log::{WatchLog, WatchSegment},
 };
 use crate::{
@@ -76,6 +76,8 @@ pub struct Shared {
     pub(crate) last_stamp: Arc<Mutex<Option<Stamp>>>,
     /// How far the clock that may be far off has jumped, in milliseconds.
     pub clock_jump_ms: Arc<AtomicI64>,
+    /// How far all clocks have jumped together, in milliseconds.
+    pub common_jump_ms: Arc<AtomicI64>,
     /// Processes that the fault injector shall kill at once.
     kill_requests: Mutex<Vec<Host>>,
     pub kill_requested: Notify,
@@ -119,6 +121,7 @@ impl Shared {
             servers: Mutex::default(),
             last_stamp: Arc::default(),
             clock_jump_ms: Arc::default(),
+            common_jump_ms: Arc::default(),
             damaged_node: Mutex::default(),
             fault_lock: RwLock::default(),
             plan,
@@ -134,7 +137,12 @@ impl Shared {
         let jump_ms =
             if host == Host::Node(self.plan.skewed_node) { Arc::clone(&self.clock_jump_ms) } else { Arc::default() };
         let step_ms = if self.reuses_xids(host) { 60_000 } else { 1 };
-        Arc::new(SkewedClock { skew: self.plan.skews.get(&host).copied().unwrap_or_default(), jump_ms, step_ms })
+        Arc::new(SkewedClock {
+            skew: self.plan.skews.get(&host).copied().unwrap_or_default(),
+            jump_ms,
+            common_jump_ms: Arc::clone(&self.common_jump_ms),
+            step_ms,
+        })
     }
 
     /// Whether a seeded bug makes the process draw the same ids after each restart.

@@ -17,10 +17,10 @@ use verdict_participant::{
 };
 use verdict_protocol::{BranchId, Conclusion, Outcome, Reason, StepContext, StepResult};
 
-use super::Shared;
+use super::{Shared, Subject};
 use crate::{
     flaws::Flaw,
-    history::{EventKind, History},
+    history::{EventKind, History, now},
     participant::Participant,
     plan::{Host, ParticipantFaults},
 };
@@ -174,6 +174,9 @@ impl ResourceManager for SimParticipant {
         let branch = request.branch;
         let Misbehavior { refuses, stalls, stalls_first, dies } = self.draw_misbehavior();
         if stalls_first {
+            if !stalls.is_zero() {
+                self.shared.timeline.record_slow_reply(self.host, (now(), now() + stalls), Subject::Branch(branch));
+            }
             sleep(stalls).await;
         }
         if !request.fence {

@@ -7,6 +7,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use verdict_protocol::BranchId;
 
 use crate::{history::now, plan::Host};
 
@@ -17,7 +18,27 @@ pub type Span = (Duration, Duration);
 #[derive(Clone, Debug, Default)]
 pub struct Timeline(Arc<Mutex<Vec<(Duration, Change)>>>);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What a request to a participant is about.
+#[derive(Clone, Debug)]
+pub enum Subject {
+    Branch(BranchId),
+    /// The search for prepared branches, by an agent that already knows these.
+    Listing {
+        known: BTreeSet<BranchId>,
+    },
+}
+
+impl Subject {
+    /// Whether the cluster may have to wait for the reply before it can settle this branch.
+    fn is_needed_by(&self, branch: BranchId) -> bool {
+        match self {
+            Self::Branch(own) => *own == branch,
+            Self::Listing { known } => !known.contains(&branch),
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
 enum Change {
     /// Whether a process serves requests.
     Serving(Host, bool),
@@ -25,8 +46,8 @@ enum Change {
     Paused(Host, bool),
     /// Whether one direction between two hosts is cut.
     Cut(Host, Host, bool),
-    /// A host has just answered, or failed to answer, a request that was sent at this time.
-    Slow(Host, Duration),
+    /// A host was slow to answer, or to fail, during this span.
+    Slow(Host, Span, Subject),
 }
 
 impl Timeline {
@@ -46,16 +67,16 @@ impl Timeline {
         self.add(Change::Cut(from, to, is));
     }
 
-    pub(crate) fn record_slow_reply(&self, host: Host, since: Duration) {
-        self.add(Change::Slow(host, since));
+    pub(crate) fn record_slow_reply(&self, host: Host, span: Span, subject: Subject) {
+        self.add(Change::Slow(host, span, subject));
     }
 
-    /// When the host was slow to answer: disjoint spans, in order.
+    /// When the host was slow with an answer that this branch needs: disjoint spans, in order.
     #[must_use]
-    pub fn slow_replies(&self, of: Host) -> Vec<Span> {
+    pub fn slow_replies(&self, of: Host, branch: BranchId) -> Vec<Span> {
         let changes = self.0.lock();
-        let slow = changes.iter().filter_map(|(at, change)| match change {
-            Change::Slow(host, since) if *host == of => Some((*since, *at)),
+        let slow = changes.iter().filter_map(|(_, change)| match change {
+            Change::Slow(host, span, subject) if *host == of && subject.is_needed_by(branch) => Some(*span),
             Change::Slow(..) | Change::Serving(..) | Change::Paused(..) | Change::Cut(..) => None,
         });
         let mut spans: Vec<Span> = Vec::new();

@@ -20,6 +20,7 @@ struct DatabaseSession {
     name: BranchName,
     /// Or why its answer is missing.
     voted: Result<Voted, String>,
+    has_evidence: bool,
 }
 
 impl Worker {
@@ -61,7 +62,10 @@ impl Worker {
         let Some(cluster) = self.shared.cluster() else {
             let voted = Ok(Voted::refused(Reason::refused("the cluster has no name yet", "", true)));
             let name = BranchName { cluster: verdict_protocol::ClusterId([0; 16]), branch: id };
-            return Some((DatabaseSession { worker: self.clone(), connection, name, voted }, Bytes::new()));
+            return Some((
+                DatabaseSession { worker: self.clone(), connection, name, voted, has_evidence: false },
+                Bytes::new(),
+            ));
         };
         let name = BranchName { cluster, branch: id };
         let prepared = connection.prepare(&self.shared.network, name, branch.payload.clone()).await;
@@ -69,7 +73,10 @@ impl Worker {
             Ok((voted, evidence)) => (Ok(voted), evidence),
             Err(error) => (Err(error.to_string()), Bytes::new()),
         };
-        Some((DatabaseSession { worker: self.clone(), connection, name, voted }, evidence))
+        Some((
+            DatabaseSession { worker: self.clone(), connection, name, voted, has_evidence: !evidence.is_empty() },
+            evidence,
+        ))
     }
 }
 
@@ -82,6 +89,10 @@ impl LocalBranch for DatabaseSession {
     async fn settle(&self, branch: BranchId, outcome: Outcome) -> Result<Settled, NotAnswered> {
         self.connection.finish(&self.worker.shared.network, self.name, outcome).await?;
         self.worker.history().record(self.worker.host, EventKind::SettledByClient { branch });
+        if !self.has_evidence {
+            // The agent then has only the name to find out how the branch ended.
+            return Err(NotAnswered::unavailable("the reply of the database was lost"));
+        }
         Ok(Settled::DONE)
     }
 }

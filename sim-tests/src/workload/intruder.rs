@@ -8,12 +8,12 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::join;
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
-use verdict_client::{BranchId, ClusterSettings, ListQuery, State, Verdict};
+use verdict_client::{BranchId, ClusterSettings, ListQuery, RefusalCode, State, Verdict};
 use verdict_protocol::{OperatorNote, Role, Token};
 
 use crate::{
     addresses::resource_name,
-    history::EventKind,
+    history::{EventKind, Intrusion},
     plan::Host,
     randomness::{pick, stream},
     shared::Shared,
@@ -53,22 +53,33 @@ pub(crate) async fn run_intruder(shared: Arc<Shared>) {
         }
         let open = *pick(random, &foreign);
         let xid = open.xid;
-        let (attempt, succeeded) = match random.random_range(0..6) {
-            0 => ("rolls back", mallory.resume(xid).rollback("a guess").await.is_ok()),
-            1 => ("commits", mallory.resume(xid).commit().await.is_ok()),
-            2 => ("joins", mallory.resume(xid).enlist(resource_name(0), "".into()).await.is_ok()),
-            3 => ("sees", mallory.get(xid).await.is_ok_and(|status| status.state != State::Unknown)),
-            4 => {
-                let listed = mallory.list(ListQuery::default()).await.map(|page| page.transactions).unwrap_or_default();
-                ("lists", listed.iter().any(|listed| listed.xid == xid))
+        let attempt = *pick(random, &Intrusion::ALL);
+        let reply = match attempt {
+            Intrusion::Rollback => mallory.resume(xid).rollback("a guess").await.map(|_| true),
+            Intrusion::Commit => mallory.resume(xid).commit().await.map(|_| true),
+            Intrusion::Enlist => mallory.resume(xid).enlist(resource_name(0), "".into()).await.map(|_| true),
+            Intrusion::Get => {
+                mallory.get(xid).await.map(|status| !matches!(status.state, State::Unknown | State::Expired))
             }
-            _ => {
+            Intrusion::List => {
+                let page = mallory.list(ListQuery::default()).await;
+                page.map(|page| page.transactions.iter().any(|listed| listed.xid == xid))
+            }
+            Intrusion::Inquire => {
                 let branch = BranchId { xid, number: open.branches[0].number };
-                let learnt = spy.inquire(branch, Duration::ZERO).await.is_ok();
+                let reply = spy.inquire(branch, Duration::ZERO).await;
                 // After the end of a transaction only its outcome is kept, and not whose branches it had.
                 let is_open = admin.get(xid).await.is_ok_and(|status| !status.branches.is_empty());
-                ("inquires about", learnt && is_open)
+                reply.map(|_| is_open)
             }
+        };
+        let refusal =
+            if attempt == Intrusion::Inquire { RefusalCode::Forbidden } else { RefusalCode::UnknownTransaction };
+        let succeeded = match reply {
+            Ok(succeeded) => succeeded,
+            Err(error) if error.code() == Some(refusal) => false,
+            // A lost request, or one that is refused for another reason, shows nothing about access control.
+            Err(_) => continue,
         };
         shared.history.record(HOST, EventKind::Intruded { attempt, xid, succeeded });
     }

@@ -1,13 +1,14 @@
 //! The connection between a node's agent and a database. It can be cut, and it records what the database answers.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::sleep;
 use verdict_participant::{
     NotAnswered,
     xa::{BranchName, CheckResult, Finished, Identity, PreparedBranch, XaDatabase, XaOutcome},
 };
-use verdict_protocol::{ClusterId, Outcome, ResourceName, Settlement};
+use verdict_protocol::{BranchId, ClusterId, Outcome, ResourceName, Settlement};
 use verdict_server::Databases;
 
 use super::{ELECTION_MOST, links::LOST_CALL_TIMEOUT};
@@ -15,7 +16,7 @@ use crate::{
     addresses::resource_name,
     history::{EventKind, now},
     plan::Host,
-    shared::{Shared, Timeline},
+    shared::{Shared, Subject, Timeline},
     xa_database::SimDatabase,
 };
 
@@ -25,7 +26,14 @@ pub(super) fn connect_all(node: u64, shared: &Arc<Shared>) -> Databases {
         let (host, database) = (Host::Participant(*participant), database.clone());
         (
             resource_name(*participant),
-            Arc::new(DatabaseLink { node: Host::Node(node), host, database, shared: Arc::clone(shared) }),
+            Arc::new(DatabaseLink {
+                node: Host::Node(node),
+                host,
+                database,
+                shared: Arc::clone(shared),
+                listed: Mutex::default(),
+                known: Mutex::default(),
+            }),
         )
     };
     shared.databases.iter().map(connect).collect()
@@ -36,12 +44,16 @@ struct DatabaseLink {
     host: Host,
     database: SimDatabase,
     shared: Arc<Shared>,
+    /// The branches of the last listing.
+    listed: Mutex<BTreeSet<BranchId>>,
+    /// The same, once a probe has followed: only then may the agent trust a listing.
+    known: Mutex<BTreeSet<BranchId>>,
 }
 
 impl DatabaseLink {
     /// Fails if the database is down or the link is cut in either direction.
     async fn check_link(&self) -> Result<(), NotAnswered> {
-        let Self { node, host, database, shared } = self;
+        let Self { node, host, database, shared, .. } = self;
         if !database.is_up() {
             return Err(NotAnswered::unavailable("the database is down"));
         }
@@ -54,9 +66,13 @@ impl DatabaseLink {
 
     /// Waits for a reply. If it takes longer than any election timeout, the timeline records it, even if the agent
     /// gives up.
-    async fn record_time<T>(&self, reply: impl Future<Output = T>) -> T {
-        let _slow = SlowReply { host: self.host, since: now(), timeline: &self.shared.timeline };
+    async fn record_time<T>(&self, subject: Subject, reply: impl Future<Output = T>) -> T {
+        let _slow = SlowReply { host: self.host, since: now(), subject, timeline: &self.shared.timeline };
         reply.await
+    }
+
+    fn listing(&self) -> Subject {
+        Subject::Listing { known: self.known.lock().clone() }
     }
 
     /// The agent may take the reply for an acknowledgement of the outcome.
@@ -69,13 +85,14 @@ impl DatabaseLink {
 struct SlowReply<'a> {
     host: Host,
     since: Duration,
+    subject: Subject,
     timeline: &'a Timeline,
 }
 
 impl Drop for SlowReply<'_> {
     fn drop(&mut self) {
         if now() - self.since > ELECTION_MOST {
-            self.timeline.record_slow_reply(self.host, self.since);
+            self.timeline.record_slow_reply(self.host, (self.since, now()), self.subject.clone());
         }
     }
 }
@@ -84,7 +101,9 @@ impl Drop for SlowReply<'_> {
 impl XaDatabase for DatabaseLink {
     async fn probe(&self) -> Result<Identity, NotAnswered> {
         self.check_link().await?;
-        self.record_time(self.database.probe()).await
+        let identity = self.record_time(self.listing(), self.database.probe()).await?;
+        self.known.lock().clone_from(&self.listed.lock());
+        Ok(identity)
     }
 
     async fn check(&self) -> Result<Vec<CheckResult>, NotAnswered> {
@@ -93,17 +112,20 @@ impl XaDatabase for DatabaseLink {
 
     async fn list_prepared(&self, cluster: ClusterId, limit: usize) -> Result<Vec<PreparedBranch>, NotAnswered> {
         self.check_link().await?;
-        self.record_time(self.database.list_prepared(cluster, limit)).await
+        let listed = self.record_time(self.listing(), self.database.list_prepared(cluster, limit)).await?;
+        *self.listed.lock() = listed.iter().map(|prepared| prepared.branch).collect();
+        Ok(listed)
     }
 
     async fn is_prepared(&self, name: BranchName) -> Result<bool, NotAnswered> {
         self.check_link().await?;
-        self.record_time(self.database.is_prepared(name)).await
+        self.record_time(Subject::Branch(name.branch), self.database.is_prepared(name)).await
     }
 
     async fn finish(&self, name: BranchName, outcome: Outcome, evidence: &[u8]) -> Result<Finished, NotAnswered> {
         self.check_link().await?;
-        let finished = self.record_time(self.database.finish(name, outcome, evidence)).await?;
+        let finished =
+            self.record_time(Subject::Branch(name.branch), self.database.finish(name, outcome, evidence)).await?;
         match (finished, outcome) {
             (Finished::Done, outcome) => {
                 self.shared.history.record(self.host, EventKind::SettledByAgent { branch: name.branch });
@@ -117,8 +139,12 @@ impl XaDatabase for DatabaseLink {
 
     async fn xa_outcome(&self, name: BranchName, evidence: &[u8]) -> Result<XaOutcome, NotAnswered> {
         self.check_link().await?;
-        let xa_outcome = self.record_time(self.database.xa_outcome(name, evidence)).await?;
+        let xa_outcome =
+            self.record_time(Subject::Branch(name.branch), self.database.xa_outcome(name, evidence)).await?;
         if xa_outcome == XaOutcome::Committed {
+            if evidence.is_empty() {
+                self.shared.history.record(self.host, EventKind::FoundByName { branch: name.branch });
+            }
             self.record_settled(name, Outcome::Committed);
         }
         Ok(xa_outcome)

@@ -59,6 +59,8 @@ enum Flavor {
 const OTHER_CLUSTER: ClusterId = ClusterId([0xee; 16]);
 /// How often a new branch gets a twin: a branch of the other cluster with the same id.
 const TWIN_RATE: f64 = 0.05;
+/// How often a branch reaches the cluster without evidence, in a database that records commits by name.
+const NO_EVIDENCE_RATE: f64 = 0.2;
 /// How often a request of the agent fails.
 const FAILURE_RATE: f64 = 0.02;
 /// How often a request is delayed, and for how long at most.
@@ -224,7 +226,8 @@ impl SimDatabase {
                 let state = &mut *self.state();
                 state.last_number += 1;
                 let row = Row { connection, number: state.last_number, payload: payload.clone() };
-                let evidence = self.evidence(&row);
+                let is_omitted = self.0.flavor == Flavor::MariaDb && state.random.random_bool(NO_EVIDENCE_RATE);
+                let evidence = if is_omitted { Bytes::new() } else { self.evidence(&row) };
                 state.prepared.insert(name, row);
                 if state.random.random_bool(TWIN_RATE) {
                     state.add_foreign(name.branch);

@@ -1,11 +1,14 @@
 //! Edits still fit after the code has moved or been reformatted. If it has changed, they say where it probably is.
 
-use std::path::PathBuf;
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use verdict_sim_tests::seeded_bugs::{
     How, SeededBug,
     edits::{Edit, apply},
-    parse,
+    parse, read,
     source::Source,
 };
 
@@ -117,4 +120,14 @@ fn an_entry_has_exactly_one_kind() {
     assert_eq!(parse(both).err().as_deref(), Some("M1 needs one of `wrapper`, `edit` and `missing`"));
     let unknown = parse(r#"M1 = { wrong = "no such", wrapper = "m0" }"#);
     assert_eq!(unknown.err().as_deref(), Some(r#"M1: there is no wrapper "m0""#));
+}
+
+#[test]
+fn a_missing_bug_is_reported_as_not_covered() {
+    let name = read(Path::new("..")).unwrap().into_iter().find(SeededBug::is_missing).unwrap().name();
+    let output = Command::new(env!("CARGO_BIN_EXE_sim")).args(["mutants", "--only", &name]).output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(text.contains(&format!("{name:<4} NOT COVERED: ")), "{text}");
+    assert!(text.contains("0 seeded bugs found, 0 not found, 1 not covered"), "{text}");
+    assert_eq!(output.status.code(), Some(1));
 }

@@ -8,8 +8,10 @@ use std::{
 };
 
 use verdict_sim_tests::{
+    history::Intrusion,
     overrides::Overrides,
-    report::{Report, Totals},
+    report::{REQUIRED_SITUATIONS, Totals, WHOLE_BATCH},
+    rotation::{SHARES, Share},
     runner::{self, Batch, Flow},
     seeded_bugs::{self, How},
 };
@@ -17,11 +19,15 @@ use verdict_sim_tests::{
 /// The number of seeds that run at the same time.
 const JOBS: usize = 2;
 
-/// The number of transactions that each test run decides under faults, and the maximum number of seeds for that.
+const SEEDS_PER_SHARE: u64 = 175;
+/// The number of transactions that all shares together decide, at least.
 const DECIDED: u64 = 100_000;
-const MAX_SEEDS: u64 = 5_000;
-/// The number of new seeds in each test run.
+/// The number of new seeds in a full test run.
 const NEW_SEEDS: u64 = 60;
+
+fn share() -> Share {
+    Share::from_env().unwrap()
+}
 
 fn from_env(name: &str) -> Option<u64> {
     env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is a number, not {text:?}")))
@@ -29,33 +35,61 @@ fn from_env(name: &str) -> Option<u64> {
 
 #[test]
 fn the_same_seed_gives_the_same_history() {
-    for seed in 1..=20 {
+    for seed in (1..=20).filter(|seed| share().contains(*seed)) {
         let (one, other) = (runner::run_seed(seed, None, false), runner::run_seed(seed, None, false));
         assert!(one.lines > 100, "seed {seed} did nothing");
         assert_eq!((one.hash, one.lines), (other.hash, other.lines), "seed {seed} differs from itself");
     }
 }
 
-/// Runs seeds from 1 on until [`DECIDED`] transactions have been decided.
+/// A share has to reach every required situation. It is too small to judge the rate of rare ones: the whole does that.
 #[test]
-fn a_hundred_thousand_transactions_pass() {
-    let mut decided = 0;
-    let totals = run(1, MAX_SEEDS, |report| {
-        let outcomes = ["transactions committed", "transactions aborted"];
-        decided += outcomes.map(|name| report.counters.get(name).copied().unwrap_or(0)).iter().sum::<u64>();
-        if decided >= DECIDED { Flow::Stop } else { Flow::Continue }
-    });
-    assert!(decided >= DECIDED, "{} seeds decided {decided} transactions only", totals.seeds);
+fn fixed_seeds_pass() {
+    match share() {
+        Share::Turn(turn) => {
+            let totals = run(1 + turn % SHARES * SEEDS_PER_SHARE, SEEDS_PER_SHARE);
+            let missed: Vec<_> = totals.coverage().into_iter().filter(|(_, met, _)| *met == 0).collect();
+            assert!(missed.is_empty(), "required situations never arose: {missed:?}");
+        }
+        Share::All => {
+            let totals = run(1, SHARES * SEEDS_PER_SHARE);
+            let decided = totals.counters["transactions committed"] + totals.counters["transactions aborted"];
+            assert!(decided >= DECIDED, "{} seeds decided {decided} transactions only", totals.seeds);
+        }
+    }
 }
 
-/// Runs new seeds, from the current time on. `SIM_FIRST` and `SIM_SEEDS` choose others.
+#[test]
+fn any_four_turns_in_a_row_take_everything_once() {
+    for (first, number) in
+        [0, 3, u64::from(u32::MAX)].into_iter().flat_map(|first| (0..20).map(move |number| (first, number)))
+    {
+        assert_eq!((first..first + 4).filter(|turn| Share::Turn(*turn).contains(number)).count(), 1);
+        assert!(Share::All.contains(number));
+    }
+}
+
+#[test]
+fn a_batch_fails_if_the_intruder_leaves_out_an_attempt() {
+    let counters = REQUIRED_SITUATIONS.map(|name| (name, 100)).into();
+    let complete = Totals { seeds: WHOLE_BATCH, counters, ..Totals::default() };
+    assert_eq!(complete.problems(), Vec::<String>::new());
+    for attempt in Intrusion::ALL {
+        let mut totals = complete.clone();
+        totals.counters.remove(attempt.situation());
+        assert!(totals.problems().concat().contains(attempt.situation()), "{attempt:?}");
+    }
+}
+
+/// Runs new seeds, from the current time on. `SIM_FIRST` and `SIM_SEEDS` choose others. `.ci/sim` skips
+/// this unless the run is a full one.
 #[test]
 fn new_seeds_pass() {
     let clock = SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_secs() * 1_000);
-    run(from_env("SIM_FIRST").unwrap_or(clock), from_env("SIM_SEEDS").unwrap_or(NEW_SEEDS), |_| Flow::Continue);
+    run(from_env("SIM_FIRST").unwrap_or(clock), from_env("SIM_SEEDS").unwrap_or(NEW_SEEDS));
 }
 
-fn run(first: u64, seeds: u64, mut next: impl FnMut(&Report) -> Flow) -> Totals {
+fn run(first: u64, seeds: u64) -> Totals {
     println!("seeds from {first} on");
     let mut failures = Vec::new();
     let totals = runner::run_batch(&Batch { first, seeds, jobs: JOBS, flaw: None }, |report| {
@@ -67,7 +101,7 @@ fn run(first: u64, seeds: u64, mut next: impl FnMut(&Report) -> Flow) -> Totals 
                 said.join("\n  ")
             ));
         }
-        next(report)
+        Flow::Continue
     });
     println!("{totals}");
     assert!(failures.is_empty(), "{} seeds of {} failed:\n{}", failures.len(), totals.seeds, failures.join("\n"));
@@ -84,7 +118,8 @@ fn recorded_seeds_pass() {
         let seed = line.split_whitespace().next().and_then(|seed| seed.parse().ok());
         seed.unwrap_or_else(|| panic!("seeds/failed: {line:?} does not begin with a seed"))
     });
-    let seeds: BTreeSet<u64> = failed.chain(killers.values().map(|(seed, _)| *seed)).collect();
+    let due = killers.iter().filter(|(number, _)| share().contains((**number).into()));
+    let seeds: BTreeSet<u64> = failed.chain(due.map(|(_, (seed, _))| *seed)).collect();
     assert!(!seeds.is_empty(), "no seeds are recorded");
     for seed in seeds {
         let report = runner::run_seed(seed, None, false);
@@ -98,7 +133,7 @@ fn seeded_bugs_are_found_by_their_killers() {
     let killers = seeded_bugs::killers(include_str!("../../seeds/killers")).expect("the recorded killers are valid");
     let mut missed = Vec::new();
     let bugs = seeded_bugs::read(Path::new("..")).expect("the list of seeded bugs is valid");
-    for bug in &bugs {
+    for bug in bugs.iter().filter(|bug| share().contains(bug.number.into())) {
         let (How::Wrapper(flaw), Some((seed, _))) = (&bug.how, killers.get(&bug.number)) else { continue };
         if runner::run_seed(*seed, Some(*flaw), false).passed() {
             missed.push(format!("{flaw} by seed {seed}"));

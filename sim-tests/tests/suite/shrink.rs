@@ -31,7 +31,8 @@ fn a_failing_seed_shrinks_to_a_few_transactions() {
     let fails = |seed: &u64| !runner::run_seed(*seed, FLAW, false).passed();
     let seed = (1..50).find(fails).expect("the seeded bug is found within 50 seeds");
     let mut steps = Vec::new();
-    let budget = Duration::from_secs(90);
+    // The search ends by itself long before this, so its result does not depend on the speed of the machine.
+    let budget = Duration::from_secs(3_600);
     let shrunk = shrink::shrink(seed, FLAW, Overrides::default(), budget, |step| steps.push(step.to_owned()))
         .expect("it fails when it is run again");
     println!("{}", steps.join("\n"));

@@ -8,6 +8,7 @@ use std::{path::Path, process::ExitCode, thread, time::Instant};
 
 use parking_lot::Mutex;
 use verdict_sim_tests::{
+    rotation::{SHARES, Share},
     runner::{self, Batch, Flow},
     seeded_bugs::{self, How, SeededBug},
 };
@@ -15,8 +16,8 @@ use verdict_sim_tests::{
 use records::Killers;
 use search::{Edited, Found};
 
-/// The number of seeds on which the edited program without a bug is compared with this one.
-const CONTROLS: u64 = 20;
+/// The number of seeds on which the edited program without a bug is compared with this one, for each share.
+const CONTROLS: u64 = 5;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {
@@ -35,6 +36,12 @@ pub(super) struct Arguments {
     /// Only check that the edits fit the code; for others, show where their code probably is now
     #[arg(long)]
     check: bool,
+    /// Only build the edited program
+    #[arg(long)]
+    build: bool,
+    /// Search only for the share of the bugs that VERDICT_TEST_TURN selects, unless VERDICT_TEST_FULL is 1
+    #[arg(long, conflicts_with_all = ["only", "record"])]
+    share: bool,
     /// Try the recorded killers first, and other seeds only if they find nothing
     #[arg(long)]
     recorded: bool,
@@ -90,16 +97,24 @@ fn try_run(arguments: &Arguments) -> Result<bool, String> {
         println!("{count} edits fit");
         return Ok(true);
     }
+    if arguments.build {
+        return scratch::build(root, &bugs).map(|_| true);
+    }
     if let Some(unknown) = arguments.only.iter().find(|number| bugs.iter().all(|bug| bug.number != **number)) {
         return Err(format!("there is no seeded bug M{unknown}, see {}", seeded_bugs::LIST));
     }
     let is_chosen = |bug: &&SeededBug| arguments.only.is_empty() || arguments.only.contains(&bug.number);
-    let chosen: Vec<&SeededBug> = bugs.iter().filter(is_chosen).collect();
+    let share = if arguments.share { Share::from_env()? } else { Share::All };
+    // Every share reports what is not covered.
+    let is_due = |bug: &&SeededBug| bug.is_missing() || share.contains(bug.number.into());
+    let chosen: Vec<&SeededBug> = bugs.iter().filter(is_chosen).filter(is_due).collect();
     let edited = if chosen.iter().any(|bug| matches!(bug.how, How::Edits(_))) {
         let begun = Instant::now();
         let edited = Edited(scratch::build(root, &bugs)?);
         println!("built the edited program in {:.0} s", begun.elapsed().as_secs_f64());
-        control(&edited, first)?;
+        for part in (0..SHARES).filter(|part| share.contains(*part)) {
+            control(&edited, first + part * CONTROLS)?;
+        }
         Some(edited)
     } else {
         None
@@ -121,7 +136,9 @@ fn try_run(arguments: &Arguments) -> Result<bool, String> {
             records::write_table(root, &rows, arguments.seeds)?;
         }
     }
-    Ok(rows.iter().all(|row| row.found.is_some() || matches!(row.bug.how, How::Missing(_))))
+    println!("{}, {} not tried in this run", records::totals(&rows), bugs.len() - rows.len());
+    // A bug that is asked for by name has to be found, even if it is known not to be covered.
+    Ok(rows.iter().all(|row| row.found.is_some() || row.bug.is_missing() && arguments.only.is_empty()))
 }
 
 /// M0: without a bug, the edited program must behave as this one, and find nothing.
@@ -140,7 +157,7 @@ fn control(edited: &Edited, first: u64) -> Result<(), String> {
             ));
         }
     }
-    println!("M0   {CONTROLS} seeds without a bug: unchanged, all passed");
+    println!("M0   {CONTROLS} seeds from {first} on without a bug: unchanged, all passed");
     Ok(())
 }
 

@@ -54,16 +54,22 @@ pub(super) fn line(row: &Row) -> String {
                 row.seconds
             )
         }
-        (None, How::Missing(why)) => format!("{name:<4} is not available: {why}"),
+        (None, How::Missing(why)) => format!("{name:<4} NOT COVERED: {why}"),
         (None, _) => format!("{name:<4} NOT FOUND, {:.0} s: {}", row.seconds, row.bug.wrong),
     }
+}
+
+pub(super) fn totals(rows: &[Row]) -> String {
+    let found = rows.iter().filter(|row| row.found.is_some()).count();
+    let missing = rows.iter().filter(|row| row.bug.is_missing()).count();
+    format!("{found} seeded bugs found, {} not found, {missing} not covered", rows.len() - found - missing)
 }
 
 /// Writes `docs/dev/mutants.md`.
 pub(super) fn write_table(root: &Path, rows: &[Row], seeds: u64) -> Result<(), String> {
     let mut text = format!(
         "# Seeded bugs\n\n\
-         Written by `sim mutants --record`: the number of new seeds until each bug is found, {seeds} at most. A \
+         Written by `sim mutants --record`: the number of seeds until each bug is found, {seeds} at most. A \
          wrapper changes the behaviour of a public interface of the product. An edit changes the code in a copy of the \
          workspace, and is switched on at run time. [seeded-bugs.toml](../../sim-tests/seeded-bugs.toml) lists them all, \
          and explains how to add one. Without a bug (M0), the edited program gives the same histories as the original, \
@@ -73,7 +79,7 @@ pub(super) fn write_table(root: &Path, rows: &[Row], seeds: u64) -> Result<(), S
     for row in rows {
         let (name, wrong) = (row.bug.name(), &row.bug.wrong);
         let (kind, seeds, by) = match (&row.bug.how, &row.found) {
-            (How::Missing(why), _) => ("—", "—".to_owned(), why.clone()),
+            (How::Missing(why), _) => ("—", "**not covered**".to_owned(), why.clone()),
             (how, found) => {
                 let kind = if matches!(how, How::Edits(_)) { "edit" } else { "wrapper" };
                 match found {
@@ -84,5 +90,6 @@ pub(super) fn write_table(root: &Path, rows: &[Row], seeds: u64) -> Result<(), S
         };
         let _infallible = writeln!(text, "| {name} | {wrong} | {kind} | {seeds} | {by} |");
     }
+    let _infallible = writeln!(text, "\n{}.", totals(rows));
     fs::write(root.join(TABLE), text).map_err(|error| format!("{TABLE}: {error}"))
 }

@@ -36,8 +36,8 @@ pub(crate) fn seeded_bug(number: u8) -> bool {
 /// The workspace.
 struct Tree<'a> {
     root: &'a Path,
-    /// The names of its packages.
-    packages: Vec<String>,
+    /// The folders and names of its packages.
+    packages: Vec<(PathBuf, String)>,
     /// All files of the packages and of the workspace, relative to the root.
     files: Vec<PathBuf>,
 }
@@ -75,9 +75,10 @@ pub(super) fn build(root: &Path, bugs: &[SeededBug]) -> Result<PathBuf, String> 
     cargo.args(["build", "--locked", "--quiet", "--profile", "sim", "-p", "verdict-sim-tests", "--bin", PROGRAM]);
     cargo.arg("--target-dir").arg(&target).current_dir(&copy).env("RUSTFLAGS", "--cfg madsim");
     cargo.env_remove("CARGO_ENCODED_RUSTFLAGS");
-    // The fastest choice overall: level 3 takes longer to build, and at level 0 a seed takes seven times as long.
-    for package in &tree.packages {
-        cargo.args(["--config", &format!("profile.sim.package.{package}.opt-level=1")]);
+    // Cargo names its output by a package's profile and its path within the workspace. With the same profile, a copied
+    // package and its original would take each other's place.
+    for (_, package) in tree.packages.iter().filter(|(folder, _)| changed.keys().any(|file| top(file) == top(folder))) {
+        cargo.args(["--config", &format!("profile.sim.package.{package}.codegen-units=8")]);
     }
     let status = cargo.status().map_err(|error| format!("cannot run cargo: {error}"))?;
     if !status.success() {
@@ -87,6 +88,11 @@ pub(super) fn build(root: &Path, bugs: &[SeededBug]) -> Result<PathBuf, String> 
         ));
     }
     Ok(target.join("sim").join(PROGRAM))
+}
+
+/// The first part of a path.
+fn top(path: impl AsRef<Path>) -> PathBuf {
+    path.as_ref().iter().next().map(PathBuf::from).unwrap_or_default()
 }
 
 fn all_edits(bugs: &[SeededBug]) -> impl Iterator<Item = (u8, &Edit)> {
@@ -101,7 +107,7 @@ impl<'a> Tree<'a> {
         let mut tree = Self { root, packages: Vec::new(), files: Vec::new() };
         let mut files = BTreeSet::from(["Cargo.toml".into(), "Cargo.lock".into()]);
         for member in tree.manifest(Path::new(""))?.workspace.unwrap_or_default().members {
-            tree.packages.extend(tree.manifest(&member)?.package.map(|package| package.name));
+            tree.packages.extend(tree.manifest(&member)?.package.map(|package| (member.clone(), package.name)));
             list(root, &member, &mut files).map_err(|error| format!("{}: {error}", member.display()))?;
         }
         tree.files = files.into_iter().collect();
@@ -147,7 +153,6 @@ impl<'a> Tree<'a> {
     /// builds its crates only once.
     fn write(&self, copy: &Path, changed: &BTreeMap<PathBuf, String>) -> io::Result<()> {
         fs::create_dir_all(copy)?;
-        let top = |file: &PathBuf| file.iter().next().map(PathBuf::from).unwrap_or_default();
         let copied: BTreeSet<PathBuf> = changed.keys().map(top).collect();
         for part in self.files.iter().map(top).collect::<BTreeSet<_>>() {
             let (from, to) = (self.root.join(&part), copy.join(&part));
