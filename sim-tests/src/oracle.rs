@@ -123,7 +123,7 @@ impl Oracle {
 
     /// Transactions that were created before this log time may have been forgotten.
     #[must_use]
-    pub fn horizon(&self) -> u64 {
+    pub fn furthest_horizon(&self) -> u64 {
         self.time.furthest_horizon
     }
 

@@ -291,6 +291,6 @@ impl Evidence {
 
     /// Whether the cluster may have forgotten this transaction.
     fn may_be_forgotten(&self, xid: Xid) -> bool {
-        xid.created_at().as_millis() < self.oracle.horizon()
+        xid.created_at().as_millis() < self.oracle.furthest_horizon()
     }
 }
