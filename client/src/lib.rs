@@ -103,9 +103,7 @@ pub use client::{
     SystemClock, Transaction, TransactionPage, TransactionStatus, Transition, Verdict, Voted, Watch, WatchEvent,
     WatchQuery, endpoint, with_causes,
 };
-#[cfg(not(madsim))]
-pub use connector::Socket;
-pub use connector::{Connector, Server};
+pub use connector::*;
 pub use verdict_types::{
     AuditRecord, BranchId, BranchNumber, Caller, ClusterId, Conclusion, Credential, EndedTransaction, Key, LogTime,
     OperatorNote, Outcome, Reason, ReasonCode, Resolution, ResourceName, Role, SessionName, SessionRef, Settlement,

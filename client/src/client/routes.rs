@@ -176,7 +176,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_address_that_never_answers_is_tried_ever_less_often() {
-        let (reachable, unreachable) = ("127.0.0.1:1", "10.0.0.1:1");
+        let (reachable, unreachable) = ("127.0.0.1:1", "127.0.0.1:2");
         let mut routes = Routes::new(&Options::new([reachable.to_owned()]), 0).expect("the address is well formed");
         let start = Instant::now();
         let mut tried = 0;

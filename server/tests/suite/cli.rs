@@ -145,7 +145,7 @@ fn the_exit_code_tells_invalid_arguments_from_a_missing_reply() {
 
     for arguments in [
         &["tx", "show", "not-an-xid"][..],
-        &["tx", "list", "--node", "nowhere"],
+        &["tx", "list", "--node", "localhost"],
         &["tx", "list", "--limit", "0"],
         &["tx", "list", "--timeout", "5"],
         &["tx"],

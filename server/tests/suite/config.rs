@@ -1,4 +1,7 @@
 //! An invalid configuration stops `verdict serve` with an error that names the key.
+//!
+//! `0.0.0.0` and the name `127.1` stand for other machines. They do not count as loopback, but a connection to them stays on
+//! this machine and needs no DNS, should a node accept them.
 
 use std::fs;
 
@@ -61,8 +64,8 @@ fn an_error_in_the_file_names_the_key_and_what_to_write() {
         (below("two = \"127.0.0.1:2\""), "nodes.two: nodes are numbered: 1 = \"host:port\""),
         (below("2 = \"127.0.0.1:1\""), "nodes: two nodes have the address 127.0.0.1:1"),
         (below("2 = \"127.0.0.1\""), "nodes.2: \"127.0.0.1\" is not a valid address: write host:port"),
-        (below("2 = \"10.0.0.2:7401\""), "nodes.2: 10.0.0.2 is not on this machine"),
-        (below("2 = \"10.0.0.2:7401\""), "insecure = true"),
+        (below("2 = \"0.0.0.0:7401\""), "nodes.2: 0.0.0.0 is not on this machine"),
+        (below("2 = \"0.0.0.0:7401\""), "insecure = true"),
         (database("", ""), "databases.shop.dsn_file: is missing: write the name of a file with the connection string"),
         (database("", "dsn = \"secret\""), "databases.shop.dsn: may contain a password"),
         (database("", "dsn_file = \"none\""), "databases.shop.dsn_file: /none cannot be read: No such file"),
@@ -99,7 +102,7 @@ fn an_error_in_the_file_names_the_key_and_what_to_write() {
             below("[resources]\nseats = \"https://127.0.0.1:2\""),
             "resources.seats: https needs certificates: add the table [tls]",
         ),
-        (below("[resources]\nseats = \"http://db.example:2\""), "resources.seats: db.example is not on this machine"),
+        (below("[resources]\nseats = \"http://127.1:2\""), "resources.seats: 127.1 is not on this machine"),
         (below("[timeouts]\nvote = \"0s\""), "timeouts.vote: must be from 1 ms to one year, but it is 0s"),
         (below("[timeouts]\nvote = 5000"), "timeouts.vote: must be a time such as \"5s\": write a number and its unit"),
         (
@@ -146,7 +149,7 @@ fn an_error_in_an_environment_variable_names_the_variable() {
         ("VERDICT_TIMEOUTS__VOTE_MS", "5", "VERDICT_TIMEOUTS__VOTE_MS: timeouts.vote_ms: unknown key"),
         ("VERDICT_DATA", "", "VERDICT_DATA: data: is missing"),
         ("VERDICT_INSECURE", "yes", "VERDICT_INSECURE: insecure: invalid type: string \"yes\", expected true or false"),
-        ("VERDICT_NODES__2", "10.0.0.2:1", "VERDICT_NODES__2: nodes.2: 10.0.0.2 is not on this machine"),
+        ("VERDICT_NODES__2", "0.0.0.0:1", "VERDICT_NODES__2: nodes.2: 0.0.0.0 is not on this machine"),
         ("VERDICT_RESOURCES__SEATS", "x", "VERDICT_RESOURCES__SEATS: resources.seats: \"x\" is not a valid endpoint"),
         ("VERDICT_LOG", "=[", "VERDICT_LOG: \"=[\" is not a valid filter"),
     ] {
@@ -157,13 +160,13 @@ fn an_error_in_an_environment_variable_names_the_variable() {
 #[test]
 fn an_error_in_a_connection_string_does_not_show_the_password() {
     for (kinds, dsn, expected) in [
-        (&["postgres"][..], "host=10.0.0.9 user=a dbname=b password=secret", "10.0.0.9 is not on this machine"),
+        (&["postgres"][..], "host=0.0.0.0 user=a dbname=b password=secret", "0.0.0.0 is not on this machine"),
         (&["postgres"], "host=127.0.0.1 user=a dbname=b pasword=secret", "is no connection string of PostgreSQL"),
         (&["postgres"], "postgres://a:secret@127.0.0.1:port/b", "is no connection string of PostgreSQL"),
         (&["postgres"], "host=127.0.0.1 dbname=b password=secret", "names no user"),
         (&["postgres"], "host=127.0.0.1 user=a password=secret", "names no dbname"),
         (&["postgres"], "host=127.0.0.1 user=a dbname=b password=secret sslmode=require", "asks for TLS"),
-        (&["mariadb", "mysql"], "mysql://a:secret@10.0.0.9/b", "10.0.0.9 is not on this machine"),
+        (&["mariadb", "mysql"], "mysql://a:secret@0.0.0.0/b", "0.0.0.0 is not on this machine"),
         (&["mariadb", "mysql"], "host=127.0.0.1 user=a password=secret", "is no URL of MariaDB's or MySQL's"),
         (&["mariadb", "mysql"], "mysql://a:secret@127.0.0.1:port/b", "is no URL of MariaDB's or MySQL's"),
         (&["mariadb", "mysql"], "mysql://127.0.0.1/b", "names no user"),
@@ -196,12 +199,12 @@ fn a_resource_name_that_is_too_long_for_its_database_is_refused() {
         (
             61,
             "mariadb",
-            "mysql://a@10.0.0.9/b",
+            "mysql://a@0.0.0.0/b",
             "must have at most 60 bytes to fit into an XA transaction name, but it has 61",
         ),
-        (60, "mariadb", "mysql://a@10.0.0.9/b", "10.0.0.9 is not on this machine"),
-        (64, "postgres", "host=10.0.0.9 user=a dbname=b", "10.0.0.9 is not on this machine"),
-        (65, "postgres", "host=10.0.0.9 user=a dbname=b", "1 to 64"),
+        (60, "mariadb", "mysql://a@0.0.0.0/b", "0.0.0.0 is not on this machine"),
+        (64, "postgres", "host=0.0.0.0 user=a dbname=b", "0.0.0.0 is not on this machine"),
+        (65, "postgres", "host=0.0.0.0 user=a dbname=b", "1 to 64"),
     ] {
         let name = "r".repeat(length);
         let variable = format!("VERDICT_DATABASES__{}__DSN", name.to_ascii_uppercase());

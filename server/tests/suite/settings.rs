@@ -29,7 +29,8 @@ async fn a_resource_is_added_and_removed_without_a_restart() {
     assert!(run(&cluster, &["resource", "add", "wallet", "stream"]).status.success());
     // The participant connects again by itself.
     assert_eq!(commit(&cluster, "wallet").await.unwrap().outcome, Outcome::Committed);
-    for (address, problem) in [("ftp://x", "is no address"), ("http://10.0.0.9:1", "insecure = true")] {
+    // 0.0.0.0 stands for another machine, but a connection to it would stay on this one.
+    for (address, problem) in [("ftp://127.0.0.1:1", "is no address"), ("http://0.0.0.0:1", "insecure = true")] {
         let refused = run(&cluster, &["resource", "add", "hotel", address]);
         assert!(stderr(&refused).contains(problem), "{}", stderr(&refused));
     }

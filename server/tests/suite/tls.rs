@@ -143,10 +143,10 @@ fn a_node_does_not_start_with_the_certificate_of_another_one() {
         let out = folder.path().join("shop");
         verdict(["init", "--cluster", cluster, "--nodes", nodes, "--out"]).arg(out).output().unwrap()
     };
-    assert!(stderr(&init("my shop", "10.0.0.1,10.0.0.2,10.0.0.3")).contains("letters, digits and hyphens"));
-    assert!(stderr(&init("shop", "10.0.0.1,10.0.0.2")).contains("odd number"));
-    assert!(init("shop", "10.0.0.1,10.0.0.2,10.0.0.3").status.success());
-    assert!(stderr(&init("shop", "10.0.0.1")).contains("exists"));
+    assert!(stderr(&init("my shop", "127.0.0.1,127.0.0.2,127.0.0.3")).contains("letters, digits and hyphens"));
+    assert!(stderr(&init("shop", "127.0.0.1,127.0.0.2")).contains("odd number"));
+    assert!(init("shop", "127.0.0.1,127.0.0.2,127.0.0.3").status.success());
+    assert!(stderr(&init("shop", "127.0.0.1")).contains("exists"));
     let create = |name: &str| {
         verdict(["certs", "create", "client", name, "--folder"]).arg(folder.path().join("shop")).output().unwrap()
     };
@@ -169,7 +169,7 @@ fn a_damaged_certificate_is_an_error() {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().join("shop");
     assert!(
-        verdict(["init", "--cluster", "shop", "--nodes", "10.0.0.1", "--out"]).arg(&out).status().unwrap().success()
+        verdict(["init", "--cluster", "shop", "--nodes", "127.0.0.1", "--out"]).arg(&out).status().unwrap().success()
     );
     let intact = CertificateDer::from_pem_file(out.join("admin.pem")).unwrap().to_vec();
     let read = |bytes: Vec<u8>| Identity::of(&CertificateDer::from(bytes));

@@ -1,0 +1,17 @@
+//! Connections in the simulation, which has neither sockets nor TLS.
+
+use tonic::transport::{Channel, Endpoint};
+
+use super::Server;
+
+/// Opens plain connections.
+#[derive(Clone, Debug, Default)]
+pub struct Connector {}
+
+impl Connector {
+    /// Returns a channel that connects when it is first used.
+    #[must_use]
+    pub fn connect(&self, endpoint: &Endpoint, _: Server<'_>) -> Channel {
+        endpoint.connect_lazy()
+    }
+}
