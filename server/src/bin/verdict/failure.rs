@@ -4,14 +4,12 @@ use serde::Serialize;
 use thiserror::Error;
 use verdict_client::{CallError, with_causes};
 
-use crate::{
-    certificates::CertificateError, client::ClientError, outbox::OutboxError, resource::ResourceError,
-    serve::ServeError,
-};
 #[cfg(feature = "demo")]
+use crate::demo::{DemoError, FolderError, services::ParticipantError};
 use crate::{
-    demo::{DemoError, FolderError},
-    participant::ParticipantError,
+    admin::{connect::ClientError, outbox::OutboxError},
+    cli::{certificates::CertificateError, resource::ResourceError},
+    node::serve::ServeError,
 };
 
 #[derive(Debug, Error)]

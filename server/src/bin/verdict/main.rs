@@ -15,51 +15,22 @@
 //!   demo          runs three nodes and three participants as child processes, injects faults, audits the databases
 //! ```
 
-mod calls;
-mod certificates;
-mod client;
-mod cluster;
-mod cluster_limits;
-mod config;
-mod connections;
-mod console;
-mod context;
+mod admin;
+mod cli;
 #[cfg(feature = "demo")]
 mod demo;
-mod doctor;
 mod failure;
-mod history;
-mod http;
-mod listener;
-mod logging;
-mod metrics;
 mod node;
-mod outbox;
-#[cfg(feature = "demo")]
-mod participant;
-mod participant_check;
-mod reload;
-mod resource;
-mod resource_list;
-mod serve;
-mod settings;
-mod shutdown;
-mod summary;
-mod traces;
-mod tx;
-mod tx_commit;
-mod tx_history;
-mod tx_preview;
-mod tx_saga;
-mod tx_view;
-mod tx_watch;
+mod support;
+mod telemetry;
+mod web;
 
 use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
 
-use self::failure::Failure;
+use self::{failure::Failure, support::output::Format};
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -84,46 +55,46 @@ enum Command {
     #[cfg(feature = "demo")]
     Dev(demo::Dev),
     /// Make the configuration files and certificates of a new cluster.
-    Init(certificates::Init),
+    Init(cli::certificates::Init),
     /// Make certificates.
     #[command(subcommand)]
-    Certs(certificates::Certs),
+    Certs(cli::certificates::Certs),
     /// Run a node of a cluster.
-    Serve(serve::Serve),
-    Console(console::Console),
+    Serve(node::serve::Serve),
+    Console(cli::console::Console),
     /// Commit, list, follow and resolve transactions.
     #[command(subcommand)]
-    Tx(tx::Tx),
+    Tx(cli::tx::Tx),
     /// Describe the metrics of a node, with alerts and a dashboard for them.
     #[command(subcommand)]
-    Metrics(metrics::MetricsCommand),
+    Metrics(cli::metrics::MetricsCommand),
     /// Remember clusters, so that commands need no flags.
     #[command(subcommand)]
-    Context(context::Context),
+    Context(cli::context::Context),
     /// Tell whether a node can be stopped.
     #[command(subcommand)]
-    Node(node::Node),
-    Doctor(doctor::Doctor),
+    Node(cli::can_stop::Node),
+    Doctor(cli::doctor::Doctor),
     /// Show the cluster's status, transfer its leadership, change its limits.
     #[command(subcommand)]
-    Cluster(cluster::Cluster),
-    Apply(settings::Apply),
+    Cluster(cli::cluster::Cluster),
+    Apply(cli::settings::Apply),
     /// Show the settings of the cluster.
     #[command(subcommand)]
-    Settings(settings::Settings),
+    Settings(cli::settings::Settings),
     /// Make and revoke tokens, for callers without a certificate.
     #[command(subcommand)]
-    Token(settings::TokenCommand),
-    Audit(settings::Audit),
+    Token(cli::settings::TokenCommand),
+    Audit(cli::settings::Audit),
     /// List, add and remove resources, list their prepared branches, check databases.
     #[command(subcommand)]
-    Resource(resource::Resource),
+    Resource(cli::resource::Resource),
     /// Publish the events that a service writes into its database. Needs no cluster.
-    Relay(outbox::Relay),
+    Relay(cli::outbox::Relay),
     /// Create an outbox, show its events, and publish or discard those that were set aside.
-    Outbox(outbox::Outbox),
+    Outbox(cli::outbox::Outbox),
     /// List messages that the consumers of a database have set aside, and let them go on.
-    Inbox(outbox::Inbox),
+    Inbox(cli::outbox::Inbox),
     /// Print a script that completes commands in your shell.
     ///
     /// For bash: source <(verdict completion bash)
@@ -140,11 +111,11 @@ enum Command {
 
 #[derive(Debug, Subcommand)]
 enum ParticipantCommand {
-    Check(participant_check::ParticipantCheck),
+    Check(cli::participant_check::ParticipantCheck),
     /// Run a participant of the demo: a service with a local SQLite database.
     #[cfg(feature = "demo")]
     #[command(hide = true)]
-    Run(participant::Participant),
+    Run(demo::services::Participant),
 }
 
 fn main() -> ExitCode {
@@ -170,8 +141,8 @@ fn main() -> ExitCode {
 
 /// Whether the command was called with `-o json`.
 fn has_json_output(arguments: &ArgMatches) -> bool {
-    let output = arguments.try_get_one::<client::Format>("output").ok().flatten();
-    output == Some(&client::Format::Json) || arguments.subcommand().is_some_and(|(_, inner)| has_json_output(inner))
+    let output = arguments.try_get_one::<Format>("output").ok().flatten();
+    output == Some(&Format::Json) || arguments.subcommand().is_some_and(|(_, inner)| has_json_output(inner))
 }
 
 fn run(command: Command) -> Result<ExitCode, Failure> {

@@ -15,11 +15,9 @@ use verdict_testkit::database_server::ServerError;
 use super::{
     databases::Server,
     load::{BookingOutcome, BookingResult},
+    services::{Kind, format_money},
 };
-use crate::{
-    client::format_number,
-    participant::{Kind, format_money},
-};
+use crate::support::format::format_number;
 
 /// A failed check lists at most this many errors.
 const MAX_ERRORS: usize = 5;

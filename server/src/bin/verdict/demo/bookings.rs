@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use crate::participant::Order;
+use super::services::Order;
 
 const DEFAULT: &str = include_str!("../../../../../examples/bookings.csv");
 

@@ -19,12 +19,14 @@ use super::{
     keyboard::Keyboard,
     node_config::ResourceConfig,
     processes::{self, PORT_COUNT, Processes, Role},
+    services::Kind,
 };
 use crate::{
-    client::{Format, print},
-    participant::Kind,
-    settings::set_resources,
-    shutdown::StopSignals,
+    admin::settings::set_resources,
+    support::{
+        output::{Format, print},
+        shutdown::StopSignals,
+    },
 };
 
 /// How often to look for processes that have ended.

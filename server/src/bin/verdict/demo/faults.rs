@@ -20,18 +20,17 @@ use tokio::{
     net::TcpStream,
     time::{sleep, sleep_until, timeout},
 };
+use verdict_client::wire::millis;
 
 use super::{
     cluster_probe::ClusterProbe,
     load::Pace,
     processes::{ProcessError, Processes, Role},
     progress::Progress,
+    services::Kind,
     stats::Stats,
 };
-use crate::{
-    client::{format_duration, millis},
-    participant::Kind,
-};
+use crate::support::format::format_duration;
 
 /// When each fault begins, in percent of the bookings, and the end.
 const STAGES: [usize; 5] = [15, 35, 55, 75, 100];

@@ -12,8 +12,12 @@ use tokio::{
 };
 use verdict_client::{CallError, Outcome, Reason, RefusalCode, ResourceName, Transaction, Verdict, Xid};
 
-use super::{bookings::Line, databases::DbClient, stats::Stats};
-use crate::participant::{Kind, Order};
+use super::{
+    bookings::Line,
+    databases::DbClient,
+    services::{Kind, Order},
+    stats::Stats,
+};
 
 /// How often a line is tried, each time as a new transaction, if it is aborted for a temporary reason.
 const MAX_ATTEMPTS: u32 = 20;

@@ -23,6 +23,7 @@ mod node_config;
 mod processes;
 mod progress;
 mod report;
+pub(crate) mod services;
 mod stats;
 
 use std::{
@@ -42,6 +43,7 @@ use tokio::time::{sleep, timeout};
 use verdict_client::{ClusterStatus, Options, OptionsError, Verdict};
 use verdict_testkit::database_server::{Dbms, ServerError};
 
+use self::services::Kind;
 use self::{
     audit::AuditError,
     bookings::Line,
@@ -57,9 +59,12 @@ use self::{
 };
 pub(crate) use self::{bookings::BookingsError, dev::Dev, folder::FolderError};
 use crate::{
-    client::{ClientError, Format, format_duration, format_number, print},
-    participant::Kind,
-    shutdown::StopSignals,
+    admin::connect::ClientError,
+    support::{
+        format::{format_duration, format_number},
+        output::{Format, OutputError, print},
+        shutdown::StopSignals,
+    },
 };
 
 /// How long the cluster may take to elect its first leader.
@@ -133,7 +138,9 @@ pub(crate) enum DemoError {
         source: std::io::Error,
     },
     #[error(transparent)]
-    Output(#[from] ClientError),
+    Client(#[from] ClientError),
+    #[error(transparent)]
+    Output(#[from] OutputError),
     #[error("interrupted; all processes of the demo have been ended")]
     Interrupted,
 }

@@ -8,8 +8,7 @@ use std::{
 use verdict_client::ResourceName;
 use verdict_testkit::database_server::write_private_file;
 
-use super::processes::ProcessError;
-use crate::participant::Kind;
+use super::{processes::ProcessError, services::Kind};
 
 /// A resource in the configuration of every node.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -28,8 +28,8 @@ use verdict_testkit::{
 use super::{
     databases::{Inventory, Server},
     node_config::{self, ResourceConfig},
+    services::Kind,
 };
-use crate::participant::Kind;
 
 /// How long a process may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);

@@ -7,7 +7,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use verdict_client::ClusterStatus;
 
 use super::{cluster_probe::ClusterProbe, stats::Stats};
-use crate::client::format_number;
+use crate::support::format::format_number;
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 

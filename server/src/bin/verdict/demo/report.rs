@@ -11,7 +11,7 @@ use super::{
     load::{BookingOutcome, BookingResult},
     stats::Stats,
 };
-use crate::client::{format_duration, format_number};
+use crate::support::format::{format_duration, format_number};
 
 #[derive(Debug, Serialize)]
 pub(super) struct Report {

@@ -5,7 +5,7 @@ use std::path::Path;
 use rusqlite::{Connection, OpenFlags, Row};
 
 use super::{AuditError, Contents, Record};
-use crate::{demo::databases::Server, participant::Kind};
+use crate::demo::{databases::Server, services::Kind};
 
 pub(super) async fn read_server(server: &Server) -> Result<Contents, AuditError> {
     let tables = server.inventory.tables();

@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use verdict_client::{LogTime, Reason, Xid};
 
 use super::*;
-use crate::{demo::bookings::Line, participant::Order};
+use crate::demo::{bookings::Line, services::Order};
 
 /// All four checks pass.
 const PASSED: &str = "1111";
@@ -43,7 +43,7 @@ impl Fixture {
         let (one, two) = (xid(1), xid(2));
         for (kind, path) in &databases {
             // Dropping the table closes its connection at once.
-            drop(crate::participant::open(*kind, path, 10).unwrap());
+            drop(crate::demo::services::open(*kind, path, 10).unwrap());
             let rows = match kind {
                 Kind::Seats => format!(
                     "INSERT INTO trips VALUES ('T', 10, 7);

@@ -13,7 +13,7 @@ use super::{
     Dbms,
     tables::{Inventory, Tables, number_parameters},
 };
-use crate::participant::Order;
+use crate::demo::services::Order;
 
 /// A client of one database. Clones share its connections.
 #[derive(Clone, Debug)]

@@ -17,8 +17,7 @@ use verdict_client::Verdict;
 use verdict_testkit::database_server::{Access, DatabaseServer, Dbms, ServerError};
 
 pub(super) use self::{db_client::DbClient, tables::Inventory};
-use super::bookings::Line;
-use crate::participant::Kind;
+use super::{bookings::Line, services::Kind};
 
 /// Connections besides those of the bookings: eight for the agent of each node, the rest for the demo itself.
 const OTHER_CONNECTIONS: u16 = 40;

@@ -11,7 +11,7 @@ use std::fmt::Write as _;
 
 use verdict_client::Reason;
 
-use crate::participant::{self, Kind, Order};
+use crate::demo::services::{self, Kind, Order};
 
 /// What a booking takes from a database server. Tickets are always with a participant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,8 +101,8 @@ impl Inventory {
     /// The amount that an order takes, or why it is refused.
     pub(super) fn amount(self, order: &Order, left: i64) -> Result<i64, Reason> {
         let (amount, too_low): (u32, fn(&Order, i64) -> Reason) = match self {
-            Self::Seats => (order.seats, participant::sold_out),
-            Self::Wallet => (order.price_cents, participant::balance_too_low),
+            Self::Seats => (order.seats, services::sold_out),
+            Self::Wallet => (order.price_cents, services::balance_too_low),
         };
         let amount = i64::from(amount);
         if amount > left { Err(too_low(order, left)) } else { Ok(amount) }

@@ -1,0 +1,86 @@
+//! Connects to a cluster.
+
+use std::time::Duration;
+
+use thiserror::Error;
+use verdict_client::{
+    CallError, Connector, Options, OptionsError, Verdict,
+    tls::{Tls, TlsError},
+};
+use verdict_protocol::IdError;
+use verdict_server::address::{is_loopback, parse_address};
+
+use crate::support::output::OutputError;
+
+/// How long a single node may take to reply before it counts as down.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Error)]
+pub(crate) enum ClientError {
+    #[error(transparent)]
+    Options(#[from] OptionsError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error("TLS needs three files: --ca, --cert and --key, or VERDICT_CA, VERDICT_CERT and VERDICT_KEY")]
+    TlsFiles,
+    #[error(
+        "with a token, the name in the certificates of the nodes is needed too: --server-name nodes.CLUSTER, or \
+         VERDICT_SERVER_NAME"
+    )]
+    ServerName,
+    #[error("a token is sent to other machines only with TLS: add --ca, or VERDICT_CA")]
+    PlainToken,
+    #[error("{0}")]
+    Settings(String),
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    Xid(#[from] IdError),
+    #[error("cannot write the output")]
+    Output(#[from] std::io::Error),
+}
+
+impl From<OutputError> for ClientError {
+    fn from(error: OutputError) -> Self {
+        Self::Output(error.0)
+    }
+}
+
+/// A cluster, and the credentials to call it with.
+#[derive(Clone, Debug)]
+pub(crate) struct Target {
+    pub(crate) nodes: Vec<String>,
+    /// None without TLS.
+    pub(crate) connector: Option<Connector>,
+    pub(crate) token: Option<String>,
+    pub(crate) timeout: Duration,
+}
+
+impl Target {
+    pub(crate) fn connect(&self) -> Result<Verdict, ClientError> {
+        self.client(&self.nodes, self.timeout, Options::new(&self.nodes).attempt_timeout)
+    }
+
+    /// One client for each node.
+    pub(crate) fn connect_each(&self) -> Result<Vec<Verdict>, ClientError> {
+        self.nodes.iter().map(|node| self.connect_to(node)).collect()
+    }
+
+    /// A client that calls this node only.
+    pub(crate) fn connect_to(&self, node: &str) -> Result<Verdict, ClientError> {
+        let timeout = self.timeout.min(REPLY_TIMEOUT);
+        self.client(&[node.to_owned()], timeout, timeout)
+    }
+
+    fn client(&self, nodes: &[String], deadline: Duration, attempt_timeout: Duration) -> Result<Verdict, ClientError> {
+        if self.connector.is_none() && self.token.is_some() && !nodes.iter().all(|node| is_on_this_machine(node)) {
+            return Err(ClientError::PlainToken);
+        }
+        let (connector, token) = (self.connector.clone().unwrap_or_default(), self.token.clone());
+        Ok(Verdict::new(Options { deadline, attempt_timeout, connector, token, ..Options::new(nodes) })?)
+    }
+}
+
+fn is_on_this_machine(node: &str) -> bool {
+    parse_address(node.trim_start_matches("http://")).is_ok_and(is_loopback)
+}

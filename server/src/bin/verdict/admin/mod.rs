@@ -1,0 +1,9 @@
+//! What the command line and the web port share: calls to a cluster or an outbox, and views of the replies.
+
+pub(crate) mod choices;
+pub(crate) mod connect;
+pub(crate) mod outbox;
+pub(crate) mod preview;
+pub(crate) mod settings;
+pub(crate) mod summary;
+pub(crate) mod views;

@@ -1,0 +1,140 @@
+//! The state of a cluster, and what in it needs a person. The console and `verdict doctor` show it.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use tokio::sync;
+use verdict_client::{Caller, Role, Verdict};
+
+use super::{
+    connect::{ClientError, Target},
+    views::{
+        cluster::{self, StatusView},
+        limits::{self, LimitsView},
+        resource::{ResourceView, resource_view},
+    },
+};
+use crate::support::format::{format_count, format_duration, format_number};
+
+/// How old a summary may be that a page shows.
+const MAX_AGE: Duration = Duration::from_secs(1);
+/// Summaries that are kept, one for each token.
+const MAX_TOKENS: usize = 256;
+/// A branch that has waited this long is worth a look. Others are about to be settled.
+const WAITS_LONG_MS: u64 = 5_000;
+/// From this share in percent on, a limit is worth a look.
+const LIMIT_WARNING: u64 = 80;
+
+#[derive(Debug)]
+pub(crate) struct Summary {
+    pub(crate) status: StatusView,
+    pub(crate) resources: Vec<ResourceView>,
+    /// None without a leader, which alone knows more than the status.
+    pub(crate) limits: Option<LimitsView>,
+}
+
+/// Something that needs a person.
+#[derive(Debug)]
+pub(crate) struct Finding {
+    pub(crate) is_urgent: bool,
+    pub(crate) what: String,
+    /// What to do.
+    pub(crate) advice: String,
+    /// The page of the console that shows more.
+    pub(crate) page: String,
+}
+
+impl Summary {
+    pub(crate) async fn fetch(target: &Target, cluster: &Verdict) -> Result<Self, ClientError> {
+        let status = cluster::status(target).await?;
+        if !status.serving {
+            return Ok(Self { status, resources: Vec::new(), limits: None });
+        }
+        let (resources, limits) = tokio::join!(cluster.list_resources(), cluster.limits());
+        let resources = resources?.into_iter().map(resource_view).collect();
+        Ok(Self { status, resources, limits: Some(limits::view(limits?)) })
+    }
+
+    /// Resources that transactions have waited for, longer than a commit takes.
+    pub(crate) fn blocked(&self) -> impl Iterator<Item = &ResourceView> {
+        let is_blocked = |it: &&ResourceView| it.unsettled > 0 && (it.error.is_some() || it.oldest_ms > WAITS_LONG_MS);
+        self.resources.iter().filter(is_blocked)
+    }
+
+    /// Whether the caller may change something.
+    pub(crate) fn may_operate(&self) -> bool {
+        let caller = self.status.caller.clone().map(Caller::try_from);
+        caller.is_none_or(|caller| caller.is_ok_and(|it| matches!(it.role, Role::Operator | Role::Admin)))
+    }
+
+    /// The most urgent first.
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        let (status, mut findings) = (&self.status, Vec::new());
+        let mut add = |is_urgent, page: &str, what: String, advice: &str| {
+            findings.push(Finding { is_urgent, what, advice: advice.to_owned(), page: page.to_owned() });
+        };
+        if let Some(problem) = &status.problem {
+            add(true, "/cluster", format!("nothing commits: {problem}"), "start the missing nodes");
+        }
+        if status.heuristic > 0 {
+            let count = format_count(status.heuristic, "transaction has", "transactions have");
+            let what = format!("{count} a branch that ended against the decision");
+            add(true, "/transactions?heuristic=true", what, "compare the data, then remove them from this list");
+        }
+        for resource in self.blocked() {
+            let what = format!(
+                "{}: {}, the oldest for {}: {}",
+                resource.resource,
+                format_count(resource.unsettled, "branch waits", "branches wait"),
+                format_duration(Duration::from_millis(resource.oldest_ms)),
+                resource.error.as_deref().unwrap_or("no answer yet"),
+            );
+            let advice = "it is called again until it succeeds: repair the participant, or make it reachable";
+            add(false, &format!("/in-doubt/{}", resource.resource), what, advice);
+        }
+        for node in status.nodes.iter().filter(|node| node.state != "up") {
+            let what = format!("node {} at {} is {}", node.node, node.address, node.state);
+            add(false, "/cluster", what, "its log names the reason");
+        }
+        for limit in self.limits.iter().flat_map(|limits| &limits.limits) {
+            let used = limit.used.unwrap_or_default();
+            if used * 100 > limit.value * LIMIT_WARNING {
+                let (used, value) = (format_number(used), format_number(limit.value));
+                let what = format!("the limit {} is nearly reached: {used} of {value}", limit.name);
+                add(false, "/cluster", what, "`verdict cluster limits set` raises it");
+            }
+        }
+        findings
+    }
+}
+
+type Entry = Arc<sync::Mutex<Option<(Instant, Arc<Summary>)>>>;
+
+/// The latest summary for each token, so that many open tabs cost one call a second.
+#[derive(Debug, Default)]
+pub(crate) struct Summaries(Mutex<BTreeMap<Option<String>, Entry>>);
+
+impl Summaries {
+    /// Returns a summary that is at most a second old. Calls at the same time wait for the same one.
+    pub(crate) async fn get(&self, target: &Target, cluster: &Verdict) -> Result<Arc<Summary>, ClientError> {
+        let entry = {
+            let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            if entries.len() >= MAX_TOKENS {
+                entries.clear();
+            }
+            Arc::clone(entries.entry(target.token.clone()).or_default())
+        };
+        let mut latest = entry.lock().await;
+        if let Some((at, summary)) = latest.as_ref()
+            && at.elapsed() < MAX_AGE
+        {
+            return Ok(Arc::clone(summary));
+        }
+        let summary = Arc::new(Summary::fetch(target, cluster).await?);
+        *latest = Some((Instant::now(), Arc::clone(&summary)));
+        Ok(summary)
+    }
+}

@@ -1,0 +1,76 @@
+//! Resources, and the branches that they hold prepared.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use verdict_client::{Outcome, PreparedBranch, ResourceStatus, State, wire::millis};
+
+use super::transaction::state_name;
+use crate::support::format::format_duration;
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Resource")]
+pub(crate) struct ResourceView {
+    pub(crate) resource: String,
+    pub(crate) reached: bool,
+    pub(crate) error: Option<String>,
+    pub(crate) prepared_count: u64,
+    pub(crate) prepared: Vec<PreparedView>,
+    /// Branches that have not voted, or not acknowledged the outcome.
+    pub(crate) unsettled: u64,
+    /// The age of the oldest transaction with such a branch; 0 if that one does not wait for the participant.
+    pub(crate) oldest_ms: u64,
+    /// After an error: the time until that branch is called again.
+    pub(crate) next_attempt_ms: u64,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "PreparedBranch")]
+pub(crate) struct PreparedView {
+    pub(crate) xid: String,
+    pub(crate) branch: u32,
+    pub(crate) held_ms: u64,
+    pub(crate) state: &'static str,
+    pub(crate) outcome: Option<&'static str>,
+    pub(crate) presumed_aborted_in_ms: Option<u64>,
+    #[serde(skip)]
+    pub(crate) waits_for: String,
+}
+
+pub(crate) fn resource_view(status: ResourceStatus) -> ResourceView {
+    ResourceView {
+        resource: status.resource.to_string(),
+        reached: status.reached,
+        error: Some(status.error).filter(|error| !error.is_empty()),
+        prepared_count: status.prepared_count,
+        prepared: status.prepared.iter().map(prepared_view).collect(),
+        unsettled: status.unsettled,
+        oldest_ms: millis(status.oldest),
+        next_attempt_ms: millis(status.next_attempt),
+    }
+}
+
+fn prepared_view(prepared: &PreparedBranch) -> PreparedView {
+    PreparedView {
+        xid: prepared.branch.xid.to_string(),
+        branch: prepared.branch.number,
+        held_ms: millis(prepared.held),
+        state: state_name(prepared.state),
+        outcome: prepared.outcome.map(Outcome::name),
+        presumed_aborted_in_ms: prepared.presumed_in.map(millis),
+        waits_for: waits_for(prepared),
+    }
+}
+
+fn waits_for(prepared: &PreparedBranch) -> String {
+    match (prepared.outcome, prepared.state, prepared.presumed_in) {
+        (Some(Outcome::Committed), ..) => "commit, decided".to_owned(),
+        (Some(Outcome::Aborted), ..) => "rollback, decided".to_owned(),
+        (None, State::Unknown, Some(left)) => {
+            format!("the application to commit; presumed aborted in {}", format_duration(left))
+        }
+        (None, State::Unknown, None) => {
+            "an operator: the database has another identity than expected, see the log of the leader".to_owned()
+        }
+        (None, state, _) => format!("the decision; the transaction is {}", state_name(state)),
+    }
+}

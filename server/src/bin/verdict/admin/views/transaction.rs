@@ -1,0 +1,224 @@
+//! Transactions and their branches.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use verdict_client::{
+    BranchStatus, Decision, Reason, Settlement, State, StepKind, TransactionPage, TransactionStatus, Vote, wire::millis,
+};
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "TransactionList")]
+pub(crate) struct ListView {
+    pub(crate) transactions: Vec<TransactionView>,
+    pub(crate) more: bool,
+}
+
+impl From<TransactionPage> for ListView {
+    fn from(page: TransactionPage) -> Self {
+        Self { transactions: page.transactions.into_iter().map(view).collect(), more: page.more }
+    }
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Transaction")]
+pub(crate) struct TransactionView {
+    pub(crate) xid: String,
+    pub(crate) state: &'static str,
+    pub(crate) outcome: Option<&'static str>,
+    pub(crate) reason: Option<ReasonView>,
+    pub(crate) log_index: Option<u64>,
+    pub(crate) age_ms: u64,
+    pub(crate) saga: bool,
+    pub(crate) branches: Vec<BranchView>,
+    /// What the steps of a saga have returned, by their number.
+    pub(crate) results: BTreeMap<u32, String>,
+    pub(crate) operator_notes: Vec<NoteView>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "OperatorNote")]
+pub(crate) struct NoteView {
+    pub(crate) at_ms: u64,
+    pub(crate) who: String,
+    pub(crate) why: String,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Branch")]
+pub(crate) struct BranchView {
+    pub(crate) number: u32,
+    pub(crate) resource: String,
+    /// In a saga: `STEP`, `PIVOT` or `RETRIABLE`.
+    pub(crate) kind: Option<&'static str>,
+    /// In a saga: its state there.
+    pub(crate) step: Option<&'static str>,
+    pub(crate) vote: Option<&'static str>,
+    pub(crate) reason: Option<ReasonView>,
+    pub(crate) settlement: Option<&'static str>,
+    /// The last failure; none if no attempt has failed.
+    pub(crate) blocker: Option<BlockerView>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Blocker")]
+pub(crate) struct BlockerView {
+    pub(crate) last_error: String,
+    pub(crate) failed_attempts: u32,
+    pub(crate) next_attempt_ms: u64,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Reason")]
+pub(crate) struct ReasonView {
+    pub(crate) code: String,
+    pub(crate) text: String,
+    pub(crate) source_code: Option<String>,
+    pub(crate) retryable: bool,
+}
+
+pub(crate) fn view(status: TransactionStatus) -> TransactionView {
+    let (outcome, reason, log_index) = match status.decision {
+        Some(decision) => (Some(decision.outcome.name()), decision.reason, Some(decision.log_index)),
+        None => (None, None, None),
+    };
+    let is_saga = status.is_saga;
+    let result = |(number, value): (u32, Vec<u8>)| (number, String::from_utf8_lossy(&value).into_owned());
+    TransactionView {
+        xid: status.xid.to_string(),
+        saga: is_saga,
+        results: status.results.into_iter().map(result).collect(),
+        state: state_name(status.state),
+        outcome,
+        reason: reason.map(reason_view),
+        log_index,
+        age_ms: millis(status.age),
+        branches: status
+            .branches
+            .into_iter()
+            .map(|branch| BranchView {
+                kind: is_saga.then(|| kind_name(branch.kind)),
+                step: is_saga.then(|| step_state(&branch, outcome)),
+                number: branch.number,
+                resource: branch.resource.into(),
+                vote: branch.vote.map(vote_name),
+                reason: branch.reason.map(reason_view),
+                settlement: branch.settlement.map(Settlement::name),
+                blocker: Some(branch.last_error).filter(|error| !error.is_empty()).map(|last_error| BlockerView {
+                    last_error,
+                    failed_attempts: branch.failed_attempts,
+                    next_attempt_ms: millis(branch.next_attempt),
+                }),
+            })
+            .collect(),
+        operator_notes: status
+            .notes
+            .into_iter()
+            .map(|(at, note)| NoteView { at_ms: at.as_millis(), who: note.who, why: note.why })
+            .collect(),
+    }
+}
+
+pub(crate) fn reason_view(reason: Reason) -> ReasonView {
+    ReasonView {
+        code: reason.code.to_string(),
+        text: reason.text,
+        source_code: Some(reason.source_code).filter(|code| !code.is_empty()),
+        retryable: reason.retryable,
+    }
+}
+
+/// The state of a saga's step.
+fn step_state(branch: &BranchStatus, outcome: Option<&str>) -> &'static str {
+    let is_aborted = outcome == Some("ABORTED");
+    match (branch.settlement, branch.vote) {
+        (_, Some(Vote::Refused)) => "refused",
+        (Some(Settlement::Done), Some(_)) if is_aborted => "undone",
+        // Undone, or it never ran: the votes of the last moments before an abort are not recorded.
+        (Some(Settlement::Done), None) if is_aborted => "no effect",
+        (Some(Settlement::Done), _) => "done",
+        (Some(Settlement::HeuristicCommit), _) => "not undone",
+        (Some(Settlement::HeuristicRollback), _) => "not done",
+        (Some(Settlement::HeuristicMixed), _) => "done twice, or in part",
+        (Some(Settlement::HeuristicHazard), _) => "unknown",
+        (None, _) if branch.by_hand => "done by hand",
+        (None, _) if is_aborted => {
+            if branch.called {
+                "undoing"
+            } else {
+                "to undo"
+            }
+        }
+        (None, Some(_)) if outcome.is_some() => "confirming",
+        (None, Some(_)) => "done",
+        (None, None) if branch.called => "running",
+        (None, None) => "waiting",
+    }
+}
+
+/// What keeps the transaction open because of this branch.
+pub(crate) fn waiting_for(branch: &BranchView) -> Option<String> {
+    let ended = match branch.settlement {
+        None => return branch.blocker.as_ref().map(|blocker| format!("{}: {}", branch.resource, blocker.last_error)),
+        Some("HEURISTIC_COMMIT") => "was committed",
+        Some("HEURISTIC_ROLLBACK") => "was rolled back",
+        Some("HEURISTIC_MIXED") => "was partly committed, or finished twice",
+        Some("HEURISTIC_HAZARD") => "ended in an unknown way",
+        Some(_) => return None,
+    };
+    Some(format!("an operator: branch {} ({}) {ended}; see `verdict tx show`", branch.number, branch.resource))
+}
+
+pub(crate) fn reason_text(reason: &ReasonView) -> String {
+    let source = reason.source_code.as_ref().map_or(String::new(), |code| format!(" ({code})"));
+    format!("{}: {}{source}", reason.code, reason.text.replace(['\r', '\n'], " "))
+}
+
+pub(crate) fn state_name(state: State) -> &'static str {
+    match state {
+        State::Active => "ACTIVE",
+        State::Voting => "VOTING",
+        State::Delegated => "DELEGATED",
+        State::Decided => "DECIDED",
+        State::Ended => "ENDED",
+        State::Expired => "EXPIRED",
+        State::Unknown => "UNKNOWN",
+    }
+}
+
+fn kind_name(kind: StepKind) -> &'static str {
+    match kind {
+        StepKind::Step => "STEP",
+        StepKind::Pivot => "PIVOT",
+        StepKind::Retriable => "RETRIABLE",
+    }
+}
+
+fn vote_name(vote: Vote) -> &'static str {
+    match vote {
+        Vote::Prepared => "PREPARED",
+        Vote::ReadOnly => "READ_ONLY",
+        Vote::Refused => "REFUSED",
+    }
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Decision")]
+pub(crate) struct DecisionView {
+    pub(crate) xid: String,
+    pub(crate) outcome: &'static str,
+    pub(crate) reason: Option<ReasonView>,
+    pub(crate) log_index: u64,
+}
+
+impl From<Decision> for DecisionView {
+    fn from(decision: Decision) -> Self {
+        Self {
+            xid: decision.xid.to_string(),
+            outcome: decision.outcome.name(),
+            reason: decision.reason.map(reason_view),
+            log_index: decision.log_index,
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! `verdict cluster`: shows the cluster's status, transfers its leadership.
+
+mod limits;
+
+use std::process::ExitCode;
+
+use clap::Subcommand;
+use serde::Serialize;
+
+use self::limits::Limits;
+use super::client::ClientArgs;
+use crate::{
+    admin::{
+        connect::ClientError,
+        views::cluster::{StatusView, status},
+    },
+    support::{
+        format::format_number,
+        output::{new_table, print},
+    },
+};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Cluster {
+    /// Show the leader, the state of each node, and the number of open transactions.
+    Status {
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Transfer the leadership to another node.
+    TransferLeader {
+        /// Number of the new leader. Default: the current leader chooses.
+        #[arg(long)]
+        to: Option<u64>,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Show or change the limits of the cluster.
+    Limits(Limits),
+}
+
+#[derive(Debug, Serialize)]
+struct TransferView {
+    leader: u64,
+}
+
+impl Cluster {
+    pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
+        match self {
+            Self::Status { client } => {
+                let view = status(&client.target()?).await?;
+                print(client.output, &view, text)?;
+                if !view.serving {
+                    return Ok(ExitCode::FAILURE);
+                }
+            }
+            Self::TransferLeader { to, client } => {
+                let leader = client.connect()?.transfer_leader(to).await?;
+                print(client.output, &TransferView { leader }, |view| format!("node {} leads", view.leader))?;
+            }
+            Self::Limits(limits) => limits.run().await?,
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+fn text(view: &StatusView) -> String {
+    let leader = match (view.leader, &view.problem) {
+        (Some(leader), _) => format!("node {leader} leads"),
+        (None, Some(problem)) => format!("NOT SERVING: {problem}"),
+        (None, None) => "no leader".to_owned(),
+    };
+    let cluster = view.cluster.as_deref().unwrap_or("not formed yet");
+    let mut nodes = new_table(&["NODE", "ADDRESS", "ROLE", "STATE", "APPLIED INDEX"]);
+    let mut problems = String::new();
+    for node in &view.nodes {
+        let applied = node.applied_index.map_or("?".to_owned(), format_number);
+        nodes.add_row([node.node.to_string().as_str(), &node.address, node.role, node.state, &applied]);
+        if let Some(problem) = node.problem.as_ref().filter(|problem| Some(*problem) != view.problem.as_ref()) {
+            problems.push_str(&format!("\nnode {}: {problem}", node.node));
+        }
+    }
+    format!(
+        "{leader}, term {} (answered by node {})\n\n{nodes}{problems}\n\ntransactions  {} open, {} in doubt, {} ended\n\
+         log           last index {}, applied index {}\ncluster       {cluster}, incarnation {}",
+        view.term,
+        view.answered_by,
+        format_number(view.open_transactions),
+        format_number(view.in_doubt),
+        format_number(view.ended_transactions),
+        format_number(view.last_index),
+        format_number(view.applied_index),
+        view.incarnation,
+    )
+}

@@ -1,0 +1,122 @@
+//! `verdict doctor`: looks for problems, and says what to do about each.
+
+use std::{
+    path::{Path, PathBuf},
+    process::ExitCode,
+    time::Duration,
+};
+
+use clap::Args;
+use rustix::fs::statvfs;
+use serde::Serialize;
+use verdict_client::{Clock as _, LogTime, SystemClock};
+
+use super::client::ClientArgs;
+use crate::{
+    admin::{
+        connect::ClientError,
+        summary::{Finding, Summary},
+    },
+    node::config::Config,
+    support::{format::format_duration, output::print},
+};
+
+/// Log time follows the clocks of the nodes, so a larger difference is one of this machine's clock.
+const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(10);
+const MIN_FREE_BYTES: u64 = 2 << 30;
+const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 24 * 3_600);
+
+/// Look for problems, and say what to do about each.
+///
+/// It checks the nodes, the participants, the limits and the clock of this machine. On a node, --config also checks its
+/// configuration, its disk and its certificate.
+#[derive(Debug, Args)]
+pub(crate) struct Doctor {
+    /// Configuration file of a node on this machine.
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Debug, Serialize)]
+struct FindingView {
+    urgent: bool,
+    problem: String,
+    advice: String,
+}
+
+impl Doctor {
+    pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
+        let mut findings = self.config.as_deref().map(check_node).unwrap_or_default();
+        let target = self.client.target()?;
+        match Summary::fetch(&target, &target.connect()?).await {
+            Ok(summary) => {
+                findings.extend(summary.findings());
+                findings.extend(check_clock(LogTime::from_millis(summary.status.log_time_ms)));
+            }
+            Err(error) => {
+                findings.push(problem(true, error.to_string(), "start the nodes, or name others with --node"))
+            }
+        }
+        findings.sort_by_key(|finding| !finding.is_urgent);
+        let view = |Finding { is_urgent, what, advice, .. }| FindingView { urgent: is_urgent, problem: what, advice };
+        let views: Vec<FindingView> = findings.into_iter().map(view).collect();
+        print(self.client.output, &views, |views| text(views))?;
+        Ok(if views.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    }
+}
+
+fn text(views: &[FindingView]) -> String {
+    if views.is_empty() {
+        return "no problems found".to_owned();
+    }
+    let line = |view: &FindingView| {
+        let severity = if view.urgent { "ERROR" } else { "WARNING" };
+        format!("{severity:<8} {}\n         {}", view.problem, view.advice)
+    };
+    views.iter().map(line).collect::<Vec<_>>().join("\n")
+}
+
+fn problem(is_urgent: bool, what: String, advice: &str) -> Finding {
+    Finding { is_urgent, what, advice: advice.to_owned(), page: String::new() }
+}
+
+/// Without a leader there is no log time.
+fn check_clock(log_time: LogTime) -> Option<Finding> {
+    if log_time.as_millis() == 0 {
+        return None;
+    }
+    let now = SystemClock.now();
+    let difference = Duration::from_millis(now.since(log_time).max(log_time.since(now)));
+    (difference > MAX_CLOCK_DIFFERENCE).then(|| {
+        let what =
+            format!("the clock of this machine and those of the nodes differ by {}", format_duration(difference));
+        problem(false, what, "run a time service such as chrony on all machines")
+    })
+}
+
+/// Checks what belongs to a node: its configuration, disk and certificate.
+fn check_node(path: &Path) -> Vec<Finding> {
+    let config = match Config::load(path) {
+        Ok(config) => config,
+        Err(error) => return vec![problem(true, error.to_string(), "correct the configuration")],
+    };
+    let mut findings = Vec::new();
+    match statvfs(&config.data) {
+        Ok(disk) if disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES => {
+            let free = (disk.f_bavail * disk.f_frsize) >> 20;
+            let what = format!("the disk of {} has only {free} MiB left", config.data.display());
+            findings.push(problem(true, what, "make room: a node with a full disk stops"));
+        }
+        Ok(_) => {}
+        Err(error) => {
+            let what = format!("cannot look at the data folder {}: {error}", config.data.display());
+            findings.push(problem(false, what, "it is made when the node starts for the first time"));
+        }
+    }
+    if let Some(error) = config.tls.and_then(|tls| tls.problem_in(CERTIFICATE_WARNING)) {
+        findings.push(problem(false, error.to_string(), "`verdict certs create` makes a new one"));
+    }
+    findings
+}

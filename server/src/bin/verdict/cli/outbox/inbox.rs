@@ -1,0 +1,161 @@
+//! `verdict inbox`: messages that consumers have set aside.
+
+use std::{path::PathBuf, process::ExitCode};
+
+use clap::{ArgGroup, Args, Subcommand};
+use comfy_table::Table;
+use verdict_outbox::{
+    inbox::{
+        Database,
+        operator::{ParkedMessage, Skipped, parked, release, skip},
+    },
+    mysql::mysql_async::TxOpts,
+    relay::BEHIND,
+    sqlite::{Blocking, rusqlite::TransactionBehavior},
+};
+
+use super::CountView;
+use crate::{
+    admin::outbox::{OutboxError, config, seconds},
+    support::output::{Format, new_table, print},
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct Inbox {
+    #[command(subcommand)]
+    command: InboxCommand,
+    /// Configuration file that names the consumer's database.
+    #[arg(long, value_name = "FILE", env = "VERDICT_RELAY_CONFIG", global = true, default_value = "relay.toml")]
+    config: PathBuf,
+    /// Output format.
+    #[arg(short, long, value_enum, default_value_t = Format::Text, global = true)]
+    output: Format,
+}
+
+#[derive(Debug, Subcommand)]
+enum InboxCommand {
+    /// List messages that were set aside, because their consumer refused them or earlier ones of their key are missing.
+    Parked {
+        /// The number of messages to list at most.
+        #[arg(long, default_value_t = 100, value_name = "NUMBER")]
+        limit: u32,
+    },
+    /// Let a consumer apply its parked messages, once you have removed the cause.
+    #[command(group(ArgGroup::new("messages").required(true).args(["key", "all"])))]
+    Redrive {
+        /// Name of the consumer.
+        #[arg(long)]
+        consumer: String,
+        /// The messages of this key.
+        #[arg(long)]
+        key: Option<String>,
+        /// All of its parked messages.
+        #[arg(long)]
+        all: bool,
+    },
+    /// Let a key go on without the message that holds it back: a refused one, which is deleted, or missing ones.
+    Skip {
+        /// Name of the consumer.
+        #[arg(long)]
+        consumer: String,
+        #[arg(long)]
+        key: String,
+    },
+}
+
+/// What a command has found or changed.
+enum Report {
+    Parked(Vec<ParkedMessage>),
+    Released(u64),
+    Skipped(Skipped),
+}
+
+impl Inbox {
+    pub(crate) async fn run(self) -> Result<ExitCode, OutboxError> {
+        let database = |error: Box<dyn std::error::Error + Send + Sync>| OutboxError::Database(error);
+        let report = match config::load(&self.config)?.database {
+            config::Database::Postgres(config) => {
+                let mut client = config::connect_to_postgres(&config).await?;
+                let transaction = client.transaction().await.map_err(|error| database(error.into()))?;
+                let report = self.operate(&transaction).await?;
+                transaction.commit().await.map_err(|error| database(error.into()))?;
+                report
+            }
+            config::Database::Mysql(options) => {
+                let mut connection = config::connect_to_mysql(options).await?;
+                let transaction = connection.start_transaction(TxOpts::default()).await;
+                let mut transaction = transaction.map_err(|error| database(error.into()))?;
+                let report = self.operate(&mut transaction).await?;
+                transaction.commit().await.map_err(|error| database(error.into()))?;
+                report
+            }
+            config::Database::Sqlite(path) => {
+                let mut connection = config::open_sqlite(&path)?;
+                let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate);
+                let transaction = transaction.map_err(|error| database(error.into()))?;
+                let report = self.operate(Blocking(&transaction)).await?;
+                transaction.commit().map_err(|error| database(error.into()))?;
+                report
+            }
+        };
+        self.print(&report)
+    }
+
+    async fn operate<D: Database<Error: Into<verdict_outbox::Error>>>(
+        &self,
+        database: D,
+    ) -> Result<Report, OutboxError> {
+        let failed = |error: D::Error| OutboxError::Database(error.into());
+        match &self.command {
+            InboxCommand::Parked { limit } => parked(database, *limit).await.map(Report::Parked).map_err(failed),
+            InboxCommand::Redrive { consumer, key, all: _ } => {
+                release(database, consumer, key.as_deref()).await.map(Report::Released).map_err(failed)
+            }
+            InboxCommand::Skip { consumer, key } => match skip(database, consumer, key).await.map_err(failed)? {
+                Some(skipped) => Ok(Report::Skipped(skipped)),
+                None => Err(OutboxError::NothingParked { consumer: consumer.clone(), key: key.clone() }),
+            },
+        }
+    }
+
+    fn print(&self, report: &Report) -> Result<ExitCode, OutboxError> {
+        match report {
+            Report::Parked(messages) => print(self.output, messages, |messages| match messages.is_empty() {
+                true => "no messages are parked".to_owned(),
+                false => table(messages).to_string(),
+            })?,
+            Report::Released(events) => print(self.output, &CountView { events: *events }, |_| match events {
+                0 => "no such messages are parked".to_owned(),
+                1 => "the consumer will apply 1 message".to_owned(),
+                _ => format!("the consumer will apply {events} messages"),
+            })?,
+            Report::Skipped(skipped) => print(self.output, skipped, |skipped| match skipped {
+                Skipped::Refused(id) => format!("deleted message {id}: the consumer goes on without it"),
+                Skipped::MissingUpTo(version) => format!("the consumer goes on without versions up to {version}"),
+                Skipped::Nothing => "nothing holds back this key any more: the consumer is about to go on".to_owned(),
+            })?,
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+fn table(messages: &[ParkedMessage]) -> Table {
+    let mut table = new_table(&["CONSUMER", "KEY", "ID", "TOPIC", "PARKED FOR", "REASON"]);
+    for message in messages {
+        let reason = match message.reason.as_str() {
+            BEHIND => "behind an earlier message of its key",
+            "early" => "earlier versions of its key are missing",
+            reason => reason,
+        };
+        let reason = if message.released { format!("{reason} (about to be applied)") } else { reason.to_owned() };
+        table.add_row([
+            message.consumer.clone(),
+            message.key.clone(),
+            message.id.clone(),
+            message.topic.clone(),
+            seconds(message.parked_seconds),
+            reason,
+        ]);
+    }
+    table
+}

@@ -1,0 +1,48 @@
+//! `verdict resource list`: lists resources and the branches that they hold prepared.
+
+use std::time::Duration;
+
+use crate::{
+    admin::{
+        connect::ClientError,
+        views::resource::{ResourceView, resource_view},
+    },
+    cli::client::ClientArgs,
+    support::{
+        format::format_duration,
+        output::{new_table, print},
+    },
+};
+
+pub(crate) async fn list(client: &ClientArgs) -> Result<(), ClientError> {
+    let resources = client.connect()?.list_resources().await?;
+    Ok(print(client.output, &resources.into_iter().map(resource_view).collect::<Vec<_>>(), |views| text(views))?)
+}
+
+fn text(views: &[ResourceView]) -> String {
+    if views.is_empty() {
+        return "no resources are configured".to_owned();
+    }
+    let mut resources = new_table(&["RESOURCE", "REACHED", "PREPARED", "ERROR"]);
+    let mut prepared = new_table(&["RESOURCE", "XID", "BRANCH", "PREPARED FOR", "WAITING FOR"]);
+    for view in views {
+        let reached = match (view.reached, &view.error) {
+            (true, _) => "yes",
+            (false, Some(_)) => "no",
+            (false, None) => "not called yet",
+        };
+        let error = view.error.clone().unwrap_or_default();
+        let prepared_count = Some(view.prepared_count).filter(|count| *count > 0).map(|count| count.to_string());
+        resources.add_row([view.resource.clone(), reached.to_owned(), prepared_count.unwrap_or_default(), error]);
+        for branch in &view.prepared {
+            prepared.add_row([
+                view.resource.clone(),
+                branch.xid.clone(),
+                branch.branch.to_string(),
+                format_duration(Duration::from_millis(branch.held_ms)),
+                branch.waits_for.clone(),
+            ]);
+        }
+    }
+    if prepared.is_empty() { resources.to_string() } else { format!("{resources}\n\n{prepared}") }
+}

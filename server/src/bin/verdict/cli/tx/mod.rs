@@ -1,0 +1,281 @@
+//! `verdict tx`: commits, lists, shows and resolves transactions.
+
+mod commit;
+mod history;
+mod saga;
+mod text;
+mod watch;
+
+use std::{process::ExitCode, time::Duration};
+
+use clap::{Args, Subcommand, ValueEnum, builder::PossibleValue};
+use verdict_client::{
+    CallError, HistoryQuery, ListQuery, OperatorNote, Outcome, RefusalCode, Resolution, ResourceName, State,
+    TransactionStatus, Xid,
+};
+use verdict_server::settings::parse_duration;
+
+use self::{
+    commit::Commit,
+    history::History,
+    saga::RunSaga,
+    text::{list_text, show_text},
+    watch::Watch,
+};
+use super::client::ClientArgs;
+use crate::{
+    admin::{
+        choices::{EndedArg, OutcomeArg},
+        connect::ClientError,
+        views::transaction::{ListView, view},
+    },
+    support::output::{Format, print},
+};
+
+/// Exit code if the cluster does not know the transaction.
+const UNKNOWN_TRANSACTION: u8 = 4;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Tx {
+    Commit(Commit),
+    Saga(RunSaga),
+    /// List open transactions, oldest first.
+    List {
+        /// List recently ended transactions instead, like `tx history`.
+        #[arg(long, conflicts_with_all = ["in_doubt", "waits_for", "heuristic", "older_than", "after", "sagas", "stuck"])]
+        recent: bool,
+        /// Only sagas.
+        #[arg(long)]
+        sagas: bool,
+        /// Only transactions that wait for a participant more than a minute after the decision.
+        #[arg(long)]
+        stuck: bool,
+        /// Only transactions with a branch in doubt.
+        #[arg(long)]
+        in_doubt: bool,
+        /// Only transactions with a branch at this resource that has not voted, or not acknowledged the outcome.
+        #[arg(long, value_name = "RESOURCE")]
+        waits_for: Option<String>,
+        /// Only settled transactions that are kept for an operator because a branch ended against the decision.
+        #[arg(long)]
+        heuristic: bool,
+        /// Only transactions that are at least this old, such as 30s.
+        #[arg(long, value_parser = parse_duration, value_name = "AGE")]
+        older_than: Option<Duration>,
+        /// Maximum number of transactions to list, up to 1000.
+        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
+        limit: u32,
+        /// Continue after this transaction, the last one of the previous page.
+        #[arg(long, value_name = "XID")]
+        after: Option<String>,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Show a transaction and its branches.
+    Show {
+        xid: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Cancel a transaction that is not decided yet.
+    ///
+    /// Prints the outcome, which is COMMITTED if the transaction was decided before. A saga undoes the steps that are done.
+    Cancel {
+        xid: String,
+        /// Reason, kept with the outcome.
+        #[arg(long, value_name = "TEXT", default_value = "cancelled from the command line")]
+        reason: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Call the participants that a transaction waits for now.
+    ///
+    /// Without this, they are called at their next scheduled attempt, which `tx show` prints.
+    Retry {
+        xid: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// List ended transactions, latest first, from the history of the node that answers.
+    History(History),
+    Watch(Watch),
+    /// Resolve a transaction or a branch by hand when its participant cannot.
+    ///
+    /// An undecided transaction can be aborted. If the decision was delegated to a branch whose database is lost, this
+    /// command decides instead. In a decided transaction, a branch that will never answer can be marked as settled.
+    /// Whatever can break atomicity needs --force. Name and reason are kept with the transaction and in the log.
+    Resolve {
+        xid: String,
+        /// Decide the transaction with this outcome.
+        #[arg(long, value_enum, required_unless_present = "branch", conflicts_with = "branch")]
+        outcome: Option<OutcomeArg>,
+        /// Number of the branch to settle.
+        #[arg(long, requires = "ended", value_name = "NUMBER")]
+        branch: Option<u32>,
+        /// How the branch ended.
+        #[arg(long, value_enum, requires = "branch", value_name = "HOW")]
+        ended: Option<EndedArg>,
+        #[command(flatten)]
+        operator: OperatorArgs,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Remove a settled transaction that is kept because a branch ended against the decision.
+    Forget {
+        xid: String,
+        #[command(flatten)]
+        operator: OperatorArgs,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct OperatorArgs {
+    /// Reason for this command, kept with the transaction.
+    #[arg(long, value_name = "TEXT")]
+    reason: String,
+    /// Your name, kept with the transaction.
+    #[arg(long, env = "USER", value_name = "NAME", default_value = "unknown")]
+    by: String,
+    /// Proceed even if this can break atomicity.
+    #[arg(long)]
+    force: bool,
+}
+
+impl Tx {
+    pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
+        match self {
+            Self::List { recent: true, limit, client, .. } => {
+                history::list(&client, HistoryQuery { limit, ..HistoryQuery::default() }).await
+            }
+            Self::List {
+                recent: false,
+                sagas,
+                stuck,
+                in_doubt,
+                waits_for,
+                heuristic,
+                older_than,
+                limit,
+                after,
+                client,
+            } => {
+                let after = after.as_deref().map(Xid::parse).transpose()?;
+                let none = match (in_doubt, stuck, sagas) {
+                    (true, ..) => "no transactions in doubt",
+                    (false, true, _) => "no transaction is stuck",
+                    (false, false, true) => "no open sagas",
+                    (false, false, false) => "no open transactions",
+                };
+                let older_than = older_than.unwrap_or_default();
+                let waits_for = waits_for.map(ResourceName::try_from).transpose()?;
+                let query = ListQuery { limit, in_doubt, older_than, after, sagas, stuck, waits_for, heuristic };
+                let page = client.connect()?.list(query).await?;
+                print(client.output, &ListView::from(page), |view| list_text(view, none))?;
+                Ok(ExitCode::SUCCESS)
+            }
+            Self::Show { xid, client } => show(&client, client.connect()?.get(Xid::parse(&xid)?).await?),
+            Self::Cancel { xid, reason, client } => {
+                let (verdict, xid) = (client.connect()?, Xid::parse(&xid)?);
+                // Aborting it would prevent a transaction that has not begun yet. Here it is more likely a mistyped id.
+                let status = verdict.get(xid).await?;
+                if matches!(status.state, State::Unknown | State::Expired) {
+                    return show(&client, status);
+                }
+                let decision = verdict.resume(xid).rollback(reason).await?;
+                print(client.output, &view(verdict.get(xid).await?), show_text)?;
+                Ok(if decision.outcome == Outcome::Aborted { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+            }
+            Self::Retry { xid, client } => show(&client, client.connect()?.retry(Xid::parse(&xid)?).await?),
+            Self::Commit(commit) => commit.run().await,
+            Self::Saga(saga) => saga.run().await,
+            Self::History(history) => history.run().await,
+            Self::Watch(watch) => watch.run().await,
+            Self::Resolve { xid, outcome, branch, ended, operator, client } => {
+                let resolution = match (outcome, branch, ended) {
+                    (_, Some(number), Some(ended)) => Resolution::Settle { number, settlement: ended.into() },
+                    (outcome, ..) => Resolution::Decide(outcome.map_or(Outcome::Aborted, Outcome::from)),
+                };
+                let (force, note) = (operator.force, operator.into());
+                let (cluster, xid) = (client.connect()?, Xid::parse(&xid)?);
+                if matches!(resolution, Resolution::Settle { .. }) && cluster.get(xid).await?.state == State::Ended {
+                    let text = "the transaction has ended, with all its branches: nothing was changed".to_owned();
+                    return Err(CallError::Refused { code: RefusalCode::Closed, text }.into());
+                }
+                let resolved = cluster.resolve(xid, resolution, note, force).await;
+                let status = resolved.map_err(|error| explain_closed(error, resolution))?;
+                print(client.output, &view(status), show_text)?;
+                Ok(ExitCode::SUCCESS)
+            }
+            Self::Forget { xid, operator, client } => {
+                let (force, note) = (operator.force, operator.into());
+                let status = client.connect()?.forget(Xid::parse(&xid)?, note, force).await?;
+                print(client.output, &view(status), show_text)?;
+                Ok(ExitCode::SUCCESS)
+            }
+        }
+    }
+}
+
+/// Prints a transaction, or that it is unknown.
+fn show(client: &ClientArgs, status: TransactionStatus) -> Result<ExitCode, ClientError> {
+    let (xid, state) = (status.xid, status.state);
+    match state {
+        State::Unknown if client.output == Format::Text => eprintln!(
+            "verdict: {xid}: the cluster does not know this transaction; its first call may not have arrived yet"
+        ),
+        State::Expired if client.output == Format::Text => eprintln!(
+            "verdict: {xid}: the transaction has expired: it cannot commit any more, and its outcome is no longer kept"
+        ),
+        _ => print(client.output, &view(status), show_text)?,
+    }
+    let found = !matches!(state, State::Unknown | State::Expired);
+    Ok(if found { ExitCode::SUCCESS } else { ExitCode::from(UNKNOWN_TRANSACTION) })
+}
+
+impl ValueEnum for OutcomeArg {
+    fn value_variants<'a>() -> &'a [Self] {
+        &[Self::Committed, Self::Aborted]
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        Some(PossibleValue::new(match self {
+            Self::Committed => "committed",
+            Self::Aborted => "aborted",
+        }))
+    }
+}
+
+impl ValueEnum for EndedArg {
+    fn value_variants<'a>() -> &'a [Self] {
+        &[Self::Done, Self::Committed, Self::RolledBack, Self::Mixed, Self::Unknown]
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        Some(match self {
+            Self::Done => PossibleValue::new("done").help("As decided"),
+            Self::Committed => PossibleValue::new("committed"),
+            Self::RolledBack => PossibleValue::new("rolled-back"),
+            Self::Mixed => PossibleValue::new("mixed").help("Partly committed"),
+            Self::Unknown => PossibleValue::new("unknown").help("It cannot be found out"),
+        })
+    }
+}
+
+impl From<OperatorArgs> for OperatorNote {
+    fn from(operator: OperatorArgs) -> Self {
+        Self { who: operator.by, why: operator.reason }
+    }
+}
+
+/// The cluster's text for `CLOSED` is about adding branches.
+fn explain_closed(error: CallError, resolution: Resolution) -> CallError {
+    let CallError::Refused { code: RefusalCode::Closed, .. } = error else { return error };
+    let text = match resolution {
+        Resolution::Decide(Outcome::Aborted) => "the transaction has already committed, and an outcome never changes",
+        Resolution::Decide(Outcome::Committed) => "the transaction has already aborted, and an outcome never changes",
+        Resolution::Settle { .. } => "the branch has already ended in another way, see `verdict tx show`",
+    };
+    CallError::Refused { code: RefusalCode::Closed, text: text.to_owned() }
+}

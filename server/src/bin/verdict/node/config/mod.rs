@@ -1,0 +1,357 @@
+//! The configuration of a node: a TOML file, overridden by environment variables. It is validated once at the start: a
+//! missing, unknown or invalid key stops the node with an error that names the key.
+
+mod databases;
+mod sources;
+mod values;
+
+use std::{
+    collections::BTreeMap,
+    num::{NonZeroU64, NonZeroUsize},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use serde::Deserialize;
+use verdict_client::{
+    Caller, Role,
+    tls::{Identity, Tls},
+};
+use verdict_participant::xa::XaDatabase;
+use verdict_protocol::{Limit, ResourceName};
+use verdict_raft_log::NodeId;
+use verdict_server::{
+    Options, ParticipantAddress,
+    address::{is_loopback, parse_address, parse_endpoint},
+};
+
+pub(crate) use self::sources::ConfigError;
+use self::{databases::Database, sources::Sources, values::Time};
+use super::history::HistoryLimits;
+
+#[derive(Debug)]
+pub(crate) struct Config {
+    pub(crate) options: Options,
+    /// The folder of the node's log. A relative path starts at the configuration file's folder.
+    pub(crate) data: PathBuf,
+    /// `host:port`.
+    pub(crate) listen: String,
+    /// None if there is no HTTP port.
+    pub(crate) http: Option<HttpPort>,
+    /// The databases in `[resources]`.
+    pub(crate) databases: BTreeMap<ResourceName, Arc<dyn XaDatabase>>,
+    pub(crate) history: HistoryLimits,
+    /// The node's certificate. Without it, everybody who reaches the node may do everything.
+    pub(crate) tls: Option<Tls>,
+}
+
+/// The port with the JSON API, the console, probes and metrics.
+#[derive(Clone, Debug)]
+pub(crate) struct HttpPort {
+    /// `host:port`.
+    pub(crate) address: String,
+    pub(crate) host: String,
+    /// Only this machine reaches it, so it does without TLS.
+    pub(crate) is_local: bool,
+    pub(crate) open_metrics: bool,
+}
+
+/// The keys of the configuration, which `examples/node.toml` explains. A key that is not set keeps its default in
+/// [`Options`], [`HistoryLimits`] or [`verdict_server::DatabaseOptions`].
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Settings {
+    cluster: Option<String>,
+    node: Option<u64>,
+    data: PathBuf,
+    listen: Option<String>,
+    http: Option<String>,
+    open_metrics: bool,
+    insecure: bool,
+    tls: Option<TlsFiles>,
+    nodes: BTreeMap<String, String>,
+    resources: BTreeMap<String, String>,
+    databases: BTreeMap<String, Database>,
+    timeouts: Timeouts,
+    limits: Limits,
+    log: Log,
+    history: History,
+    retention: Retention,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct TlsFiles {
+    ca: PathBuf,
+    cert: PathBuf,
+    key: PathBuf,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Timeouts {
+    vote: Option<Time>,
+    max_vote: Option<Time>,
+    transaction: Option<Time>,
+    least_vote: Option<Time<0>>,
+    grace: Option<Time>,
+    settle_grace: Option<Time<0>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Limits {
+    calls: Option<NonZeroUsize>,
+    watchers: Option<NonZeroUsize>,
+    transitions: Option<NonZeroUsize>,
+    open: Option<NonZeroU64>,
+    branches: Option<NonZeroU64>,
+    branches_per_resource: Option<NonZeroU64>,
+    keys: Option<NonZeroU64>,
+    sessions: Option<NonZeroU64>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Log {
+    heartbeat: Option<Time>,
+    election_min: Option<Time>,
+    election_max: Option<Time>,
+    snapshot_every: Option<NonZeroU64>,
+    keep_entries: Option<u64>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct History {
+    keep: Option<Time>,
+    rows: Option<NonZeroU64>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Retention {
+    outcomes: Option<Time>,
+    lifetime: Option<Time>,
+    longest_lifetime: Option<Time>,
+    skew: Option<Time<0>>,
+    keys: Option<Time>,
+}
+
+impl Config {
+    /// Reads the file, and the environment of this process.
+    pub(crate) fn load(path: &Path) -> Result<Self, ConfigError> {
+        let environment = std::env::vars_os()
+            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.to_string_lossy().into_owned())));
+        Self::read(path, environment)
+    }
+
+    fn read(path: &Path, environment: impl IntoIterator<Item = (String, String)>) -> Result<Self, ConfigError> {
+        let (settings, sources) = sources::read(path, environment)?;
+        settings.validate(&sources, path.parent().unwrap_or(Path::new("")))
+    }
+}
+
+impl TlsFiles {
+    /// Loads the certificate of this node.
+    fn load(self, cluster: &str, node: u64, folder: &Path) -> Result<Tls, String> {
+        let Self { ca, cert, key } = self;
+        let tls = Tls::load(folder.join(ca), folder.join(cert), folder.join(key)).map_err(|error| error.to_string())?;
+        let identity = tls.identity();
+        let expected =
+            Identity { cluster: cluster.to_owned(), caller: Caller { role: Role::Node, name: node.to_string() } };
+        if identity != expected {
+            return Err(format!("the certificate belongs to {identity}, but this is {expected}"));
+        }
+        Ok(tls)
+    }
+}
+
+impl Settings {
+    /// Relative paths start at `folder`.
+    fn validate(mut self, sources: &Sources, folder: &Path) -> Result<Config, ConfigError> {
+        let missing = |key: &str, hint: &str| sources.error(key, format!("is missing: {hint}"));
+        let cluster = self.cluster.take().ok_or_else(|| {
+            missing("cluster", "write the cluster's name, the same on every node: cluster = \"prod\"")
+        })?;
+        let node = self.node.ok_or_else(|| missing("node", "write this node's number in [nodes]: node = 1"))?;
+        if self.data.as_os_str().is_empty() {
+            return Err(missing("data", "write the folder for this node's log: data = \"/var/lib/verdict\""));
+        }
+        if self.nodes.is_empty() {
+            let hint = "write [nodes] and below it each node's number and address: 1 = \"10.0.0.1:7401\"";
+            return Err(missing("nodes", hint));
+        }
+
+        let tls = self.tls.take().map(|files| files.load(&cluster, node, folder)).transpose();
+        let tls = tls.map_err(|problem| sources.error("tls", problem))?;
+        let check_host = |key: &str, host: Result<&str, String>| {
+            let host = host.map_err(|problem| sources.error(key, problem))?;
+            if self.insecure
+                || is_loopback(host)
+                || (tls.is_some() && (["listen", "http"].contains(&key) || key.starts_with("nodes.")))
+            {
+                return Ok(());
+            }
+            let problem = format!(
+                "{host} is not on this machine, and traffic to it is not encrypted: add certificates (`verdict init` makes \
+                 them), use a loopback address, or set insecure = true if you trust everybody on that network"
+            );
+            Err(sources.error(key, problem))
+        };
+        let mut nodes = BTreeMap::new();
+        for (name, address) in &self.nodes {
+            let key = format!("nodes.{name}");
+            let number = name.parse().map_err(|_| sources.error(&key, "nodes are numbered: 1 = \"host:port\""))?;
+            check_host(&key, parse_address(address))?;
+            nodes.insert(NodeId(number), address.clone());
+        }
+        let mut options = Options::new(cluster, NodeId(node), nodes);
+        let mut databases = BTreeMap::new();
+        for (name, text) in &self.resources {
+            let key = format!("resources.{name}");
+            let resource = ResourceName::try_from(name.as_str()).map_err(|error| sources.error(&key, error))?;
+            let address = match text.as_str() {
+                "stream" => ParticipantAddress::Stream,
+                "postgres" | "mariadb" | "mysql" => {
+                    let settings = self.databases.remove(name).unwrap_or_default();
+                    let (options, database) = settings.open(&resource, text, sources, folder, check_host)?;
+                    databases.insert(resource.clone(), database);
+                    ParticipantAddress::Database(options)
+                }
+                _ if text.starts_with("https") => {
+                    parse_endpoint(text).map_err(|problem| sources.error(&key, problem))?;
+                    if tls.is_none() {
+                        return Err(sources.error(&key, "https needs certificates: add the table [tls]"));
+                    }
+                    ParticipantAddress::Endpoint(text.clone())
+                }
+                _ => {
+                    check_host(&key, parse_endpoint(text))?;
+                    ParticipantAddress::Endpoint(text.clone())
+                }
+            };
+            options.resources.insert(resource, address);
+        }
+        if let Some(name) = self.databases.keys().next() {
+            let problem =
+                format!("is not declared as a database: write {name} = \"postgres\" or \"mariadb\" in [resources]");
+            return Err(sources.error(&format!("databases.{name}"), problem));
+        }
+        let mut history = HistoryLimits::default();
+        self.apply(&mut options, &mut history);
+        (options.allow_plaintext, options.has_tls) = (self.insecure, tls.is_some());
+        options.check().map_err(|error| sources.error(&error.key, error.problem))?;
+        let listen = self.listen.unwrap_or_else(|| options.nodes[&options.node].clone());
+        check_host("listen", parse_address(&listen))?;
+        let http = self.http.map(|address| {
+            check_host("http", parse_address(&address))?;
+            let host = parse_address(&address).unwrap_or_default().to_owned();
+            Ok(HttpPort { is_local: is_loopback(&host), host, address, open_metrics: self.open_metrics })
+        });
+        Ok(Config { options, data: folder.join(self.data), listen, http: http.transpose()?, databases, history, tls })
+    }
+
+    fn apply(&self, options: &mut Options, history: &mut HistoryLimits) {
+        let Self { timeouts, limits, log, retention, .. } = self;
+        set(&mut options.timeouts.vote_ms, timeouts.vote.map(Time::as_millis));
+        set(&mut options.timeouts.max_vote_ms, timeouts.max_vote.map(Time::as_millis));
+        set(&mut options.timeouts.transaction_ms, timeouts.transaction.map(Time::as_millis));
+        set(&mut options.timeouts.least_vote_ms, timeouts.least_vote.map(Time::as_millis));
+        set(&mut options.timeouts.grace_ms, timeouts.grace.map(Time::as_millis));
+        set(&mut options.timeouts.settle_grace_ms, timeouts.settle_grace.map(Time::as_millis));
+        set(&mut options.max_calls, limits.calls);
+        set(&mut options.watch.watchers, limits.watchers);
+        set(&mut options.watch.transitions, limits.transitions);
+        for (limit, value) in [
+            (Limit::Open, limits.open),
+            (Limit::Branches, limits.branches),
+            (Limit::BranchesPerResource, limits.branches_per_resource),
+            (Limit::Keys, limits.keys),
+            (Limit::Sessions, limits.sessions),
+        ] {
+            set(options.rules.limit_mut(limit), value);
+            options.configured_limits.extend(value.map(|_| limit));
+        }
+        set(&mut options.log.heartbeat, log.heartbeat);
+        set(&mut options.log.election_min, log.election_min);
+        set(&mut options.log.election_max, log.election_max);
+        set(&mut options.log.snapshot_every, log.snapshot_every);
+        set(&mut options.log.keep_entries, log.keep_entries);
+        set(&mut history.keep, self.history.keep);
+        set(&mut history.rows, self.history.rows);
+        set(&mut options.rules.retention_ms, retention.outcomes.map(Time::as_millis));
+        set(&mut options.rules.max_lifetime_ms, retention.lifetime.map(Time::as_millis));
+        set(&mut options.rules.longest_lifetime_ms, retention.longest_lifetime.map(Time::as_millis));
+        set(&mut options.rules.max_skew_ms, retention.skew.map(Time::as_millis));
+        set(&mut options.rules.key_retention_ms, retention.keys.map(Time::as_millis));
+    }
+}
+
+/// Replaces a default if the configuration has a value.
+fn set<T>(option: &mut T, value: Option<impl Into<T>>) {
+    if let Some(value) = value {
+        *option = value.into();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "a test")]
+
+    use super::*;
+
+    const EXAMPLE: &str = include_str!("../../../../../../examples/node.toml");
+
+    fn read(text: &str, environment: &[(&str, &str)]) -> Config {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("node.toml");
+        std::fs::write(&path, text).unwrap();
+        let environment = environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        let config = Config::read(&path, environment).unwrap();
+        assert_eq!(config.data.parent().unwrap().parent(), Some(folder.path()));
+        config
+    }
+
+    /// `examples/node.toml` is valid and lists every key, and its commented values are the defaults.
+    #[test]
+    fn the_example_shows_every_key_and_its_default() {
+        let defaults = read(EXAMPLE, &[]);
+        let uncommented: String = EXAMPLE
+            .lines()
+            .map(|line| line.strip_prefix('#').filter(|rest| !rest.starts_with(' ')).unwrap_or(line).to_owned() + "\n")
+            .collect();
+        let mut explicit = read(&uncommented, &[]);
+        assert_eq!(std::mem::take(&mut explicit.options.configured_limits).len(), Limit::ALL.len());
+        assert_eq!(format!("{:?}", explicit.options), format!("{:?}", defaults.options));
+        assert_eq!(explicit.listen, defaults.listen);
+        assert_eq!(explicit.history, defaults.history);
+        let Settings { timeouts, limits, log, history, retention, .. } = toml::from_str(&uncommented).unwrap();
+        let settings = format!("{timeouts:?} {limits:?} {log:?} {history:?} {retention:?}");
+        assert!(!settings.contains("None"), "a key is missing: {settings}");
+    }
+
+    #[test]
+    fn the_environment_overrides_the_file() {
+        let config = read(
+            EXAMPLE,
+            &[
+                // A number stays text where the key takes text.
+                ("VERDICT_CLUSTER", "7"),
+                ("VERDICT_NODE", "2"),
+                ("VERDICT_INSECURE", "true"),
+                ("VERDICT_TIMEOUTS__VOTE", "1234ms"),
+                ("VERDICT_RESOURCES__HOTEL", "http://10.0.0.1:7504"),
+                // Ignored: for the command line, set by Kubernetes, and without the prefix.
+                ("VERDICT_LOG", "debug"),
+                ("VERDICT_SERVICE_HOST", "10.0.0.1"),
+                ("VERDICT_PORT_7401_TCP", "tcp://10.0.0.1:7401"),
+                ("VERDIKT_NODE", "3"),
+            ],
+        );
+        assert_eq!((config.options.cluster.as_str(), config.options.node), ("7", NodeId(2)));
+        assert_eq!(config.listen, "127.0.0.1:7402");
+        assert_eq!(config.options.timeouts.vote_ms, 1234);
+        assert_eq!(config.options.resources.len(), 4);
+    }
+}

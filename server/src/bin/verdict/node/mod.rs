@@ -1,0 +1,7 @@
+//! A running node: its configuration, its ports and its history.
+
+mod calls;
+pub(crate) mod config;
+mod history;
+mod reload;
+pub(crate) mod serve;

@@ -1,0 +1,282 @@
+//! `verdict serve`: runs one node.
+
+use std::{collections::BTreeSet, mem, path::PathBuf, pin::pin, process::ExitCode, sync::Arc, time::Duration};
+
+use clap::Args;
+use thiserror::Error;
+use tokio::{
+    net::TcpListener,
+    sync::{oneshot, watch},
+    time::{sleep, timeout},
+};
+use tonic_health::{ServingStatus, server::HealthReporter};
+use tonic_reflection::server::Builder as Reflection;
+use verdict_client::{Connector, tls::Tls};
+use verdict_proto::{
+    peer::v1::peer_server::PeerServer,
+    v1::{
+        branches_server::BranchesServer, operator_server::OperatorServer, sessions_server::SessionsServer,
+        transactions_server::TransactionsServer,
+    },
+};
+use verdict_server::{Environment, GrpcTransport, MAX_MESSAGE_BYTES, Node, Services, StartError};
+
+use super::{
+    calls::Calls,
+    config::{Config, ConfigError, HttpPort},
+    history::SledHistory,
+    reload::follow_files,
+};
+use crate::{
+    admin::connect::{ClientError, Target},
+    support::{
+        listener::{self, ListenError},
+        shutdown::{StopSignals, exit_with_parent, survive_file_size_limit},
+    },
+    telemetry::{logging::Logging, metrics::Metrics, traces::Traces},
+    web::{self, NodePages, Site},
+};
+
+/// How long a graceful stop waits for calls in progress.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How often the health status is refreshed, besides each change of the replicated log.
+const HEALTH_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long a page waits for the cluster.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a graceful stop waits until the last replies are sent.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Args)]
+pub(crate) struct Serve {
+    /// Configuration file of the node. An environment variable overrides a key: VERDICT_TIMEOUTS__VOTE=5s sets
+    /// vote in [timeouts].
+    #[arg(long, value_name = "FILE", env = "VERDICT_CONFIG")]
+    config: PathBuf,
+    #[command(flatten)]
+    logging: Logging,
+    /// Exit when standard input closes.
+    #[arg(long, hide = true)]
+    exit_with_parent: bool,
+}
+
+#[derive(Debug, Error)]
+pub(crate) enum ServeError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error("{0}")]
+    Logging(String),
+    #[error("cannot install signal handlers")]
+    Signals(#[source] std::io::Error),
+    #[error(transparent)]
+    Listen(#[from] ListenError),
+    #[error("cannot use the data folder {}", data.display())]
+    Data { data: PathBuf, source: std::io::Error },
+    #[error("cannot serve HTTP")]
+    Http(#[source] ClientError),
+    #[error("cannot send traces: {0}")]
+    Traces(String),
+    #[error("cannot start the node")]
+    Start(#[source] StartError),
+    #[error("the gRPC server failed")]
+    Server(#[from] tonic::transport::Error),
+    #[error("cannot serve gRPC reflection")]
+    Reflection(#[from] tonic_reflection::server::Error),
+    #[error(
+        "the node stopped because it can no longer acknowledge requests: {reason}. Acknowledged requests are safe. Fix \
+         the cause, then start the node again with the same data folder"
+    )]
+    Stopped { reason: String },
+}
+
+enum StopCause {
+    Signal(&'static str),
+    Stopped(String),
+    Server(Result<(), tonic::transport::Error>),
+}
+
+impl Serve {
+    pub(crate) async fn run(self) -> Result<ExitCode, ServeError> {
+        if self.exit_with_parent {
+            exit_with_parent();
+        }
+        self.logging.start().map_err(ServeError::Logging)?;
+        let mut stop = StopSignals::listen().map_err(ServeError::Signals)?;
+        survive_file_size_limit().map_err(ServeError::Signals)?;
+        let Config { options, data, listen, http, databases, history, tls } = Config::load(&self.config)?;
+        let (blocked_sender, blocked) = watch::channel(BTreeSet::new());
+        let (incoming, address) = listener::listen(&listen, tls.clone().map(|tls| (tls, blocked))).await?;
+        let web = match &http {
+            Some(port) => Some(listener::bind(&port.address).await?),
+            None => None,
+        };
+        let (number, nodes) = (options.node, options.nodes.values().cloned().collect());
+        let mut environment =
+            Environment::production(&data).map_err(|source| ServeError::Data { data: data.clone(), source })?;
+        environment.databases = databases;
+        let traces = Traces::from_environment(number.0).map_err(ServeError::Traces)?;
+        let sampling = traces.as_ref().map(Traces::sampling).unwrap_or_default();
+        environment.transport = Arc::new(GrpcTransport { connector: tls.clone().into(), traces: sampling });
+        tokio::spawn(follow_files(self.config.clone(), tls.clone()));
+        if let Some(tls) = &tls {
+            tracing::info!(identity = %tls.identity(), "every caller needs a certificate or a token");
+        }
+        let history = SledHistory::start(data.join("history"), history);
+        let history = history.map(Arc::new).map_err(|source| ServeError::Data { data: data.clone(), source })?;
+        environment.history = Some(Arc::clone(&history) as _);
+        let metrics = Metrics::new(traces.clone());
+        let node = Node::start(options, metrics.wrap(environment)).await.map_err(ServeError::Start)?;
+
+        let (health, health_service) = tonic_health::server::health_reporter();
+        let reflection = || Reflection::configure().register_encoded_file_descriptor_set(verdict_proto::DESCRIPTORS);
+        let (services, calls) = (node.services(), Calls::new(metrics.clone()));
+        let router = listener::server()
+            .add_service(health_service)
+            .add_service(reflection().build_v1()?)
+            .add_service(reflection().build_v1alpha()?)
+            .add_service(calls.count(TransactionsServer::new(services.transactions())))
+            .add_service(calls.count(SessionsServer::new(services.sessions())))
+            .add_service(calls.count(BranchesServer::new(services.branches())))
+            .add_service(calls.count(OperatorServer::new(services.operator())))
+            .add_service(PeerServer::new(services.peer()).max_decoding_message_size(MAX_MESSAGE_BYTES));
+        let (close, closed) = oneshot::channel::<()>();
+        let mut server = pin!(router.serve_with_incoming_shutdown(incoming, async move {
+            // A dropped sender ends the server as well.
+            let _ = closed.await;
+        }));
+        tracing::info!(node = number.0, %address, data = %data.display(), "listening");
+        if let Some((port, (listener, address))) = http.zip(web) {
+            tracing::info!(%address, "serving the console, the JSON API, probes and metrics over HTTP");
+            tokio::spawn(serve_http(port, listener, nodes, tls, services.clone(), metrics.clone())?);
+            tokio::spawn(metrics.clone().take_samples(services.clone()));
+        }
+
+        let (mut status, mut health) = (node.status(), Health::new(health).await);
+        let mut leader = None;
+        let cause = loop {
+            metrics.set_leads(status.leads());
+            if status.leader.is_some() && mem::replace(&mut leader, status.leader) != status.leader {
+                metrics.record_leader_change();
+            }
+            health.update(services.not_serving()).await;
+            blocked_sender.send_if_modified(|blocked| {
+                let settings = services.settings();
+                let is_new = *blocked != settings.blocked;
+                if is_new {
+                    blocked.clone_from(&settings.blocked);
+                }
+                is_new
+            });
+            if let Some(reason) = status.stopped {
+                break StopCause::Stopped(reason);
+            }
+            tokio::select! {
+                biased;
+                signal = stop.received() => break StopCause::Signal(signal),
+                result = &mut server => break StopCause::Server(result),
+                next = node.status_changed(&status) => status = next,
+                () = sleep(HEALTH_INTERVAL) => {}
+            }
+        };
+        health.report(false).await;
+        match cause {
+            StopCause::Signal(signal) => {
+                tracing::info!(signal, "stopping");
+                let transfer_leadership = async {
+                    if let Err(error) = node.hand_over().await {
+                        tracing::warn!(%error, "could not transfer leadership; the other nodes will elect a leader");
+                    }
+                };
+                // The server still answers calls during the transfer.
+                tokio::select! {
+                    () = transfer_leadership => {}
+                    result = &mut server => result?,
+                }
+                // The receiver is gone if the server has ended.
+                let _ = close.send(());
+                let drain = async {
+                    calls.wait_until_idle().await;
+                    // Sends the last replies and closes client connections. Connections from other nodes stay open, so
+                    // the server does not end by itself.
+                    let _ = timeout(FLUSH_TIMEOUT, &mut server).await;
+                };
+                if timeout(DRAIN_TIMEOUT, drain).await.is_err() {
+                    tracing::warn!("stopped with calls in progress; their clients will retry at another node");
+                }
+                node.stop().await;
+                history.stop().await;
+                if let Some(traces) = traces {
+                    traces.stop().await;
+                }
+                tracing::info!("stopped");
+                Ok(ExitCode::SUCCESS)
+            }
+            StopCause::Stopped(reason) => {
+                node.stop().await;
+                Err(ServeError::Stopped { reason })
+            }
+            StopCause::Server(result) => {
+                node.stop().await;
+                result?;
+                Ok(ExitCode::SUCCESS)
+            }
+        }
+    }
+}
+
+/// Returns what serves the HTTP port.
+fn serve_http(
+    port: HttpPort,
+    listener: TcpListener,
+    nodes: Vec<String>,
+    tls: Option<Tls>,
+    services: Services,
+    metrics: Metrics,
+) -> Result<impl Future<Output = ()> + Send, ServeError> {
+    // The port calls the cluster without the certificate of this node, so it has no rights of its own.
+    let connector = tls.clone().map(Connector::without_certificate);
+    let target = Target { nodes, connector, token: None, timeout: CLUSTER_TIMEOUT };
+    let site = Site::new(&port.host, target, Some(metrics.clone())).map_err(ServeError::Http)?;
+    let browser_tls = tls.clone().filter(|_| !port.is_local);
+    let site = if tls.is_some() { site.with_login(browser_tls.is_some()) } else { site };
+    let node = NodePages { services, metrics, tls, open_metrics: port.open_metrics };
+    Ok(web::serve(listener, browser_tls, site, Some(node)))
+}
+
+/// Reports to the gRPC health service whether the node serves clients, and logs each change.
+struct Health {
+    reporter: HealthReporter,
+    serving: bool,
+    has_served: bool,
+}
+
+impl Health {
+    async fn new(reporter: HealthReporter) -> Self {
+        let health = Self { reporter, serving: false, has_served: false };
+        health.report(false).await;
+        health
+    }
+
+    async fn update(&mut self, not_serving: Option<String>) {
+        let serving = not_serving.is_none();
+        if std::mem::replace(&mut self.serving, serving) == serving {
+            return;
+        }
+        self.report(serving).await;
+        match not_serving {
+            Some(reason) => tracing::warn!(%reason, "stopped serving clients"),
+            None if self.has_served => tracing::info!("resumed serving clients"),
+            None => tracing::info!("started serving clients"),
+        }
+        self.has_served = true;
+    }
+
+    async fn report(&self, serving: bool) {
+        let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
+        for service in ["", "verdict.v1.Transactions"] {
+            self.reporter.set_service_status(service, status).await;
+        }
+    }
+}

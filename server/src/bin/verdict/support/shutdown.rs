@@ -1,0 +1,55 @@
+//! What ends a process: a signal, or the end of its parent.
+
+use std::io;
+
+use tokio::{
+    io::AsyncReadExt,
+    signal::unix::{Signal, SignalKind, signal},
+};
+
+/// Exit code of a command that a signal has ended, as shells report it.
+pub(crate) const INTERRUPTED: u8 = 130;
+
+/// Catches SIGINT and SIGTERM from its creation on.
+#[derive(Debug)]
+pub(crate) struct StopSignals {
+    interrupt: Signal,
+    terminate: Signal,
+}
+
+impl StopSignals {
+    pub(crate) fn listen() -> io::Result<Self> {
+        Ok(Self { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
+    }
+
+    /// Waits for a signal and returns its name.
+    pub(crate) async fn received(&mut self) -> &'static str {
+        tokio::select! {
+            _ = self.interrupt.recv() => "SIGINT",
+            _ = self.terminate.recv() => "SIGTERM",
+        }
+    }
+}
+
+/// Lets a write fail that exceeds the limit for the size of files (`ulimit -f`), as on a full disk. Otherwise the signal would
+/// kill the process without a log line.
+pub(crate) fn survive_file_size_limit() -> io::Result<()> {
+    signal(SignalKind::from_raw(rustix::process::Signal::XFSZ.as_raw())).map(drop)
+}
+
+/// Ends this process when its parent ends. On Linux the kernel kills it, even while it is stopped by SIGSTOP. On every
+/// system it also exits when standard input closes, a pipe whose other end the parent holds. Call this first, and only
+/// in a process that was started with such a pipe.
+pub(crate) fn exit_with_parent() {
+    #[cfg(target_os = "linux")]
+    if let Err(error) = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL)) {
+        tracing::warn!(%error, "could not set the parent death signal; relying on standard input");
+    }
+    tokio::spawn(async {
+        let mut stdin = tokio::io::stdin();
+        let mut buffer = [0; 64];
+        while stdin.read(&mut buffer).await.is_ok_and(|bytes| bytes > 0) {}
+        tracing::info!("standard input closed, exiting with the parent");
+        std::process::exit(1);
+    });
+}

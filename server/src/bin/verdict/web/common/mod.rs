@@ -1,0 +1,7 @@
+//! What the JSON API and the console share.
+
+pub(crate) mod guard;
+pub(crate) mod operations;
+pub(crate) mod problem;
+pub(crate) mod requests;
+pub(crate) mod visitor;

@@ -1,0 +1,118 @@
+//! Pages about what has happened: ended transactions, and sagas.
+
+use axum::extract::RawQuery;
+use maud::{Markup, html};
+use verdict_client::{HistoryQuery, ListQuery, Outcome};
+
+use super::{
+    layout::{ago, badge, link, show as show_page, span, timestamp},
+    page::{Html, Page, Query},
+    transactions::filter_of,
+};
+use crate::{
+    admin::views::{
+        history::{self, PageView},
+        transaction::{TransactionView, reason_text, view, waiting_for},
+    },
+    web::common::requests,
+};
+
+pub(super) async fn show(page: Page, Query(query): Query<requests::History>, RawQuery(raw): RawQuery) -> Html {
+    let given = |text: &Option<String>| text.clone().unwrap_or_default();
+    let (text, resource, session) = (given(&query.text), given(&query.resource), given(&query.session));
+    let (chosen, filter) = (query.outcome.map(Outcome::from).map(Outcome::name), filter_of(raw, "before"));
+    let sagas = query.sagas;
+    let list = history::view(page.visitor.cluster.history(query.query()?).await?);
+    let body = html! {
+        h1 { "History" }
+        form.filters method="get" {
+            label { "Id, key or reason " input type="search" name="text" value=(text) size="16"; }
+            label { "Resource " input name="resource" value=(resource) size="8"; }
+            label { "Session " input name="session" value=(session) size="8"; }
+            label {
+                "Outcome "
+                select name="outcome" {
+                    option value="" { "any" }
+                    @for outcome in ["COMMITTED", "ABORTED"] {
+                        option value=(outcome) selected[chosen == Some(outcome)] { (outcome) }
+                    }
+                }
+            }
+            label { input type="checkbox" name="sagas" value="true" checked[sagas]; " Sagas only" }
+            button { "Search" }
+        }
+        (table(&list))
+        @for gap in &list.gaps {
+            p.notice.warn {
+                "Node " (list.node) " may lack transactions that ended between " (timestamp(gap.first_ms)) " and "
+                (timestamp(gap.last_ms)) ": ask another node."
+            }
+        }
+        @if let Some(last) = list.transactions.last().filter(|_| list.more) {
+            p { a href={ "/history?" (filter) "before=" (last.ended_ms) "/" (last.xid) } { "Next page" } }
+        }
+    };
+    Ok(show_page("History", &page, &body))
+}
+
+fn table(list: &PageView) -> Markup {
+    html! {
+        @if list.transactions.is_empty() {
+            p.notice { "No ended transaction matches." }
+        } @else {
+            div.scroll tabindex="0" {
+                table {
+                    thead { tr { th { "Transaction" } th { "Outcome" } th { "Ended" } th { "Resources" } th { "Key" } th { "Reason" } } }
+                    tbody {
+                        @for ended in &list.transactions {
+                            tr {
+                                td { (link(&ended.xid)) }
+                                td { (badge(ended.outcome)) @if ended.saga { " " small { "saga" } } }
+                                td.tight { (ago(ended.ended_ms)) }
+                                td { (ended.resources.join(", ")) }
+                                td { (ended.key.as_deref().unwrap_or_default()) }
+                                td { (ended.reason.as_ref().map(reason_text).unwrap_or_default()) }
+                            }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+pub(super) async fn sagas(page: Page) -> Html {
+    let open = page.visitor.cluster.list(ListQuery { sagas: true, ..ListQuery::default() }).await?;
+    let ended =
+        page.visitor.cluster.history(HistoryQuery { sagas: true, limit: 20, ..HistoryQuery::default() }).await?;
+    let body = html! {
+        div data-refresh="5" {
+            h1 { "Sagas" }
+            @if open.transactions.is_empty() { p.notice { "No saga is open." } }
+            @for saga in open.transactions.into_iter().map(view) { (steps(&saga)) }
+            h2 { "Ended lately" }
+            (table(&history::view(ended)))
+            p { a href="/history?sagas=true" { "All ended sagas" } }
+        }
+    };
+    Ok(show_page("Sagas", &page, &body))
+}
+
+/// The steps of an open saga in a row.
+fn steps(saga: &TransactionView) -> Markup {
+    html! {
+        section.saga {
+            p { (link(&saga.xid)) " " (badge(saga.outcome.unwrap_or("running"))) " for " (span(saga.age_ms)) }
+            ol.steps {
+                @for branch in &saga.branches {
+                    li class=[(branch.kind == Some("PIVOT")).then_some("pivot")] {
+                        span { (branch.resource) }
+                        (badge(branch.step.unwrap_or_default()))
+                        @if branch.kind == Some("PIVOT") { small { "pivot" } }
+                    }
+                }
+            }
+            @for problem in saga.branches.iter().filter_map(waiting_for) { p.note { (problem) } }
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! The console: pages for people, made on the server. One small script refreshes them; without it they work as well.
+//!
+//! ```text
+//!   Page (who asks, and a summary of the cluster) ──▶ a function for each page ──▶ layout
+//! ```
+
+mod chart;
+mod cluster;
+mod history;
+mod layout;
+mod live;
+mod login;
+mod outbox;
+mod overview;
+mod page;
+mod resolve;
+mod timeline;
+mod transactions;
+
+use axum::{
+    Router,
+    http::header,
+    response::IntoResponse,
+    routing::{get, post},
+};
+
+pub(crate) use self::page::not_allowed;
+use super::common::visitor::Site;
+
+pub(crate) fn router() -> Router<Site> {
+    Router::new()
+        .route("/", get(overview::show))
+        .route("/in-doubt", get(transactions::in_doubt))
+        .route("/in-doubt/{resource}", get(transactions::waiting).post(resolve::settle_all))
+        .route("/live", get(live::show))
+        .route("/live/rows", get(live::rows))
+        .route("/transactions", get(transactions::list).post(resolve::forget_all))
+        .route("/transactions/{xid}", get(transactions::show))
+        .route("/transactions/{xid}/resolve", get(resolve::show).post(resolve::decide))
+        .route("/transactions/{xid}/retry", post(resolve::retry))
+        .route("/transactions/{xid}/forget", post(resolve::forget))
+        .route("/history", get(history::show))
+        .route("/sagas", get(history::sagas))
+        .route("/outbox", get(outbox::show).post(outbox::redrive))
+        .route("/resources", get(cluster::resources))
+        .route("/cluster", get(cluster::show))
+        .route("/settings", get(cluster::settings))
+        .route("/audit", get(cluster::audit))
+        .route("/login", get(login::show).post(login::log_in))
+        .route("/logout", post(login::log_out))
+        .fallback(page::not_found)
+        .route("/style.css", get(|| file("text/css; charset=utf-8", include_str!("style.css"))))
+        .route("/script.js", get(|| file("text/javascript; charset=utf-8", include_str!("script.js"))))
+}
+
+#[allow(clippy::unused_async, reason = "a handler")]
+async fn file(kind: &'static str, text: &'static str) -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, "max-age=300")], text)
+}

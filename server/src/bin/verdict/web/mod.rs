@@ -1,0 +1,74 @@
+//! The HTTP port of a node, or of `verdict console`: the JSON API, the console, and a node's probes and metrics.
+//!
+//! ```text
+//!   browser, curl ──▶ guard ──┬─▶ api, console ──▶ Visitor ──▶ the cluster's gRPC, with the visitor's token
+//!                             └─▶ probes, metrics of this node
+//! ```
+//!
+//! The port has no rights of its own: a visitor can do what its token allows. Without TLS, on this machine, it needs none.
+
+mod api;
+mod common;
+mod console;
+mod node;
+
+use std::{io, pin::pin, time::Duration};
+
+use axum::{Router, middleware};
+use futures_util::StreamExt as _;
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+    server::conn::auto,
+    service::TowerToHyperService,
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpListener,
+    time::timeout,
+};
+use verdict_client::tls::Tls;
+
+use self::common::guard;
+pub(crate) use self::{common::visitor::Site, node::NodePages};
+use crate::support::connections::{self, ConnectionLimits, HANDSHAKE_TIMEOUT};
+
+/// How long a browser may take to send the head of a request, and how long a connection may be idle.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Serves a site until the future is dropped.
+pub(crate) async fn serve(listener: TcpListener, tls: Option<Tls>, site: Site, node: Option<NodePages>) {
+    let pages = Router::new().merge(api::router()).merge(console::router());
+    let pages = pages.method_not_allowed_fallback(console::not_allowed);
+    let pages = pages.layer(middleware::from_fn_with_state(site.clone(), guard::check)).with_state(site.clone());
+    let pages = pages.merge(node.map(|node| node.router(site)).unwrap_or_default());
+    let pages = pages.layer(middleware::map_response(guard::add_headers));
+
+    let limits = ConnectionLimits::for_browsers(connections::raise_open_files());
+    let mut connections = pin!(connections::accept(listener, limits));
+    while let Some(Ok(connection)) = connections.next().await {
+        let (tls, pages) = (tls.clone(), pages.clone());
+        tokio::spawn(async move {
+            match tls {
+                None => answer(connection, pages).await,
+                Some(tls) => match timeout(HANDSHAKE_TIMEOUT, tls.accept_browser(connection)).await {
+                    Ok(Ok(stream)) => answer(stream, pages).await,
+                    Ok(Err(error)) => log_handshake(&error),
+                    Err(_) => {}
+                },
+            }
+        });
+    }
+}
+
+fn log_handshake(error: &io::Error) {
+    tracing::debug!(%error, "a browser broke off the TLS handshake: it may not trust the authority of the cluster");
+}
+
+/// Answers the requests of one connection.
+async fn answer(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, pages: Router) {
+    let mut server = auto::Builder::new(TokioExecutor::new());
+    server.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+    server.http2().timer(TokioTimer::new()).keep_alive_interval(HEAD_TIMEOUT);
+    // An error means that the browser is gone.
+    drop(server.serve_connection(TokioIo::new(stream), TowerToHyperService::new(pages)).await);
+}
