@@ -147,7 +147,7 @@ impl From<JsonReason> for v1::Reason {
 
 impl From<Stamp> for JsonStamp {
     fn from(stamp: Stamp) -> Self {
-        let cluster = stamp.cluster.0.iter().map(|byte| format!("{byte:02x}")).collect();
+        let cluster = hex::encode(stamp.cluster.0);
         let Stamp { incarnation, term, horizon, .. } = stamp;
         Self { cluster, incarnation, term, horizon_ms: horizon.as_millis() }
     }

@@ -38,8 +38,8 @@ impl TraceSampling {
     /// The value of the [header](Self::HEADER) with which a participant adds to the trace.
     #[must_use]
     pub fn header(self, xid: Xid) -> Option<String> {
-        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-        self.contains(xid).then(|| format!("00-{}-{}-01", hex(xid.as_bytes()), hex(&Self::root_span(xid))))
+        self.contains(xid)
+            .then(|| format!("00-{}-{}-01", hex::encode(xid.as_bytes()), hex::encode(Self::root_span(xid))))
     }
 }
 

@@ -74,8 +74,8 @@ pub enum NotAnswered {
     /// The request came from another cluster.
     #[error(
         "this participant belongs to cluster {}, but the request came from cluster {}: check the addresses",
-        hex(own),
-        hex(other)
+        hex::encode(own.0),
+        hex::encode(other.0)
     )]
     WrongCluster { own: ClusterId, other: ClusterId },
     /// The request came from an incarnation before the cluster was restored from a backup.
@@ -111,10 +111,6 @@ pub fn with_causes(error: &dyn Error) -> String {
         source = cause.source();
     }
     text
-}
-
-fn hex(cluster: &ClusterId) -> String {
-    cluster.0.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

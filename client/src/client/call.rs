@@ -1,12 +1,8 @@
 //! Calls with retries: a call is sent to one node after another until there is an answer or the deadline has passed.
 
-use std::{
-    future::Future,
-    pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng, rngs::StdRng};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{
@@ -252,6 +248,6 @@ impl Caller {
 
     /// A poisoned lock is harmless: the state only determines which node is tried next.
     pub(super) fn state(&self) -> MutexGuard<'_, CallerState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

@@ -10,17 +10,14 @@
 //! Once a branch has voted PREPARED, only a recorded outcome ends it. If the client dies, the cluster settles its
 //! branches.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{
     FutureExt as _,
     future::{Shared, join, join_all},
 };
+use parking_lot::Mutex;
 use tokio::{
     sync::oneshot,
     task::JoinHandle,
@@ -126,22 +123,18 @@ impl DrivenBranch {
         Self { branch, progress: Mutex::default() }
     }
 
-    fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn payload(&self) -> Option<Bytes> {
         self.branch.payload()
     }
 
     pub(super) fn voted(&self) -> Option<Voted> {
-        self.progress().voted.clone()
+        self.progress.lock().voted.clone()
     }
 
     /// Whether the vote counts as refused only because the answer to PREPARE is missing, and the branch has not been
     /// rolled back since.
     pub(super) fn may_be_prepared(&self) -> bool {
-        let progress = self.progress();
+        let progress = self.progress.lock();
         !progress.ended && progress.voted.as_ref().is_some_and(|voted| voted.vote == Vote::Refused)
     }
 
@@ -151,14 +144,14 @@ impl DrivenBranch {
 
     /// Whether the branch was neither asked to prepare nor abandoned.
     fn is_untouched(&self) -> bool {
-        let progress = self.progress();
+        let progress = self.progress.lock();
         progress.preparing.is_none() && progress.voted.is_none()
     }
 
     /// Prepares the branch, unless it has voted.
     async fn prepare(&self, branch: BranchId, within: Duration) {
         let vote = {
-            let mut progress = self.progress();
+            let mut progress = self.progress.lock();
             if progress.voted.is_some() {
                 return;
             }
@@ -175,7 +168,7 @@ impl DrivenBranch {
             Ok(Err(_)) => (not_prepared("interrupted".to_owned()), false),
             Err(_) => (not_prepared(format!("no vote within {within:?}")), false),
         };
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         progress.preparing = None;
         if progress.voted.is_none() {
             (progress.voted, progress.ended) = (Some(voted), ended);
@@ -188,7 +181,7 @@ impl DrivenBranch {
             return None;
         }
         let refused = Voted::refused(Reason::refused("the application rolled it back", "", true));
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         (progress.voted, progress.ended) = (Some(refused), true);
         Some(Settlement::Done)
     }
@@ -196,7 +189,7 @@ impl DrivenBranch {
     /// Settles the branch, with retries for at most `within`. Returns how it ended, if this call settled it.
     async fn settle(&self, branch: BranchId, outcome: Outcome, within: Duration) -> Option<Settlement> {
         {
-            let mut progress = self.progress();
+            let mut progress = self.progress.lock();
             // A `prepare` that is left over from a commit whose future was dropped may hold the session.
             progress.preparing = None;
             if progress.ended {
@@ -212,7 +205,7 @@ impl DrivenBranch {
                     if settlement != Settlement::Done {
                         tracing::error!(%branch, %outcome, ?settlement, ?reason, "branch did not end as decided");
                     }
-                    self.progress().ended = true;
+                    self.progress.lock().ended = true;
                     return Some(settlement);
                 }
                 Ok(Err(error)) => with_causes(&error),

@@ -1,12 +1,9 @@
 //! [`Transaction`], a client's handle to one transaction.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use verdict_proto::v1;
 use verdict_types::{BranchId, BranchNumber, Credential, ResourceName, SessionRef, Xid};
 
@@ -195,16 +192,12 @@ impl Transaction {
     async fn register(&self, branch: BranchId) -> Result<Enlisted, CallError> {
         let branches = self.branches.get(&branch.number).cloned().map(ToWire::to_wire).into_iter().collect();
         let credential = self.verdict.enlist(branch, branches).await?;
-        self.credentials().insert(branch.number, credential);
+        self.credentials.lock().insert(branch.number, credential);
         Ok(Enlisted { branch, credential })
     }
 
-    fn credentials(&self) -> MutexGuard<'_, BTreeMap<BranchNumber, Credential>> {
-        self.credentials.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn credential(&self, number: BranchNumber) -> Option<Credential> {
-        self.credentials().get(&number).copied()
+        self.credentials.lock().get(&number).copied()
     }
 
     /// Commits the transaction: has all branches prepared and returns the recorded outcome, which may also be
@@ -244,7 +237,7 @@ impl Transaction {
             session: self.session.clone().map(ToWire::to_wire),
         };
         let (decision, credentials) = self.verdict.commit(self.xid, request, self.commit_deadline()).await?;
-        self.credentials().extend(credentials);
+        self.credentials.lock().extend(credentials);
         Ok(decision)
     }
 

@@ -1,10 +1,11 @@
 //! A proxy between an application and its database. It reports the messages of two-phase commit and can hold them back.
 
 use std::sync::{
-    Arc, Mutex, MutexGuard, PoisonError,
+    Arc,
     atomic::{AtomicBool, Ordering},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{
@@ -93,7 +94,7 @@ impl DatabaseProxy {
 
 impl Shared {
     fn to_hold(&self) -> MutexGuard<'_, Vec<CommitMessage>> {
-        self.to_hold.lock().unwrap_or_else(PoisonError::into_inner)
+        self.to_hold.lock()
     }
 
     /// Whether the message is to be delivered. Waits while it is held back.

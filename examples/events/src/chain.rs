@@ -11,12 +11,13 @@ use std::{
     collections::BTreeSet,
     path::Path,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU32, Ordering::Relaxed},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use verdict_client::{SagaOutcome, SagaStep, Verdict};
@@ -125,8 +126,8 @@ fn start_orders(
 struct LossyBroker(Arc<Mutex<Vec<Message>>>);
 
 impl LossyBroker {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Message>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, Vec<Message>> {
+        self.0.lock()
     }
 }
 

@@ -3,9 +3,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
+use parking_lot::Mutex;
 use verdict_outbox::{
     Event, Message,
     relay::{Broker, Connect, PublishError},
@@ -123,8 +124,8 @@ struct Log {
 }
 
 impl FaultyBroker {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Log> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, Log> {
+        self.0.lock()
     }
 }
 

@@ -102,7 +102,6 @@ async fn a_transaction_is_one_trace_also_after_a_change_of_the_leader() {
     assert_eq!(of_trace().map(|(node, _)| node).collect::<BTreeSet<_>>().len(), 2);
     let (_, root) = of_trace().find(|(_, span)| span.name == "transaction").unwrap();
     assert!(of_trace().all(|(_, span)| span.span_id == root.span_id || span.parent_span_id == root.span_id));
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let expected = format!("00-{}-{}-01", hex(trace), hex(&root.span_id));
+    let expected = format!("00-{}-{}-01", hex::encode(trace), hex::encode(&root.span_id));
     assert_eq!(*contexts.lock().unwrap(), BTreeSet::from([expected]));
 }

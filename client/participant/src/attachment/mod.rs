@@ -11,11 +11,9 @@
 
 mod stream;
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::{
     sync::Semaphore,
     task::JoinHandle,
@@ -74,7 +72,7 @@ impl Attachment {
     }
 
     pub(super) fn status(&self) -> StreamStatus {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.status.lock().clone()
     }
 
     /// Tells the cluster to send no more requests.
@@ -152,7 +150,7 @@ impl AttachmentTask {
     }
 
     fn set_status(&self, status: StreamStatus) {
-        *self.status.lock().unwrap_or_else(PoisonError::into_inner) = status;
+        *self.status.lock() = status;
     }
 }
 

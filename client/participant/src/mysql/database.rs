@@ -11,13 +11,10 @@
 //! locks, and XA RECOVER lists it only after a restart of the server (seen on 10.11). So the agent waits until the server
 //! no longer lists the session. Since 8.0.29 MySQL detaches a branch when it is prepared.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
 use mysql_async::{Conn, Error, Opts, OptsBuilder, Pool, PoolConstraints, UrlError, prelude::Queryable};
+use parking_lot::Mutex;
 use thiserror::Error as ThisError;
 use tokio::time::{Instant, sleep, timeout};
 use verdict_client::{NotAnswered, with_causes};
@@ -238,7 +235,7 @@ impl Database {
     }
 
     fn sweeps<T>(&self, change: impl FnOnce(&mut SweepTimes) -> T) -> T {
-        change(&mut self.sweeps.lock().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.sweeps.lock())
     }
 
     async fn list(&self, cluster: ClusterId, limit: usize) -> Result<Vec<PreparedBranch>, NotAnswered> {

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
+use hex::encode_upper as hex;
 use mysql_async::{Conn, Result, prelude::Queryable};
+use verdict_client::wire::millis;
 use verdict_types::ClusterId;
 
-use super::{
-    errors::NO_SUCH_TABLE,
-    name::{XaName, hex},
-};
+use super::{errors::NO_SUCH_TABLE, name::XaName};
 
 pub(super) const SCHEMA: &str = include_str!("verdict_branches.sql");
 
@@ -160,10 +159,6 @@ async fn started_at(connection: &mut Conn) -> Result<u64> {
             return Ok(now.unwrap_or_default().saturating_sub(uptime));
         }
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

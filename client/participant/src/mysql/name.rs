@@ -9,6 +9,7 @@
 
 use std::fmt;
 
+use hex::encode_upper as hex;
 use verdict_types::{BranchId, ClusterId, Outcome, ResourceName, Xid};
 
 use crate::xa::{BranchName, sql_verb};
@@ -49,10 +50,6 @@ impl fmt::Display for XaName {
     }
 }
 
-pub(super) fn hex(bytes: impl AsRef<[u8]>) -> String {
-    bytes.as_ref().iter().map(|byte| format!("{byte:02X}")).collect()
-}
-
 /// Parses a row of `XA RECOVER`: formatID, the lengths of gtrid and bqual, and both. `None` if the branch is not of
 /// this cluster and resource.
 pub(super) fn branch_of(
@@ -81,7 +78,7 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId([0xab; 16]);
 
     fn bytes(hex: &str) -> Vec<u8> {
-        (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
+        hex::decode(hex).unwrap()
     }
 
     fn row(name: &XaName) -> (u64, usize, usize, Vec<u8>) {

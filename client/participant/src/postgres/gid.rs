@@ -13,7 +13,7 @@ pub(super) struct Gid(pub(super) BranchName);
 
 /// The beginning of all names of this cluster.
 pub(super) fn prefix(cluster: ClusterId) -> String {
-    let cluster = cluster.0.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let cluster = hex::encode(cluster.0);
     format!("verdict:{cluster}:")
 }
 

@@ -3,6 +3,8 @@
 
 mod columns;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
+mod handlers;
+#[cfg(any(feature = "mysql", feature = "postgres"))]
 mod open;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
 mod runner;
@@ -15,6 +17,7 @@ pub use self::open::OpenError;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
 pub(super) use self::{
     columns::IN_PROGRESS,
+    handlers::define_handlers,
     open::{StampRow, cluster_to_save, reject_unsafe_settings},
     runner::{CallRunner, Store},
     txn::{Attempt, TableTxn, TxnError, TxnResult, run_call, should_commit},

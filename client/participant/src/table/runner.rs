@@ -10,12 +10,9 @@
 //! Nothing is answered before the commit. If the result of a commit is unknown, the call is not answered: when it is
 //! repeated, the recorded row answers it.
 
-use std::{
-    fmt,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{fmt, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use verdict_client::with_causes;
 use verdict_types::{BranchId, Conclusion, LogTime, Outcome};
@@ -101,7 +98,7 @@ impl<S: Store> CallRunner<S> {
     ) -> Result<(C::Answer, Fence), NotAnswered> {
         let (mut reservation, mut retries) = (None, 0);
         loop {
-            let seen = self.memory().seen;
+            let seen = self.memory.lock().seen;
             // A message that is known to be stale doesn't reach the database.
             let mut fence = seen;
             fence.admit(call.stamp(), C::PURPOSE)?;
@@ -138,7 +135,7 @@ impl<S: Store> CallRunner<S> {
     /// Records the fence of a call that was answered, and purges finished branches if it is time.
     async fn record_fence(&self, fence: &Fence) {
         let horizon = {
-            let mut memory = self.memory();
+            let mut memory = self.memory.lock();
             memory.seen.learn(fence);
             let horizon = memory.seen.horizon;
             if horizon < memory.purge_at {
@@ -148,17 +145,13 @@ impl<S: Store> CallRunner<S> {
             horizon
         };
         match self.with_timeout(async { Ok(self.store.purge(horizon).await?) }).await {
-            Ok(PURGE_BATCH..) => self.memory().purge_at = horizon,
+            Ok(PURGE_BATCH..) => self.memory.lock().purge_at = horizon,
             Ok(_) => {}
             // Harmless: the next purge deletes them.
             Err(error) => {
                 tracing::warn!(error = with_causes(&error), "could not purge finished branches, will retry");
             }
         }
-    }
-
-    fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -8,12 +8,10 @@
 //! Nothing is stored on disk. After a start the first message sets the fence, so only the nodes of the agent's own
 //! cluster may send it messages.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use verdict_types::{BranchId, ClusterId, Conclusion, Outcome, Reason};
 
 use super::{BranchName, Finished, Identity, XaDatabase, XaOutcome, settlement_after_finish, settlement_from_evidence};
@@ -60,7 +58,7 @@ impl<D: XaDatabase + ?Sized> Agent<D> {
     /// Sets the expected database, as its [`Identity`] is displayed. Nothing is presumed aborted in any other.
     #[must_use]
     pub fn with_expected_identity(self, identity: impl Into<String>) -> Self {
-        self.state().expected = Some(identity.into());
+        self.state.lock().expected = Some(identity.into());
         self
     }
 
@@ -74,7 +72,7 @@ impl<D: XaDatabase + ?Sized> Agent<D> {
     /// # Errors
     /// [`NotAnswered::WrongCluster`] if the agent belongs to another.
     pub fn bind_to_cluster(&self, cluster: ClusterId) -> Result<(), NotAnswered> {
-        match *self.state().fence.cluster.get_or_insert(cluster) {
+        match *self.state.lock().fence.cluster.get_or_insert(cluster) {
             own if own == cluster => Ok(()),
             own => Err(NotAnswered::WrongCluster { own, other: cluster }),
         }
@@ -90,18 +88,14 @@ impl<D: XaDatabase + ?Sized> Agent<D> {
         Ok(())
     }
 
-    fn state(&self) -> MutexGuard<'_, AgentState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn admit(&self, stamp: &Stamp, branch: BranchId, purpose: Purpose) -> Result<BranchName, NotAnswered> {
-        self.state().fence.admit(stamp, purpose)?;
+        self.state.lock().fence.admit(stamp, purpose)?;
         Ok(BranchName { cluster: stamp.cluster, branch })
     }
 
     async fn settle(&self, request: Settle, outcome: Outcome) -> Result<Settled, NotAnswered> {
         let name = self.admit(&request.stamp, request.branch, Purpose::Outcome)?;
-        let listed = self.state().prepared.get(&request.branch).cloned().unwrap_or_default();
+        let listed = self.state.lock().prepared.get(&request.branch).cloned().unwrap_or_default();
         let evidence = if request.payload.is_empty() { &listed } else { &request.payload };
         let finished = self.database.finish(name, outcome, evidence).await?;
         match settlement_after_finish(name, outcome, finished) {
@@ -123,7 +117,7 @@ impl<D: XaDatabase + ?Sized> Agent<D> {
         let ended = self.read_evidence(name, evidence).await?;
         // After a failover or restore, the evidence still proves later commits. What it does not show may have been
         // lost.
-        let is_proven = ended == XaOutcome::Committed || self.state().is_expected_database();
+        let is_proven = ended == XaOutcome::Committed || self.state.lock().is_expected_database();
         Ok(if is_proven { ended } else { XaOutcome::Unknown })
     }
 
@@ -140,7 +134,7 @@ impl<D: XaDatabase + ?Sized> Agent<D> {
     }
 
     fn record_identity(&self, found: Identity) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.found.as_ref() == Some(&found) {
             return;
         }
@@ -189,19 +183,19 @@ impl<D: XaDatabase + ?Sized> ResourceManager for Agent<D> {
     }
 
     async fn recover(&self, limit: usize) -> Result<Vec<BranchId>, NotAnswered> {
-        let Some(cluster) = self.state().fence.cluster else {
+        let Some(cluster) = self.state.lock().fence.cluster else {
             return Err(NotAnswered::unavailable("the agent does not know its cluster yet"));
         };
         // In this order: after a failover, the new database's list is never attributed to the old one.
         let prepared = self.database.list_prepared(cluster, limit).await?;
         self.probe().await?;
-        self.state().prepared =
+        self.state.lock().prepared =
             Arc::new(prepared.iter().map(|listed| (listed.branch, listed.evidence.clone())).collect());
         Ok(prepared.into_iter().map(|listed| listed.branch).collect())
     }
 
     fn allows_presumed_abort(&self) -> bool {
-        self.state().is_expected_database()
+        self.state.lock().is_expected_database()
     }
 }
 

@@ -38,8 +38,7 @@ pub struct BranchName {
 
 impl fmt::Display for BranchName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.cluster.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
-        write!(f, ":{}", self.branch)
+        write!(f, "{}:{}", hex::encode(self.cluster.0), self.branch)
     }
 }
 

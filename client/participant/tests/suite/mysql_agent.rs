@@ -254,7 +254,7 @@ async fn old_evidence_is_deleted_without_waiting_for_prepared_branches() {
     let mut root = server.root("bank").await;
     let row = |cluster: u8, birth: LogTime, bqual: &str, hours: u32| {
         let gtrid = [[cluster; 16], *Xid::new(birth, 0, 3).as_bytes()].concat();
-        let gtrid: String = gtrid.iter().map(|byte| format!("{byte:02x}")).collect();
+        let gtrid: String = hex::encode(gtrid);
         format!("INSERT INTO verdict_branches VALUES (X'{gtrid}', '{bqual}', 1, NOW(3) - INTERVAL {hours} HOUR)")
     };
     let now = transaction.xid().created_at();

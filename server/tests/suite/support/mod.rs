@@ -303,7 +303,7 @@ impl Cluster {
     pub(crate) async fn postgres_gid(&self, xid: Xid) -> String {
         // A follower may not know the cluster's identifier yet.
         let status = self.client_of(self.leader().await).cluster_status().await.unwrap();
-        let cluster: String = status.cluster.unwrap().0.iter().map(|byte| format!("{byte:02x}")).collect();
+        let cluster: String = hex::encode(status.cluster.unwrap().0);
         format!("verdict:{cluster}:{xid}:1")
     }
 

@@ -61,74 +61,23 @@ mod errors;
 mod hold;
 mod lease;
 mod sql;
-mod step;
 mod store;
 
 use std::{sync::Arc, time::Duration};
 
-use mysql_async::{IsolationLevel, Pool, Result as MysqlResult, Transaction, prelude::Queryable};
-use verdict_types::{BranchId, ClusterId, Conclusion, Outcome, StepResult};
+use mysql_async::{Error, IsolationLevel, Pool, Result as MysqlResult, Transaction, prelude::Queryable};
+use verdict_types::{BranchId, ClusterId};
 
 use self::store::MysqlStore;
-use crate::{
-    NotAnswered, OnePhase, Prepare, Reservation, ResourceManager, Settle, Settled, Voted,
-    table::{CallRunner, committed_row},
-};
+use crate::table::{CallRunner, committed_row, define_handlers};
 
-pub use self::{
-    hold::HoldableTable,
-    step::{StepHandler, Steps},
-};
+pub use self::hold::HoldableTable;
 pub use crate::table::OpenError;
 
 /// The tables. [`BranchTable::open`] creates them if its user may.
 pub const SCHEMA: &str = include_str!("verdict_branch.sql");
 
-/// A service's own code. Each function runs in a transaction that the branch table begins and ends: it must do neither.
-/// It may run again if the transaction met a deadlock. Calls about different branches run concurrently. A panic or an
-/// error rolls back the function's work.
-#[tonic::async_trait]
-pub trait Handler: Send + Sync + 'static {
-    /// Reserves what the branch needs. After [`Reservation::Reserved`], confirm and cancel must not fail for business
-    /// reasons.
-    ///
-    /// # Errors
-    /// Database errors. To refuse for a business reason, return [`Reservation::Refused`], or let the database reject
-    /// the statement.
-    async fn reserve(
-        &self,
-        database: &mut Transaction<'_>,
-        branch: BranchId,
-        payload: &[u8],
-    ) -> MysqlResult<Reservation>;
-
-    /// Runs a step of a saga, or the last resource of a transaction. `results` are those of the steps before it. By default
-    /// it only reserves, and takes effect when the saga has committed. A `StepHandler` takes effect at once.
-    ///
-    /// # Errors
-    /// Those of [`Handler::reserve`].
-    async fn run_step(
-        &self,
-        database: &mut Transaction<'_>,
-        branch: BranchId,
-        payload: &[u8],
-        _results: &[StepResult],
-    ) -> MysqlResult<Reservation> {
-        self.reserve(database, branch, payload).await
-    }
-
-    /// Makes the reservation effective. `payload` is the one that [`Handler::reserve`] got.
-    ///
-    /// # Errors
-    /// Database errors.
-    async fn confirm(&self, database: &mut Transaction<'_>, branch: BranchId, payload: &[u8]) -> MysqlResult<()>;
-
-    /// Releases the reservation. `payload` is the one that [`Handler::reserve`] got.
-    ///
-    /// # Errors
-    /// Database errors.
-    async fn cancel(&self, database: &mut Transaction<'_>, branch: BranchId, payload: &[u8]) -> MysqlResult<()>;
-}
+define_handlers!(&mut);
 
 #[derive(Clone, Copy, Debug)]
 pub struct TableOptions {
@@ -176,28 +125,5 @@ impl BranchTable {
         let record = "INSERT INTO verdict_branch (xid, number, state, payload, keep_until_ms) VALUES (?, ?, ?, '', ?)";
         let (state, keep_until) = committed_row(branch);
         database.exec_drop(record, (&branch.xid.as_bytes()[..], branch.number, state, keep_until)).await
-    }
-}
-
-#[tonic::async_trait]
-impl ResourceManager for BranchTable {
-    async fn prepare(&self, request: Prepare) -> Result<Voted, NotAnswered> {
-        self.runner.prepare(request).await
-    }
-
-    async fn commit(&self, request: Settle) -> Result<Settled, NotAnswered> {
-        self.runner.settle(request, Outcome::Committed).await
-    }
-
-    async fn rollback(&self, request: Settle) -> Result<Settled, NotAnswered> {
-        self.runner.settle(request, Outcome::Aborted).await
-    }
-
-    async fn commit_one_phase(&self, request: OnePhase) -> Result<Conclusion, NotAnswered> {
-        self.runner.conclude(request).await
-    }
-
-    async fn recover(&self, limit: usize) -> Result<Vec<BranchId>, NotAnswered> {
-        self.runner.recover(limit).await
     }
 }

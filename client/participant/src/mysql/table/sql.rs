@@ -7,10 +7,10 @@
 //! after the branch was locked, and shows the horizon of whatever purged a row of this branch before. The savepoint
 //! shows whether the handler has ended the transaction: releasing it fails then.
 
+use hex::encode_upper as hex;
 use mysql_async::{Result, Row as SqlRow, Transaction, prelude::Queryable};
 use verdict_types::{BranchId, ClusterId, LogTime, Reason, Xid};
 
-use super::super::name::hex;
 use crate::{
     Fence,
     call::Row,

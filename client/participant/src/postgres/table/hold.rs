@@ -15,16 +15,7 @@ use crate::{
 /// The time in milliseconds, by the clock of the database.
 const NOW: &str = "(extract(epoch FROM clock_timestamp()) * 1000)::bigint";
 
-/// A table with rows that steps hold until their saga has ended, because sagas are not isolated.
-///
-/// | function | prevents |
-/// |---|---|
-/// | [`hold`](Self::hold) marks a row as taken by a saga | two sagas sell the same seat |
-/// | [`release`](Self::release) changes it only if the saga still holds it | a compensation frees a seat that somebody else has by now |
-/// | [`check_version`](Self::check_version) refuses if the row has changed since an earlier step | a step builds on what is no longer true |
-///
-/// The table needs the columns `hold_by` (text), `hold_until_ms` and `version` (64-bit integers; `version` is not null, and 0
-/// at first). Both names are part of the SQL text, so they must not come from users.
+#[doc = include_str!("../../table/holdable_table.md")]
 #[derive(Clone, Copy, Debug)]
 pub struct HoldableTable<'a> {
     pub table: &'a str,

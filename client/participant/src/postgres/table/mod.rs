@@ -57,71 +57,24 @@
 
 mod errors;
 mod hold;
-mod step;
 mod store;
 
 use std::{sync::Arc, time::Duration};
 
 use deadpool_postgres::{Pool, Transaction};
 use tokio_postgres::{Error, IsolationLevel};
-use verdict_types::{BranchId, ClusterId, Conclusion, Outcome, StepResult};
+use verdict_types::{BranchId, ClusterId};
 
 use self::store::PostgresStore;
-use crate::{
-    NotAnswered, OnePhase, Prepare, Reservation, ResourceManager, Settle, Settled, Voted,
-    table::{CallRunner, committed_row},
-};
+use crate::table::{CallRunner, committed_row, define_handlers};
 
-pub use self::{
-    hold::HoldableTable,
-    step::{StepHandler, Steps},
-};
+pub use self::hold::HoldableTable;
 pub use crate::table::OpenError;
 
 /// The tables. [`BranchTable::open`] creates them if its role may.
 pub const SCHEMA: &str = include_str!("verdict_branch.sql");
 
-/// A service's own code. Each function runs in a transaction that the branch table begins and ends: it must do neither.
-/// It may run again if the transaction met a deadlock or serialization failure. Calls about different branches run
-/// concurrently. A panic or an error rolls back the function's work.
-#[tonic::async_trait]
-pub trait Handler: Send + Sync + 'static {
-    /// Reserves what the branch needs. After [`Reservation::Reserved`], confirm and cancel must not fail for business
-    /// reasons.
-    ///
-    /// # Errors
-    /// PostgreSQL errors. To refuse for a business reason, return [`Reservation::Refused`], or let the database reject
-    /// the statement.
-    async fn reserve(&self, database: &Transaction<'_>, branch: BranchId, payload: &[u8])
-    -> Result<Reservation, Error>;
-
-    /// Runs a step of a saga, or the last resource of a transaction. `results` are those of the steps before it. By default
-    /// it only reserves, and takes effect when the saga has committed. A `StepHandler` takes effect at once.
-    ///
-    /// # Errors
-    /// Those of [`Handler::reserve`].
-    async fn run_step(
-        &self,
-        database: &Transaction<'_>,
-        branch: BranchId,
-        payload: &[u8],
-        _results: &[StepResult],
-    ) -> Result<Reservation, Error> {
-        self.reserve(database, branch, payload).await
-    }
-
-    /// Makes the reservation effective. `payload` is the one that [`Handler::reserve`] got.
-    ///
-    /// # Errors
-    /// PostgreSQL errors.
-    async fn confirm(&self, database: &Transaction<'_>, branch: BranchId, payload: &[u8]) -> Result<(), Error>;
-
-    /// Releases the reservation. `payload` is the one that [`Handler::reserve`] got.
-    ///
-    /// # Errors
-    /// PostgreSQL errors.
-    async fn cancel(&self, database: &Transaction<'_>, branch: BranchId, payload: &[u8]) -> Result<(), Error>;
-}
+define_handlers!(&);
 
 #[derive(Clone, Copy, Debug)]
 pub struct TableOptions {
@@ -170,28 +123,5 @@ impl BranchTable {
         let (xid, number) = (&branch.xid.as_bytes()[..], i64::from(branch.number));
         let (state, keep_until) = committed_row(branch);
         database.execute(record, &[&xid, &number, &state, &keep_until]).await.map(drop)
-    }
-}
-
-#[tonic::async_trait]
-impl ResourceManager for BranchTable {
-    async fn prepare(&self, request: Prepare) -> Result<Voted, NotAnswered> {
-        self.runner.prepare(request).await
-    }
-
-    async fn commit(&self, request: Settle) -> Result<Settled, NotAnswered> {
-        self.runner.settle(request, Outcome::Committed).await
-    }
-
-    async fn rollback(&self, request: Settle) -> Result<Settled, NotAnswered> {
-        self.runner.settle(request, Outcome::Aborted).await
-    }
-
-    async fn commit_one_phase(&self, request: OnePhase) -> Result<Conclusion, NotAnswered> {
-        self.runner.conclude(request).await
-    }
-
-    async fn recover(&self, limit: usize) -> Result<Vec<BranchId>, NotAnswered> {
-        self.runner.recover(limit).await
     }
 }

@@ -51,7 +51,7 @@ impl Database {
     }
 
     fn tables<T>(&self, change: impl FnOnce(&mut Tables) -> T) -> T {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.0.lock())
     }
 
     fn call<T>(&self, call: impl FnOnce(&mut Tables) -> T) -> Result<T, NotAnswered> {

@@ -120,7 +120,7 @@ pub(crate) fn settle(branch: BranchId, payload: &str) -> Settle {
 }
 
 pub(crate) fn gid(cluster: u8, branch: BranchId) -> String {
-    let cluster: String = [cluster; 16].iter().map(|byte| format!("{byte:02x}")).collect();
+    let cluster: String = hex::encode([cluster; 16]);
     format!("verdict:{cluster}:{branch}")
 }
 

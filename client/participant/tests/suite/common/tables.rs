@@ -21,7 +21,7 @@ pub(crate) fn number(branch: BranchId) -> u64 {
 
 /// The transaction's id in SQL.
 pub(crate) fn hex(n: u64) -> String {
-    branch(n).xid.as_bytes().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(branch(n).xid.as_bytes())
 }
 
 pub(crate) fn prepare(n: u64, payload: &'static str) -> Prepare {

@@ -2,10 +2,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use tokio::sync;
 use verdict_client::{Caller, Role, Verdict};
 
@@ -121,7 +122,7 @@ impl Summaries {
     /// Returns a summary that is at most a second old. Calls at the same time wait for the same one.
     pub(crate) async fn get(&self, target: &Target, cluster: &Verdict) -> Result<Arc<Summary>, ClientError> {
         let entry = {
-            let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut entries = self.0.lock();
             if entries.len() >= MAX_TOKENS {
                 entries.clear();
             }

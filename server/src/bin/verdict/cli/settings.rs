@@ -229,7 +229,7 @@ impl TokenCommand {
                         let problem = format!("{name} has a token already: revoke it first, or choose another name");
                         return Err(ClientError::Settings(problem));
                     }
-                    let sha256: String = kept.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
+                    let sha256: String = hex::encode(kept.sha256);
                     let entry = [("role", role.name().to_owned()), ("sha256", sha256)];
                     let entry = entry.map(|(key, value)| (key.to_owned(), Value::String(value)));
                     table.insert(name.clone(), Value::Table(Table::from_iter(entry)));

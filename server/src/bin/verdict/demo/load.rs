@@ -1,10 +1,11 @@
 //! Books the lines of the file, many at a time. A commit without an answer is repeated until there is one.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, Semaphore},
     task::JoinSet,
@@ -102,11 +103,11 @@ impl Pace {
     }
 
     fn get(&self) -> Option<PacedFault> {
-        *self.fault.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.fault.lock()
     }
 
     fn set(&self, fault: Option<PacedFault>) {
-        *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
+        *self.fault.lock() = fault;
     }
 }
 

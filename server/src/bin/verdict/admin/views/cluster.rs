@@ -119,7 +119,7 @@ fn view(mut replies: BTreeMap<u64, ClusterStatus>) -> StatusView {
     StatusView {
         serving,
         problem: status.not_serving,
-        cluster: status.cluster.map(|id| id.0.iter().map(|byte| format!("{byte:02x}")).collect()),
+        cluster: status.cluster.map(|id| hex::encode(id.0)),
         incarnation: status.incarnation,
         answered_by: status.node,
         leader,

@@ -14,12 +14,13 @@ mod store;
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     thread::{self, JoinHandle},
     time::Duration,
 };
 
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
 use verdict_client::{AuditPage, AuditRecord, EndedTransaction, HistoryPage, HistoryQuery, LogTime};
 use verdict_server::History;
@@ -99,7 +100,7 @@ impl SledHistory {
     /// Writes the queue and closes the database.
     pub(crate) async fn stop(&self) {
         self.shared.queue.close();
-        let Some(writer) = self.writer.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
+        let Some(writer) = self.writer.lock().take() else { return };
         if timeout(STOP_TIMEOUT, spawn_blocking(|| writer.join())).await.is_err() {
             tracing::warn!("stopped before the history of ended transactions was written; the latest may be missing");
         }
@@ -140,7 +141,7 @@ impl Shared {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -1,12 +1,8 @@
 //! A bounded queue of what to write. Adding to it never blocks.
 
-use std::{
-    mem,
-    sync::{Condvar, Mutex, MutexGuard, PoisonError},
-    thread,
-    time::Duration,
-};
+use std::{mem, thread, time::Duration};
 
+use parking_lot::{Condvar, Mutex};
 use verdict_client::{AuditRecord, EndedTransaction, LogTime};
 
 const MAX_BYTES: usize = 16 << 20;
@@ -57,7 +53,7 @@ impl Queue {
 
     /// Adds the transactions that a log entry has ended, and its actions. Transactions that do not fit become a gap.
     pub(super) fn record(&self, index: u64, at: LogTime, ended: Vec<EndedTransaction>, actions: Vec<AuditRecord>) {
-        let mut waiting = self.lock();
+        let mut waiting = self.waiting.lock();
         if waiting.closed {
             return;
         }
@@ -80,7 +76,7 @@ impl Queue {
 
     /// Continues after a snapshot that ends at `index`. Records a gap unless the log had reached it.
     pub(super) fn skip_to(&self, index: u64, at: LogTime, actions: Vec<AuditRecord>) {
-        let next = &mut self.lock().next;
+        let next = &mut self.waiting.lock().next;
         next.actions.extend(actions);
         let before = mem::replace(&mut next.progress, Progress { index, at });
         if before == Progress::default() {
@@ -94,14 +90,14 @@ impl Queue {
     pub(super) fn take(&self) -> Option<Batch> {
         let is_idle = |waiting: &mut Waiting| waiting.next.is_empty() && !waiting.closed;
         loop {
-            let waited = self.added.wait_timeout_while(self.lock(), PROGRESS_INTERVAL, is_idle);
-            let (waiting, _) = waited.unwrap_or_else(PoisonError::into_inner);
+            let mut waiting = self.waiting.lock();
+            self.added.wait_while_for(&mut waiting, is_idle, PROGRESS_INTERVAL);
             let closed = waiting.closed;
             drop(waiting);
             if !closed {
                 thread::sleep(BATCH_DELAY);
             }
-            let mut waiting = self.lock();
+            let mut waiting = self.waiting.lock();
             if waiting.next.progress != waiting.taken {
                 let progress = waiting.next.progress;
                 (waiting.taken, waiting.bytes) = (progress, 0);
@@ -115,13 +111,9 @@ impl Queue {
 
     /// Rejects further records. Returns whether the queue was closed already.
     pub(super) fn close(&self) -> bool {
-        let was_closed = mem::replace(&mut self.lock().closed, true);
+        let was_closed = mem::replace(&mut self.waiting.lock().closed, true);
         self.added.notify_one();
         was_closed
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,12 +1,8 @@
 //! The last minutes of a node, for the curves of the console.
 
-use std::{
-    collections::VecDeque,
-    mem,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, mem, time::Duration};
 
+use parking_lot::Mutex;
 use verdict_server::NodeStats;
 
 pub(crate) const SAMPLE_EVERY: Duration = Duration::from_secs(5);
@@ -45,16 +41,12 @@ struct State {
 }
 
 impl Samples {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn record_ended(&self) {
-        self.lock().ended += 1;
+        self.0.lock().ended += 1;
     }
 
     pub(super) fn record_commit(&self, time: Duration) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let at = state.commit_count % MAX_COMMITS;
         state.commit_count += 1;
         match state.commits.get_mut(at) {
@@ -64,7 +56,7 @@ impl Samples {
     }
 
     pub(super) fn take(&self, stats: &NodeStats) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let mut commits = mem::take(&mut state.commits);
         state.commit_count = 0;
         commits.sort_unstable();
@@ -78,7 +70,7 @@ impl Samples {
     }
 
     pub(super) fn all(&self) -> Vec<Sample> {
-        self.lock().samples.iter().copied().collect()
+        self.0.lock().samples.iter().copied().collect()
     }
 }
 

@@ -27,7 +27,7 @@ use crate::admin::{
     views::{
         audit::{AuditView, audit_view},
         cluster::{self, StatusView},
-        event::EventsView,
+        event::{EventView, EventsView},
         history::{self, PageView},
         limits::{self, LimitsView},
         resource::{ResourceView, resource_view},
@@ -53,7 +53,7 @@ type Reply<T> = Result<T, Problem>;
 pub(super) fn router() -> Router<Site> {
     let routes = routes();
     let document = openapi::document(&routes);
-    route::router(routes, document).route("/v1/watch", get(watch::watch))
+    route::router(routes, document)
 }
 
 fn routes() -> Vec<Route> {
@@ -70,6 +70,11 @@ fn routes() -> Vec<Route> {
         Route::post("/v1/transactions/{xid}/forget", "Remove a settled transaction that was kept.", forget),
         Route::post("/v1/transactions/{xid}/retry", "Call the participants that it waits for now.", retry),
         Route::post("/v1/transactions/{xid}/inquire", "Ask what to do with a branch that is prepared.", inquire),
+        Route::events::<input::Watch, EventView>(
+            "/v1/watch",
+            "Follow the transitions of transactions.",
+            get(watch::watch),
+        ),
         Route::get("/v1/history", "List ended transactions, latest first.", history),
         Route::get("/v1/cluster", "Show the nodes, the leader and the number of transactions.", cluster),
         Route::get("/v1/limits", "Show the limits of the cluster, and how much of each is in use.", limits),

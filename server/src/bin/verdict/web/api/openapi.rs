@@ -59,6 +59,12 @@ fn operation(route: &Route, input: Schema, output: &Schema, problem: &Schema) ->
             "default": reply("Failed.", "application/problem+json", problem),
         },
     });
+    if route.is_stream {
+        let description = "Continue after the event with this id. It overrides `after`.";
+        parameters.push(parameter("header", "Last-Event-ID", description, &text));
+        let description = "Server-sent events with this JSON as data. An event named `problem` has a Problem instead.";
+        operation["responses"]["200"] = reply(description, "text/event-stream", output);
+    }
     if route.method == "get" {
         let properties = input.get("properties").and_then(Value::as_object).into_iter().flatten();
         parameters.extend(properties.map(|(name, schema)| {

@@ -51,6 +51,8 @@ pub(super) struct Route {
     pub(super) output: fn(&mut SchemaGenerator) -> Schema,
     /// Whether it uses an idempotency key.
     pub(super) has_key: bool,
+    /// Whether the reply is a stream of server-sent events, each with an output.
+    pub(super) is_stream: bool,
     handler: MethodRouter<Site>,
 }
 
@@ -70,7 +72,7 @@ impl Route {
             answer(&site, &uri, &headers, input, run).await
         };
         let (input, output, handler) = (I::json_schema, schema_of::<O> as _, get(handler));
-        Self { method: "get", path, summary, input, output, has_key: false, handler }
+        Self { method: "get", path, summary, input, output, has_key: false, is_stream: false, handler }
     }
 
     /// Changes something. The input is the body, which may be empty if nothing in it is required.
@@ -87,7 +89,17 @@ impl Route {
             answer(&site, &uri, &headers, input.map_err(|error| Problem::invalid(error.to_string())), run).await
         };
         let (input, output, handler) = (schema_of::<I> as _, schema_of::<O> as _, post(handler));
-        Self { method: "post", path, summary, input, output, has_key: false, handler }
+        Self { method: "post", path, summary, input, output, has_key: false, is_stream: false, handler }
+    }
+
+    /// Sends server-sent events. The input is in the query.
+    pub(super) fn events<I: JsonSchema, O: JsonSchema>(
+        path: &'static str,
+        summary: &'static str,
+        handler: MethodRouter<Site>,
+    ) -> Self {
+        let (input, output) = (I::json_schema, schema_of::<O> as _);
+        Self { method: "get", path, summary, input, output, has_key: false, is_stream: true, handler }
     }
 
     pub(super) fn with_key(self) -> Self {
