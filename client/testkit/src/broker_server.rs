@@ -1,8 +1,9 @@
 //! [`BrokerServer`]: a message broker that a test can kill and restart.
 
 use std::{
+    env,
     fs::File,
-    path::Path,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
@@ -40,7 +41,7 @@ impl BrokerServer {
     async fn start_with(broker: Broker, arguments: Vec<String>) -> Self {
         let port_mapper = (broker == Broker::RabbitMq).then(|| {
             let port = free_port();
-            let mut command = Command::new("epmd");
+            let mut command = Command::new(find_program("epmd"));
             command.args(["-address", "127.0.0.1", "-port", &port.to_string()]);
             (command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap(), port)
         });
@@ -87,7 +88,7 @@ impl BrokerServer {
         let port = self.port.to_string();
         match self.broker {
             Broker::Nats => {
-                let mut command = Command::new("nats-server");
+                let mut command = Command::new(find_program("nats-server"));
                 command.args(["--addr", "127.0.0.1", "--port", &port, "--jetstream", "--store_dir"]).arg(folder);
                 command
             }
@@ -111,13 +112,20 @@ impl BrokerServer {
                 command
             }
             Broker::Redis => {
-                let mut command = Command::new("redis-server");
+                let mut command = Command::new(find_program("redis-server"));
                 command.args(["--bind", "127.0.0.1", "--port", &port, "--dir"]).arg(folder);
                 command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", ""]);
                 command
             }
         }
     }
+}
+
+/// Searches PATH, then the folder of daemons, which the PATH of many users lacks.
+fn find_program(name: &str) -> PathBuf {
+    let path = env::var_os("PATH").unwrap_or_default();
+    let mut programs = env::split_paths(&path).chain(["/usr/sbin".into()]).map(|folder| folder.join(name));
+    programs.find(|program| program.is_file()).unwrap_or_else(|| panic!("{name} is neither in PATH nor in /usr/sbin"))
 }
 
 /// Three NATS servers that replicate streams: `node-0`, `node-1` and `node-2`.

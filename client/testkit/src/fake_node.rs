@@ -140,7 +140,7 @@ impl Drop for Node {
 
 /// An address where nothing listens.
 pub fn dead() -> SocketAddr {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    SocketAddr::from(([127, 0, 0, 1], crate::ports::free_port()))
 }
 
 /// A seed with which a client of this many nodes tries the first one first.

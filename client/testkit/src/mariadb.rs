@@ -2,8 +2,8 @@
 
 use std::{
     fs::{self, File},
-    path::{Path, PathBuf},
-    process::{self, Child, Command, Stdio},
+    path::PathBuf,
+    process::{Child, Command, Stdio},
     time::Duration,
 };
 
@@ -43,7 +43,7 @@ impl MariaDb {
         let settings = SMALL.iter().chain(settings).map(ToString::to_string).collect();
         let (port, files) = (free_port(), folder.path().join("server"));
         let server = DatabaseServer::new(Dbms::Mariadb, files, port, Access::Open, settings).unwrap();
-        init(&server).await;
+        server.init_from_template().await;
         let mut server = Self { port, server, folder, process: None };
         server.restart().await;
         let mut root = server.root("").await;
@@ -145,29 +145,4 @@ impl Drop for MariaDb {
     fn drop(&mut self) {
         self.kill();
     }
-}
-
-/// Creates the server's files. The data folder is created only once, next to the test program, and copied from there.
-async fn init(server: &DatabaseServer) {
-    let program = std::env::current_exe().unwrap();
-    let template = program.with_file_name("mariadb-data");
-    if template.exists() {
-        server.create_folder().unwrap();
-        copy(&template, &server.data_folder());
-        return;
-    }
-    server.init().await.unwrap();
-    let copied = program.with_file_name(format!("mariadb-data-{}-{}", process::id(), server.port));
-    copy(&server.data_folder(), &copied);
-    // Another test may have created it already.
-    if let Err(error) = fs::rename(&copied, &template) {
-        assert!(template.exists(), "{error}");
-        fs::remove_dir_all(copied).unwrap();
-    }
-}
-
-/// Copies a folder. Its files keep their owner.
-fn copy(from: &Path, to: &Path) {
-    let status = Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap();
-    assert!(status.success(), "cannot copy {} to {}", from.display(), to.display());
 }

@@ -1,45 +1,72 @@
 //! Free ports on loopback.
+//!
+//! A port is unbound until its server starts, and while it restarts. So that no other process chooses it meanwhile, a process
+//! reserves whole blocks of TCP ports: it binds the UDP port with the block's first number until it exits.
 
 use std::{
-    collections::BTreeSet,
-    net::TcpListener,
+    collections::VecDeque,
+    net::{Ipv4Addr, TcpListener, UdpSocket},
     ops::Range,
     process,
-    sync::atomic::{AtomicU64, Ordering},
 };
+
+use parking_lot::Mutex;
 
 /// Below the ports that systems use for outgoing connections: one of those could take the port of a process that
 /// restarts.
 pub const PORTS: Range<u64> = 10_000..32_000;
 
-/// Finds free ports. Holds each one until all are found. Where it starts depends on `seed`.
+/// Ports in a block.
+const BLOCK: u16 = 16;
+
+/// Finds free ports, and reserves them until this process exits. Where it starts depends on `seed`.
 #[must_use]
 pub fn free_ports(count: usize, seed: u64) -> Option<Vec<u16>> {
-    let mut held = Vec::new();
-    let mut tried = BTreeSet::new();
-    let width = PORTS.end - PORTS.start;
-    for step in 0..width {
-        // The stride and the width have no common divisor, so this visits every port.
-        let port = PORTS.start + (seed.wrapping_add(step.wrapping_mul(7_919))) % width;
-        let Ok(port) = u16::try_from(port) else { continue };
-        if tried.insert(port)
-            && let Ok(listener) = TcpListener::bind(("127.0.0.1", port))
-        {
-            held.push((port, listener));
-        }
-        if held.len() == count {
-            return Some(held.into_iter().map(|(port, _)| port).collect());
+    static RESERVED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+    let blocks = (PORTS.end - PORTS.start) / u64::from(BLOCK);
+    let (mut ports, mut reserved) = (Vec::new(), Vec::new());
+    for block in (seed % blocks..blocks).chain(0..seed % blocks) {
+        let first = u16::try_from(PORTS.start + block * u64::from(BLOCK)).ok()?;
+        let Ok(socket) = UdpSocket::bind((Ipv4Addr::LOCALHOST, first)) else { continue };
+        reserved.push(socket);
+        ports.extend((first..first + BLOCK).filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok()));
+        if ports.len() >= count {
+            RESERVED.lock().append(&mut reserved);
+            ports.truncate(count);
+            return Some(ports);
         }
     }
     None
 }
 
-/// Finds a free port that this process has not got before.
+/// Finds a free port that no running process has got from this module before.
 #[must_use]
 pub fn free_port() -> u16 {
-    static NEXT: AtomicU64 = AtomicU64::new(0);
-    // Test processes that run at the same time start at different ports.
-    let first = u64::from(process::id()).wrapping_mul(7_919);
-    let ports = free_ports(1, first.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)));
-    ports.expect("a port is free")[0]
+    static UNUSED: Mutex<VecDeque<u16>> = Mutex::new(VecDeque::new());
+    let mut unused = UNUSED.lock();
+    if unused.is_empty() {
+        unused.extend(free_ports(BLOCK.into(), process::id().into()).into_iter().flatten());
+    }
+    unused.pop_front().expect("a port is free")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{env, process::Command};
+
+    use super::*;
+
+    #[test]
+    fn another_process_with_the_same_seed_gets_other_ports() {
+        const TAKEN: &str = "TAKEN_PORTS";
+        let ports = free_ports(20, 7).unwrap();
+        assert_eq!(ports.len(), 20);
+        if let Ok(taken) = env::var(TAKEN) {
+            assert!(ports.iter().all(|port| !taken.contains(&port.to_string())), "{ports:?}, {taken}");
+            return;
+        }
+        let mut other = Command::new(env::current_exe().unwrap());
+        let other = other.arg("another_process_with_the_same_seed").env(TAKEN, format!("{ports:?}")).output().unwrap();
+        assert!(String::from_utf8_lossy(&other.stdout).contains("ok. 1 passed"), "{other:?}");
+    }
 }

@@ -30,17 +30,33 @@ pub struct PostgresServer {
 
 impl PostgresServer {
     /// Starts a server with additional settings, for example `max_prepared_transactions=20`.
+    /// All these servers are copies of one, and have the same system identifier.
     pub async fn start(settings: &[&str]) -> Self {
+        let server = Self::new(settings);
+        server.server.init_from_template().await;
+        server.start_first().await
+    }
+
+    /// As [`Self::start`], with a system identifier that no other server has.
+    pub async fn start_unrelated(settings: &[&str]) -> Self {
+        let server = Self::new(settings);
+        server.server.init().await.unwrap();
+        server.start_first().await
+    }
+
+    fn new(settings: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let settings = ["max_connections=60"].iter().chain(settings).map(ToString::to_string).collect();
         let (port, files) = (free_port(), folder.path().join("server"));
         let server = DatabaseServer::new(Dbms::Postgres, files, port, Access::Open, settings).unwrap();
-        server.init().await.unwrap();
-        let mut server = Self { port, server, folder, process: None };
-        server.start_again().await;
-        let superuser = server.superuser("postgres").await;
+        Self { port, server, folder, process: None }
+    }
+
+    async fn start_first(mut self) -> Self {
+        self.start_again().await;
+        let superuser = self.superuser("postgres").await;
         superuser.batch_execute(&format!("CREATE ROLE {APP} LOGIN")).await.unwrap();
-        server
+        self
     }
 
     /// Kills the server and its backends, as `kill -9` does.

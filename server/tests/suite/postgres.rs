@@ -200,7 +200,7 @@ async fn a_prepared_branch_without_a_commit_is_presumed_aborted_and_another_clus
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_database_that_is_down_delays_no_other_and_its_branches_are_settled_when_it_is_back() {
     let bank_server = PostgresServer::start(PREPARES).await;
-    let shop_server = PostgresServer::start(PREPARES).await;
+    let shop_server = PostgresServer::start_unrelated(PREPARES).await;
     bank_server.database("bank").await;
     shop_server.database("shop").await;
     let mut cluster = start_cluster(&[("bank", &bank_server), ("shop", &shop_server)], "").await;

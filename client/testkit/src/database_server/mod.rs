@@ -8,6 +8,7 @@ mod install;
 mod mariadb;
 mod postgres;
 mod run_as;
+mod template;
 
 use std::{fmt, io, path::PathBuf, process::ExitStatus, str::FromStr, time::Duration};
 
