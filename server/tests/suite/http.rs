@@ -268,7 +268,7 @@ fn body_for(path: &str) -> Value {
         "resolve" => json!({"outcome": "ABORTED", "reason": "test"}),
         "inquire" => json!({"branch": 1}),
         "forget" => json!({"reason": "test"}),
-        "backlog" => json!({"resource": "seats", "last": 1, "ended": "DONE", "reason": "test"}),
+        "backlog" => json!({"resource": "wallet", "last": u64::MAX, "ended": "DONE", "force": true, "reason": "test"}),
         other => panic!("{other}: add a body"),
     }
 }
@@ -302,7 +302,9 @@ async fn with_tls_each_visitor_has_the_rights_of_its_token() {
     let as_reader =
         |request: &str, body: &str| http(&address, request, &[("Authorization", &format!("Bearer {reader}"))], body);
     let by = Instant::now() + MAX_WAIT;
-    while as_reader("GET /v1/cluster", "").status != 200 {
+    let bearer = format!("Bearer {operator}");
+    // The token of the operator is the later one.
+    while http(&address, "GET /v1/cluster", &[("Authorization", &bearer)], "").status != 200 {
         assert!(Instant::now() < by, "the node has not applied the settings");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -313,20 +315,26 @@ async fn with_tls_each_visitor_has_the_rights_of_its_token() {
     let admin = shop.connect(shop.load(&shop.path("admin")));
     let booking = admin.begin(Duration::from_secs(60)).await.unwrap();
     let xid = booking.xid().to_string();
+    // A branch to settle: its participant does not run.
+    let (mut waiting, vote) = (admin.transaction(), Some(Voted::PREPARED));
+    waiting.add_branch(Branch { number: 1, resource: name("wallet"), payload: "".into(), vote }).unwrap();
+    assert_eq!(waiting.commit().await.unwrap().outcome, Outcome::Committed);
     let api = as_reader("GET /openapi.json", "").ok();
     let mut refused = 0;
     for (path, operations) in api["paths"].as_object().unwrap() {
         if operations.get("post").is_some() {
             let request = format!("POST {}", path.replace("{xid}", &xid));
             let reply = as_reader(&request, &body_for(path).to_string());
-            // With nothing to settle there is nothing to refuse.
-            let is_empty = path == "/v1/backlog" && reply.json()["settled"] == 0;
-            assert!(reply.status == 403 || is_empty, "{request}: {reply:?}");
+            assert_eq!(reply.status, 403, "{request}: {reply:?}");
             refused += 1;
         }
     }
     assert!(refused >= 8, "{refused}");
     assert_eq!(admin.get(booking.xid()).await.unwrap().state, State::Active);
+    assert_eq!(as_reader("GET /v1/backlog?resource=wallet", "").ok()["decided"], json!({"COMMITTED": 1}));
+    let body = body_for("/v1/backlog").to_string();
+    let settled = http(&address, "POST /v1/backlog", &[("Authorization", &bearer)], &body).ok();
+    assert_eq!(settled["settled"], 1, "an operator may send the same request: {settled}");
 
     // In the browser: a cookie that scripts cannot read.
     let login = |token: &str| http(&address, "POST /login", &[FORM], &format!("token={token}"));

@@ -16,6 +16,8 @@ mod history;
 mod http;
 mod invalid_requests;
 mod killed_application;
+mod lagging_node;
+mod large_backlog;
 mod last_resource;
 mod late_messages;
 mod leader_killed;

@@ -43,7 +43,9 @@ mod rabbitmq {
             outbox.add(Event::new("trip.booked", "trip 7", "").version(version));
         }
         let mut versions = Vec::new();
-        while versions.last() != Some(&200) {
+        let by = std::time::Instant::now() + Duration::from_secs(120);
+        while !versions.contains(&200) {
+            assert!(std::time::Instant::now() < by, "the last event has not arrived, only {versions:?}");
             for message in broker.take("short").await {
                 let version = message.event.version.unwrap();
                 if !versions.contains(&version) {

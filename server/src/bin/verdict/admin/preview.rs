@@ -10,8 +10,8 @@ use futures_util::{StreamExt as _, stream};
 use schemars::JsonSchema;
 use serde::Serialize;
 use verdict_client::{
-    BranchNumber, BranchStatus, CallError, ListQuery, OperatorNote, Outcome, Resolution, ResourceName, Settlement,
-    State, TransactionStatus, Verdict, Vote, Xid,
+    BranchNumber, BranchStatus, CallError, ListQuery, OperatorNote, Outcome, RefusalCode, Resolution, ResourceName,
+    Settlement, State, TransactionStatus, Verdict, Vote, Xid,
 };
 
 /// Transactions in one request of a list.
@@ -187,7 +187,7 @@ pub(crate) async fn settle_all(
         let (note, resolution) = (note.clone(), Resolution::Settle { number, settlement });
         async move { cluster.resolve(xid, resolution, note, force).await }
     };
-    Ok(run_all(branches.into_iter().map(settle)).await)
+    run_all(branches.into_iter().map(settle)).await
 }
 
 /// Removes the settled transactions that are kept because a branch ended against the decision, up to that at the index `last`.
@@ -198,20 +198,27 @@ pub(crate) async fn forget_all(cluster: &Verdict, last: u64, note: &OperatorNote
         let note = note.clone();
         async move { cluster.forget(status.xid, note, false).await }
     };
-    Ok(run_all(kept.map(forget)).await)
+    run_all(kept.map(forget)).await
 }
 
-/// Makes calls side by side, and counts their results.
-async fn run_all<T>(calls: impl Iterator<Item: Future<Output = Result<T, CallError>>>) -> SettledAllView {
+/// Makes calls side by side, and counts their results. Fails if the caller may make none of them.
+async fn run_all<T>(
+    calls: impl Iterator<Item: Future<Output = Result<T, CallError>>>,
+) -> Result<SettledAllView, CallError> {
     let mut results = pin!(stream::iter(calls).buffer_unordered(PARALLEL));
     let mut view = SettledAllView { settled: 0, failed: BTreeMap::new() };
+    let (mut last_error, mut is_all_forbidden) = (None, true);
     while let Some(result) = results.next().await {
+        is_all_forbidden &= result.as_ref().is_err_and(|error| error.code() == Some(RefusalCode::Forbidden));
         match result {
             Ok(_) => view.settled += 1,
-            Err(error) => *view.failed.entry(error.to_string()).or_default() += 1,
+            Err(error) => {
+                *view.failed.entry(error.to_string()).or_default() += 1;
+                last_error = Some(error);
+            }
         }
     }
-    view
+    last_error.filter(|_| is_all_forbidden).map_or(Ok(view), Err)
 }
 
 /// The index of the outcome in the log.

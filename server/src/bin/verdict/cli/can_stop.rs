@@ -84,7 +84,6 @@ mod tests {
         StatusView { serving: true, nodes: (1..).zip(states).map(node).collect(), ..StatusView::default() }
     }
 
-    /// p08
     #[test]
     fn a_node_is_needed_while_another_one_is_down_or_behind() {
         assert_eq!(why_needed(&status(&["up", "up", "up"]), 2), None);

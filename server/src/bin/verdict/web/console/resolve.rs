@@ -237,13 +237,13 @@ pub(super) async fn retry(page: Page, Path(xid): Path<String>) -> Result<Redirec
 }
 
 /// Settles everything that waits for a participant which is lost for ever.
-pub(super) async fn settle_all_form(page: &Page, resource: &ResourceName) -> Result<Markup, Failure> {
+pub(super) async fn settle_all_form(page: &Page, resource: &ResourceName, is_open: bool) -> Result<Markup, Failure> {
     let backlog = admin::preview::backlog(&page.visitor.cluster, resource).await?;
     let decided: u64 = backlog.decided.values().sum();
     let Some(last) = backlog.last.filter(|_| decided > 0) else { return Ok(html! {}) };
     let counts = backlog.decided.iter().map(|(outcome, count)| format!("{} {outcome}", number(*count)));
     Ok(html! {
-        details {
+        details id="lost" open[is_open] {
             summary { "The database of " (resource.as_str()) " is lost for ever" }
             p {
                 "One decision for " (counts.collect::<Vec<_>>().join(" and ")) " transactions. Each is recorded with your reason."

@@ -55,8 +55,18 @@ pub(super) async fn in_doubt(page: Page) -> Html {
     Ok(show_page("In doubt", &page, &body))
 }
 
+/// The form for a lost database fetches all transactions that wait. With more branches than this, it is shown on request only.
+const MAX_COUNTED: u64 = 1_000;
+
+#[derive(Debug, Deserialize)]
+pub(super) struct WaitingQuery {
+    /// Whether the visitor has asked for the form for a lost database.
+    #[serde(default)]
+    lost: bool,
+}
+
 /// The transactions that wait for one resource.
-pub(super) async fn waiting(page: Page, Path(name): Path<String>) -> Html {
+pub(super) async fn waiting(page: Page, Path(name): Path<String>, Query(asked): Query<WaitingQuery>) -> Html {
     let resource = parse_resource(name)?;
     let query = ListQuery { waits_for: Some(resource.clone()), ..ListQuery::default() };
     let list = ListView::from(page.visitor.cluster.list(query).await?);
@@ -66,7 +76,12 @@ pub(super) async fn waiting(page: Page, Path(name): Path<String>) -> Html {
         @if let Some(error) = state.and_then(|state| state.error.as_ref()) { p.notice.warn { (error) } }
         (table(&list, &format!("/transactions?waits_for={resource}&")))
         @if page.summary.may_operate() && !list.transactions.is_empty() {
-            (super::resolve::settle_all_form(&page, &resource).await?)
+            @if asked.lost || state.is_some_and(|state| state.unsettled <= MAX_COUNTED) {
+                (super::resolve::settle_all_form(&page, &resource, asked.lost).await?)
+            } @else {
+                @let name = resource.as_str();
+                p { a href={ "/in-doubt/" (name) "?lost=true#lost" } { "The database of " (name) " is lost for ever" } }
+            }
         }
     };
     Ok(show_page("In doubt", &page, &body))
