@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use thiserror::Error;
-use verdict_client::{
-    CallError, Connector, Options, OptionsError, Verdict,
-    tls::{Tls, TlsError},
-};
+use verdict_client::{CallError, Connector, Options, OptionsError, Verdict, tls::TlsError};
 use verdict_protocol::IdError;
 use verdict_server::address::{is_loopback, parse_address};
 

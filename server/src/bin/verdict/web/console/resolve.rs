@@ -3,7 +3,7 @@
 use axum::{
     extract::Path,
     http::Uri,
-    response::{Redirect, Response},
+    response::{IntoResponse, Redirect, Response},
 };
 use maud::{Markup, html};
 use serde::Deserialize;
