@@ -27,22 +27,10 @@ mod participants;
 pub mod settings;
 mod tasks;
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use verdict_client::wire::millis;
 
 pub use api::{ConnectionOwner, NodeStats, Services};
 pub use cluster::MAX_MESSAGE_BYTES;
 pub use environment::{Databases, Environment, GrpcTransport, History, Participants, Transport};
 pub use node::{Node, StartError};
 pub use options::{DatabaseOptions, LogOptions, Options, OptionsError, ParticipantAddress, WatchOptions};
-
-/// Locks a mutex, also if a thread panicked while it held the lock.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}

@@ -11,9 +11,9 @@ use verdict_raft_log::{Replica, Status, TransferError};
 use crate::{
     Options, OptionsError, Services,
     api::{ApiContext, RefusedNodes, TenantCalls},
-    cluster::{self, GrpcPeers, PeerClocks},
+    cluster::{GrpcPeers, PeerClocks},
     environment::Environment,
-    group::{EventBuffer, Group, LedgerStateMachine, init, leadership, log_time, propose},
+    group::{EventBuffer, Group, LedgerStateMachine, init, leadership, log_time, lost_nodes, propose},
     participants::{Agents, Directory, Dispatcher, Streams},
     tasks::Tasks,
 };
@@ -96,7 +96,7 @@ impl Node {
         tasks.spawn(leadership::confirm(streams.clone(), replica.clone()));
         tasks.spawn(leadership::hand_over_if_isolated(Arc::clone(&group), Arc::clone(&peers), replica.clone()));
         tasks.spawn(log_time::follow_clocks(Arc::clone(&group), node_count));
-        tasks.spawn(cluster::log_lost_nodes(Arc::clone(&group), Arc::clone(&clocks), options.node, node_ids));
+        tasks.spawn(lost_nodes::log_lost_nodes(Arc::clone(&group), Arc::clone(&clocks), options.node, node_ids));
         tasks.spawn(init::init_cluster(Arc::clone(&group), node_count, cluster, secret, settings.clone()));
         tasks.spawn(init::compare_settings(Arc::clone(&group), replica.clone(), settings, limits));
         tasks.spawn(propose::run(Arc::clone(&group), replica.clone()));

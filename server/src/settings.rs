@@ -140,7 +140,7 @@ pub fn to_toml(settings: &Settings) -> String {
             sessions: quota(Limit::Sessions),
         }
     };
-    let token = |token: &Token| TokenTable { role: token.role, sha256: to_hex(&token.sha256) };
+    let token = |token: &Token| TokenTable { role: token.role, sha256: hex::encode(token.sha256) };
     let document = Document {
         blocked: Some(settings.blocked.clone()),
         limits: Limit::ALL.map(|limit| (limit.name().to_owned(), rules.limit(limit))).into(),
@@ -291,25 +291,9 @@ impl TokenTable {
         if self.role == Role::Node {
             return Err("a node needs a certificate".to_owned());
         }
-        let sha256 = from_hex(&self.sha256).ok_or("sha256: write 64 hexadecimal digits")?;
+        let sha256 = hex::FromHex::from_hex(&self.sha256).ok().ok_or("sha256: write 64 hexadecimal digits")?;
         Ok(Token { role: self.role, sha256 })
     }
-}
-
-fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn from_hex(text: &str) -> Option<[u8; 32]> {
-    let mut bytes = [0; 32];
-    let digits: Vec<u32> = text.chars().map(|digit| digit.to_digit(16)).collect::<Option<_>>()?;
-    if digits.len() != 2 * bytes.len() {
-        return None;
-    }
-    for (byte, pair) in bytes.iter_mut().zip(digits.chunks(2)) {
-        *byte = u8::try_from(pair[0] * 16 + pair[1]).ok()?;
-    }
-    Some(bytes)
 }
 
 /// Units of time with their length in milliseconds, the longest first.

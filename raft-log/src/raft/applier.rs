@@ -5,12 +5,12 @@
 //! `StateMachine::restore` and the replacement of the manifest.
 
 use std::io;
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use openraft_rt::watch::WatchSender;
+use parking_lot::Mutex;
 
 use super::snapshot_storage::{SnapshotData, SnapshotStorage};
 use super::state_machine::StateMachine;
@@ -61,7 +61,7 @@ impl<M: StateMachine> Applier<M> {
     }
 
     fn machine(&mut self) -> &mut M {
-        self.machine.get_mut().unwrap_or_else(PoisonError::into_inner)
+        self.machine.get_mut()
     }
 
     fn current_snapshot(&self) -> Option<RaftSnapshot<M>> {
@@ -146,7 +146,7 @@ impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for Builder<M> {
     type SnapshotData = SnapshotData<M>;
 
     async fn build_snapshot(&mut self) -> Result<RaftSnapshot<M>, io::Error> {
-        let snapshot = self.snapshot.get_mut().unwrap_or_else(PoisonError::into_inner).take();
+        let snapshot = self.snapshot.get_mut().take();
         if let Some(snapshot) = snapshot {
             let sections = runtime::spawn_blocking(move || M::encode(snapshot)).await?;
             self.snapshots.write(self.meta.clone(), sections).await?;

@@ -10,9 +10,10 @@
 //! A `Hello` changes nothing at the receiver, so late and repeated ones are harmless.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 
 use super::log_storage::LogStorage;
 use super::options::Options;
@@ -38,7 +39,7 @@ struct PeerLog {
 impl PeerLogs {
     /// The highest entry counts, so a late or repeated message changes nothing, nor does one of a former leader.
     pub(crate) fn record(&self, peer: NodeId, up_to: LogId) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let known = all.entry(peer).or_insert(PeerLog { up_to, logged: false });
         *known = PeerLog { up_to: up_to.max(known.up_to), logged: false };
     }
@@ -46,7 +47,7 @@ impl PeerLogs {
     /// How far the peer's log is known to have been durable. Logs a warning if the log now ends before that, with
     /// `last`.
     fn acknowledged_by(&self, peer: NodeId, last: Option<LogId>) -> Option<LogId> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let known = all.get_mut(&peer)?;
         if last < Some(known.up_to) && !std::mem::replace(&mut known.logged, true) {
             tracing::warn!(

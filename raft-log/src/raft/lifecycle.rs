@@ -7,7 +7,7 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -55,16 +55,16 @@ pub(crate) struct Lifecycle<M: StateMachine> {
 /// Refuses votes to candidates with a log shorter than the longest one known. Holds the end of that log if it is longer
 /// than this node's.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct VoteGuard(Arc<std::sync::Mutex<Option<LogId>>>);
+pub(crate) struct VoteGuard(Arc<parking_lot::Mutex<Option<LogId>>>);
 
 impl VoteGuard {
     pub(crate) fn set(&self, entry: Option<LogId>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = entry;
+        *self.0.lock() = entry;
     }
 
     /// Refuses a candidate whose log ends before that entry.
     pub(crate) fn check(&self, candidate: Option<LogId>) -> Result<(), MessageError> {
-        match *self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+        match *self.0.lock() {
             Some(entry) if candidate < Some(entry) => {
                 Err(MessageError::NotNow("another running node has a longer log than the candidate".to_owned()))
             }

@@ -8,10 +8,11 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::entry_codec;
 use super::types::{Entry, LogId, TypeConfig, Vote};
@@ -63,7 +64,7 @@ impl LogStorage {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(crate) fn vote(&self) -> Option<Vote> {
@@ -263,7 +264,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         let state = Arc::clone(&self.state);
         let on_flushed = move |done: io::Result<()>| {
             if done.is_ok() {
-                let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut state = state.lock();
                 state.flushed = last.or(state.flushed);
             }
             flushed.io_completed(done);

@@ -3,9 +3,10 @@
 //! Guarantee: all file access runs on blocking threads, and an older snapshot never replaces a newer one.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::state_machine::{Section, StateMachine};
 use super::types::SnapshotMeta;
@@ -44,10 +45,6 @@ struct State {
     incoming: Vec<StoredSection>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl SnapshotStorage {
     /// Wraps an opened store.
     ///
@@ -70,26 +67,26 @@ impl SnapshotStorage {
         work: impl FnOnce(&mut SnapshotStore) -> Result<T, StorageError> + Send + 'static,
     ) -> io::Result<T> {
         let store = Arc::clone(&self.store);
-        Ok(runtime::spawn_blocking(move || work(lock(&store).as_mut().ok_or(StorageError::Closed)?)).await??)
+        Ok(runtime::spawn_blocking(move || work(store.lock().as_mut().ok_or(StorageError::Closed)?)).await??)
     }
 
     /// Closes the store once pending operations are done.
     pub(crate) async fn close(&self) {
         let store = Arc::clone(&self.store);
         // This fails only when the runtime shuts down, and the process with it.
-        runtime::spawn_blocking(move || drop(lock(&store).take())).await.ok();
+        runtime::spawn_blocking(move || drop(store.lock().take())).await.ok();
     }
 
     /// The metadata and sections of the current snapshot.
     pub(crate) fn current(&self) -> Option<CurrentSnapshot> {
-        lock(&self.state).current.clone()
+        self.state.lock().current.clone()
     }
 
     /// Returns the ids of the sections that are not stored here. All of `sections` are protected from removal until the
     /// next call.
     pub(crate) async fn missing(&self, sections: &[SectionInfo]) -> io::Result<Vec<String>> {
         let sections = stored_sections(sections)?;
-        lock(&self.state).incoming.clone_from(&sections);
+        self.state.lock().incoming.clone_from(&sections);
         let missing =
             self.with_store(move |store| Ok(store.missing(&Manifest { meta: Bytes::new(), sections }))).await?;
         Ok(missing.into_iter().map(|section| section.id.as_str().to_owned()).collect())
@@ -123,7 +120,7 @@ impl SnapshotStorage {
                 read => read.map(|_whole| None),
             });
             if let Some(damage) = read.await? {
-                lock(&self.state).current = None;
+                self.state.lock().current = None;
                 return Ok(Some(damage));
             }
         }
@@ -161,13 +158,13 @@ impl SnapshotStorage {
             // Checked under the store's lock, so that no other call replaces the snapshot between the check and the
             // commit.
             let newer =
-                lock(&state).current.as_ref().is_some_and(|(current, _)| current.last_log_id > meta.last_log_id);
+                state.lock().current.as_ref().is_some_and(|(current, _)| current.last_log_id > meta.last_log_id);
             if newer {
                 return Ok(());
             }
             store.commit(manifest)?;
             let keep = {
-                let mut state = lock(&state);
+                let mut state = state.lock();
                 state.current = Some((meta, sections));
                 state.incoming.clone()
             };

@@ -4,11 +4,12 @@
 //! uses this one too, so that both run the same code.
 
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::task::{Poll, Waker};
 
 use openraft_rt::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 /// Selects this channel for openraft.
 #[derive(Debug)]
@@ -33,14 +34,14 @@ struct Waiters {
 
 impl<T> Shared<T> {
     fn wake_all(&self) {
-        let wakers = std::mem::take(&mut self.waiting.lock().unwrap_or_else(PoisonError::into_inner).wakers);
+        let wakers = std::mem::take(&mut self.waiting.lock().wakers);
         for (_, waker) in wakers {
             waker.wake();
         }
     }
 
     fn read(&self) -> RwLockReadGuard<'_, T> {
-        self.value.read().unwrap_or_else(PoisonError::into_inner)
+        self.value.read()
     }
 }
 
@@ -73,7 +74,7 @@ impl<T> Clone for OrderedSender<T> {
 impl<T> Drop for OrderedSender<T> {
     fn drop(&mut self) {
         if self.0.senders.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner).closed = true;
+            self.0.waiting.lock().closed = true;
             self.0.wake_all();
         }
     }
@@ -101,7 +102,7 @@ struct Wait<'a, T> {
 impl<T> Drop for Wait<'_, T> {
     fn drop(&mut self) {
         if let Some(ticket) = self.ticket {
-            let mut waiting = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut waiting = self.shared.waiting.lock();
             waiting.wakers.retain(|(other, _)| *other != ticket);
         }
     }
@@ -134,7 +135,7 @@ impl<T: Send + Sync> WatchSender<OrderedWatch, T> for OrderedSender<T> {
         F: FnOnce(&mut T) -> bool,
     {
         {
-            let mut value = self.0.value.write().unwrap_or_else(PoisonError::into_inner);
+            let mut value = self.0.value.write();
             if !modify(&mut value) {
                 return false;
             }
@@ -162,7 +163,7 @@ impl<T: Send + Sync> WatchReceiver<OrderedWatch, T> for OrderedReceiver<T> {
         let mut wait = Wait { shared: &self.shared, ticket: None };
         let seen = &mut self.seen;
         poll_fn(|cx| {
-            let mut waiting = wait.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut waiting = wait.shared.waiting.lock();
             // Checked under the lock that a change takes before it wakes, so that no change is missed between this
             // check and the wait.
             let version = wait.shared.version.load(Ordering::Acquire);

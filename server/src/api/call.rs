@@ -1,7 +1,8 @@
 //! A call at the leader: what its caller may see and use.
 
-use std::{collections::BTreeMap, ops::Deref, sync::Mutex, time::Duration};
+use std::{collections::BTreeMap, ops::Deref, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use verdict_proto::v1;
 use verdict_protocol::{
@@ -10,7 +11,6 @@ use verdict_protocol::{
 };
 
 use super::{access, context::ApiContext, error::ApiError, wire};
-use crate::lock;
 
 /// Entries of a list in one reply, unless the call sets a limit.
 const DEFAULT_PAGE: u32 = 100;
@@ -78,7 +78,7 @@ impl Deref for Call<'_> {
 impl Drop for Call<'_> {
     fn drop(&mut self) {
         let Some(tenant) = self.tenant.as_ref().filter(|_| self.is_counted) else { return };
-        let mut calls = lock(&self.api.tenant_calls);
+        let mut calls = self.api.tenant_calls.lock();
         if let Some(usage) = calls.get_mut(tenant) {
             usage.in_progress -= 1;
         }
@@ -95,7 +95,7 @@ impl<'a> Call<'a> {
         if let Some(name) = call.tenant.as_ref().filter(|_| adds_work.contains(&method))
             && let Some(tenant) = settings.tenants.get(name)
         {
-            let mut calls = lock(&api.tenant_calls);
+            let mut calls = api.tenant_calls.lock();
             // Those of removed tenants are not needed any more.
             calls.retain(|known, usage| usage.in_progress > 0 || settings.tenants.contains_key(known));
             let unused = || TenantUse { in_progress: 0, second: Instant::now(), in_second: 0 };

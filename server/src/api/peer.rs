@@ -1,13 +1,10 @@
 //! The service for the other nodes: messages of the replicated log, and forwarded calls.
 
-use std::{
-    collections::BTreeMap,
-    pin::Pin,
-    sync::{Arc, Mutex},
-};
+use std::{collections::BTreeMap, pin::Pin, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
+use parking_lot::Mutex;
 use prost::Message as _;
 use tonic::{Request, Response, Status, Streaming};
 use verdict_client::{Caller, Role};
@@ -27,7 +24,7 @@ use super::{
     context::ApiContext,
     routing::LeaderCall,
 };
-use crate::{cluster::REACHED, lock};
+use crate::cluster::REACHED;
 
 /// Frames of one stream that are processed at a time.
 const MAX_CONCURRENT_FRAMES: usize = 64;
@@ -42,7 +39,7 @@ impl RefusedNodes {
 
     /// Logs a refusal, unless it was logged before.
     fn log(&self, node: u64, why: &str) {
-        let mut known = lock(&self.0);
+        let mut known = self.0.lock();
         if known.len() >= Self::MAX {
             known.clear();
         }

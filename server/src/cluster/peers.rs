@@ -16,7 +16,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -24,6 +24,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, oneshot},
     time::timeout,
@@ -34,7 +35,7 @@ use verdict_proto::peer::v1::{ForwardReply, Frame, Message, frame::Body, peer_cl
 use verdict_raft_log::{LinkError, MessageKind, NodeId, PeerLink};
 
 use super::PeerClocks;
-use crate::{lock, tasks::Tasks};
+use crate::tasks::Tasks;
 
 /// Frames that wait to be sent to one peer: more than the log has in flight to it.
 const MAX_QUEUED_FRAMES: usize = 256;
@@ -176,7 +177,7 @@ impl Connection {
         let stream = self.open_stream(tasks);
         let id = self.last_id.fetch_add(1, Ordering::Relaxed);
         let (sender, reply) = oneshot::channel();
-        match &mut *lock(&stream.waiting) {
+        match &mut *stream.waiting.lock() {
             Some(waiting) => waiting.insert(id, sender),
             None => return Err(stream_broken()),
         };
@@ -189,7 +190,7 @@ impl Connection {
 
     /// Returns the open stream, or opens one.
     fn open_stream(self: &Arc<Self>, tasks: &Tasks) -> Stream {
-        let mut open = lock(&self.stream);
+        let mut open = self.stream.lock();
         if let Some(stream) = open.as_ref() {
             return stream.clone();
         }
@@ -202,8 +203,8 @@ impl Connection {
                 Ok(replies) => connection.read_replies(replies.into_inner(), &opened).await,
                 Err(status) => link_error(&status),
             };
-            *lock(&connection.stream) = None;
-            let waiting = lock(&opened.waiting).take();
+            *connection.stream.lock() = None;
+            let waiting = opened.waiting.lock().take();
             for sender in waiting.into_iter().flat_map(BTreeMap::into_values) {
                 drop(sender.send(Err(error.clone())));
             }
@@ -237,7 +238,7 @@ impl Connection {
 
 impl Stream {
     fn remove_waiting(&self, id: u64) -> Option<oneshot::Sender<Result<Bytes, LinkError>>> {
-        lock(&self.waiting).as_mut()?.remove(&id)
+        self.waiting.lock().as_mut()?.remove(&id)
     }
 }
 

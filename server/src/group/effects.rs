@@ -1,10 +1,8 @@
 //! Gives events to the coordinator and performs the effects that it returns.
 
-use std::{
-    sync::{Arc, MutexGuard},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::MutexGuard;
 use tracing::{error, warn};
 use verdict_participant::{OnePhase, Prepare, Settle};
 use verdict_protocol::{Anomaly, Effect, Event, StepContext};

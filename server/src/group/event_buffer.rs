@@ -8,16 +8,12 @@
 //! Applying an entry never waits for a watcher, and needs no more memory for one, however slow it is. After a restart
 //! the buffer is filled with the entries that the log applies again. Transitions from before a snapshot are not in it.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard},
-};
+use std::{collections::VecDeque, sync::Arc};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, futures::Notified};
 use verdict_protocol::{LogTime, Transition};
 use verdict_raft_log::Position;
-
-use crate::lock;
 
 const MAX_BYTES: usize = 16 << 20;
 /// Limits of one read, in entries and bytes. They limit a watcher's memory, and how long it can delay applying entries.
@@ -129,7 +125,7 @@ impl EventBuffer {
     }
 
     fn lock(&self) -> MutexGuard<'_, Ring> {
-        lock(&self.ring)
+        self.ring.lock()
     }
 }
 

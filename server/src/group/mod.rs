@@ -19,14 +19,13 @@ mod event_buffer;
 pub(crate) mod init;
 pub(crate) mod leadership;
 pub(crate) mod log_time;
+pub(crate) mod lost_nodes;
 pub(crate) mod propose;
 mod request;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Notify, oneshot},
     time::Instant,
@@ -36,7 +35,7 @@ use verdict_protocol::{BranchId, CallToken, Coordinator, Ledger, LogClock, LogTi
 use verdict_raft_log::NodeId;
 
 use self::propose::Proposal;
-use crate::{cluster::PeerClocks, lock, participants::Dispatcher};
+use crate::{cluster::PeerClocks, participants::Dispatcher};
 
 pub(crate) use self::{
     apply::LedgerStateMachine,
@@ -130,7 +129,7 @@ impl Group {
     }
 
     fn lock(&self) -> MutexGuard<'_, GroupState> {
-        lock(&self.state)
+        self.state.lock()
     }
 }
 

@@ -10,12 +10,9 @@
 //! others. When it is back, the sweep finds all branches that missed their outcome. A transaction that is unknown is
 //! presumed aborted by the same rules as for any branch that asks.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error, warn};
@@ -30,7 +27,7 @@ use verdict_raft_log::Replica;
 use crate::{
     environment::{Databases, Participants},
     group::Group,
-    lock, millis,
+    millis,
     options::{DatabaseOptions, Options, ParticipantAddress},
     tasks::Tasks,
 };
@@ -112,17 +109,17 @@ pub(crate) struct SweepResult {
 
 impl SweepResults {
     pub(crate) fn get(&self, resource: &ResourceName) -> Option<SweepResult> {
-        lock(&self.0).get(resource).cloned()
+        self.0.lock().get(resource).cloned()
     }
 
     fn record(&self, resource: &ResourceName, sweep: &Sweep, presumes: bool) {
         let (error, held) = (sweep.error().map(str::to_owned), sweep.held());
         let result = SweepResult { error, presumes, count: held.len(), prepared: held.take(MAX_LISTED).collect() };
-        lock(&self.0).insert(resource.clone(), result);
+        self.0.lock().insert(resource.clone(), result);
     }
 
     fn remove(&self, resource: &ResourceName) {
-        lock(&self.0).remove(resource);
+        self.0.lock().remove(resource);
     }
 }
 
@@ -241,6 +238,6 @@ impl Inquirer for LocalInquirer {
 
     /// Returns between half of the pause and all of it.
     fn jitter(&self, pause: Duration) -> Duration {
-        pause.mul_f64(lock(&self.random).random_range(0.5..=1.0))
+        pause.mul_f64(self.random.lock().random_range(0.5..=1.0))
     }
 }

@@ -1,19 +1,15 @@
 //! Whether a participant replies. A lost and a regained participant is logged once.
 
 use std::{
-    sync::{
-        Mutex,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::{info, warn};
 use verdict_client::{NotAnswered, with_causes};
 use verdict_protocol::ResourceName;
-
-use crate::lock;
 
 /// A participant counts as lost when a call fails and none was answered for this long.
 const LOST_AFTER: Duration = Duration::from_secs(2);
@@ -72,22 +68,22 @@ impl Contact {
     }
 
     pub(super) fn is_lost(&self) -> bool {
-        lock(&self.state).lost.is_some()
+        self.state.lock().lost.is_some()
     }
 
     /// Whether the participant replies, or the error with which it was lost. None before the first reply or loss.
     pub(super) fn status(&self) -> Option<Result<(), String>> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.lost.clone().map(Err).or(state.replied_at.map(|_| Ok(())))
     }
 
     pub(super) fn has_replied_lately(&self) -> bool {
-        let replied_at = lock(&self.state).replied_at;
+        let replied_at = self.state.lock().replied_at;
         replied_at.is_some_and(|at| at.elapsed() <= LOST_AFTER)
     }
 
     fn record_reply(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.replied_at = Some(Instant::now());
         let was_lost = state.lost.take().is_some();
         drop(state);
@@ -97,7 +93,7 @@ impl Contact {
     }
 
     fn record_failure(&self, error: &str) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let is_silent = state.replied_at.is_none_or(|at| at.elapsed() > LOST_AFTER);
         let is_newly_lost = is_silent && state.lost.replace(error.to_owned()).is_none();
         drop(state);

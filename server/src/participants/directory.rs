@@ -1,10 +1,8 @@
 //! The participants in the cluster's settings, each with its connection.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, PoisonError, RwLock},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
+use parking_lot::RwLock;
 use verdict_participant::ResourceManager;
 use verdict_protocol::ResourceName;
 
@@ -47,7 +45,7 @@ impl Directory {
     pub(crate) fn update(&self, resources: &BTreeMap<ResourceName, String>) {
         let by_stream = resources.iter().filter(|(_, address)| *address == STREAM).map(|(name, _)| name.clone());
         self.streams.declare(by_stream.collect());
-        let mut participants = self.participants.write().unwrap_or_else(PoisonError::into_inner);
+        let mut participants = self.participants.write();
         participants.retain(|name, participant| resources.get(name) == Some(&participant.address));
         for (name, address) in resources {
             participants.entry(name.clone()).or_insert_with(|| {
@@ -72,11 +70,11 @@ impl Directory {
     }
 
     pub(super) fn get(&self, resource: &ResourceName) -> Option<Arc<Participant>> {
-        self.participants.read().unwrap_or_else(PoisonError::into_inner).get(resource).cloned()
+        self.participants.read().get(resource).cloned()
     }
 
     pub(super) fn all(&self) -> Vec<(ResourceName, Arc<Participant>)> {
-        let participants = self.participants.read().unwrap_or_else(PoisonError::into_inner);
+        let participants = self.participants.read();
         participants.iter().map(|(name, participant)| (name.clone(), Arc::clone(participant))).collect()
     }
 }

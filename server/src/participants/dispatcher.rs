@@ -11,10 +11,7 @@ use tokio::time::timeout;
 use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Voted};
 use verdict_protocol::{Conclusion, Event, Outcome, Recorded, ResourceName, Settlement};
 
-use super::{
-    contacts::Contact,
-    directory::{Directory, Participant},
-};
+use super::directory::{Directory, Participant};
 use crate::{group::Group, tasks::Tasks};
 
 /// The time for one attempt. After it the coordinator decides when to try again. Prepare may have more time.
@@ -68,22 +65,17 @@ impl Dispatcher {
 
     /// Asks a branch to prepare.
     pub(crate) fn prepare(&self, group: Arc<Group>, request: Prepare) {
-        let participant = self.participant(&request.resource);
-        self.tasks.spawn(async move {
-            let (branch, vote_timeout) = (request.branch, request.vote_timeout);
-            let (manager, participant) = match participant {
-                Ok(found) => found,
-                Err(error) => return group.handle(Event::PrepareFailed { branch, error }),
-            };
-            // A third of the time that is left: if a reply gets lost, there is time to ask again. The time limit of a saga
-            // does not tell how long one of its steps may take.
-            let longest = if request.step.is_some() { CALL_TIMEOUT } else { CALL_TIMEOUT.max(vote_timeout / 3) };
-            let call_timeout = vote_timeout.min(longest);
-            let send = || {
-                let (manager, request) = (Arc::clone(&manager), request.clone());
+        let (branch, vote_timeout) = (request.branch, request.vote_timeout);
+        // A third of the time that is left: if a reply gets lost, there is time to ask again. The time limit of a saga
+        // does not tell how long one of its steps may take.
+        let longest = if request.step.is_some() { CALL_TIMEOUT } else { CALL_TIMEOUT.max(vote_timeout / 3) };
+        let reply =
+            send_until_reply(self.participant(&request.resource), "vote", vote_timeout.min(longest), move |manager| {
+                let request = request.clone();
                 async move { manager.prepare(request).await }.boxed()
-            };
-            group.handle(match send_until_reply(&participant.contact, "vote", call_timeout, send).await {
+            });
+        self.tasks.spawn(async move {
+            group.handle(match reply.await {
                 Ok(Voted { vote, reason, output }) => Event::Voted { branch, vote, reason, output },
                 Err(error) => Event::PrepareFailed { branch, error },
             });
@@ -92,18 +84,9 @@ impl Dispatcher {
 
     /// Asks the last resource to commit, which decides the transaction.
     pub(crate) fn commit_one_phase(&self, group: Arc<Group>, request: OnePhase) {
-        let participant = self.participant(&request.resource);
+        let (branch, reply) = (request.branch, self.call_one_phase("decision", request));
         self.tasks.spawn(async move {
-            let branch = request.branch;
-            let (manager, participant) = match participant {
-                Ok(found) => found,
-                Err(error) => return group.handle(Event::PrepareFailed { branch, error }),
-            };
-            let send = || {
-                let (manager, request) = (Arc::clone(&manager), request.clone());
-                async move { manager.commit_one_phase(request).await }.boxed()
-            };
-            group.handle(match send_until_reply(&participant.contact, "decision", CALL_TIMEOUT, send).await {
+            group.handle(match reply.await {
                 Ok(conclusion) => Event::Concluded { branch, conclusion },
                 Err(error) => Event::PrepareFailed { branch, error },
             });
@@ -112,20 +95,10 @@ impl Dispatcher {
 
     /// Runs a retriable step of a committed saga, or tells the participant of a step that it was settled by hand.
     pub(crate) fn settle_step(&self, group: Arc<Group>, request: OnePhase) {
-        let participant = self.participant(&request.resource);
+        let is_by_hand = request.step.as_ref().is_some_and(|step| step.by_hand);
+        let (branch, reply) = (request.branch, self.call_one_phase("reply", request));
         self.tasks.spawn(async move {
-            let branch = request.branch;
-            let (manager, participant) = match participant {
-                Ok(found) => found,
-                Err(error) => return group.handle(Event::OutcomeNotDelivered { branch, error }),
-            };
-            let send = || {
-                let (manager, request) = (Arc::clone(&manager), request.clone());
-                async move { manager.commit_one_phase(request).await }.boxed()
-            };
-            let is_by_hand = request.step.as_ref().is_some_and(|step| step.by_hand);
-            let reply = send_until_reply(&participant.contact, "reply", CALL_TIMEOUT, send).await;
-            group.handle(match (reply, is_by_hand) {
+            group.handle(match (reply.await, is_by_hand) {
                 (Ok(Conclusion::Committed(_)), false) | (Ok(Conclusion::Fenced(_)), true) => {
                     Event::Acknowledged { branch, settlement: Settlement::Done }
                 }
@@ -145,15 +118,10 @@ impl Dispatcher {
 
     /// Sends a branch its outcome: commit or rollback.
     pub(crate) fn settle(&self, group: Arc<Group>, request: Settle, outcome: Recorded<Outcome>) {
-        let participant = self.participant(&request.resource);
-        self.tasks.spawn(async move {
-            let branch = request.branch;
-            let (manager, participant) = match participant {
-                Ok(found) => found,
-                Err(error) => return group.handle(Event::OutcomeNotDelivered { branch, error }),
-            };
-            let send = || {
-                let (manager, request) = (Arc::clone(&manager), request.clone());
+        let branch = request.branch;
+        let reply =
+            send_until_reply(self.participant(&request.resource), "acknowledgement", CALL_TIMEOUT, move |manager| {
+                let request = request.clone();
                 async move {
                     match outcome.value() {
                         Outcome::Committed => manager.commit(request).await,
@@ -161,20 +129,31 @@ impl Dispatcher {
                     }
                 }
                 .boxed()
-            };
-            group.handle(match send_until_reply(&participant.contact, "acknowledgement", CALL_TIMEOUT, send).await {
+            });
+        self.tasks.spawn(async move {
+            group.handle(match reply.await {
                 Ok(settled) => Event::Acknowledged { branch, settlement: settled.settlement },
                 Err(error) => Event::OutcomeNotDelivered { branch, error },
             });
         });
     }
 
+    fn call_one_phase(
+        &self,
+        expected: &'static str,
+        request: OnePhase,
+    ) -> impl Future<Output = Result<Conclusion, String>> + use<> {
+        send_until_reply(self.participant(&request.resource), expected, CALL_TIMEOUT, move |manager| {
+            let request = request.clone();
+            async move { manager.commit_one_phase(request).await }.boxed()
+        })
+    }
+
     /// Returns the participant, or why it cannot be called.
-    fn participant(&self, resource: &ResourceName) -> Result<(Arc<dyn ResourceManager>, Arc<Participant>), String> {
-        let participant = self.directory.get(resource).ok_or_else(|| {
+    fn participant(&self, resource: &ResourceName) -> Result<Arc<Participant>, String> {
+        self.directory.get(resource).ok_or_else(|| {
             format!("resource {resource} is not in the settings of the cluster: add it with `verdict resource add`")
-        })?;
-        Ok((participant.manager.clone()?, participant))
+        })
     }
 }
 
@@ -182,11 +161,14 @@ impl Dispatcher {
 /// not sent again, because more messages would make it slower. The first reply counts; an error counts only if no other
 /// message is under way. `expected` names the reply in the error.
 async fn send_until_reply<T>(
-    contact: &Contact,
+    participant: Result<Arc<Participant>, String>,
     expected: &str,
     max_wait: Duration,
-    mut send: impl FnMut() -> BoxFuture<'static, Result<T, NotAnswered>>,
+    send: impl Fn(Arc<dyn ResourceManager>) -> BoxFuture<'static, Result<T, NotAnswered>>,
 ) -> Result<T, String> {
+    let participant = participant?;
+    let (manager, contact) = (participant.manager.clone()?, &participant.contact);
+    let send = || send(Arc::clone(&manager));
     let mut under_way = FuturesUnordered::new();
     under_way.push(send());
     let until_reply = async {

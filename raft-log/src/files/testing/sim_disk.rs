@@ -9,8 +9,9 @@
 //! is there, and a random selection of the unsynced sectors, lengths and names.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng, RngExt};
 
 use super::sim_state::{DiskEvent, DiskStats, State};
@@ -28,7 +29,7 @@ impl SimDisk {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Mounts the disk for a new process. Earlier mounts return errors from now on, as if their process had been

@@ -1,9 +1,10 @@
 //! The handle of the log writer.
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::spawn::{Spawn, spawn};
@@ -46,15 +47,15 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) fn tail(&self) -> MutexGuard<'_, Tail> {
-        self.tail.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tail.lock()
     }
 
     pub(super) fn failure(&self) -> Option<StorageError> {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.failure.lock().clone()
     }
 
     pub(super) fn fail(&self, error: &StorageError) {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| error.clone());
+        self.failure.lock().get_or_insert_with(|| error.clone());
     }
 
     pub(super) fn release(&self, room: u32) {

@@ -42,7 +42,7 @@ impl Token {
     /// Makes a token with a random secret. Returns what the cluster keeps, and the text for its owner.
     #[must_use]
     pub fn issue(role: Role, name: &str, secret: [u8; 32]) -> (Self, String) {
-        let secret: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
+        let secret = hex::encode(secret);
         let text = format!("vdt_{name}_{secret}");
         (Self { role, sha256: Sha256::digest(&text).into() }, text)
     }

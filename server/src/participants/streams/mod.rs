@@ -16,12 +16,9 @@
 mod participant;
 mod registry;
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use verdict_participant::ResourceManager;
@@ -29,7 +26,7 @@ use verdict_proto::v1::{Down, Hello, Up};
 use verdict_protocol::ResourceName;
 
 use self::{participant::StreamParticipant, registry::Registry};
-use crate::{lock, tasks::Tasks};
+use crate::tasks::Tasks;
 
 /// How often each side sends a frame, if only an empty one.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(1);
@@ -176,7 +173,7 @@ impl Streams {
     }
 
     fn lock(&self) -> MutexGuard<'_, Registry> {
-        lock(&self.registry)
+        self.registry.lock()
     }
 }
 
