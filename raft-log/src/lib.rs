@@ -24,3 +24,4 @@ pub use raft::options::Options;
 pub use raft::replica::{Applied, Replica};
 pub use raft::state_machine::{DecodeError, Section, StateMachine};
 pub use raft::status::{Member, NodeId, Position, Role, Status};
+pub use runtime::spawn_blocking;

@@ -33,4 +33,9 @@ pub use api::{ConnectionOwner, NodeStats, Services};
 pub use cluster::MAX_MESSAGE_BYTES;
 pub use environment::{Databases, Environment, GrpcTransport, History, Participants, Transport};
 pub use node::{Node, StartError};
-pub use options::{DatabaseOptions, LogOptions, Options, OptionsError, ParticipantAddress, WatchOptions};
+pub use options::{
+    Compatibility, DatabaseOptions, LogOptions, Options, OptionsError, ParticipantAddress, WatchOptions,
+};
+
+/// The release and the commit of this program.
+pub const PROGRAM: &str = concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("BUILT_FROM_COMMIT"), ")");

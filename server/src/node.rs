@@ -9,11 +9,11 @@ use verdict_protocol::{ClusterId, CoordinatorStats, Secret};
 use verdict_raft_log::{Replica, Status, TransferError};
 
 use crate::{
-    Options, OptionsError, Services,
+    Compatibility, Options, OptionsError, Services,
     api::{ApiContext, RefusedNodes, TenantCalls},
     cluster::{GrpcPeers, PeerClocks},
     environment::Environment,
-    group::{EventBuffer, Group, LedgerStateMachine, init, leadership, log_time, lost_nodes, propose},
+    group::{EventBuffer, Group, LedgerStateMachine, digests, init, leadership, log_time, lost_nodes, propose},
     participants::{Agents, Directory, Dispatcher, Streams},
     tasks::Tasks,
 };
@@ -50,6 +50,18 @@ impl Node {
     /// # Errors
     /// A [`StartError`] that names what is wrong and what to do.
     pub async fn start(options: Options, environment: Environment) -> Result<Self, StartError> {
+        Self::start_with(options, Compatibility::default(), environment).await
+    }
+
+    /// Starts a node that has to work together with the programs of earlier releases.
+    ///
+    /// # Errors
+    /// As [`Node::start`].
+    pub async fn start_with(
+        options: Options,
+        compatibility: Compatibility,
+        environment: Environment,
+    ) -> Result<Self, StartError> {
         options.check()?;
         let Environment { disk, log_driver, clock, seed, transport, databases, history } = environment;
         let mut random = StdRng::seed_from_u64(seed);
@@ -91,13 +103,16 @@ impl Node {
         let node_count = options.nodes.len();
         let node_ids = options.nodes.keys().copied().collect();
         let (settings, limits) = (options.initial_settings(), options.configured_limits.clone());
-        tasks.spawn(leadership::follow_raft(Arc::clone(&group), streams.clone(), replica.clone()));
+        tasks.spawn(leadership::follow_raft(Arc::clone(&group), streams.clone(), replica.clone(), settings.clone()));
         tasks.spawn(log_time::run_timer(Arc::clone(&group)));
         tasks.spawn(leadership::confirm(streams.clone(), replica.clone()));
         tasks.spawn(leadership::hand_over_if_isolated(Arc::clone(&group), Arc::clone(&peers), replica.clone()));
         tasks.spawn(log_time::follow_clocks(Arc::clone(&group), node_count));
         tasks.spawn(lost_nodes::log_lost_nodes(Arc::clone(&group), Arc::clone(&clocks), options.node, node_ids));
-        tasks.spawn(init::init_cluster(Arc::clone(&group), node_count, cluster, secret, settings.clone()));
+        tasks.spawn(digests::compare_ledgers(Arc::clone(&group.digests), Arc::clone(&peers)));
+        let (founders, highest) = (Arc::clone(&peers), compatibility.initial_version);
+        let version = move || founders.common_version().min(highest);
+        tasks.spawn(init::init_cluster(Arc::clone(&group), node_count, cluster, secret, settings.clone(), version));
         tasks.spawn(init::compare_settings(Arc::clone(&group), replica.clone(), settings, limits));
         tasks.spawn(propose::run(Arc::clone(&group), replica.clone()));
         let sweep_results = agents.start_sweeps(&group, &replica, &mut random, &tasks);
@@ -107,6 +122,7 @@ impl Node {
             tenant_calls: TenantCalls::default(),
             watchers: Arc::new(Semaphore::new(options.watch.watchers)),
             options,
+            compatibility,
             group,
             replica: replica.clone(),
             peers,

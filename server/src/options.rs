@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use thiserror::Error;
-use verdict_protocol::{Limit, ResourceName, Rules, Settings, Timeouts};
+use verdict_protocol::{ClusterVersion, Limit, ResourceName, Rules, Settings, Timeouts};
 use verdict_raft_log::NodeId;
 
 use crate::settings::{DATABASE, STREAM};
@@ -36,6 +36,22 @@ pub struct Options {
     pub configured_limits: Vec<Limit>,
     pub watch: WatchOptions,
     pub log: LogOptions,
+}
+
+/// How a node works together with the programs of earlier releases.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Compatibility {
+    /// The highest version of a cluster that this node initializes. The versions of the other founders may lower it.
+    pub initial_version: ClusterVersion,
+    /// Sends the details of errors as release 3d1344c did. Clients of release 487a5e0 cannot read them.
+    pub bare_error_details: bool,
+}
+
+impl Default for Compatibility {
+    fn default() -> Self {
+        Self { initial_version: ClusterVersion::HIGHEST, bare_error_details: false }
+    }
 }
 
 /// Options for watchers of transactions.

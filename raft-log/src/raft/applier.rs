@@ -85,7 +85,9 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for Applier<M> {
         while let Some((entry, responder)) = entries.try_next().await? {
             let response = match entry.payload {
                 Payload::Blank => Bytes::new(),
-                Payload::Normal(command) => self.machine().apply(position(&entry.log_id), command.0),
+                Payload::Normal(command) => {
+                    self.machine().try_apply(position(&entry.log_id), command.0).map_err(io::Error::other)?
+                }
                 Payload::Membership(members) => {
                     self.members = StoredMembers::new(Some(entry.log_id), members);
                     Bytes::new()

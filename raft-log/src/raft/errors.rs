@@ -99,3 +99,9 @@ pub enum MembersError {
     #[error("this replica has stopped: {reason}")]
     Stopped { reason: String },
 }
+
+/// Formats an error with its causes in one line.
+pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(error.source(), |error| error.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}

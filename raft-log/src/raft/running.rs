@@ -156,7 +156,7 @@ impl<M: StateMachine> Running<M> {
     }
 }
 
-/// Publishes the status until Raft ends.
+/// Publishes the status until Raft ends. The first reason for a stop stays.
 pub(crate) async fn publish_status<M: StateMachine>(
     raft: Raft<M>,
     mut progress: OrderedReceiver<Progress>,
@@ -167,7 +167,7 @@ pub(crate) async fn publish_status<M: StateMachine>(
     loop {
         let now = super::status::status_of(&metrics.borrow_and_update(), progress.borrow_and_update().applied);
         let over = now.stopped.is_some();
-        status.send_if_modified(|known| known.update(now));
+        status.send_if_modified(|known| known.stopped.is_none() && known.update(now));
         if over {
             return;
         }

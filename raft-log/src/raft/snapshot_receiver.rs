@@ -7,14 +7,16 @@
 
 use openraft::Raft;
 use openraft::storage::Snapshot;
-use openraft_rt::watch::WatchReceiver;
+use openraft_rt::watch::{WatchReceiver, WatchSender};
 
 use super::applier::{Applier, Progress};
+use super::errors::with_causes;
 use super::snapshot_storage::{SnapshotData, SnapshotStorage};
 use super::state_machine::StateMachine;
 use super::types::{TypeConfig, Vote};
 use super::wire::{ChunkReply, OfferReply, SectionChunk, SectionInfo, SnapshotOffer};
-use crate::runtime::watch::OrderedReceiver;
+use crate::runtime::watch::{OrderedReceiver, OrderedSender};
+use crate::{DecodeError, Status};
 
 /// Larger sections are refused, because a section is assembled in memory; the state machine holds it in memory anyway.
 const SECTION_LIMIT: u64 = 1 << 30;
@@ -23,6 +25,7 @@ pub(crate) struct SnapshotReceiver<M: StateMachine> {
     raft: Raft<TypeConfig, Applier<M>>,
     snapshots: SnapshotStorage,
     progress: OrderedReceiver<Progress>,
+    status: OrderedSender<Status>,
     /// Only one section is received at a time.
     transfer: tokio::sync::Mutex<Transfer>,
 }
@@ -51,8 +54,9 @@ impl<M: StateMachine> SnapshotReceiver<M> {
         raft: Raft<TypeConfig, Applier<M>>,
         snapshots: SnapshotStorage,
         progress: OrderedReceiver<Progress>,
+        status: OrderedSender<Status>,
     ) -> Self {
-        Self { raft, snapshots, progress, transfer: tokio::sync::Mutex::default() }
+        Self { raft, snapshots, progress, status, transfer: tokio::sync::Mutex::default() }
     }
 
     fn higher_vote(&self, than: Vote) -> Option<Vote> {
@@ -74,11 +78,23 @@ impl<M: StateMachine> SnapshotReceiver<M> {
             if !missing.is_empty() {
                 return Ok(OfferReply::Missing(missing));
             }
-            Some(self.snapshots.load::<M>(&offer.sections).await?)
+            match self.snapshots.load::<M>(&offer.sections).await {
+                Ok(decoded) => Some(decoded),
+                Err(error) => return Err(self.stop(&error.downcast::<DecodeError>()?).await),
+            }
         };
         let snapshot = Snapshot { meta: offer.meta, snapshot: SnapshotData { sections: offer.sections, decoded } };
         let installed = self.raft.install_full_snapshot(offer.vote, snapshot).await;
         installed.map(|reply| OfferReply::Done(reply.vote)).map_err(|e| ReceiveError::Stopped(e.to_string()))
+    }
+
+    /// Stops the replica. The sections have the right checksums, so another transfer would fail in the same way.
+    async fn stop(&self, error: &DecodeError) -> ReceiveError {
+        let reason = format!("it cannot read the snapshot that the leader sent: {}", with_causes(error));
+        self.status.send_if_modified(|status| status.set_stopped(reason.clone()));
+        // Fails only if Raft has ended already.
+        self.raft.shutdown().await.ok();
+        ReceiveError::Stopped(reason)
     }
 
     pub(crate) async fn handle_chunk(&self, chunk: SectionChunk) -> Result<ChunkReply, ReceiveError> {

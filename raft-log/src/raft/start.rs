@@ -10,6 +10,7 @@ use tokio::sync::{Mutex, Notify};
 
 use super::applier::{Applier, Progress};
 use super::compaction;
+use super::errors::with_causes;
 use super::hello::{self, PeerLogs};
 use super::join::{JoinOutcome, join_cluster, wait_until_caught_up};
 use super::lifecycle::{JoinReporter, Lifecycle, VoteGuard, first_status};
@@ -179,8 +180,8 @@ async fn start_raft<M: StateMachine>(
         .await
         .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
     // This task ends with Raft.
-    drop(tokio::spawn(publish_status::<M>(raft.clone(), progress.clone(), status_sender)));
-    let receiver = SnapshotReceiver::new(raft.clone(), snapshots.clone(), progress.clone());
+    drop(tokio::spawn(publish_status::<M>(raft.clone(), progress.clone(), status_sender.clone())));
+    let receiver = SnapshotReceiver::new(raft.clone(), snapshots.clone(), progress.clone(), status_sender);
     Ok(Running { receiver, options, raft, link, store, snapshots, progress, status })
 }
 
@@ -207,12 +208,6 @@ async fn elect_first_leader<M: StateMachine>(running: &Running<M>) {
     }
 }
 
-/// Formats an error with its causes in one line.
-fn with_causes(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |error| error.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
-}
-
 async fn open(options: &Options, disk: Arc<dyn Disk>) -> Result<OpenedFiles, StartError> {
     let log = LogOptions { id: options.log_id, segment_bytes: options.segment_bytes };
     let opened = runtime::spawn_blocking(move || {
@@ -227,8 +222,8 @@ async fn open(options: &Options, disk: Arc<dyn Disk>) -> Result<OpenedFiles, Sta
     opened.await.map_err(storage)?.map_err(|error| match error.root() {
         StorageError::Newer { .. } => StartError::Newer(error.to_string()),
         StorageError::Damage(damage) => StartError::Damaged(format!(
-            "the stored vote of node {} is lost ({damage}), so the node could vote twice in one term: remove its data \
-             directory and start it again while all other members run; it copies everything from them",
+            "the stored vote of node {} is lost ({damage}), so the node could vote twice in one term: move its data \
+             directory aside and start it again while all other members run; it copies everything from them",
             options.node
         )),
         _ => storage(error.into()),

@@ -22,6 +22,14 @@ pub trait StateMachine: Send + 'static {
     /// snapshot or of the initial state.
     fn apply(&mut self, at: Position, entry: Bytes) -> Bytes;
 
+    /// Like `apply`, for a state machine that may be unable to read an entry. The replica calls this method.
+    ///
+    /// # Errors
+    /// When the entry cannot be read. The replica then stops, because skipping it would make the replicas differ.
+    fn try_apply(&mut self, at: Position, entry: Bytes) -> Result<Bytes, DecodeError> {
+        Ok(self.apply(at, entry))
+    }
+
     /// Copies the state for a snapshot. No entry is applied meanwhile.
     fn snapshot(&mut self) -> Self::Snapshot;
 
@@ -36,7 +44,7 @@ pub trait StateMachine: Send + 'static {
     /// `apply`.
     ///
     /// # Errors
-    /// When the sections are damaged or have another format version. The snapshot is then refused, and the state stays.
+    /// When the sections are damaged or have another format version. The state stays, and the replica stops.
     fn decode(sections: Vec<(String, Bytes)>) -> Result<Self::Decoded, DecodeError>;
 
     /// Replaces the state, possibly with an identical one.
@@ -62,7 +70,7 @@ impl std::fmt::Debug for Section {
     }
 }
 
-/// Why a snapshot could not be decoded.
+/// Why a snapshot or an entry could not be decoded.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}")]
 pub struct DecodeError {

@@ -166,13 +166,13 @@ mod simulated {
 
 /// Runs blocking work on a thread for it.
 #[cfg(not(madsim))]
-pub(crate) async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> std::io::Result<T> {
+pub async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> std::io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other)
 }
 
 /// Runs blocking work; in simulation as a task, at once.
 #[cfg(madsim)]
-pub(crate) async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> std::io::Result<T> {
+pub async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> std::io::Result<T> {
     tokio::spawn(async move { work() }).await.map_err(std::io::Error::other)
 }
 

@@ -1,18 +1,13 @@
 //! The contents of the replicated log: entries of commands, and the answers that result from applying them.
-//!
-//! ```text
-//!   entry  = format version (1 byte) · postcard(at, commands)
-//!   answer = postcard(one Result per command)
-//! ```
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::{
-    BranchId, BranchNumber, ClusterId, Conclusion, Instance, Key, Limit, LogTime, OperatorNote, PlannedStep, Reason,
-    Resolution, ResourceName, SagaPlan, Secret, SessionName, SessionRef, Settings, Settlement, StepOutput, TenantName,
-    Vote, Xid,
+    BranchId, BranchNumber, ClusterId, ClusterVersion, Conclusion, Instance, Key, Limit, LogTime, OperatorNote,
+    PlannedStep, Reason, Resolution, ResourceName, SagaPlan, Secret, SessionName, SessionRef, Settings, Settlement,
+    StepOutput, TenantName, VersionedEntry, Vote, Xid, codec,
 };
 
 /// A change of the ledger. It takes effect when it is applied, and not before.
@@ -227,7 +222,7 @@ pub enum Refusal {
 /// An entry that cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DecodeError {
-    #[error("the entry has format version {found}, this program reads {known}: {}", advise(*found, *known))]
+    #[error("the entry has format version {found}, this program reads up to {known}: {}", codec::advise(*found))]
     Version { found: u8, known: u8 },
     #[error("the entry is empty")]
     Empty,
@@ -241,28 +236,15 @@ impl Entry {
 
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut bytes = vec![Self::VERSION];
-        bytes.extend(postcard::to_allocvec(self).expect("an entry has no unserializable value"));
-        bytes.into()
+        codec::encode(ClusterVersion::V4, self)
     }
 
+    /// Reads the time and the commands of an entry of any format. To apply it, use [`VersionedEntry::decode`].
+    ///
     /// # Errors
     /// A [`DecodeError`] if the entry has a newer format version or is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        match bytes.split_first() {
-            None => Err(DecodeError::Empty),
-            Some((&Self::VERSION, body)) => Ok(postcard::from_bytes(body)?),
-            Some((&found, _)) => Err(DecodeError::Version { found, known: Self::VERSION }),
-        }
-    }
-}
-
-/// What to do about data of another format version.
-pub(crate) fn advise(found: u8, known: u8) -> &'static str {
-    if found > known {
-        "run a newer program"
-    } else {
-        "end all transactions with the program that wrote it, then start the cluster with empty data folders"
+        VersionedEntry::decode(bytes).map(|versioned| versioned.entry)
     }
 }
 

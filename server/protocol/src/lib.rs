@@ -12,13 +12,16 @@
 //! Nothing here awaits, reads a clock, draws a random number or does I/O, and there are no floating-point numbers and
 //! no hash maps. Two ledgers that applied the same entries are equal to the byte.
 
+mod codec;
 mod command;
 mod coordinator;
 mod ledger;
 mod log_clock;
 mod saga;
 mod secret;
+mod version;
 
+pub use codec::VersionedEntry;
 pub use command::{
     Answer, ClientVote, Command, DecodeError, Entry, ListedBranch, NewBranch, Refusal, SettledItem, decode_answers,
     encode_answers,
@@ -33,6 +36,7 @@ pub use coordinator::{
 pub use ledger::{
     Applied, Branch, Change, Instruction, Ledger, Limit, OpenTransaction, Phase, Recorded, Rules, Settings, Status,
     Step, Tenant, Timeouts, Token, Transition,
+    digest::Digester,
     snapshot::{DecodedSnapshot, LedgerSnapshot, SectionBody, SnapshotError},
 };
 pub use log_clock::LogClock;
@@ -43,3 +47,4 @@ pub use verdict_types::{
     Instance, Key, LogTime, OperatorNote, Outcome, Reason, ReasonCode, Resolution, ResourceName, RetryPolicy, Role,
     SessionName, SessionRef, Settlement, State, StepContext, StepKind, StepOutput, StepResult, TenantName, Vote, Xid,
 };
+pub use version::ClusterVersion;

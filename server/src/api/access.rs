@@ -22,14 +22,14 @@ fn is_allowed(role: Role, method: &str) -> bool {
         "Transactions/List" | "Transactions/Watch" => &[Client, Reader, Operator, Admin],
         "Branches/Vote" | "Branches/ReportSettled" => &[Client, Participant, Admin],
         "Branches/Inquire" | "Branches/Attach" => &[Participant, Admin],
-        "Operator/ClusterStatus" => &[Client, Participant, Reader, Operator, Admin],
+        "Operator/ClusterStatus" | "Cluster/GetVersion" => &[Client, Participant, Reader, Operator, Admin],
         "Operator/ListHistory"
         | "Operator/ListResources"
         | "Operator/GetLimits"
         | "Operator/GetSettings"
         | "Operator/ListAudit" => &[Reader, Operator, Admin],
         "Operator/Resolve" | "Operator/Forget" | "Operator/Retry" | "Operator/TransferLeader" => &[Operator, Admin],
-        "Operator/ChangeSettings" => &[Admin],
+        "Operator/ChangeSettings" | "Cluster/Upgrade" => &[Admin],
         _ => &[],
     };
     allowed.contains(&role)
@@ -187,6 +187,7 @@ mod tests {
             "ClusterStatus",
             "ListHistory",
             "ListResources",
+            "GetVersion",
             "GetLimits",
             "GetSettings",
             "ListAudit",

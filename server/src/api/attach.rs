@@ -117,7 +117,7 @@ impl ApiContext {
                     api.no_leader().into_status(other_leader)
                 }
             };
-            drop(timeout(END_TIMEOUT, down.send(Err(status))).await);
+            drop(timeout(END_TIMEOUT, down.send(Err(api.for_client(status)))).await);
         });
         Ok(ReceiverStream::new(frames))
     }

@@ -8,7 +8,7 @@ use verdict_raft_log::{NodeId, Replica};
 
 use super::{call::TenantCalls, error::ApiError, peer::RefusedNodes};
 use crate::{
-    History, Options,
+    Compatibility, History, Options,
     cluster::{GrpcPeers, PeerClocks},
     group::{EventBuffer, Group},
     participants::{Streams, SweepResults},
@@ -21,6 +21,7 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(crate) struct ApiContext {
     pub(crate) options: Options,
+    pub(crate) compatibility: Compatibility,
     pub(crate) group: Arc<Group>,
     pub(crate) replica: Replica,
     pub(crate) peers: Arc<GrpcPeers>,
@@ -86,6 +87,10 @@ impl ApiContext {
         }
         match self.group.leader() {
             Some(leader) if !self.has_contact(leader) => Some(self.describe_lost_contact(leader)),
+            _ if self.group.needs_conversion() => Some(
+                "the data of cluster version 1 is not converted yet: a majority of the nodes must run this program"
+                    .to_owned(),
+            ),
             _ if !self.group.is_initialized() => Some("the cluster is not formed yet".to_owned()),
             Some(_) => None,
             None if self.group.leaderless_for().is_some_and(|span| span <= CONTACT_TIMEOUT) => None,

@@ -44,6 +44,9 @@ pub(crate) enum ApiError {
     Stopped { reason: String },
     #[error("{0}")]
     NotTransferred(String),
+    /// The program of a node is too old for the call, or may be.
+    #[error("{0}")]
+    NeedsUpgrade(String),
     #[error("this node has no history to search: {reason}")]
     NoHistory { reason: String },
     /// A stream names a resource that is not configured for streams.
@@ -96,6 +99,7 @@ impl ApiError {
             | Self::Stopped { .. }
             | Self::NoHistory { .. }
             | Self::NotTransferred(_)
+            | Self::NeedsUpgrade(_)
             | Self::NoSuchResource(_)
             | Self::NoHello
             | Self::NotAllowed { .. }
@@ -121,7 +125,7 @@ impl ApiError {
                 (Code::ResourceExhausted, Detail::Overloaded, OVERLOAD_MS)
             }
             Self::Stopped { .. } | Self::NoHistory { .. } => (Code::Unavailable, Detail::Storage, ELECTION_MS),
-            Self::NotTransferred(_) => (Code::FailedPrecondition, Detail::Invalid, 0),
+            Self::NotTransferred(_) | Self::NeedsUpgrade(_) => (Code::FailedPrecondition, Detail::Invalid, 0),
             Self::NoSuchResource(_) => (Code::NotFound, Detail::UnknownResource, 0),
             Self::NoHello => (Code::Unavailable, Detail::Interrupted, 0),
             Self::NotAllowed { .. } => (Code::PermissionDenied, Detail::Forbidden, 0),

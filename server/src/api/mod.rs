@@ -19,6 +19,7 @@ mod sessions;
 mod settings;
 mod stats;
 mod transactions;
+mod versions;
 mod watch;
 mod wire;
 
@@ -27,8 +28,8 @@ use std::sync::Arc;
 use verdict_proto::{
     peer::v1::peer_server::Peer,
     v1::{
-        branches_server::Branches, operator_server::Operator, sessions_server::Sessions,
-        transactions_server::Transactions,
+        NodeVersion, branches_server::Branches, cluster_server::Cluster, operator_server::Operator,
+        sessions_server::Sessions, transactions_server::Transactions,
     },
 };
 use verdict_protocol::{CoordinatorStats, Settings};
@@ -43,8 +44,8 @@ pub(crate) use self::{call::TenantCalls, context::ApiContext, peer::RefusedNodes
 /// use verdict_proto::{
 ///     peer::v1::peer_server::PeerServer,
 ///     v1::{
-///         branches_server::BranchesServer, operator_server::OperatorServer, sessions_server::SessionsServer,
-///         transactions_server::TransactionsServer,
+///         branches_server::BranchesServer, cluster_server::ClusterServer, operator_server::OperatorServer,
+///         sessions_server::SessionsServer, transactions_server::TransactionsServer,
 ///     },
 /// };
 ///
@@ -54,6 +55,7 @@ pub(crate) use self::{call::TenantCalls, context::ApiContext, peer::RefusedNodes
 ///     .add_service(SessionsServer::new(services.sessions()))
 ///     .add_service(BranchesServer::new(services.branches()))
 ///     .add_service(OperatorServer::new(services.operator()))
+///     .add_service(ClusterServer::new(services.cluster()))
 ///     .add_service(PeerServer::new(services.peer()).max_decoding_message_size(verdict_server::MAX_MESSAGE_BYTES))
 ///     .serve(address)
 ///     .await
@@ -105,6 +107,18 @@ impl Services {
     #[must_use]
     pub fn operator(&self) -> impl Operator + use<> {
         operator::Service(Arc::clone(&self.0))
+    }
+
+    /// For admins: versions and upgrades.
+    #[must_use]
+    pub fn cluster(&self) -> impl Cluster + use<> {
+        versions::Service(Arc::clone(&self.0))
+    }
+
+    /// The versions of this node, and the digests of its ledger.
+    #[must_use]
+    pub fn version(&self) -> NodeVersion {
+        self.0.node_version()
     }
 
     /// For the other nodes. Messages have up to [`MAX_MESSAGE_BYTES`](crate::MAX_MESSAGE_BYTES) bytes.

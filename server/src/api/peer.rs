@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, pin::Pin, sync::Arc};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use parking_lot::Mutex;
-use prost::Message as _;
 use tonic::{Request, Response, Status, Streaming};
 use verdict_client::{Caller, Role};
 use verdict_proto::{
@@ -14,7 +13,7 @@ use verdict_proto::{
         BeginRequest, ChangeSettingsRequest, CommitRequest, EnlistRequest, ForgetRequest, GetLimitsRequest, GetRequest,
         GetSettingsRequest, InquireRequest, ListAuditRequest, ListRequest, ListResourcesRequest, OpenSessionRequest,
         ReportSettledRequest, ResolveRequest, RetryRequest, RollbackRequest, RunSagaRequest, TransferLeaderRequest,
-        VoteRequest,
+        UpgradeRequest, VoteRequest,
     },
 };
 use verdict_raft_log::{MessageKind, NodeId};
@@ -24,7 +23,7 @@ use super::{
     context::ApiContext,
     routing::LeaderCall,
 };
-use crate::cluster::REACHED;
+use crate::cluster::{REACHED, VERSION};
 
 /// Frames of one stream that are processed at a time.
 const MAX_CONCURRENT_FRAMES: usize = 64;
@@ -144,7 +143,9 @@ impl Peer for Service {
             ChangeSettingsRequest::KIND => api.answer_forwarded::<ChangeSettingsRequest>(body, caller).await,
             ListAuditRequest::KIND => api.answer_forwarded::<ListAuditRequest>(body, caller).await,
             ListResourcesRequest::KIND => api.answer_forwarded::<ListResourcesRequest>(body, caller).await,
+            UpgradeRequest::KIND => api.answer_forwarded::<UpgradeRequest>(body, caller).await,
             REACHED => api.answer_reached().await,
+            VERSION => api.reply_to_node(&api.node_version()),
             other => {
                 return Err(Status::unimplemented(format!(
                     "call kind {other} is of a newer version: update this node"
@@ -159,7 +160,11 @@ impl ApiContext {
     /// Replies which participants this node reaches. It need not lead.
     async fn answer_reached(&self) -> ForwardReply {
         let resources = self.group.dispatcher.reached_endpoints().await.into_iter().map(String::from).collect();
-        let reply = forward_reply::Result::Reply(Reached { resources }.encode_to_vec().into());
+        self.reply_to_node(&Reached { resources })
+    }
+
+    fn reply_to_node(&self, reply: &impl prost::Message) -> ForwardReply {
+        let reply = forward_reply::Result::Reply(reply.encode_to_vec().into());
         ForwardReply { leader: 0, result: Some(reply), wall_ms: self.clocks.own_ms() }
     }
 
@@ -182,17 +187,7 @@ impl ApiContext {
         let kind_name = MessageKind::try_from(kind).map_err(|error| error.to_string())?;
         let body =
             self.replica.handle_message(NodeId(from), kind_name, body).await.map_err(|error| error.to_string())?;
-        let (own, wall_ms) = (self.options.node.0, self.clocks.own_ms());
-        Ok(Message {
-            cluster: Bytes::new(),
-            from: own,
-            to: from,
-            kind,
-            body,
-            wall_ms,
-            caller: None,
-            settings_version: 0,
-        })
+        Ok(Message { cluster: Bytes::new(), ..self.peers.message(NodeId(from), kind, body) })
     }
 
     /// Refuses messages from other clusters, those for another node, and those with the number of another node.
@@ -206,6 +201,7 @@ impl ApiContext {
         if message.to != node.0 {
             return Err(format!("this is node {node}, the message was for node {}: check [nodes]", message.to));
         }
+        self.peers.versions.record(NodeId(message.from), message.highest_version);
         self.clocks.record(NodeId(message.from), message.wall_ms);
         Ok(())
     }

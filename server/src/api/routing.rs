@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use tokio::time::{Instant, timeout};
-use tonic::{Request, Response, Status, metadata::MetadataMap};
+use tonic::{Code, Request, Response, Status, metadata::MetadataMap};
 use verdict_client::{
     Caller,
-    wire::{LEADER, LEADER_ADDRESS},
+    wire::{self, LEADER, LEADER_ADDRESS},
 };
 use verdict_proto::peer::v1::{ForwardError, ForwardReply, forward_reply};
 use verdict_protocol::Refusal;
@@ -51,10 +51,18 @@ impl ApiContext {
                 Ok(response)
             }
             Err(error) => {
-                let mut status = error.into_status(self.leader());
+                let mut status = self.for_client(error.into_status(self.leader()));
                 self.add_leader(status.metadata_mut());
                 Err(status)
             }
+        }
+    }
+
+    /// Encodes the details of an error as this node's clients expect them.
+    pub(super) fn for_client(&self, status: Status) -> Status {
+        match self.compatibility.bare_error_details.then(|| wire::detail(&status)).flatten() {
+            Some(detail) => Status::with_details(status.code(), status.message(), detail.encode_to_vec().into()),
+            None => status,
         }
     }
 
@@ -108,8 +116,14 @@ impl ApiContext {
             // A leader that hangs never replies.
             () = self.wait_for_other_leader(leader) => return Err(ApiError::Interrupted),
         };
-        // The call may or may not have reached the leader.
-        let reply = reply.map_err(|_| ApiError::Interrupted)?;
+        let reply = reply.map_err(|status| match status.code() {
+            Code::Unimplemented => ApiError::NeedsUpgrade(format!(
+                "the leader, node {leader}, does not support {}: restart it with the new program",
+                C::METHOD
+            )),
+            // The call may or may not have reached the leader.
+            _ => ApiError::Interrupted,
+        })?;
         match reply.result {
             Some(forward_reply::Result::Reply(body)) => C::Reply::decode(body).map_err(|_| ApiError::Interrupted),
             Some(forward_reply::Result::Error(ForwardError { code, message, details })) => {

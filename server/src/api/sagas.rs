@@ -1,6 +1,6 @@
 //! Running a saga.
 
-use verdict_client::wire::FromWire as _;
+use verdict_client::wire::{FromWire as _, ToWire};
 use verdict_proto::v1::{self, RunSagaRequest, TransactionStatus};
 use verdict_protocol::{
     self as protocol, NewBranch, PlannedStep, Refusal, ReplyWhen, ResourceName, RetryPolicy, SagaPlan, StepKind,
@@ -31,15 +31,23 @@ impl LeaderCall for RunSagaRequest {
         match api.change(xid, protocol::Request::Submit { xid, plan, tenant, reply_when }).await {
             // The same saga, submitted earlier under another xid.
             Err(ApiError::Refused(Refusal::KeyTaken { holder })) => {
+                let waits = api.group.read(|ledger, _| ledger.transaction(holder).is_some());
                 match api.request(protocol::Request::Await { xid: holder, reply_when }).await {
+                    Ok(_) if waits => Ok(with_long_results(api, holder, api.status_of_key(key.as_ref(), holder))),
                     // The key is kept longer than the outcome.
                     Ok(_) | Err(ApiError::Refused(Refusal::Expired)) => Ok(api.status_of_key(key.as_ref(), holder)),
                     Err(error) => Err(error),
                 }
             }
-            result => result,
+            result => result.map(|status| with_long_results(api, xid, status)),
         }
     }
+}
+
+/// Adds the results that the ledger has dropped, for a caller that has waited for them.
+fn with_long_results(api: &Call<'_>, xid: Xid, status: TransactionStatus) -> TransactionStatus {
+    let Some(results) = api.group.long_results(xid) else { return status };
+    TransactionStatus { results: results.into_iter().map(ToWire::to_wire).collect(), results_dropped: false, ..status }
 }
 
 fn plan(api: &Call<'_>, xid: Xid, wire: RunSagaRequest) -> Result<SagaPlan, wire::Invalid> {

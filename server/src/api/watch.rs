@@ -102,7 +102,7 @@ impl Watcher {
             let mut watcher = watcher.filter(|watcher| !watcher.has_ended)?;
             match watcher.next().await {
                 Ok(event) => Some((Ok(event), Some(watcher))),
-                Err(error) => Some((Err(error.into_status(watcher.api.leader())), None)),
+                Err(error) => Some((Err(watcher.api.for_client(error.into_status(watcher.api.leader()))), None)),
             }
         }))
     }

@@ -123,7 +123,7 @@ pub(crate) fn transaction_status(
         credentials: Vec::new(),
         results: ledger.results(xid).into_iter().map(result).collect(),
         saga: saga.is_some(),
-        results_dropped: false,
+        results_dropped: ledger.has_dropped_results(xid),
     }
 }
 

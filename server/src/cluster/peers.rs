@@ -32,9 +32,10 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming, transport::Channel};
 use verdict_proto::peer::v1::{ForwardReply, Frame, Message, frame::Body, peer_client::PeerClient};
+use verdict_protocol::ClusterVersion;
 use verdict_raft_log::{LinkError, MessageKind, NodeId, PeerLink};
 
-use super::PeerClocks;
+use super::{PeerClocks, versions::PeerVersions};
 use crate::tasks::Tasks;
 
 /// Frames that wait to be sent to one peer: more than the log has in flight to it.
@@ -48,7 +49,8 @@ pub const MAX_MESSAGE_BYTES: usize = 8 << 20;
 #[derive(Debug)]
 pub(crate) struct GrpcPeers {
     cluster: Bytes,
-    own: NodeId,
+    pub(super) own: NodeId,
+    pub(crate) versions: Arc<PeerVersions>,
     peers: BTreeMap<NodeId, Connections>,
     clocks: Arc<PeerClocks>,
     tasks: Tasks,
@@ -72,6 +74,7 @@ pub(super) struct Connection {
     stream: Mutex<Option<Stream>>,
     last_id: AtomicU64,
     clocks: Arc<PeerClocks>,
+    versions: Arc<PeerVersions>,
 }
 
 /// An open stream, with the calls that wait for a reply on it.
@@ -93,6 +96,7 @@ impl GrpcPeers {
         clocks: Arc<PeerClocks>,
         tasks: Tasks,
     ) -> Self {
+        let versions = Arc::<PeerVersions>::default();
         let peers = nodes
             .into_iter()
             .filter(|(node, _)| *node != own)
@@ -100,12 +104,12 @@ impl GrpcPeers {
                 let connection = || {
                     let client = PeerClient::new(connect()).max_decoding_message_size(MAX_MESSAGE_BYTES);
                     let (stream, last_id, clocks) = (Mutex::default(), AtomicU64::new(0), Arc::clone(&clocks));
-                    Arc::new(Connection { node, client, stream, last_id, clocks })
+                    Arc::new(Connection { node, client, stream, last_id, clocks, versions: Arc::clone(&versions) })
                 };
                 (node, Connections { urgent: connection(), entries: connection(), bulk: connection() })
             })
             .collect();
-        Self { cluster: Bytes::copy_from_slice(cluster.as_bytes()), own, peers, clocks, tasks }
+        Self { cluster: Bytes::copy_from_slice(cluster.as_bytes()), own, versions, peers, clocks, tasks }
     }
 
     pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> {
@@ -120,9 +124,10 @@ impl GrpcPeers {
         })
     }
 
-    pub(super) fn message(&self, to: NodeId, kind: u32, body: Bytes) -> Message {
+    pub(crate) fn message(&self, to: NodeId, kind: u32, body: Bytes) -> Message {
         let (cluster, wall_ms) = (self.cluster.clone(), self.clocks.own_ms());
-        Message { cluster, from: self.own.0, to: to.0, kind, body, wall_ms, caller: None, settings_version: 0 }
+        let highest_version = ClusterVersion::HIGHEST.number();
+        Message { cluster, from: self.own.0, to: to.0, kind, body, wall_ms, highest_version, ..Message::default() }
     }
 }
 
@@ -168,8 +173,14 @@ impl Connection {
     /// Sends a message as a gRPC call of its own.
     async fn call(&self, message: Message) -> Result<Bytes, LinkError> {
         let reply = self.client.clone().call(message).await.map_err(|status| link_error(&status))?.into_inner();
+        Ok(self.open_reply(reply))
+    }
+
+    /// Records what the envelope tells about the peer, and returns the body.
+    fn open_reply(&self, reply: Message) -> Bytes {
+        self.versions.record(self.node, reply.highest_version);
         self.clocks.record(self.node, reply.wall_ms);
-        Ok(reply.body)
+        reply.body
     }
 
     /// Sends a message as a frame on the shared stream.
@@ -221,10 +232,7 @@ impl Connection {
                 Err(status) => return link_error(&status),
             };
             let reply = match frame.body {
-                Some(Body::Message(message)) => {
-                    self.clocks.record(self.node, message.wall_ms);
-                    Ok(message.body)
-                }
+                Some(Body::Message(message)) => Ok(self.open_reply(message)),
                 Some(Body::Error(why)) => Err(LinkError::Refused(why)),
                 None => Err(LinkError::Refused("an empty answer".to_owned())),
             };

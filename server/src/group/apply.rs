@@ -3,10 +3,10 @@
 use std::{mem, sync::Arc};
 
 use bytes::Bytes;
-use verdict_protocol::{Applied, DecodedSnapshot, Entry, Event, LedgerSnapshot, LogTime, encode_answers};
+use verdict_protocol::{Applied, DecodedSnapshot, Event, LedgerSnapshot, LogTime, VersionedEntry, encode_answers};
 use verdict_raft_log::{DecodeError, Position, Section, StateMachine};
 
-use super::{EventBuffer, Group};
+use super::{EventBuffer, Group, digests};
 use crate::History;
 
 /// The state machine of the replicated log. Besides the group, watchers and the history learn what each entry changed.
@@ -20,10 +20,17 @@ pub(crate) struct LedgerStateMachine {
 impl Group {
     /// Applies an entry to the ledger and gives its changes to the coordinator. Returns the rest of the result, and the
     /// log time of the entry.
-    fn apply(self: &Arc<Self>, position: Position, entry: &Entry) -> (LogTime, Applied) {
+    fn apply(self: &Arc<Self>, position: Position, entry: &VersionedEntry) -> (LogTime, Applied) {
         let mut state = self.lock();
         let (was_initialized, version) = (state.ledger.cluster().is_some(), state.ledger.settings_version());
-        let mut applied = state.ledger.apply(position.index, entry);
+        let period = digests::period(&state.ledger);
+        let mut applied = state.ledger.apply_versioned(position.index, entry);
+        for (xid, results) in state.ledger.take_long_results() {
+            state.long_results.insert(xid, results);
+        }
+        if digests::period(&state.ledger) != period {
+            self.digests.request(&state.ledger);
+        }
         let (at, is_initialized) = (state.ledger.at(), state.ledger.cluster().is_some());
         if state.ledger.settings_version() != version {
             // Before the coordinator's next call to a participant.
@@ -42,19 +49,19 @@ impl StateMachine for LedgerStateMachine {
     type Snapshot = LedgerSnapshot;
     type Decoded = DecodedSnapshot;
 
-    /// # Panics
-    /// If this version cannot decode the entry. Skipping it would make this ledger differ from those of other nodes.
-    fn apply(&mut self, position: Position, entry: Bytes) -> Bytes {
-        let entry = match Entry::decode(&entry) {
-            Ok(entry) => entry,
-            Err(error) => panic!("the entry at {position} cannot be applied: {error}"),
-        };
+    fn apply(&mut self, _: Position, _: Bytes) -> Bytes {
+        unreachable!("the replica calls try_apply")
+    }
+
+    fn try_apply(&mut self, position: Position, entry: Bytes) -> Result<Bytes, DecodeError> {
+        let entry = VersionedEntry::decode(&entry)
+            .map_err(|error| DecodeError::new(format!("the entry at {position} cannot be applied: {error}")))?;
         let (at, applied) = self.group.apply(position, &entry);
         self.events.push(position, at, applied.transitions);
         if let Some(history) = &self.history {
             history.record(position.index, at, applied.ended, applied.actions);
         }
-        encode_answers(&applied.answers)
+        Ok(encode_answers(&applied.answers))
     }
 
     fn snapshot(&mut self) -> LedgerSnapshot {

@@ -4,7 +4,7 @@ use std::{mem, sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 use tracing::warn;
-use verdict_protocol::{ClusterId, Command, Limit, ProposalId, Secret, Settings, Timeouts};
+use verdict_protocol::{ClusterId, ClusterVersion, Command, Limit, ProposalId, Secret, Settings, Timeouts};
 use verdict_raft_log::Replica;
 
 use super::{Group, propose::Proposal};
@@ -26,6 +26,7 @@ pub(crate) async fn init_cluster(
     cluster: ClusterId,
     secret: Secret,
     settings: Settings,
+    common_version: impl Fn() -> ClusterVersion,
 ) {
     let mut waited = Duration::ZERO;
     let mut warned = false;
@@ -34,7 +35,7 @@ pub(crate) async fn init_cluster(
             let readings = group.clocks.readings();
             let majority_agrees = majority_agrees(&readings, nodes, settings.rules.max_skew_ms);
             if readings.len() >= nodes || (waited >= WAIT_FOR_CLOCKS && majority_agrees) {
-                group.propose_init(cluster, secret, &settings);
+                group.propose_init(cluster, secret, &settings, common_version());
             } else if waited >= WAIT_FOR_CLOCKS && !mem::replace(&mut warned, true) {
                 warn!(
                     clocks_ms = ?readings,
@@ -57,7 +58,7 @@ pub(crate) async fn compare_settings(group: Arc<Group>, replica: Replica, own: S
         return;
     }
     // A node that starts has not applied the latest changes yet.
-    while !group.is_initialized() || replica.read_barrier().await.is_err() {
+    while !group.is_initialized() || group.needs_conversion() || replica.read_barrier().await.is_err() {
         sleep(READ_SETTINGS_EVERY).await;
     }
     let in_force = group.read(|ledger, _| Arc::clone(ledger.settings()));
@@ -85,10 +86,11 @@ impl Group {
     /// Proposes the first entry, if this node leads and there is none. Applying it a second time changes nothing.
     ///
     /// Log time starts again from the clocks that are known by now. Nothing depends on it yet, so it may still jump.
-    fn propose_init(&self, cluster: ClusterId, secret: Secret, settings: &Settings) {
+    fn propose_init(&self, cluster: ClusterId, secret: Secret, settings: &Settings, version: ClusterVersion) {
         let mut state = self.lock();
         if state.coordinator.leads() && state.ledger.cluster().is_none() {
             state.start_clock(&mut self.clocks.readings());
+            state.initial_version.get_or_insert(version);
             // The answer is not needed. The coordinator's own proposals are numbered from 1.
             let commands = vec![Command::InitCluster { cluster, secret, settings: settings.clone() }];
             state.proposals.push(Proposal { id: ProposalId(0), commands });

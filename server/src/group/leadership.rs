@@ -4,7 +4,7 @@ use std::{mem, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
-use verdict_protocol::Event;
+use verdict_protocol::{Event, Settings};
 use verdict_raft_log::{NodeId, Replica};
 
 use super::Group;
@@ -16,13 +16,21 @@ const CONFIRM_EVERY: Duration = Duration::from_secs(1);
 const CHECK_PARTICIPANTS_EVERY: Duration = Duration::from_secs(1);
 /// The shortest time between two questions to the other nodes which participants they reach.
 const ASK_PEERS_EVERY: Duration = Duration::from_secs(5);
+const RETRY_CONVERSION_AFTER: Duration = Duration::from_millis(50);
 
 /// Tells the group and the participants' streams about the leader. Never returns.
-pub(crate) async fn follow_raft(group: Arc<Group>, streams: Streams, replica: Replica) {
+pub(crate) async fn follow_raft(group: Arc<Group>, streams: Streams, replica: Replica, configured: Settings) {
     let mut status = replica.status();
     let mut led_term: Option<u64> = None;
     loop {
         group.set_leader(status.leader);
+        if status.leads() && group.needs_conversion() {
+            if !group.convert(&replica, &configured).await {
+                sleep(RETRY_CONVERSION_AFTER).await;
+            }
+            status = replica.status();
+            continue;
+        }
         let leading_term = status.leads().then_some(status.term);
         if leading_term != led_term {
             if led_term.is_some() {

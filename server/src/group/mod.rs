@@ -14,14 +14,17 @@
 //! lock, so a caller that disconnects leaves no work half done.
 
 mod apply;
+pub(crate) mod digests;
 mod effects;
 mod event_buffer;
 pub(crate) mod init;
 pub(crate) mod leadership;
 pub(crate) mod log_time;
+mod long_results;
 pub(crate) mod lost_nodes;
 pub(crate) mod propose;
 mod request;
+mod upgrade;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -31,10 +34,13 @@ use tokio::{
     time::Instant,
 };
 use verdict_client::Stamp;
-use verdict_protocol::{BranchId, CallToken, Coordinator, Ledger, LogClock, LogTime, Reply, ResourceName, Settlement};
+use verdict_protocol::{
+    BranchId, CallToken, ClusterVersion, Coordinator, Ledger, LogClock, LogTime, Reply, ResourceName, Settlement,
+    StepResult, Xid,
+};
 use verdict_raft_log::NodeId;
 
-use self::propose::Proposal;
+use self::{digests::Digests, long_results::LongResults, propose::Proposal};
 use crate::{cluster::PeerClocks, participants::Dispatcher};
 
 pub(crate) use self::{
@@ -52,6 +58,7 @@ pub(crate) struct Group {
     /// Requests that may wait for a reply at a time; see [`Group::request`].
     max_requests: usize,
     pub(crate) dispatcher: Dispatcher,
+    pub(crate) digests: Arc<Digests>,
     clocks: Arc<PeerClocks>,
     /// There is something to propose.
     proposals_added: Notify,
@@ -64,6 +71,9 @@ pub(crate) struct Group {
 #[derive(Debug)]
 struct GroupState {
     ledger: Ledger,
+    /// The version with which this node has proposed to initialize the cluster.
+    initial_version: Option<ClusterVersion>,
+    long_results: LongResults,
     coordinator: Coordinator,
     clock: LogClock,
     /// The start of the monotonic clock that `clock` is given.
@@ -88,6 +98,8 @@ impl Group {
     pub(crate) fn new(dispatcher: Dispatcher, clocks: Arc<PeerClocks>, max_requests: usize) -> Self {
         let state = GroupState {
             ledger: Ledger::new(),
+            initial_version: None,
+            long_results: LongResults::default(),
             coordinator: Coordinator::new(),
             clock: LogClock::start(LogTime::default(), 0, &mut []),
             origin: Instant::now(),
@@ -105,6 +117,7 @@ impl Group {
             state: Mutex::new(state),
             max_requests,
             dispatcher,
+            digests: Arc::default(),
             clocks,
             proposals_added: Notify::new(),
             wake_changed: Notify::new(),
@@ -121,6 +134,11 @@ impl Group {
     /// Whether the cluster's first entry was applied: it has its id, its rules and its log time.
     pub(crate) fn is_initialized(&self) -> bool {
         self.lock().ledger.cluster().is_some()
+    }
+
+    /// The results of a recently decided saga, if they are too long for the ledger to keep.
+    pub(crate) fn long_results(&self, xid: Xid) -> Option<Vec<StepResult>> {
+        self.lock().long_results.get(xid)
     }
 
     /// The stamp of a reply to a branch. Its horizon is 0, so the participant forgets nothing because of it.

@@ -5,7 +5,9 @@ use std::{mem, sync::Arc, time::Duration};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{debug, error};
-use verdict_protocol::{Answer, Command, Entry, Event, LogTime, ProposalId, SettledItem, decode_answers};
+use verdict_protocol::{
+    Answer, ClusterVersion, Command, Entry, Event, LogTime, ProposalId, SettledItem, VersionedEntry, decode_answers,
+};
 use verdict_raft_log::{ProposeError, Replica};
 
 use super::Group;
@@ -16,7 +18,7 @@ const MAX_IN_FLIGHT: usize = 2;
 /// The size of one entry in bytes: well below the limit of the log, and quickly written.
 const ENTRY_BYTES: usize = 1 << 20;
 /// After this time an entry's proposals count as interrupted. Without a majority the entry would wait for ever.
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long settlements wait for other commands to share an entry with.
 const MAX_SETTLEMENT_DELAY: Duration = Duration::from_millis(100);
 const MAX_SETTLEMENTS_PER_ENTRY: usize = 1_000;
@@ -31,6 +33,7 @@ pub(super) struct Proposal {
 /// The contents of the next entry.
 #[derive(Debug)]
 struct Batch {
+    version: ClusterVersion,
     at: LogTime,
     proposals: Vec<Proposal>,
     settlements: Vec<SettledItem>,
@@ -61,7 +64,8 @@ impl Group {
         // In the order of arrival: the steps of a saga are undone one after the other.
         settlements.sort_by_key(|(order, _)| *order);
         let settlements = settlements.into_iter().map(|(_, item)| item).collect();
-        Some(Batch { at: state.now(), proposals, settlements })
+        let initial = state.initial_version.filter(|_| state.ledger.cluster().is_none());
+        Some(Batch { version: initial.unwrap_or(state.ledger.version()), at: state.now(), proposals, settlements })
     }
 
     fn has_settlements(&self) -> bool {
@@ -109,14 +113,15 @@ async fn sleep_until_some(at: Option<Instant>) {
 
 /// Proposes one entry and gives the answers to the coordinator.
 async fn propose(group: Arc<Group>, replica: Replica, batch: Batch) {
-    let Batch { at, proposals, settlements } = batch;
+    let Batch { version, at, proposals, settlements } = batch;
     let command_counts: Vec<(ProposalId, usize)> =
         proposals.iter().map(|proposal| (proposal.id, proposal.commands.len())).collect();
     let mut commands: Vec<Command> = proposals.into_iter().flat_map(|proposal| proposal.commands).collect();
     if !settlements.is_empty() {
         commands.push(Command::Settled { items: settlements });
     }
-    let applied = timeout(PROPOSE_TIMEOUT, replica.propose(Entry { at, commands }.encode())).await;
+    let entry = VersionedEntry::new(version, Entry { at, commands }).encode();
+    let applied = timeout(PROPOSE_TIMEOUT, replica.propose(entry)).await;
     let answers = match applied {
         Err(_) => Err(format!("no majority stored the entry within {PROPOSE_TIMEOUT:?}")),
         Ok(Ok(applied)) => decode_answers(&applied.response).map_err(|error| error.to_string()),

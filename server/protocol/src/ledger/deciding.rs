@@ -32,7 +32,7 @@ impl Ledger {
         let was_in_doubt = transaction.is_in_doubt();
         transaction.phase = Phase::Voting { deadline, list, delegate };
         self.active.remove(&xid);
-        if let Some(session) = session {
+        if let Some(session) = session.filter(|_| self.version.moves_between_sessions()) {
             // Set before the votes are counted, because they may end the transaction at once.
             let previous = transaction.session.replace(session.clone());
             if let Some(known) = previous.and_then(|previous| self.sessions.get_mut(&previous.name)) {
@@ -101,7 +101,7 @@ impl Ledger {
             | Refusal::SenderNeedsPivot
             | Refusal::SagaTooLarge { .. } => ReasonCode::Limit,
         };
-        self.decide(xid, Outcome::Aborted, Some(Reason::new(code, refusal.to_string())), changes);
+        self.decide(xid, Outcome::Aborted, Some(Reason::new(code, self.version.refusal_text(refusal))), changes);
     }
 
     pub(super) fn apply_vote(
@@ -216,7 +216,7 @@ impl Ledger {
     fn fenced_reason(&self, id: BranchId) -> Reason {
         let branch = self.transaction(id.xid).and_then(|open| open.branches.get(&id.number));
         let resource = branch.map_or_else(String::new, |branch| format!(" ({})", branch.resource));
-        let text = format!("branch {}{resource} had to decide, and did not commit", id.number);
+        let text = format!("branch {}{resource} {}", id.number, self.version.fenced_delegate_text());
         Reason::new(ReasonCode::Refused, text)
     }
 
@@ -280,7 +280,7 @@ impl Ledger {
             others: others.into(),
             extra,
         };
-        if is_ahead {
+        if is_ahead && self.version.keeps_future_apart() {
             self.outcomes.insert_ahead(xid, record);
         } else {
             self.outcomes.insert(xid, self.at, record, &self.settings.rules);

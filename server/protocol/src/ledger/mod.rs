@@ -8,7 +8,9 @@
 mod audit;
 mod clocks;
 mod deciding;
+pub(crate) mod digest;
 mod ended;
+pub(crate) mod format1;
 mod keys;
 mod outcomes;
 mod query;
@@ -23,6 +25,7 @@ mod steps;
 mod tenants;
 mod transaction;
 mod transition;
+mod upgrade;
 mod usage;
 
 use std::{
@@ -48,8 +51,9 @@ use transition::{Action, Admission, Input, ListMatch, TxnState, next_action};
 use usage::Usage;
 
 use crate::{
-    Answer, AuditRecord, BranchId, BranchNumber, ClusterId, Command, EndedTransaction, Entry, Key, ListedBranch,
-    LogTime, NewBranch, Outcome, Reason, ReasonCode, Refusal, Secret, SessionRef, TenantName, Xid,
+    Answer, AuditRecord, BranchId, BranchNumber, ClusterId, ClusterVersion, Command, EndedTransaction, Entry, Key,
+    ListedBranch, LogTime, NewBranch, Outcome, Reason, ReasonCode, Refusal, Secret, SessionRef, StepResult, TenantName,
+    Xid,
 };
 
 /// The state that all nodes share.
@@ -59,6 +63,7 @@ pub struct Ledger {
     at: LogTime,
     /// Index of the last applied entry.
     index: u64,
+    version: ClusterVersion,
     cluster: Option<ClusterId>,
     secret: Option<Secret>,
     settings: Arc<Settings>,
@@ -80,6 +85,8 @@ pub struct Ledger {
     ended: Vec<EndedTransaction>,
     /// Actions recorded so far by the entry that is being applied; empty between entries.
     actions: Vec<AuditRecord>,
+    /// Results that the last entry did not keep with their outcomes. They are not part of the replicated state.
+    long_results: Vec<(Xid, Vec<StepResult>)>,
 }
 
 /// The result of applying one entry.
@@ -126,14 +133,23 @@ impl Ledger {
 
     /// Applies the entry at `index` of the log. Entries must come in the order of the log, each once.
     pub fn apply(&mut self, index: u64, entry: &Entry) -> Applied {
-        debug_assert!(index > self.index, "entries are applied in order: {index} after {}", self.index);
-        self.index = index;
-        self.at = self.at.max(entry.at);
+        self.begin_entry(index, entry.at);
         let mut applied = Applied::default();
         for command in &entry.commands {
             let answer = self.apply_command(command, &mut applied.changes);
             applied.answers.push(answer);
         }
+        self.end_entry(applied)
+    }
+
+    fn begin_entry(&mut self, index: u64, at: LogTime) {
+        debug_assert!(index > self.index, "entries are applied in order: {index} after {}", self.index);
+        self.index = index;
+        self.at = self.at.max(at);
+        self.long_results.clear();
+    }
+
+    fn end_entry(&mut self, mut applied: Applied) -> Applied {
         self.outcomes.forget_before(self.horizon(), &self.settings.rules);
         self.keys.forget_before(self.at.minus(self.settings.rules.key_retention_ms), &self.settings.rules);
         applied.transitions = std::mem::take(&mut self.transitions);
@@ -196,7 +212,7 @@ impl Ledger {
             }
             Command::Abort { xid, reason } => self.abort(*xid, Input::Abort, reason.clone(), changes),
             Command::PresumeAbort { xid } => {
-                let reason = Reason::new(ReasonCode::Presumed, "a branch inquired about an unknown transaction");
+                let reason = Reason::new(ReasonCode::Presumed, self.version.presumed_text());
                 self.abort(*xid, Input::PresumeAbort, reason, changes)
             }
             Command::Settled { items } => {
@@ -318,8 +334,13 @@ impl Ledger {
         if self.cluster.is_none() {
             (self.cluster, self.secret) = (Some(cluster), Some(secret));
             let rules = Rules { bucket_ms: settings.rules.bucket_ms.max(1), ..settings.rules };
-            self.replace_settings(Settings { rules, ..settings.clone() });
-            self.clocks.initialized_at = self.at;
+            let settings = Settings { rules, ..settings.clone() };
+            if self.version.dates_settings() {
+                self.replace_settings(settings);
+                self.clocks.initialized_at = self.at;
+            } else {
+                self.settings = Arc::new(settings);
+            }
         }
         Ok(())
     }
@@ -377,7 +398,7 @@ impl Ledger {
             Admission::Expired
         } else if ahead_ms > rules.max_skew_ms {
             Admission::Skewed { ahead_ms, allowed_ms: rules.max_skew_ms }
-        } else if self.usage.unfinished.len() as u64 >= rules.max_open {
+        } else if self.counted_transactions() as u64 >= rules.max_open {
             Admission::Full { limit: rules.max_open }
         } else {
             Admission::Allowed

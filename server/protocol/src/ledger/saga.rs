@@ -10,14 +10,14 @@ use super::{
     transition::{Action, Input, ListMatch, next_action},
 };
 use crate::{
-    Answer, BranchId, BranchNumber, Key, Outcome, Refusal, Saga, SagaPlan, Settlement, StepKind, StepResult,
-    TenantName, Xid,
+    Answer, BranchId, BranchNumber, ClusterVersion, Key, Outcome, Refusal, Saga, SagaPlan, Settlement, StepKind,
+    StepResult, TenantName, Xid,
 };
 
 /// Results are kept with the outcome of an ended saga if they have at most this many bytes together.
 const MAX_KEPT_RESULTS: usize = 256;
 
-/// The results of the steps that are kept with an outcome.
+/// The results of the steps that are kept with an outcome. From version 5, one empty result records that they were dropped.
 pub(super) type KeptResults = Box<[(BranchNumber, Vec<u8>)]>;
 
 impl Ledger {
@@ -106,18 +106,36 @@ impl Ledger {
     pub fn results(&self, xid: Xid) -> Vec<(BranchNumber, Vec<u8>)> {
         match self.transaction(xid) {
             Some(open) => open.results().map(|result| (result.number, result.value)).collect(),
-            None => {
-                let record = self.outcomes.get(xid, &self.settings.rules);
-                record.and_then(|record| record.extra.as_ref()).map(|extra| extra.results.to_vec()).unwrap_or_default()
-            }
+            None => self.kept_results(xid).iter().filter(|(_, value)| !value.is_empty()).cloned().collect(),
         }
     }
 
+    /// Whether the saga has ended, and its results were too long to keep. False if it was decided before version 5.
+    #[must_use]
+    pub fn has_dropped_results(&self, xid: Xid) -> bool {
+        self.transaction(xid).is_none() && self.kept_results(xid).iter().any(|(_, value)| value.is_empty())
+    }
+
+    /// Takes the results that are too long to keep, of the sagas that the last entry decided.
+    pub fn take_long_results(&mut self) -> Vec<(Xid, Vec<StepResult>)> {
+        std::mem::take(&mut self.long_results)
+    }
+
+    fn kept_results(&self, xid: Xid) -> &[(BranchNumber, Vec<u8>)] {
+        let record = self.outcomes.get(xid, &self.settings.rules);
+        record.and_then(|record| record.extra.as_ref()).map_or(&[], |extra| &extra.results)
+    }
+
     /// The results and the tenant to keep with the outcome.
-    pub(super) fn extra_to_keep(&self, xid: Xid) -> Option<Box<Extra>> {
+    pub(super) fn extra_to_keep(&mut self, xid: Xid) -> Option<Box<Extra>> {
         let mut results = self.results(xid);
         if results.iter().map(|(_, value)| value.len()).sum::<usize>() > MAX_KEPT_RESULTS {
+            let long = self.transaction(xid).into_iter().flat_map(OpenTransaction::results).collect();
+            self.long_results.push((xid, long));
             results.clear();
+            if self.version >= ClusterVersion::V5 {
+                results.push((0, Vec::new()));
+            }
         }
         let tenant = self.tenant(xid).cloned();
         (!results.is_empty() || tenant.is_some()).then(|| Box::new(Extra { results: results.into(), tenant }))

@@ -67,7 +67,7 @@ impl Ledger {
         if let Some(key) = open.key.as_ref().filter(|key| self.keys.open.get(key) == Some(&xid)) {
             self.keys.release(key);
         }
-        for (number, branch) in open.unsettled() {
+        for (&number, branch) in open.branches.iter().filter(|(_, branch)| self.version.counts_branch(branch)) {
             self.usage.remove_branch(BranchId { xid, number }, &branch.resource, open.tenant.as_ref());
         }
     }
@@ -75,7 +75,7 @@ impl Ledger {
     /// Removes the branch from the unsettled ones if it needs no outcome any more.
     pub(super) fn release_if_settled(&mut self, id: BranchId) {
         let Some(open) = self.open.get(&id.xid) else { return };
-        if let Some(branch) = open.branches.get(&id.number).filter(|branch| !branch.awaits_settling()) {
+        if let Some(branch) = open.branches.get(&id.number).filter(|branch| !self.version.counts_branch(branch)) {
             self.usage.remove_branch(id, &branch.resource, open.tenant.as_ref());
         }
     }
@@ -132,8 +132,8 @@ impl Ledger {
                 Err(Refusal::NotPromised)
             }
             (Resolution::Settle { number, settlement }, Phase::Decided { outcome, .. }) => {
-                let outcome = *outcome;
-                self.resolve_branch(BranchId { xid, number }, settlement.given(outcome), outcome, note, force, changes)
+                let (outcome, settlement) = (*outcome, self.version.settlement_by_hand(settlement, *outcome));
+                self.resolve_branch(BranchId { xid, number }, settlement, outcome, note, force, changes)
             }
             (Resolution::Settle { .. }, Phase::Active { .. } | Phase::Voting { .. } | Phase::Delegated { .. }) => {
                 Err(Refusal::Undecided)

@@ -10,17 +10,24 @@
 //!   "settings-VERSION"    the settings: written and sent once for each change
 //!   "audit-INDEX"         what operators and admins have done, up to this index
 //! ```
+//!
+//! The store never writes a known name again, so names end with the cluster version (".v5"). Those that the releases of
+//! versions 1 and 4 wrote do not, and at version 4 this program writes the same names and bytes as that release.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{Ledger, OpenTransaction, Phase, Settings, clocks::Clocks, keys, outcomes::Bucket, sessions::Sessions};
-use crate::{BranchId, ClusterId, LogTime, Outcome, Secret, Xid, command::advise};
+use super::{Ledger, OpenTransaction, Phase, Settings, clocks::Clocks, format1, keys, sessions::Sessions};
+use crate::{
+    BranchId, ClusterId, ClusterVersion, Entry, LogTime, Outcome, Secret, Xid,
+    codec::{self, advise, decode_whole},
+};
 
-const VERSION: u8 = 4;
+const HIGHEST: ClusterVersion = ClusterVersion::HIGHEST;
+const VERSION_SUFFIX: &str = ".v";
 const OPEN: &str = "open-at-";
 const BUCKET: &str = "bucket-";
 const AHEAD: &str = "ahead-at-";
@@ -42,7 +49,7 @@ pub struct DecodedSnapshot(Ledger);
 /// An invalid snapshot.
 #[derive(Debug, Error)]
 pub enum SnapshotError {
-    #[error("section {id:?} has format version {found}, this program reads {VERSION}: {}", advise(*found, VERSION))]
+    #[error("section {id:?} has format version {found}, this program reads up to {HIGHEST}: {}", advise(*found))]
     Version { id: String, found: u8 },
     #[error("section {id:?} is malformed: {source}")]
     Malformed { id: String, source: postcard::Error },
@@ -53,14 +60,14 @@ pub enum SnapshotError {
 }
 
 #[derive(Serialize, Deserialize)]
-struct OpenSection {
-    at: LogTime,
-    index: u64,
-    cluster: Option<ClusterId>,
-    secret: Option<Secret>,
-    open: BTreeMap<Xid, OpenTransaction>,
-    sessions: Sessions,
-    clocks: Clocks,
+pub(super) struct OpenSection {
+    pub at: LogTime,
+    pub index: u64,
+    pub cluster: Option<ClusterId>,
+    pub secret: Option<Secret>,
+    pub open: BTreeMap<Xid, OpenTransaction>,
+    pub sessions: Sessions,
+    pub clocks: Clocks,
 }
 
 impl Ledger {
@@ -70,14 +77,14 @@ impl Ledger {
     }
 
     /// Rebuilds the indexes that are derived from the open transactions.
-    fn index_open(&mut self) {
+    pub(super) fn index_open(&mut self) {
         let (keys, sessions) = (&mut self.keys.open, &mut self.sessions);
         for (xid, open) in &self.open {
             let tenant = open.tenant.as_ref();
             if !matches!(open.phase, Phase::Decided { .. }) || open.unsettled().next().is_some() {
                 self.usage.insert_transaction(*xid, tenant);
             }
-            for (number, branch) in open.unsettled() {
+            for (&number, branch) in open.branches.iter().filter(|(_, branch)| self.version.counts_branch(branch)) {
                 self.usage.insert_branch(BranchId { xid: *xid, number }, &branch.resource, tenant);
             }
             if matches!(open.phase, Phase::Active { .. }) {
@@ -107,7 +114,14 @@ impl LedgerSnapshot {
     /// The sections with their names. The same state results in the same names and bytes.
     #[must_use]
     pub fn sections(self) -> Vec<(String, SectionBody)> {
-        let ledger = self.0;
+        let mut ledger = self.0;
+        let cluster_version = ledger.version;
+        let format = if cluster_version == ClusterVersion::V1 {
+            ledger.reduce_to_format1();
+            ClusterVersion::V5
+        } else {
+            cluster_version
+        };
         let (at, index, bucket_ms) = (ledger.at, ledger.index, ledger.settings.rules.bucket_ms);
         let mut sections: Vec<(String, SectionBody)> = Vec::new();
         let name = |prefix: &str, number: u64, width_ms: u64| {
@@ -115,29 +129,37 @@ impl LedgerSnapshot {
             if sealed { format!("{prefix}{number}") } else { format!("{prefix}{number}-at-{index}") }
         };
         for (number, bucket) in ledger.outcomes.buckets {
-            sections.push((name(BUCKET, number, bucket_ms), Box::new(move || encode(bucket.as_ref()))));
+            sections.push((name(BUCKET, number, bucket_ms), Box::new(move || codec::encode(format, bucket.as_ref()))));
         }
         let ahead = ledger.outcomes.ahead;
         if !ahead.is_empty() {
-            sections.push((format!("{AHEAD}{index}"), Box::new(move || encode(ahead.as_ref()))));
+            sections.push((format!("{AHEAD}{index}"), Box::new(move || codec::encode(format, ahead.as_ref()))));
         }
         let width_ms = keys::width_ms(&ledger.settings.rules);
         for (number, bucket) in ledger.keys.committed {
-            sections.push((name(KEYS, number, width_ms), Box::new(move || encode(bucket.as_ref()))));
+            sections.push((name(KEYS, number, width_ms), Box::new(move || codec::encode(format, bucket.as_ref()))));
         }
         let (settings, version) = (ledger.settings, ledger.settings_version);
-        sections.push((format!("{SETTINGS}{version}"), Box::new(move || encode(&(version, settings.as_ref())))));
+        sections.push((
+            format!("{SETTINGS}{version}"),
+            Box::new(move || codec::encode(format, &(version, settings.as_ref()))),
+        ));
         let audit = ledger.audit;
         if let Some(last) = audit.back() {
-            sections.push((format!("{AUDIT}{}", last.index), Box::new(move || encode(audit.as_ref()))));
+            sections.push((format!("{AUDIT}{}", last.index), Box::new(move || codec::encode(format, audit.as_ref()))));
         }
         let (cluster, secret, sessions) = (ledger.cluster, ledger.secret, ledger.sessions);
         let (open, clocks) = (ledger.open, ledger.clocks);
         let body = move || {
             let open = open.into_iter().map(|(xid, transaction)| (xid, Arc::unwrap_or_clone(transaction))).collect();
-            encode(&OpenSection { at, index, cluster, secret, open, sessions, clocks })
+            codec::encode(format, &OpenSection { at, index, cluster, secret, open, sessions, clocks })
         };
         sections.push((format!("{OPEN}{index}"), Box::new(body)));
+        if format > ClusterVersion::V4 {
+            sections.iter_mut().for_each(|(id, _)| *id = format!("{id}{VERSION_SUFFIX}{cluster_version}"));
+            // The open section comes first: a program of version 4 accepts its name, and reports the newer format.
+            sections.rotate_right(1);
+        }
         sections
     }
 }
@@ -149,56 +171,64 @@ impl DecodedSnapshot {
     /// A [`SnapshotError`] for sections that are malformed, of a newer version, missing or misnamed.
     pub fn decode(sections: Vec<(String, Bytes)>) -> Result<Self, SnapshotError> {
         let mut ledger = Ledger::new();
-        let mut open_sections = 0;
-        for (id, bytes) in sections {
-            if id.starts_with(OPEN) {
-                open_sections += 1;
-                let section: OpenSection = decode(id, &bytes)?;
-                ledger.at = section.at;
-                ledger.index = section.index;
-                (ledger.cluster, ledger.secret) = (section.cluster, section.secret);
-                ledger.clocks = section.clocks;
-                ledger.in_doubt = section.open.values().filter(|open| open.is_in_doubt()).count() as u64;
-                ledger.open = section.open.into_iter().map(|(xid, open)| (xid, Arc::new(open))).collect();
-                ledger.sessions = section.sessions;
-                ledger.index_open();
-            } else if id.starts_with(AHEAD) {
-                ledger.outcomes.ahead = Arc::new(decode::<Bucket>(id, &bytes)?);
-            } else if id.starts_with(SETTINGS) {
-                let (version, settings): (u64, Settings) = decode(id, &bytes)?;
-                (ledger.settings_version, ledger.settings) = (version, Arc::new(settings));
-            } else if id.starts_with(AUDIT) {
-                ledger.audit = Arc::new(decode(id, &bytes)?);
-            } else if let Some(number) = number_of(&id, KEYS) {
-                let bucket: keys::Bucket = decode(id, &bytes)?;
-                ledger.keys.committed.insert(number, Arc::new(bucket));
-            } else if let Some(number) = number_of(&id, BUCKET) {
-                let bucket: Bucket = decode(id, &bytes)?;
-                ledger.outcomes.buckets.insert(number, Arc::new(bucket));
-            } else {
-                return Err(SnapshotError::Name(id));
+        for (id, bytes) in &sections {
+            let (name, suffix) = id.split_once(VERSION_SUFFIX).map_or((&**id, None), |(name, to)| (name, Some(to)));
+            let (&found, body) = bytes.split_first().unwrap_or((&Entry::VERSION, &[]));
+            let unsupported = |found| SnapshotError::Version { id: id.clone(), found };
+            let format = ClusterVersion::new(found.into()).ok_or_else(|| unsupported(found))?;
+            let version: u8 = suffix.map_or(Ok(found), str::parse).map_err(|_| SnapshotError::Name(id.clone()))?;
+            ledger.version = ClusterVersion::new(version.into()).ok_or_else(|| unsupported(version))?;
+            let is_known = ledger.read_section(name, format, body);
+            if !is_known.map_err(|source| SnapshotError::Malformed { id: id.clone(), source })? {
+                return Err(SnapshotError::Name(id.clone()));
             }
         }
+        ledger.index_open();
         ledger.keys.count_tenants();
-        if open_sections == 1 { Ok(Self(ledger)) } else { Err(SnapshotError::Open(open_sections)) }
+        match sections.iter().filter(|(id, _)| id.starts_with(OPEN)).count() {
+            1 => Ok(Self(ledger)),
+            count => Err(SnapshotError::Open(count)),
+        }
+    }
+}
+
+impl Ledger {
+    /// Adds the contents of a section. Returns false if no section has this name.
+    fn read_section(&mut self, name: &str, format: ClusterVersion, body: &[u8]) -> postcard::Result<bool> {
+        let is_format1 = format == ClusterVersion::V1;
+        if name.starts_with(OPEN) {
+            let section: OpenSection = if is_format1 {
+                let (section, settings) = format1::decode_open(body)?;
+                self.settings = Arc::new(settings);
+                section
+            } else {
+                decode_whole(body)?
+            };
+            (self.at, self.index, self.clocks) = (section.at, section.index, section.clocks);
+            (self.cluster, self.secret) = (section.cluster, section.secret);
+            self.in_doubt = section.open.values().filter(|open| open.is_in_doubt()).count() as u64;
+            self.open = section.open.into_iter().map(|(xid, open)| (xid, Arc::new(open))).collect();
+            self.sessions = section.sessions;
+        } else if name.starts_with(AHEAD) {
+            self.outcomes.ahead = Arc::new(decode_whole(body)?);
+        } else if name.starts_with(SETTINGS) {
+            let (version, settings): (u64, Settings) = decode_whole(body)?;
+            (self.settings_version, self.settings) = (version, Arc::new(settings));
+        } else if name.starts_with(AUDIT) {
+            self.audit = Arc::new(decode_whole(body)?);
+        } else if let Some(number) = number_of(name, KEYS) {
+            self.keys.committed.insert(number, Arc::new(decode_whole(body)?));
+        } else if let Some(number) = number_of(name, BUCKET) {
+            let bucket = if is_format1 { format1::decode_bucket(body)? } else { decode_whole(body)? };
+            self.outcomes.buckets.insert(number, Arc::new(bucket));
+        } else {
+            return Ok(false);
+        }
+        Ok(true)
     }
 }
 
 fn number_of(id: &str, prefix: &str) -> Option<u64> {
     let rest = id.strip_prefix(prefix)?;
     rest.split("-at-").next()?.parse().ok()
-}
-
-fn encode(value: &impl Serialize) -> Bytes {
-    let mut bytes = vec![VERSION];
-    bytes.extend(postcard::to_allocvec(value).expect("a section has no unserializable value"));
-    bytes.into()
-}
-
-fn decode<T: DeserializeOwned>(id: String, bytes: &[u8]) -> Result<T, SnapshotError> {
-    match bytes.split_first() {
-        Some((&VERSION, body)) => postcard::from_bytes(body).map_err(|source| SnapshotError::Malformed { id, source }),
-        Some((&found, _)) => Err(SnapshotError::Version { id, found }),
-        None => Err(SnapshotError::Malformed { id, source: postcard::Error::DeserializeUnexpectedEnd }),
-    }
 }

@@ -1,16 +1,17 @@
 //! Encoding and decoding of log entries.
 
 use proptest::prelude::*;
-use verdict_protocol::{DecodeError, DecodedSnapshot, Entry, decode_answers};
+use verdict_protocol::{ClusterVersion, DecodeError, DecodedSnapshot, Entry, decode_answers};
 
 use crate::{properties::commands, support::*};
 
 #[test]
 fn an_entry_of_a_newer_version_is_refused_with_a_clear_error() {
     let mut bytes = Entry { at: at(0), commands: vec![abort(xid(1))] }.encode().to_vec();
-    bytes[0] = Entry::VERSION + 1;
+    let known = u8::try_from(ClusterVersion::HIGHEST.number()).unwrap();
+    bytes[0] = known + 1;
     let error = Entry::decode(&bytes).unwrap_err();
-    assert_eq!(error, DecodeError::Version { found: Entry::VERSION + 1, known: Entry::VERSION });
+    assert_eq!(error, DecodeError::Version { found: known + 1, known });
     assert!(error.to_string().contains("run a newer program"), "{error}");
     assert_eq!(Entry::decode(&[]), Err(DecodeError::Empty));
 }
@@ -28,7 +29,7 @@ proptest! {
     }
 
     #[test]
-    fn decoding_garbage_does_not_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..200), version in 0_u8..3) {
+    fn decoding_garbage_does_not_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..200), version in 0_u8..7) {
         let _ = decode_answers(&bytes);
         if let Some(first) = bytes.first_mut() {
             *first = version;

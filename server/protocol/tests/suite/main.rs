@@ -17,6 +17,7 @@ mod model_check;
 mod operators;
 mod oracle;
 mod properties;
+mod releases;
 mod saga_model;
 mod sessions;
 mod snapshots;

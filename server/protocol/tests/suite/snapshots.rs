@@ -91,9 +91,9 @@ fn an_invalid_snapshot_is_refused_with_a_specific_error() {
     for place in [0, sections.len() - 1] {
         let mut newer = sections.clone();
         let mut body = newer[place].1.to_vec();
-        body[0] += 1;
+        body[0] = 99;
         newer[place].1 = body.into();
-        assert!(matches!(refused(newer), SnapshotError::Version { found: 5, .. }));
+        assert!(matches!(refused(newer), SnapshotError::Version { found: 99, .. }));
         let mut truncated = sections.clone();
         truncated[place].1 = truncated[place].1.slice(..truncated[place].1.len() / 2);
         assert!(matches!(refused(truncated), SnapshotError::Malformed { .. }));

@@ -1,0 +1,39 @@
+//! The cluster version in the ledger: the first entry sets it, and `SetVersion` raises it.
+
+use super::{Applied, Ledger};
+use crate::{ClusterVersion, Refusal, VersionedEntry, codec::SetVersion};
+
+impl Ledger {
+    /// The cluster version in force. It has no meaning before the cluster is initialized.
+    #[must_use]
+    pub fn version(&self) -> ClusterVersion {
+        self.version
+    }
+
+    /// Applies an entry as the log stores it. An entry in an older format, which was proposed before an upgrade and appended
+    /// after it, is applied by the present rules. Commands of a version that is not in force are refused.
+    pub fn apply_versioned(&mut self, index: u64, stored: &VersionedEntry) -> Applied {
+        if self.cluster.is_none() {
+            self.version = stored.format;
+        }
+        if stored.format <= self.version {
+            // A repeated `SetVersion` ends here, and changes nothing.
+            return self.apply(index, &stored.entry);
+        }
+        self.begin_entry(index, stored.entry.at);
+        if let Some(set_version) = &stored.set_version {
+            self.set_version(stored.format, set_version);
+        }
+        let answers = vec![Err(Refusal::NotInitialized); stored.entry.commands.len()];
+        self.end_entry(Applied { answers, ..Applied::default() })
+    }
+
+    fn set_version(&mut self, version: ClusterVersion, SetVersion { note, configured }: &SetVersion) {
+        let previous = std::mem::replace(&mut self.version, version);
+        if previous == ClusterVersion::V1 {
+            let (resources, timeouts) = configured.clone().unwrap_or_default();
+            self.convert_from_format1(resources, timeouts);
+        }
+        self.record_action(note, format!("raised the cluster version from {previous} to {version}"));
+    }
+}

@@ -1,0 +1,49 @@
+//! Cluster versions. The version in force at an entry selects the rules by which it is applied, so nodes with different
+//! programs compute the same ledger. Every change to the state, the answers or the steps that `apply` produces needs a
+//! version that is not released yet, and a condition on it.
+
+use std::fmt;
+
+/// A version of the ledger's rules and formats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ClusterVersion(u8);
+
+impl ClusterVersion {
+    /// Release 3d1344c. Its log is replayed, and upgraded before the cluster serves.
+    pub const V1: Self = Self(1);
+    /// Release 487a5e0.
+    pub const V4: Self = Self(4);
+    /// The outcome of a saga records that its results were dropped.
+    pub const V5: Self = Self(5);
+    /// The highest version that this program supports.
+    pub const HIGHEST: Self = Self::V5;
+
+    /// The version with this number. None if this program does not support it.
+    #[must_use]
+    pub fn new(number: u32) -> Option<Self> {
+        [Self::V1, Self::V4, Self::V5].into_iter().find(|version| version.number() == number)
+    }
+
+    #[must_use]
+    pub fn number(self) -> u32 {
+        self.0.into()
+    }
+
+    /// The first byte of entries and sections in the format of this version.
+    pub(crate) const fn byte(self) -> u8 {
+        self.0
+    }
+}
+
+/// The version of a node or a ledger that names none.
+impl Default for ClusterVersion {
+    fn default() -> Self {
+        Self::V4
+    }
+}
+
+impl fmt::Display for ClusterVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}

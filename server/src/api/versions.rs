@@ -1,0 +1,78 @@
+//! The service for the cluster's versions: shows them, and upgrades the cluster.
+
+use std::sync::Arc;
+
+use tonic::{Request, Response, Status};
+use verdict_proto::v1::{GetVersionRequest, NodeVersion, UpgradeRequest, UpgradeResponse, cluster_server::Cluster};
+use verdict_protocol::ClusterVersion;
+use verdict_raft_log::NodeId;
+
+use super::{access::Credentials, call::Call, context::ApiContext, error::ApiError, routing::LeaderCall};
+use crate::PROGRAM;
+
+#[derive(Debug)]
+pub(super) struct Service(pub(super) Arc<ApiContext>);
+
+#[tonic::async_trait]
+impl Cluster for Service {
+    /// Any node answers this itself, also without a leader.
+    async fn get_version(&self, request: Request<GetVersionRequest>) -> Result<Response<NodeVersion>, Status> {
+        let allowed = self.0.authorize(&Credentials::of(&request), "Cluster/GetVersion");
+        self.0.respond(allowed.map(|_| self.0.node_version()))
+    }
+
+    async fn upgrade(&self, request: Request<UpgradeRequest>) -> Result<Response<UpgradeResponse>, Status> {
+        self.0.route(request).await
+    }
+}
+
+impl LeaderCall for UpgradeRequest {
+    const KIND: u32 = 21;
+    const METHOD: &'static str = "Cluster/Upgrade";
+    type Reply = UpgradeResponse;
+
+    /// A deposed leader cannot append the entry. A node whose program is replaced after it replied stops at the entry.
+    async fn serve(self, api: &Call<'_>) -> Result<UpgradeResponse, ApiError> {
+        let note = api.note(self.note)?;
+        if let Some(node) = self.without.iter().find(|node| !api.options.nodes.contains_key(&NodeId(**node))) {
+            return Err(ApiError::Invalid(format!("without: the cluster has no node {node}")));
+        }
+        let previous = api.group.version();
+        if previous < ClusterVersion::HIGHEST {
+            let replies = api.peers.ask_versions().await.into_iter();
+            let obstacles: Vec<String> =
+                replies.filter_map(|(node, reply)| obstacle(node, reply, &self.without)).collect();
+            if !obstacles.is_empty() {
+                let text = format!("the cluster stays at version {previous}: {}", obstacles.join("; "));
+                return Err(ApiError::NeedsUpgrade(text));
+            }
+            if !api.group.raise_version(&api.replica, note, None).await {
+                return Err(ApiError::Interrupted);
+            }
+        }
+        Ok(UpgradeResponse { previous_version: previous.number(), cluster_version: api.group.version().number() })
+    }
+}
+
+/// Why this node prevents an upgrade. `without` excuses only silence: a node that runs an older program would stop.
+fn obstacle(node: NodeId, reply: Result<NodeVersion, String>, without: &[u64]) -> Option<String> {
+    match reply {
+        Ok(NodeVersion { highest_version, .. }) => (highest_version < ClusterVersion::HIGHEST.number())
+            .then(|| format!("node {node} supports only version {highest_version}: restart it with the new program")),
+        Err(error) => (!without.contains(&node.0))
+            .then(|| format!("node {node} did not reply ({error}): start it, or add --without {node}")),
+    }
+}
+
+impl ApiContext {
+    pub(super) fn node_version(&self) -> NodeVersion {
+        NodeVersion {
+            node: self.options.node.0,
+            program: PROGRAM.to_owned(),
+            highest_version: ClusterVersion::HIGHEST.number(),
+            cluster_version: self.group.read(|ledger, _| ledger.cluster().map_or(0, |_| ledger.version().number())),
+            digests: self.group.digests.latest(),
+            differs_from: self.group.digests.differs_from(),
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! The cluster versions that the other nodes support. Every message between nodes carries the sender's highest.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::time::timeout;
+use tonic::Code;
+use verdict_proto::{
+    peer::v1::{ForwardReply, forward_reply},
+    v1::NodeVersion,
+};
+use verdict_protocol::{Caller, ClusterVersion, Role};
+use verdict_raft_log::NodeId;
+
+use super::GrpcPeers;
+
+/// The kind of a forwarded call that asks a node for its [`NodeVersion`].
+pub(crate) const VERSION: u32 = 101;
+const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// For each peer, the highest version that both it and this node support, according to its latest message.
+#[derive(Debug, Default)]
+pub(crate) struct PeerVersions(Mutex<BTreeMap<NodeId, ClusterVersion>>);
+
+impl PeerVersions {
+    pub(crate) fn record(&self, peer: NodeId, highest: u32) {
+        let common = ClusterVersion::new(highest.min(ClusterVersion::HIGHEST.number()));
+        self.0.lock().insert(peer, common.unwrap_or_default());
+    }
+}
+
+impl GrpcPeers {
+    /// The highest version that all nodes support. A node that has sent nothing may run a program of version 4.
+    pub(crate) fn common_version(&self) -> ClusterVersion {
+        let versions = self.versions.0.lock();
+        self.nodes()
+            .map(|node| versions.get(&node).copied().unwrap_or_default())
+            .min()
+            .unwrap_or(ClusterVersion::HIGHEST)
+    }
+
+    /// Asks each other node for its versions and digests. An error tells why the node did not reply.
+    pub(crate) async fn ask_versions(&self) -> Vec<(NodeId, Result<NodeVersion, String>)> {
+        join_all(self.nodes().map(|node| async move { (node, self.ask_version(node).await) })).await
+    }
+
+    async fn ask_version(&self, node: NodeId) -> Result<NodeVersion, String> {
+        // With TLS, a node refuses forwarded calls without a caller.
+        let caller = Caller { role: Role::Node, name: self.own.to_string() };
+        let reply = timeout(VERSION_TIMEOUT, self.forward(node, VERSION, Bytes::new(), Some(&caller), 0)).await;
+        match reply.map_err(|_| format!("no reply within {VERSION_TIMEOUT:?}"))? {
+            Ok(ForwardReply { result: Some(forward_reply::Result::Reply(body)), .. }) => {
+                NodeVersion::decode(body).map_err(|error| error.to_string())
+            }
+            Ok(_) => Err("its reply has no version".to_owned()),
+            Err(status) if status.code() == Code::Unimplemented => {
+                Ok(NodeVersion { node: node.0, highest_version: ClusterVersion::V4.number(), ..NodeVersion::default() })
+            }
+            Err(status) => Err(status.message().to_owned()),
+        }
+    }
+}

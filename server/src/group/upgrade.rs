@@ -1,0 +1,39 @@
+//! Raises the cluster version.
+
+use tokio::time::timeout;
+use verdict_protocol::{ClusterVersion, OperatorNote, Settings, VersionedEntry};
+use verdict_raft_log::Replica;
+
+use super::{Group, propose::PROPOSE_TIMEOUT};
+
+impl Group {
+    /// The cluster version, as far as this node has applied the log.
+    pub(crate) fn version(&self) -> ClusterVersion {
+        self.lock().ledger.version()
+    }
+
+    /// Whether the ledger is of version 1, which this program replays but does not serve.
+    pub(crate) fn needs_conversion(&self) -> bool {
+        self.version() == ClusterVersion::V1
+    }
+
+    /// Upgrades a cluster of version 1, with the resources and timeouts of this node's configuration. This node leads, and
+    /// has applied all entries of that version. No node of version 1 can take part: its messages have another format.
+    pub(super) async fn convert(&self, replica: &Replica, configured: &Settings) -> bool {
+        self.lock().start_clock(&mut self.clocks.readings());
+        let note = OperatorNote { who: "the leader".to_owned(), why: "the data is of cluster version 1".to_owned() };
+        self.raise_version(replica, note, Some(configured)).await
+    }
+
+    /// Appends `SetVersion` in an entry of its own. Returns whether it was applied; if not, it may still be.
+    pub(crate) async fn raise_version(
+        &self,
+        replica: &Replica,
+        note: OperatorNote,
+        configured: Option<&Settings>,
+    ) -> bool {
+        let configured = configured.map(|settings| (settings.resources.clone(), settings.timeouts));
+        let entry = VersionedEntry::set_version(self.now(), note, configured);
+        matches!(timeout(PROPOSE_TIMEOUT, replica.propose(entry.encode())).await, Ok(Ok(_)))
+    }
+}
