@@ -97,11 +97,11 @@ pub mod wire;
 
 pub use client::{
     AuditPage, Backoff, BeginOnce, Branch, BranchStatus, CallError, Clock, ClusterLimits, ClusterSettings,
-    ClusterStatus, Decision, Enlisted, HistoryPage, HistoryQuery, Instruction, LimitStatus, ListQuery, LocalBranch,
-    Message, NodeStatus, NotAnswered, Options, OptionsError, PreparedBranch, RefusalCode, ResourceStatus, ResultError,
-    Saga, SagaOutcome, SagaResults, SagaStep, Session, SettingsChange, Settled, Stamp, Step, StreamRetry, StreamRouter,
-    SystemClock, Transaction, TransactionPage, TransactionStatus, Transition, Verdict, Voted, Watch, WatchEvent,
-    WatchQuery, endpoint, with_causes,
+    ClusterStatus, ClusterUpgrade, Decision, Enlisted, HistoryPage, HistoryQuery, Instruction, LimitStatus, ListQuery,
+    LocalBranch, Message, NodeStatus, NodeVersion, NotAnswered, Options, OptionsError, PreparedBranch, RefusalCode,
+    ResourceStatus, ResultError, Saga, SagaOutcome, SagaResults, SagaStep, Session, SettingsChange, Settled, Stamp,
+    Step, StreamRetry, StreamRouter, SystemClock, Transaction, TransactionPage, TransactionStatus, Transition, Verdict,
+    Voted, Watch, WatchEvent, WatchQuery, endpoint, with_causes,
 };
 pub use connector::*;
 pub use verdict_types::{

@@ -21,6 +21,7 @@ mod settings;
 mod status;
 mod stream_router;
 mod transaction;
+mod versions;
 mod watch;
 
 pub use self::{
@@ -42,5 +43,6 @@ pub use self::{
     },
     stream_router::{StreamRetry, StreamRouter},
     transaction::Transaction,
+    versions::{ClusterUpgrade, NodeVersion},
     watch::{Step, Transition, Watch, WatchEvent, WatchQuery},
 };

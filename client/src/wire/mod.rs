@@ -105,9 +105,14 @@ pub fn status(code: Code, text: impl Into<String>, detail: &v1::ErrorDetail) -> 
 /// proxy.
 #[must_use]
 pub fn detail(status: &Status) -> Option<v1::ErrorDetail> {
-    let rich = RichStatus::decode(status.details()).ok()?;
-    let detail = rich.details.iter().find(|detail| detail.type_url == DETAIL_TYPE)?;
-    v1::ErrorDetail::decode(&*detail.value).ok()
+    let rich = RichStatus::decode(status.details()).unwrap_or_default();
+    match rich.details.iter().find(|detail| detail.type_url == DETAIL_TYPE) {
+        Some(detail) => v1::ErrorDetail::decode(&*detail.value).ok(),
+        // A node with `bare_error_details` sends the detail alone, and always with a message. A proxy's `google.rpc.Status`
+        // repeats that message, in a field that does not decode as a detail.
+        None if status.details().is_empty() || status.message().is_empty() => None,
+        None => v1::ErrorDetail::decode(status.details()).ok(),
+    }
 }
 
 fn present<T>(field: &'static str, value: Option<T>) -> Result<T, WireError> {

@@ -51,15 +51,19 @@ impl ToWire for Conclusion {
     }
 }
 
+/// A pivot cannot be refused for a long result, as a step can. So its result is accepted up to this size in bytes.
+const MAX_PIVOT_RESULT: usize = 256 << 10;
+
 impl FromWire<v1::OnePhaseResponse> for Conclusion {
     fn from_wire(wire: v1::OnePhaseResponse) -> Result<Self, WireError> {
         use v1::one_phase_response::Conclusion as Wire;
         match Wire::try_from(wire.conclusion) {
             // It has committed, whatever it returned.
-            Ok(Wire::Committed) => Ok(Self::Committed(step_result(wire.result).unwrap_or_else(|error| {
-                tracing::warn!(%error, "dropped the result of a step");
-                Vec::new()
-            }))),
+            Ok(Wire::Committed) if wire.result.len() > MAX_PIVOT_RESULT => {
+                tracing::warn!(bytes = wire.result.len(), limit = MAX_PIVOT_RESULT, "dropped the result of a pivot");
+                Ok(Self::COMMITTED)
+            }
+            Ok(Wire::Committed) => Ok(Self::Committed(wire.result.into())),
             Ok(Wire::Fenced) => Ok(Self::Fenced(reason(wire.reason)?)),
             Ok(Wire::Unspecified) => Err(WireError::Missing { field: "conclusion" }),
             Err(_) => Err(WireError::Invalid { field: "conclusion", value: wire.conclusion }),

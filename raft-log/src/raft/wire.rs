@@ -207,3 +207,6 @@ pub(crate) struct HelloReply {
     /// Up to which entry the starting node's log is known to have been durable, if the replying node remembers it.
     pub(crate) acknowledged: Option<LogId>,
 }
+
+#[cfg(test)]
+mod tests;

@@ -28,3 +28,5 @@ mod simulated;
 #[cfg(not(madsim))]
 mod small_log;
 mod support;
+#[cfg(not(madsim))]
+mod unreadable;

@@ -115,6 +115,12 @@ impl Services {
         versions::Service(Arc::clone(&self.0))
     }
 
+    /// The cluster version, as far as this node has applied the log.
+    #[must_use]
+    pub fn cluster_version(&self) -> u32 {
+        self.0.group.version().number()
+    }
+
     /// The versions of this node, and the digests of its ledger.
     #[must_use]
     pub fn version(&self) -> NodeVersion {

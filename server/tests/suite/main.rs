@@ -42,4 +42,5 @@ mod tls;
 #[cfg(feature = "traces")]
 mod traces;
 mod unavailable_participants;
+mod versions;
 mod watch;

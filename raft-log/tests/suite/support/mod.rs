@@ -35,6 +35,11 @@ pub struct TestMachine {
     pub restores: Arc<Mutex<u64>>,
 }
 
+/// An entry that no machine can apply.
+pub const UNREADABLE_ENTRY: &str = "an entry of a newer format";
+/// An entry that makes each snapshot with it unreadable.
+pub const UNREADABLE_IN_SNAPSHOT: &str = "a section of a newer format";
+
 const SECTION_ENTRIES: usize = 50;
 
 impl StateMachine for TestMachine {
@@ -48,6 +53,10 @@ impl StateMachine for TestMachine {
         }
         applied.push((at, entry));
         Bytes::from(applied.len().to_string())
+    }
+
+    fn try_apply(&mut self, at: Position, entry: Bytes) -> Result<Bytes, DecodeError> {
+        if entry == UNREADABLE_ENTRY { Err(DecodeError::new(UNREADABLE_ENTRY)) } else { Ok(self.apply(at, entry)) }
     }
 
     fn snapshot(&mut self) -> Applied {
@@ -75,6 +84,9 @@ impl StateMachine for TestMachine {
             let rows: Vec<(Position, Vec<u8>)> =
                 postcard::from_bytes(&body).map_err(|e| DecodeError::caused_by(format!("section {id}"), e))?;
             all.extend(rows.into_iter().map(|(at, entry)| (at, Bytes::from(entry))));
+        }
+        if all.iter().any(|(_, entry)| entry == UNREADABLE_IN_SNAPSHOT) {
+            return Err(DecodeError::new(UNREADABLE_IN_SNAPSHOT));
         }
         Ok(all)
     }

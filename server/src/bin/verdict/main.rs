@@ -43,7 +43,7 @@ Exit codes:
 
 /// Verdict commits a transaction in several databases and services, or in none of them.
 #[derive(Debug, Parser)]
-#[command(name = "verdict", version, after_help = EXIT_CODES, disable_help_subcommand = true)]
+#[command(name = "verdict", version = verdict_server::PROGRAM, after_help = EXIT_CODES, disable_help_subcommand = true)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -75,7 +75,7 @@ enum Command {
     #[command(subcommand)]
     Node(cli::can_stop::Node),
     Doctor(cli::doctor::Doctor),
-    /// Show the cluster's status, transfer its leadership, change its limits.
+    /// Show the cluster's status, transfer its leadership, change its limits, upgrade it.
     #[command(subcommand)]
     Cluster(cli::cluster::Cluster),
     Apply(cli::settings::Apply),
@@ -119,7 +119,8 @@ enum ParticipantCommand {
 }
 
 fn main() -> ExitCode {
-    let arguments = Cli::command().get_matches();
+    let arguments =
+        Cli::command().get_matches_from(support::deprecated::translate_arguments(std::env::args_os().collect()));
     let cli = Cli::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit());
     match run(cli.command) {
         Ok(code) => code,

@@ -58,11 +58,6 @@ impl Target {
         self.client(&self.nodes, self.timeout, Options::new(&self.nodes).attempt_timeout)
     }
 
-    /// One client for each node.
-    pub(crate) fn connect_each(&self) -> Result<Vec<Verdict>, ClientError> {
-        self.nodes.iter().map(|node| self.connect_to(node)).collect()
-    }
-
     /// A client that calls this node only.
     pub(crate) fn connect_to(&self, node: &str) -> Result<Verdict, ClientError> {
         let timeout = self.timeout.min(REPLY_TIMEOUT);

@@ -1,7 +1,7 @@
 //! The state of a cluster, and what in it needs a person. The console and `verdict doctor` show it.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -80,6 +80,13 @@ impl Summary {
         if let Some(problem) = &status.problem {
             add(true, "/cluster", format!("nothing commits: {problem}"), "start the missing nodes");
         }
+        let differing = status.nodes.iter().flat_map(|node| {
+            node.ledger_differs_from.iter().map(|other| (node.node.min(*other), node.node.max(*other)))
+        });
+        for (one, other) in differing.collect::<BTreeSet<_>>() {
+            let advice = "stop the node that differs from the others, and keep its data folder: see docs/upgrading.md";
+            add(true, "/cluster", format!("the ledgers of nodes {one} and {other} differ"), advice);
+        }
         if status.heuristic > 0 {
             let count = format_count(status.heuristic, "transaction has", "transactions have");
             let what = format!("{count} a branch that ended against the decision");
@@ -99,6 +106,13 @@ impl Summary {
         for node in status.nodes.iter().filter(|node| node.state != "up") {
             let what = format!("node {} at {} is {}", node.node, node.address, node.state);
             add(false, "/cluster", what, "its log names the reason");
+        }
+        let highest = status.nodes.iter().filter_map(|node| node.highest_version).max();
+        for node in status.nodes.iter().filter(|node| node.highest_version.is_some() && node.highest_version < highest)
+        {
+            let what =
+                format!("node {} runs an older program than other nodes: {}", node.node, node.describe_program());
+            add(false, "/cluster", what, "restart it with the new program, then run `verdict cluster upgrade`");
         }
         for limit in self.limits.iter().flat_map(|limits| &limits.limits) {
             let used = limit.used.unwrap_or_default();

@@ -80,6 +80,7 @@ mod tests {
             problem: None,
             applied_index: None,
             matched_index: None,
+            ..NodeView::default()
         };
         StatusView { serving: true, nodes: (1..).zip(states).map(node).collect(), ..StatusView::default() }
     }

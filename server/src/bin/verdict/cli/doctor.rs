@@ -16,6 +16,7 @@ use crate::{
     admin::{
         connect::ClientError,
         summary::{Finding, Summary},
+        views::cluster::StatusView,
     },
     node::config::Config,
     support::{format::format_duration, output::print},
@@ -28,7 +29,7 @@ const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 24 * 3_600);
 
 /// Look for problems, and say what to do about each.
 ///
-/// It checks the nodes, the participants, the limits and the clock of this machine. On a node, --config also checks its
+/// It checks the nodes and their versions, the participants, the limits and the clock of this machine. On a node, --config also checks its
 /// configuration, its disk and its certificate.
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
@@ -50,8 +51,10 @@ impl Doctor {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
         let mut findings = self.config.as_deref().map(check_node).unwrap_or_default();
         let target = self.client.target()?;
+        let mut versions = String::new();
         match Summary::fetch(&target, &target.connect()?).await {
             Ok(summary) => {
+                versions = describe_versions(&summary.status);
                 findings.extend(summary.findings());
                 findings.extend(check_clock(LogTime::from_millis(summary.status.log_time_ms)));
             }
@@ -62,9 +65,14 @@ impl Doctor {
         findings.sort_by_key(|finding| !finding.is_urgent);
         let view = |Finding { is_urgent, what, advice, .. }| FindingView { urgent: is_urgent, problem: what, advice };
         let views: Vec<FindingView> = findings.into_iter().map(view).collect();
-        print(self.client.output, &views, |views| text(views))?;
+        print(self.client.output, &views, |views| format!("{versions}{}", text(views)))?;
         Ok(if views.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
+}
+
+fn describe_versions(status: &StatusView) -> String {
+    let nodes = status.nodes.iter().map(|node| format!("node {}: {}\n", node.node, node.describe_program()));
+    format!("cluster version {}\n{}\n", status.describe_version(), nodes.collect::<String>())
 }
 
 fn text(views: &[FindingView]) -> String {

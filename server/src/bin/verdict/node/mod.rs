@@ -2,6 +2,7 @@
 
 mod calls;
 pub(crate) mod config;
+mod data_version;
 mod history;
 mod reload;
 pub(crate) mod serve;

@@ -15,15 +15,16 @@ use verdict_client::{Connector, tls::Tls};
 use verdict_proto::{
     peer::v1::peer_server::PeerServer,
     v1::{
-        branches_server::BranchesServer, operator_server::OperatorServer, sessions_server::SessionsServer,
-        transactions_server::TransactionsServer,
+        branches_server::BranchesServer, cluster_server::ClusterServer, operator_server::OperatorServer,
+        sessions_server::SessionsServer, transactions_server::TransactionsServer,
     },
 };
-use verdict_server::{Environment, GrpcTransport, MAX_MESSAGE_BYTES, Node, Services, StartError};
+use verdict_server::{Environment, GrpcTransport, MAX_MESSAGE_BYTES, Node, PROGRAM, Services, StartError};
 
 use super::{
     calls::Calls,
     config::{Config, ConfigError, HttpPort},
+    data_version::DataVersion,
     history::SledHistory,
     reload::follow_files,
 };
@@ -105,7 +106,11 @@ impl Serve {
         self.logging.start().map_err(ServeError::Logging)?;
         let mut stop = StopSignals::listen().map_err(ServeError::Signals)?;
         survive_file_size_limit().map_err(ServeError::Signals)?;
-        let Config { options, data, listen, http, databases, history, tls } = Config::load(&self.config)?;
+        let Config { options, data, listen, http, databases, history, tls, compatibility, warnings } =
+            Config::load(&self.config)?;
+        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        let unusable = |source| ServeError::Data { data: data.clone(), source };
+        let mut data_version = DataVersion::check(&data).map_err(unusable)?;
         let (blocked_sender, blocked) = watch::channel(BTreeSet::new());
         let (incoming, address) = listener::listen(&listen, tls.clone().map(|tls| (tls, blocked))).await?;
         let web = match &http {
@@ -113,8 +118,7 @@ impl Serve {
             None => None,
         };
         let (number, nodes) = (options.node, options.nodes.values().cloned().collect());
-        let mut environment =
-            Environment::production(&data).map_err(|source| ServeError::Data { data: data.clone(), source })?;
+        let mut environment = Environment::production(&data).map_err(unusable)?;
         environment.databases = databases;
         let traces = Traces::from_environment(number.0).map_err(ServeError::Traces)?;
         let sampling = traces.as_ref().map(Traces::sampling).unwrap_or_default();
@@ -124,10 +128,11 @@ impl Serve {
             tracing::info!(identity = %tls.identity(), "every caller needs a certificate or a token");
         }
         let history = SledHistory::start(data.join("history"), history);
-        let history = history.map(Arc::new).map_err(|source| ServeError::Data { data: data.clone(), source })?;
+        let history = history.map(Arc::new).map_err(unusable)?;
         environment.history = Some(Arc::clone(&history) as _);
         let metrics = Metrics::new(traces.clone());
-        let node = Node::start(options, metrics.wrap(environment)).await.map_err(ServeError::Start)?;
+        let node =
+            Node::start_with(options, compatibility, metrics.wrap(environment)).await.map_err(ServeError::Start)?;
 
         let (health, health_service) = tonic_health::server::health_reporter();
         let reflection = || Reflection::configure().register_encoded_file_descriptor_set(verdict_proto::DESCRIPTORS);
@@ -140,13 +145,14 @@ impl Serve {
             .add_service(calls.count(SessionsServer::new(services.sessions())))
             .add_service(calls.count(BranchesServer::new(services.branches())))
             .add_service(calls.count(OperatorServer::new(services.operator())))
+            .add_service(calls.count(ClusterServer::new(services.cluster())))
             .add_service(PeerServer::new(services.peer()).max_decoding_message_size(MAX_MESSAGE_BYTES));
         let (close, closed) = oneshot::channel::<()>();
         let mut server = pin!(router.serve_with_incoming_shutdown(incoming, async move {
             // A dropped sender ends the server as well.
             let _ = closed.await;
         }));
-        tracing::info!(node = number.0, %address, data = %data.display(), "listening");
+        tracing::info!(node = number.0, %address, data = %data.display(), program = PROGRAM, "listening");
         if let Some((port, (listener, address))) = http.zip(web) {
             tracing::info!(%address, "serving the console, the JSON API, probes and metrics over HTTP");
             tokio::spawn(serve_http(port, listener, nodes, tls, services.clone(), metrics.clone())?);
@@ -156,6 +162,7 @@ impl Serve {
         let (mut status, mut health) = (node.status(), Health::new(health).await);
         let mut leader = None;
         let cause = loop {
+            data_version.record(services.cluster_version());
             metrics.set_leads(status.leads());
             if status.leader.is_some() && mem::replace(&mut leader, status.leader) != status.leader {
                 metrics.record_leader_change();

@@ -1,6 +1,7 @@
 //! Sockets, signals, files and output, for all other folders.
 
 pub(crate) mod connections;
+pub(crate) mod deprecated;
 pub(crate) mod format;
 pub(crate) mod listener;
 pub(crate) mod output;

@@ -1,11 +1,11 @@
 //! The state of a cluster and of each node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::future::join_all;
+use futures_util::future::try_join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
-use verdict_client::{ClusterStatus, Verdict};
+use verdict_client::{ClusterStatus, NodeVersion};
 
 use crate::admin::connect::{ClientError, Target};
 
@@ -22,6 +22,8 @@ pub(crate) struct StatusView {
     pub(crate) problem: Option<String>,
     pub(crate) cluster: Option<String>,
     pub(crate) incarnation: u64,
+    /// The version of the rules and formats in force; none until the cluster is formed.
+    pub(crate) cluster_version: Option<u32>,
     pub(crate) answered_by: u64,
     pub(crate) leader: Option<u64>,
     pub(crate) term: u64,
@@ -38,7 +40,7 @@ pub(crate) struct StatusView {
     pub(crate) nodes: Vec<NodeView>,
 }
 
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Debug, Default, Serialize, JsonSchema)]
 #[schemars(rename = "Node")]
 pub(crate) struct NodeView {
     pub(crate) node: u64,
@@ -52,7 +54,39 @@ pub(crate) struct NodeView {
     pub(crate) applied_index: Option<u64>,
     /// The last log entry that the leader knows to be replicated to this node; none unless the leader has replied.
     pub(crate) matched_index: Option<u64>,
+    /// The release and the commit of its program; none if the node is down or too old to report them.
+    pub(crate) program: Option<String>,
+    /// The highest cluster version that its program supports; none if it is down.
+    pub(crate) highest_version: Option<u32>,
+    /// The latest digest of its ledger, as `INDEX:SHA256`.
+    pub(crate) ledger_digest: Option<String>,
+    /// The nodes whose ledger differed from this node's at the latest comparison.
+    pub(crate) ledger_differs_from: Vec<u64>,
 }
+
+impl NodeView {
+    /// Its program and the highest cluster version of that, for people.
+    pub(crate) fn describe_program(&self) -> String {
+        let program = self.program.as_deref().unwrap_or("an earlier release");
+        self.highest_version.map_or_else(|| "?".to_owned(), |highest| format!("{program}, up to version {highest}"))
+    }
+}
+
+impl StatusView {
+    /// The cluster version, and whether it can be raised, for people.
+    pub(crate) fn describe_version(&self) -> String {
+        match (self.cluster_version, self.nodes.iter().map(|node| node.highest_version).min().flatten()) {
+            (None, _) => "unknown".to_owned(),
+            (Some(version), Some(common)) if common > version => {
+                format!("{version}; all nodes support {common}, and `verdict cluster upgrade` raises it")
+            }
+            (Some(version), _) => version.to_string(),
+        }
+    }
+}
+
+/// What a node has replied.
+type Reply = (ClusterStatus, Option<NodeVersion>);
 
 /// The state of the cluster, from all nodes that reply.
 pub(crate) async fn status(target: &Target) -> Result<StatusView, ClientError> {
@@ -61,40 +95,50 @@ pub(crate) async fn status(target: &Target) -> Result<StatusView, ClientError> {
 
 /// The status that each reachable node reports, by node number. Asks the nodes given by `--node`, then the other
 /// members that they report.
-async fn node_statuses(target: &Target) -> Result<BTreeMap<u64, ClusterStatus>, ClientError> {
-    let named = join_all(target.connect_each()?.iter().map(Verdict::cluster_status)).await;
-    let mut replies: BTreeMap<_, _> = named.into_iter().flatten().map(|status| (status.node, status)).collect();
+async fn node_statuses(target: &Target) -> Result<BTreeMap<u64, Reply>, ClientError> {
+    let mut replies = ask_nodes(target, target.nodes.iter().collect()).await?;
     if replies.is_empty() {
         // Retries until `--timeout`, and fails with an error that names the cause.
         let status = target.connect()?.cluster_status().await?;
-        replies.insert(status.node, status);
+        replies.insert(status.node, (status, None));
     }
-    let others: BTreeMap<u64, &str> = replies
-        .values()
-        .flat_map(|status| &status.nodes)
-        .filter(|member| !replies.contains_key(&member.node))
-        .map(|member| (member.node, member.address.as_str()))
-        .collect();
-    let others = others.into_values().map(|address| target.connect_to(address)).collect::<Result<Vec<_>, _>>()?;
-    let more = join_all(others.iter().map(Verdict::cluster_status)).await;
-    replies.extend(more.into_iter().flatten().map(|status| (status.node, status)));
+    let has_replied = |node| replies.get(&node).is_some_and(|(_, version)| version.is_some());
+    let members = replies.values().flat_map(|(status, _)| &status.nodes);
+    let others = members.filter(|member| !has_replied(member.node)).map(|member| &member.address).collect();
+    let more = ask_nodes(target, others).await?;
+    replies.extend(more);
     Ok(replies)
+}
+
+async fn ask_nodes(target: &Target, addresses: BTreeSet<&String>) -> Result<BTreeMap<u64, Reply>, ClientError> {
+    let replies = try_join_all(addresses.into_iter().map(|address| ask_node(target, address))).await?;
+    Ok(replies.into_iter().flatten().map(|reply| (reply.0.node, reply)).collect())
+}
+
+async fn ask_node(target: &Target, address: &str) -> Result<Option<Reply>, ClientError> {
+    let node = target.connect_to(address)?;
+    // At the same time, because a client turns to the leader after its first reply.
+    let (status, version) = tokio::join!(node.cluster_status(), node.node_version());
+    Ok(status.ok().map(|status| (status, version.ok())))
 }
 
 /// The cluster as the best informed node sees it: the leader if it serves, otherwise a node that serves, otherwise the
 /// node with the newest term and the longest log.
-fn view(mut replies: BTreeMap<u64, ClusterStatus>) -> StatusView {
+fn view(mut replies: BTreeMap<u64, Reply>) -> StatusView {
     let rank = |status: &ClusterStatus| {
         let serving = status.not_serving.is_none();
         (serving, serving && status.leader == Some(status.node), status.term, status.applied_index)
     };
-    let best = replies.values().max_by_key(|status| rank(status)).map(|status| status.node);
-    let status = best.and_then(|node| replies.get(&node)).cloned().expect("at least one node has replied");
+    let best = replies.values().map(|(status, _)| status).max_by_key(|status| rank(status));
+    let status = best.cloned().expect("at least one node has replied");
+    let cluster_version = replies.values().filter_map(|(_, version)| version.as_ref()?.cluster_version).max();
     let serving = status.not_serving.is_none();
     let leader = status.leader.filter(|_| serving);
     let is_from_leader = leader == Some(status.node);
     let nodes = status.nodes.into_iter().map(|member| {
-        let reply = replies.remove(&member.node);
+        let (reply, version) = replies.remove(&member.node).unzip();
+        let version = version.flatten();
+        let digest = version.as_ref().and_then(|version| version.digest.as_ref());
         let missing = reply.as_ref().map_or(0, |reply| status.applied_index.saturating_sub(reply.applied_index));
         let problem = reply.as_ref().and_then(|reply| reply.not_serving.clone());
         NodeView {
@@ -114,12 +158,17 @@ fn view(mut replies: BTreeMap<u64, ClusterStatus>) -> StatusView {
             problem,
             applied_index: reply.map(|reply| reply.applied_index),
             matched_index: is_from_leader.then_some(member.matched_index),
+            program: version.as_ref().and_then(|version| version.program.clone()),
+            highest_version: version.as_ref().map(|version| version.highest_version),
+            ledger_digest: digest.map(|(index, sha256)| format!("{index}:{}", hex::encode(sha256))),
+            ledger_differs_from: version.map(|version| version.differs_from).unwrap_or_default(),
         }
     });
     StatusView {
         serving,
         problem: status.not_serving,
         cluster: status.cluster.map(|id| hex::encode(id.0)),
+        cluster_version,
         incarnation: status.incarnation,
         answered_by: status.node,
         leader,

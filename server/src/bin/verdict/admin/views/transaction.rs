@@ -35,9 +35,12 @@ pub(crate) struct TransactionView {
     /// What the steps of a saga have returned, by their number.
     pub(crate) results: BTreeMap<u32, String>,
     pub(crate) operator_notes: Vec<NoteView>,
+    /// The deprecated name of `operator_notes`.
+    #[schemars(skip)]
+    pub(crate) words: Vec<NoteView>,
 }
 
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[schemars(rename = "OperatorNote")]
 pub(crate) struct NoteView {
     pub(crate) at_ms: u64,
@@ -85,6 +88,11 @@ pub(crate) fn view(status: TransactionStatus) -> TransactionView {
     };
     let is_saga = status.is_saga;
     let result = |(number, value): (u32, Vec<u8>)| (number, String::from_utf8_lossy(&value).into_owned());
+    let operator_notes: Vec<NoteView> = status
+        .notes
+        .into_iter()
+        .map(|(at, note)| NoteView { at_ms: at.as_millis(), who: note.who, why: note.why })
+        .collect();
     TransactionView {
         xid: status.xid.to_string(),
         saga: is_saga,
@@ -112,11 +120,8 @@ pub(crate) fn view(status: TransactionStatus) -> TransactionView {
                 }),
             })
             .collect(),
-        operator_notes: status
-            .notes
-            .into_iter()
-            .map(|(at, note)| NoteView { at_ms: at.as_millis(), who: note.who, why: note.why })
-            .collect(),
+        words: operator_notes.clone(),
+        operator_notes,
     }
 }
 

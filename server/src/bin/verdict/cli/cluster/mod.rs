@@ -1,4 +1,4 @@
-//! `verdict cluster`: shows the cluster's status, transfers its leadership.
+//! `verdict cluster`: shows the cluster's status, transfers its leadership, raises its version.
 
 mod limits;
 
@@ -6,12 +6,14 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use serde::Serialize;
+use verdict_client::ClusterUpgrade;
 
 use self::limits::Limits;
 use super::client::ClientArgs;
 use crate::{
     admin::{
         connect::ClientError,
+        settings::command_note,
         views::cluster::{StatusView, status},
     },
     support::{
@@ -37,11 +39,27 @@ pub(crate) enum Cluster {
     },
     /// Show or change the limits of the cluster.
     Limits(Limits),
+    /// Raise the cluster version, after every node was restarted with a new program.
+    ///
+    /// Until then the nodes can return to the earlier program. Afterwards they cannot.
+    Upgrade {
+        /// Upgrade although this node is down. It needs the new program before it starts again.
+        #[arg(long, value_name = "NODE", value_delimiter = ',')]
+        without: Vec<u64>,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
 }
 
 #[derive(Debug, Serialize)]
 struct TransferView {
     leader: u64,
+}
+
+#[derive(Debug, Serialize)]
+struct UpgradeView {
+    previous_version: u32,
+    cluster_version: u32,
 }
 
 impl Cluster {
@@ -59,6 +77,17 @@ impl Cluster {
                 print(client.output, &TransferView { leader }, |view| format!("node {} leads", view.leader))?;
             }
             Self::Limits(limits) => limits.run().await?,
+            Self::Upgrade { without, client } => {
+                let ClusterUpgrade { previous_version, cluster_version, .. } =
+                    client.connect()?.upgrade_cluster(&without, command_note("verdict cluster upgrade")).await?;
+                print(client.output, &UpgradeView { previous_version, cluster_version }, |_| {
+                    if previous_version == cluster_version {
+                        format!("the cluster is at version {cluster_version} already")
+                    } else {
+                        format!("raised the cluster version from {previous_version} to {cluster_version}")
+                    }
+                })?;
+            }
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -71,18 +100,28 @@ fn text(view: &StatusView) -> String {
         (None, None) => "no leader".to_owned(),
     };
     let cluster = view.cluster.as_deref().unwrap_or("not formed yet");
-    let mut nodes = new_table(&["NODE", "ADDRESS", "ROLE", "STATE", "APPLIED INDEX"]);
+    let mut nodes = new_table(&["NODE", "ADDRESS", "ROLE", "STATE", "APPLIED INDEX", "PROGRAM"]);
     let mut problems = String::new();
     for node in &view.nodes {
         let applied = node.applied_index.map_or("?".to_owned(), format_number);
-        nodes.add_row([node.node.to_string().as_str(), &node.address, node.role, node.state, &applied]);
+        nodes.add_row([
+            node.node.to_string().as_str(),
+            &node.address,
+            node.role,
+            node.state,
+            &applied,
+            &node.describe_program(),
+        ]);
+        for other in &node.ledger_differs_from {
+            problems.push_str(&format!("\nnode {}: its ledger differs from that of node {other}", node.node));
+        }
         if let Some(problem) = node.problem.as_ref().filter(|problem| Some(*problem) != view.problem.as_ref()) {
             problems.push_str(&format!("\nnode {}: {problem}", node.node));
         }
     }
     format!(
         "{leader}, term {} (answered by node {})\n\n{nodes}{problems}\n\ntransactions  {} open, {} in doubt, {} ended\n\
-         log           last index {}, applied index {}\ncluster       {cluster}, incarnation {}",
+         log           last index {}, applied index {}\ncluster       {cluster}, incarnation {}\nversion       {}",
         view.term,
         view.answered_by,
         format_number(view.open_transactions),
@@ -91,5 +130,6 @@ fn text(view: &StatusView) -> String {
         format_number(view.last_index),
         format_number(view.applied_index),
         view.incarnation,
+        view.describe_version(),
     )
 }

@@ -28,6 +28,9 @@ use crate::{
 pub(crate) struct Watch {
     /// Only this transaction.
     xid: Option<String>,
+    /// Deprecated. Unlike the argument it only filters: it starts with new changes, and does not end.
+    #[arg(long = "xid", hide = true, conflicts_with = "xid")]
+    xid_filter: Option<String>,
     /// Start after this index of the log; 0 starts with the oldest change that is kept. Default: new changes only.
     #[arg(long, value_name = "INDEX")]
     after: Option<u64>,
@@ -46,7 +49,8 @@ impl Watch {
         let xid = self.xid.as_deref().map(Xid::parse).transpose()?;
         let resource = self.resource.map(ResourceName::try_from).transpose()?;
         let after = self.after.or(xid.map(|_| 0));
-        let query = WatchQuery { after, xid, resource, outcome: self.outcome.map(Into::into) };
+        let filter = self.xid_filter.as_deref().map(Xid::parse).transpose()?;
+        let query = WatchQuery { after, xid: xid.or(filter), resource, outcome: self.outcome.map(Into::into) };
         let mut watch = self.client.connect()?.watch(query);
         let mut outcome = None;
         loop {

@@ -21,7 +21,7 @@ use verdict_participant::xa::XaDatabase;
 use verdict_protocol::{Limit, ResourceName};
 use verdict_raft_log::NodeId;
 use verdict_server::{
-    Options, ParticipantAddress,
+    Compatibility, Options, ParticipantAddress,
     address::{is_loopback, parse_address, parse_endpoint},
 };
 
@@ -43,6 +43,9 @@ pub(crate) struct Config {
     pub(crate) history: HistoryLimits,
     /// The node's certificate. Without it, everybody who reaches the node may do everything.
     pub(crate) tls: Option<Tls>,
+    pub(crate) compatibility: Compatibility,
+    /// What should be changed, although the node can start.
+    pub(crate) warnings: Vec<String>,
 }
 
 /// The port with the JSON API, the console, probes and metrics.
@@ -68,6 +71,7 @@ struct Settings {
     http: Option<String>,
     open_metrics: bool,
     insecure: bool,
+    bare_error_details: bool,
     tls: Option<TlsFiles>,
     nodes: BTreeMap<String, String>,
     resources: BTreeMap<String, String>,
@@ -249,7 +253,19 @@ impl Settings {
             let host = parse_address(&address).unwrap_or_default().to_owned();
             Ok(HttpPort { is_local: is_loopback(&host), host, address, open_metrics: self.open_metrics })
         });
-        Ok(Config { options, data: folder.join(self.data), listen, http: http.transpose()?, databases, history, tls })
+        let mut compatibility = Compatibility::default();
+        compatibility.bare_error_details = self.bare_error_details;
+        Ok(Config {
+            options,
+            data: folder.join(self.data),
+            listen,
+            http: http.transpose()?,
+            databases,
+            history,
+            tls,
+            compatibility,
+            warnings: sources.warnings.clone(),
+        })
     }
 
     fn apply(&self, options: &mut Options, history: &mut HistoryLimits) {
@@ -329,6 +345,26 @@ mod tests {
         let Settings { timeouts, limits, log, history, retention, .. } = toml::from_str(&uncommented).unwrap();
         let settings = format!("{timeouts:?} {limits:?} {log:?} {history:?} {retention:?}");
         assert!(!settings.contains("None"), "a key is missing: {settings}");
+    }
+
+    #[test]
+    fn deprecated_keys_have_the_same_effect_and_exclude_the_present_ones() {
+        let old = EXAMPLE.replace("[retention]", "[retention]\nskew_ms = 0");
+        let config = read(&old, &[("VERDICT_TIMEOUTS__VOTE_MS", "1234")]);
+        assert_eq!((config.options.rules.max_skew_ms, config.options.timeouts.vote_ms), (0, 1234));
+        let expected = "VERDICT_TIMEOUTS__VOTE_MS: timeouts.vote_ms: is deprecated: write timeouts.vote = \"1234ms\"";
+        assert_eq!((config.warnings.len(), config.warnings[0].as_str()), (2, expected));
+
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, old).unwrap();
+        for (name, value, problem) in [
+            ("VERDICT_RETENTION__SKEW", "1s", "retention.skew is set too"),
+            ("VERDICT_LOG__HEARTBEAT_MS", "-1", "a whole number of milliseconds"),
+            ("VERDICT_LIMITS__OPEN_MS", "1", "unknown key"),
+        ] {
+            let error = Config::read(file.path(), [(name.to_owned(), value.to_owned())]).unwrap_err().to_string();
+            assert!(error.contains(problem), "{error}");
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use thiserror::Error;
 use toml::{Table, Value};
 
 use super::Settings;
+use crate::support::deprecated::translate_keys;
 
 /// An error in the configuration: the file or variable, the key, and what to do.
 #[derive(Debug, Error)]
@@ -18,10 +19,11 @@ use super::Settings;
 pub(crate) struct ConfigError(String);
 
 /// Variables with the prefix that are command-line options, not keys.
-const COMMAND_LINE_VARIABLES: [&str; 10] = [
+const COMMAND_LINE_VARIABLES: [&str; 11] = [
     "VERDICT_CA",
     "VERDICT_CERT",
     "VERDICT_CONFIG",
+    "VERDICT_CONTEXT",
     "VERDICT_KEY",
     "VERDICT_LOG",
     "VERDICT_LOG_FORMAT",
@@ -35,6 +37,8 @@ pub(super) struct Sources {
     file: String,
     /// The variable that set a key, by the key.
     pub(super) variables: BTreeMap<String, String>,
+    /// One sentence for each deprecated key.
+    pub(super) warnings: Vec<String>,
 }
 
 impl Sources {
@@ -51,7 +55,7 @@ pub(super) fn read(
     let file = path.display().to_string();
     let text = fs::read_to_string(path).map_err(|error| ConfigError(format!("{file}: cannot be read: {error}")))?;
     let mut table = toml::from_str(&text).map_err(|error| ConfigError(format!("{file}: invalid TOML\n{error}")))?;
-    let mut sources = Sources { file, variables: BTreeMap::new() };
+    let mut sources = Sources { file, variables: BTreeMap::new(), warnings: Vec::new() };
     for (name, text) in environment {
         let Some(key) = name.strip_prefix("VERDICT_") else { continue };
         // Kubernetes sets such variables for each service whose name starts with "verdict".
@@ -68,6 +72,7 @@ pub(super) fn read(
         let parse_alone = |value: &Value| {
             let mut table = Table::new();
             insert(&mut table, &key, value.clone());
+            translate_keys(&mut table)?;
             parse(table)
         };
         // The text stands for a number or a boolean only where the key takes one.
@@ -76,6 +81,13 @@ pub(super) fn read(
         parse_alone(&value).map_err(|(key, problem)| ConfigError(format!("{name}: {key}: {problem}")))?;
         insert(&mut table, &key, value);
         sources.variables.insert(key.join("."), name);
+    }
+    for (key, time) in translate_keys(&mut table).map_err(|(key, problem)| sources.error(&key, problem))? {
+        let old = format!("{key}_ms");
+        sources.warnings.push(sources.error(&old, format!("is deprecated: write {key} = {time:?}")).to_string());
+        if let Some(variable) = sources.variables.remove(&old) {
+            sources.variables.insert(key, variable);
+        }
     }
     let settings = parse(table).map_err(|(key, problem)| sources.error(&key, problem))?;
     Ok((settings, sources))

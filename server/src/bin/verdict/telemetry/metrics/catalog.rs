@@ -49,6 +49,8 @@ pub(crate) const METRICS: &[Metric] = &[
     gauge("leads", &[], "1 if this node is the leader"),
     gauge("has_leader", &[], "1 if this node knows a leader"),
     counter("leader_changes", &[], "How often this node has followed or become a new leader"),
+    gauge("cluster_version", &[], "Cluster version in force, as far as this node has applied the log"),
+    gauge("differing_ledgers", &[], "Nodes whose ledger differed from this node's at the latest comparison"),
     gauge("certificate_ends_soon", &[], "1 if the certificate of this node expires within 14 days"),
 ];
 
@@ -74,6 +76,12 @@ pub(crate) const ALERTS: &[Alert] = &[
         expression: "max(verdict_heuristic_transactions) > 0",
         lasts: "0m",
         summary: "A branch ended against the decision of its transaction. `verdict tx list --heuristic` shows it.",
+    },
+    Alert {
+        name: "VerdictLedgersDiffer",
+        expression: "max(verdict_differing_ledgers) > 0",
+        lasts: "0m",
+        summary: "Two nodes have computed different ledgers from the same log. `verdict doctor` names them.",
     },
     Alert {
         name: "VerdictNoLeader",

@@ -77,6 +77,8 @@ struct Gauges {
     applied_index: Number,
     leads: Number,
     has_leader: Number,
+    cluster_version: Number,
+    differing_ledgers: Number,
     certificate_ends_soon: Number,
 }
 
@@ -117,6 +119,8 @@ impl Metrics {
         register(all, "applied_index", &gauges.applied_index);
         register(all, "leads", &gauges.leads);
         register(all, "has_leader", &gauges.has_leader);
+        register(all, "cluster_version", &gauges.cluster_version);
+        register(all, "differing_ledgers", &gauges.differing_ledgers);
         register(all, "certificate_ends_soon", &gauges.certificate_ends_soon);
         Self(Arc::new(Inner {
             registry,
@@ -193,6 +197,9 @@ impl Metrics {
         gauges.applied_index.set(stats.applied_index as f64);
         gauges.leads.set(f64::from(u8::from(stats.leads)));
         gauges.has_leader.set(f64::from(u8::from(stats.has_leader)));
+        let version = services.version();
+        gauges.cluster_version.set(version.cluster_version.into());
+        gauges.differing_ledgers.set(version.differs_from.len() as f64);
         let ends_soon = tls.is_some_and(|tls| tls.problem_in(CERTIFICATE_WARNING).is_some());
         gauges.certificate_ends_soon.set(f64::from(u8::from(ends_soon)));
         // A resource may have been removed.

@@ -17,6 +17,9 @@ pub(super) async fn show(page: Page) -> Html {
             @if let Some(problem) = &status.problem { p.notice.bad { (problem) } }
             (nodes(status))
             p { "Term " (status.term) ", last log index " (number(status.last_index)) ", answered by node " (status.answered_by) }
+            h2 { "Versions" }
+            p { "Cluster version " (status.describe_version().replace('`', "")) }
+            ul { @for node in &status.nodes { li { "Node " (node.node) ": " (node.describe_program()) } } }
             @if let Some(limits) = &page.summary.limits {
                 h2 { "Limits" }
                 div.scroll tabindex="0" {

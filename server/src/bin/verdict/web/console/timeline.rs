@@ -180,6 +180,7 @@ mod tests {
             branches: Vec::new(),
             results: Default::default(),
             operator_notes: Vec::new(),
+            words: Vec::new(),
         };
         let picture = draw(&transaction, &events).into_string();
         assert_eq!(picture.matches("class=\"settled DONE\"").count(), 256);
