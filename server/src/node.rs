@@ -2,11 +2,15 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures_util::future::BoxFuture;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use thiserror::Error;
 use tokio::{sync::Semaphore, time::timeout};
 use verdict_protocol::{ClusterId, CoordinatorStats, Secret};
-use verdict_raft_log::{Replica, Status, TransferError};
+use verdict_raft_log::{
+    PeerLink, Replica, Status, TransferError,
+    files::{Disk, Spawn},
+};
 
 use crate::{
     Compatibility, Options, OptionsError, Services,
@@ -97,7 +101,7 @@ impl Node {
         let events = Arc::new(EventBuffer::new(options.watch.transitions));
         let machine =
             LedgerStateMachine { group: Arc::clone(&group), events: Arc::clone(&events), history: history.clone() };
-        let replica = Replica::start(log, disk, log_driver, machine, link).await?;
+        let replica = start_replica(log, disk, log_driver, machine, link).await?;
 
         let (cluster, secret) = (ClusterId(random.random()), Secret(random.random()));
         let node_count = options.nodes.len();
@@ -179,4 +183,15 @@ impl Node {
         self.tasks.stop();
         self.replica.stop().await;
     }
+}
+
+/// Not an `async fn`, whose body every calling program would compile again, with all of Raft in it.
+fn start_replica(
+    options: verdict_raft_log::Options,
+    disk: Arc<dyn Disk>,
+    driver: Spawn,
+    machine: LedgerStateMachine,
+    link: Arc<dyn PeerLink>,
+) -> BoxFuture<'static, Result<Replica, verdict_raft_log::StartError>> {
+    Box::pin(Replica::start(options, disk, driver, machine, link))
 }
