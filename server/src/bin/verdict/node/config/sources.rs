@@ -18,7 +18,7 @@ use crate::support::deprecated::translate_keys;
 #[error("{0}")]
 pub(crate) struct ConfigError(String);
 
-/// Variables with the prefix that are command-line options, not keys.
+/// Variables with the prefix that are command-line options, not keys. Nor are those of the tests, `VERDICT_TEST_…`.
 const COMMAND_LINE_VARIABLES: [&str; 11] = [
     "VERDICT_CA",
     "VERDICT_CERT",
@@ -60,7 +60,7 @@ pub(super) fn read(
         let Some(key) = name.strip_prefix("VERDICT_") else { continue };
         // Kubernetes sets such variables for each service whose name starts with "verdict".
         let is_service_link = key.ends_with("SERVICE_HOST") || key.split('_').any(|word| word == "PORT");
-        if COMMAND_LINE_VARIABLES.contains(&name.as_str()) || is_service_link {
+        if COMMAND_LINE_VARIABLES.contains(&name.as_str()) || is_service_link || key.starts_with("TEST_") {
             continue;
         }
         let key = key.to_ascii_lowercase();
