@@ -211,7 +211,7 @@ mod tests {
 
     impl Wake for Note {
         fn wake(self: Arc<Self>) {
-            self.1.lock().expect("no panic meanwhile").push(self.0);
+            self.1.lock().push(self.0);
         }
     }
 
@@ -226,7 +226,7 @@ mod tests {
             assert!(waits[at].as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
         }
         sender.send(1).expect("there are receivers");
-        assert_eq!(*woken.lock().expect("no panic meanwhile"), [3, 0, 4, 1, 2]);
+        assert_eq!(*woken.lock(), [3, 0, 4, 1, 2]);
     }
 
     #[test]
@@ -236,7 +236,7 @@ mod tests {
             let mut wait = Box::pin(receiver.changed());
             assert!(wait.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         }
-        assert!(sender.0.waiting.lock().expect("no panic meanwhile").wakers.is_empty());
+        assert!(sender.0.waiting.lock().wakers.is_empty());
     }
 
     #[test]
