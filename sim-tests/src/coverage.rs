@@ -198,6 +198,8 @@ impl Counting<'_> {
             EventKind::SessionConnected { .. } => {
                 self.add("! a prepared branch still belonged to a connected session", 1)
             }
+            EventKind::Upgraded => self.add("! an admin raised the cluster version", 1),
+            EventKind::Digested { .. } => self.add("digests of ledgers", 1),
             EventKind::Intruded { attempt, .. } => self.add(attempt.situation(), 1),
             EventKind::FoundByName { .. } => self.add("! an agent found a commit by name, without evidence", 1),
             EventKind::SettingsChangedTwice { .. } => self.add("! two admins changed the settings at the same time", 1),

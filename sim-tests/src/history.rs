@@ -176,6 +176,13 @@ pub enum EventKind {
         xid: Xid,
         succeeded: bool,
     },
+    /// An admin raised the cluster version.
+    Upgraded,
+    /// A node computed the digest of its ledger at this index.
+    Digested {
+        index: u64,
+        sha256: String,
+    },
     /// Two admins changed the settings, both based on this version.
     SettingsChangedTwice {
         version: u64,
@@ -400,6 +407,8 @@ impl fmt::Display for EventKind {
             Self::ForgedVote { branch, accepted } => {
                 write!(f, "votes for {branch} with another branch's credential; accepted: {accepted}")
             }
+            Self::Upgraded => f.write_str("has raised the cluster version"),
+            Self::Digested { index, sha256 } => write!(f, "has the ledger {sha256} at index {index}"),
             Self::Intruded { attempt, xid, succeeded } => {
                 write!(f, "an intruder sends {attempt:?} for {xid}; succeeded: {succeeded}")
             }

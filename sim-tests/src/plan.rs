@@ -223,6 +223,8 @@ pub struct Plan {
     pub watch_buffer: usize,
     /// Whether an operator resolves transactions that stay open.
     pub has_operator: bool,
+    /// The cluster starts at the last released version, and an admin upgrades it.
+    pub upgrades: bool,
 }
 
 impl Plan {
@@ -280,6 +282,7 @@ impl Plan {
             settle_grace: Duration::from_millis(*pick(random, &[0, 200, 1_000])),
             has_watcher: watching.random_bool(0.5),
             watch_buffer: *pick(watching, &[30, 300, 50_000]),
+            upgrades: !fault_free && stream(seed, "upgrades").random_bool(0.3),
             has_operator: !fault_free && stream(seed, "operator").random_bool(0.25),
         };
         if random.random_bool(0.25) {

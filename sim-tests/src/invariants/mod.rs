@@ -50,7 +50,7 @@ const INVARIANTS: [(&str, Check); 40] = [
     ("I13 lists are complete", data::lists),
     ("I14 an aborted saga undoes what took effect, the last step first", sagas::undone_in_order),
     ("I16 nodes agree on the log", one_log),
-    ("I17 nodes have the same state", |evidence| evidence.section_differences.clone()),
+    ("I17 nodes have the same state", one_state),
     ("I19 no acknowledgement after a disk error", durability::silent_after_disk_error),
     ("I20 a step runs after its list is logged and the steps before it are done", sagas::run_in_order),
     ("I21 the pivot takes effect if the saga commits, and only then", sagas::pivot_decides),
@@ -293,4 +293,15 @@ impl Evidence {
     fn may_be_forgotten(&self, xid: Xid) -> bool {
         xid.created_at().as_millis() < self.oracle.furthest_horizon()
     }
+}
+
+/// I17: sections with the same id are equal, and so are the digests of all ledgers at the same index.
+fn one_state(evidence: &Evidence) -> Vec<String> {
+    let mut first = BTreeMap::new();
+    let digests = evidence.events.iter().filter_map(|event| {
+        let EventKind::Digested { index, sha256 } = &event.kind else { return None };
+        let (other, known) = *first.entry(index).or_insert((event.host, sha256));
+        (known != sha256).then(|| format!("the ledgers of {other} and {} differ at index {index}", event.host))
+    });
+    evidence.section_differences.iter().cloned().chain(digests).collect()
 }

@@ -9,6 +9,7 @@ mod local_branches;
 mod operations;
 mod operator;
 mod sagas;
+mod upgrade;
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use verdict_client::{Branch, Transaction, Verdict, wire::millis};
 
 pub use self::calls::look_up;
-pub(crate) use self::{intruder::run_intruder, operator::run_operator};
+pub(crate) use self::{intruder::run_intruder, operator::run_operator, upgrade::run_upgrade};
 use crate::{
     addresses::resource_name,
     history::{EventKind, History},

@@ -17,12 +17,13 @@ use verdict_participant::{InquiryOptions, ParticipantOptions, Participants, Reso
 use verdict_proto::{
     peer::v1::peer_server::PeerServer,
     v1::{
-        branches_server::BranchesServer, operator_server::OperatorServer, participant_server::ParticipantServer,
-        sessions_server::SessionsServer, transactions_server::TransactionsServer,
+        branches_server::BranchesServer, cluster_server::ClusterServer, operator_server::OperatorServer,
+        participant_server::ParticipantServer, sessions_server::SessionsServer,
+        transactions_server::TransactionsServer,
     },
 };
 use verdict_raft_log::{NodeId, files::Spawn};
-use verdict_server::{DatabaseOptions, Environment, Node, Options, ParticipantAddress, Services};
+use verdict_server::{Compatibility, DatabaseOptions, Environment, Node, Options, ParticipantAddress, Services};
 
 use super::{
     databases,
@@ -115,7 +116,11 @@ pub(super) async fn node(shared: Arc<Shared>, node: u64) {
         databases: databases::connect_all(node, &shared),
         history: None,
     };
-    let started = match Node::start(options(&shared, node), environment).await {
+    let mut compatibility = Compatibility::default();
+    if plan.upgrades {
+        compatibility.initial_version = verdict_protocol::ClusterVersion::V4;
+    }
+    let started = match Node::start_with(options(&shared, node), compatibility, environment).await {
         Ok(started) => started,
         Err(error) => return history.record(host, EventKind::StartFailed(with_causes(&error))),
     };
@@ -137,6 +142,7 @@ async fn serve(services: Services, ingress: Ingress) {
         .add_service(SessionsServer::new(FaultyService::new(services.sessions(), &ingress)))
         .add_service(BranchesServer::new(FaultyService::new(services.branches(), &ingress)))
         .add_service(OperatorServer::new(FaultyService::new(services.operator(), &ingress)))
+        .add_service(ClusterServer::new(services.cluster()))
         .add_service(PeerServer::new(FaultyService::new(services.peer(), &ingress)))
         .serve(SocketAddr::new(address_of(Host::Node(ingress.node)), NODE_PORT))
         .await;
@@ -148,7 +154,7 @@ async fn serve(services: Services, ingress: Ingress) {
 async fn record_status(shared: &Shared, node: u64, started: &Node, mut is_damaged: bool) {
     let host = Host::Node(node);
     let mut status = started.status();
-    let mut led = None;
+    let (mut led, mut digested) = (None, 0);
     let mut purged = status.purged.map(|purged| purged.index);
     loop {
         if let Some(why) = status.stopped {
@@ -181,6 +187,12 @@ async fn record_status(shared: &Shared, node: u64, started: &Node, mut is_damage
         }
         shared.statuses.lock().insert(node, status.clone());
         status = loop {
+            if let Some(digest) = started.services().version().digests.pop().filter(|digest| digest.index > digested) {
+                digested = digest.index;
+                shared
+                    .history
+                    .record(host, EventKind::Digested { index: digest.index, sha256: hex::encode(digest.sha256) });
+            }
             shared.coordinator_stats.lock().insert(node, started.coordinator_stats());
             if let Ok(changed) = timeout(STATS_EVERY, started.status_changed(&status)).await {
                 break changed;
@@ -243,6 +255,9 @@ pub(super) async fn client(shared: Arc<Shared>, client: usize) {
 
 /// The machine of the operator.
 pub(super) async fn admin(shared: Arc<Shared>) {
+    if shared.plan.upgrades {
+        drop(tokio::spawn(workload::run_upgrade(Arc::clone(&shared))));
+    }
     if shared.plan.has_operator {
         join(workload::run_operator(Arc::clone(&shared)), workload::run_intruder(shared)).await;
     }

@@ -66,16 +66,8 @@ impl PeerLink for WatchedLinks {
     ) -> BoxFuture<'_, Result<Bytes, LinkError>> {
         Box::pin(async move {
             let (cluster, wall_ms) = (Bytes::from_static(CLUSTER.as_bytes()), TrueClock.now().as_millis());
-            let message = Message {
-                cluster,
-                from: self.node,
-                to: to.0,
-                kind: kind.into(),
-                body,
-                wall_ms,
-                caller: None,
-                settings_version: 0,
-            };
+            let message =
+                Message { cluster, from: self.node, to: to.0, kind: kind.into(), body, wall_ms, ..Message::default() };
             let (world, observed) = (Arc::clone(&self.world), self.world.observed.clone());
             observed.add(Observation::PeerMessage);
             let begin = move || {
