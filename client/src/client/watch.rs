@@ -11,7 +11,7 @@ use futures_util::{Stream, stream};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, Streaming};
 use verdict_proto::v1::{self, transactions_client::TransactionsClient, watch_event::Event};
-use verdict_types::{BranchNumber, LogTime, Outcome, Reason, ResourceName, Settlement, Xid};
+use verdict_types::{LogTime, Outcome, ResourceName, Xid};
 
 use super::{
     CallError, RefusalCode, Verdict,
@@ -76,49 +76,7 @@ pub struct Transition {
     pub step: Step,
 }
 
-/// What has changed in a [`Transition`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// The transaction was registered before its commit. There is no such step if the commit is the first the cluster
-    /// learns of it.
-    Begun,
-    /// A commit was requested, and some branches have not voted yet. There is no such step if the commit came with all
-    /// votes.
-    Voting,
-    /// All other branches have prepared, and this one decides.
-    Delegated {
-        /// The branch that decides.
-        branch: BranchNumber,
-    },
-    /// A branch refused. The decision follows.
-    Refused {
-        /// The branch.
-        branch: BranchNumber,
-        /// Why it refused.
-        reason: Option<Reason>,
-    },
-    /// The outcome was recorded.
-    Decided {
-        /// The outcome.
-        outcome: Outcome,
-        /// Why the transaction was aborted.
-        reason: Option<Reason>,
-    },
-    /// A branch has applied the outcome. Branches that refused or only read have no such step.
-    Settled {
-        /// The branch.
-        branch: BranchNumber,
-        /// How it ended.
-        settlement: Settlement,
-    },
-    /// A branch refused after it had voted PREPARED.
-    PromiseBroken {
-        /// The branch.
-        branch: BranchNumber,
-    },
-    /// All branches are settled, or an operator has ended the transaction.
-    Ended,
-}
+verdict_types::define_step!(Outcome);
 
 /// Watches transactions. It continues at another node when one is lost, and delivers no transition twice.
 ///

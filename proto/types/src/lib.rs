@@ -8,6 +8,7 @@ mod caller;
 mod credential;
 mod ids;
 mod saga;
+mod step;
 mod transaction;
 mod vocabulary;
 

@@ -1,7 +1,7 @@
 //! The times by which an xid is judged too old, or created too far in the future.
 //!
-//! Log time measures time spans, so it never jumps. The clocks of a majority of the nodes can jump: after a suspend, or
-//! when somebody corrects them. The leader records how far they are from log time, and the creation time of an xid is
+//! Log time measures time spans, so it never jumps under one leader. The clocks of a majority of the nodes can jump:
+//! after a suspend, or when somebody corrects them. The leader records how far they are from log time, and the creation time of an xid is
 //! compared with both.
 
 use serde::{Deserialize, Serialize};

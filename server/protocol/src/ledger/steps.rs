@@ -4,7 +4,7 @@
 use std::{mem::size_of, sync::Arc};
 
 use super::{Ledger, Recorded};
-use crate::{BranchId, BranchNumber, Outcome, Reason, ResourceName, Settlement, TenantName, Vote, Xid};
+use crate::{BranchId, Outcome, ResourceName, TenantName, Vote, Xid};
 
 /// An event in the life of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,40 +20,7 @@ pub struct Transition {
     pub step: Step,
 }
 
-/// What happened.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// The transaction was registered before a client asked to commit it. A transaction whose first command is the
-    /// commit has no such event.
-    Begun,
-    /// The list of branches was closed, and votes are missing. If all votes came with the list, the transaction is
-    /// decided at once, without this event.
-    Voting,
-    /// All other branches have promised, and this one decides.
-    Delegated {
-        branch: BranchNumber,
-    },
-    /// A branch refused. The decision follows.
-    Refused {
-        branch: BranchNumber,
-        reason: Option<Reason>,
-    },
-    Decided {
-        outcome: Recorded<Outcome>,
-        reason: Option<Reason>,
-    },
-    /// A branch has applied the outcome. Branches that refused or were read-only have no such event.
-    Settled {
-        branch: BranchNumber,
-        settlement: Settlement,
-    },
-    /// A branch refused after it had promised.
-    PromiseBroken {
-        branch: BranchNumber,
-    },
-    /// All branches are settled, or an operator has seen those that are not.
-    Ended,
-}
+verdict_types::define_step!(Recorded<Outcome>);
 
 impl Transition {
     /// The approximate size in memory, in bytes.
