@@ -11,6 +11,11 @@ groups:
         for: 0m
         annotations:
           summary: "A branch ended against the decision of its transaction. `verdict tx list --heuristic` shows it."
+      - alert: VerdictLedgersDiffer
+        expr: "max(verdict_differing_ledgers) > 0"
+        for: 0m
+        annotations:
+          summary: "Two nodes have computed different ledgers from the same log. `verdict doctor` names them."
       - alert: VerdictNoLeader
         expr: "max(verdict_has_leader) == 0 or absent(verdict_has_leader)"
         for: 10s
