@@ -1,0 +1,133 @@
+"""The processes of one test, with a folder, a loopback address and a clock of their own."""
+
+import os
+import secrets
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import uuid
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, TypeVar
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[2]
+FULL = os.environ.get("VERDICT_TEST_FULL") == "1"
+PATIENCE_SECONDS = 90
+Value = TypeVar("Value")
+
+
+def binary_under_test() -> Path:
+    """Takes the first argument, and leaves the others to unittest."""
+    if len(sys.argv) < 2 or not Path(sys.argv[1]).is_file():
+        sys.exit(f"Usage: python {sys.argv[0]} PATH_TO_VERDICT [TEST ...]")
+    return Path(sys.argv.pop(1)).resolve()
+
+
+def wait_for(what: str, condition: Callable[[], Value | None], pause: float = 0.05) -> Value:
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    while not (value := condition()):
+        assert time.monotonic() < deadline, f"not within {PATIENCE_SECONDS} s: {what}"
+        time.sleep(pause)
+    return value
+
+
+def is_listening(address: str) -> bool:
+    host, port = address.split(":")
+    with socket.socket() as probe:
+        return probe.connect_ex((host, int(port))) == 0
+
+
+class Machine(ExitStack):
+    """At its end it kills its processes, and after an error it prints their logs."""
+
+    def __init__(self, now: float | None = None) -> None:
+        super().__init__()
+        self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="verdict-releases-")))
+        self.folder.chmod(0o711)
+        # No other test takes the port of a stopped node, and the addresses inside of a fixture lead nowhere.
+        self.host = "127." + ".".join(str(1 + secrets.randbelow(254)) for _ in range(3))
+        self.offset_seconds = 0 if now is None else int(now - time.time())
+        self._addresses: dict[str, str] = {}
+        self.push(self._print_logs)
+
+    def address(self, name: str) -> str:
+        """A free address, which stays the same for this name."""
+        while name not in self._addresses:
+            with socket.socket() as probe:
+                probe.bind((self.host, 0))
+                address = f"{self.host}:{probe.getsockname()[1]}"
+            if address not in self._addresses.values():
+                self._addresses[name] = address
+        return self._addresses[name]
+
+    def new_xid(self) -> bytes:
+        now_ms = int((time.time() + self.offset_seconds) * 1000)
+        return uuid.UUID(int=now_ms << 80 | 7 << 76 | 2 << 62 | secrets.randbits(62)).bytes
+
+    def clock(self) -> dict[str, str]:
+        """The variables that give a process this machine's wall clock."""
+        if not self.offset_seconds:
+            return {}
+        libraries = [*Path("/usr").glob("lib*/*/faketime/libfaketime.so.1")]
+        libraries += Path("/usr").glob("lib*/faketime/libfaketime.so.1")
+        assert libraries, "install the package libfaketime"
+        offset = f"{self.offset_seconds:+d}"
+        return {"LD_PRELOAD": str(libraries[0]), "FAKETIME": offset, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+
+    def start(
+        self, name: str, *command: object, env: Mapping[str, str] | None = None, **options: Any
+    ) -> "subprocess.Popen[bytes]":
+        with open(self.folder / f"{name}.log", "ab") as log:
+            process = subprocess.Popen(
+                [*map(str, command)], cwd=self.folder, env=self._environment(env), stdout=log, stderr=log, **options
+            )
+        self.callback(kill, process)
+        return process
+
+    def serve(self, name: str, *command: object, **options: Any) -> "subprocess.Popen[bytes]":
+        """Starts a process, and waits until it listens at the address of this name."""
+        process = self.start(name, *command, **options)
+        wait_for(f"{name} listens", lambda: process.poll() is not None or is_listening(self.address(name)))
+        assert process.poll() is None, self.log(name)
+        return process
+
+    def attempt(
+        self, *command: object, env: Mapping[str, str] | None = None, **options: Any
+    ) -> "subprocess.CompletedProcess[str]":
+        options = {"cwd": self.folder, "env": self._environment(env), "timeout": 400, **options}
+        return subprocess.run([*map(str, command)], capture_output=True, text=True, **options)
+
+    def run(self, *command: object, **options: Any) -> str:
+        result = self.attempt(*command, **options)
+        assert result.returncode == 0, f"{result.args}: exit code {result.returncode}\n{result.stdout}{result.stderr}"
+        return result.stdout
+
+    def log(self, name: str) -> str:
+        return (self.folder / f"{name}.log").read_text(errors="replace")
+
+    def _environment(self, more: Mapping[str, str] | None) -> dict[str, str]:
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("VERDICT_")}
+        own = {"USER": "operator", "XDG_CONFIG_HOME": str(self.folder), "no_proxy": "*"}
+        return {**inherited, **own, "PATH": f"{os.environ['PATH']}:/usr/sbin", **(more or {})}
+
+    def _print_logs(self, kind: type[BaseException] | None, *_: object) -> None:
+        for log in sorted(self.folder.glob("*.log")) if kind else []:
+            print(f"--- {log.name}\n{self.log(log.stem)[-1500:]}", file=sys.stderr)
+
+
+def kill(process: "subprocess.Popen[bytes]") -> None:
+    if process.poll() is None:
+        process.kill()
+        process.wait()
+        # libfaketime removes its files only at a normal exit.
+        for name in ("faketime_shm", "sem.faketime_sem"):
+            Path(f"/dev/shm/{name}_{process.pid}").unlink(missing_ok=True)
+
+
+def stop(process: "subprocess.Popen[bytes]", signal: int = 2) -> None:
+    process.send_signal(signal)
+    process.wait(PATIENCE_SECONDS)

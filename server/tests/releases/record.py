@@ -1,0 +1,88 @@
+"""Records the fixtures of a release into fixtures/COMMIT, with that release's programs. See README.md."""
+
+import argparse
+import json
+import sys
+from pathlib import Path
+
+import surface
+from api import compile_descriptors
+from build import build, cargo, check_out
+from cluster import Cluster
+from machine import HERE, ROOT, Machine
+from recorded_cluster import RecordedCluster
+from release import OPENED_AT, RECORDED_AT, Release
+from tables import record_branch_tables, record_outboxes
+from workload import Workload
+
+PROGRAMS = [
+    "sdk/python/example/*.py",
+    "sdk/typescript/example/*.ts",
+    "examples/python/*.py",
+    "proto/proto/**/*.proto",
+    ".ci/python_examples.py",
+    "docs/any-language.md",
+]
+
+
+def record_answers(machine: Machine, release: Release, binary: Path) -> None:
+    cluster = RecordedCluster(machine, release, binary)
+    cluster.start()
+    release.write("answers", cluster.answers())
+    if not release.is_first:
+        release.write("openapi", json.loads(surface.fetch(machine, 1, "/openapi.json")))
+    cluster.finish_work()
+    release.write("results", cluster.results())
+    if not release.is_first:
+        exposition = "".join(surface.fetch(machine, node, "/metrics") for node in cluster.running)
+        release.write("metrics", surface.metric_facts(machine.run(binary, "metrics", "list"), exposition))
+    release.write("outputs", surface.output_facts(cluster))
+
+
+def record_interfaces(machine: Machine, release: Release, binary: Path, sources: Path) -> None:
+    release.write_bytes("api.binpb", compile_descriptors(sources))
+    release.write("commands", surface.command_facts(machine, binary))
+    release.write("keys", surface.configuration_keys((sources / "examples/node.toml").read_text()))
+    if release.is_first:
+        return
+    release.pack("programs", sources, PROGRAMS)
+    python = sources / "sdk/python/src"
+    modules = ["verdict", *sorted(f"verdict.{path.stem}" for path in python.glob("verdict/[a-z]*.py"))]
+    facts = machine.run(sys.executable, "-B", HERE / "python_names.py", *modules, env={"PYTHONPATH": str(python)})
+    release.write("python", {"modules": modules, "facts": set(facts.splitlines())})
+    facts = machine.run("node", HERE / "typescript_names.mjs", sources / "sdk/typescript/src/index.ts")
+    release.write("typescript", set(facts.splitlines()))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("commit", help="the first seven digits of the release's commit")
+    parser.add_argument("--binary", type=Path, help="the release's `verdict`, if it is built already")
+    arguments = parser.parse_args()
+    release = Release(arguments.commit)
+    if len(release.commit) != 7 or set(release.commit) - set("0123456789abcdef"):
+        parser.error("write the commit as seven hexadecimal digits")
+    if release.folder.exists():
+        parser.error(f"{release.folder} exists: move it away to record the release again")
+    sources = check_out(release.commit)
+    binary = (arguments.binary or build(sources)).resolve()
+    # The first two releases do not have this example. Their ledgers are in the repository.
+    if release.commit not in ("3d1344c", "487a5e0"):
+        ledger = ROOT / f"server/protocol/tests/fixtures/{release.commit}.ledger"
+        cargo(sources, "run", "-p", "verdict-protocol", "--example", "record_ledger", str(ledger))
+    release.folder.mkdir(parents=True)
+    with Machine() as machine:
+        record_interfaces(machine, release, binary, sources)
+        if not release.is_first:
+            record_outboxes(machine, release, binary)
+    with Machine(RECORDED_AT) as machine:
+        Workload(Cluster(machine, release, binary)).record(sources)
+    with Machine() as machine:
+        record_branch_tables(machine, release, sources)
+    with Machine(OPENED_AT) as machine:
+        record_answers(machine, release, binary)
+    print(f"recorded {release.folder}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,109 @@
+"""Opens the folders of a release, reads them and finishes their work. The release itself gave the expected answers."""
+
+import re
+from pathlib import Path
+from typing import Any
+
+import grpc
+from cluster import WALLETS, Cluster, debit
+from google.protobuf.json_format import MessageToDict
+from machine import Machine, wait_for
+from release import Release
+from transfers import check_transfers, disconnect_databases, restore_transfers
+
+# These depend on the moment of the call, and are not stored.
+VOLATILE = {"ageMs", "lastError", "failedAttempts", "nextAttemptMs", "called"}
+
+
+def without_volatile(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: without_volatile(inner) for name, inner in value.items() if name not in VOLATILE}
+    return [without_volatile(inner) for inner in value] if isinstance(value, list) else value
+
+
+class RecordedCluster(Cluster):
+    def __init__(self, machine: Machine, release: Release, binary: Path) -> None:
+        super().__init__(machine, release, binary)
+        release.unpack("cluster", machine.folder)
+        disconnect_databases(machine)
+        self.work = release.read("work")
+        self.xids = {name: bytes.fromhex(xid) for name, xid in self.work["xids"].items()}
+
+    def _answer(self, method: str, **fields: Any) -> Any:
+        try:
+            answer = without_volatile(MessageToDict(self.call(method, **fields)))
+        except grpc.RpcError as error:
+            return error.code().name
+        if "outcome" not in answer:
+            answer.pop("logIndex", None)
+        return answer
+
+    def answers(self, history_at: int = 1) -> dict[str, Any]:
+        """All that a client can read while no participant runs."""
+        self.catch_up()
+        ask, new_xid = self._answer, self.machine.new_xid
+        answers = {name: ask("Transactions/Get", xid=xid) for name, xid in self.xids.items()}
+        status = self.call("Operator/ClusterStatus")
+        answers["cluster"] = [status.cluster.hex(), status.incarnation]
+        answers["open"] = sorted(found.xid.hex() for found in self.call("Transactions/List").transactions)
+        for part, (fenced, _) in self.work["epochs"].items():
+            active = f"{part} active"
+            for key in (f"{part} committed", active):
+                answers[f"key {key}"] = ask("Transactions/Begin", xid=new_xid(), key=key)
+            branches = [debit(1, "wallet", active)]
+            answers[f"credential {part}"] = ask("Transactions/Enlist", xid=self.xids[active], branches=branches)
+            answers[f"session {part}"] = ask("Sessions/Open", name=part, instance=bytes([2] * 16))
+            answers[f"fenced {part}"] = ask("Transactions/Begin", xid=new_xid(), session=dict(name=part, epoch=fenced))
+        return answers if self.release.is_first else answers | self._operator_answers(history_at)
+
+    def _operator_answers(self, history_at: int) -> dict[str, Any]:
+        ask, answers, table = self._answer, {}, ""
+        for name, token in self.work["tokens"].items():
+            for part in self.work["epochs"]:
+                answers[f"token {name} {part}"] = ask("Transactions/Get", xid=self.xids[f"{part} tenant"], token=token)
+        for line in self.call("Operator/GetSettings").toml.splitlines():
+            table = line if line.startswith("[") else table
+            if setting := re.fullmatch(r"([\w-]+) = (.*)", line):
+                answers[f"setting {table} {setting[1]}"] = setting[2]
+        answers |= {f"audit {record['index']}": record for record in ask("Operator/ListAudit")["records"]}
+        names = {xid: name for name, xid in self.xids.items()}
+
+        def read_history() -> Any:
+            rows = self.call("Operator/ListHistory", at=history_at, limit=1000).transactions
+            return any(row.xid == self.xids["over the limit"] for row in rows) and rows
+
+        for ended in wait_for("the history has the last recorded transaction", read_history):
+            if ended.xid in names:
+                answers[f"history {names[ended.xid]}"] = MessageToDict(ended)
+        return answers
+
+    def finish_work(self) -> None:
+        """Brings the participants and the databases back, and waits until all branches are settled."""
+        databases = restore_transfers(self)
+        if not self.release.is_first:
+            settings = self.call("Operator/GetSettings")
+            toml, note = settings.toml, {"who": "operator", "why": "the wallets moved"}
+            for name in WALLETS:
+                toml = re.sub(rf'(?m)^{name} = "http.*', f'{name} = "http://{self.machine.address(name)}"', toml)
+            self.call("Operator/ChangeSettings", version=settings.version, toml=toml, note=note)
+        self.kill()
+        for name in WALLETS:
+            self.start_wallet(name)
+        self.start()
+        for part, (_, epoch) in self.work["epochs"].items():
+            name, session = f"{part} active", {"name": part, "epoch": epoch}
+            branches = [debit(1, "wallet", name), debit(2, "late", name)]
+            self.call("Transactions/Commit", xid=self.xids[name], branches=branches, session=session)
+        branches = [debit(1, "wallet", "new"), debit(2, "late", "new")]
+        self.xids["new"] = self.call("Transactions/Commit", xid=self.machine.new_xid(), branches=branches).xid
+
+        def is_settled() -> bool:
+            remaining = self.call("Transactions/List").transactions
+            return all(branch.settlement for status in remaining for branch in status.branches)
+
+        wait_for("all branches are settled", is_settled)
+        check_transfers(*databases)
+
+    def results(self) -> dict[str, Any]:
+        states = {name: self.state(xid) for name, xid in self.xids.items()}
+        return {**states, **{name: self.debits(name) for name in WALLETS}}

@@ -1,0 +1,64 @@
+"""The recorded files of a release."""
+
+import io
+import json
+import lzma
+import tarfile
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from machine import HERE
+
+# No retention may exceed a year. So the nodes of a fixture always run on 1 January 2024, and it does not age.
+RECORDED_AT = 1_704_067_200
+OPENED_AT = RECORDED_AT + 2 * 3600
+
+
+@dataclass(frozen=True)
+class Release:
+    commit: str
+
+    @property
+    def folder(self) -> Path:
+        return HERE / "fixtures" / self.commit
+
+    @property
+    def is_first(self) -> bool:
+        """It has no sagas, settings, history, HTTP, outbox or SDKs, and its times are keys that end in `_ms`."""
+        return self.commit == "3d1344c"
+
+    def read_bytes(self, name: str) -> bytes:
+        return lzma.decompress((self.folder / f"{name}.xz").read_bytes())
+
+    def write_bytes(self, name: str, content: bytes) -> None:
+        (self.folder / f"{name}.xz").write_bytes(lzma.compress(content))
+
+    def read(self, name: str) -> Any:
+        return json.loads(self.read_bytes(f"{name}.json"))
+
+    def write(self, name: str, value: object) -> None:
+        self.write_bytes(f"{name}.json", json.dumps(value, indent=1, default=sorted).encode())
+
+    def pack(self, name: str, folder: Path, patterns: Iterable[str]) -> None:
+        content = io.BytesIO()
+        with tarfile.open(fileobj=content, mode="w") as archive:
+            for pattern in patterns:
+                files = sorted(path for path in folder.glob(pattern) if path.is_file())
+                assert files, f"no file matches {pattern}"
+                for path in files:
+                    entry, data = tarfile.TarInfo(str(path.relative_to(folder))), path.read_bytes()
+                    assert bytes(folder) not in data, f"{path} contains its own path"
+                    entry.size = len(data)
+                    archive.addfile(entry, io.BytesIO(data))
+        self.write_bytes(f"{name}.tar", content.getvalue())
+
+    def unpack(self, name: str, folder: Path) -> None:
+        with tarfile.open(self.folder / f"{name}.tar.xz") as archive:
+            archive.extractall(folder)
+
+
+FIRST, SECOND = Release("3d1344c"), Release("487a5e0")
+RELEASES = [Release(name) for name in sorted({FIRST.commit, SECOND.commit, *(p.name for p in HERE.glob("fixtures/*"))})]
+LATER_RELEASES = [release for release in RELEASES if not release.is_first]

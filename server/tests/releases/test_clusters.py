@@ -1,0 +1,143 @@
+"""The data folders of each release open whole in today's program (s131, s132)."""
+
+import hashlib
+import os
+import random
+import time
+import unittest
+
+import surface
+from cluster import ADVICE_TO_DISCARD, CURRENT_VERSION, FREQUENT_SNAPSHOTS, NODES
+from machine import FULL, PATIENCE_SECONDS, ROOT, Machine, binary_under_test, kill, wait_for
+from recorded_cluster import RecordedCluster
+from release import FIRST, OPENED_AT, RELEASES, SECOND
+
+BINARY = binary_under_test()
+TURN = int(os.environ.get("VERDICT_TEST_TURN", "0"))
+
+
+def hashes(folder):
+    return {path: path.is_file() and hashlib.sha256(path.read_bytes()).digest() for path in folder.rglob("*")}
+
+
+class Clusters(unittest.TestCase):
+    maxDiff = None
+
+    def check(self, what, expected, found):
+        with self.subTest(what=what):
+            differing = [name for name in expected if found.get(name) != expected[name]]
+            self.assertFalse(differing, "".join(f"\n{n}\n  was {expected[n]}\n  is  {found.get(n)}" for n in differing))
+
+    def check_facts(self, what, release, found):
+        with self.subTest(what=what):
+            self.assertEqual(sorted(set(release.read(what)) - found), [])
+
+    def test_each_release_opens_upgrades_and_finishes_its_work(self):
+        for release in RELEASES:
+            with self.subTest(release=release.commit), Machine(OPENED_AT) as machine:
+                cluster = RecordedCluster(machine, release, BINARY)
+                cluster.start()
+                self.check("opened", release.read("answers"), cluster.answers())
+                if release == FIRST:
+                    self.assertEqual(cluster.versions(), {CURRENT_VERSION})
+                    self.assertIn("vote_ms", machine.log("node-1"), "a warning names the deprecated key")
+                if release == SECOND:
+                    self.assertEqual(cluster.versions(), {4})
+                cluster.run("cluster", "upgrade")
+                self.assertEqual(cluster.versions(), {CURRENT_VERSION})
+                cluster.compare_digests()
+                self.check("upgraded", release.read("answers"), cluster.answers())
+
+                cluster.variables |= FREQUENT_SNAPSHOTS
+                cluster.finish_work()
+                self.check("finished", release.read("results"), cluster.results())
+                if not release.is_first:
+                    exposition = "".join(surface.fetch(machine, node, "/metrics") for node in NODES)
+                    catalog = machine.run(BINARY, "metrics", "list")
+                    self.check_facts("metrics", release, surface.metric_facts(catalog, exposition))
+                cluster.compare_ledgers()
+                self.assertEqual(cluster.versions(), {CURRENT_VERSION})
+                self.check("restarted", release.read("results"), cluster.results())
+                self.check_facts("outputs", release, surface.output_facts(cluster))
+                for node in NODES:
+                    self.assertNotRegex(machine.log(f"node-{node}"), ADVICE_TO_DISCARD)
+
+    def interrupt_upgrade(self, cluster, chance):
+        """Kills nodes at a seeded moment after the log has grown, which it does first for the change of the version."""
+
+        def last_index():
+            return max(cluster.call("Operator/ClusterStatus", at=node).last_index for node in cluster.running)
+
+        def has_leader():
+            return any(cluster.call("Operator/ClusterStatus", at=node).leader for node in cluster.running)
+
+        if cluster.release.is_first:
+            command = None
+            wait_for("an election", has_leader, pause=0.002)
+        else:
+            before, variables = cluster.catch_up(), cluster.client_variables()
+            command = cluster.machine.start("upgrade", BINARY, "cluster", "upgrade", env=variables)
+            wait_for("a new entry", lambda: command.poll() is not None or last_index() > before, pause=0)
+        for node in chance.sample(sorted(cluster.running), len(cluster.running)):
+            time.sleep(chance.choice([0, 0, 0.005, 0.05]) * chance.random())
+            cluster.kill(node)
+        if command:
+            kill(command)
+
+    def test_a_killed_upgrade_can_be_repeated(self):
+        for release, seed in [(release, TURN + n) for release in RELEASES for n in range(12 if FULL else 1)]:
+            with self.subTest(release=release.commit, seed=seed), Machine(OPENED_AT) as machine:
+                cluster, chance = RecordedCluster(machine, release, BINARY), random.Random(seed)
+                cluster.variables["VERDICT_LOG__SNAPSHOT_EVERY"] = chance.choice(["1", "3", "20000"])
+                cluster.start()
+                time.sleep(chance.uniform(0, 0.3))
+                for _ in range(2):
+                    cluster.kill()
+                    cluster.start()
+                    self.interrupt_upgrade(cluster, chance)
+                cluster.start()
+                cluster.catch_up()
+                cluster.run("cluster", "upgrade")
+                cluster.compare_ledgers()
+                self.assertEqual(cluster.versions(), {CURRENT_VERSION})
+                self.check("repeated", release.read("answers"), cluster.answers())
+
+    def test_a_node_that_missed_the_upgrade_gets_a_snapshot(self):
+        """Node 3 has the shortest log, so the other running node leads. Only node 1 has the last entry."""
+        tails = [(1, "UNKNOWN"), (2, "ENDED ABORTED")]
+        for number, release in enumerate(RELEASES):
+            for absent, tail in tails if FULL else [tails[(TURN + number) % 2]]:
+                with self.subTest(release=release.commit, absent=absent), Machine(OPENED_AT) as machine:
+                    cluster = RecordedCluster(machine, release, BINARY)
+                    cluster.variables |= FREQUENT_SNAPSHOTS
+                    cluster.start(*(node for node in NODES if node != absent))
+                    cluster.catch_up()
+                    cluster.run("cluster", "upgrade", "--without", absent)
+                    cluster.rejoin_by_snapshot(absent)
+                    cluster.compare_ledgers()
+                    cluster.lead(absent)
+                    self.assertEqual(cluster.versions(), {CURRENT_VERSION})
+                    self.assertEqual(cluster.state(bytes.fromhex(cluster.work["tail"])), tail)
+                    self.check("from a snapshot", release.read("answers"), cluster.answers(history_at=3 - absent))
+
+    def test_newer_data_is_refused_and_untouched(self):
+        with Machine(OPENED_AT) as machine:
+            cluster, data = RecordedCluster(machine, SECOND, BINARY), machine.folder / "node-1"
+            (data / "cluster-version").write_text(f"{CURRENT_VERSION + 1}\n")
+            before = hashes(data)
+            cluster.start(1)
+            self.assertGreater(cluster.running[1].wait(PATIENCE_SECONDS), 0)
+            self.assertEqual(hashes(data), before)
+            self.assertIn(f"version {CURRENT_VERSION + 1}", machine.log("node-1"))
+            self.assertNotRegex(machine.log("node-1"), ADVICE_TO_DISCARD)
+
+    def test_no_text_advises_to_discard_data(self):
+        self.assertRegex("then start the cluster with empty data folders", ADVICE_TO_DISCARD)
+        patterns = ["*.md", "docs/*.md", "server/src/**/*.rs", "server/protocol/src/**/*.rs", "raft-log/src/**/*.rs"]
+        for path in [path for pattern in patterns for path in ROOT.glob(pattern)]:
+            with self.subTest(file=str(path.relative_to(ROOT))):
+                self.assertIsNone(ADVICE_TO_DISCARD.search(" ".join(path.read_text().replace("\\\n", "").split())))
+
+
+if __name__ == "__main__":
+    unittest.main()

@@ -1,0 +1,110 @@
+"""The released Python and TypeScript programs run unchanged with today's SDKs and server."""
+
+import sys
+import unittest
+
+from cluster import Cluster
+from machine import HERE, ROOT, Machine, binary_under_test
+from release import LATER_RELEASES
+
+BINARY = binary_under_test()
+TYPESCRIPT = ROOT / "sdk/typescript"
+
+
+def lost_in_python(released, today):
+    """An argument may become optional. No other one may become required."""
+    required = {fact for fact in released | today if " requires " in fact}
+    newly_required = {fact for fact in required - released if fact.split()[0] in released}
+    return sorted(released - today - required | newly_required)
+
+
+def python_facts(machine, *modules, **options):
+    names = HERE / "python_names.py"
+    return set(machine.run(sys.executable, "-B", names, "--imported", *modules, **options).splitlines())
+
+
+def typescript_facts(machine, file):
+    return set(machine.run("node", HERE / "typescript_names.mjs", file).splitlines())
+
+
+class Programs(unittest.TestCase):
+    maxDiff = None
+
+    def test_the_examples_of_the_sdks(self):
+        for release in LATER_RELEASES:
+            with self.subTest(release=release.commit), Machine() as machine:
+                release.unpack("programs", machine.folder)
+                cluster, seats = Cluster(machine, release, BINARY), machine.address("seats")
+                resources = f'[resources]\nrooms = "stream"\npurse = "stream"\nseats = "http://{seats}"\n'
+                cluster.configure(resources + '[timeouts]\nvote = "60s"')
+                cluster.restart()
+                cluster.start_wallet("wallet")
+                run = ["participant", "run", "--kind=seats", "--database=seats.db", "--listen", seats]
+                machine.serve("seats", BINARY, *run, env=cluster.client_variables())
+                booking = [sys.executable, "sdk/python/example/booking.py"]
+                for service in ("rooms", "purse"):
+                    machine.start(service, *booking, service, env=cluster.client_variables())
+                self.run_typescript(machine, cluster.client_variables())
+                for room, price, output in [(101, 30, "booked\n"), (102, 300, "not booked: .*alice has 70")]:
+                    printed = machine.run(*booking, "book", room, "alice", price, env=cluster.client_variables())
+                    self.assertRegex(printed, f"^{output}")
+
+    def run_typescript(self, machine, variables):
+        modules = machine.folder / "node_modules"
+        modules.mkdir()
+        (modules / "verdict-client").symlink_to(TYPESCRIPT)
+        (modules / "@types").symlink_to(TYPESCRIPT / "node_modules/@types")
+        (machine.folder / "package.json").write_text('{"type": "module"}')
+        flags = "--strict --module nodenext --target es2022 --lib es2022 --types node --skipLibCheck".split()
+        machine.run(TYPESCRIPT / "node_modules/.bin/tsc", *flags, "sdk/typescript/example/booking.ts")
+        printed = machine.run("node", "sdk/typescript/example/booking.js", env=variables)
+        self.assertRegex(printed, "^bus 9, seat 1: booked\nbus 9, seat 2: not booked: .*carol has 220.00")
+
+    def test_the_examples_without_an_sdk(self):
+        for release in LATER_RELEASES:
+            with self.subTest(release=release.commit), Machine() as machine:
+                release.unpack("programs", machine.folder)
+                # They load their own verdict.proto as the package `verdict`, which must hide the installed SDK.
+                protos = machine.folder / "proto/proto"
+                (protos / "verdict/__init__.py").touch()
+                printed = machine.run(sys.executable, ".ci/python_examples.py", BINARY, env={"PYTHONPATH": str(protos)})
+                self.assertIn(": ok", printed)
+
+    def test_the_names_of_python(self):
+        for release in LATER_RELEASES:
+            with self.subTest(release=release.commit), Machine() as machine:
+                released = release.read("python")
+                self.assertEqual(
+                    lost_in_python(set(released["facts"]), python_facts(machine, *released["modules"])), []
+                )
+
+    def test_the_names_of_typescript(self):
+        with Machine() as machine:
+            today = typescript_facts(machine, TYPESCRIPT / "dist/index.d.ts")
+        for release in LATER_RELEASES:
+            self.assertEqual(sorted(set(release.read("typescript")) - today), [], release)
+
+    def test_a_change_of_python_is_noticed(self):
+        def facts(method):
+            (machine.folder / "verdict.py").write_text(f"class Client:\n def {method}: ...")
+            return python_facts(machine, "verdict", env={"PYTHONPATH": str(machine.folder)})
+
+        with Machine() as machine:
+            released = facts("get(a, b=0)")
+            self.assertFalse(lost_in_python(released, facts("get(a=0, b=0, c=0)")))
+            for changed in ["find(a, b=0)", "get(a, c=0)", "get(a, b)", "get(a, *, b=0)", "get(a, b=0, *, c)"]:
+                self.assertTrue(lost_in_python(released, facts(changed)), changed)
+
+    def test_a_change_of_typescript_is_noticed(self):
+        def facts(members):
+            (machine.folder / "index.ts").write_text(f"export interface C {{ {members} }}")
+            return typescript_facts(machine, machine.folder / "index.ts")
+
+        with Machine() as machine:
+            released = facts("a: any; b(): void; c(x: string): void; d(x: string): void")
+            changed = facts("b(x: string): void; c(x: number): void; d(x: string | number, y?: string): void")
+        self.assertEqual(released - changed, {"type C.a", "type C.b takes 0 arguments", "type C.c(0): string"})
+
+
+if __name__ == "__main__":
+    unittest.main()

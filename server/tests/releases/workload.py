@@ -1,0 +1,182 @@
+"""Fills a cluster of a release, and packs its folders.
+
+Each kind of transaction is made twice: once for the snapshot, and once for the log after it. The wallet `late` and the
+databases are out of the nodes' reach, which keeps transactions open. Node 1 ends with an entry that no other node has,
+and node 3 lacks committed entries.
+"""
+
+import re
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import grpc
+from cluster import FREQUENT_SNAPSHOTS, NODES, Cluster, debit
+from machine import stop, wait_for
+from transfers import disconnect_databases, record_transfers
+
+DAY_MS = 86_400_000
+OPEN_LIMIT = 32
+TOO_MUCH = 1_000_000
+NOTE = {"who": "operator", "why": "the wallet was restored"}
+TABLES = f"""
+[nodes]
+1 = "127.0.0.1:7401"
+2 = "127.0.0.1:7402"
+3 = "127.0.0.1:7403"
+[resources]
+wallet = "http://127.0.0.1:7501"
+late = "http://127.0.0.1:7502"
+accounts = "postgres"
+ledger = "mariadb"
+[databases.accounts]
+dsn_file = "accounts.dsn"
+sweep_ms = 500
+[databases.ledger]
+dsn_file = "ledger.dsn"
+settle_after_ms = 1000
+[timeouts]
+vote_ms = {DAY_MS}
+max_vote_ms = {DAY_MS}
+transaction_ms = {DAY_MS}
+grace_ms = {2 * DAY_MS}
+[limits]
+open = {OPEN_LIMIT}
+[log]
+election_min_ms = 500
+election_max_ms = 1000
+[retention]
+outcomes_ms = {DAY_MS}
+lifetime_ms = {DAY_MS}
+"""
+
+
+class Workload:
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster, self.machine = cluster, cluster.machine
+        self.xids: dict[str, bytes] = {}
+        self.epochs: dict[str, list[int]] = {}
+        self.tokens: dict[str, str] = {}
+
+    def record(self, sources: Path) -> None:
+        cluster, release = self.cluster, self.cluster.release
+        cluster.configure(TABLES if release.is_first else re.sub(r"_ms = (\d+)", r' = "\1ms"', TABLES))
+        disconnect_databases(self.machine)
+        cluster.variables |= FREQUENT_SNAPSHOTS
+        cluster.restart()
+        wallet = cluster.start_wallet("wallet")
+        self.prepare_late_branches()
+        self.add_work("snapshot")
+        # The buckets of outcomes and keys so far are sealed in the next snapshot.
+        cluster.restart(later_seconds=3600)
+        cluster.append_entries(60)
+        cluster.catch_up()
+        del cluster.variables["VERDICT_LOG__SNAPSHOT_EVERY"]
+        cluster.restart()
+        self.add_work("log")
+        self.xids |= record_transfers(cluster, sources)
+        cluster.lead(1)
+        cluster.catch_up()
+        cluster.kill(3)
+        self.reach_open_limit()
+        stop(wallet)
+        unacknowledged = self.leave_unacknowledged_entry()
+        release.pack("cluster", self.machine.folder, ["*.toml", "*.db*", *(f"node-{node}/**/*" for node in NODES)])
+        xids = {name: xid.hex() for name, xid in self.xids.items()}
+        release.write(
+            "work", {"xids": xids, "epochs": self.epochs, "tokens": self.tokens, "tail": unacknowledged.hex()}
+        )
+
+    def xid(self, name: str) -> bytes:
+        return self.xids.setdefault(name, self.machine.new_xid())
+
+    def send(self, name: str, method: str, state: str, **fields: Any) -> None:
+        """Makes a call that may never get a reply, and waits until the transaction has this state."""
+        try:
+            self.cluster.call(f"Transactions/{method}", xid=self.xid(name), seconds=2, **fields)
+        except grpc.RpcError as error:
+            if error.code() not in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED):
+                raise
+        wait_for(f"{name} is {state}", lambda: self.cluster.state(self.xid(name)) == state)
+
+    def prepare_late_branches(self) -> None:
+        late, status = self.cluster.start_wallet("late"), self.cluster.call("Operator/ClusterStatus")
+        stamp = {"cluster": status.cluster, "incarnation": status.incarnation, "term": status.term}
+        for name in ("snapshot committing", "snapshot aborting", "log committing", "log aborting"):
+            fields: Any = {"branch": {"xid": self.xid(name), "number": 2}, "payload": debit(2, "late", name)["payload"]}
+            address = self.machine.address("late")
+            self.cluster.api.call(address, "Participant/Prepare", stamp=stamp, resource="late", **fields)
+        stop(late)
+
+    def add_work(self, part: str) -> None:
+        def commit(kind: str, state: str, cents: int = 1, late: Any = None, **fields: Any) -> None:
+            name = f"{part} {kind}"
+            second = debit(2, "wallet", name) if late is None else debit(2, "late", name, **late)
+            self.send(name, "Commit", state, branches=[debit(1, "wallet", name, cents), second], **fields)
+
+        call, prepared = self.cluster.call, {"vote": "PREPARED"}
+        self.epochs[part] = [call("Sessions/Open", name=part, instance=bytes([n] * 16)).epoch for n in (1, 2)]
+        session = {"name": part, "epoch": self.epochs[part][1]}
+        self.send(f"{part} committed", "Begin", "ACTIVE", key=f"{part} committed")
+        commit("committed", "ENDED COMMITTED")
+        commit("refused", "ENDED ABORTED", TOO_MUCH)
+        self.send(f"{part} cancelled", "Rollback", "ENDED ABORTED", reason="the customer left")
+        self.send(f"{part} active", "Begin", "ACTIVE", key=f"{part} active", session=session)
+        self.send(f"{part} active", "Enlist", "ACTIVE", branches=[debit(1, "wallet", f"{part} active")])
+        commit("voting", "VOTING", late={})
+        commit("delegated", "DELEGATED", late={}, delegate=2)
+        commit("committing", "DECIDED COMMITTED", late=prepared)
+        commit("aborting", "DECIDED ABORTED", TOO_MUCH, late=prepared)
+        commit("heuristic", "DECIDED COMMITTED", late=prepared)
+        broken = {"number": 2, "settlement": "HEURISTIC_ROLLBACK"}
+        call("Operator/Resolve", xid=self.xid(f"{part} heuristic"), word=NOTE, force=True, branch=broken)
+        if not self.cluster.release.is_first:
+            self.add_sagas(part)
+            self.add_settings(part)
+
+    def add_sagas(self, part: str) -> None:
+        for kind, state, resource, step in [
+            ("ended", "ENDED COMMITTED", "wallet", "PIVOT"),
+            ("running", "VOTING", "late", "STEP"),
+            ("undoing", "VOTING", "late", "STEP"),
+            ("at its pivot", "DELEGATED", "late", "PIVOT"),
+            ("retrying", "DECIDED COMMITTED", "late", "RETRIABLE"),
+        ]:
+            name = f"{part} saga {kind}"
+            steps = [debit(1, "wallet", name), debit(2, resource, name, kind=step, after=[1] if step == "STEP" else [])]
+            self.send(name, "RunSaga", state, steps=steps, key=name, time_limit_ms=DAY_MS)
+        self.send(f"{part} saga undoing", "Rollback", "DECIDED ABORTED", reason="the customer left")
+
+    def add_settings(self, part: str) -> None:
+        for name in (part, f"{part}-revoked"):
+            self.tokens[name] = self.cluster.run("token", "create", name, "--role=client").strip()
+        self.cluster.run("token", "revoke", f"{part}-revoked")
+        settings = self.cluster.call("Operator/GetSettings")
+        toml = f'{settings.toml}\n[tenants.{part}]\nclients = ["{part}"]\nkeys = 77\n'
+        self.cluster.call("Operator/ChangeSettings", version=settings.version, toml=toml, note=NOTE)
+        name = f"{part} tenant"
+        self.send(name, "Commit", "ENDED COMMITTED", branches=[debit(1, "wallet", name)], token=self.tokens[part])
+
+    def reach_open_limit(self) -> None:
+        """The first release counts heuristic transactions. Later rules would commit what it aborts here (s132)."""
+        call, fillers = self.cluster.call, []
+        uncounted = 0 if self.cluster.release.is_first else 2
+        for _ in range(OPEN_LIMIT + uncounted - len(call("Transactions/List").transactions)):
+            fillers.append(call("Transactions/Begin", xid=self.machine.new_xid()).xid)
+        xid = self.xid("over the limit")
+        with suppress(grpc.RpcError):
+            call("Transactions/Commit", xid=xid, branches=[debit(1, "wallet", "over the limit", vote="PREPARED")])
+        assert self.cluster.state(xid) == "ENDED ABORTED", self.cluster.state(xid)
+        for xid in fillers:
+            call("Transactions/Rollback", xid=xid, reason="makes room")
+
+    def leave_unacknowledged_entry(self) -> bytes:
+        cluster, xid = self.cluster, self.machine.new_xid()
+        assert cluster.leader() == 1, "an election disturbed the recording: repeat it"
+        cluster.kill(2)
+        with suppress(grpc.RpcError):
+            cluster.ask(1, "Transactions/Rollback", xid=xid, reason="never acknowledged", seconds=2)
+        status = cluster.call("Operator/ClusterStatus")
+        assert status.last_index > status.applied_index, "node 1 did not append its last entry: repeat the recording"
+        cluster.kill(1)
+        return xid
