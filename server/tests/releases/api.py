@@ -38,17 +38,15 @@ class Api:
     def call(
         self, address: str, method: str, *, token: str = "", seconds: float = PATIENCE_SECONDS, **fields: Any
     ) -> Any:
-        """Returns the reply, or the first one of a stream."""
+        """Returns the reply, or all replies of a stream."""
         found = self._pool.FindMethodByName(f"verdict.v1.{method.replace('/', '.')}")
         request = self.message(found.input_type.name)(**fields).SerializeToString()
         metadata = (("authorization", f"Bearer {token}"),) if token else ()
         with connect(address) as channel:
-            path = f"/verdict.v1.{method}"
+            path, parse = f"/verdict.v1.{method}", self.message(found.output_type.name).FromString
             if found.server_streaming:
-                reply: Any = next(channel.unary_stream(path)(request, seconds, metadata))
-            else:
-                reply = channel.unary_unary(path)(request, seconds, metadata)
-        return self.message(found.output_type.name).FromString(reply)
+                return list(channel.unary_stream(path, None, parse)(request, seconds, metadata))
+            return channel.unary_unary(path, None, parse)(request, seconds, metadata)
 
 
 def enum_name(message: Any, field: str) -> str:

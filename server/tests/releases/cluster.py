@@ -135,8 +135,8 @@ class Cluster:
         self.append_entries(70)
         self.start(node, binary=binary)
         self.catch_up()
-        first = self.call("Transactions/Watch", at=node, after_index=missed)
-        assert first.HasField("gap"), f"node {node} got entries in the place of a snapshot"
+        events = self.call("Transactions/Watch", at=node, after_index=missed, only_past=True)
+        assert any(event.HasField("gap") for event in events), f"node {node} got entries in the place of a snapshot"
 
     def state(self, xid: bytes) -> str:
         status = self.call("Transactions/Get", xid=xid)

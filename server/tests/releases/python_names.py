@@ -6,6 +6,9 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
+# A release promises what its public modules define. Later they may import it from another module.
+IMPORTED = "--imported" in sys.argv
+
 
 def describe_call(path: str, function: Any) -> Iterator[str]:
     try:
@@ -30,7 +33,7 @@ def describe(path: str, value: Any) -> Iterator[str]:
     if callable(value):
         yield from describe_call(path, value)
     if inspect.isclass(value):
-        yield from (f"{path} is a {base.__name__}" for base in value.__mro__ if "._" not in base.__module__)
+        yield from (f"{path} is a {base.__name__}" for base in value.__mro__ if IMPORTED or "._" not in base.__module__)
         own = [base for base in value.__mro__ if base.__module__.startswith("verdict")]
         for name in {name for base in own for name in [*vars(base), *inspect.get_annotations(base)]}:
             member = getattr(value, name, None)
@@ -45,8 +48,7 @@ def describe_module(name: str) -> Iterator[str]:
     for member, value in vars(module).items():
         origin = getattr(value, "__module__", "")
         if member in getattr(module, "__all__", []) or (origin.startswith("verdict") and member[0] != "_"):
-            # A release promises what a module defines. Later the module may import it instead.
-            if "--imported" in sys.argv or origin == name or name == "verdict":
+            if IMPORTED or origin == name or name == "verdict":
                 yield from describe(f"{name}.{member}", value)
 
 
