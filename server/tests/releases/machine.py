@@ -111,7 +111,7 @@ class Machine(ExitStack):
 
     def _environment(self, more: Mapping[str, str] | None) -> dict[str, str]:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("VERDICT_")}
-        own = {"USER": "operator", "XDG_CONFIG_HOME": str(self.folder), "no_proxy": "*"}
+        own = {"USER": "operator", "XDG_CONFIG_HOME": str(self.folder), "no_proxy": "*", "RUST_BACKTRACE": "0"}
         return {**inherited, **own, "PATH": f"{os.environ['PATH']}:/usr/sbin", **(more or {})}
 
     def _print_logs(self, kind: type[BaseException] | None, *_: object) -> None:

@@ -165,10 +165,11 @@ def output_facts(cluster: RecordedCluster) -> set[str]:
 
 def configuration_keys(example: str) -> dict[str, str]:
     """Each key that examples/node.toml shows, in its comments too, with its value as TOML."""
-    keys, table = {}, ""
+    keys, table, shown_table = {}, "", ""
     for line in example.splitlines():
         if found := re.fullmatch(r"#? *\[([\w.]+)\]", line):
-            table = f"{found[1]}."
+            shown_table = f"{found[1]}."
+            table = table if line.startswith("#") else shown_table
         elif found := re.fullmatch(r'#? *(\w+) = ("[^"]*"|\w+)( +#.*)?', line):
-            keys[table + found[1]] = found[2]
+            keys[(shown_table if line.startswith("# ") else table) + found[1]] = found[2]
     return keys

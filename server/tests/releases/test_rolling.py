@@ -163,9 +163,12 @@ class Rolling(unittest.TestCase):
                 cluster.catch_up()
                 if "own" in meets:
                     cluster.kill(3)
+                logged = len(machine.log("node-3"))
                 cluster.start(3, binary=self.old)
-                self.assertGreater(cluster.running.pop(3).wait(PATIENCE_SECONDS), 0)
-                self.assertRegex(machine.log("node-3").splitlines()[-1], "version|format")
+                with self.subTest("it stops"):
+                    self.assertGreater(cluster.running[3].wait(PATIENCE_SECONDS), 0)
+                    self.assertRegex(machine.log("node-3")[logged:], r"(version|format) 5")
+                cluster.kill(3)
                 load.proceed()
                 cluster.start(3)
                 cluster.lead(3)
