@@ -19,6 +19,7 @@ CURRENT_VERSION = 5
 FREQUENT_SNAPSHOTS = {"VERDICT_LOG__SNAPSHOT_EVERY": "20", "VERDICT_LOG__KEEP_ENTRIES": "2"}
 REPEATABLE = (grpc.StatusCode.UNAVAILABLE,)
 ADVICE_TO_DISCARD = re.compile(
+    r"drop the tables? verdict_|"
     r"with (an )?empty data (folder|director)|(?<!not )(?<!never )\b(delete|remove|discard|wipe|empty) "
     r"(the|its|their|all|this)( node's)? data\b",
     re.I,
@@ -32,7 +33,7 @@ def debit(number: int, resource: str, order: str, cents: int = 1, **more: object
 
 
 class Cluster:
-    """Its files are node-N.toml and the folder node-N. Calls use the API of `release`, and today's for versions."""
+    """Its files are node-N.toml and the folder node-N. Most calls use the API of `release`."""
 
     def __init__(self, machine: Machine, release: Release, binary: Path) -> None:
         self.machine, self.release, self.binary = machine, release, binary
@@ -87,7 +88,7 @@ class Cluster:
     def ask(self, node: int, method: str, **fields: Any) -> Any:
         """The reply of one node, or None if it has none yet."""
         assert self.running[node].poll() is None, f"node {node} stopped: {self.machine.log(f'node-{node}')[-600:]}"
-        api = self._todays_api if method.startswith("Cluster/") else self.api
+        api = self._todays_api if method.startswith(("Cluster/", "Transactions/Watch")) else self.api
         try:
             return api.call(self.addresses[node], method, **fields)
         except grpc.RpcError as error:

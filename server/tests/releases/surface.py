@@ -113,7 +113,9 @@ def lost_commands(machine: Machine, binary: Path, released: set[str]) -> set[str
         if variable and (line in shown or not any(one.endswith(f"{line.split()[-1]} ${variable}") for one in shown)):
             return False
         result = machine.attempt(binary, *line.split(), "--help")
-        return result.returncode == 0 or line.endswith("=") and bool(re.match("error: .*value.* for ", result.stderr))
+        return (
+            result.returncode == 0 or line.endswith("=") and bool(re.match("error: (invalid|a) value", result.stderr))
+        )
 
     return {fact for fact in released - shown if not is_hidden(fact)}
 

@@ -64,7 +64,9 @@ class Interfaces(unittest.TestCase):
             cluster.call("Transactions/Commit", xid=self.machine.new_xid(), branches=[dict(number=1, resource="none")])
         encoded = dict(refused.exception.trailing_metadata())["grpc-status-details-bin"]
         detail = cluster.api.message("ErrorDetail")
-        self.assertEqual(detail.FromString(encoded), detail(code="UNKNOWN_RESOURCE"))
+        self.assertEqual(
+            detail.FromString(encoded), detail(code="INVALID", leader=1, leader_address=cluster.addresses[1])
+        )
 
     def test_openapi(self):
         self.start_one_node(SECOND)
