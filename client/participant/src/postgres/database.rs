@@ -181,7 +181,7 @@ impl XaDatabase for Database {
             let branch = branch_of(cluster, row.get(0)?)?;
             let (low, near) = (row.get(1)?.parse().ok()?, row.get(2)?.parse().ok()?);
             let (system, timeline) = (row.get(3)?.parse().ok()?, row.get(4)?.parse().ok()?);
-            let evidence = Evidence { xid8: with_epoch(low, near), system, timeline };
+            let evidence = Evidence { xid8: with_epoch(low, near), system: Some(system), timeline };
             Some(PreparedBranch { branch, evidence: evidence.to_bytes() })
         };
         Ok(rows.iter().filter_map(prepared).collect())
@@ -201,6 +201,10 @@ impl XaDatabase for Database {
         let Some(evidence) = Evidence::parse(evidence) else { return Ok(XaOutcome::Unknown) };
         let what = || format!("can't read how {} ended, transaction {evidence}", Gid(name));
         self.ask(what, async |client| read_outcome(client, evidence).await).await
+    }
+
+    fn is_ambiguous_evidence(&self, evidence: &[u8]) -> bool {
+        Evidence::parse(evidence).is_some_and(|evidence| evidence.system.is_none())
     }
 }
 
@@ -239,7 +243,9 @@ pub(super) async fn finish_prepared(
 
 pub(super) async fn read_outcome(client: &Client, evidence: Evidence) -> Result<XaOutcome, tokio_postgres::Error> {
     let Evidence { xid8, system, timeline } = evidence;
-    let status = format!("SELECT pg_xact_status('{xid8}'::xid8) WHERE {TIMELINE} = {timeline} AND {SYSTEM} = {system}");
+    // Without a system in the evidence, only the agent's check of the database's identity excludes another one.
+    let same_system = system.map(|system| format!(" AND {SYSTEM} = {system}")).unwrap_or_default();
+    let status = format!("SELECT pg_xact_status('{xid8}'::xid8) WHERE {TIMELINE} = {timeline}{same_system}");
     let rows = match query_rows(client, &status).await {
         // The number is in the future of this database, which was restored from an older backup.
         Err(error) if error.code() == Some(&SqlState::INVALID_PARAMETER_VALUE) => Vec::new(),

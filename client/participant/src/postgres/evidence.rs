@@ -9,8 +9,8 @@ use bytes::Bytes;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Evidence {
     pub(super) xid8: u64,
-    /// `system_identifier` of `pg_control_system()`.
-    pub(super) system: i64,
+    /// `system_identifier` of `pg_control_system()`. Release 3d1344c wrote none: `734@1`.
+    pub(super) system: Option<i64>,
     pub(super) timeline: u32,
 }
 
@@ -27,7 +27,10 @@ impl Evidence {
 
 impl fmt::Display for Evidence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}/{}", self.xid8, self.system, self.timeline)
+        match self.system {
+            Some(system) => write!(f, "{}@{system}/{}", self.xid8, self.timeline),
+            None => write!(f, "{}@{}", self.xid8, self.timeline),
+        }
     }
 }
 
@@ -36,10 +39,10 @@ impl FromStr for Evidence {
 
     fn from_str(text: &str) -> Result<Self, ()> {
         let (xid8, of) = text.split_once('@').ok_or(())?;
-        let (system, timeline) = of.split_once('/').ok_or(())?;
+        let (system, timeline) = of.split_once('/').map_or((None, of), |(system, timeline)| (Some(system), timeline));
         Ok(Self {
             xid8: xid8.parse().map_err(drop)?,
-            system: system.parse().map_err(drop)?,
+            system: system.map(str::parse).transpose().map_err(drop)?,
             timeline: timeline.parse().map_err(drop)?,
         })
     }
@@ -79,7 +82,7 @@ mod tests {
         for Vector { transaction, system, timeline, payload } in vectors.evidence {
             let evidence = Evidence {
                 xid8: transaction.parse().expect("the transaction is a number"),
-                system: system.parse().expect("the system is a number"),
+                system: Some(system.parse().expect("the system is a number")),
                 timeline: timeline.parse().expect("the timeline is a number"),
             };
             assert_eq!(evidence.to_bytes(), payload);
@@ -104,9 +107,10 @@ mod tests {
 
     #[test]
     fn only_written_evidence_is_parsed() {
-        let evidence = Evidence { xid8: 7 << 32 | 734, system: 7_312_345_678_901_234_567, timeline: 3 };
+        let evidence = Evidence { xid8: 7 << 32 | 734, system: Some(7_312_345_678_901_234_567), timeline: 3 };
         assert_eq!(Evidence::parse(&evidence.to_bytes()), Some(evidence));
-        for other in ["", "734", "@", "734@", "734@1", "-1@1/1", "734@1/1/1", "734@1/4294967296", "5.00"] {
+        assert_eq!(Evidence::parse(b"734@1"), Some(Evidence { xid8: 734, system: None, timeline: 1 }));
+        for other in ["", "734", "@", "734@", "734@/1", "-1@1/1", "734@1/1/1", "734@1/4294967296", "5.00"] {
             assert_eq!(Evidence::parse(other.as_bytes()), None, "{other}");
         }
     }

@@ -10,7 +10,9 @@ use crate::{
     Fence,
     call::Row,
     rules,
-    table::{FORMAT, PURGE_BATCH, record_of_state, signed, state_code, unsigned},
+    table::{
+        FIRST_FORMAT, FORMAT, PURGE_BATCH, is_known_format, migration, record_of_state, signed, state_code, unsigned,
+    },
 };
 
 const SCHEMA: &str = include_str!("verdict_branch.sql");
@@ -52,12 +54,16 @@ impl Store {
             )
             .map_err(unopened)?;
         check_settings(&connection)?;
-        connection.execute_batch(&format!("BEGIN IMMEDIATE; {SCHEMA} COMMIT;")).map_err(unusable)?;
-        let found: i64 = connection
-            .query_row("SELECT format FROM verdict_stamp WHERE id = 1", [], |row| row.get(0))
-            .map_err(unusable)?;
-        if found != FORMAT {
+        // An early return closes the connection, which rolls back.
+        connection.execute_batch("BEGIN IMMEDIATE").map_err(unusable)?;
+        let found = read_format(&connection).map_err(unusable)?.unwrap_or(FORMAT);
+        if !is_known_format(found) {
             return Err(OpenError::Format { found, known: FORMAT });
+        }
+        connection.execute_batch(SCHEMA).map_err(unusable)?;
+        if found == FIRST_FORMAT {
+            let has_result = has_column(&connection, "verdict_branch", "result").map_err(unusable)?;
+            connection.execute_batch(&migration("main", "BLOB", has_result).join(";")).map_err(unusable)?;
         }
         if let Some(wanted) = options.cluster {
             let mut fence = load_fence(&connection).map_err(unusable)?;
@@ -70,8 +76,21 @@ impl Store {
                 }
             }
         }
+        connection.execute_batch("COMMIT").map_err(unusable)?;
         Ok(Self { connection })
     }
+}
+
+/// `None` if there is no branch table yet.
+fn read_format(database: &Connection) -> rusqlite::Result<Option<i64>> {
+    if !has_column(database, "verdict_stamp", "format")? {
+        return Ok(None);
+    }
+    database.query_row("SELECT format FROM verdict_stamp WHERE id = 1", [], |row| row.get(0)).optional()
+}
+
+fn has_column(database: &Connection, table: &str, column: &str) -> rusqlite::Result<bool> {
+    database.prepare("SELECT 1 FROM pragma_table_info(?1) WHERE name = ?2")?.exists([table, column])
 }
 
 pub(super) fn load_fence(database: &Connection) -> rusqlite::Result<Fence> {

@@ -2,6 +2,7 @@
 //! concurrently, the local transaction in which a call runs. [`runner`] runs calls on a database's [`Store`].
 
 mod columns;
+mod format;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
 mod handlers;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
@@ -12,8 +13,11 @@ mod runner;
 mod txn;
 
 pub(super) use self::columns::{committed_row, record_of_state, signed, state_code, unsigned};
+pub(super) use self::format::{FIRST_FORMAT, FORMAT, advise, is_known_format, migration};
 #[cfg(any(feature = "mysql", feature = "postgres"))]
 pub use self::open::OpenError;
+#[cfg(feature = "mysql")]
+pub(super) use self::open::reject_unknown_format;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
 pub(super) use self::{
     columns::IN_PROGRESS,
@@ -28,18 +32,6 @@ pub(super) const PURGE_INTERVAL_MS: u64 = 1000;
 
 /// Finished branches that one purge deletes at most, so that calls don't wait long for it.
 pub(super) const PURGE_BATCH: usize = 256;
-
-/// The format of the tables.
-pub(super) const FORMAT: i64 = 2;
-
-/// What to do about tables of another format.
-pub(super) fn advise(found: i64, known: i64) -> &'static str {
-    if found > known {
-        "run a newer program"
-    } else {
-        "wait until no branch is in doubt, then drop the tables verdict_branch, verdict_stamp and verdict_horizon"
-    }
-}
 
 pub(super) const TRANSACTION_ENDED: &str =
     "the local transaction ended early: a handler must neither begin nor end one";

@@ -5,7 +5,7 @@ use std::error::Error;
 use thiserror::Error as ThisError;
 use verdict_types::ClusterId;
 
-use super::{FORMAT, advise};
+use super::{FORMAT, advise, is_known_format};
 use crate::{
     Fence,
     xa::{CheckResult, Severity},
@@ -16,10 +16,7 @@ use crate::{
 pub enum OpenError {
     #[error("no connection to the database")]
     Connect(#[source] Box<dyn Error + Send + Sync>),
-    #[error(
-        "can't prepare the branch table: have an administrator run this crate's schema file for the database, and grant \
-         SELECT, INSERT, UPDATE and DELETE"
-    )]
+    #[error("can't prepare the branch table: {}", schema_advice(.0.as_ref()))]
     Schema(#[source] Box<dyn Error + Send + Sync>),
     /// With this setting the database can lose votes.
     #[error("{setting} is {value}: {advice}")]
@@ -34,7 +31,29 @@ pub enum OpenError {
     Cluster { found: ClusterId, wanted: ClusterId },
 }
 
+#[derive(Debug, ThisError)]
+#[error("the migration from format 1 failed")]
+struct MigrationError {
+    sql: String,
+    source: Box<dyn Error + Send + Sync>,
+}
+
+fn schema_advice(error: &(dyn Error + Send + Sync + 'static)) -> String {
+    match error.downcast_ref() {
+        Some(MigrationError { sql, .. }) => format!("have its owner run:\n{sql};\n"),
+        None => {
+            "have an administrator run this crate's schema file for the database, and grant SELECT, INSERT, UPDATE \
+                 and DELETE"
+                .to_owned()
+        }
+    }
+}
+
 impl OpenError {
+    pub(crate) fn migration(statements: &[String], error: impl Error + Send + Sync + 'static) -> Self {
+        Self::schema(MigrationError { sql: statements.join(";\n"), source: Box::new(error) })
+    }
+
     pub(crate) fn connect(error: impl Error + Send + Sync + 'static) -> Self {
         Self::Connect(Box::new(error))
     }
@@ -52,11 +71,13 @@ pub(crate) struct StampRow {
     pub(crate) fence: Fence,
 }
 
+pub(crate) fn reject_unknown_format(found: i64) -> Result<(), OpenError> {
+    if is_known_format(found) { Ok(()) } else { Err(OpenError::Format { found, known: FORMAT }) }
+}
+
 /// The cluster that has to be written into the table, if any.
 pub(crate) fn cluster_to_save(found: StampRow, wanted: Option<ClusterId>) -> Result<Option<ClusterId>, OpenError> {
-    if found.format != FORMAT {
-        return Err(OpenError::Format { found: found.format, known: FORMAT });
-    }
+    reject_unknown_format(found.format)?;
     match (found.fence.cluster, wanted) {
         (Some(found), Some(wanted)) if found != wanted => Err(OpenError::Cluster { found, wanted }),
         (None, Some(wanted)) => Ok(Some(wanted)),

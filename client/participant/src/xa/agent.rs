@@ -125,6 +125,12 @@ impl<D: XaDatabase + ?Sized> Agent<D> {
         for evidence in evidence {
             if !evidence.is_empty() {
                 let ended = self.database.xa_outcome(name, evidence).await?;
+                if self.database.is_ambiguous_evidence(evidence) {
+                    self.probe().await?;
+                    if !self.state.lock().is_expected_database() {
+                        continue;
+                    }
+                }
                 if ended != XaOutcome::Unknown {
                     return Ok(ended);
                 }

@@ -174,4 +174,9 @@ pub trait XaDatabase: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// [`NotAnswered`] if that can't be read now.
     async fn xa_outcome(&self, name: BranchName, evidence: &[u8]) -> Result<XaOutcome, NotAnswered>;
+
+    /// Whether this evidence may match a transaction of another database. The agent then uses it only at the expected one.
+    fn is_ambiguous_evidence(&self, _evidence: &[u8]) -> bool {
+        false
+    }
 }

@@ -5,6 +5,7 @@
 mod branch_tables;
 mod common;
 mod conformance;
+mod formats;
 mod holds;
 mod mysql;
 mod mysql_agent;

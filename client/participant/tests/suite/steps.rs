@@ -11,12 +11,12 @@ use crate::common::{
 
 /// Takes money from the only wallet.
 #[derive(Debug, Deserialize)]
-struct Charge {
+pub(crate) struct Charge {
     taka: i64,
 }
 
 /// The wallet's balance cannot be negative: the database rejects that, the service does not look.
-const TABLES: &str = "CREATE TABLE wallets (id INT PRIMARY KEY, taka BIGINT NOT NULL CHECK (taka >= 0)); \
+pub(crate) const TABLES: &str = "CREATE TABLE wallets (id INT PRIMARY KEY, taka BIGINT NOT NULL CHECK (taka >= 0)); \
                       INSERT INTO wallets VALUES (7, 5000)";
 
 /// Refuses a charge of more than the balance, and leaves those above 9000 to the database.
@@ -125,7 +125,7 @@ async fn assert_a_lock_timeout_is_no_refusal(table: &dyn ResourceManager, holder
 }
 
 #[cfg(feature = "sqlite")]
-mod sqlite {
+pub(crate) mod sqlite {
     use rusqlite::{Connection, Error};
     use verdict_participant::{
         StepCall,
@@ -134,7 +134,7 @@ mod sqlite {
 
     use super::*;
 
-    struct Wallet;
+    pub(crate) struct Wallet;
 
     impl StepHandler for Wallet {
         type Input = Charge;
@@ -176,7 +176,7 @@ mod sqlite {
 }
 
 #[cfg(feature = "postgres")]
-mod postgres {
+pub(crate) mod postgres {
     use verdict_participant::{
         StepCall,
         postgres::{
@@ -193,7 +193,7 @@ mod postgres {
         seats_service::Server,
     };
 
-    struct Wallet;
+    pub(crate) struct Wallet;
 
     #[tonic::async_trait]
     impl StepHandler for Wallet {
@@ -232,7 +232,7 @@ mod postgres {
 }
 
 #[cfg(feature = "mysql")]
-mod mysql {
+pub(crate) mod mysql {
     use verdict_participant::{
         StepCall,
         mysql::{
@@ -246,7 +246,7 @@ mod mysql {
     use super::*;
     use crate::common::seats_service::Server;
 
-    struct Wallet;
+    pub(crate) struct Wallet;
 
     #[tonic::async_trait]
     impl StepHandler for Wallet {

@@ -8,13 +8,14 @@
 //! shows whether the handler has ended the transaction: releasing it fails then.
 
 use hex::encode_upper as hex;
-use mysql_async::{Result, Row as SqlRow, Transaction, prelude::Queryable};
+use mysql_async::{Conn, Error, Result, Row as SqlRow, Transaction, prelude::Queryable};
 use verdict_types::{BranchId, ClusterId, LogTime, Reason, Xid};
 
 use crate::{
     Fence,
     call::Row,
-    table::{IN_PROGRESS, PURGE_BATCH, StampRow, record_of_state, signed, state_code, unsigned},
+    mysql::errors::NO_SUCH_TABLE,
+    table::{IN_PROGRESS, OpenError, PURGE_BATCH, StampRow, migration, record_of_state, signed, state_code, unsigned},
 };
 
 /// The tables' database, quoted. Statements name it because a session's default database may have changed.
@@ -32,6 +33,7 @@ pub(super) struct Locked {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Damaged;
 
+const DUPLICATE_COLUMN: u16 = 1060;
 const SAVEPOINT: &str = "verdict_handler";
 
 impl Tables {
@@ -48,6 +50,31 @@ impl Tables {
     pub(super) fn probe(&self) -> String {
         let Self(database) = self;
         format!("SELECT 1 FROM {database}.verdict_branch, {database}.verdict_stamp, {database}.verdict_horizon LIMIT 0")
+    }
+
+    /// `None` if there is no branch table yet.
+    pub(super) async fn read_format(&self, connection: &mut Conn) -> Result<Option<i64>> {
+        let Self(database) = self;
+        match connection.query_first(format!("SELECT format FROM {database}.verdict_stamp WHERE id = 1")).await {
+            Err(Error::Server(error)) if error.code == NO_SUCH_TABLE => Ok(None),
+            found => found,
+        }
+    }
+
+    /// Migrates tables of format 1. The caller commits, because the session may have no autocommit.
+    pub(super) async fn migrate(&self, transaction: &mut Transaction<'_>) -> std::result::Result<(), OpenError> {
+        let Self(database) = self;
+        let column = format!("SHOW COLUMNS FROM {database}.verdict_branch LIKE 'result'");
+        let column: Option<SqlRow> = transaction.query_first(column).await.map_err(OpenError::schema)?;
+        let statements = migration(database, "BLOB", column.is_some());
+        for statement in &statements {
+            match transaction.query_drop(statement.as_str()).await {
+                // DDL releases all locks, so another process may have added the column meanwhile.
+                Err(Error::Server(error)) if error.code == DUPLICATE_COLUMN => {}
+                ran => ran.map_err(|error| OpenError::migration(&statements, error))?,
+            }
+        }
+        Ok(())
     }
 
     pub(super) async fn lock(

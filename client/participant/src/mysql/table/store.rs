@@ -16,7 +16,8 @@ use crate::{
     Fence, Purpose, Reservation, Stamp,
     call::{Call, Finish, Row},
     table::{
-        Attempt, Store, TableTxn, TxnError, TxnResult, cluster_to_save, reject_unsafe_settings, run_call, should_commit,
+        Attempt, FIRST_FORMAT, Store, TableTxn, TxnError, TxnResult, cluster_to_save, reject_unknown_format,
+        reject_unsafe_settings, run_call, should_commit,
     },
 };
 
@@ -39,6 +40,10 @@ impl MysqlStore {
         reject_unsafe_settings(settings.findings(), &SETTINGS)?;
         let database = lease.connection().opts().db_name().ok_or(OpenError::NoDatabase)?;
         let tables = Tables::of(database);
+        // Before any DDL, which can't be rolled back.
+        if let Some(found) = tables.read_format(lease.connection()).await.map_err(OpenError::schema)? {
+            reject_unknown_format(found)?;
+        }
         match lease.connection().query_drop(tables.probe()).await {
             // DDL commits implicitly.
             Err(Error::Server(error)) if error.code == NO_SUCH_TABLE => {
@@ -55,6 +60,12 @@ impl MysqlStore {
         }
         let committed = transaction.commit().await;
         lease.record_result(committed).map_err(OpenError::schema)?;
+        if found.format == FIRST_FORMAT {
+            let mut transaction = lease.begin().await.map_err(OpenError::connect)?;
+            tables.migrate(&mut transaction).await?;
+            let committed = transaction.commit().await;
+            lease.record_result(committed).map_err(OpenError::schema)?;
+        }
         Ok(Self { pool, handler, isolation, tables })
     }
 

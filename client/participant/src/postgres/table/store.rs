@@ -26,9 +26,9 @@ use crate::{
     Fence, Purpose, Reservation, Stamp,
     call::{Call, Finish, Row},
     table::{
-        Attempt, IN_PROGRESS, PURGE_BATCH, StampRow, Store, TRANSACTION_ENDED, TableTxn, TxnError, TxnResult,
-        cluster_to_save, record_of_state, reject_unsafe_settings, run_call, should_commit, signed, state_code,
-        unsigned,
+        Attempt, FIRST_FORMAT, IN_PROGRESS, PURGE_BATCH, StampRow, Store, TRANSACTION_ENDED, TableTxn, TxnError,
+        TxnResult, cluster_to_save, migration, record_of_state, reject_unsafe_settings, run_call, should_commit,
+        signed, state_code, unsigned,
     },
 };
 
@@ -144,6 +144,9 @@ impl PostgresStore {
             let claimed = Fence { cluster: Some(cluster), ..found.fence };
             save_stamp(&transaction, &sql, &claimed).await.map_err(OpenError::schema)?;
         }
+        if found.format == FIRST_FORMAT {
+            migrate(&transaction, &schema).await?;
+        }
         transaction.commit().await.map_err(OpenError::schema)?;
         lease.set_clean(true);
         Ok(Self { pool, handler, isolation, sql })
@@ -167,6 +170,14 @@ async fn create(transaction: &Transaction<'_>) -> Result<String, Error> {
     let schema = "SELECT quote_ident(nspname) FROM pg_class JOIN pg_namespace space ON space.oid = relnamespace \
                   WHERE pg_class.oid = to_regclass('verdict_branch')";
     Ok(transaction.query_one(schema, &[]).await?.get(0))
+}
+
+/// Looks for the column first: even `ADD COLUMN IF NOT EXISTS` is only for the table's owner.
+async fn migrate(transaction: &Transaction<'_>, schema: &str) -> Result<(), OpenError> {
+    let column = "SELECT FROM pg_attribute WHERE attrelid = to_regclass('verdict_branch') AND attname = 'result'";
+    let column = transaction.query_opt(column, &[]).await.map_err(OpenError::schema)?;
+    let statements = migration(schema, "bytea", column.is_some());
+    transaction.batch_execute(&statements.join(";")).await.map_err(|error| OpenError::migration(&statements, error))
 }
 
 /// Waits for all transactions that have read the stamp, and keeps others from reading it.
