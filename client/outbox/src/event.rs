@@ -83,10 +83,14 @@ impl Event {
         headers.into_iter().map(|(name, value)| (name, text(value))).collect()
     }
 
+    pub(crate) fn key_hash(&self) -> u32 {
+        crc32fast::hash(self.key.as_bytes())
+    }
+
     /// The lane that publishes the events of this key.
     #[must_use]
     pub fn lane(&self, lanes: u16) -> u16 {
-        let lane = crc32fast::hash(self.key.as_bytes()) % u32::from(lanes.max(1));
+        let lane = self.key_hash() % u32::from(lanes.max(1));
         u16::try_from(lane).unwrap_or_default()
     }
 }

@@ -67,7 +67,9 @@ impl<E> From<E> for NotApplied<E> {
 
 /// A message that was set aside.
 struct Parked {
-    message: Message,
+    id: String,
+    /// The error tells how the row is damaged. Such a row holds back others as a refused message does.
+    message: Result<Message, String>,
     order: Order,
     /// Grows with each message of a key. The version, if that is the order.
     place: i64,
@@ -162,7 +164,7 @@ impl Inbox {
         let (mut applied, mut cursor, mut is_held_back) = (0, FIRST, false);
         while let Some(parked) = self.next_parked(database, key, &cursor).await? {
             let place = parked.place;
-            let id = parked.message.event.id.to_string();
+            let id = parked.id;
             cursor = (place, id.clone());
             // Another message had the same version.
             let is_old = parked.order == Order::Version && place <= last;
@@ -178,7 +180,15 @@ impl Inbox {
                 is_held_back = true;
                 break;
             }
-            if !is_old && let Err(reason) = run(database, &parked.message, handler).await? {
+            let ran = match parked.message {
+                _ if is_old => Ok(()),
+                Ok(message) => run(database, &message, handler).await?,
+                Err(error) => {
+                    warn!(consumer = self.consumer, event = id, key, error, "a row of verdict_inbox_parked is damaged");
+                    Err(format!("its row is damaged, repair or skip it: {error}"))
+                }
+            };
+            if let Err(reason) = ran {
                 let update = "UPDATE verdict_inbox_parked SET reason = ?, released = 0 WHERE consumer = ? AND id = ?";
                 database.execute(update, vec![reason.into(), self.consumer(), id.into()]).await?;
                 if parked.order == Order::Any {
@@ -271,36 +281,38 @@ impl Inbox {
         (place, id): &(i64, String),
     ) -> Result<Option<Parked>, D::Error> {
         let next = format!(
-            "SELECT place, apply_order, reason, released, payload, headers FROM verdict_inbox_parked \
+            "SELECT id, place, apply_order, reason, released, payload, headers FROM verdict_inbox_parked \
              WHERE consumer = ? AND event_key = ? AND (place > ? OR place = ? AND id > ?) ORDER BY place, id LIMIT 1{}",
             D::FOR_UPDATE
         );
         let values = vec![self.consumer(), key.into(), (*place).into(), (*place).into(), id.as_str().into()];
         let rows = database.query(&next, values).await?;
-        let Some([place, order, reason, released, payload, headers]) = rows.first().map(Vec::as_slice) else {
+        let Some([id, place, order, reason, released, payload, headers]) = rows.first().map(Vec::as_slice) else {
             return Ok(None);
         };
-        let headers: BTreeMap<String, String> = serde_json::from_str(headers.text()).unwrap_or_default();
-        let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        let payload = if let Value::Bytes(payload) = payload { Bytes::copy_from_slice(payload) } else { Bytes::new() };
-        let message = match from_headers(headers, payload) {
-            Ok(message) => message,
-            Err(error) => {
-                warn!(consumer = self.consumer, key, %error, "a row of verdict_inbox_parked is damaged");
-                return Ok(None);
-            }
-        };
+        let order =
+            [Order::Any, Order::Arrival, Order::Version].into_iter().find(|known| *known as i64 == order.integer());
         Ok(Some(Parked {
-            message,
-            order: [Order::Any, Order::Arrival, Order::Version]
-                .into_iter()
-                .find(|known| *known as i64 == order.integer())
-                .unwrap_or(Order::Any),
+            id: id.text().to_owned(),
+            message: order.ok_or_else(|| "unknown apply_order".to_owned()).and_then(|_| read_message(headers, payload)),
+            order: order.unwrap_or(Order::Arrival),
             place: place.integer(),
             reason: reason.text().to_owned(),
             released: released.integer() == 1,
         }))
     }
+}
+
+fn read_message(headers: &Value, payload: &Value) -> Result<Message, String> {
+    let headers: BTreeMap<String, String> =
+        serde_json::from_str(headers.text()).map_err(|error| format!("headers: {error}"))?;
+    let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let payload = match payload {
+        Value::Bytes(bytes) => bytes.as_slice(),
+        Value::Text(text) => text.as_bytes(),
+        Value::Null | Value::Integer(_) => return Err("the payload is neither bytes nor text".to_owned()),
+    };
+    from_headers(headers, Bytes::copy_from_slice(payload)).map_err(|error| error.to_string())
 }
 
 /// Locks a key, so that one consumer at a time works on it. Returns the last applied version.
@@ -327,7 +339,8 @@ async fn run<D: Database>(
         }
         Err(NotApplied::Refused(reason)) => {
             database.execute("ROLLBACK TO SAVEPOINT verdict_inbox", Vec::new()).await?;
-            Ok(Err(reason))
+            // These two reasons mark messages that only wait.
+            Ok(Err(if reason == BEHIND || reason == EARLY { format!("refused: {reason}") } else { reason }))
         }
         Err(NotApplied::Failed(error)) => Err(error),
     }

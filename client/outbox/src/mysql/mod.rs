@@ -77,10 +77,14 @@ impl Outbox {
     /// # Errors
     /// The server's errors.
     pub async fn add(&self, transaction: &mut impl Queryable, event: &Event) -> Result<(), mysql_async::Error> {
+        let lanes: Option<u16> = match transaction.query_first(CURRENT_LANES).await {
+            Err(mysql_async::Error::Server(error)) if ACCESS_DENIED.contains(&error.code) => None,
+            lanes => lanes?,
+        };
         let insert = "INSERT INTO verdict_outbox (lane, id, topic, `key`, version, payload, headers, xid) \
                       VALUES (?, ?, ?, ?, ?, ?, ?, ?)";
         let values: Vec<Value> = vec![
-            event.lane(self.lanes).into(),
+            event.lane(lanes.unwrap_or(self.lanes)).into(),
             event.id.to_string().into(),
             event.topic.as_str().into(),
             event.key.as_str().into(),
@@ -102,6 +106,15 @@ async fn count_lanes(connection: &mut Conn) -> Result<u16, OpenError> {
     let lanes = connection.query_first("SELECT COUNT(DISTINCT lane) FROM verdict_relay").await;
     Ok(lanes.map_err(open_error)?.unwrap_or(0))
 }
+
+/// The number of lanes. Within an INSERT, or at SERIALIZABLE, this read would lock the relay's row, and a branch in doubt
+/// would stop the lane. MariaDB and MySQL name the variable differently.
+const CURRENT_LANES: &str = "SELECT lane + 1 FROM verdict_relay \
+                             WHERE /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ <> 'SERIALIZABLE' \
+                             ORDER BY lane DESC, n DESC LIMIT 1";
+
+/// To a table, and to a column.
+const ACCESS_DENIED: [u16; 2] = [1142, 1143];
 
 /// The server's error for a table that does not exist.
 const NO_SUCH_TABLE: u16 = 1146;

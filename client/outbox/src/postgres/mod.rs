@@ -21,13 +21,20 @@ mod store;
 /// The driver, in the version whose types are used here.
 pub use tokio_postgres;
 
-use tokio_postgres::{Client, Config, GenericClient, NoTls, error::SqlState, types::ToSql};
+use tokio_postgres::{
+    Client, Config, GenericClient, NoTls,
+    error::SqlState,
+    types::{ToSql, Type},
+};
 
 pub use self::store::PostgresStore;
 use crate::{Error, Event, OpenError, relay::Connect};
 
 /// The tables. [`Outbox::init`] creates them.
 pub const SCHEMA: &str = include_str!("schema.sql");
+
+/// The number of lanes, from the end of the index: a count would walk over the old versions of all rows.
+const CURRENT_LANES: &str = "SELECT lane + 1 FROM verdict_relay ORDER BY lane DESC, n DESC LIMIT 1";
 
 /// The outbox of a database. Writes events in the transactions of its callers.
 #[derive(Clone, Debug)]
@@ -80,15 +87,29 @@ impl Outbox {
     /// # Errors
     /// PostgreSQL's errors. The transaction can't commit after one.
     pub async fn add(&self, transaction: &impl GenericClient, event: &Event) -> Result<(), tokio_postgres::Error> {
-        let insert = "INSERT INTO verdict_outbox (lane, id, topic, key, version, payload, headers, xid) \
-                      VALUES ($1, $2, $3, $4, $5, $6, $7, $8)";
-        let lane = event.lane(self.lanes).cast_signed();
+        // At SERIALIZABLE a read of the relay's row can fail the transaction.
+        let may_read = "SELECT has_table_privilege('verdict_relay', 'SELECT') \
+                        AND current_setting('transaction_isolation') <> 'serializable'";
+        let may_read = transaction.query_typed(may_read, &[]).await?.first().is_some_and(|row| row.get(0));
+        let lanes = if may_read { CURRENT_LANES.to_owned() } else { self.lanes.to_string() };
+        let insert = format!(
+            "INSERT INTO verdict_outbox (lane, id, topic, key, version, payload, headers, xid) \
+             VALUES ($1 % ({lanes}), $2, $3, $4, $5, $6, $7, $8)"
+        );
+        let hash = i64::from(event.key_hash());
         let (headers, payload) = (event.headers_as_json(), event.payload.as_ref());
         let xid = event.xid.as_ref().map(|xid| xid.as_bytes().as_slice());
-        let values: [&(dyn ToSql + Sync); 8] =
-            [&lane, &event.id, &event.topic, &event.key, &event.version, &payload, &headers, &xid];
-        let statement = transaction.prepare_typed(insert, &[]).await?;
-        transaction.execute(&statement, &values).await.map(drop)
+        let values: [(&(dyn ToSql + Sync), Type); 8] = [
+            (&hash, Type::INT8),
+            (&event.id, Type::UUID),
+            (&event.topic, Type::TEXT),
+            (&event.key, Type::TEXT),
+            (&event.version, Type::INT8),
+            (&payload, Type::BYTEA),
+            (&headers, Type::TEXT),
+            (&xid, Type::BYTEA),
+        ];
+        transaction.query_typed(&insert, &values).await.map(drop)
     }
 
     /// The lanes, for [`Relay::start`](crate::relay::Relay::start).

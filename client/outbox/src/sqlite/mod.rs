@@ -18,12 +18,15 @@ mod inbox;
 mod operator;
 mod store;
 
-use std::{path::PathBuf, time::SystemTime};
+use std::{
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
 
 /// The driver, in the version whose types are used here.
 pub use rusqlite;
 
-use rusqlite::{Connection, TransactionBehavior, params};
+use rusqlite::{Connection, TransactionBehavior, ffi, params};
 use uuid::Uuid;
 
 pub use self::{
@@ -85,9 +88,9 @@ impl Outbox {
     /// SQLite's errors.
     pub fn add(&self, transaction: &Connection, event: &Event) -> rusqlite::Result<()> {
         let insert = "INSERT INTO verdict_outbox (lane, id, topic, key, version, payload, headers, xid, at) \
-                      VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)";
+                      VALUES (?1 % (SELECT COUNT(*) FROM verdict_relay), ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)";
         let values = params![
-            event.lane(self.lanes),
+            event.key_hash(),
             event.id.to_string(),
             event.topic,
             event.key,
@@ -104,6 +107,25 @@ impl Outbox {
     pub fn lanes(&self) -> impl Iterator<Item = u16> + use<> {
         0..self.lanes
     }
+}
+
+/// Opens or creates a database file.
+///
+/// # Errors
+/// SQLite's errors, or `path` is the connection string of a server.
+pub fn open_file(path: &Path) -> rusqlite::Result<Connection> {
+    if is_connection_string(path) {
+        let advice = "SQLite needs the path of a file: for a connection string use postgres or mysql";
+        return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CANTOPEN), Some(advice.to_owned())));
+    }
+    Connection::open(path)
+}
+
+/// SQLite would create a file with such a name. A file that exists is opened whatever its name.
+fn is_connection_string(path: &Path) -> bool {
+    let (text, name) = (path.to_string_lossy(), path.file_name().unwrap_or_default().to_string_lossy());
+    let has_keyword = name.split(' ').any(|word| word.starts_with("host=") || word.starts_with("dbname="));
+    (has_keyword || text.contains("://")) && !text.starts_with("file:") && !path.exists()
 }
 
 fn count_lanes(database: &Connection) -> Result<u16, OpenError> {

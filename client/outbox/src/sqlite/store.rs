@@ -29,7 +29,7 @@ pub struct SqliteStore {
 
 impl SqliteStore {
     pub(super) fn open(path: &Path, lane: u16) -> rusqlite::Result<Self> {
-        let database = Connection::open(path)?;
+        let database = super::open_file(path)?;
         database.busy_timeout(Duration::from_secs(3))?;
         Ok(Self { database: Arc::new(Mutex::new(database)), lane })
     }

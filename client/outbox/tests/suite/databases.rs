@@ -133,3 +133,14 @@ async fn reads(client: &verdict_outbox::postgres::tokio_postgres::Client) -> (i6
     let reads = client.query_one(reads, &[]).await.unwrap();
     (reads.get(0), reads.get(1))
 }
+
+#[cfg(feature = "sqlite")]
+#[tokio::test]
+async fn a_connection_string_is_no_sqlite_path() {
+    use verdict_outbox::{relay::Connect as _, sqlite::Database};
+    let folder = tempfile::tempdir().unwrap();
+    for name in ["password=secret dbname=shop", "mysql://app:secret@localhost/shop"] {
+        let error = Database::new(folder.path().join(name)).connect(0).await.unwrap_err().to_string();
+        assert!(error.contains("connection string") && !error.contains("secret"), "{error}");
+    }
+}

@@ -4,5 +4,7 @@ mod brokers;
 mod common;
 mod databases;
 mod inbox;
+mod lanes;
 mod order;
+mod parking;
 mod relay;

@@ -13,7 +13,7 @@ use verdict_client::{Options, Verdict};
 use verdict_outbox::{
     mysql::mysql_async::{Conn, Opts},
     postgres::tokio_postgres::{self, Client, NoTls},
-    sqlite::rusqlite::Connection,
+    sqlite::{open_file, rusqlite::Connection},
 };
 
 use super::OutboxError;
@@ -155,5 +155,5 @@ pub(crate) async fn connect_to_mysql(options: Opts) -> Result<Conn, OutboxError>
 }
 
 pub(crate) fn open_sqlite(path: &Path) -> Result<Connection, OutboxError> {
-    Connection::open(path).map_err(|error| OutboxError::Connect(error.into()))
+    open_file(path).map_err(|error| OutboxError::Connect(error.into()))
 }

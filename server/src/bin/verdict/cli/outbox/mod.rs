@@ -97,6 +97,7 @@ impl Operation for Outbox {
                     eprintln!(
                         "{strays} events are in lanes that do not exist, and are not published: correct their column lane"
                     );
+                    return Ok(ExitCode::FAILURE);
                 }
             }
             OutboxCommand::Parked { limit } => {
