@@ -86,8 +86,8 @@ impl Refusable {
 pub(crate) enum Plan<A> {
     /// Change nothing.
     Answer(A),
-    /// Run the service's confirm or cancel, if any, with the stored payload; write the row; answer.
-    Finish { run: Option<(Finish, Bytes)>, row: Row, answer: A },
+    /// Run the service's confirm or cancel, if any, with the stored row; write the row; answer.
+    Finish { run: Option<(Finish, Row)>, row: Row, answer: A },
     /// The branch is unknown: let the service reserve its payload, and pass its result to `then`.
     Reserve { payload: Bytes, results: Vec<StepResult>, then: AfterReserve<A> },
 }
@@ -210,10 +210,10 @@ impl Call for SettleCall {
             OnSettle::Finish => {
                 let is_undone = ended == Record::RolledBack && record == Some(Record::Done);
                 let ended = if is_undone { Record::Undone } else { ended };
-                let Row { payload, result, .. } = known.unwrap_or_else(|| Row::bare(ended));
-                let result = if ended == Record::Committed { result } else { Vec::new() };
+                let known = known.unwrap_or_else(|| Row::bare(ended));
+                let result = if ended == Record::Committed { known.result.clone() } else { Vec::new() };
                 Plan::Finish {
-                    run: Some((finish, payload)),
+                    run: Some((finish, known)),
                     row: Row { result, ..Row::bare(ended) },
                     answer: Settled::DONE,
                 }
@@ -263,7 +263,7 @@ impl Call for OnePhase {
             OnOnePhase::Record(record) => (None, record),
             OnOnePhase::Finish(record) => {
                 let finish = if record == Record::Committed { Finish::Confirm } else { Finish::Cancel };
-                (known.map(|known| (finish, known.payload)), record)
+                (known.map(|known| (finish, known)), record)
             }
         };
         Plan::Finish { run, row: Row::bare(record), answer: rules::conclusion(record) }

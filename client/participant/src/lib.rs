@@ -75,6 +75,7 @@ pub use self::json::JsonParticipant;
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
 pub use self::step::{Done, StepCall, StepError};
 
-/// Connections in a row that may turn out to have died in the pool before a call fails.
+/// Connections in a row that may turn out to have died in the pool before a call fails. All of a pool die together
+/// when the server restarts, and each fails at once, so this exceeds the size of pools.
 #[cfg(any(feature = "mysql", feature = "postgres"))]
-const MAX_DEAD_CONNECTIONS: usize = 8;
+const MAX_DEAD_CONNECTIONS: usize = 1024;

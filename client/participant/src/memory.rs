@@ -129,8 +129,8 @@ impl<L: MemoryService> Data<L> {
             Plan::Answer(answer) => return Ok(answer),
             Plan::Finish { run, row, answer } => {
                 match run {
-                    Some((Finish::Confirm, payload)) => self.service.confirm(branch, &payload),
-                    Some((Finish::Cancel, payload)) => self.service.cancel(branch, &payload),
+                    Some((Finish::Confirm, Row { payload, .. })) => self.service.confirm(branch, &payload),
+                    Some((Finish::Cancel, Row { payload, .. })) => self.service.cancel(branch, &payload),
                     None => {}
                 }
                 (row, answer)

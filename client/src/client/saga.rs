@@ -52,7 +52,10 @@ pub enum SagaOutcome {
 
 /// What the steps of a saga have returned.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SagaResults(Vec<(BranchNumber, Vec<u8>)>);
+pub struct SagaResults {
+    values: Vec<(BranchNumber, Vec<u8>)>,
+    dropped: bool,
+}
 
 /// The result of a step cannot be read.
 #[derive(Debug, Error)]
@@ -72,8 +75,20 @@ impl SagaResults {
     /// # Errors
     /// [`ResultError`] if there is none, or if it has another type.
     pub fn get<T: DeserializeOwned>(&self, step: BranchNumber) -> Result<T, ResultError> {
-        let result = self.0.iter().find(|(number, _)| *number == step).ok_or(ResultError::Missing(step))?;
-        serde_json::from_slice(&result.1).map_err(|error| ResultError::Type(step, error))
+        let result = self.raw(step).ok_or(ResultError::Missing(step))?;
+        serde_json::from_slice(result).map_err(|error| ResultError::Type(step, error))
+    }
+
+    /// The exact bytes that a step has returned, JSON or not.
+    #[must_use]
+    pub fn raw(&self, step: BranchNumber) -> Option<&[u8]> {
+        self.values.iter().find(|(number, _)| *number == step).map(|(_, value)| value.as_slice())
+    }
+
+    /// Whether there were results that were too long to keep. Only the call that waited for the saga got them.
+    #[must_use]
+    pub fn are_dropped(&self) -> bool {
+        self.dropped
     }
 }
 
@@ -124,6 +139,22 @@ impl Verdict {
             undo_at_once: false,
             sender_commits: false,
         }
+    }
+
+    /// What the steps of a saga have returned, for example after [`Saga::submit`]. It does not wait: [`Verdict::get`] shows
+    /// whether the saga is known and has an outcome.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed, or if the saga is so old that its outcome is not kept.
+    pub async fn results(&self, xid: Xid) -> Result<SagaResults, CallError> {
+        self.caller
+            .call(
+                self.deadline(),
+                v1::GetRequest { xid: xid.to_wire() },
+                |channel, request| async move { TransactionsClient::new(channel).get(request).await },
+                |reply| read_reply(reply).map(|(_, results)| results),
+            )
+            .await
     }
 
     /// Makes a message that is sent if and only if a local transaction commits, in the database of the participant `sender`.
@@ -281,10 +312,10 @@ impl Saga {
     /// # Errors
     /// Those of [`Saga::run`].
     pub async fn submit(&self) -> Result<TransactionStatus, CallError> {
-        self.call(v1::ReplyWhen::Submitted).await
+        self.call(v1::ReplyWhen::Submitted).await.map(|(status, _)| status)
     }
 
-    async fn call(&self, reply_when: v1::ReplyWhen) -> Result<TransactionStatus, CallError> {
+    async fn call(&self, reply_when: v1::ReplyWhen) -> Result<(TransactionStatus, SagaResults), CallError> {
         let request = v1::RunSagaRequest {
             xid: self.xid.to_wire(),
             steps: self.steps.clone(),
@@ -306,10 +337,9 @@ impl Saga {
                 deadline,
                 request,
                 |channel, request| async move { TransactionsClient::new(channel).run_saga(request).await },
-                |reply| match TransactionStatus::from_wire(reply)? {
-                    status if status.state == State::Expired => Err(expired()),
-                    status if is_complete(&status) => Ok(status),
-                    status => {
+                |reply| match read_reply(reply)? {
+                    (status, results) if is_complete(&status) => Ok((status, results)),
+                    (status, _) => {
                         Err(NoAnswer::Retry(format!("the saga has no outcome yet, its state is {:?}", status.state)))
                     }
                 },
@@ -318,13 +348,23 @@ impl Saga {
     }
 }
 
-fn outcome(status: TransactionStatus) -> Result<SagaOutcome, CallError> {
+fn read_reply(reply: v1::TransactionStatus) -> Result<(TransactionStatus, SagaResults), NoAnswer> {
+    let dropped = reply.results_dropped;
+    let status = TransactionStatus::from_wire(reply)?;
+    if status.state == State::Expired {
+        return Err(expired());
+    }
+    let results = SagaResults { values: status.results.clone(), dropped };
+    Ok((status, results))
+}
+
+fn outcome((status, results): (TransactionStatus, SagaResults)) -> Result<SagaOutcome, CallError> {
     let decision = status.decision.ok_or_else(|| CallError::Refused {
         code: RefusalCode::Undecided,
         text: "the reply contains no outcome".to_owned(),
     })?;
     Ok(match decision.outcome {
-        Outcome::Committed => SagaOutcome::Committed(SagaResults(status.results)),
+        Outcome::Committed => SagaOutcome::Committed(results),
         Outcome::Aborted => {
             let unknown = || Reason::refused("the reason is not kept any more", "", false);
             SagaOutcome::Aborted(decision.reason.unwrap_or_else(unknown))

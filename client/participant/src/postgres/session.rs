@@ -88,7 +88,9 @@ impl XaSession {
 
     /// Takes a connection from the pool and begins a transaction block.
     async fn begin_block(database: &Postgres) -> Result<Lease, PostgresError> {
-        let mut dead = 0;
+        /// Each costs a timeout.
+        const MAX_HUNG_CONNECTIONS: usize = 8;
+        let (mut dead, mut hung) = (0, 0);
         loop {
             let connection = database.connect(Lease::take_for_application).await?;
             match timeout(CALL_TIMEOUT / 5, connection.batch_execute(BEGIN)).await {
@@ -96,7 +98,7 @@ impl XaSession {
                 // The connection has died in the pool.
                 Ok(Err(error)) if is_lost(&error) && dead < MAX_DEAD_CONNECTIONS => dead += 1,
                 Ok(Err(source)) => return Err(database.refused(source)),
-                Err(_) if dead < MAX_DEAD_CONNECTIONS => dead += 1,
+                Err(_) if hung < MAX_HUNG_CONNECTIONS => hung += 1,
                 Err(_) => return Err(PostgresError::Timeout { resource: database.resource.clone() }),
             }
         }

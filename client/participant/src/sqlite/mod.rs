@@ -105,6 +105,34 @@ pub trait Handler: Send + 'static {
     /// # Errors
     /// SQLite errors.
     fn cancel(&mut self, database: &Connection, branch: BranchId, payload: &[u8]) -> rusqlite::Result<()>;
+
+    /// As [`Handler::confirm`], with the result that the step has returned, or an empty one.
+    ///
+    /// # Errors
+    /// Those of [`Handler::confirm`].
+    fn confirm_step(
+        &mut self,
+        database: &Connection,
+        branch: BranchId,
+        payload: &[u8],
+        _result: &[u8],
+    ) -> rusqlite::Result<()> {
+        self.confirm(database, branch, payload)
+    }
+
+    /// As [`Handler::cancel`], with the result that the step has returned, or an empty one.
+    ///
+    /// # Errors
+    /// Those of [`Handler::cancel`].
+    fn undo_step(
+        &mut self,
+        database: &Connection,
+        branch: BranchId,
+        payload: &[u8],
+        _result: &[u8],
+    ) -> rusqlite::Result<()> {
+        self.cancel(database, branch, payload)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -58,10 +58,30 @@ impl<H: StepHandler> Handler for Steps<H> {
     }
 
     fn confirm(&mut self, database: &Connection, branch: BranchId, payload: &[u8]) -> Result<(), Error> {
-        self.0.confirm(database, &StepCall::of_done_step(branch, payload))
+        self.confirm_step(database, branch, payload, &[])
+    }
+
+    fn confirm_step(
+        &mut self,
+        database: &Connection,
+        branch: BranchId,
+        payload: &[u8],
+        result: &[u8],
+    ) -> rusqlite::Result<()> {
+        self.0.confirm(database, &StepCall::of_done_step(branch, payload, result))
     }
 
     fn cancel(&mut self, database: &Connection, branch: BranchId, payload: &[u8]) -> Result<(), Error> {
-        self.0.undo(database, &StepCall::of_done_step(branch, payload))
+        self.undo_step(database, branch, payload, &[])
+    }
+
+    fn undo_step(
+        &mut self,
+        database: &Connection,
+        branch: BranchId,
+        payload: &[u8],
+        result: &[u8],
+    ) -> rusqlite::Result<()> {
+        self.0.undo(database, &StepCall::of_done_step(branch, payload, result))
     }
 }

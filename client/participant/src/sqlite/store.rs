@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rusqlite::{Connection, OptionalExtension, Row as SqlRow, params, types::Type};
+use rusqlite::{Connection, OptionalExtension, Row as SqlRow, ffi, params, types::Type};
 use verdict_types::{BranchId, ClusterId, LogTime, Reason, Xid};
 
 use super::{OpenError, TableOptions};
@@ -42,6 +42,12 @@ pub fn check_settings(connection: &Connection) -> Result<(), OpenError> {
 
 impl Store {
     pub(super) fn open(path: &Path, options: TableOptions) -> Result<Self, OpenError> {
+        if is_connection_string(path) {
+            let advice = "SQLite needs the path of a file; for a server use postgres::table or mysql::table";
+            let source = rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CANTOPEN), Some(advice.to_owned()));
+            // The string may contain a password.
+            return Err(OpenError::Open { path: "a connection string".into(), source });
+        }
         let unopened = |source| OpenError::Open { path: path.to_owned(), source };
         let unusable = |source| OpenError::Schema { path: path.to_owned(), source };
         let connection = Connection::open(path).map_err(unopened)?;
@@ -79,6 +85,13 @@ impl Store {
         connection.execute_batch("COMMIT").map_err(unusable)?;
         Ok(Self { connection })
     }
+}
+
+/// SQLite would create a file with such a name. A file that exists is opened whatever its name.
+fn is_connection_string(path: &Path) -> bool {
+    let (text, name) = (path.to_string_lossy(), path.file_name().unwrap_or_default().to_string_lossy());
+    let has_keyword = name.split(' ').any(|word| word.starts_with("host=") || word.starts_with("dbname="));
+    (has_keyword || text.contains("://")) && !text.starts_with("file:") && !path.exists()
 }
 
 /// `None` if there is no branch table yet.

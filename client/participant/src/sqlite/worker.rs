@@ -15,7 +15,7 @@ use verdict_types::{BranchId, Conclusion, LogTime, Outcome, Reason};
 use super::{Handler, TableOptions, store, store::Store};
 use crate::{
     Fence, NotAnswered, OnePhase, Prepare, Reservation, Settle, Settled, Voted,
-    call::{Call, Finish, Plan, ReserveResult, SettleCall},
+    call::{Call, Finish, Plan, ReserveResult, Row, SettleCall},
     table::{PURGE_BATCH, PURGE_INTERVAL_MS, TRANSACTION_ENDED, VOTE_TOO_LATE},
 };
 
@@ -225,10 +225,10 @@ fn run_call<C: Call>(
         Plan::Answer(answer) => return Ok(answer),
         Plan::Finish { run, row, answer } => {
             let savepoint = transaction.savepoint().map_err(unavailable)?;
-            if let Some((finish, payload)) = run {
+            if let Some((finish, Row { payload, result, .. })) = run {
                 catch_panic(&savepoint, || match finish {
-                    Finish::Confirm => handler.confirm(&savepoint, branch, &payload),
-                    Finish::Cancel => handler.cancel(&savepoint, branch, &payload),
+                    Finish::Confirm => handler.confirm_step(&savepoint, branch, &payload, &result),
+                    Finish::Cancel => handler.undo_step(&savepoint, branch, &payload, &result),
                 })?;
             }
             (savepoint, row, answer)
@@ -248,7 +248,7 @@ fn run_call<C: Call>(
                 savepoint.rollback().map_err(unavailable)?;
             }
             if confirm {
-                catch_panic(&savepoint, || handler.confirm(&savepoint, branch, &payload))?;
+                catch_panic(&savepoint, || handler.confirm_step(&savepoint, branch, &payload, &row.result))?;
             }
             (savepoint, row, answer)
         }

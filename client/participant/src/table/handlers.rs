@@ -68,6 +68,34 @@ macro_rules! define_handlers {
                 branch: BranchId,
                 payload: &[u8],
             ) -> Result<(), Error>;
+
+            /// As [`Handler::confirm`], with the result that the step has returned, or an empty one.
+            ///
+            /// # Errors
+            /// Those of [`Handler::confirm`].
+            async fn confirm_step(
+                &self,
+                database: &$($mutable)? Transaction<'_>,
+                branch: BranchId,
+                payload: &[u8],
+                _result: &[u8],
+            ) -> Result<(), Error> {
+                self.confirm(database, branch, payload).await
+            }
+
+            /// As [`Handler::cancel`], with the result that the step has returned, or an empty one.
+            ///
+            /// # Errors
+            /// Those of [`Handler::cancel`].
+            async fn undo_step(
+                &self,
+                database: &$($mutable)? Transaction<'_>,
+                branch: BranchId,
+                payload: &[u8],
+                _result: &[u8],
+            ) -> Result<(), Error> {
+                self.cancel(database, branch, payload).await
+            }
         }
 
         /// The code of a saga's step, in the transaction that also records it. The rules of [`Handler`] apply.
@@ -146,7 +174,17 @@ macro_rules! define_handlers {
                 branch: BranchId,
                 payload: &[u8],
             ) -> Result<(), Error> {
-                self.0.confirm(database, &StepCall::of_done_step(branch, payload)).await
+                self.confirm_step(database, branch, payload, &[]).await
+            }
+
+            async fn confirm_step(
+                &self,
+                database: &$($mutable)? Transaction<'_>,
+                branch: BranchId,
+                payload: &[u8],
+                result: &[u8],
+            ) -> Result<(), Error> {
+                self.0.confirm(database, &StepCall::of_done_step(branch, payload, result)).await
             }
 
             async fn cancel(
@@ -155,7 +193,17 @@ macro_rules! define_handlers {
                 branch: BranchId,
                 payload: &[u8],
             ) -> Result<(), Error> {
-                self.0.undo(database, &StepCall::of_done_step(branch, payload)).await
+                self.undo_step(database, branch, payload, &[]).await
+            }
+
+            async fn undo_step(
+                &self,
+                database: &$($mutable)? Transaction<'_>,
+                branch: BranchId,
+                payload: &[u8],
+                result: &[u8],
+            ) -> Result<(), Error> {
+                self.0.undo(database, &StepCall::of_done_step(branch, payload, result)).await
             }
         }
 

@@ -29,7 +29,8 @@ pub(crate) trait TableTxn: Send {
         results: &[StepResult],
     ) -> Result<Reservation, TxnError>;
 
-    async fn finish(&mut self, finish: Finish, branch: BranchId, payload: &[u8]) -> Result<(), TxnError>;
+    async fn finish(&mut self, finish: Finish, branch: BranchId, payload: &[u8], result: &[u8])
+    -> Result<(), TxnError>;
 
     /// Writes the row of the locked branch. Fails if the service's code has ended the transaction.
     async fn save(&mut self, branch: BranchId, row: &Row, keep_until: LogTime) -> Result<(), TxnError>;
@@ -136,8 +137,8 @@ pub(crate) async fn run_call<C: Call>(
     let (row, answer) = match call.plan(known, fence.expired(branch.xid)) {
         Plan::Answer(answer) => return Ok((TxnResult::Unchanged(answer), fence)),
         Plan::Finish { run, row, answer } => {
-            if let Some((finish, payload)) = run {
-                catch_panic(txn.finish(finish, branch, &payload)).await?;
+            if let Some((finish, Row { payload, result, .. })) = run {
+                catch_panic(txn.finish(finish, branch, &payload, &result)).await?;
             }
             (row, answer)
         }
@@ -155,7 +156,7 @@ pub(crate) async fn run_call<C: Call>(
                 return Ok((TxnResult::Undo(reservation), fence));
             }
             if confirm {
-                catch_panic(txn.finish(Finish::Confirm, branch, &payload)).await?;
+                catch_panic(txn.finish(Finish::Confirm, branch, &payload, &row.result)).await?;
             }
             (row, answer)
         }

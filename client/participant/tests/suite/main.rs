@@ -5,6 +5,7 @@
 mod branch_tables;
 mod common;
 mod conformance;
+mod connections;
 mod formats;
 mod holds;
 mod mysql;
@@ -16,6 +17,7 @@ mod postgres;
 mod postgres_refusals;
 mod postgres_sessions;
 mod postgres_table;
+mod results;
 mod sqlite;
 mod sqlite_kill;
 mod steps;

@@ -1,8 +1,10 @@
 //! Steps of sagas over the branch tables of all databases.
 
+use std::collections::BTreeMap;
+
 use serde::Deserialize;
 use verdict_client::{BranchId, Conclusion, Settlement, StepContext, Vote};
-use verdict_participant::{Done, OnePhase, Prepare, ResourceManager, StepError};
+use verdict_participant::{Done, OnePhase, Prepare, ResourceManager, StepCall, StepError};
 
 use crate::common::{
     seats_service::Session,
@@ -24,7 +26,34 @@ fn charge<E>(taka: i64, balance: i64) -> Result<Done, StepError<E>> {
     if taka > balance && taka < 9_000 {
         return Err(StepError::refused("the balance is too low", "LOW"));
     }
-    Ok(Done::with(&(balance - taka)))
+    Ok(match taka {
+        2 => Done::with(&u128::MAX).and_confirm(),
+        3 => Done::with(&BTreeMap::from([((1, 2), 3)])),
+        4 => Done::with(&BTreeMap::from([("rates", vec![None, Some(f32::NAN)])])),
+        _ => Done::with(&(balance - taka)),
+    })
+}
+
+/// In an undo and a confirm. After a panic the call is not answered.
+fn assert_own_result(call: &StepCall<Charge>) {
+    if call.input.taka == 2 {
+        assert_eq!(call.own_result(), Some(u128::MAX));
+        assert_eq!(call.raw_own_result(), Some(u128::MAX.to_string().as_bytes()));
+    }
+}
+
+async fn assert_results_are_exact(table: &dyn ResourceManager) {
+    let large = r#"{"taka": 2}"#;
+    for n in 40..43 {
+        assert_eq!(table.prepare(step(n, large)).await.unwrap().output.result, u128::MAX.to_string().as_bytes());
+    }
+    table.rollback(settle(40)).await.unwrap();
+    table.commit(settle(41)).await.unwrap();
+    table.commit_one_phase(last_step(42, large, false, true)).await.unwrap();
+    table.commit_one_phase(last_step(43, large, false, false)).await.unwrap();
+    for (n, input) in [(44, r#"{"taka": 3}"#), (45, r#"{"taka": 4}"#)] {
+        assert_eq!(refused(table.prepare(step(n, input)).await).0, "RESULT_NOT_JSON");
+    }
 }
 
 fn step(n: u64, payload: &'static str) -> Prepare {
@@ -101,6 +130,7 @@ async fn assert_steps_keep_their_rules(table: &dyn ResourceManager, database: &m
         assert_eq!(table.commit_one_phase(pivot(9, fence)).await.unwrap(), Conclusion::Committed(b"2000".to_vec()));
     }
     assert_eq!(database.count(BALANCE).await, 2_000);
+    assert_results_are_exact(table).await;
 }
 
 /// The sender of a message commits its branch itself. Once the cluster has given up, it cannot any more.
@@ -127,10 +157,7 @@ async fn assert_a_lock_timeout_is_no_refusal(table: &dyn ResourceManager, holder
 #[cfg(feature = "sqlite")]
 pub(crate) mod sqlite {
     use rusqlite::{Connection, Error};
-    use verdict_participant::{
-        StepCall,
-        sqlite::{BranchTable, StepHandler, Steps, TableOptions},
-    };
+    use verdict_participant::sqlite::{BranchTable, StepHandler, Steps, TableOptions};
 
     use super::*;
 
@@ -146,7 +173,13 @@ pub(crate) mod sqlite {
             Ok(done)
         }
 
+        fn confirm(&mut self, _: &Connection, call: &StepCall<Charge>) -> Result<(), Error> {
+            assert_own_result(call);
+            Ok(())
+        }
+
         fn undo(&mut self, database: &Connection, call: &StepCall<Charge>) -> Result<(), Error> {
+            assert_own_result(call);
             database.execute("UPDATE wallets SET taka = taka + ?1 WHERE id = 7", [call.input.taka]).map(drop)
         }
     }
@@ -177,14 +210,11 @@ pub(crate) mod sqlite {
 
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres {
-    use verdict_participant::{
-        StepCall,
-        postgres::{
-            deadpool_postgres::Transaction,
-            pool,
-            table::{BranchTable, StepHandler, Steps, TableOptions},
-            tokio_postgres::Error,
-        },
+    use verdict_participant::postgres::{
+        deadpool_postgres::Transaction,
+        pool,
+        table::{BranchTable, StepHandler, Steps, TableOptions},
+        tokio_postgres::Error,
     };
 
     use super::*;
@@ -206,7 +236,13 @@ pub(crate) mod postgres {
             Ok(done)
         }
 
+        async fn confirm(&self, _: &Transaction<'_>, call: &StepCall<Charge>) -> Result<(), Error> {
+            assert_own_result(call);
+            Ok(())
+        }
+
         async fn undo(&self, database: &Transaction<'_>, call: &StepCall<Charge>) -> Result<(), Error> {
+            assert_own_result(call);
             database.execute("UPDATE wallets SET taka = taka + $1 WHERE id = 7", &[&call.input.taka]).await.map(drop)
         }
     }
@@ -233,13 +269,10 @@ pub(crate) mod postgres {
 
 #[cfg(feature = "mysql")]
 pub(crate) mod mysql {
-    use verdict_participant::{
-        StepCall,
-        mysql::{
-            mysql_async::{Error, Transaction, TxOpts, prelude::Queryable},
-            pool,
-            table::{BranchTable, StepHandler, Steps, TableOptions},
-        },
+    use verdict_participant::mysql::{
+        mysql_async::{Error, Transaction, TxOpts, prelude::Queryable},
+        pool,
+        table::{BranchTable, StepHandler, Steps, TableOptions},
     };
     use verdict_testkit::mariadb::MariaDb;
 
@@ -259,7 +292,13 @@ pub(crate) mod mysql {
             Ok(done)
         }
 
+        async fn confirm(&self, _: &mut Transaction<'_>, call: &StepCall<Charge>) -> Result<(), Error> {
+            assert_own_result(call);
+            Ok(())
+        }
+
         async fn undo(&self, database: &mut Transaction<'_>, call: &StepCall<Charge>) -> Result<(), Error> {
+            assert_own_result(call);
             database.exec_drop("UPDATE wallets SET taka = taka + ? WHERE id = 7", (call.input.taka,)).await
         }
     }

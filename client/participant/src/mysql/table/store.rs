@@ -171,10 +171,16 @@ impl TableTxn for MysqlTxn<'_> {
         self.handler.run_step(&mut self.database, branch, payload, results).await.map_err(txn_error)
     }
 
-    async fn finish(&mut self, finish: Finish, branch: BranchId, payload: &[u8]) -> Result<(), TxnError> {
+    async fn finish(
+        &mut self,
+        finish: Finish,
+        branch: BranchId,
+        payload: &[u8],
+        result: &[u8],
+    ) -> Result<(), TxnError> {
         let finished = match finish {
-            Finish::Confirm => self.handler.confirm(&mut self.database, branch, payload),
-            Finish::Cancel => self.handler.cancel(&mut self.database, branch, payload),
+            Finish::Confirm => self.handler.confirm_step(&mut self.database, branch, payload, result),
+            Finish::Cancel => self.handler.undo_step(&mut self.database, branch, payload, result),
         };
         finished.await.map_err(txn_error)
     }

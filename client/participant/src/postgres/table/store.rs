@@ -318,10 +318,16 @@ impl TableTxn for PostgresTxn<'_> {
         self.handler.run_step(&self.database, branch, payload, results).await.map_err(txn_error)
     }
 
-    async fn finish(&mut self, finish: Finish, branch: BranchId, payload: &[u8]) -> Result<(), TxnError> {
+    async fn finish(
+        &mut self,
+        finish: Finish,
+        branch: BranchId,
+        payload: &[u8],
+        result: &[u8],
+    ) -> Result<(), TxnError> {
         let finished = match finish {
-            Finish::Confirm => self.handler.confirm(&self.database, branch, payload),
-            Finish::Cancel => self.handler.cancel(&self.database, branch, payload),
+            Finish::Confirm => self.handler.confirm_step(&self.database, branch, payload, result),
+            Finish::Cancel => self.handler.undo_step(&self.database, branch, payload, result),
         };
         finished.await.map_err(txn_error)
     }

@@ -1,9 +1,12 @@
 //! Typed steps of sagas: what a step's code receives and returns, for all databases.
 
+mod finite;
+
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 use verdict_types::{BranchId, BranchNumber, Reason, StepOutput, StepResult};
 
+use self::finite::CheckFinite;
 use crate::Reservation;
 
 /// A call of a saga's step.
@@ -14,12 +17,14 @@ pub struct StepCall<I> {
     /// What the client asked for.
     pub input: I,
     results: Vec<StepResult>,
+    own_result: Vec<u8>,
 }
 
 /// What a step returns when it is done.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Done {
-    result: Option<serde_json::Value>,
+    /// JSON, or why the value has no such form.
+    result: Option<Result<Vec<u8>, String>>,
     confirm: bool,
 }
 
@@ -59,9 +64,11 @@ impl Done {
     }
 
     /// With a result for later steps and the client. It is written as JSON, at most [`StepOutput::MAX_RESULT`] bytes.
+    ///
+    /// A value that JSON cannot hold, such as NaN or a map with composite keys, refuses the step with `RESULT_NOT_JSON`.
     pub fn with(result: &impl Serialize) -> Self {
-        // A value that has no JSON form, such as a map with composite keys, is a mistake that the first test finds.
-        Self { result: Some(serde_json::to_value(result).unwrap_or(serde_json::Value::Null)), confirm: false }
+        let json = result.serialize(CheckFinite).and_then(|()| serde_json::to_vec(result));
+        Self { result: Some(json.map_err(|error| error.to_string())), confirm: false }
     }
 
     /// Asks for `confirm` after the saga has committed, to clear a pending mark.
@@ -75,7 +82,7 @@ impl<I: DeserializeOwned> StepCall<I> {
     /// Reads the input. One that cannot be read is refused: a newer client may ask for what this service does not know.
     pub(crate) fn parse(branch: BranchId, payload: &[u8], results: &[StepResult]) -> Result<Self, Reason> {
         match serde_json::from_slice(payload) {
-            Ok(input) => Ok(Self { branch, input, results: results.to_vec() }),
+            Ok(input) => Ok(Self { branch, input, results: results.to_vec(), own_result: Vec::new() }),
             Err(error) => {
                 let text = format!("the service does not know the step's input: {error}");
                 Err(Reason::refused(text, "UNKNOWN_INPUT", false))
@@ -90,9 +97,10 @@ impl<I: DeserializeOwned> StepCall<I> {
     /// # Panics
     /// If it is not any more: the service has to keep reading the inputs of steps that are not settled yet. The branch table
     /// then answers nothing, and the call is repeated.
-    pub(crate) fn of_done_step(branch: BranchId, payload: &[u8]) -> Self {
-        Self::parse(branch, payload, &[])
-            .unwrap_or_else(|reason| panic!("step {branch} was done before, but now {}", reason.text))
+    pub(crate) fn of_done_step(branch: BranchId, payload: &[u8], result: &[u8]) -> Self {
+        let call = Self::parse(branch, payload, &[])
+            .unwrap_or_else(|reason| panic!("step {branch} was done before, but now {}", reason.text));
+        Self { own_result: result.to_vec(), ..call }
     }
 }
 
@@ -112,8 +120,25 @@ impl<I> StepCall<I> {
     /// The result of an earlier step, if it returned one of this type. None in `undo` and `confirm`.
     #[must_use]
     pub fn result<T: DeserializeOwned>(&self, step: BranchNumber) -> Option<T> {
-        let result = self.results.iter().find(|result| result.number == step)?;
-        serde_json::from_slice(&result.value).ok()
+        serde_json::from_slice(self.raw_result(step)?).ok()
+    }
+
+    /// The exact bytes of [`StepCall::result`], JSON or not.
+    #[must_use]
+    pub fn raw_result(&self, step: BranchNumber) -> Option<&[u8]> {
+        self.results.iter().find(|result| result.number == step).map(|result| result.value.as_slice())
+    }
+
+    /// In `undo` and `confirm`: the result of this step, if it returned one of this type.
+    #[must_use]
+    pub fn own_result<T: DeserializeOwned>(&self) -> Option<T> {
+        serde_json::from_slice(self.raw_own_result()?).ok()
+    }
+
+    /// The exact bytes of [`StepCall::own_result`].
+    #[must_use]
+    pub fn raw_own_result(&self) -> Option<&[u8]> {
+        Some(self.own_result.as_slice()).filter(|result| !result.is_empty())
     }
 }
 
@@ -121,7 +146,13 @@ impl<I> StepCall<I> {
 pub(crate) fn reservation<E>(result: Result<Done, StepError<E>>) -> Result<Reservation, E> {
     match result {
         Ok(Done { result, confirm }) => {
-            let result = result.map_or_else(Vec::new, |value| value.to_string().into_bytes());
+            let result = match result.transpose() {
+                Ok(result) => result.unwrap_or_default(),
+                Err(why) => {
+                    let text = format!("its result cannot be written as JSON: {why}");
+                    return Ok(Reservation::Refused(Reason::refused(text, "RESULT_NOT_JSON", false)));
+                }
+            };
             if result.len() > StepOutput::MAX_RESULT {
                 let text =
                     format!("its result has {} bytes, at most {} are kept", result.len(), StepOutput::MAX_RESULT);
