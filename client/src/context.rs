@@ -46,6 +46,8 @@ use thiserror::Error;
 use tonic::{Request, Status, service::Interceptor};
 use verdict_types::{BranchId, BranchNumber, ResourceName, Xid};
 
+#[allow(deprecated, reason = "exports the old names")]
+pub use crate::deprecated::Context;
 use crate::{CallError, Enlisted, Verdict};
 
 /// Header or gRPC metadata key of the transaction's xid, as text.

@@ -91,6 +91,7 @@
 mod client;
 mod connector;
 pub mod context;
+mod deprecated;
 #[cfg(not(madsim))]
 pub mod tls;
 pub mod wire;
@@ -104,6 +105,8 @@ pub use client::{
     Voted, Watch, WatchEvent, WatchQuery, endpoint, with_causes,
 };
 pub use connector::*;
+#[allow(deprecated, reason = "exports the old names")]
+pub use deprecated::{Begun, Order, Page, Watched, Word};
 pub use verdict_types::{
     AuditRecord, BranchId, BranchNumber, Caller, ClusterId, Conclusion, Credential, EndedTransaction, Key, LogTime,
     OperatorNote, Outcome, Reason, ReasonCode, Resolution, ResourceName, Role, SessionName, SessionRef, Settlement,

@@ -2,9 +2,13 @@
 
 #![allow(clippy::all, missing_docs, reason = "generated code")]
 
+mod deprecated;
+
 /// The API for clients, participants and operators.
 pub mod v1 {
     tonic::include_proto!("verdict.v1");
+
+    pub use crate::deprecated::*;
 }
 
 /// Messages between the nodes of one cluster.

@@ -14,10 +14,12 @@
 //! This crate treats entries as opaque bytes and opens no sockets (see [`PeerLink`]). No type of openraft is in its
 //! public API.
 
+mod deprecated;
 pub mod files;
 mod raft;
 mod runtime;
 
+pub use deprecated::*;
 pub use raft::errors::{MembersError, MessageError, ProposeError, ReadError, StartError, TransferError};
 pub use raft::link::{LinkError, MessageKind, PeerLink};
 pub use raft::options::Options;

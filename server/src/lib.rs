@@ -19,6 +19,7 @@
 pub mod address;
 mod api;
 mod cluster;
+mod deprecated;
 mod environment;
 mod group;
 mod node;
@@ -31,6 +32,7 @@ use verdict_client::wire::millis;
 
 pub use api::{ConnectionOwner, NodeStats, Services};
 pub use cluster::MAX_MESSAGE_BYTES;
+pub use deprecated::*;
 pub use environment::{Databases, Environment, GrpcTransport, History, Participants, Transport};
 pub use node::{Node, StartError};
 pub use options::{

@@ -27,6 +27,7 @@ mod attachment;
 mod call;
 pub mod conformance;
 mod contract;
+mod deprecated;
 mod fence;
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
 mod hold;

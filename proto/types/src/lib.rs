@@ -6,6 +6,7 @@
 
 mod caller;
 mod credential;
+mod deprecated;
 mod ids;
 mod saga;
 mod step;

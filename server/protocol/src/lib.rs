@@ -15,6 +15,7 @@
 mod codec;
 mod command;
 mod coordinator;
+mod deprecated;
 mod ledger;
 mod log_clock;
 mod saga;
@@ -33,6 +34,7 @@ pub use coordinator::{
     circuit_breaker::{MAX_RESUMED, MAX_UNANSWERED, MAX_WAITING},
     voting::{COLLECT_VOTES_AFTER_FAILOVER_MS, COLLECT_VOTES_MS},
 };
+pub use deprecated::*;
 pub use ledger::{
     Applied, Branch, Change, Instruction, Ledger, Limit, OpenTransaction, Phase, Recorded, Rules, Settings, Status,
     Step, Tenant, Timeouts, Token, Transition,

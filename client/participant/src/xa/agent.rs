@@ -200,6 +200,11 @@ impl<D: XaDatabase + ?Sized> ResourceManager for Agent<D> {
         Ok(prepared.into_iter().map(|listed| listed.branch).collect())
     }
 
+    // A wrapper written for 3d1344c forwards the old name, whose default would allow the rollback.
+    fn presumes(&self) -> bool {
+        self.allows_presumed_abort()
+    }
+
     fn allows_presumed_abort(&self) -> bool {
         self.state.lock().is_expected_database()
     }

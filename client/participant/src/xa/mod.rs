@@ -179,4 +179,16 @@ pub trait XaDatabase: fmt::Debug + Send + Sync + 'static {
     fn is_ambiguous_evidence(&self, _evidence: &[u8]) -> bool {
         false
     }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `xa_outcome`")]
+    async fn fate(&self, name: BranchName, evidence: &[u8]) -> Result<XaOutcome, NotAnswered> {
+        self.xa_outcome(name, evidence).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `is_prepared`")]
+    async fn holds(&self, name: BranchName) -> Result<bool, NotAnswered> {
+        self.is_prepared(name).await
+    }
 }
