@@ -1,0 +1,9 @@
+//! `verdict-client` with the modules `resource`, `participant` and `conformance` of release 3d1344c.
+//!
+//! They are now in `verdict-participant`, which depends on `verdict-client`, so only a third crate can export both.
+//! See `docs/upgrading-rust.md`.
+
+mod deprecated;
+
+pub use deprecated::*;
+pub use verdict_client::*;

@@ -1,0 +1,93 @@
+"""The guard of the Rust API reports breaking changes, and accepts compatible ones."""
+
+import random
+import shutil
+import sys
+import tempfile
+import unittest
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "releases"))
+
+import guard
+from rust_api import Api
+
+SOURCE = """
+mod inner {
+    #[derive(Clone, Debug)] pub struct Open { pub a: Map<u8, u8>, }
+    pub struct Closed { pub b: u8, hidden: u8, }
+    pub enum Choice { One, Two { c: u8, }, Three(u8), }
+    #[non_exhaustive] pub enum Growing { First, }
+    pub trait Hook { fn required(&self); fn provided(&self) {} }
+    impl<T: Into<u8>> Closed { pub const fn get(&self, index: u8) -> char { '}' } }
+}
+macro_rules! cases { ($($case:ident => $run:path,)*) => { pub enum Case { $($case),* } }; }
+cases! { Early => a::b, }
+pub use inner::{Choice, Closed, Growing, Hook, Open};
+"""
+
+
+def lines(source):
+    with tempfile.TemporaryDirectory() as folder:
+        lib = Path(folder, "lib.rs")
+        lib.write_text(source)
+        return Api({"sample": lib}).lines()
+
+
+class Guard(unittest.TestCase):
+    def lost(self, old, new):
+        self.assertIn(old, SOURCE)
+        return {line.split()[0].removeprefix("sample::") for line in lines(SOURCE) - lines(SOURCE.replace(old, new))}
+
+    def test_breaking_changes_are_reported(self):
+        for old, new, name in [
+            ("Hook, Open", "Hook", "Open"),
+            ("pub a:", "pub z: u8, pub a:", "Open"),
+            ("pub a:", "z: u8, pub a:", "Open"),
+            ("Clone, ", "", "Open"),
+            ("pub b: u8", "pub b: u16", "Closed.b"),
+            ("One,", "One, Four,", "Choice"),
+            ("pub enum Choice", "#[non_exhaustive] pub enum Choice", "Choice"),
+            ("c: u8,", "c: u8, d: u8,", "Choice::Two"),
+            ("Three(u8)", "Three(u8, u8)", "Choice::Three"),
+            ("First,", "", "Growing::First"),
+            ("fn provided", "fn more(&self); fn provided", "Hook"),
+            ("provided(&self) {}", "provided(&self);", "Hook"),
+            ("pub const fn", "pub(crate) const fn", "Closed::get"),
+            ("pub const fn", "#[cfg(test)] pub const fn", "Closed::get"),
+            ("index: u8", "index: u8, more: u8", "Closed::get"),
+            ("a::b,", "a::b, Late => c,", "Case"),
+        ]:
+            with self.subTest(old=old, new=new):
+                self.assertIn(name, self.lost(old, new))
+
+    def test_compatible_changes_pass(self):
+        for old, new in [
+            ("inner", "moved"),
+            ("index: u8", "mut position: u8,"),
+            ("hidden: u8,", "hidden: u8, pub more: u8,"),
+            ("First,", "First, Second,"),
+            ("fn provided", "fn more(&self) {} fn provided"),
+            ("Hook, Open};", "Hook}; pub type Open = inner::Open;"),
+            ("{Choice, Closed, Growing, Hook, Open}", "*"),
+        ]:
+            with self.subTest(old=old, new=new):
+                self.assertEqual(self.lost(old, new), set())
+
+    def test_comments_and_line_breaks_change_nothing(self):
+        for seed in range(20):
+            choose = random.Random(seed).choice
+            source = "".join(word + choose([" ", "\n", ' // " }\n', " /* ( ' */ "]) for word in SOURCE.split())
+            self.assertEqual(lines(source), lines(SOURCE), seed)
+
+    def test_a_lost_name_and_an_edited_example_are_reported(self):
+        with tempfile.TemporaryDirectory() as temporary:
+            folder = shutil.copytree(guard.HERE / "487a5e0", Path(temporary, "487a5e0"))
+            (folder / "examples/shop/build.rs").write_text("fn main() {}")
+            found = list(guard.problems(folder, set()))
+        self.assertIn("487a5e0: no longer true: verdict_client::Verdict struct", found)
+        self.assertIn("487a5e0: examples/shop/build.rs differs from the release: restore it", found)
+
+
+if __name__ == "__main__":
+    unittest.main()
