@@ -9,7 +9,6 @@ import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -17,22 +16,10 @@ import time
 from pathlib import Path
 
 import psycopg
+from ports import first_free_port
 
 ROOT = Path(__file__).parents[1]
 EXAMPLES = ROOT / "examples/python"
-
-
-def first_free_port(count):
-    """The first of `count` free ports in a row."""
-    for first in range(12_000 + os.getpid() % 10_000, 32_000, count):
-        try:
-            for port in range(first, first + count):
-                with socket.socket() as probe:
-                    probe.bind(("127.0.0.1", port))
-            return first
-        except OSError:
-            continue
-    raise SystemExit("no free ports")
 
 
 def wait_for(what, condition, seconds=20):
@@ -54,7 +41,7 @@ def start_postgres(folder, port):
         folder.chmod(0o711)
     initdb = [programs / "initdb", "--no-sync", "-A", "trust", "-U", "postgres", "-D", data]
     subprocess.run(initdb, check=True, stdout=subprocess.DEVNULL, cwd=data, **user)
-    settings = [f"port={port}", "listen_addresses=127.0.0.1", "unix_socket_directories=", "max_prepared_transactions=64"]
+    settings = [f"port={port}", "listen_addresses=127.0.0.1", "unix_socket_directories=", "max_prepared_transactions=100"]
     command = [programs / "postgres", "-D", data] + [part for setting in settings for part in ("-c", setting)]
     with open(folder / "postgres.log", "w") as log:
         return subprocess.Popen(command, stderr=log, cwd=data, **user)

@@ -7,7 +7,6 @@ Starts three nodes, serves the participant itself, and checks which calls it get
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -18,12 +17,7 @@ from pathlib import Path
 import grpc
 from google.protobuf import descriptor_pool, message_factory
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+from ports import first_free_port
 
 
 class Api:
@@ -99,8 +93,9 @@ def wait_for(what, condition, seconds=20):
 
 def main(binary):
     folder = Path(tempfile.mkdtemp(prefix="verdict-smoke-"))
-    nodes = {number: f"127.0.0.1:{free_port()}" for number in (1, 2, 3)}
-    branch = f"127.0.0.1:{free_port()}"
+    port = first_free_port(4)
+    nodes = {number: f"127.0.0.1:{port + number}" for number in (1, 2, 3)}
+    branch = f"127.0.0.1:{port}"
     participant = Participant(branch)
     processes = []
     try:

@@ -3,13 +3,10 @@
 Each test file is run as: python FILE PATH_OF_THE_VERDICT_BINARY
 """
 
-import contextlib
 import json
 import os
-import random
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -17,6 +14,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
 sys.path.append(str(ROOT / ".ci"))
+from ports import first_free_port  # noqa: E402
 from python_examples import execute, is_up, query, start_postgres, wait_for  # noqa: E402
 
 __all__ = [
@@ -37,22 +35,6 @@ has_binary = len(sys.argv) > 1 and Path(sys.argv[1]).is_file()
 BINARY = Path(sys.argv.pop(1)).resolve() if has_binary else ROOT / "target/debug/verdict"
 for name in ("VERDICT_NODES", "VERDICT_TOKEN"):
     os.environ.pop(name, None)
-
-
-def first_free_port(count):
-    """The first of up to 15 free ports in a row, below those of outgoing connections.
-
-    This process holds the port before them until it ends, so test files that run side by side get different ones.
-    """
-    blocks = range(22_400, 32_000, 16)
-    for first in random.SystemRandom().sample(blocks, len(blocks)):
-        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-            sockets = [stack.enter_context(socket.socket()) for _ in range(count + 1)]
-            for port, one in enumerate(sockets, first):
-                one.bind(("127.0.0.1", port))
-            sockets[0].detach()
-            return first + 1
-    raise RuntimeError("no free ports")
 
 
 def free_ports(count):

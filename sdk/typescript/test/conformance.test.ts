@@ -10,6 +10,7 @@ test("a branch table conforms", async () => {
   const script = `${process.execPath} ${fileURLToPath(new URL("conforming.js", import.meta.url))}`;
   const payloads = ["--payload", "work", "--refused", "no", "--read-only", "read"];
   const commands = ["--run", `exec ${script} ${address} $DATA/work.db`, "--effects", `${script} effects $DATA/work.db`];
-  // Throws with the output unless all cases pass.
-  execFileSync(VERDICT, ["participant", "check", `http://${address}`, ...payloads, ...commands], { encoding: "utf8" });
+  // Throws with the output unless all cases pass. The suite starts Node for each look at the effects, and a variable such as
+  // NODE_EXTRA_CA_CERTS would slow each start down.
+  execFileSync(VERDICT, ["participant", "check", `http://${address}`, ...payloads, ...commands], { encoding: "utf8", env: {} });
 });

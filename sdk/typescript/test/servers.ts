@@ -1,11 +1,13 @@
 /** The servers that the tests run against: `verdict dev`, PostgreSQL and MariaDB, on loopback. */
 
 import { type ChildProcess, execFileSync, spawn } from "node:child_process";
+import { createSocket } from "node:dgram";
+import { once } from "node:events";
 import {
   appendFileSync, chmodSync, chownSync, closeSync, existsSync, mkdirSync, mkdtempSync, openSync, readdirSync, rmSync,
   writeFileSync,
 } from "node:fs";
-import { type AddressInfo, createServer } from "node:net";
+import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -28,18 +30,18 @@ export async function waitFor(what: string, condition: () => unknown, seconds = 
   }
 }
 
-/** Listens at a port of 127.0.0.1 for a moment, or until the process ends. Returns undefined if it is not free. */
-async function probePort(port: number, keep = false): Promise<number | undefined> {
-  const server = createServer();
-  return new Promise((done) => {
-    server.once("error", () => done(undefined));
-    server.listen(port, "127.0.0.1", () => {
-      const found = (server.address() as AddressInfo).port;
-      if (!keep) return void server.close(() => done(found));
-      server.unref();
-      done(found);
-    });
-  });
+async function isFree(port: number): Promise<boolean> {
+  const server = createServer().listen(port, "127.0.0.1");
+  return once(server, "listening").then(() => once(server.close(), "close")).then(() => true, () => false);
+}
+
+/** Binds a UDP port until the process ends. Returns false if another process has it. */
+async function reserve(port: number): Promise<boolean> {
+  const socket = createSocket("udp4").unref();
+  const bound = once(socket, "listening").then(() => true, () => false);
+  socket.bind(port, "127.0.0.1");
+  if (!(await bound)) socket.close();
+  return bound;
 }
 
 export async function freePort(): Promise<number> {
@@ -48,12 +50,12 @@ export async function freePort(): Promise<number> {
 
 const PORT_BLOCK = 16;
 
-/** Test files run side by side. Each claims a block of ports by listening at its last one. */
+/** Test files run side by side. Each reserves blocks of ports, as .ci/ports.py describes. */
 export async function firstFreePort(count: number): Promise<number> {
-  for (let first = 12_000 + (process.pid % 1000) * PORT_BLOCK; first < 32_000; first += PORT_BLOCK) {
-    if (!(await probePort(first + PORT_BLOCK - 1, true))) continue;
-    const ports = await Promise.all(Array.from({ length: count }, (_, offset) => probePort(first + offset)));
-    if (!ports.includes(undefined)) return first;
+  for (let first = 10_000 + (process.pid % 1000) * PORT_BLOCK; first < 32_000; first += PORT_BLOCK) {
+    if (!(await reserve(first))) continue;
+    const free = await Promise.all(Array.from({ length: count }, (_, offset) => isFree(first + offset)));
+    if (!free.includes(false)) return first;
   }
   throw new Error("no free ports");
 }

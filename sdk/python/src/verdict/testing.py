@@ -80,8 +80,8 @@ class Node:
         by = time.monotonic() + _START_TIMEOUT
         with self.client(deadline=0.5) as client:
             while process.poll() is None and time.monotonic() < by:
-                # After a refused connection, gRPC would pause for a second.
-                if _is_listening(port):
+                # Before that line, the port may belong to another node.
+                if "listening" in self.log():
                     with contextlib.suppress(Unknown):
                         run(client._calls.cluster())
                         client.get(new_xid())
@@ -114,11 +114,6 @@ class Node:
 
     def __exit__(self, *_: object) -> None:
         self.stop()
-
-
-def _is_listening(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def _clean_up(owner: int, processes: list[subprocess.Popen[bytes]], folder: Path) -> None:
