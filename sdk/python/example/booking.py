@@ -10,6 +10,7 @@ python booking.py book 102 alice 300    # not booked: alice has 70
 import signal
 import sqlite3
 import sys
+import time
 
 import verdict
 
@@ -42,7 +43,10 @@ def serve(resource: str, table: str, reserve, cancel) -> None:
     branches = verdict.BranchTable(f"{resource}.db", reserve, lambda db, branch: None, cancel)
     with verdict.Client() as client, verdict.Participants(client, {resource: branches}) as participants:
         participants.attach()
-        signal.sigwait([signal.SIGINT, signal.SIGTERM])
+        for kind in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(kind, lambda *_: sys.exit())
+        while True:
+            time.sleep(1)
 
 
 match sys.argv[1:]:

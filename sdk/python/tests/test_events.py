@@ -79,6 +79,12 @@ class Events(unittest.TestCase):
         cls.libraries.append(Library("sqlite3", cls.sqlite, lambda: sqlite3.connect(cls.sqlite.url)))
         cls.drivers = [each for each in cls.libraries if each.name in ("psycopg", "asyncpg", "PyMySQL", "sqlite3")]
 
+    def test_headers_that_the_relay_could_not_read_are_refused(self):
+        with self.mariadb.connect() as db:
+            for value in ("\udcff", float("nan"), "x" * 65_536):
+                with self.assertRaises(ValueError):
+                    verdict.Outbox().add(db, "topic", key="k", payload=b"", headers={"name": value})
+
     def test_events_are_written_in_the_callers_transaction_and_the_databases_lanes(self):
         def scenario(library):
             kind = verdict.AsyncOutbox if library.is_async else verdict.Outbox

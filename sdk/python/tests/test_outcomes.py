@@ -21,6 +21,8 @@ from unittest import mock
 
 import verdict
 from servers import BINARY, ROOT, wait_for
+from verdict import _api
+from verdict._repeats import RunningRequests, StillRunning
 from verdict._values import decode_result, describe, encode
 from verdict.testing import Node
 from verdict.types import new_xid
@@ -116,6 +118,32 @@ class Outcomes(unittest.TestCase):
             finally:
                 slow.may_end.set()
             self.assertTrue(running.result())
+
+    def test_a_hanging_request_is_repeated_after_30_seconds_and_then_after_60(self):
+        running, started = RunningRequests(), []
+        with mock.patch("verdict._repeats.time") as clock, contextlib.ExitStack() as hanging:
+            for now in range(0, 200, 5):
+                clock.monotonic.return_value = now
+                with contextlib.suppress(StillRunning):
+                    hanging.enter_context(running.claim("step"))
+                    started.append(now)
+        self.assertEqual(started, [0, 30, 90])
+
+    def test_a_reply_without_an_outcome_is_no_abort(self):
+        status = _api.message("TransactionStatus")
+        voting, expired = status(state="VOTING"), status(state="EXPIRED")
+        committed = status(xid=new_xid().bytes, state="ENDED", outcome="COMMITTED")
+        with self.node.client() as client, mock.patch.object(client._calls.channels, "send") as send:
+            for call in (client.transaction().commit, client.transaction().rollback, client.saga().run):
+                send.side_effect = [(reply, {}) for reply in (voting, committed, expired)]
+                self.assertTrue(call())
+                self.assertRaisesRegex(verdict.Refused, "EXPIRED", call)
+
+    def test_a_rollback_without_an_answer_does_not_become_a_commit(self):
+        with self.assertRaisesRegex(verdict.Aborted, "not wanted"), self.client.atomic() as order:
+            order.add("seats", "yes")
+            with mock.patch.object(self.client._calls, "call", side_effect=verdict.Unknown):
+                self.assertRaises(verdict.Unknown, order.rollback, "not wanted")
 
     def test_a_bug_in_a_step_is_logged_with_its_traceback(self):
         with self.assertLogs("verdict", "WARNING") as logs:

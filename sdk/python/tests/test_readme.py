@@ -8,54 +8,145 @@ import contextlib
 import io
 import os
 import re
+import signal
+import subprocess
+import sys
+import tempfile
 import threading
 import unittest
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from unittest import mock
+from wsgiref.simple_server import make_server
 
+import grpc
+import httpx
 import verdict
-from servers import ROOT, Bank, Cluster, execute, query, wait_for
+from servers import BINARY, ROOT, Bank, execute, free_ports, query, stop, wait_for
 from starlette.applications import Starlette
+from starlette.responses import Response
+from starlette.routing import Route
+from verdict.testing import Node
 
 README = (ROOT / "sdk/python/README.md").read_text()
 
 
-def example(section):
-    """The first Python block of a section."""
-    return re.search(rf"^#+ {section}\n.*?```python\n(.*?)```", README, re.M | re.S)[1]
+def example(section, number=0):
+    """A Python block of a section."""
+    return re.findall(r"```python\n(.*?)```", README.split(f"# {section}\n")[1], re.S)[number]
 
 
 class Readme(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.server = Bank()
+        cls.addClassCleanup(cls.server.stop)
+        execute(cls.server.bank, "CREATE TABLE seats (seat text, held_by text, sold boolean)")
+        execute(cls.server.bank, "INSERT INTO seats VALUES ('7'), ('8')")
+        cls.node = cls.enterClassContext(Node({"seats": "stream", "payments": "stream"}, binary=BINARY))
+        cls.client = cls.enterClassContext(cls.node.client())
+        cls.enterClassContext(mock.patch.dict(os.environ, VERDICT_NODES=cls.node.address))
+
+    def test_a_blocking_participant_serves_until_sigterm(self):
+        source = example("Participants").replace("postgres://seats:secret@127.0.0.1/seats", self.server.bank)
+        program = f"import signal, sys, time, verdict\nclient = verdict.Client()\n{source}"
+        service = self.enterContext(subprocess.Popen([sys.executable, "-c", program]))
+        self.addCleanup(service.kill)
+        seat = "SELECT held_by IS NOT NULL, sold FROM seats WHERE seat = '8'"
+        with self.assertRaisesRegex(verdict.Aborted, "is taken"), self.client.atomic(vote_timeout=60) as twice:
+            twice.add("seats", "8")
+            twice.add("seats", "8")
+        wait_for("it is cancelled", lambda: query(self.server.bank, seat) == (False, None))
+        with self.client.atomic() as booking:
+            booking.add("seats", "8")
+        wait_for("it is sold", lambda: query(self.server.bank, seat) == (True, True))
+        service.send_signal(signal.SIGTERM)
+        self.assertEqual(service.wait(60), 0)
+
+    def test_calls_to_other_services(self):
+        by_hand, hooks, called = [example("Calls to other services", number) for number in range(3)]
+        middlewares, handler = called.split("\n\n")
+        reserved, folder = [], self.enterContext(tempfile.TemporaryDirectory())
+        table = verdict.BranchTable(f"{folder}/db", lambda _, branch: reserved.append(branch), *[lambda *_: None] * 2)
+        self.addCleanup(table.close)
+        self.enterContext(verdict.Participants(self.client, {"payments": table})).attach()
+
+        def payloads(order):
+            return {branch.number: branch.payload for branch in reserved if branch.xid == order.xid}
+
+        def application(request, start_response):
+            request["wsgi.input"].read(int(request["CONTENT_LENGTH"]))
+            exec(handler, names)
+            start_response("200 OK", [])
+            return []
+
+        def reserve(item, call):
+            self.client.enlist("payments", item, context=verdict.TransactionContext.read(call.invocation_metadata()))
+            return b""
+
+        app = Starlette(routes=[Route("/", lambda _: exec(handler, names) or Response())])
+        names = {**globals(), "client": self.client, "app": app, "application": application, "item": b"a ticket"}
+        exec(middlewares, names)
+        payments = self.enterContext(make_server("127.0.0.1", 0, names["application"]))
+        threading.Thread(target=payments.serve_forever).start()
+        self.addCleanup(payments.shutdown)
+        methods = {"Reserve": grpc.unary_unary_rpc_method_handler(reserve)}
+        shop = grpc.server(ThreadPoolExecutor(1), [grpc.method_handlers_generic_handler("Shop", methods)])
+        self.enterContext(mock.patch.dict(os.environ, no_proxy="127.0.0.1"))
+        channel = self.enterContext(grpc.insecure_channel(f"127.0.0.1:{shop.add_insecure_port('127.0.0.1:0')}"))
+        shop.start()
+        self.addCleanup(shop.stop, None)
+        stub = SimpleNamespace(Reserve=channel.unary_unary("/Shop/Reserve"))
+        names.update(PAYMENTS=f"http://127.0.0.1:{payments.server_port}", channel=channel, stub=stub)
+        exec(by_hand, names)
+        self.assertEqual(payloads(names["order"]), {1: b"alice, 30.00", 2: b"a ticket"})
+
+        exec(hooks, names)
+        with names["http"] as http, self.client.atomic() as order:
+            http.post(names["PAYMENTS"]).raise_for_status()
+            names["channel"].unary_unary("/Shop/Reserve")(b"a bag")
+            asgi = httpx.AsyncClient(transport=httpx.ASGITransport(app), event_hooks=http.event_hooks)
+            asyncio.run(asgi.get("http://127.0.0.1/")).raise_for_status()
+        self.assertEqual(payloads(order), {1: b"alice, 30.00", 2: b"a bag", 3: b"alice, 30.00"})
+
+    def test_tls(self):
+        self.enterContext(contextlib.chdir(self.enterContext(tempfile.TemporaryDirectory())))
+        nodes = [f"127.0.0.1:{port}" for port in free_ports(3)]
+        subprocess.check_output([BINARY, "init", "--cluster", "shop", "--nodes", ",".join(nodes), "--out", "shop"])
+        subprocess.check_output([BINARY, "certs", "create", "client", "checkout", "--folder", "shop"])
+        for node in (1, 2, 3):
+            command = [BINARY, "serve", "--config", f"shop/node-{node}/node.toml"]
+            self.addCleanup(stop, subprocess.Popen(command, env={}, stderr=subprocess.DEVNULL))
+        source, replaced = re.subn(r"\[.*\]", str(nodes), example("Security"))
+        self.assertEqual(replaced, 1)
+        exec(source, names := {"verdict": verdict})
+        with names["client"] as client:
+            self.assertTrue(client.transaction(vote_timeout=60).commit())
+
     def test_participants_with_asyncio_and_watch(self):
-        server = Bank()
-        self.addCleanup(server.stop)
-        execute(server.bank, "CREATE TABLE seats (seat text, held_by text, sold boolean)")
-        execute(server.bank, "INSERT INTO seats VALUES ('7')")
-        cluster = Cluster("places=stream").wait()
-        self.addCleanup(cluster.stop)
-        # `verdict dev` has a resource `seats` of its own.
+        server = self.server
         source = example("With asyncio").replace("postgres://seats:secret@127.0.0.1/seats", server.bank)
         service = {"verdict": verdict, "contextlib": contextlib, "Starlette": Starlette}
-        exec(source.replace('{"seats": seats}', '{"places": seats}'), service)
+        exec(source, service)
 
         async def book():
             async with service["app"].router.lifespan_context(service["app"]), verdict.AsyncClient() as client:
                 decisions = []
                 for _ in range(2):
                     booking = client.transaction()
-                    booking.add("places", "7")
+                    booking.add("seats", "7")
                     decisions.append(await booking.commit())
-                sold = lambda: query(server.bank, "SELECT sold FROM seats") == (True,)  # noqa: E731
+                sold = lambda: query(server.bank, "SELECT sold FROM seats WHERE seat = '7'") == (True,)  # noqa: E731
                 await asyncio.to_thread(wait_for, "it is sold", sold)
             await service["seats"].close()
             return [decision.reason for decision in decisions], booking.xid
 
-        output, client = io.StringIO(), verdict.Client(cluster.nodes)
+        output, client = io.StringIO(), self.node.client()
         start = next(client.watch()).index
-        with mock.patch.dict(os.environ, VERDICT_NODES=",".join(cluster.nodes)):
-            (committed, refused), xid = asyncio.run(book())
+        (committed, refused), xid = asyncio.run(book())
         self.assertEqual(committed, "")
         self.assertIn("the seat is taken", refused)
-        source = example("Follow transactions").replace('resource="seats"', f'resource="places", after={start}')
+        source = example("Follow transactions").replace('resource="seats"', f'resource="seats", after={start}')
         follow = {"verdict": verdict, "client": client, "print": lambda *text: print(*text, file=output)}
         threading.Thread(target=exec, args=(source, follow), daemon=True).start()
         wait_for("the refusal is printed", lambda: f"{xid} ABORTED" in output.getvalue())

@@ -188,25 +188,35 @@ export function readResult(value: Buffer): unknown {
   }
 }
 
+/** Codes that a node sends with the gRPC status of the same number: FORBIDDEN with UNAUTHENTICATED. */
+const SAME_AS_STATUS = [16];
+
 /** Reads the trailers of a failed call. Undefined if the error does not come from Verdict. */
-export function errorDetail(trailers: Metadata | undefined): ErrorDetail | undefined {
-  const encoded = trailers?.get("grpc-status-details-bin")[0];
+export function errorDetail(error: { code: number; details: string; metadata?: Metadata }): ErrorDetail | undefined {
+  const encoded = error.metadata?.get("grpc-status-details-bin")[0];
   if (!(encoded instanceof Buffer)) return undefined;
+  const outer = fields(encoded);
   // google.rpc.Status: its third field holds the details, each a google.protobuf.Any.
-  for (const packed of fields(encoded).get(3) ?? []) {
+  for (const packed of outer.get(3) ?? []) {
     const any = fields(packed as Buffer);
     if (!String(any.get(1)?.[0]).endsWith("/verdict.v1.ErrorDetail")) continue;
-    const detail = fields((any.get(2)?.[0] ?? Buffer.alloc(0)) as Buffer);
-    return {
-      code: Number(detail.get(1)?.[0] ?? 0),
-      leaderAddress: String(detail.get(3)?.[0] ?? ""),
-      retryAfterMs: Number(detail.get(4)?.[0] ?? 0),
-    };
+    return readDetail(fields((any.get(2)?.[0] ?? Buffer.alloc(0)) as Buffer));
   }
-  return undefined;
+  // A node with `bare_error_details` sends the detail alone, and always with a text. In the same fields, a proxy's
+  // google.rpc.Status has the call's status, a text, and messages.
+  const bare = readDetail(outer);
+  const repeatsStatus = bare.code === error.code && !SAME_AS_STATUS.includes(error.code);
+  const isRpcStatus = repeatsStatus || outer.get(2)?.[0] instanceof Buffer || /\p{Cc}/u.test(bare.leaderAddress);
+  return error.details && bare.code && !isRpcStatus ? bare : undefined;
 }
 
-/** The fields of an encoded message that has only varints and length-delimited fields. */
+function readDetail(detail: ReturnType<typeof fields>): ErrorDetail {
+  const number = (field: number) => detail.get(field)?.find((value) => typeof value === "number") ?? 0;
+  const leaderAddress = String(detail.get(3)?.find((value) => value instanceof Buffer) ?? "");
+  return { code: number(1), leaderAddress, retryAfterMs: number(4) };
+}
+
+/** The fields of an encoded message that has only varints and length-delimited fields. None if it is anything else. */
 function fields(data: Buffer): Map<number, (number | Buffer)[]> {
   const found = new Map<number, (number | Buffer)[]>();
   let position = 0;
@@ -225,11 +235,11 @@ function fields(data: Buffer): Map<number, (number | Buffer)[]> {
       position += value;
       value = data.subarray(position - value, position);
     } else if ((tag & 7) !== 0) {
-      break;
+      return new Map();
     }
     found.set(tag >>> 3, [...(found.get(tag >>> 3) ?? []), value]);
   }
-  return found;
+  return position === data.length ? found : new Map();
 }
 
 const XID = /^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$/;

@@ -231,7 +231,9 @@ export class BranchTable implements Participant {
       }
       const value = yield* wait(handler.run(db, stepCall(branch, payload, step)));
       const result = value === undefined ? Buffer.alloc(0) : jsonBytes(value);
-      if (result.length > MAX_RESULT) throw new Refusal(`its result has ${result.length} bytes, at most ${MAX_RESULT} are kept`);
+      if (result.length > MAX_RESULT) {
+        throw new Refusal(`its result has ${result.length} bytes, at most ${MAX_RESULT} are kept`, "RESULT_TOO_LONG");
+      }
       return { vote: "PREPARED", result, noConfirm: !handler.confirm };
     } catch (error) {
       if (error instanceof Refusal) return { vote: "REFUSED", reason: reasonOf(error.text, error.code, error.retryable) };

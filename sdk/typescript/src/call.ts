@@ -237,7 +237,7 @@ export class Caller {
 
   /** Classifies the error of an attempt, and selects the node for the next one. */
   recordFailure(node: string, error: grpc.ServiceError): Failure {
-    const detail = errorDetail(error.metadata);
+    const detail = errorDetail(error);
     const text = error.details || error.message;
     const next = classify(error.code, detail?.code ?? 0);
     const failure = { ...NO_FLAGS, text, pauseMs: detail?.retryAfterMs ?? 0 };

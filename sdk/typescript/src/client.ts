@@ -5,7 +5,7 @@ import { Aborted } from "./aborted.js";
 import {
   type Decision, type Message, type Status, type TransactionStatus, newXid, readDecision, readStatus, xidBytes,
 } from "./api.js";
-import { Caller, type ConnectionOptions, hasOutcome } from "./call.js";
+import { Caller, type ConnectionOptions, Refused, hasOutcome } from "./call.js";
 import { runInScope } from "./context.js";
 import { checkText, diagnostic } from "./report.js";
 import { Saga, type SagaOptions } from "./saga.js";
@@ -16,6 +16,13 @@ import { Watch, type WatchQuery } from "./watch.js";
 export interface Session {
   name: string;
   epoch: number;
+}
+
+export interface AtomicOptions extends TransactionOptions {
+  /** At most one transaction commits for this key, as with `beginOnce`. Otherwise `atomic` throws `Existing`. */
+  key?: string;
+  /** The cluster aborts the transaction if no commit is requested within this time. */
+  timeoutMs?: number;
 }
 
 /** Which open transactions to list. All that is set must match. */
@@ -59,13 +66,14 @@ export class Client {
   }
 
   /** Like `run`, but returns what the function returns, and throws `Aborted` unless the transaction commits. */
-  async atomic<T>(work: (transaction: Transaction) => T | PromiseLike<T>, options: TransactionOptions = {}): Promise<T> {
-    let done!: { xid: string; value: T };
-    const decision = await this.run(async (transaction) => {
-      done = { xid: transaction.xid, value: await work(transaction) };
-    }, options);
-    if (!decision.committed) throw new Aborted(done.xid, decision);
-    return done.value;
+  async atomic<T>(work: (transaction: Transaction) => T | PromiseLike<T>, options: AtomicOptions = {}): Promise<T> {
+    const { key, timeoutMs } = options;
+    if (key === "") throw new Refused("INVALID", "the key is empty, so it would not prevent a second commit");
+    const transaction = key !== undefined || timeoutMs ? await this.beginOnce(key ?? "", options) : this.transaction(options);
+    let value!: T;
+    const decision = await this.#runIn(transaction, async () => void (value = await work(transaction)));
+    if (!decision.committed) throw new Aborted(transaction.xid, decision);
+    return value;
   }
 
   /**
@@ -73,7 +81,10 @@ export class Client {
    * the error is thrown again. Within the function, `currentTransaction` returns the transaction.
    */
   async run(work: (transaction: Transaction) => unknown, options: TransactionOptions = {}): Promise<Decision> {
-    const transaction = this.transaction(options);
+    return this.#runIn(this.transaction(options), work);
+  }
+
+  async #runIn(transaction: Transaction, work: (transaction: Transaction) => unknown): Promise<Decision> {
     try {
       await runInScope(transaction, () => work(transaction));
     } catch (error) {
@@ -81,7 +92,7 @@ export class Client {
       if (!transaction.decision) await transaction.rollback(diagnostic(error)).catch(() => undefined);
       throw error;
     }
-    return transaction.decision ?? transaction.commit();
+    return transaction.decision ?? transaction.finish();
   }
 
   /**

@@ -7,6 +7,7 @@
 import { randomUUID } from "node:crypto";
 import { jsonBytes, xidBytes } from "./api.js";
 import { type Adapter, type AnyDatabase, type AsyncDatabase, type SqlValue, execute, runWith } from "./driver.js";
+import { hasErrno } from "./mysql-server.js";
 import { checkText, warnOnce } from "./report.js";
 import type { SqliteDatabase } from "./store-sqlite.js";
 import type { Work } from "./work.js";
@@ -92,6 +93,9 @@ export function checkName(db: Adapter, what: string, text: string, limit = 255):
 
 /** Lanes are numbered from 0. MAX reads one entry of the index, however many old rows a snapshot keeps. */
 const LANES = "SELECT MAX(lane) + 1 AS lanes FROM verdict_relay";
+const LANES_DENIED = "SELECT 1 WHERE NOT has_column_privilege(to_regclass('verdict_relay'), 'lane', 'SELECT')";
+/** For a table, and for a column. */
+const MYSQL_ACCESS_DENIED = [1142, 1143];
 /** The size of a TEXT column. */
 const MYSQL_MAX_HEADERS = 65_535;
 
@@ -116,19 +120,36 @@ export class Outbox {
     const [hash, values] = [crc32(Buffer.from(row.key)), Object.values(row)];
     const columns = Object.keys(row).map((name) => (db.dialect === "mysql" ? `\`${name}\`` : name));
     const [insert, marks] = [`INSERT INTO verdict_outbox (lane, ${columns.join(", ")})`, values.map(() => "?").join(", ")];
+    // In PostgreSQL an error would abort the application's transaction.
+    const isDenied = db.dialect === "postgres" && (yield* execute(db, LANES_DENIED)).rows.length > 0;
     // One statement saves a round trip, and lets SQLite wait for its write lock. In MySQL it would lock the relay's row.
-    if (db.dialect !== "mysql") {
+    if (db.dialect !== "mysql" && !isDenied) {
       const sql = `${insert} SELECT CAST(? AS bigint) % lanes, ${marks} FROM (${LANES}) relay
         WHERE lanes = COALESCE(?, lanes) RETURNING 1`;
       if ((yield* execute(db, sql, hash, ...values, this.lanes ?? null)).changed === 1) return row.id;
     }
-    const lanes = Number((yield* execute(db, LANES)).rows[0]?.lanes);
+    const lanes = isDenied ? this.#assumeLanes() : yield* this.#readLanes(db);
     if (!lanes) throw new Error("the outbox has no lanes: run `verdict outbox init`");
     if (lanes !== Number(this.lanes ?? lanes)) {
       throw new RangeError(`the outbox has ${lanes} lanes, not ${this.lanes}: use new Outbox() without a number`);
     }
     yield* execute(db, `${insert} VALUES (?, ${marks})`, hash % lanes, ...values);
     return row.id;
+  }
+
+  *#readLanes(db: Adapter): Work<number> {
+    try {
+      return Number((yield* execute(db, LANES)).rows[0]?.lanes);
+    } catch (error) {
+      if (hasErrno(error, ...MYSQL_ACCESS_DENIED)) return this.#assumeLanes();
+      throw error;
+    }
+  }
+
+  #assumeLanes(): number {
+    const lanes = Number(this.lanes ?? 1);
+    warnOnce("VERDICT_LANES", `assumed ${lanes} as the number of lanes: grant this user SELECT on verdict_relay, which has it`);
+    return lanes;
   }
 }
 
@@ -140,7 +161,9 @@ function rowOf(db: Adapter, topic: string, { key, payload, version, headers = {}
   checkName(db, "the key", key);
   if (Symbol.iterator in Object(headers)) throw new TypeError("the headers must be a plain object: use Object.fromEntries");
   for (const [name, value] of Object.entries(headers ?? {})) {
-    if (value !== undefined) checkText(`the header ${checkText("a header's name", name)}`, value);
+    checkText("a header's name", name);
+    // The relay publishes any other value as its JSON.
+    if (typeof value === "string") checkText(`the header ${name}`, value);
   }
   const text = JSON.stringify(headers ?? {});
   if (db.dialect === "mysql" && Buffer.byteLength(text) > MYSQL_MAX_HEADERS) {

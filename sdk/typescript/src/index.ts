@@ -7,7 +7,7 @@ export type { BranchHandler, HandlerResult, StepCall, StepHandler } from "./bran
 export { Refused, Unknown } from "./call.js";
 export type { ConnectionOptions, RefusalCode, Tls } from "./call.js";
 export { Client, Existing } from "./client.js";
-export type { ListFilter, Session } from "./client.js";
+export type { AtomicOptions, ListFilter, Session } from "./client.js";
 export { InvalidContext, TransactionContext, currentTransaction, transactionFetch, transactionMiddleware } from "./context.js";
 export type { HeaderSource, TransactionScope } from "./context.js";
 export type {

@@ -67,6 +67,7 @@ export class Transaction implements TransactionScope {
   #lastNumber = 0;
   #lastResource?: number;
   #isEnding = false;
+  #rollbackReason?: string;
 
   /** @internal */
   constructor(
@@ -174,6 +175,7 @@ export class Transaction implements TransactionScope {
   /** Aborts the transaction, unless it has committed. Returns the recorded outcome. */
   async rollback(reason = ""): Promise<Decision> {
     this.#isEnding = true;
+    this.#rollbackReason = reason;
     const untouched = this.#branches.filter((branch) => branch.local && !branch.vote);
     // They were never prepared, so they need no decision.
     const abandoned = untouched.map(async (branch) => {
@@ -189,6 +191,14 @@ export class Transaction implements TransactionScope {
     } finally {
       this.#releaseAll();
     }
+  }
+
+  /**
+   * The end of `run` and `atomic`. A function that has asked for a rollback does not commit, even if that call had no answer.
+   * @internal
+   */
+  finish(): Promise<Decision> {
+    return this.#rollbackReason === undefined ? this.commit() : this.rollback(this.#rollbackReason);
   }
 
   #releaseAll(): void {

@@ -147,7 +147,7 @@ export class Watch implements AsyncIterable<WatchEvent> {
 
   /** Selects the next node after a pause. Throws if no node was reachable until the deadline, or if the query is refused. */
   async #moveOn(error: grpc.ServiceError): Promise<void> {
-    const next = classify(error.code, errorDetail(error.metadata)?.code ?? 0);
+    const next = classify(error.code, errorDetail(error)?.code ?? 0);
     const text = error.details || error.message;
     if (!isRetry(next)) throw new Refused(next, text);
     const node = this.#caller.node(this.#node++);

@@ -63,6 +63,14 @@ describe("outcomes", { timeout: 120_000 }, () => {
     await assert.rejects(client.atomic((order) => order.rollback()), Aborted);
   });
 
+  test("a rollback without an answer does not become a commit", async (context) => {
+    context.mock.method(client, "rollback", () => Promise.reject(new Unknown("lost")), { times: 1 });
+    await assert.rejects(client.atomic(async (order) => {
+      order.add("steps", "{}");
+      await assert.rejects(order.rollback("not wanted"), Unknown);
+    }), /Aborted.*not wanted/);
+  });
+
   test("an abort that is never read causes a warning", async () => {
     const { stderr } = await runProgram(`
       const refused = (refuse) => client.run((order) => order.add("steps", JSON.stringify({ refuse })));

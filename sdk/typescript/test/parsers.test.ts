@@ -1,8 +1,11 @@
-/** JSON, transaction statements and server settings. */
+/** JSON, details of errors, transaction statements and server settings. */
 
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
+import { readFileSync } from "node:fs";
 import { test } from "node:test";
+import { Metadata, status } from "@grpc/grpc-js";
+import { errorDetail } from "#internal/api.js";
 import { controlOf } from "#internal/guard.js";
 import { parseJson, writeJson } from "#internal/json.js";
 import { findUnsafeSetting } from "#internal/mysql-server.js";
@@ -28,6 +31,22 @@ test("JSON is read as it was written", () => {
     assert.deepEqual(parseJson(writeJson(value)), value, `seed ${seed}`);
     const double = JSON.stringify(bytes.readDoubleBE(20));
     assert.equal(writeJson(parseJson(double)), double, `seed ${seed}`);
+  }
+});
+
+test("the details of a node's error are read in both forms, and a proxy's are not", () => {
+  const read = (name: keyof typeof status, details: string, trailer: string) => {
+    const metadata = new Metadata();
+    metadata.set("grpc-status-details-bin", Buffer.from(trailer, "hex"));
+    const found = errorDetail({ code: status[name], details, metadata });
+    return found && [found.code, found.leaderAddress, found.retryAfterMs];
+  };
+  for (const vector of JSON.parse(readFileSync("../vectors.json", "utf8")).details) {
+    assert.deepEqual(read(vector.status, vector.text, vector.trailer), vector.detail, vector.name);
+  }
+  for (let seed = 0; seed < 3000; seed++) {
+    const trailer = `080e12026e6f1a0${seed % 9}${bytesOf(seed).toString("hex", 0, seed % 13)}`;
+    assert.equal(read("UNAVAILABLE", "no", trailer), undefined, trailer);
   }
 });
 

@@ -1,8 +1,11 @@
 """The messages of Verdict's gRPC API, from the descriptors in verdict.binpb."""
 
+import contextlib
 from importlib import resources
 
-from google.protobuf import any_pb2, descriptor_pb2, descriptor_pool, message_factory
+from google.protobuf import any_pb2, descriptor_pb2, descriptor_pool, empty_pb2, message_factory
+from google.protobuf.message import DecodeError
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 # A pool of its own: an application may have generated code for the same file.
 _pool = descriptor_pool.DescriptorPool()
@@ -11,6 +14,8 @@ for _file in _files.file:
     _pool.AddSerializedFile(_file.SerializeToString())
 
 _DETAIL = "verdict.v1.ErrorDetail"
+# Codes that a node sends with the gRPC status of the same number: FORBIDDEN with UNAUTHENTICATED.
+_SAME_AS_STATUS = (16,)
 
 
 def message(name):
@@ -35,42 +40,29 @@ def method(service, name):
     return f"/verdict.v1.{service}/{name}", *classes
 
 
-def error_detail(trailing_metadata):
-    """What went wrong, by the trailers of a failed call. None if the error does not come from Verdict."""
-    encoded = dict(trailing_metadata or ()).get("grpc-status-details-bin")
-    if encoded is None:
-        return None
+def error_detail(status, text, trailing_metadata):
+    """What went wrong in a failed call, by the number of its status, its text and its trailers.
+
+    None if the error does not come from Verdict.
+    """
+    encoded = dict(trailing_metadata or ()).get("grpc-status-details-bin", b"")
     # google.rpc.Status: its third field holds the details. This spares a dependency for one message.
-    for detail in _embedded_messages(encoded, field=3):
-        packed = any_pb2.Any.FromString(detail)
-        if packed.type_url.endswith(_DETAIL):
-            return message("ErrorDetail").FromString(packed.value)
+    with contextlib.suppress(DecodeError):
+        for field in UnknownFieldSet(empty_pb2.Empty.FromString(encoded)):
+            if field.field_number == 3 and isinstance(field.data, bytes):
+                packed = any_pb2.Any.FromString(field.data)
+                if packed.type_url.endswith(f"/{_DETAIL}"):
+                    return message("ErrorDetail").FromString(packed.value)
+    # A node with `bare_error_details` sends the detail alone, and always with a text.
+    with contextlib.suppress(DecodeError):
+        bare = message("ErrorDetail").FromString(encoded)
+        if text and bare.code and not _is_rpc_status(bare, status):
+            return bare
     return None
 
 
-def _embedded_messages(data, field):
-    """The occurrences of a length-delimited field in an encoded message."""
-    position = 0
-
-    def varint():
-        nonlocal position
-        value = shift = 0
-        while True:
-            byte = data[position]
-            position += 1
-            value |= (byte & 0x7F) << shift
-            shift += 7
-            if byte < 0x80:
-                return value
-
-    while position < len(data):
-        tag = varint()
-        if tag & 7 == 0:
-            varint()
-            continue
-        if tag & 7 != 2:
-            return
-        length = varint()
-        if tag >> 3 == field:
-            yield data[position : position + length]
-        position += length
+def _is_rpc_status(bare, status):
+    """Whether a proxy's google.rpc.Status was decoded as a detail. It has the call's status, a text, and messages."""
+    repeats_status = bare.code == status and status not in _SAME_AS_STATUS
+    has_text = any(field.field_number == 2 for field in UnknownFieldSet(bare))
+    return repeats_status or has_text or not bare.leader_address.isprintable()

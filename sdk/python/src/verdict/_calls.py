@@ -68,7 +68,7 @@ def classify(status: grpc.StatusCode, code: int) -> Retry | str:
 
 def read_error(error: grpc.RpcError) -> tuple[Retry | str, Any]:
     """The next step, as `classify` returns it, and the ErrorDetail, if there is one."""
-    detail = _api.error_detail(error.trailing_metadata())
+    detail = _api.error_detail(error.code().value[0], error.details(), error.trailing_metadata())
     return classify(error.code(), detail.code if detail else 0), detail
 
 
@@ -267,8 +267,8 @@ class Calls:
         self.channels, self.router, self.deadline = channels, router, deadline
         self._cluster: bytes = b""
 
-    def call(self, service: str, name: str, request: Any, *, within: float = 0) -> Steps[Any]:
-        """`within` is how long the work itself may take, in seconds."""
+    def call(self, service: str, name: str, request: Any, *, within: float = 0, needs_outcome: bool = False) -> Steps[Any]:
+        """`within` is how long the work itself may take, in seconds. With `needs_outcome`, no other reply is an answer."""
         by = time.monotonic() + self.deadline + within
         attempt_timeout, pause, last = 0.5 + within, 0.01, "no attempt was made"
         retries: set[Retry] = set()
@@ -279,7 +279,11 @@ class Calls:
                 timeout = min(attempt_timeout, left)
                 reply, metadata = yield self.channels.send(node, service, name, request, timeout)
                 self.router.prefer(metadata.get("verdict-leader-address"))
-                return reply
+                if not needs_outcome or reply.outcome:
+                    return reply
+                if reply.state == _api.value("State", "EXPIRED"):
+                    raise Refused("EXPIRED", "the transaction is too old to commit, and whether it committed is no longer known")
+                retry, at_least, last = Retry.ANYWHERE, 0.0, f"{node}: there is no outcome yet"
             except grpc.RpcError as error:
                 retry, at_least = self.router.record_failure(node, error)
                 last = f"{node}: {error.details()}"

@@ -20,6 +20,8 @@ from ._values import encode
 
 _ACCESS_DENIED = (1142, 1143)
 _MAX_MYSQL_NAME = 255
+# The size of a TEXT column.
+_MAX_MYSQL_HEADERS = 65_535
 
 
 class BaseOutbox:
@@ -57,7 +59,7 @@ class BaseOutbox:
             "`key`" if driver.dialect == "mysql" else "key": key,
             "version": version,
             "payload": encode(payload),
-            "headers": json.dumps(dict(headers or {})),
+            "headers": _write_headers(driver, headers),
             "xid": xid.bytes if xid else None,
         }
         if driver.dialect == "sqlite":
@@ -82,6 +84,16 @@ class BaseOutbox:
         with contextlib.suppress(TypeError):
             self._lanes[driver.identity()] = lanes
         return lanes
+
+
+def _write_headers(driver: Driver, headers: Mapping[str, str] | None) -> str:
+    """Raises `ValueError` if the relay could not read them: it would publish the event without any."""
+    values = dict(headers or {})
+    json.dumps(values, ensure_ascii=False, allow_nan=False).encode()
+    text = json.dumps(values)
+    if driver.dialect == "mysql" and len(text) > _MAX_MYSQL_HEADERS:
+        raise ValueError(f"the headers have {len(text)} bytes, this database keeps at most {_MAX_MYSQL_HEADERS}")
+    return text
 
 
 def _read_lanes(driver: Driver) -> Steps[int | None]:

@@ -36,6 +36,7 @@ class BaseTransaction:
         self._branches: list[Any] = []
         self._databases: list[DatabaseBranch] = []
         self._is_commit_sent = False
+        self._rollback_reason: str | None = None
         self._blocks: list[OutgoingCalls] = []
 
     @property
@@ -103,6 +104,12 @@ class BaseTransaction:
         if found.xid != self.xid:
             raise Existing(found)
 
+    def _begin_atomic_steps(self, key: str | None, timeout: float) -> Steps[None]:
+        if key == "":
+            raise Refused("INVALID", "the key is empty, so it would not prevent a second commit")
+        if key is not None or timeout:
+            yield from self._begin_steps("" if key is None else key, timeout)
+
     def _commit_steps(self) -> Steps[Decision]:
         self._cancel_warning()
         try:
@@ -125,7 +132,7 @@ class BaseTransaction:
         self._is_commit_sent = True
         try:
             # The participants' own time, ten seconds by default.
-            reply = yield from self._calls.call("Transactions", "Commit", request, within=timeout or 10)
+            reply = yield from self._calls.call("Transactions", "Commit", request, within=timeout or 10, needs_outcome=True)
         except Refused as refused:
             # The transaction is not aborted yet. That has to be recorded before a prepared branch rolls back.
             if self._databases:
@@ -137,6 +144,7 @@ class BaseTransaction:
         return self._decision
 
     def _rollback_steps(self, reason: str) -> Steps[Decision]:
+        self._rollback_reason = reason or ""
         for database in self._databases:
             yield from database.abandon()
         try:
@@ -164,11 +172,15 @@ class BaseTransaction:
         for database in self._databases:
             yield from database.detach(committed)
 
+    def _finish_steps(self) -> Steps[Decision]:
+        """A block that has asked for a rollback does not commit, even if that call had no answer."""
+        return self._commit_steps() if self._rollback_reason is None else self._rollback_steps(self._rollback_reason)
+
     def _exit_steps(self, error: BaseException | None) -> Steps[None]:
         """The end of a `with` block. After a commit without an answer, nothing may be changed."""
         if self._decision is None and not self._is_commit_sent:
             if error is None:
-                if not (outcome := (yield from self._commit_steps())):
+                if not (outcome := (yield from self._finish_steps())):
                     text = f"transaction {self.xid} was aborted ({outcome.reason!r}), and its `decision` was never read"
                     warning = (f"{text}: use `client.atomic()`, which raises", UncheckedAbortWarning, *self._place)
                     self._warning = weakref.finalize(self, warnings.warn_explicit, *warning)
@@ -181,7 +193,7 @@ class BaseTransaction:
         """The end of `atomic`. The outcome is missing if the block has caught the error of its own commit."""
         outcome = self.decision
         if outcome is None:
-            outcome = yield from self._commit_steps()
+            outcome = yield from self._finish_steps()
         if not outcome:
             raise Aborted(outcome, self.xid)
 
@@ -226,7 +238,7 @@ class BaseSaga:
             time_limit_ms=millis(self._time_limit),
             reply_when=_api.value("ReplyWhen", "END"),
         )
-        reply = yield from self._calls.call("Transactions", "RunSaga", request, within=self._time_limit or 60)
+        reply = yield from self._calls.call("Transactions", "RunSaga", request, within=self._time_limit or 60, needs_outcome=True)
         return SagaStatus(**vars(status(reply)))
 
 
@@ -236,7 +248,7 @@ def get(calls: Calls, xid: uuid.UUID) -> Steps[Status]:
 
 def rollback(calls: Calls, xid: uuid.UUID, reason: str) -> Steps[Decision]:
     request = _api.message("RollbackRequest")(xid=xid.bytes, reason=describe(reason or ""))
-    return decision((yield from calls.call("Transactions", "Rollback", request)))
+    return decision((yield from calls.call("Transactions", "Rollback", request, needs_outcome=True)))
 
 
 def open_session(calls: Calls, name: str) -> Steps[Any]:

@@ -161,8 +161,7 @@ async def _run_to_the_end(work: Steps[T]) -> T:
 
 @asynccontextmanager
 async def _atomic(transaction: AsyncTransaction, key: str | None, timeout: float) -> AsyncIterator[AsyncTransaction]:
-    if key is not None or timeout:
-        await run_async(transaction._begin_steps(key or "", timeout))
+    await run_async(transaction._begin_atomic_steps(key, timeout))
     async with transaction:
         yield transaction
-    await run_async(transaction._require_commit_steps())
+    await _run_to_the_end(transaction._require_commit_steps())

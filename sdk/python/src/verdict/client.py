@@ -168,8 +168,7 @@ class Saga(steps.BaseSaga):
 
 @contextmanager
 def _atomic(transaction: Transaction, key: str | None, timeout: float) -> Iterator[Transaction]:
-    if key is not None or timeout:
-        run(transaction._begin_steps(key or "", timeout))
+    run(transaction._begin_atomic_steps(key, timeout))
     with transaction:
         yield transaction
     run(transaction._require_commit_steps())

@@ -89,14 +89,28 @@ for (const [name, server] of [["PostgreSQL", bankUrl], ["MariaDB", shopUrl], ["S
         return outbox.add(main.db as pg.Client, ODD, event);
       };
       for (const lanes of [1, 4]) await assert.rejects(add(new Outbox(lanes)), /has 3 lanes/);
-      for (const more of [{ headers: { a: 1 } }, { headers: new Map() }, { key: "\udcff" }, { version: 1.5 }]) {
+      for (const more of [{ headers: { a: "\udcff" } }, { headers: new Map() }, { key: "\udcff" }, { version: 1.5 }]) {
         await assert.rejects(add(new Outbox(), more), /must be|expected an integer/);
       }
       if (name === "MariaDB") await assert.rejects(add(new Outbox(), { key: "k".repeat(256) }), /more than 255/);
-      for (const outbox of [new Outbox(), new Outbox(3)]) await add(outbox, { version: LARGE, xid: eventOf("k").xid });
+      const accepted = { version: LARGE, xid: eventOf("k").xid, headers: { attempt: 1 } };
+      for (const outbox of [new Outbox(), new Outbox(3)]) await add(outbox, accepted);
       // The check value of CRC-32.
       const row = [String(0xcbf43926 % 3), ODD, `{"id":${LARGE}}`, "0"];
       assert.deepEqual(await values(`SELECT lane, topic, payload, version - ${LARGE} FROM verdict_outbox`), [...row, ...row]);
+    });
+
+    if (server) test("a writer that may not read the lanes warns, and uses its own number", async (context) => {
+      const warning = context.mock.method(process, "emitWarning", () => undefined);
+      // Each text is warned of once, so the servers get different numbers.
+      const [user, lanes] = name === "MariaDB" ? ["writer@'127.0.0.1'", undefined] : ["writer", 3];
+      await main.sql(`CREATE USER ${user}`);
+      await main.sql(`GRANT INSERT ON verdict_outbox TO ${user}`);
+      if (name === "PostgreSQL") await main.sql("GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO writer");
+      const writer = await connect(url.replace(/\w+@/, "writer@"));
+      await committed(writer, () => new Outbox(lanes).add(writer.db as pg.Client, "denied", { key: "123456789", payload: 1 }));
+      assert.deepEqual(await values("SELECT lane FROM verdict_outbox WHERE topic = 'denied'"), [lanes ? "2" : "0"]);
+      assert.match(String(warning.mock.calls[0]?.arguments[0]), /grant this user SELECT on verdict_relay/);
     });
 
     test("by version: early events wait, and come back as they were", async () => {
