@@ -1,0 +1,72 @@
+"""What the two drivers for Python share. ../README.md describes the protocol."""
+
+import json
+import os
+import sys
+from urllib.parse import urlsplit
+
+import verdict
+
+SETTINGS = json.loads(sys.argv[1])
+ERRORS = (verdict.Aborted, verdict.Existing, verdict.Refused, verdict.Unknown)
+_failed = set()
+
+
+def send(message):
+    text = json.dumps(message, default=lambda value: "not JSON" if isinstance(value, bytes) else str(value))
+    os.write(1, f"{text}\n".encode())
+
+
+def run_step(branch):
+    step = branch.json()
+    if "bytes" in step:
+        return verdict.Done(bytes(step["bytes"]))
+    seen = {number: json.loads(result) for number, result in branch.results.items()}
+    send({"call": f"run {branch.number}", "tag": step["tag"], "seen": seen})
+    if "refuse" in step:
+        raise verdict.Refusal("refused by the scenario", step["refuse"], retryable=step.get("retryable", False))
+    if step.get("fail_once") and str(branch) not in _failed:
+        _failed.add(str(branch))
+        raise OSError("failed by the scenario")
+    return verdict.Done(step.get("value"))
+
+
+def undo_step(_, branch):
+    seen = {} if branch.result is None else {branch.number: branch.result}
+    send({"call": f"undo {branch.number}", "tag": branch.json()["tag"], "seen": seen})
+
+
+def make_saga(client, request):
+    saga = client.saga(request["key"])
+    for step in request["steps"]:
+        options = {"after": step["after"]} if "after" in step else {}
+        getattr(saga, step.get("kind", "step"))(step["resource"], step, **options)
+    return saga
+
+
+def connect_mysql(url):
+    import pymysql
+
+    url = urlsplit(url)
+    # The harness reads the statements.
+    return pymysql.connect(
+        host=url.hostname, port=url.port, user=url.username, database=url.path[1:], ssl_disabled=True
+    )
+
+
+def describe(seen):
+    match seen:
+        case verdict.Decision():
+            return vars(seen)
+        case verdict.Status():
+            raw = {number: list(result) for number, result in seen.raw_results.items()}
+            return vars(seen.decision) | {"results": seen.results, "raw": raw, "dropped": seen.results_dropped}
+        case verdict.Aborted():
+            return vars(seen.decision)
+        case verdict.Refused():
+            return {"error": seen.code}
+        case verdict.Existing():
+            return {"error": "EXISTING"}
+        case verdict.Unknown():
+            return {"error": "UNKNOWN"}
+    return seen

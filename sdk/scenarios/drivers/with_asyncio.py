@@ -1,0 +1,72 @@
+"""The driver for `verdict.AsyncClient`, with asyncpg and, in the branch table, psycopg."""
+
+import asyncio
+import json
+import sys
+
+import asyncpg
+import verdict
+from common import ERRORS, SETTINGS, describe, make_saga, run_step, send, undo_step
+
+client = verdict.AsyncClient(SETTINGS["nodes"])
+
+
+async def reserve(_, branch):
+    await asyncio.sleep(branch.json().get("sleep_ms", 0) / 1000)
+    return run_step(branch)
+
+
+async def confirm(*_):
+    pass
+
+
+async def cancel(db, branch):
+    undo_step(db, branch)
+
+
+class Application:
+    async def serve(self, request):
+        table = verdict.AsyncBranchTable(request["database"], reserve, confirm, cancel)
+        self.participants = verdict.AsyncParticipants(client, {request["json"]: table, request["bytes"]: table})
+        self.participants.attach()
+        return {}
+
+    async def saga(self, request):
+        self.status = await make_saga(client, request).run()
+        assert bool(self.status) == (self.status.decision.outcome == "COMMITTED")
+        return self.status
+
+    async def get(self, _):
+        return await client.get(self.status.xid)
+
+    async def atomic(self, request):
+        async with client.atomic(request["key"]) as transaction:
+            for step in request["steps"]:
+                transaction.add(step["resource"], json.dumps(step))
+            if request.get("rollback"):
+                await transaction.rollback("not wanted")
+        return {"outcome": "COMMITTED"}
+
+    async def transfer(self, request):
+        self.transaction = client.transaction()
+        for work in request["work"]:
+            db = await asyncpg.connect(work["url"])
+            await self.transaction.enlist_database(work["resource"], db)
+            await db.execute(work["sql"])
+        return {"xid": self.transaction.xid}
+
+    async def commit(self, _):
+        return await self.transaction.commit()
+
+
+async def main():
+    application = Application()
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        request = json.loads(line)
+        try:
+            send(describe(await getattr(application, request["do"])(request)))
+        except ERRORS as error:
+            send(describe(error))
+
+
+asyncio.run(main())

@@ -1,0 +1,59 @@
+"""The driver for `verdict.Client`, with psycopg and PyMySQL."""
+
+import json
+import sys
+import time
+
+import psycopg
+import verdict
+from common import ERRORS, SETTINGS, connect_mysql, describe, make_saga, run_step, send, undo_step
+
+client = verdict.Client(SETTINGS["nodes"])
+
+
+def reserve(_, branch):
+    time.sleep(branch.json().get("sleep_ms", 0) / 1000)
+    return run_step(branch)
+
+
+class Application:
+    def serve(self, request):
+        table = verdict.BranchTable(request["database"], reserve, lambda *_: None, undo_step)
+        self.participants = verdict.Participants(client, {request["json"]: table, request["bytes"]: table})
+        self.participants.attach()
+        return {}
+
+    def saga(self, request):
+        self.status = make_saga(client, request).run()
+        assert bool(self.status) == (self.status.decision.outcome == "COMMITTED")
+        return self.status
+
+    def get(self, _):
+        return client.get(self.status.xid)
+
+    def atomic(self, request):
+        with client.atomic(request["key"]) as transaction:
+            for step in request["steps"]:
+                transaction.add(step["resource"], json.dumps(step))
+            if request.get("rollback"):
+                transaction.rollback("not wanted")
+        return {"outcome": "COMMITTED"}
+
+    def transfer(self, request):
+        self.transaction = client.transaction()
+        for work in request["work"]:
+            db = (psycopg.connect if work["url"].startswith("postgres") else connect_mysql)(work["url"])
+            self.transaction.enlist_database(work["resource"], db)
+            db.cursor().execute(work["sql"])
+        return {"xid": self.transaction.xid}
+
+    def commit(self, _):
+        return self.transaction.commit()
+
+
+application = Application()
+for request in map(json.loads, sys.stdin):
+    try:
+        send(describe(getattr(application, request["do"])(request)))
+    except ERRORS as error:
+        send(describe(error))

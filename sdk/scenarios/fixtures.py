@@ -1,0 +1,129 @@
+"""The processes of the scenarios: databases, clusters and drivers."""
+
+import contextlib
+import json
+import queue
+import subprocess
+import tempfile
+import threading
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import verdict
+from databases import MariaDb, Postgres
+from proxy import Proxy
+from servers import BINARY, execute, free_ports
+from verdict.types import new_xid
+
+# In seconds. Only a failing scenario waits this long.
+LIMIT = 90
+
+
+def start(stack, command, **options):
+    process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, text=True, **options))
+    stack.callback(process.kill)
+    return process
+
+
+class Driver:
+    def __init__(self, stack, command, nodes):
+        folder = stack.enter_context(tempfile.TemporaryDirectory())
+        self._log, self._lines = Path(folder, "errors"), queue.Queue()
+        with open(self._log, "w") as log:
+            command = [*command, json.dumps({"nodes": nodes})]
+            self.process = start(stack, command, cwd=folder, stdout=subprocess.PIPE, stderr=log)
+        threading.Thread(target=self._read, daemon=True).start()
+
+    def _read(self):
+        # The pipe is closed at the end of the scenario.
+        with contextlib.suppress(ValueError):
+            for line in self.process.stdout:
+                self._lines.put(line)
+        self._lines.put("")
+
+    def send(self, **request):
+        print(json.dumps(request), file=self.process.stdin, flush=True)
+
+    def receive(self):
+        """The next reply. `calls` are those that the participant has reported before it."""
+        calls = []
+        with contextlib.suppress(queue.Empty):
+            while line := self._lines.get(timeout=LIMIT):
+                if "call" not in (message := json.loads(line)):
+                    return message | {"calls": calls}
+                calls.append(message)
+        raise AssertionError(f"the driver did not reply (exit code {self.process.poll()}):\n{self._log.read_text()}")
+
+    def ask(self, **request):
+        self.send(**request)
+        return self.receive()
+
+
+class Book:
+    """A database with a table of accounts. One connection reads it for all scenarios."""
+
+    def __init__(self, stack, server, accounts):
+        stack.callback(server.stop)
+        self.url, self.is_postgres = server.url, server.kind == "postgres"
+        self._db, self._lock = stack.enter_context(server.connect()), threading.Lock()
+        self.proxy = Proxy(port := urlsplit(self.url).port)
+        self.proxied_url = self.url.replace(f":{port}/", f":{self.proxy.port}/")
+        server.sql("DELETE FROM account")
+        server.sql("INSERT INTO account VALUES " + ", ".join(f"({number}, 100)" for number in range(accounts)))
+
+    def _rows(self, sql):
+        with self._lock, self._db.cursor() as cursor:
+            cursor.execute(sql)
+            return cursor.fetchall()
+
+    def read(self, xid, number, account):
+        """The balance, or "prepared" while the branch is."""
+        if self.is_postgres:
+            is_prepared = self._rows(f"SELECT 1 FROM pg_prepared_xacts WHERE gid LIKE '%{xid}:{number}'")
+        else:
+            is_prepared = xid.hex in str(self._rows("XA RECOVER FORMAT='SQL'")).lower()
+        return "prepared" if is_prepared else self._rows(f"SELECT balance FROM account WHERE id = {account}")[0][0]
+
+    def is_unlocked(self, account):
+        return bool(self._rows(f"SELECT 1 FROM account WHERE id = {account} FOR UPDATE SKIP LOCKED"))
+
+    def statement(self, step, xid, number):
+        """The pattern of the statement with which a branch takes a step."""
+        if self.is_postgres:
+            verb = "PREPARE TRANSACTION" if step == "prepare" else f"{step} PREPARED"
+            return f"(?i){verb} '[^']*{xid}:{number}'".encode()
+        return f"(?i)XA {step} [^,]*{xid.hex}".encode()
+
+
+class Cluster:
+    """Three nodes; or one, which is behind a proxy and sends bare error details."""
+
+    def __init__(self, stack, size, books, streams):
+        folder, ports = Path(stack.enter_context(tempfile.TemporaryDirectory())), free_ports(size)
+        self.proxy = Proxy(ports[0]) if size == 1 else None
+        self.nodes = [f"127.0.0.1:{port}" for port in ([self.proxy.port] if self.proxy else ports)]
+        common = ['cluster = "scenarios"', *(["bare_error_details = true"] if size == 1 else [])]
+        # The cluster ends what a dead application has left after these times. A live one has to be faster.
+        common += ['timeouts = { max_vote = "10s", grace = "15s", settle_grace = "15s" }']
+        common += [f'nodes.{number} = "{address}"' for number, address in enumerate(self.nodes, 1)]
+        common += [f'resources.{name} = "stream"' for name in streams]
+        for name, book in books.items():
+            (folder / name).write_text(book.url)
+            common += [f'resources.{name} = "{urlsplit(book.url).scheme}"']
+            common += [f'databases.{name} = {{ dsn_file = "{name}", connections = 2, settle_after = "15s" }}']
+        for number, port in enumerate(ports, 1):
+            own = [f"node = {number}", f'data = "{number}"', f'listen = "127.0.0.1:{port}"']
+            (config := folder / f"{number}.toml").write_text("\n".join(own + common))
+            start(stack, [BINARY, "serve", "--exit-with-parent", "--config", config], env={})
+        self.client = stack.enter_context(verdict.Client(self.nodes, deadline=LIMIT))
+        self.client.rollback(new_xid(), "the cluster serves")
+
+
+class Servers:
+    def __init__(self, stack, drivers, accounts):
+        self.books = {"bank": Book(stack, Postgres(), accounts), "shop": Book(stack, MariaDb(), accounts)}
+        execute(self.books["bank"].url, "CREATE TABLE receipt (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
+        for name in drivers:
+            execute(self.books["bank"].url, f"CREATE DATABASE {name}")
+        streams = [f"{name}-{kind}" for name in drivers for kind in ("json", "bytes")]
+        self.cluster, self.single = Cluster(stack, 3, self.books, streams), Cluster(stack, 1, self.books, [])
