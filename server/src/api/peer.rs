@@ -201,6 +201,7 @@ impl ApiContext {
         if message.to != node.0 {
             return Err(format!("this is node {node}, the message was for node {}: check [nodes]", message.to));
         }
+        self.group.check_program(&self.replica, message.from, message.highest_version)?;
         self.peers.versions.record(NodeId(message.from), message.highest_version);
         self.clocks.record(NodeId(message.from), message.wall_ms);
         Ok(())

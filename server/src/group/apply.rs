@@ -23,10 +23,13 @@ impl Group {
     fn apply(self: &Arc<Self>, position: Position, entry: &VersionedEntry) -> (LogTime, Applied) {
         let mut state = self.lock();
         let (was_initialized, version) = (state.ledger.cluster().is_some(), state.ledger.settings_version());
-        let period = digests::period(&state.ledger);
+        let (cluster_version, period) = (state.ledger.version(), digests::period(&state.ledger));
         let mut applied = state.ledger.apply_versioned(position.index, entry);
         for (xid, results) in state.ledger.take_long_results() {
             state.long_results.insert(xid, results);
+        }
+        if state.ledger.version() != cluster_version {
+            state.version_since = position.index;
         }
         if digests::period(&state.ledger) != period {
             self.digests.request(&state.ledger);

@@ -73,6 +73,8 @@ struct GroupState {
     ledger: Ledger,
     /// The version with which this node has proposed to initialize the cluster.
     initial_version: Option<ClusterVersion>,
+    /// The index of the entry that set the cluster version, or an earlier one if the version came with a snapshot.
+    version_since: u64,
     long_results: LongResults,
     coordinator: Coordinator,
     clock: LogClock,
@@ -99,6 +101,7 @@ impl Group {
         let state = GroupState {
             ledger: Ledger::new(),
             initial_version: None,
+            version_since: 0,
             long_results: LongResults::default(),
             coordinator: Coordinator::new(),
             clock: LogClock::start(LogTime::default(), 0, &mut []),

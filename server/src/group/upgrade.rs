@@ -12,6 +12,24 @@ impl Group {
         self.lock().ledger.version()
     }
 
+    /// Refuses a node whose program is too old, once the entry at which it would stop is purged. It would get snapshots
+    /// instead, and release 487a5e0 goes on serving with its old ledger if it cannot read them.
+    pub(crate) fn check_program(&self, replica: &Replica, node: u64, highest: u32) -> Result<(), String> {
+        if highest >= ClusterVersion::HIGHEST.number() {
+            return Ok(());
+        }
+        let (highest, purged) = (ClusterVersion::new(highest).unwrap_or_default(), replica.status().purged);
+        let state = self.lock();
+        let version = state.ledger.version();
+        if highest < version && purged.is_some_and(|purged| purged.index >= state.version_since) {
+            return Err(format!(
+                "the cluster has version {version}, and the program of node {node} supports only {highest}: start the new \
+                 program on the same data folder"
+            ));
+        }
+        Ok(())
+    }
+
     /// Whether the ledger is of version 1, which this program replays but does not serve.
     pub(crate) fn needs_conversion(&self) -> bool {
         self.version() == ClusterVersion::V1
