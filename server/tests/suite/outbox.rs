@@ -119,6 +119,12 @@ async fn s91_relays_publish_events_and_take_over_from_a_killed_one() {
     stop(other).await;
     assert_eq!(shop.json(&["status"])[0]["holder"], "");
     assert_eq!(shop.json(&["status"])[0]["events"], 0, "published events are deleted");
+
+    add(&client, "trip 7", "A5").await;
+    client.batch_execute("UPDATE verdict_outbox SET lane = 3").await.unwrap();
+    let (code, _, errors) = shop.outbox(&["status"]);
+    assert_eq!(code, Some(1));
+    assert!(errors.contains("lanes that do not exist"), "{errors}");
 }
 
 /// s120: a relay that is stopped at any point, also while it changes its lane, is replaced. When it goes on, it adds nothing.

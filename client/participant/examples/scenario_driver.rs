@@ -1,0 +1,238 @@
+//! The Rust driver of the scenarios that all SDKs run. `sdk/scenarios/README.md` describes its protocol.
+
+use std::{collections::BTreeSet, env, error::Error, io, ops::RangeInclusive, sync::Arc, thread, time::Duration};
+
+use mysql_async::prelude::Queryable;
+use rusqlite::Connection;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use verdict_client::{
+    BeginOnce, BranchId, BranchNumber, CallError, Options, Outcome, Reason, ResourceName, SagaOutcome, SagaResults,
+    SagaStep, StepOutput, Transaction, Verdict, Xid,
+};
+use verdict_participant::{
+    Done, ParticipantOptions, Participants, Reservation, ResourceManager, StepCall, StepError,
+    mysql::{self, Mysql},
+    postgres::{self, Postgres},
+    sqlite::{BranchTable, Handler, StepHandler, Steps, TableOptions},
+};
+
+type Fallible<T> = Result<T, Box<dyn Error>>;
+
+const STEP_NUMBERS: RangeInclusive<BranchNumber> = 1..=64;
+
+#[derive(Deserialize)]
+struct Settings {
+    nodes: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(tag = "do", rename_all = "lowercase")]
+enum Request {
+    Serve { json: String, bytes: String },
+    Saga { key: String, steps: Vec<Step> },
+    Get,
+    Atomic { key: String, steps: Vec<Step>, rollback: Option<bool> },
+    Transfer { work: Vec<Work> },
+    Commit,
+}
+
+#[derive(Deserialize)]
+struct Work {
+    resource: String,
+    url: String,
+    sql: String,
+}
+
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+struct Step {
+    resource: String,
+    kind: String,
+    after: Option<Vec<BranchNumber>>,
+    tag: String,
+    sleep_ms: u64,
+    refuse: Option<String>,
+    retryable: bool,
+    fail_once: bool,
+    value: Option<Value>,
+    bytes: Vec<u8>,
+}
+
+#[derive(Default)]
+struct JsonSteps {
+    failed: BTreeSet<String>,
+}
+
+impl StepHandler for JsonSteps {
+    type Input = Step;
+
+    fn run(&mut self, _: &Connection, call: &StepCall<Step>) -> Result<Done, StepError<rusqlite::Error>> {
+        let step = &call.input;
+        thread::sleep(Duration::from_millis(step.sleep_ms));
+        report_call("run", call, &by_step(|number| call.result::<Value>(number)));
+        if let Some(code) = &step.refuse {
+            return Err(StepError::Refused(Reason::refused("refused by the scenario", code.as_str(), step.retryable)));
+        }
+        if step.fail_once && self.failed.insert(call.key()) {
+            return Err(StepError::Unavailable("failed by the scenario".to_owned()));
+        }
+        Ok(step.value.as_ref().map_or_else(Done::nothing, Done::with))
+    }
+
+    fn undo(&mut self, _: &Connection, call: &StepCall<Step>) -> rusqlite::Result<()> {
+        let own = by_step(|number| call.own_result::<Value>().filter(|_| number == call.branch.number));
+        report_call("undo", call, &own);
+        Ok(())
+    }
+}
+
+struct ByteSteps;
+
+impl Handler for ByteSteps {
+    fn reserve(&mut self, _: &Connection, _: BranchId, payload: &[u8]) -> rusqlite::Result<Reservation> {
+        let step: Step = serde_json::from_slice(payload).expect("this program has written the payload");
+        Ok(Reservation::Done(StepOutput { result: step.bytes, no_confirm: true }))
+    }
+
+    fn confirm(&mut self, _: &Connection, _: BranchId, _: &[u8]) -> rusqlite::Result<()> {
+        Ok(())
+    }
+
+    fn cancel(&mut self, _: &Connection, _: BranchId, _: &[u8]) -> rusqlite::Result<()> {
+        Ok(())
+    }
+}
+
+struct Application {
+    verdict: Verdict,
+    participants: Option<Participants>,
+    last_saga: Option<Xid>,
+    transfer: Option<Transaction>,
+}
+
+impl Application {
+    async fn answer(&mut self, request: Request) -> Fallible<Value> {
+        match request {
+            Request::Serve { json, bytes } => {
+                let tables = [open_table(json, Steps(JsonSteps::default()))?, open_table(bytes, ByteSteps)?];
+                let participants = Participants::start(tables, self.verdict.clone(), ParticipantOptions::default());
+                self.participants.insert(participants).attach();
+                Ok(json!({}))
+            }
+            Request::Saga { key, steps } => self.run_saga(key, &steps).await,
+            Request::Get => {
+                let xid = self.last_saga.ok_or("no saga has run")?;
+                Ok(describe_results(&self.verdict.results(xid).await?))
+            }
+            Request::Atomic { key, steps, rollback } => self.run_transaction(key, &steps, rollback == Some(true)).await,
+            Request::Transfer { work } => self.begin_transfer(work).await,
+            Request::Commit => {
+                let decision = self.transfer.as_ref().ok_or("no transfer has begun")?.commit().await?;
+                Ok(describe_decision(decision.outcome, decision.reason))
+            }
+        }
+    }
+
+    async fn run_saga(&mut self, key: String, steps: &[Step]) -> Fallible<Value> {
+        let mut saga = self.verdict.saga(key);
+        for step in steps {
+            let mut planned = SagaStep::new(step.resource.as_str(), step);
+            if let Some(after) = &step.after {
+                planned = planned.after(after.iter().copied());
+            }
+            match step.kind.as_str() {
+                "pivot" => saga.pivot(planned)?,
+                "retriable" => saga.retriable(planned)?,
+                _ => saga.step(planned)?,
+            };
+        }
+        self.last_saga = Some(saga.xid());
+        Ok(match saga.run_to_end().await? {
+            SagaOutcome::Committed(results) => {
+                let mut reply = describe_results(&results);
+                reply["outcome"] = json!("COMMITTED");
+                reply
+            }
+            SagaOutcome::Aborted(reason) => describe_decision(Outcome::Aborted, Some(reason)),
+        })
+    }
+
+    async fn run_transaction(&self, key: String, steps: &[Step], rollback: bool) -> Fallible<Value> {
+        let BeginOnce::Started(mut transaction) = self.verdict.begin_once(key, Duration::ZERO).await? else {
+            return Ok(json!({ "error": "EXISTING" }));
+        };
+        for step in steps {
+            transaction.add(ResourceName::try_from(step.resource.as_str())?, serde_json::to_vec(step)?.into())?;
+        }
+        let decision = if rollback { transaction.rollback("not wanted").await? } else { transaction.commit().await? };
+        Ok(describe_decision(decision.outcome, decision.reason))
+    }
+
+    async fn begin_transfer(&mut self, work: Vec<Work>) -> Fallible<Value> {
+        let transfer = self.transfer.insert(self.verdict.transaction());
+        for Work { resource, url, sql } in work {
+            let resource = ResourceName::try_from(resource)?;
+            if url.starts_with("postgres") {
+                let database = Postgres::open(&self.verdict, resource, postgres::pool(&url, 2)?).await?;
+                let session = database.enlist(transfer).await?;
+                session.connection().await?.batch_execute(&sql).await?;
+            } else {
+                // The server's Unix socket would bypass the proxy.
+                let pool = mysql::pool(&format!("{url}?prefer_socket=false"), 2)?;
+                let database = Mysql::open(&self.verdict, resource, pool).await?;
+                let session = database.enlist(transfer).await?;
+                session.connection().await?.query_drop(sql).await?;
+            }
+        }
+        Ok(json!({ "xid": transfer.xid().to_string() }))
+    }
+}
+
+fn open_table(name: String, handler: impl Handler) -> Fallible<(ResourceName, Arc<dyn ResourceManager>)> {
+    let table = BranchTable::open(format!("{name}.db"), handler, TableOptions::default())?;
+    let manager: Arc<dyn ResourceManager> = Arc::new(table);
+    Ok((ResourceName::try_from(name)?, manager))
+}
+
+fn by_step(read: impl Fn(BranchNumber) -> Option<Value>) -> Map<String, Value> {
+    STEP_NUMBERS.filter_map(|number| Some((number.to_string(), read(number)?))).collect()
+}
+
+fn report_call(verb: &str, call: &StepCall<Step>, seen: &Map<String, Value>) {
+    let name = format!("{verb} {}", call.branch.number);
+    println!("{}", json!({ "call": name, "tag": call.input.tag, "seen": seen }));
+}
+
+fn describe_results(results: &SagaResults) -> Value {
+    let value = |number| results.get::<Value>(number).unwrap_or_else(|_| json!("not JSON"));
+    let values = by_step(|number| results.raw(number).map(|_| value(number)));
+    let raw = by_step(|number| results.raw(number).map(|bytes| json!(bytes)));
+    json!({ "results": values, "raw": raw, "dropped": results.are_dropped() })
+}
+
+fn describe_decision(outcome: Outcome, reason: Option<Reason>) -> Value {
+    let outcome = outcome.to_string();
+    let Some(Reason { code, text, source_code, retryable }) = reason else { return json!({ "outcome": outcome }) };
+    let code = code.to_string();
+    json!({ "outcome": outcome, "code": code, "source_code": source_code, "reason": text, "retryable": retryable })
+}
+
+#[tokio::main]
+async fn main() -> Fallible<()> {
+    let settings: Settings = serde_json::from_str(&env::args().nth(1).ok_or("expected the settings, as JSON")?)?;
+    let verdict = Verdict::new(Options::new(settings.nodes))?;
+    let mut application = Application { verdict, participants: None, last_saga: None, transfer: None };
+    // This blocks only the main thread. The participants run on the runtime's workers.
+    for line in io::stdin().lines() {
+        let reply = match application.answer(serde_json::from_str(&line?)?).await {
+            Ok(reply) => reply,
+            Err(error) => {
+                let code = error.downcast::<CallError>()?.code();
+                json!({ "error": code.map_or_else(|| "UNKNOWN".to_owned(), |code| code.to_string()) })
+            }
+        };
+        println!("{reply}");
+    }
+    Ok(())
+}
