@@ -164,6 +164,15 @@ mod tests {
     #[derive(Deserialize)]
     struct Vectors {
         errors: Vec<Vector>,
+        details: Vec<DetailVector>,
+    }
+
+    #[derive(Debug, Deserialize)]
+    struct DetailVector {
+        status: String,
+        text: String,
+        trailer: String,
+        detail: Option<(i32, String, u64)>,
     }
 
     #[derive(Debug, Deserialize)]
@@ -174,21 +183,36 @@ mod tests {
         refusal: Option<String>,
     }
 
+    fn vectors() -> Vectors {
+        serde_json::from_str(include_str!("../../../sdk/vectors.json")).expect("the vectors are valid")
+    }
+
+    fn code(name: &str) -> Code {
+        let name = name.replace('_', "");
+        let code = (0..=16).map(Code::from_i32).find(|code| format!("{code:?}").eq_ignore_ascii_case(&name));
+        code.expect("the status has a code")
+    }
+
     /// The status of a vector. A detail of a later version has a code without a name.
     fn status(vector: &Vector) -> Status {
-        let name = vector.status.replace('_', "");
-        let code = (0..=16).map(Code::from_i32).find(|code| format!("{code:?}").eq_ignore_ascii_case(&name));
-        let code = code.expect("the status has a code");
+        let code = code(&vector.status);
         let Some(detail) = &vector.detail else { return Status::new(code, "") };
         let detail = error_detail::Code::from_str_name(detail).map_or(i32::MAX, i32::from);
         wire::status(code, "", &ErrorDetail { code: detail, ..ErrorDetail::default() })
     }
 
     #[test]
+    fn details_are_read_like_the_vectors_of_all_clients() {
+        for vector in vectors().details {
+            let trailer = hex::decode(&vector.trailer).expect("the trailer is hexadecimal");
+            let detail = wire::detail(&Status::with_details(code(&vector.status), &vector.text, trailer.into()));
+            assert_eq!(detail.map(|it| (it.code, it.leader_address, it.retry_after_ms)), vector.detail, "{vector:?}");
+        }
+    }
+
+    #[test]
     fn errors_are_classified_like_the_vectors_of_all_clients() {
-        let vectors: Vectors =
-            serde_json::from_str(include_str!("../../../sdk/vectors.json")).expect("the vectors are valid");
-        for vector in vectors.errors {
+        for vector in vectors().errors {
             let (next, refusal) = match classify(&status(&vector)) {
                 ErrorClass::Refused(code) => ("REFUSED", Some(code.to_string())),
                 ErrorClass::Overloaded { .. } => ("RETRY_LATER", None),

@@ -108,11 +108,17 @@ pub fn detail(status: &Status) -> Option<v1::ErrorDetail> {
     let rich = RichStatus::decode(status.details()).unwrap_or_default();
     match rich.details.iter().find(|detail| detail.type_url == DETAIL_TYPE) {
         Some(detail) => v1::ErrorDetail::decode(&*detail.value).ok(),
-        // A node with `bare_error_details` sends the detail alone, and always with a message. A proxy's `google.rpc.Status`
-        // repeats that message, in a field that does not decode as a detail.
-        None if status.details().is_empty() || status.message().is_empty() => None,
-        None => v1::ErrorDetail::decode(status.details()).ok(),
+        None => bare_detail(status),
     }
+}
+
+/// A node with `bare_error_details` sends the detail alone, and always with a message. A proxy's `google.rpc.Status` may
+/// decode as a detail too. It repeats the number of the status, which a node does only for UNAUTHENTICATED.
+fn bare_detail(status: &Status) -> Option<v1::ErrorDetail> {
+    let detail = v1::ErrorDetail::decode(status.details()).ok()?;
+    let repeats_status = detail.code == i32::from(status.code()) && status.code() != Code::Unauthenticated;
+    let is_of_proxy = repeats_status || status.message().is_empty() || detail.leader_address.contains(char::is_control);
+    (detail.code != 0 && !is_of_proxy).then_some(detail)
 }
 
 fn present<T>(field: &'static str, value: Option<T>) -> Result<T, WireError> {

@@ -111,6 +111,14 @@ class Events(unittest.TestCase):
 
         for_each(self, self.libraries, scenario)
 
+    def test_a_writer_notices_that_the_number_of_lanes_has_changed(self):
+        outbox = verdict.Outbox(3)
+        with contextlib.closing(psycopg.connect(self.postgres.url)) as db:
+            outbox.add(db, "t", key="k", payload={})
+            db.execute("DELETE FROM verdict_relay WHERE lane = 2")
+            with self.assertRaisesRegex(ValueError, "the database's outbox has 2"):
+                outbox.add(db, "t", key="k", payload={})
+
     def test_the_pooled_connection_under_a_session_of_sqlalchemy(self):
         def write(session):
             verdict.Outbox().add(session.connection().connection, "t", key="k", payload={})

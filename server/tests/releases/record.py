@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import subprocess
 import sys
 from pathlib import Path
 
@@ -66,10 +67,12 @@ def main() -> None:
         parser.error(f"{release.folder} exists: move it away to record the release again")
     sources = check_out(release.commit)
     binary = (arguments.binary or build(sources)).resolve()
-    # The first two releases do not have this example. Their ledgers are in the repository.
+    # The first two releases do not have this example. Their ledgers and Rust APIs are in the repository.
     if release.commit not in ("3d1344c", "487a5e0"):
         ledger = ROOT / f"server/protocol/tests/fixtures/{release.commit}.ledger"
         cargo(sources, "run", "-p", "verdict-protocol", "--example", "record_ledger", str(ledger))
+        guard = ROOT / "client/compat/releases/guard.py"
+        subprocess.run([sys.executable, guard, "record", release.commit, sources], check=True)
     release.folder.mkdir(parents=True)
     with Machine() as machine:
         record_interfaces(machine, release, binary, sources)

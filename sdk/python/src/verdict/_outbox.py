@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import time
 import uuid
 import warnings
-import weakref
 import zlib
 from collections.abc import Mapping
 from typing import Any
@@ -31,11 +29,6 @@ class BaseOutbox:
         if lanes is not None and lanes < 1:
             raise ValueError(f"lanes is {lanes}, must be at least 1: leave it out to use the database's number")
         self._expected = lanes
-        self._lanes: weakref.WeakKeyDictionary[object, int] = weakref.WeakKeyDictionary()
-        """By connection, since one object may write to several databases."""
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._expected,)
 
     def _add(
         self,
@@ -69,8 +62,6 @@ class BaseOutbox:
         return event
 
     def _count_lanes(self, driver: Driver) -> Steps[int]:
-        if driver.identity() in self._lanes:
-            return self._lanes[driver.identity()]
         lanes = yield from _read_lanes(driver)
         if lanes is None:
             lanes = self._expected or 1
@@ -80,9 +71,6 @@ class BaseOutbox:
             raise RuntimeError("this database has no outbox: run `verdict outbox init`")
         if self._expected not in (None, lanes):
             raise ValueError(f"lanes is {self._expected}, but the database's outbox has {lanes}: leave `lanes` out")
-        # A connection of sqlite3 has no weak references. Its query costs no round trip.
-        with contextlib.suppress(TypeError):
-            self._lanes[driver.identity()] = lanes
         return lanes
 
 

@@ -21,7 +21,7 @@ __all__ = ["Applied", "AsyncInbox", "AsyncOutbox", "Effect", "Event", "Inbox", "
 class Outbox(BaseOutbox):
     """Writes events in the transactions of its caller.
 
-    The number of lanes is read from the database, once for each connection. If `lanes` is given, it must be the same.
+    The number of lanes is read from the database for each event. If `lanes` is given, it must be the same.
     """
 
     def add(

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::Serialize;
 use verdict_client::{
-    BranchStatus, Decision, Reason, Settlement, State, StepKind, TransactionPage, TransactionStatus, Vote, wire::millis,
+    BranchStatus, CallError, Decision, Reason, Settlement, State, StepKind, TransactionPage, TransactionStatus,
+    Verdict, Vote, wire::millis,
 };
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -34,6 +35,8 @@ pub(crate) struct TransactionView {
     pub(crate) branches: Vec<BranchView>,
     /// What the steps of a saga have returned, by their number.
     pub(crate) results: BTreeMap<u32, String>,
+    /// The steps returned results, but these were too long to keep. Set only where one transaction is looked up.
+    pub(crate) results_dropped: bool,
     pub(crate) operator_notes: Vec<NoteView>,
     /// The deprecated name of `operator_notes`.
     #[schemars(skip)]
@@ -81,6 +84,13 @@ pub(crate) struct ReasonView {
     pub(crate) retryable: bool,
 }
 
+/// Like [`view`], and asks the cluster whether the results of an ended transaction were dropped.
+pub(crate) async fn complete_view(cluster: &Verdict, status: TransactionStatus) -> Result<TransactionView, CallError> {
+    let lacks_results = status.state == State::Ended && status.results.is_empty();
+    let results_dropped = lacks_results && cluster.results(status.xid).await?.are_dropped();
+    Ok(TransactionView { results_dropped, ..view(status) })
+}
+
 pub(crate) fn view(status: TransactionStatus) -> TransactionView {
     let (outcome, reason, log_index) = match status.decision {
         Some(decision) => (Some(decision.outcome.name()), decision.reason, Some(decision.log_index)),
@@ -96,6 +106,7 @@ pub(crate) fn view(status: TransactionStatus) -> TransactionView {
     TransactionView {
         xid: status.xid.to_string(),
         saga: is_saga,
+        results_dropped: false,
         results: status.results.into_iter().map(result).collect(),
         state: state_name(status.state),
         outcome,

@@ -27,7 +27,7 @@ use crate::{
     admin::{
         choices::{EndedArg, OutcomeArg},
         connect::ClientError,
-        views::transaction::{ListView, view},
+        views::transaction::{ListView, complete_view, view},
     },
     support::output::{Format, print},
 };
@@ -175,19 +175,19 @@ impl Tx {
                 print(client.output, &ListView::from(page), |view| list_text(view, none))?;
                 Ok(ExitCode::SUCCESS)
             }
-            Self::Show { xid, client } => show(&client, client.connect()?.get(Xid::parse(&xid)?).await?),
+            Self::Show { xid, client } => show(&client, client.connect()?.get(Xid::parse(&xid)?).await?).await,
             Self::Cancel { xid, reason, client } => {
                 let (verdict, xid) = (client.connect()?, Xid::parse(&xid)?);
                 // Aborting it would prevent a transaction that has not begun yet. Here it is more likely a mistyped id.
                 let status = verdict.get(xid).await?;
                 if matches!(status.state, State::Unknown | State::Expired) {
-                    return show(&client, status);
+                    return show(&client, status).await;
                 }
                 let decision = verdict.resume(xid).rollback(reason).await?;
                 print(client.output, &view(verdict.get(xid).await?), show_text)?;
                 Ok(if decision.outcome == Outcome::Aborted { ExitCode::SUCCESS } else { ExitCode::FAILURE })
             }
-            Self::Retry { xid, client } => show(&client, client.connect()?.retry(Xid::parse(&xid)?).await?),
+            Self::Retry { xid, client } => show(&client, client.connect()?.retry(Xid::parse(&xid)?).await?).await,
             Self::Commit(commit) => commit.run().await,
             Self::Saga(saga) => saga.run().await,
             Self::History(history) => history.run().await,
@@ -219,7 +219,7 @@ impl Tx {
 }
 
 /// Prints a transaction, or that it is unknown.
-fn show(client: &ClientArgs, status: TransactionStatus) -> Result<ExitCode, ClientError> {
+async fn show(client: &ClientArgs, status: TransactionStatus) -> Result<ExitCode, ClientError> {
     let (xid, state) = (status.xid, status.state);
     match state {
         State::Unknown if client.output == Format::Text => eprintln!(
@@ -228,7 +228,7 @@ fn show(client: &ClientArgs, status: TransactionStatus) -> Result<ExitCode, Clie
         State::Expired if client.output == Format::Text => eprintln!(
             "verdict: {xid}: the transaction has expired: it cannot commit any more, and its outcome is no longer kept"
         ),
-        _ => print(client.output, &view(status), show_text)?,
+        _ => print(client.output, &complete_view(&client.connect()?, status).await?, show_text)?,
     }
     let found = !matches!(state, State::Unknown | State::Expired);
     Ok(if found { ExitCode::SUCCESS } else { ExitCode::from(UNKNOWN_TRANSACTION) })

@@ -59,6 +59,9 @@ pub(crate) fn show_text(view: &TransactionView) -> String {
     if view.state == state_name(State::Ended) {
         text.push_str(&format!("steps        `verdict tx watch {}` prints them\n", view.xid));
     }
+    if view.results_dropped {
+        text.push_str("results      dropped: they were too long to keep\n");
+    }
     if view.branches.is_empty() {
         for (number, result) in &view.results {
             text.push_str(&format!("result       step {number}: {result}\n"));

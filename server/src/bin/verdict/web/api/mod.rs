@@ -31,7 +31,7 @@ use crate::admin::{
         history::{self, PageView},
         limits::{self, LimitsView},
         resource::{ResourceView, resource_view},
-        transaction::{DecisionView, ListView, TransactionView, view},
+        transaction::{DecisionView, ListView, TransactionView, complete_view, view},
     },
 };
 
@@ -126,7 +126,8 @@ fn branch(input: input::NewBranch, default: Option<u32>) -> Reply<Branch> {
 }
 
 async fn show(request: Request, _: input::Nothing) -> Reply<TransactionView> {
-    Ok(view(request.visitor.cluster.get(request.xid()?).await?))
+    let cluster = &request.visitor.cluster;
+    Ok(complete_view(cluster, cluster.get(request.xid()?).await?).await?)
 }
 
 async fn add_branch(request: Request, input: input::NewBranch) -> Reply<TransactionView> {

@@ -181,6 +181,7 @@ mod tests {
             results: Default::default(),
             operator_notes: Vec::new(),
             words: Vec::new(),
+            results_dropped: false,
         };
         let picture = draw(&transaction, &events).into_string();
         assert_eq!(picture.matches("class=\"settled DONE\"").count(), 256);
