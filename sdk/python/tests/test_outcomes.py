@@ -11,6 +11,7 @@ import pickle
 import random
 import re
 import socket
+import subprocess
 import tempfile
 import threading
 import unittest
@@ -100,6 +101,8 @@ class Outcomes(unittest.TestCase):
         self.assertEqual((status.results, status.results_dropped), ({1: "x" * 300}, False))
         later = self.client.get(status.xid)
         self.assertEqual((later.results, later.results_dropped), ({}, True))
+        show = [BINARY, "tx", "show", str(status.xid), "--node", self.node.address, "-o", "json"]
+        self.assertTrue(json.loads(subprocess.check_output(show))["results_dropped"])
 
     def test_a_slow_step_holds_up_nothing_else(self):
         slow, saga = Slow(), self.client.saga()
