@@ -10,6 +10,7 @@ import logging
 import re
 import sqlite3
 import unittest
+import warnings
 from unittest import mock
 
 import asyncpg
@@ -40,6 +41,7 @@ class Account(orm.declarative_base()):
 def reserve(db, branch):
     if branch.payload == b"taken":
         raise verdict.Refusal("the seat is taken", "SOLD_OUT")
+    return {b"returned": verdict.Refusal("no seat"), b"false": False, b"bare": {"seat": 7}}.get(branch.payload)
 
 
 def lose_reply_to_commit(client):
@@ -268,6 +270,59 @@ class Stacks(unittest.TestCase):
             order.rollback()
             with self.assertRaisesRegex(ValueError, "new transaction"):
                 order.enlist_database("bank", db)
+
+    def test_a_missing_await_aborts(self):
+        async def buy():
+            async with (
+                self.node.async_client() as client,
+                await psycopg.AsyncConnection.connect(self.postgres.url) as db,
+            ):
+                async with client.atomic() as order:
+                    self.addCleanup(order.enlist_database("bank", db).close)
+                    order.add("seats", "free")
+                    await db.execute(PAY)
+
+        with self.assertRaisesRegex(verdict.Aborted, "bank: .* not awaited"):
+            asyncio.run(buy())
+        self.assertEqual(self.postgres.state(), (100, 0))
+
+    def test_a_session_that_chooses_another_engine_warns(self):
+        self.addCleanup((bank := engine_for(self.postgres, "psycopg")).dispose)
+        self.addCleanup((shop := engine_for(self.mariadb, "pymysql")).dispose)
+
+        class Routing(orm.Session):
+            def get_bind(self, mapper=None, **_):
+                return bank if mapper is None else shop
+
+        with Routing() as db, warnings.catch_warnings():
+            warnings.simplefilter("error", RuntimeWarning)
+            with self.client.atomic() as order:
+                order.enlist_database("bank", db)
+                with db.begin_nested():
+                    db.execute(sqlalchemy.text(PAY))
+                with self.assertWarnsRegex(RuntimeWarning, "several engines"):
+                    db.get(Account, 1)
+            db.get(Account, 1)
+            with self.assertWarnsRegex(RuntimeWarning, "several engines"), self.client.atomic() as order:
+                order.enlist_database("bank", db)
+
+    def test_a_returned_refusal_refuses(self):
+        with self.assertRaisesRegex(verdict.Aborted, "no seat"), self.client.atomic() as order:
+            order.add("seats", "returned")
+
+        def handle(db, event):
+            db.execute(PAY)
+            return verdict.Refusal("no wallet")
+
+        with self.postgres.connect() as db, db.transaction():
+            applied = verdict.Inbox("returned").apply(db, new_event(), verdict.Order.ANY, handle)
+        self.assertEqual((applied, self.postgres.state()), (verdict.Applied.PARKED, (100, 0)))
+
+    def test_an_ignored_answer_warns(self):
+        for payload, advice in [(b"false", "raise verdict.Refusal"), (b"bare", "return verdict.Done")]:
+            (saga := self.client.saga()).step("seats", payload)
+            with self.assertWarnsRegex(RuntimeWarning, advice):
+                self.assertTrue(saga.run())
 
     def test_the_transfer_of_the_readme(self):
         readme = (ROOT / "sdk/python/README.md").read_text()

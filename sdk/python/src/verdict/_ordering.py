@@ -13,6 +13,7 @@ from typing import Any
 from ._calls import Steps
 from ._drivers import Driver
 from ._event import Event, to_headers
+from ._rules import raise_if_error
 from ._sessions import DatabaseSession
 from ._values import as_text
 from .contract import Refusal
@@ -148,7 +149,7 @@ class Applier:
         """If the handler refuses the event, undoes what it has changed and returns the reason."""
 
         def work(_: object) -> Steps[None]:
-            yield self._handler(self._connection, event)
+            raise_if_error((yield self._handler(self._connection, event)))
 
         try:
             yield from self._session.in_savepoint(work)

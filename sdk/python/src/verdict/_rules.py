@@ -16,8 +16,10 @@ The Rust crate has the same table, in rules.rs.
 
 from __future__ import annotations
 
+import warnings
 from dataclasses import dataclass
 from enum import IntEnum
+from numbers import Number
 
 from ._values import decode_result, encode
 from .contract import Branch, Done, ReadOnly, Refusal, Settled
@@ -154,6 +156,22 @@ def after_reserve(answer: Done | ReadOnly | None, branch: Branch, *, one_phase: 
     state = State.DONE if is_final and branch.is_step else State.PREPARED
     row = Row(state, branch.payload, result=result)
     return Plan(_output(row), row)
+
+
+def raise_if_error(answer: object) -> None:
+    """An error that the service returns, instead of raising it, must not count as success."""
+    if isinstance(answer, Exception):
+        raise answer
+
+
+def check_answer(answer: object, branch: Branch) -> None:
+    """Reports a returned value that looks like a refusal or a result. Others, such as a lambda's cursor, mean nothing."""
+    raise_if_error(answer)
+    if answer is False:
+        warnings.warn("returning False does not refuse a branch: raise verdict.Refusal", RuntimeWarning, stacklevel=2)
+    elif branch.is_step and isinstance(answer, dict | list | tuple | str | bytes | Number):
+        text = f"the {type(answer).__name__} that a step has returned is ignored: return verdict.Done(result)"
+        warnings.warn(text, RuntimeWarning, stacklevel=2)
 
 
 def encode_result(answer: Answer) -> bytes:

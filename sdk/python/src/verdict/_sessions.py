@@ -68,7 +68,7 @@ class _SqlAlchemy(DatabaseSession):
     def __init__(self, driver: Driver, owner: Any, connection: Any):
         super().__init__(driver)
         self._owner, self._connection = owner, connection
-        self._listeners: dict[str, Callable[[Any], None]] = {}
+        self._listeners: list[tuple[Any, str, Callable[..., None]]] = []
 
     @classmethod
     def open(cls, owner: Any, is_async: bool) -> Steps[DatabaseSession]:
@@ -95,20 +95,34 @@ class _SqlAlchemy(DatabaseSession):
         session = getattr(self._owner, "sync_session", self._owner)
         # The attribute is private before SQLAlchemy 2.1.
         binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
-        if any(bind.engine is not session.get_bind().engine for bind in binds.values()):
-            text = "the session has several engines, and only its default one is enlisted: use one session for each"
-            warnings.warn(text, RuntimeWarning, stacklevel=6)
+        for bind in [*binds.values(), *getattr(session.get_transaction(), "_connections", ())]:
+            self._check_engine(bind)
         if self._owner.in_nested_transaction():
             raise ValueError("enlist the session outside of `begin_nested()`: a branch is a whole transaction")
+        # A session may choose an engine for each statement, as that of Flask-SQLAlchemy does.
+        if self._owner is not self._connection:
+            self._listen(session, "after_begin", lambda _session, _transaction, bind: self._check_engine(bind))
+
+    def _check_engine(self, bind: Any) -> None:
+        if bind.engine is not getattr(self._connection, "sync_connection", self._connection).engine:
+            text = "the session has several engines, and only its default one is enlisted: use one session for each"
+            warnings.warn(text, RuntimeWarning, stacklevel=7)
+
+    def _listen(self, target: Any, name: str, listener: Callable[..., None]) -> None:
+        import_module("sqlalchemy.event").listen(target, name, listener)
+        self._listeners.append((target, name, listener))
+
+    def cancel_join(self) -> None:
+        while self._listeners:
+            import_module("sqlalchemy.event").remove(*self._listeners.pop())
 
     def intercept_end(self, roll_back: Callable[[], None]) -> None:
         def refuse_commit(_: object) -> None:
             roll_back()
             raise RuntimeError("an enlisted session can't commit by itself: its work is rolled back")
 
-        self._listeners = {"rollback": lambda _: roll_back(), "commit": refuse_commit}
-        for name, listener in self._listeners.items():
-            import_module("sqlalchemy.event").listen(self._connection, name, listener)
+        self._listen(self._connection, "rollback", lambda _: roll_back())
+        self._listen(self._connection, "commit", refuse_commit)
 
     def has_connection(self) -> bool:
         return not self._connection.closed and not self._connection.invalidated
@@ -117,8 +131,7 @@ class _SqlAlchemy(DatabaseSession):
         yield self._connection.invalidate()
 
     def leave(self, committed: bool) -> Steps[None]:
-        while self._listeners:
-            import_module("sqlalchemy.event").remove(self._connection, *self._listeners.popitem())
+        self.cancel_join()
         yield self._owner.commit() if committed and self.has_connection() else self._owner.rollback()
 
 

@@ -233,7 +233,7 @@ class _Table:
                 if result := (row or plan.row).result:
                     recorded = replace(recorded, results={**branch.results, branch.number: result})
                 with self._store.guard():
-                    yield self._functions[plan.run](db, recorded)
+                    _rules.raise_if_error((yield self._functions[plan.run](db, recorded)))
             # The outcome may come again, and must not meet a record that was just deleted.
             yield self._store.save(db, branch, plan.row, horizon + _HOUR_MS if born < horizon else born)
             return plan.answer
@@ -247,6 +247,7 @@ class _Table:
             return Plan(known, Row(State.READ_ONLY))
         with self._store.guard():
             answer = yield self._reserve(db, branch)
+        _rules.check_answer(answer, branch)
         if isinstance(answer, ReadOnly) and not one_phase:
             raise _RollBack(answer, record=True)
         return _rules.after_reserve(answer, branch, one_phase=one_phase)

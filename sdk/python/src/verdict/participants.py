@@ -20,7 +20,7 @@ import grpc
 from . import _api
 from ._calls import branch_id, millis, run
 from ._repeats import RunningRequests, StillRunning
-from ._rules import encode_result
+from ._rules import check_answer, encode_result
 from ._stream import Attachment
 from ._values import describe
 from .client import Client
@@ -178,7 +178,8 @@ class Participants:
 def _prepare(manager: ResourceManager, request: Any) -> Any:
     reply = _api.message("PrepareResponse")
     try:
-        answer = manager.prepare(_branch(request))
+        answer = manager.prepare(branch := _branch(request))
+        check_answer(answer, branch)
     except Refusal as refusal:
         return reply(vote=_api.value("Vote", "REFUSED"), reason=_reason(refusal))
     if isinstance(answer, ReadOnly):
@@ -199,7 +200,8 @@ def _settle_with(name: str) -> Callable[[ResourceManager, Any], Any]:
 def _commit_one_phase(manager: ResourceManager, request: Any) -> Any:
     reply = _api.message("OnePhaseResponse")
     try:
-        answer = manager.commit_one_phase(_branch(request))
+        answer = manager.commit_one_phase(branch := _branch(request))
+        check_answer(answer, branch)
     except Refusal as refusal:
         return reply(conclusion=reply.FENCED, reason=_reason(refusal))
     return reply(conclusion=reply.COMMITTED, result=encode_result(answer))
