@@ -20,7 +20,7 @@ import { MysqlStore } from "./store-mysql.js";
 import { PostgresStore } from "./store-postgres.js";
 import { type SqliteDatabase, SqliteStore } from "./store-sqlite.js";
 import { type LockedBranch, PURGE_BATCH, type Store, reasonOf } from "./store.js";
-import { type Work, wait } from "./work.js";
+import { type Work, wait, waitForHandler } from "./work.js";
 
 /** Thrown by a service's function to refuse a branch for a business reason. */
 export class Refusal extends Error {
@@ -226,10 +226,10 @@ export class BranchTable implements Participant {
     const { handler } = this;
     try {
       if (!("run" in handler)) {
-        const vote = (yield* wait(handler.reserve(db, branch, payload))) === "READ_ONLY" ? "READ_ONLY" : "PREPARED";
+        const vote = (yield* waitForHandler(handler.reserve(db, branch, payload))) === "READ_ONLY" ? "READ_ONLY" : "PREPARED";
         return { vote, result: Buffer.alloc(0), noConfirm: false };
       }
-      const value = yield* wait(handler.run(db, stepCall(branch, payload, step)));
+      const value = yield* waitForHandler(handler.run(db, stepCall(branch, payload, step)));
       const result = value === undefined ? Buffer.alloc(0) : jsonBytes(value);
       if (result.length > MAX_RESULT) {
         throw new Refusal(`its result has ${result.length} bytes, at most ${MAX_RESULT} are kept`, "RESULT_TOO_LONG");
@@ -244,9 +244,9 @@ export class BranchTable implements Participant {
   *#finish(db: unknown, what: "confirm" | "cancel", branch: BranchId, row: Row): Work<void> {
     const { payload = Buffer.alloc(0), result = Buffer.alloc(0) } = row;
     const { handler } = this;
-    if (!("run" in handler)) return yield* wait(handler[what](db, branch, payload));
+    if (!("run" in handler)) return yield* waitForHandler(handler[what](db, branch, payload));
     const call = { ...stepCall(branch, payload, null), result: readResult(result), rawResult: result };
-    return yield* wait(what === "cancel" ? handler.undo(db, call) : handler.confirm?.(db, call));
+    return yield* waitForHandler(what === "cancel" ? handler.undo(db, call) : handler.confirm?.(db, call));
   }
 
   /** Deletes old records of finished branches, in the background. */

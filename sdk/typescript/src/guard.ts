@@ -5,7 +5,9 @@
  * known. So such a transaction becomes a savepoint.
  */
 
+import { setImmediate } from "node:timers/promises";
 import { hasMethod } from "./driver.js";
+import { messageOf } from "./report.js";
 
 export type Control = "begin" | "commit" | "rollback" | "unsupported";
 type Methods = Record<string | symbol, (...values: unknown[]) => unknown>;
@@ -38,7 +40,9 @@ export class Guard<Connection extends object> {
   readonly connection: Connection;
   readonly #raw: Methods;
   readonly #isMysql: boolean;
+  readonly #running = new Set<Promise<unknown>>();
   #isOpen = true;
+  #isFinishing = false;
   #isNested = false;
   #mayStayNested = false;
   #fault: string | undefined;
@@ -58,6 +62,17 @@ export class Guard<Connection extends object> {
     this.#isOpen = false;
     const isUnfinished = this.#isNested && !this.#mayStayNested;
     return this.#fault ?? (isUnfinished ? "a nested transaction is still open: await its end" : undefined);
+  }
+
+  /** Like `close`, after the statements that the application has not awaited. Otherwise a part of its work would commit. */
+  async finish(): Promise<string | undefined> {
+    this.#isFinishing = true;
+    while (this.#running.size > 0) {
+      await Promise.allSettled(this.#running);
+      // Lets the caller send its next statement, as `Outbox.add` does.
+      await setImmediate();
+    }
+    return this.close();
   }
 
   #member(name: string | symbol): unknown {
@@ -83,12 +98,25 @@ export class Guard<Connection extends object> {
       return this.#raw[method]!(...values);
     }
     const callback = values.at(-1);
-    if (typeof callback !== "function") return this.#run(method, values);
-    void this.#run(method, values.slice(0, -1)).then(
+    if (typeof callback !== "function") return this.#track(method, values);
+    void this.#track(method, values.slice(0, -1)).then(
       (result) => callback(null, ...(this.#isMysql ? (result as unknown[]) : [result])),
       (error: unknown) => callback(error),
     );
     return undefined;
+  }
+
+  async #track(method: string, values: unknown[]): Promise<unknown> {
+    const running = this.#run(method, values);
+    this.#running.add(running);
+    try {
+      return await running;
+    } catch (error) {
+      if (this.#isFinishing) this.#fault ??= `a statement that was not awaited has failed: ${messageOf(error)}`;
+      throw error;
+    } finally {
+      this.#running.delete(running);
+    }
   }
 
   async #run(method: string, values: unknown[]): Promise<unknown> {

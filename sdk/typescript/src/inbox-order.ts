@@ -5,7 +5,7 @@ import { execute } from "./driver.js";
 import { type Event, versionOf } from "./events.js";
 import type { InboxTables, Order, Parked } from "./inbox-tables.js";
 import { diagnostic, warn } from "./report.js";
-import { type Work, wait } from "./work.js";
+import { type Work, waitForHandler } from "./work.js";
 
 /** `now`: the handler has applied the event. `before`: it is a repeat. `parked`: it was refused, or waits for another. */
 export type Applied = "now" | "before" | "parked";
@@ -94,7 +94,7 @@ function* runHandler({ db }: InboxTables, event: Event, handle: Handle): Work<st
   let refusal: string | undefined;
   yield* execute(db, "SAVEPOINT verdict_inbox");
   try {
-    yield* wait(handle(event));
+    yield* waitForHandler(handle(event));
   } catch (error) {
     if (!(error instanceof Refusal)) throw error;
     yield* execute(db, "ROLLBACK TO SAVEPOINT verdict_inbox");

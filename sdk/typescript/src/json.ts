@@ -28,6 +28,10 @@ export function writeJson(value: unknown): string {
     if (typeof field === "number" && !Number.isFinite(field)) {
       warnOnce("VERDICT_NOT_JSON", `JSON has no ${field}, so it was written as null`);
     }
+    if (field instanceof Promise) throw new TypeError("a promise cannot be written as JSON: await it");
+    if (field instanceof Map || field instanceof Set) {
+      warnOnce("VERDICT_NOT_JSON", `JSON has no ${field.constructor.name}, so its entries were left out: pass an array`);
+    }
     return typeof field === "bigint" ? `${MARK}${field}` : field;
   });
   if (text === undefined) throw new TypeError(`a ${typeof value} cannot be written as JSON`);

@@ -71,13 +71,12 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
 
   /** Begins a branch in a session of the database. With `readOnly` the server rejects writes, and nothing is prepared. */
   async enlist(transaction: Transaction, { readOnly = false } = {}): Promise<MysqlSession<Connection>> {
-    const number = transaction.reserveNumber();
-    const key = readOnly ? undefined : xaKey(this.cluster, transaction.xid, number, this.resource);
-    const begin = key ? `XA START ${key},${FORMAT_ID}` : "START TRANSACTION READ ONLY";
-    const [lease] = await takeLive(this.connect, (connection) => mysqlDriver(connection).run(begin, []));
-    const session = new MysqlSession(this.resource, lease, this.database, key);
-    transaction.addLocal(number, this.resource, session);
-    return session;
+    return transaction.beginLocal(this.resource, async (number) => {
+      const key = readOnly ? undefined : xaKey(this.cluster, transaction.xid, number, this.resource);
+      const begin = key ? `XA START ${key},${FORMAT_ID}` : "START TRANSACTION READ ONLY";
+      const [lease] = await takeLive(this.connect, (connection) => mysqlDriver(connection).run(begin, []));
+      return new MysqlSession(this.resource, lease, this.database, key);
+    });
   }
 }
 
@@ -115,7 +114,7 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
 
   /** Called by `Transaction.commit`. */
   async prepare(): Promise<LocalVote> {
-    const fault = this.#guard.close();
+    const fault = await this.#guard.finish();
     if (fault) {
       await this.#rollBack();
       return { vote: "REFUSED", reason: { text: `${this.resource}: ${fault}`, sourceCode: "25000" } };

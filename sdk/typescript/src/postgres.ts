@@ -85,12 +85,11 @@ export class PostgresResource<Connection extends PoolConnection = PoolConnection
    * `commit` and `rollback` of `transaction` do.
    */
   async enlist(transaction: Transaction): Promise<PostgresSession<Connection>> {
-    const cluster = await this.client.clusterId();
-    const number = transaction.reserveNumber();
-    const [lease] = await takeLive(this.connect, (connection) => connection.query(BEGIN));
-    const session = new PostgresSession(this.resource, lease, nameOf(cluster, transaction.xid, number));
-    transaction.addLocal(number, this.resource, session);
-    return session;
+    return transaction.beginLocal(this.resource, async (number) => {
+      const cluster = await this.client.clusterId();
+      const [lease] = await takeLive(this.connect, (connection) => connection.query(BEGIN));
+      return new PostgresSession(this.resource, lease, nameOf(cluster, transaction.xid, number));
+    });
   }
 }
 
@@ -120,7 +119,7 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
   /** Called by `Transaction.commit`. */
   async prepare(): Promise<LocalVote> {
     this.#state = "busy";
-    const fault = this.#guard.close();
+    const fault = await this.#guard.finish();
     if (fault) return this.#refuse(fault, "25000");
     let payload: string;
     try {

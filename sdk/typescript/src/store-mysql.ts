@@ -68,7 +68,7 @@ export class MysqlStore implements Store {
       await own("SAVEPOINT verdict_handler");
       const guard = new Guard(connection, "the branch table");
       const save = async (row: Row, keepUntilMs: number) => {
-        const fault = guard.close();
+        const fault = await guard.finish();
         if (fault) throw new Error(fault);
         await own("RELEASE SAVEPOINT verdict_handler");
         const values = valuesOf(row).map((value) => (typeof value === "boolean" ? Number(value) : (value ?? null)));

@@ -59,7 +59,7 @@ export class PostgresStore implements Store {
       if (!found) throw new Error("the branch's row was deleted at this moment");
       const guard = new Guard(db, "the branch table");
       const save = async (row: Row, keepUntilMs: number) => {
-        const fault = guard.close();
+        const fault = await guard.finish();
         if (fault) throw new Error(fault);
         const written = await ownStatement(db.query(
           `UPDATE ${this.schema}.verdict_branch SET state = $1, payload = $2, reason = $3, source_code = $4, retryable = $5,

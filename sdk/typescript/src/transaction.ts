@@ -64,6 +64,7 @@ export class Transaction implements TransactionScope {
   /** The outcome, once a commit or a rollback has returned it. */
   decision?: Decision;
   readonly #branches: Branch[] = [];
+  readonly #beginning = new Map<number, string>();
   #lastNumber = 0;
   #lastResource?: number;
   #isEnding = false;
@@ -102,24 +103,26 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Takes the number for `addLocal`. If the branch fails to begin, the transaction can go on without it.
+   * Adds a branch in a database session. If it fails to begin, the transaction can go on without it.
    * @internal
    */
-  reserveNumber(): number {
-    return this.#nextNumber();
-  }
-
-  /**
-   * Adds a branch that has begun in a database session.
-   * @internal
-   */
-  addLocal(number: number, resource: string, local: LocalBranch): void {
+  async beginLocal<Local extends LocalBranch>(resource: string, begin: (number: number) => Promise<Local>): Promise<Local> {
+    const number = this.#nextNumber();
+    this.#beginning.set(number, resource);
+    let local: Local;
+    try {
+      local = await begin(number);
+    } finally {
+      // A branch that comes too late also prevents a repeated commit.
+      if (!this.#isEnding) this.#beginning.delete(number);
+    }
     if (this.#isEnding) {
       local.release?.();
       throw new Error(`${resource}: commit or rollback was requested, so the transaction accepts no more branches`);
     }
     this.#branches.push({ number, resource, payload: Buffer.alloc(0), local });
     this.#branches.sort((first, second) => first.number - second.number);
+    return local;
   }
 
   /**
@@ -145,6 +148,12 @@ export class Transaction implements TransactionScope {
    * cluster settles them. Call `commit` again for the outcome.
    */
   async commit(): Promise<Decision> {
+    const [missing] = this.#beginning.values();
+    if (missing !== undefined) {
+      const decision = await this.rollback(`${missing}: enlist was not awaited before the commit`);
+      warnIfUnread(this.xid, decision);
+      return decision;
+    }
     this.#isEnding = true;
     const request = {
       xid: xidBytes(this.xid),

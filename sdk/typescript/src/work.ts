@@ -11,6 +11,13 @@ export function* wait<T>(value: T): Work<Awaited<T>> {
   return (yield value) as Awaited<T>;
 }
 
+/** Waits for a function of the service. An error that it returns, instead of throwing it, must not count as success. */
+export function* waitForHandler<T>(value: T): Work<Awaited<T>> {
+  const result = yield* wait(value);
+  if (result instanceof Error) throw result;
+  return result;
+}
+
 export async function runAsync<T>(work: Work<T>): Promise<T> {
   let step = work.next();
   while (!step.done) {

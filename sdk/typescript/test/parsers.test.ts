@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { Metadata, status } from "@grpc/grpc-js";
@@ -20,6 +21,15 @@ test("no number is rounded", () => {
   };
   for (const [text, value] of Object.entries(cases)) assert.equal(parseJson(text), value, text);
   assert.throws(() => parseJson("{9007199254740993:1}"), SyntaxError);
+});
+
+test("a value that JSON would write as {} is reported", async () => {
+  assert.throws(() => writeJson({ loan: Promise.resolve(1) }), /await it/);
+  for (const books of [new Map([[1, 2]]), new Set([1])]) {
+    const warning = once(process, "warning");
+    writeJson({ books });
+    assert.match((await warning)[0].message, /entries were left out/);
+  }
 });
 
 test("JSON is read as it was written", () => {

@@ -14,7 +14,7 @@ import type mysql from "mysql2/promise";
 import pg from "pg";
 import {
   Aborted, type AsyncDatabase, BranchTable, Inbox, MysqlResource, Outbox, PostgresResource, type Queryable, type Transaction,
-  transactionMiddleware,
+  Refusal, transactionMiddleware,
 } from "verdict-client";
 import { eventOf } from "../messages.js";
 import { execute } from "../servers.js";
@@ -179,6 +179,45 @@ describe("sessions", LIMIT, () => {
       }), /still open/);
       assert.deepEqual(await items(url), []);
     }
+  });
+
+  for (const [resource, url] of [[bank, bankUrl], [shop, shopUrl]] as const) {
+    test(`${resource.resource}: an event that is not awaited commits with the work`, async () => {
+      await client.atomic(async (order) => void outbox.add(await resource.enlist(order), "t", { key: "k", payload: {} }));
+      assert.deepEqual(await column(url, "SELECT topic FROM verdict_outbox"), ["t"]);
+    });
+
+    test(`${resource.resource}: a failed statement that is not awaited aborts`, async () => {
+      await assert.rejects(client.atomic(async (order) => {
+        const session: { query(sql: string): Promise<unknown> } = await resource.enlist(order);
+        await session.query("INSERT INTO item VALUES ('a')");
+        session.query("INSERT INTO item VALUES ('a')").catch(() => undefined);
+      }), /not awaited has failed: duplicate/i);
+      assert.deepEqual(await items(url), []);
+    });
+
+    test(`${resource.resource}: an enlist that is not awaited aborts`, async () => {
+      const order = client.transaction();
+      await (await bank.enlist(order)).query("INSERT INTO item VALUES ('a')");
+      const late = assert.rejects(resource.enlist(order), /accepts no more branches/);
+      assert.match(String((await order.commit()).reason), /enlist was not awaited/);
+      await late;
+      assert.deepEqual(await items(bankUrl), []);
+    });
+  }
+
+  test("a step's event that is not awaited commits with the step", async () => {
+    for (const server of [postgres, mariadb]) {
+      const table = await server.table(async (db: AsyncDatabase) => void outbox.add(db, "t", { key: "k", payload: {} }));
+      assert.equal((await table.prepare(stepCall())).vote, "PREPARED");
+      assert.deepEqual(await column(server.url, "SELECT topic FROM verdict_outbox"), ["t"]);
+    }
+  });
+
+  test("a returned refusal refuses", async () => {
+    const run = async () => new Refusal("no seat") as never;
+    assert.equal((await (await postgres.table(run)).prepare(stepCall())).vote, "REFUSED");
+    assert.equal(await bankKnex.transaction((trx) => inbox.apply(trx, eventOf("returned"), "any", run)), "parked");
   });
 
   test("statements that cannot become a savepoint commit nothing", async () => {
