@@ -1,20 +1,17 @@
 //! The versions of a cluster and of its nodes.
 
-use tonic::{Code, Response};
-use verdict_proto::v1::{self, cluster_client::ClusterClient};
+use tonic::{Code, Response, Status, transport::Channel};
+use verdict_proto::v1::{self, cluster_client::ClusterClient, operator_client::OperatorClient};
 use verdict_types::OperatorNote;
 
 use super::{CallError, Verdict};
 use crate::wire::{self, ToWire as _};
 
-/// The cluster version of nodes that do not know these calls.
-const UNVERSIONED: u32 = 4;
-
 /// The versions of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeVersion {
-    /// The release and the commit of its program. None for a program of cluster version 4.
+    /// The release and the commit of its program. None for a program before cluster version 5.
     pub program: Option<String>,
     /// The highest cluster version that its program supports.
     pub highest_version: u32,
@@ -42,13 +39,11 @@ impl Verdict {
     /// # Errors
     /// [`CallError`] if the call failed.
     pub async fn node_version(&self) -> Result<NodeVersion, CallError> {
-        let send = |channel, request| async move {
-            match ClusterClient::new(channel).get_version(request).await {
-                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(v1::NodeVersion {
-                    highest_version: UNVERSIONED,
-                    cluster_version: UNVERSIONED,
-                    ..v1::NodeVersion::default()
-                })),
+        let send = |channel: Channel, request| async move {
+            match ClusterClient::new(channel.clone()).get_version(request).await {
+                Err(status) if status.code() == Code::Unimplemented => {
+                    self.probe_version(channel).await.map(Response::new)
+                }
                 reply => reply,
             }
         };
@@ -62,6 +57,17 @@ impl Verdict {
         })
     }
 
+    /// Nodes of versions 1 and 4 do not report them. Only those of version 4 know the call for the history.
+    async fn probe_version(&self, channel: Channel) -> Result<v1::NodeVersion, Status> {
+        let request = self.caller.request(v1::ListHistoryRequest { limit: 1, ..Default::default() });
+        let version = match OperatorClient::new(channel).list_history(request).await {
+            Err(status) if status.code() == Code::Unimplemented => 1,
+            Err(status) if wire::detail(&status).is_none() => return Err(status),
+            Ok(_) | Err(_) => 4,
+        };
+        Ok(v1::NodeVersion { highest_version: version, cluster_version: version, ..Default::default() })
+    }
+
     /// Raises the cluster version to the highest one that the nodes support. This cannot be undone. Nodes in `without` may be
     /// down.
     ///
@@ -71,7 +77,8 @@ impl Verdict {
         let send = |channel, request| async move {
             ClusterClient::new(channel).upgrade(request).await.map_err(|status| match status.code() {
                 Code::Unimplemented => {
-                    let text = format!("the called node supports only cluster version {UNVERSIONED}: restart every node with the new program");
+                    let text =
+                        "a node runs an older program, and needs the new one: `verdict cluster status` shows which";
                     let detail = v1::ErrorDetail { code: v1::error_detail::Code::Invalid.into(), ..Default::default() };
                     wire::status(Code::FailedPrecondition, text, &detail)
                 }

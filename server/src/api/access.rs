@@ -71,6 +71,20 @@ impl ApiContext {
         self.group.read(|ledger, _| ledger.settings_version())
     }
 
+    /// Like [`Self::authorize`], for a new call. A node that starts or lags may not know a token yet, so it catches up before
+    /// it refuses one. If it cannot, the client tries another node.
+    pub(super) async fn admit_caller(
+        &self,
+        credentials: &Credentials,
+        method: &'static str,
+    ) -> Result<Option<Caller>, ApiError> {
+        match self.authorize(credentials, method) {
+            Err(ApiError::InvalidToken) => self.read_barrier().await?,
+            known => return known,
+        }
+        self.authorize(credentials, method)
+    }
+
     /// Returns the caller if it may call this method. `None` may do everything.
     pub(super) fn authorize(
         &self,

@@ -70,7 +70,7 @@ impl ApiContext {
         mut up: Streaming<Up>,
         credentials: Credentials,
     ) -> Result<CallStream, ApiError> {
-        let caller = self.authorize(&credentials, METHOD)?;
+        let caller = self.admit_caller(&credentials, METHOD).await?;
         let is_elected = self.group.leader() == Some(self.options.node);
         if !(self.group.leads() || (is_elected && self.wait_until_leading().await)) {
             return Err(self.no_leader());

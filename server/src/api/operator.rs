@@ -42,7 +42,7 @@ impl Operator for Service {
         &self,
         request: Request<ClusterStatusRequest>,
     ) -> Result<Response<ClusterStatusResponse>, Status> {
-        let allowed = self.0.authorize(&Credentials::of(&request), "Operator/ClusterStatus");
+        let allowed = self.0.admit_caller(&Credentials::of(&request), "Operator/ClusterStatus").await;
         self.0.respond(allowed.map(|caller| {
             let caller = caller.map(String::from).unwrap_or_default();
             ClusterStatusResponse { caller, ..self.0.cluster_status() }
@@ -80,7 +80,7 @@ impl Operator for Service {
         &self,
         request: Request<ListHistoryRequest>,
     ) -> Result<Response<ListHistoryResponse>, Status> {
-        let result = match self.0.authorize(&Credentials::of(&request), "Operator/ListHistory") {
+        let result = match self.0.admit_caller(&Credentials::of(&request), "Operator/ListHistory").await {
             Ok(_) => self.0.search_history(request.into_inner()).await,
             Err(error) => Err(error),
         };

@@ -35,7 +35,7 @@ pub(super) trait LeaderCall: Message + Clone + Default + 'static {
 impl ApiContext {
     /// Answers a client's call, here or through the leader.
     pub(super) async fn route<C: LeaderCall>(&self, request: Request<C>) -> Result<Response<C::Reply>, Status> {
-        let result = match self.authorize(&Credentials::of(&request), C::METHOD) {
+        let result = match self.admit_caller(&Credentials::of(&request), C::METHOD).await {
             Ok(caller) => self.answer(request.into_inner(), caller.as_ref()).await,
             Err(error) => Err(error),
         };

@@ -64,7 +64,7 @@ impl Transactions for Service {
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<EventStream>, Status> {
         let credentials = Credentials::of(&request);
-        self.0.watch(request.into_inner(), credentials)
+        self.0.watch(request.into_inner(), credentials).await
     }
 }
 

@@ -17,7 +17,7 @@ pub(super) struct Service(pub(super) Arc<ApiContext>);
 impl Cluster for Service {
     /// Any node answers this itself, also without a leader.
     async fn get_version(&self, request: Request<GetVersionRequest>) -> Result<Response<NodeVersion>, Status> {
-        let allowed = self.0.authorize(&Credentials::of(&request), "Cluster/GetVersion");
+        let allowed = self.0.admit_caller(&Credentials::of(&request), "Cluster/GetVersion").await;
         self.0.respond(allowed.map(|_| self.0.node_version()))
     }
 

@@ -46,12 +46,13 @@ struct Watcher {
 }
 
 impl ApiContext {
-    pub(super) fn watch(
+    pub(super) async fn watch(
         self: &Arc<Self>,
         request: WatchRequest,
         credentials: Credentials,
     ) -> Result<Response<EventStream>, Status> {
-        self.respond(self.watcher(request, credentials).map(Watcher::events))
+        let admitted = self.admit_caller(&credentials, METHOD).await;
+        self.respond(admitted.and_then(|_| self.watcher(request, credentials)).map(Watcher::events))
     }
 
     fn watcher(self: &Arc<Self>, request: WatchRequest, credentials: Credentials) -> Result<Watcher, ApiError> {

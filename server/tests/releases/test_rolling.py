@@ -1,6 +1,7 @@
 """Nodes of release 487a5e0 and today's nodes in one cluster (s129, s130). Only in the full run."""
 
 import itertools
+import json
 import os
 import threading
 import unittest
@@ -136,6 +137,8 @@ class Rolling(unittest.TestCase):
         for old in (1, 3):
             with self.subTest(old=old), Machine() as machine:
                 cluster = self.form(machine, *(self.old if node == old else NEW for node in NODES))
+                status = json.loads(cluster.attempt("cluster", "status", "-o", "json").stdout)
+                self.assertEqual((status["cluster_version"], status["nodes"][old - 1]["highest_version"]), (4, 4))
                 load = Load(cluster)
                 for leader, flags in [(2, []), (2, ["--without", old]), (old, [])]:
                     cluster.lead(leader)

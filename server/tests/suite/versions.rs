@@ -64,3 +64,20 @@ async fn a_node_whose_ledger_differs_is_reported() {
     let metrics: String = cluster.http.values().map(|node| http(node, "GET /metrics", &[], "").body).collect();
     assert!(metrics.contains("verdict_differing_ledgers 1") || metrics.contains("verdict_differing_ledgers 2"));
 }
+
+/// A rolling restart must fail no call.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_has_not_replayed_its_log_does_not_refuse_a_token() {
+    let mut cluster = Cluster::start().await;
+    let token = stdout(&cluster.run(1, &["token", "create", "till", "--role", "client"]));
+    let status =
+        |cluster: &Cluster, token: &str| cluster.run(1, &["cluster", "status", "--token", token, "--timeout", "1s"]);
+    cluster.kill_nodes();
+    cluster.start_node(1);
+    cluster.client_of(1).with_deadline(MAX_WAIT).cluster_status().await.unwrap();
+    let unanswered = status(&cluster, token.trim());
+    assert_eq!(unanswered.status.code(), Some(3), "{unanswered:?}");
+    cluster.start_node(2);
+    cluster.wait_for("the token is accepted", |it| status(it, token.trim()).status.success()).await;
+    cluster.wait_for("another is refused", |it| stderr(&status(it, "vdt_till_0")).contains("is not valid")).await;
+}

@@ -51,7 +51,8 @@ pub(crate) struct Finding {
 impl Summary {
     pub(crate) async fn fetch(target: &Target, cluster: &Verdict) -> Result<Self, ClientError> {
         let status = cluster::status(target).await?;
-        if !status.serving {
+        // Nodes of version 1 know only the call for the status.
+        if !status.serving || status.cluster_version == Some(1) {
             return Ok(Self { status, resources: Vec::new(), limits: None });
         }
         let (resources, limits) = tokio::join!(cluster.list_resources(), cluster.limits());
@@ -112,7 +113,7 @@ impl Summary {
         {
             let what =
                 format!("node {} runs an older program than other nodes: {}", node.node, node.describe_program());
-            add(false, "/cluster", what, "restart it with the new program, then run `verdict cluster upgrade`");
+            add(false, "/cluster", what, "restart it with the new program: see docs/upgrading.md");
         }
         for limit in self.limits.iter().flat_map(|limits| &limits.limits) {
             let used = limit.used.unwrap_or_default();

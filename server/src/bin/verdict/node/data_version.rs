@@ -42,7 +42,7 @@ impl DataVersion {
             match private_file::write(&self.file, &format!("{version}\n")) {
                 Ok(()) => tracing::info!(
                     version,
-                    "recorded the cluster version: earlier programs cannot open this data folder"
+                    "recorded the cluster version: this node cannot return to an earlier program"
                 ),
                 Err(error) => {
                     tracing::warn!(%error, "could not record the cluster version, will retry at the next start")

@@ -77,6 +77,7 @@ impl StatusView {
     pub(crate) fn describe_version(&self) -> String {
         match (self.cluster_version, self.nodes.iter().map(|node| node.highest_version).min().flatten()) {
             (None, _) => "unknown".to_owned(),
+            (Some(1), _) => "1; an upgrade needs a restart of all nodes: see docs/upgrading.md".to_owned(),
             (Some(version), Some(common)) if common > version => {
                 format!("{version}; all nodes support {common}, and `verdict cluster upgrade` raises it")
             }
@@ -125,13 +126,20 @@ async fn ask_node(target: &Target, address: &str) -> Result<Option<Reply>, Clien
 /// The cluster as the best informed node sees it: the leader if it serves, otherwise a node that serves, otherwise the
 /// node with the newest term and the longest log.
 fn view(mut replies: BTreeMap<u64, Reply>) -> StatusView {
+    let cluster_version = replies.values().filter_map(|(_, version)| version.as_ref()?.cluster_version).max();
+    // A node with such a program may not notice that it takes no part.
+    for (status, version) in replies.values_mut() {
+        if version.as_ref().is_some_and(|version| Some(version.highest_version) < cluster_version) {
+            status.not_serving =
+                Some("its program is too old for the cluster version: start the new program".to_owned());
+        }
+    }
     let rank = |status: &ClusterStatus| {
         let serving = status.not_serving.is_none();
         (serving, serving && status.leader == Some(status.node), status.term, status.applied_index)
     };
     let best = replies.values().map(|(status, _)| status).max_by_key(|status| rank(status));
     let status = best.cloned().expect("at least one node has replied");
-    let cluster_version = replies.values().filter_map(|(_, version)| version.as_ref()?.cluster_version).max();
     let serving = status.not_serving.is_none();
     let leader = status.leader.filter(|_| serving);
     let is_from_leader = leader == Some(status.node);

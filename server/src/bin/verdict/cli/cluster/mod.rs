@@ -9,11 +9,10 @@ use serde::Serialize;
 use verdict_client::ClusterUpgrade;
 
 use self::limits::Limits;
-use super::client::ClientArgs;
+use super::{client::ClientArgs, settings::NoteArgs};
 use crate::{
     admin::{
         connect::ClientError,
-        settings::command_note,
         views::cluster::{StatusView, status},
     },
     support::{
@@ -47,6 +46,8 @@ pub(crate) enum Cluster {
         #[arg(long, value_name = "NODE", value_delimiter = ',')]
         without: Vec<u64>,
         #[command(flatten)]
+        note: NoteArgs,
+        #[command(flatten)]
         client: ClientArgs,
     },
 }
@@ -77,9 +78,9 @@ impl Cluster {
                 print(client.output, &TransferView { leader }, |view| format!("node {} leads", view.leader))?;
             }
             Self::Limits(limits) => limits.run().await?,
-            Self::Upgrade { without, client } => {
+            Self::Upgrade { without, note, client } => {
                 let ClusterUpgrade { previous_version, cluster_version, .. } =
-                    client.connect()?.upgrade_cluster(&without, command_note("verdict cluster upgrade")).await?;
+                    client.connect()?.upgrade_cluster(&without, note.into()).await?;
                 print(client.output, &UpgradeView { previous_version, cluster_version }, |_| {
                     if previous_version == cluster_version {
                         format!("the cluster is at version {cluster_version} already")
