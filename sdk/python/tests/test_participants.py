@@ -263,7 +263,7 @@ class WithTls(unittest.TestCase):
             config = folder / f"node-{node}/node.toml"
             with open(config, "a") as file:
                 file.write(f'[resources]\nattached = "stream"\ncalled = "https://{address}"\n')
-            process = subprocess.Popen([BINARY, "serve", "--config", config], stderr=subprocess.DEVNULL)
+            process = subprocess.Popen([BINARY, "serve", "--config", config])
             self.addCleanup(stop, process)
         client = connect("client", "checkout")
         for resource in ("attached", "called"):

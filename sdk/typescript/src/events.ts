@@ -93,7 +93,13 @@ export function checkName(db: Adapter, what: string, text: string, limit = 255):
 
 /** Lanes are numbered from 0. MAX reads one entry of the index, however many old rows a snapshot keeps. */
 const LANES = "SELECT MAX(lane) + 1 AS lanes FROM verdict_relay";
-const LANES_DENIED = "SELECT 1 WHERE NOT has_column_privilege(to_regclass('verdict_relay'), 'lane', 'SELECT')";
+const POSTGRES_MAY_READ = "has_column_privilege(to_regclass('verdict_relay'), 'lane', 'SELECT')";
+/** PostgreSQL checks the rights for all of a statement first, but those for the query of `ts_stat` only if it runs. */
+const POSTGRES_LANES = `SELECT CASE WHEN ${POSTGRES_MAY_READ}
+  THEN (SELECT word::int FROM ts_stat('SELECT lanes::text::tsvector FROM (${LANES}) relay')) ELSE ? END AS lanes`;
+/** MySQL skips the comment: it has no such variable. */
+const MYSQL_LANES = "SELECT MAX(lane) + 1 AS lanes /*M! , @@in_transaction AS inside */ FROM verdict_relay";
+const MYSQL_NULL_REFUSED = 1048;
 /** For a table, and for a column. */
 const MYSQL_ACCESS_DENIED = [1142, 1143];
 /** The size of a TEXT column. */
@@ -120,28 +126,38 @@ export class Outbox {
     const [hash, values] = [crc32(Buffer.from(row.key)), Object.values(row)];
     const columns = Object.keys(row).map((name) => (db.dialect === "mysql" ? `\`${name}\`` : name));
     const [insert, marks] = [`INSERT INTO verdict_outbox (lane, ${columns.join(", ")})`, values.map(() => "?").join(", ")];
-    // In PostgreSQL an error would abort the application's transaction.
-    const isDenied = db.dialect === "postgres" && (yield* execute(db, LANES_DENIED)).rows.length > 0;
-    // One statement saves a round trip, and lets SQLite wait for its write lock. In MySQL it would lock the relay's row.
-    if (db.dialect !== "mysql" && !isDenied) {
-      const sql = `${insert} SELECT CAST(? AS bigint) % lanes, ${marks} FROM (${LANES}) relay
-        WHERE lanes = COALESCE(?, lanes) RETURNING 1`;
-      if ((yield* execute(db, sql, hash, ...values, this.lanes ?? null)).changed === 1) return row.id;
+    // One statement cannot be overtaken by the caller's ROLLBACK, and lets SQLite wait for its write lock. In MySQL it would
+    // lock the relay's row.
+    if (db.dialect !== "mysql") {
+      const isPostgres = db.dialect === "postgres";
+      const sql = `${insert} SELECT CAST(? AS bigint) % lanes, ${marks} FROM (${isPostgres ? POSTGRES_LANES : LANES}) relay
+        WHERE lanes = COALESCE(?, lanes) RETURNING CAST(${isPostgres ? POSTGRES_MAY_READ : 1} AS int) AS known`;
+      const assumed = isPostgres ? [this.lanes ?? 1] : [];
+      const { rows, changed } = yield* execute(db, sql, hash, ...values, ...assumed, this.lanes ?? null);
+      if (Number(rows[0]?.known) === 0) this.#assumeLanes();
+      if (changed === 1) return row.id;
     }
-    const lanes = isDenied ? this.#assumeLanes() : yield* this.#readLanes(db);
+    const { lanes, isInTransaction } = yield* this.#readLanes(db);
     if (!lanes) throw new Error("the outbox has no lanes: run `verdict outbox init`");
     if (lanes !== Number(this.lanes ?? lanes)) {
       throw new RangeError(`the outbox has ${lanes} lanes, not ${this.lanes}: use new Outbox() without a number`);
     }
-    yield* execute(db, `${insert} VALUES (?, ${marks})`, hash % lanes, ...values);
+    try {
+      const lane = isInTransaction ? "IF(@@in_transaction, ?, NULL)" : "?";
+      yield* execute(db, `${insert} VALUES (${lane}, ${marks})`, hash % lanes, ...values);
+    } catch (error) {
+      if (!hasErrno(error, MYSQL_NULL_REFUSED)) throw error;
+      throw new Error("the transaction ended before the event was written: await outbox.add", { cause: error });
+    }
     return row.id;
   }
 
-  *#readLanes(db: Adapter): Work<number> {
+  *#readLanes(db: Adapter): Work<{ lanes: number; isInTransaction: boolean }> {
     try {
-      return Number((yield* execute(db, LANES)).rows[0]?.lanes);
+      const [row] = (yield* execute(db, db.dialect === "mysql" ? MYSQL_LANES : LANES)).rows;
+      return { lanes: Number(row?.lanes), isInTransaction: Number(row?.inside) === 1 };
     } catch (error) {
-      if (hasErrno(error, ...MYSQL_ACCESS_DENIED)) return this.#assumeLanes();
+      if (hasErrno(error, ...MYSQL_ACCESS_DENIED)) return { lanes: this.#assumeLanes(), isInTransaction: false };
       throw error;
     }
   }

@@ -10,7 +10,7 @@ import { type NodePgDatabase, drizzle } from "drizzle-orm/node-postgres";
 import { pgTable, text } from "drizzle-orm/pg-core";
 import express from "express";
 import createKnex, { type Knex } from "knex";
-import type mysql from "mysql2/promise";
+import mysql from "mysql2/promise";
 import pg from "pg";
 import {
   Aborted, type AsyncDatabase, BranchTable, Inbox, MysqlResource, Outbox, PostgresResource, type Queryable, type Transaction,
@@ -205,6 +205,17 @@ describe("sessions", LIMIT, () => {
       assert.deepEqual(await items(bankUrl), []);
     });
   }
+
+  test("an event does not outlive a rollback that was sent before it was written", async (context) => {
+    const [inBank, inShop] = [new pg.Client(bankUrl), await mysql.createConnection(shopUrl)];
+    context.after(() => Promise.all([inBank.end(), inShop.end()]));
+    await inBank.connect();
+    const event = { key: "k", payload: {} };
+    await Promise.all([inBank.query("BEGIN"), outbox.add(inBank, "t", event), inBank.query("ROLLBACK")]);
+    const overtaken = Promise.all([inShop.query("BEGIN"), outbox.add(inShop, "t", event), inShop.query("ROLLBACK")]);
+    await assert.rejects(overtaken, /ended before the event was written/);
+    for (const url of [bankUrl, shopUrl]) assert.deepEqual(await column(url, "SELECT topic FROM verdict_outbox"), []);
+  });
 
   test("a step's event that is not awaited commits with the step", async () => {
     for (const server of [postgres, mariadb]) {

@@ -19,7 +19,8 @@ use crate::support::deprecated::translate_keys;
 pub(crate) struct ConfigError(String);
 
 /// Variables with the prefix that are command-line options, not keys. Nor are those of the tests, `VERDICT_TEST_…`.
-const COMMAND_LINE_VARIABLES: [&str; 11] = [
+const COMMAND_LINE_VARIABLES: [&str; 12] = [
+    "VERDICT_BINARY",
     "VERDICT_CA",
     "VERDICT_CERT",
     "VERDICT_CONFIG",
