@@ -168,8 +168,23 @@ impl Cluster {
             fs::write(cluster.config(*node), own).unwrap();
         }
         cluster.start_nodes();
-        cluster.leader().await;
+        cluster.wait_for_lasting_leader().await;
         cluster
+    }
+
+    /// Node 1 stands for election as soon as all nodes have joined. On a busy machine it may depose a first leader.
+    async fn wait_for_lasting_leader(&self) {
+        const LONGEST_ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
+        let view = async |node| {
+            let status = self.client_of(node).cluster_status().await.ok()?;
+            status.cluster.and(status.leader).map(|leader| (leader, status.term))
+        };
+        let all_agree = async || {
+            let Some(first) = view(1).await else { return false };
+            sleep(LONGEST_ELECTION_TIMEOUT).await;
+            [view(1).await, view(2).await, view(3).await] == [Some(first); 3]
+        };
+        self.wait_until("all nodes follow one leader", all_agree).await;
     }
 
     fn start_participant(&self, resource: &str, control: Arc<Control>) -> Participants {

@@ -84,6 +84,8 @@ impl TestBroker for TestRedis {
         use verdict_outbox::redis::redis::{AsyncCommands as _, Client, streams::StreamRangeReply};
         let client = Client::open(self.0.url()).unwrap();
         let mut connection = client.get_multiplexed_async_connection().await.unwrap();
+        // The whole stream is one reply. The default is half a second.
+        connection.set_response_timeout(std::time::Duration::from_secs(30));
         let entries: StreamRangeReply = connection.xrange_all("shop:0:entity.changed").await.unwrap();
         entries.ids.iter().map(|entry| Message::try_from(entry).unwrap()).collect()
     }

@@ -39,7 +39,9 @@ impl DataVersion {
     pub(super) fn record(&mut self, version: u32) {
         if version > self.recorded {
             self.recorded = version;
-            match private_file::write(&self.file, &format!("{version}\n")) {
+            let file = self.file.clone();
+            // The caller accepts connections, and must not wait for the disk.
+            drop(tokio::task::spawn_blocking(move || match private_file::write(&file, &format!("{version}\n")) {
                 Ok(()) => tracing::info!(
                     version,
                     "recorded the cluster version: this node cannot return to an earlier program"
@@ -47,7 +49,7 @@ impl DataVersion {
                 Err(error) => {
                     tracing::warn!(%error, "could not record the cluster version, will retry at the next start")
                 }
-            }
+            }));
         }
     }
 }

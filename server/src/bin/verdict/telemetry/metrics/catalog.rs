@@ -192,6 +192,7 @@ pub(crate) const CHARTS: &[Chart] = &[
             ("verdict_leads", "{{instance}} leads"),
             ("verdict_has_leader", "{{instance}} has a leader"),
             ("increase(verdict_leader_changes_total[5m])", "{{instance}} changes"),
+            ("verdict_cluster_version", "{{instance}} cluster version"),
         ],
     },
     Chart {
