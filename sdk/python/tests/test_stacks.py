@@ -271,21 +271,6 @@ class Stacks(unittest.TestCase):
             with self.assertRaisesRegex(ValueError, "new transaction"):
                 order.enlist_database("bank", db)
 
-    def test_a_missing_await_aborts(self):
-        async def buy():
-            async with (
-                self.node.async_client() as client,
-                await psycopg.AsyncConnection.connect(self.postgres.url) as db,
-            ):
-                async with client.atomic() as order:
-                    self.addCleanup(order.enlist_database("bank", db).close)
-                    order.add("seats", "free")
-                    await db.execute(PAY)
-
-        with self.assertRaisesRegex(verdict.Aborted, "bank: .* not awaited"):
-            asyncio.run(buy())
-        self.assertEqual(self.postgres.state(), (100, 0))
-
     def test_a_session_that_chooses_another_engine_warns(self):
         self.addCleanup((bank := engine_for(self.postgres, "psycopg")).dispose)
         self.addCleanup((shop := engine_for(self.mariadb, "pymysql")).dispose)

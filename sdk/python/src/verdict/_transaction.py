@@ -35,7 +35,6 @@ class BaseTransaction:
         self._last_number = 0
         self._branches: list[Any] = []
         self._databases: list[DatabaseBranch] = []
-        self._enlisting: list[str] = []
         self._is_commit_sent = False
         self._rollback_reason: str | None = None
         self._blocks: list[OutgoingCalls] = []
@@ -113,9 +112,6 @@ class BaseTransaction:
 
     def _commit_steps(self) -> Steps[Decision]:
         self._cancel_warning()
-        if self._enlisting and not self._is_commit_sent:
-            reason = f"{self._enlisting[0]}: `enlist_database` was not awaited, so its work is outside of the transaction"
-            return (yield from self._rollback_steps(reason))
         try:
             outcome = yield from self._decide()
         finally:

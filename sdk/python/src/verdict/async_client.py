@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import AsyncIterator, Coroutine, Iterable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
@@ -114,17 +114,9 @@ class AsyncTransaction(steps.BaseTransaction):
     connection is in use afterwards. Then the task gets its `CancelledError`.
     """
 
-    def enlist_database(self, resource: str, session: Any) -> Coroutine[Any, Any, None]:
+    async def enlist_database(self, resource: str, session: Any) -> None:
         """Like `Transaction.enlist_database`, with asyncpg, or the async classes of psycopg 3 or SQLAlchemy."""
-        # Recorded outside of the coroutine, so that the commit notices a missing `await`.
-        self._enlisting.append(resource)
-        return self._enlist_database(resource, session)
-
-    async def _enlist_database(self, resource: str, session: Any) -> None:
-        try:
-            await run_async(self._enlist_steps(resource, session))
-        finally:
-            self._enlisting.remove(resource)
+        await run_async(self._enlist_steps(resource, session))
 
     async def commit(self) -> Decision:
         """Commits in all participants or in none. Look at the result: a refused transaction is no exception."""
