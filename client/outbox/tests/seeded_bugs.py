@@ -59,8 +59,8 @@ BUGS = {
     ),
     "M121": Bug(
         "late events of transactions that began after the last read are overlooked",
-        "events_from_postgresql",
-        DISORDER,
+        "a_late_event_of_the_youngest",
+        r"the late event is read",
         "postgres/store.rs",
         [("tx >= $3::text::xid8 AND seq + 0 <= $4", "tx >= $3::text::xid8 AND seq + $4 < 0")],
     ),
@@ -214,7 +214,8 @@ def rustc_command():
     (package,) = (package for package in metadata["packages"] if package["name"] == "verdict-outbox")
     (node,) = (node for node in metadata["resolve"]["nodes"] if node["id"] == package["id"])
     messages = cargo("test", "--workspace", "--no-run", "--message-format=json-render-diagnostics")
-    command = ["rustc", f"--edition={package['edition']}", "--cap-lints=allow", "-Cincremental=incremental"]
+    # Not incremental: rustc 1.95 crashes at some of these edits.
+    command = ["rustc", f"--edition={package['edition']}", "--cap-lints=allow"]
     command += [f"-Ldependency={metadata['target_directory']}/debug/deps"]
     command += sorted({f"-L{path}" for message in messages for path in message.get("linked_paths", [])})
     command += [f'--cfg=feature="{feature}"' for feature in node["features"]]

@@ -44,6 +44,27 @@ async fn a_branch_in_doubt_in_mariadb_holds_back_its_own_event() {
     a_branch_in_doubt_holds_back_its_own_event(crate::common::mariadb::MariadbEntities::start(1).await).await;
 }
 
+/// A snapshot of PostgreSQL lists a running transaction only if a younger one has ended.
+#[cfg(feature = "postgres")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_event_of_the_youngest_transaction_is_read() {
+    use verdict_outbox::relay::{Connect as _, Store as _};
+
+    let entities = crate::common::postgres::PostgresEntities::start(1).await;
+    let mut store = entities.relay().connect(0).await.unwrap();
+    let (older, younger) = (entities.client().await, entities.client().await);
+    older.batch_execute("BEGIN; SELECT pg_current_xact_id()").await.unwrap();
+    younger.batch_execute("BEGIN").await.unwrap();
+    entities.change_in(&younger, 1).await;
+    entities.change_in(&older, 2).await;
+    older.batch_execute("COMMIT").await.unwrap();
+    let first = store.read(&[], 10).await.unwrap();
+    assert_eq!(first.iter().map(|it| &it.event.key).collect::<Vec<_>>(), ["entity 2"]);
+    younger.batch_execute("COMMIT").await.unwrap();
+    let late = store.read(&[first[0].seq], 10).await.unwrap();
+    assert_eq!(late.iter().map(|it| &it.event.key).collect::<Vec<_>>(), ["entity 1"], "the late event is read");
+}
+
 /// Programs in other languages insert the row themselves.
 #[cfg(feature = "sqlite")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
