@@ -4,6 +4,7 @@ import json
 import re
 import sqlite3
 import subprocess
+import time
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -134,6 +135,8 @@ class Cluster:
         """Starts a node after the others, which need FREQUENT_SNAPSHOTS, have purged entries that it lacks."""
         missed = self.catch_up()
         self.append_entries(70)
+        # A purge follows its snapshot later, and no call shows it.
+        time.sleep(2)
         self.start(node, binary=binary)
         self.catch_up()
         events = self.call("Transactions/Watch", at=node, after_index=missed, only_past=True)
