@@ -29,7 +29,7 @@ def wait_for(what, condition, seconds=20):
         time.sleep(0.05)
 
 
-def start_postgres(folder, port):
+def start_postgres(folder, port, *more_settings):
     """Starts a server that allows prepared transactions. PostgreSQL refuses to run as root."""
     newest = sorted(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: int(path.parent.name))
     programs = newest[-1] if newest else Path(shutil.which("initdb")).parent
@@ -42,6 +42,7 @@ def start_postgres(folder, port):
     initdb = [programs / "initdb", "--no-sync", "-A", "trust", "-U", "postgres", "-D", data]
     subprocess.run(initdb, check=True, stdout=subprocess.DEVNULL, cwd=data, **user)
     settings = [f"port={port}", "listen_addresses=127.0.0.1", "unix_socket_directories=", "max_prepared_transactions=100"]
+    settings += more_settings
     command = [programs / "postgres", "-D", data] + [part for setting in settings for part in ("-c", setting)]
     with open(folder / "postgres.log", "w") as log:
         return subprocess.Popen(command, stderr=log, cwd=data, **user)
