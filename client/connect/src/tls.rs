@@ -6,7 +6,7 @@ use std::{
 };
 
 use rustls::{
-    ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
     client::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor, verify_server_name,
@@ -15,6 +15,7 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
     server::ParsedCertificate,
 };
+use x509_cert::{Certificate, der::Decode as _, ext::pkix::SubjectAltName};
 
 /// What is checked of the server's certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,12 +46,12 @@ pub struct TlsError(String);
 impl Tls {
     /// Reads the files. Call it for each new connection, so that renewed certificates need no restart.
     pub fn load(&self) -> Result<ClientConfig, TlsError> {
+        #[allow(deprecated, reason = "the drivers are built with ring too")]
         let provider = Arc::new(ring::default_provider());
-        let verifier = Verifier {
-            verify: self.verify,
-            roots: self.roots()?,
-            algorithms: provider.signature_verification_algorithms,
-        };
+        let (trusted, mut roots) = (self.trusted()?, RootCertStore::empty());
+        roots.add_parsable_certificates(trusted.iter().cloned());
+        let verifier =
+            Verifier { verify: self.verify, roots, trusted, algorithms: provider.signature_verification_algorithms };
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|error| TlsError(error.to_string()))?
@@ -70,19 +71,28 @@ impl Tls {
         }
     }
 
-    fn roots(&self) -> Result<RootCertStore, TlsError> {
-        let mut roots = RootCertStore::empty();
+    pub(crate) fn trusted(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+        let check = |certificate: &CertificateDer<'_>| RootCertStore::empty().add(certificate.clone());
         match &self.ca {
-            _ if self.verify == Verify::Nothing => {}
+            _ if self.verify == Verify::Nothing => Ok(Vec::new()),
             Some(path) => {
-                for certificate in read_certificates(path)? {
-                    roots.add(certificate).map_err(|error| unusable(path, error))?;
-                }
+                let all = read_certificates(path)?;
+                all.iter().try_for_each(check).map_err(|error| unusable(path, error))?;
+                Ok(all)
             }
-            None => _ = roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs),
+            None => {
+                Ok(rustls_native_certs::load_native_certs().certs.into_iter().filter(|it| check(it).is_ok()).collect())
+            }
         }
-        Ok(roots)
     }
+}
+
+/// Whether the certificate has no alternative names, and the host as its common name.
+fn has_only_common_name(certificate: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
+    let Ok(Certificate { tbs_certificate: fields, .. }) = Certificate::from_der(certificate) else { return false };
+    let wanted = format!("CN={}", host.to_str());
+    matches!(fields.get::<SubjectAltName>(), Ok(None))
+        && fields.subject.0.iter().any(|part| part.to_string().eq_ignore_ascii_case(&wanted))
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
@@ -99,6 +109,7 @@ fn unusable(path: &Path, cause: impl std::fmt::Display) -> TlsError {
 struct Verifier {
     verify: Verify,
     roots: RootCertStore,
+    trusted: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -112,10 +123,14 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         if self.verify != Verify::Nothing {
-            let leaf = ParsedCertificate::try_from(leaf)?;
-            verify_server_cert_signed_by_trust_anchor(&leaf, &self.roots, chain, now, self.algorithms.all)?;
-            if self.verify == Verify::Full {
-                verify_server_name(&leaf, host)?;
+            let (parsed, is_trusted) = (ParsedCertificate::try_from(leaf)?, self.trusted.iter().any(|it| it == leaf));
+            match verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, chain, now, self.algorithms.all) {
+                // OpenSSL marks a self-signed certificate as a CA. webpki refuses that, after it has checked the dates.
+                Err(rustls::Error::InvalidCertificate(CertificateError::Other(_))) if is_trusted => {}
+                result => result?,
+            }
+            if self.verify == Verify::Full && !(is_trusted && has_only_common_name(leaf, host)) {
+                verify_server_name(&parsed, host)?;
             }
         }
         Ok(ServerCertVerified::assertion())

@@ -1,0 +1,113 @@
+//! Connects to MariaDB and MySQL.
+
+mod plan;
+mod pool;
+
+use std::{io, num::NonZeroUsize, sync::Arc};
+
+use mysql_async::{Conn, DriverError, Error, IoError, Opts, prelude::Queryable as _};
+
+use self::plan::{Host, Mode, Plan};
+pub use self::pool::Pool;
+use crate::{
+    ConnectError, Secret,
+    hosts::{Dialer, Failure, root_cause},
+};
+
+/// Opens connections. It reads the secret and the certificates again for each one.
+#[derive(Clone, Debug)]
+pub struct Connector {
+    secret: Option<Secret>,
+    /// As it was when the connector was created.
+    first: Arc<Plan>,
+    dialer: Dialer,
+    refuses_unprotected: bool,
+}
+
+impl Connector {
+    /// Checks the URL and the files that it names. Does not connect.
+    pub fn new(secret: impl Into<Secret>) -> Result<Self, ConnectError> {
+        let secret = secret.into();
+        let first = Plan::parse(&secret.read()?)?.into();
+        Ok(Self { secret: Some(secret), first, dialer: Dialer::default(), refuses_unprotected: false })
+    }
+
+    /// Refuses to connect if a changed secret has an [unprotected host](Self::unprotected_host).
+    #[must_use]
+    pub fn refusing_unprotected_hosts(self) -> Self {
+        Self { refuses_unprotected: true, ..self }
+    }
+
+    /// A host on another machine that may be reached without TLS.
+    #[must_use]
+    pub fn unprotected_host(&self) -> Option<String> {
+        self.first.unprotected_host()
+    }
+
+    /// The hosts, without Unix sockets.
+    #[must_use]
+    pub fn hosts(&self) -> Vec<String> {
+        self.first.tcp_hosts().collect()
+    }
+
+    /// `user` or `database`, if the URL has none.
+    #[must_use]
+    pub fn missing(&self) -> Option<&'static str> {
+        let Host(options) = &self.first.hosts[0];
+        options.user().is_none().then_some("user").or(options.db_name().is_none().then_some("database"))
+    }
+
+    /// Connects. Of several hosts, it uses the first that is not read-only.
+    pub async fn connect(&self) -> Result<Conn, ConnectError> {
+        let plan = match &self.secret {
+            Some(secret) => Arc::new(Plan::parse(&secret.read()?)?),
+            None => Arc::clone(&self.first),
+        };
+        if let Some(host) = plan.unprotected_host().filter(|_| self.refuses_unprotected) {
+            return Err(ConnectError::parameter("ssl-mode", format!("must require TLS for {host}")));
+        }
+        self.dialer.first_of(plan.hosts.clone(), plan.timeout, |host| connect_to(&plan, host)).await
+    }
+
+    /// Creates a pool of the driver. Unlike a [`Pool`], it has one host and one password for ever, and uses TLS only if
+    /// the URL requires it.
+    pub fn driver_pool(&self, connections: NonZeroUsize) -> Result<mysql_async::Pool, ConnectError> {
+        let options = match (self.first.hosts.as_slice(), self.first.mode) {
+            (_, Some(Mode::Preferred)) => {
+                return Err(ConnectError::parameter("ssl-mode", "cannot be PREFERRED in a pool of the driver"));
+            }
+            ([host], None) => host.without_tls(),
+            ([Host(options)], Some(_)) => options.clone(),
+            _ => return Err(ConnectError::parameter("host", "cannot be a list in a pool of the driver")),
+        };
+        Ok(pool::with_size(options, connections))
+    }
+}
+
+/// Turns `prefer_socket` off, because it can lead to another server.
+impl From<Opts> for Connector {
+    fn from(options: Opts) -> Self {
+        Self { secret: None, first: Plan::of(options).into(), dialer: Dialer::default(), refuses_unprotected: false }
+    }
+}
+
+async fn connect_to(plan: &Plan, host: Host) -> Result<Conn, Failure> {
+    let mut connection = match Conn::new(host.0.clone()).await {
+        // The server counts the abandoned handshake towards `max_connect_errors`. The login resets that count.
+        Err(Error::Driver(DriverError::NoClientSslFlagFromServer)) if !plan.requires_tls() => {
+            Conn::new(host.without_tls()).await?
+        }
+        // A URL without a mode must also work with a server whose TLS is too old for rustls.
+        Err(Error::Io(IoError::Io(error))) if plan.mode.is_none() && error.kind() == io::ErrorKind::InvalidData => {
+            Conn::new(host.without_tls()).await.map_err(|again| format!("{error}; then: {}", root_cause(&again)))?
+        }
+        result => result?,
+    };
+    if plan.hosts.len() > 1 {
+        let read_only: Option<String> = connection.query_first("SELECT @@read_only").await?;
+        if !matches!(read_only.as_deref(), Some("0" | "OFF")) {
+            return Err("the server is read_only".into());
+        }
+    }
+    Ok(connection)
+}

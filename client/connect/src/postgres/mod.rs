@@ -1,0 +1,174 @@
+//! Connects to PostgreSQL with the connection strings of libpq.
+
+mod passfile;
+mod plan;
+
+use std::{
+    error::Error as _,
+    hash::{BuildHasher as _, RandomState},
+    io,
+    sync::Arc,
+};
+
+use tokio_postgres::{
+    CancelToken, Client, Config, SimpleQueryMessage, Socket,
+    config::{LoadBalanceHosts, SslMode},
+    error::SqlState,
+    tls::MakeTlsConnect,
+};
+use tokio_postgres_rustls::MakeRustlsConnect;
+
+use self::plan::{Host, Mode, Plan, Target};
+use crate::{
+    ConnectError, Secret,
+    hosts::{Dialer, Failure, default_timeout, is_local, root_cause},
+    tls::{Tls, Verify},
+};
+
+/// Does the I/O of a [`Client`] while it is polled.
+pub type Connection = tokio_postgres::Connection<Socket, <MakeRustlsConnect as MakeTlsConnect<Socket>>::Stream>;
+
+/// Opens connections. It reads the secret, the password file and the certificates again for each one.
+#[derive(Clone, Debug)]
+pub struct Connector {
+    secret: Option<Secret>,
+    /// As it was when the connector was created.
+    first: Arc<Plan>,
+    dialer: Dialer,
+    refuses_unprotected: bool,
+}
+
+impl Connector {
+    /// Checks the connection string and the files that it names. Does not connect.
+    pub fn new(secret: impl Into<Secret>) -> Result<Self, ConnectError> {
+        let secret = secret.into();
+        let plan = Plan::parse(&secret.read()?)?;
+        plan.tls.load()?;
+        plan.passfile.as_deref().map(passfile::read).transpose()?;
+        Ok(Self { secret: Some(secret), first: plan.into(), dialer: Dialer::default(), refuses_unprotected: false })
+    }
+
+    /// Refuses to connect if a changed secret has an [unprotected host](Self::unprotected_host).
+    #[must_use]
+    pub fn refusing_unprotected_hosts(self) -> Self {
+        Self { refuses_unprotected: true, ..self }
+    }
+
+    /// A host on another machine that may be reached without TLS.
+    #[must_use]
+    pub fn unprotected_host(&self) -> Option<String> {
+        self.first.unprotected_host()
+    }
+
+    /// The hosts, without Unix sockets.
+    #[must_use]
+    pub fn hosts(&self) -> Vec<String> {
+        self.first.hosts.iter().map(Host::destination).filter(|host| !host.starts_with('/')).collect()
+    }
+
+    /// `user` or `dbname`, if the connection string leaves it to the default.
+    #[must_use]
+    pub fn missing(&self) -> Option<&'static str> {
+        let config = &self.first.config;
+        config.get_user().is_none().then_some("user").or(config.get_dbname().is_none().then_some("dbname"))
+    }
+
+    /// Connects. A task does the client's I/O, and ends with it.
+    pub async fn connect(&self) -> Result<Client, ConnectError> {
+        let (client, connection) = self.connect_raw().await?;
+        drop(tokio::spawn(connection));
+        Ok(client)
+    }
+
+    /// Connects. The caller must poll the connection, which also yields notifications.
+    pub async fn connect_raw(&self) -> Result<(Client, Connection), ConnectError> {
+        let plan = match &self.secret {
+            Some(secret) => Arc::new(Plan::parse(&secret.read()?)?),
+            None => Arc::clone(&self.first),
+        };
+        if let Some(host) = plan.unprotected_host().filter(|_| self.refuses_unprotected) {
+            return Err(ConnectError::parameter("sslmode", format!("must require TLS for {host}")));
+        }
+        let tls = load_tls(&plan.tls)?;
+        let mut hosts = plan.hosts.clone();
+        if plan.config.get_load_balance_hosts() == LoadBalanceHosts::Random {
+            let random = RandomState::new();
+            hosts.sort_by_cached_key(|host| random.hash_one(host.to_string()));
+        }
+        let (plan, tls, limit) = (&*plan, &tls, plan.timeout.unwrap_or(default_timeout(hosts.len())));
+        let find = |target| self.dialer.first_of(hosts.clone(), limit, move |host| connect_to(plan, host, tls, target));
+        match find(plan.target).await {
+            Err(_) if plan.target == Target::PreferStandby => find(Target::Any).await,
+            result => result,
+        }
+    }
+}
+
+impl From<Config> for Connector {
+    fn from(config: Config) -> Self {
+        Self { secret: None, first: Plan::of(&config).into(), dialer: Dialer::default(), refuses_unprotected: false }
+    }
+}
+
+/// Asks the server to cancel a session's statement, with TLS if the session may use it. The request has no login and no
+/// data, so the certificate is not checked.
+pub async fn cancel(token: CancelToken) -> Result<(), ConnectError> {
+    let sent = token.cancel_query(load_tls(&Tls { verify: Verify::Nothing, ..Tls::default() })?).await;
+    sent.map_err(|error| ConnectError::Unreachable { hosts: "the session's server".to_owned(), source: error.into() })
+}
+
+fn load_tls(tls: &Tls) -> Result<MakeRustlsConnect, ConnectError> {
+    let mut config = tls.load()?;
+    // `sslnegotiation=direct` requires it.
+    config.alpn_protocols = vec![b"postgresql".to_vec()];
+    Ok(MakeRustlsConnect::new(config))
+}
+
+impl Plan {
+    fn unprotected_host(&self) -> Option<String> {
+        self.hosts.iter().map(Host::destination).find(|host| self.mode < Mode::Require && !is_local(host))
+    }
+}
+
+async fn connect_to(
+    plan: &Plan,
+    host: Host,
+    tls: &MakeRustlsConnect,
+    target: Target,
+) -> Result<(Client, Connection), Failure> {
+    let mut config = plan.config_for(&host)?;
+    let (first, second) = match plan.mode {
+        _ if host.destination().starts_with('/') => (SslMode::Disable, None),
+        Mode::Disable => (SslMode::Disable, None),
+        Mode::Allow => (SslMode::Disable, Some(SslMode::Require)),
+        Mode::Prefer => (SslMode::Prefer, Some(SslMode::Disable)),
+        Mode::Require | Mode::VerifyCa | Mode::VerifyFull => (SslMode::Require, None),
+    };
+    let (client, mut connection) = match (config.ssl_mode(first).connect(tls.clone()).await, second) {
+        (Err(error), Some(second)) if may_depend_on_tls(&error) => {
+            config.ssl_mode(second).connect(tls.clone()).await.map_err(|again| {
+                let (one, other) = (root_cause(&error), root_cause(&again));
+                if one == other { Failure::from(error) } else { format!("{one}; then: {other}").into() }
+            })?
+        }
+        (result, _) => result?,
+    };
+    if let Some((query, expected, otherwise)) = target.check() {
+        let reply = tokio::select! {
+            reply = client.simple_query(query) => reply?,
+            _ = &mut connection => return Err("the server closed the connection".into()),
+        };
+        if !reply.iter().any(|message| matches!(message, SimpleQueryMessage::Row(row) if row.get(0) == Some(expected)))
+        {
+            return Err(format!("target_session_attrs: {otherwise}").into());
+        }
+    }
+    Ok((client, connection))
+}
+
+/// Whether `pg_hba.conf` refused the connection, or the handshake failed.
+fn may_depend_on_tls(error: &tokio_postgres::Error) -> bool {
+    let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
+    error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
+        || cause.is_some_and(|cause| matches!(cause.kind(), io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput))
+}

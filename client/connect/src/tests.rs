@@ -1,0 +1,81 @@
+//! Tests of the parsers. Those with servers are in the participant crate.
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use proptest::{prelude::*, test_runner::RngSeed};
+
+use crate::{mysql, parameters::Parameters, postgres};
+
+/// The unprotected host, or the error.
+fn parse(text: &str) -> Result<Option<String>, String> {
+    let parsed = match text.starts_with('m') {
+        true => mysql::Connector::new(text).map(|it| it.unprotected_host()),
+        false => postgres::Connector::new(text).map(|it| it.unprotected_host()),
+    };
+    parsed.map_err(|error| error.to_string())
+}
+
+#[test]
+fn a_remote_host_is_unprotected_unless_tls_is_required() {
+    for (text, host) in [
+        ("postgresql://u@[::1]:1,db.invalid/d?target_session_attrs=primary", Some("db.invalid")),
+        ("host=localhost hostaddr=192.0.2.1 sslmode=allow", Some("192.0.2.1")),
+        ("host=db.invalid sslmode=require client_encoding=utf8 gssencmode=disable keepalives_count=3", None),
+        ("postgres:///d?host=/run/db&user=a@b&keepalives_retries=2", None),
+        ("mariadb://u@localhost,db.invalid/d?charset=utf8mb4", Some("db.invalid")),
+        ("mysql://u@db.invalid/d?ssl-mode=required&reset_connection=false", None),
+        ("mysql://u@db.invalid/d?require_ssl=true&verify_ca=false", None),
+        ("mysql://u@db.invalid/d?socket=/run/db", None),
+    ] {
+        assert_eq!(parse(text), Ok(host.map(str::to_owned)), "{text}");
+    }
+}
+
+#[test]
+fn what_is_not_supported_is_refused_by_name() {
+    for (text, name) in [
+        ("host=a sslcrl=x", "sslcrl"),
+        ("host=a gssencmode=require", "gssencmode"),
+        ("host=a client_encoding=LATIN1", "client_encoding"),
+        ("host=a sslmode=verify-ca", "sslrootcert"),
+        ("host=a sslmode=require sslrootcert=system", "sslmode"),
+        ("host=a sslrootcert=/missing.pem", "/missing.pem"),
+        ("host=a,b,c port=1,2", "port"),
+        ("mysql://a/d?charset=latin1", "charset"),
+        ("mysql://a/d?ssl-crl=x", "ssl-crl"),
+        ("mysql://a/d?ssl-mode=VERIFY_CA", "ssl-ca"),
+        ("mysql://a/d?ssl-mode=DISABLED&require_ssl=true", "ssl-mode"),
+    ] {
+        assert!(parse(text).unwrap_err().contains(name), "{text}");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn both_forms_keep_any_value(user in ".+", password in ".+", options in ".+") {
+        let [u, p, o] = [&user, &password, &options].map(|it| utf8_percent_encode(it, NON_ALPHANUMERIC));
+        let url = Parameters::from_url(&format!("{u}:{p}@[::1]:7,b?options={o}")).unwrap().0;
+        let [u, p, o] = [&user, &password, &options].map(|it| it.replace('\\', r"\\").replace('\'', r"\'"));
+        let pairs = format!("user='{u}' password = '{p}'\nhost=::1,b port=7, options='{o}'");
+        prop_assert_eq!([&url["user"], &url["password"], &url["options"]], [&user, &password, &options]);
+        prop_assert_eq!(url, Parameters::from_pairs(&pairs).unwrap().0);
+    }
+
+    #[test]
+    fn an_unescaped_password_is_never_shown(password in r"(Xq7[@/?:,#% '\\&\[é]{0,2}){1,5}") {
+        let shown = format!(
+            "{:?} {:?} {:?}",
+            postgres::Connector::new(format!("host=a password={password} user=u")),
+            postgres::Connector::new(format!("postgres://u:{password}@a/d?sslmode=require")),
+            mysql::Connector::new(format!("mysql://u:{password}@a/d")),
+        );
+        prop_assert!(!shown.contains("Xq7"), "{}", shown);
+    }
+
+    #[test]
+    fn no_text_causes_a_panic(text in r"(mysql://|postgres://|host=)(port=|hostaddr=|[a1é@/?:,=% '\\&\[\]]){0,16}") {
+        drop(parse(&text));
+    }
+}
