@@ -20,6 +20,9 @@ import verdict
 from servers import BINARY, Bank, free_ports, wait_for
 from verdict._calls import run, run_async
 
+# The path of Oracle's server, which then takes the place of MariaDB.
+MYSQLD = os.environ.get("VERDICT_TEST_MYSQLD")
+
 
 class Database:
     def sql(self, statement):
@@ -80,15 +83,20 @@ class Postgres(Database):
 class MariaDb(Database):
     kind, resource = "mariadb", "shop"
 
-    def __init__(self):
+    def __init__(self, *flags):
         self.folder = Path(tempfile.mkdtemp(prefix="verdict-python-"))
         common = ["--no-defaults", f"--datadir={self.folder}/data", f"--tmpdir={self.folder}"]
-        common += ["--innodb-log-file-size=8M", f"--user={getpass.getuser()}"]
+        common += [
+            "--innodb-redo-log-capacity=8M" if MYSQLD else "--innodb-log-file-size=8M",
+            f"--user={getpass.getuser()}",
+        ]
         install = ["mariadb-install-db", *common, "--skip-test-db", "--auth-root-authentication-method=normal"]
+        if MYSQLD:
+            install, flags = [MYSQLD, *common, "--initialize-insecure"], ["--loose-mysqlx=OFF", *flags]
         subprocess.run(install, check=True, capture_output=True)
         (port,) = free_ports(1)
-        program = shutil.which("mariadbd", path=f"{os.environ['PATH']}:/usr/sbin")
-        command = [program, *common, "--bind-address=127.0.0.1", f"--port={port}", "--socket="]
+        program = MYSQLD or shutil.which("mariadbd", path=f"{os.environ['PATH']}:/usr/sbin")
+        command = [program, *common, "--bind-address=127.0.0.1", f"--port={port}", "--socket=", *flags]
         self.process = subprocess.Popen([*command, "--innodb-lock-wait-timeout=10"], stderr=subprocess.DEVNULL)
         self.login = {"host": "127.0.0.1", "port": port, "user": "root"}
         self.url = f"mysql://root@127.0.0.1:{port}/shop"

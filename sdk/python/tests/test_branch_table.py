@@ -17,7 +17,6 @@ import verdict
 from servers import ROOT, Bank, execute, query
 from verdict._calls import run, run_async
 from verdict._rules import State
-from verdict.async_participants import _Blocking
 from verdict.types import new_xid
 
 CLUSTER = uuid.uuid4().bytes
@@ -27,6 +26,17 @@ SCHEMA = "CREATE TABLE seat (name text PRIMARY KEY, held_by text UNIQUE, sold in
 def branch(seat="A1", **values):
     stamp = verdict.Stamp(CLUSTER, 1, 7, 0)
     return replace(verdict.Branch(new_xid(), 1, "seats", seat.encode(), stamp), **values)
+
+
+class _Blocking:
+    """Runs the coroutines of a table in the event loop of another thread."""
+
+    def __init__(self, table, loop):
+        self._manager, self._loop = table, loop
+
+    def __getattr__(self, name):
+        method = getattr(self._manager, name)
+        return lambda *arguments: asyncio.run_coroutine_threadsafe(method(*arguments), self._loop).result()
 
 
 class SqliteTable(unittest.TestCase):
@@ -211,7 +221,7 @@ class PostgresTable(SqliteTable):
     def test_a_lock_timeout_refuses_a_branch_and_repeats_a_step(self):
         with psycopg.connect(self.server.bank) as blocker:
             blocker.execute("SELECT * FROM seat FOR UPDATE")
-            self.store._url += "?options=-c%20lock_timeout%3D100"
+            self.store._url += " options='-c lock_timeout=100'"
             self.table.close()
             with self.assertRaises(verdict.Refusal) as refused:
                 self.table.prepare(branch())

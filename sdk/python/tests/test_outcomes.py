@@ -6,6 +6,7 @@ Usage: python test_outcomes.py PATH_OF_THE_VERDICT_BINARY
 import asyncio
 import contextlib
 import json
+import logging
 import os
 import pickle
 import random
@@ -23,7 +24,7 @@ from unittest import mock
 import verdict
 from servers import BINARY, ROOT, wait_for
 from verdict import _api
-from verdict._repeats import RunningRequests, StillRunning
+from verdict._calls import run
 from verdict._values import decode_result, describe, encode
 from verdict.testing import Node
 from verdict.types import new_xid
@@ -66,7 +67,7 @@ class Outcomes(unittest.TestCase):
         if branch.payload == b"no":
             raise verdict.Refusal("sold out \udcff", "SOLD_OUT")
         if branch.payload == b"bug" and len(cls.done) == 1:
-            raise RuntimeError("a bug \udcff")
+            raise RuntimeError("a bug \udcff\nforged \x1b[31m")
         return verdict.Done(branch.payload) if branch.is_step else None
 
     def setUp(self):
@@ -109,12 +110,14 @@ class Outcomes(unittest.TestCase):
         saga.step("slow", b"slow")
         saga.step("slow", b"beside", after=[])
         with verdict.Participants(self.client, {"slow": slow}, threads=2) as served, ThreadPoolExecutor() as pool:
-            served._answer = requests = mock.Mock(wraps=served._answer)
+            served._submit = requests = mock.Mock(wraps=served._submit)
             served.attach()
             running = pool.submit(saga.run)
             try:
                 wait_for("the other step runs", lambda: b"beside" in slow.calls)
-                wait_for("it is repeated", lambda: sum(c.args[1].payload == b"slow" for c in requests.mock_calls) > 2)
+                wait_for(
+                    "it is repeated", lambda: sum('payload: "slow"' in str(call) for call in requests.mock_calls) > 2
+                )
                 with self.client.atomic() as other:
                     other.add("slow", "quick")
                 self.assertEqual(slow.calls.count(b"slow"), 1)
@@ -122,15 +125,19 @@ class Outcomes(unittest.TestCase):
                 slow.may_end.set()
             self.assertTrue(running.result())
 
-    def test_a_hanging_request_is_repeated_after_30_seconds_and_then_after_60(self):
-        running, started = RunningRequests(), []
-        with mock.patch("verdict._repeats.time") as clock, contextlib.ExitStack() as hanging:
-            for now in range(0, 200, 5):
-                clock.monotonic.return_value = now
-                with contextlib.suppress(StillRunning):
-                    hanging.enter_context(running.claim("step"))
-                    started.append(now)
-        self.assertEqual(started, [0, 30, 90])
+    def test_an_inquiry_frees_an_outcome_that_waits_behind_the_calls_it_blocks(self):
+        slow, xid = Slow(), new_xid()
+        self.client.rollback(xid)
+        held = {"xid": xid.bytes, "number": 1}
+        inquiry = _api.message("InquireRequest")(branch=held)
+        stamp = run(self.client._calls.call("Branches", "Inquire", inquiry)).stamp
+        slow.recover, slow.rollback = lambda _: [(xid, 1)], lambda _: slow.may_end.set()
+        with verdict.Participants(self.client, {"slow": slow}, threads=1) as served, contextlib.ExitStack() as stack:
+            stack.callback(slow.may_end.set)
+            fields = {"stamp": stamp, "resource": "slow", "payload": b"slow"}
+            served._submit("prepare", _api.message("PrepareRequest")(branch={"xid": new_xid().bytes}, **fields))
+            waiting, _ = served._submit("rollback", _api.message("SettleRequest")(branch=held, **fields))
+            self.assertEqual(waiting.result(60).settlement, _api.value("Settlement", "DONE"))
 
     def test_a_reply_without_an_outcome_is_no_abort(self):
         status = _api.message("TransactionStatus")
@@ -152,6 +159,15 @@ class Outcomes(unittest.TestCase):
         with self.assertLogs("verdict", "WARNING") as logs:
             self.assertTrue(self.run_saga(b"bug"))
         self.assertIn("in echo", logs.output[0])
+        self.assertNotRegex(logs.output[0], r"\x1b|\n\s*forged")
+        with self.assertLogs("verdict") as logs:
+            logging.getLogger("verdict").warning("failed: %s", "é\r\n\x9b\u2028")
+        self.assertEqual(logs.output, [r"WARNING:verdict:failed: é\r\n\x9b\u2028"])
+
+    def test_nan_is_refused_but_stays_readable_where_it_is_stored(self):
+        for number in ("nan", "inf", "-inf"):
+            self.assertRaisesRegex(ValueError, "NaN and infinity", self.run_saga, {"price": [float(number)]})
+        self.assertEqual(self.run_saga(b"[NaN]").raw_results, {1: b"[NaN]"})
 
     def test_atomic_ends_normally_only_after_a_commit(self):
         for owner in (self.client, self.client.open_session("till")):

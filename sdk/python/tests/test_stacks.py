@@ -19,7 +19,7 @@ import psycopg2
 import pymysql
 import sqlalchemy
 import verdict
-from databases import MariaDb, Postgres, new_event, play
+from databases import MYSQLD, MariaDb, Postgres, new_event, play
 from django.db import connection, connections, models, transaction
 from libraries import all_libraries, engine_for, for_each
 from servers import BINARY, ROOT, wait_for
@@ -188,7 +188,8 @@ class Stacks(unittest.TestCase):
         self.assertEqual(self.mariadb.sql("SHOW TABLES FROM `new?%`"), [("verdict_branches",)])
 
     def test_the_orm_fails_at_flush_or_ends_the_transaction(self):
-        for server, driver, code in [(self.postgres, "psycopg", "23514"), (self.mariadb, "pymysql", "4025")]:
+        failed_check = "3819" if MYSQLD else "4025"
+        for server, driver, code in [(self.postgres, "psycopg", "23514"), (self.mariadb, "pymysql", failed_check)]:
             self.addCleanup((engine := engine_for(server, driver)).dispose)
             with self.subTest(driver), orm.Session(engine) as db:
                 with self.assertRaises(verdict.Aborted) as aborted, self.client.atomic() as order:

@@ -8,6 +8,7 @@ import contextlib
 import os
 import random
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from urllib.parse import quote
@@ -16,7 +17,7 @@ import psycopg
 import pymysql
 import test_branch_table as common
 import verdict
-from databases import MariaDb, Postgres, Sqlite
+from databases import MYSQLD, MariaDb, Postgres, Sqlite
 from servers import ROOT
 from verdict._locations import locate, mysql_options
 
@@ -25,7 +26,7 @@ SERVERS = {}
 
 def setUpModule():
     for kind in (Sqlite, Postgres, MariaDb):
-        SERVERS[kind] = kind()
+        SERVERS[kind] = kind("--tls-version=" if MYSQLD else "--skip-ssl") if kind is MariaDb else kind()
         unittest.addModuleCleanup(SERVERS[kind].stop)
 
 
@@ -175,6 +176,16 @@ class Connections(unittest.TestCase):
             table.prepare(kept := common.branch())
         with self.assertWarns(RuntimeWarning), open_table(keywords) as table:
             self.assertEqual(table.recover(9), [(kept.xid, 1)])
+
+    def test_required_tls_does_not_fall_back(self):
+        with self.assertRaisesRegex(pymysql.OperationalError, "offers no TLS"):
+            open_table(f"{SERVERS[MariaDb].url}?ssl-mode=REQUIRED")
+
+    def test_recover_does_not_wait_for_a_step_in_sqlite(self):
+        with open_table(SERVERS[Sqlite].url) as table, ThreadPoolExecutor() as pool:
+            table.prepare(prepared := common.branch())
+            with table._store.transaction():
+                self.assertEqual(pool.submit(table.recover, 9).result(30), [(prepared.xid, 1)])
 
     def test_any_login_survives_a_url(self):
         rng = random.Random(1)

@@ -9,13 +9,13 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { jsonBytes, readResult, readResults, xidBytes } from "./api.js";
 import { type MysqlConnection, isSqlite, kindOf } from "./driver.js";
-import { type MysqlPool, type MysqlPoolConnection, type PostgresPool, isMysqlPool, isPostgresPool } from "./lease.js";
+import { Gates } from "./gates.js";
+import { type MysqlPool, type MysqlPoolConnection, type PostgresPool, isMysqlPool, isPostgresPool, poolSize } from "./lease.js";
 import type {
   BranchCall, BranchId, OnePhaseCall, OnePhaseReply, Participant, PrepareCall, PrepareReply, SettleReply, StepContext,
 } from "./participant.js";
 import type { Pool, PoolConnection, Queryable } from "./postgres.js";
 import { type Fence, type Reply, type Request, type Row, type WorkResult, admit, afterWork, plan } from "./rules.js";
-import { RunningCalls } from "./running-calls.js";
 import { MysqlStore } from "./store-mysql.js";
 import { PostgresStore } from "./store-postgres.js";
 import { type SqliteDatabase, SqliteStore } from "./store-sqlite.js";
@@ -96,15 +96,19 @@ const PURGE_INTERVAL_MS = 1000;
 const MAX_IN_DOUBT = 50_000;
 const HOUR_MS = 3_600_000;
 
+/** Tables may share a pool. */
+const pools = new Gates<unknown>();
+
 /** The participant. */
 export class BranchTable implements Participant {
   #seen: Fence = { incarnation: 0, term: 0, horizonMs: 0 };
   #purgeAtMs = 0;
-  readonly #running = new RunningCalls();
+  readonly #branches = new Gates<string>();
 
   private constructor(
     private readonly store: Store,
     private readonly handler: Handler,
+    private readonly database: unknown,
   ) {}
 
   /**
@@ -126,7 +130,7 @@ export class BranchTable implements Participant {
     database: Database, handler: BranchHandler<Database> | StepHandler<any, Database>,
   ): Promise<BranchTable>;
   static async open(database: unknown, handler: Handler): Promise<BranchTable> {
-    return new BranchTable(await openStore(database), handler);
+    return new BranchTable(await openStore(database), handler, database);
   }
 
   prepare(call: PrepareCall): Promise<PrepareReply> {
@@ -150,17 +154,21 @@ export class BranchTable implements Participant {
   }
 
   async #run(request: Request, voteTimeoutMs = 0): Promise<Reply> {
-    return this.#running.join(request, () => this.#retry(request, voteTimeoutMs));
+    const by = voteTimeoutMs > 0 ? performance.now() + voteTimeoutMs : Infinity;
+    const { xid, number } = request.call.branch;
+    // One connection stays free for `recover`, which shows the cluster that this participant is alive.
+    const run = () => pools.pass(this.database, Math.max(poolSize(this.database) - 1, 1), () => this.#retry(request, by));
+    // A second call about a branch would only wait for its row.
+    return this.#branches.pass(`${xid}/${number}`, 1, run);
   }
 
-  /** Runs a call, with retries after deadlocks. After `voteTimeoutMs` nothing needs to be reserved any more. */
-  async #retry(request: Request, voteTimeoutMs: number): Promise<Reply> {
-    const by = voteTimeoutMs > 0 ? performance.now() + voteTimeoutMs : Infinity;
+  /** Runs a call, with retries after deadlocks. After the time `by` nothing needs to be reserved any more. */
+  async #retry(request: Request, by: number): Promise<Reply> {
     let work: WorkResult | undefined;
     for (let retries = 0; ; ) {
       const isInTime = performance.now() < by;
       try {
-        const reply = await this.#attempt(request, work, isInTime);
+        const reply = await this.#attempt(request, work, by);
         this.#purge();
         return reply;
       } catch (error) {
@@ -183,18 +191,18 @@ export class BranchTable implements Participant {
   }
 
   /** Runs a call once, in one local transaction. `work` is the result of the service's work, if it was undone before. */
-  async #attempt(request: Request, work: WorkResult | undefined, isInTime: boolean): Promise<Reply> {
+  async #attempt(request: Request, work: WorkResult | undefined, by: number): Promise<Reply> {
     // A message that is known to be outdated does not reach the database.
     admit(this.#seen, request.call.stamp, request.kind === "prepare");
     try {
-      return await this.store.transaction(request.call.branch, (locked) => this.#answer(locked, request, work, isInTime));
+      return await this.store.transaction(request.call.branch, (locked) => this.#answer(locked, request, work, by));
     } catch (error) {
       if (error instanceof Unchanged) return error.reply;
       throw error;
     }
   }
 
-  *#answer(locked: LockedBranch, request: Request, work: WorkResult | undefined, isInTime: boolean): Work<Reply> {
+  *#answer(locked: LockedBranch, request: Request, work: WorkResult | undefined, by: number): Work<Reply> {
     const { call, kind } = request;
     const { incarnation } = locked.fence;
     const saved: Fence = {
@@ -209,7 +217,7 @@ export class BranchTable implements Participant {
     const bornAtMs = xidBytes(call.branch.xid).readUIntBE(0, 6);
     let todo = plan(request, locked.row, bornAtMs < fence.horizonMs);
     if (!todo.reply) {
-      if (!isInTime) throw new Error("the vote would come too late");
+      if (!work && performance.now() >= by) throw new Error("the vote would come too late");
       const result = work ?? (yield* this.#work(locked.db, call as PrepareCall));
       // What the service has changed must not stay.
       if (result.vote !== "PREPARED" && !work) throw new WithoutEffect(result);

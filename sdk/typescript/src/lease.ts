@@ -30,6 +30,7 @@ export type Connect<Connection> = () => Promise<Lease<Connection>>;
 
 /** After a restart of the server, all idle connections of a pool are dead. Few pools have more. */
 const MAX_DEAD_CONNECTIONS = 128;
+const KEEPALIVE_MS = 10_000;
 
 /** A lost connection is reported by the next statement. Without a listener the process would end. */
 const ignore = () => undefined;
@@ -43,12 +44,33 @@ export function isMysqlPool(pool: unknown): pool is MysqlPool {
   return hasMethod(pool, "getConnection") && hasMethod(pool, "execute");
 }
 
+/** How many connections a pool opens at most. Infinity if that is unknown. */
+export function poolSize(database: unknown): number {
+  const { options, config, pool } = database as { options?: { max?: number }; config?: { connectionLimit?: number }; pool?: object };
+  return options?.max || config?.connectionLimit || (pool ? poolSize(pool) : Infinity);
+}
+
+/** What `pg` and `mysql2` keep under a pooled connection. */
+interface Wire {
+  stream?: { setKeepAlive?(enable: boolean, delayMs: number): unknown };
+  _keepAliveInitialDelayMillis?: number;
+  config?: { enableKeepAlive?: boolean; keepAliveInitialDelay?: number };
+}
+
+/** Repeats wait for their call, so a dead connection must end. By default, both drivers take hours or for ever. */
+function keepAlive(connection: object): void {
+  const wire = (connection as { connection?: Wire }).connection;
+  if (wire?._keepAliveInitialDelayMillis || wire?.config?.keepAliveInitialDelay || wire?.config?.enableKeepAlive === false) return;
+  wire?.stream?.setKeepAlive?.(true, KEEPALIVE_MS);
+}
+
 export function connectPostgres<Connection extends PoolConnection>(pool: PostgresPool<Connection>): Connect<Connection> {
   if (!isPostgresPool(pool as unknown)) {
     throw new TypeError(`expected a Pool of pg, not ${kindOf(pool)}. For a pool of mysql2, use MysqlResource.open`);
   }
   return async () => {
     const connection = await pool.connect();
+    keepAlive(connection);
     connection.on("error", ignore);
     const end = (isClean: boolean) => {
       connection.removeListener("error", ignore);
@@ -65,6 +87,7 @@ export function connectMysql<Connection extends MysqlPoolConnection>(pool: Mysql
   const promised = withPromises(pool);
   return async () => {
     const connection = await promised.getConnection();
+    keepAlive(connection);
     return { connection, end: (isClean) => (isClean ? connection.release() : connection.destroy()) };
   };
 }

@@ -14,6 +14,7 @@ import {
 import { Unknown, pauseMs, within } from "./call.js";
 import type { Client } from "./client.js";
 import { logError, messageOf } from "./report.js";
+import { RunningCalls } from "./running-calls.js";
 
 /** Identifies a branch: the transaction's id, and the branch's number in it. */
 export interface BranchId {
@@ -119,10 +120,11 @@ interface Down {
 const CALLS = ["prepare", "commit", "rollback", "commitOnePhase", "recover"] as const;
 type Call = (typeof CALLS)[number];
 
-const MAX_REQUESTS = 1024;
+/** The most that a node accepts. */
+const CREDIT = 4096;
 const FRAME_REPLIES = 256;
 const MAX_RECOVERED = 50_000;
-const CALL_TIMEOUT_MS = 30_000;
+const RECOVER_TIMEOUT_MS = 30_000;
 const REFUSED_PAUSE_MS = 1000;
 const STOP_TIMEOUT_MS = 2000;
 const SWEEP_INTERVAL_MS = 1000;
@@ -132,6 +134,7 @@ const MAX_INQUIRIES = 16;
 /** Serves participants to a cluster. */
 export class Participants {
   readonly #stopping = new AbortController();
+  readonly #running = new RunningCalls();
   #stream?: Promise<void>;
   #server?: grpc.Server;
 
@@ -186,23 +189,28 @@ export class Participants {
     }
   }
 
-  async #answer(name: Call, request: Message): Promise<Message> {
+  async #answer(name: Call, request: Message, joined?: () => void): Promise<Message> {
     const resource = request.resource as string;
     const participant = this.participants[resource];
     if (!participant) throw new Error(`this participant does not serve ${String(request.resource)}: check the addresses`);
     const late = () => {
-      throw new Error(`the participant took longer than ${CALL_TIMEOUT_MS} ms`);
+      throw new Error(`the participant took longer than ${RECOVER_TIMEOUT_MS} ms`);
     };
     if (name === "recover") {
-      const prepared = await within(CALL_TIMEOUT_MS, this.#reporting({ resource, call: name }, () => participant.recover()), late);
+      const prepared = await within(RECOVER_TIMEOUT_MS, this.#reporting({ resource, call: name }, () => participant.recover()), late);
       return { prepared: prepared.slice(0, MAX_RECOVERED).map(({ xid, number }) => ({ xid: xidBytes(xid), number })) };
     }
     const { xid, number } = request.branch as { xid: Buffer; number: number };
     const branch = { xid: xidText(xid), number };
     if (!isXid(branch.xid)) throw new Error("the request names no valid transaction");
     const call = { ...request, branch } as unknown as PrepareCall & OnePhaseCall;
-    const reply = this.#reporting<object>({ resource, call: name, branch }, () => participant[name](call));
-    return within(CALL_TIMEOUT_MS, reply, late) as Promise<Message>;
+    return this.#run(participant, name, call, joined) as Promise<Message>;
+  }
+
+  #run(participant: Participant, name: Exclude<Call, "recover">, call: BranchCall, joined?: () => void): Promise<object> {
+    const where = { resource: call.resource, call: name, branch: call.branch };
+    const work = () => this.#reporting<object>(where, () => participant[name](call as PrepareCall & OnePhaseCall));
+    return this.#running.run(name, call, work, joined);
   }
 
   /** Reports the error of a participant's function. The cluster gets only its message. */
@@ -247,16 +255,20 @@ export class Participants {
     const metadata = this.client.caller.metadata();
     const stream = connection.makeBidiStreamRequest(path, requestSerialize, responseDeserialize, metadata);
     const { signal } = this.#stopping;
-    const replies: Message[] = [];
+    const replies: { reply: Message; hasJoined: boolean }[] = [];
+    let returned = 0;
     let [credit, running, lastReceived, heartbeatMs, isEnding] = [0, 0, performance.now(), 1000, false];
     let timer: NodeJS.Timeout;
 
-    // Neither side sends more than the other has given credit for. Each reply gives credit for another request.
+    // Neither side sends more than the other has given credit for. A repeat returns its credit at once, and any other
+    // request with its reply.
     const flush = () => {
-      while (!isEnding && replies.length > 0 && credit > 0) {
+      while (!isEnding && (returned > 0 || (replies.length > 0 && credit > 0))) {
         const sent = replies.splice(0, Math.min(credit, FRAME_REPLIES));
         credit -= sent.length;
-        stream.write({ replies: sent, credit: signal.aborted ? 0 : sent.length, leaving: signal.aborted });
+        returned += sent.filter(({ hasJoined }) => !hasJoined).length;
+        stream.write({ replies: sent.map(({ reply }) => reply), credit: signal.aborted ? 0 : returned, leaving: signal.aborted });
+        returned = 0;
       }
       if (signal.aborted && !isEnding && running === 0 && replies.length === 0) {
         isEnding = true;
@@ -265,7 +277,12 @@ export class Participants {
     };
     const answer = async (ask: Ask) => {
       running += 1;
-      replies.push(await this.#reply(ask));
+      let hasJoined = false;
+      const reply = await this.#reply(ask, () => {
+        hasJoined = true;
+        returned += 1;
+      });
+      replies.push({ reply, hasJoined });
       running -= 1;
       // Replies that are ready at the same time share a frame.
       setImmediate(flush);
@@ -300,19 +317,20 @@ export class Participants {
         if (isEnding) resolve();
         else reject(Object.assign(new Error("the cluster closed the stream"), { code: grpc.status.UNAVAILABLE }));
       });
-      stream.write({ hello: { resources: Object.keys(this.participants) }, credit: MAX_REQUESTS });
+      stream.write({ hello: { resources: Object.keys(this.participants) }, credit: CREDIT });
     }).finally(() => {
+      isEnding = true;
       clearInterval(timer);
       signal.removeEventListener("abort", leave);
     });
   }
 
-  async #reply(ask: Ask): Promise<Message> {
+  async #reply(ask: Ask, joined: () => void): Promise<Message> {
     const { id } = ask;
     try {
       const call = CALLS.find((name) => ask[name]);
       if (!call) throw new Error("this participant does not know the request: update it");
-      const answer = await this.#answer(call, ask[call]!);
+      const answer = await this.#answer(call, ask[call]!, joined);
       return { id, [call === "commit" || call === "rollback" ? "settle" : call]: answer };
     } catch (error) {
       return { id, notAnswered: { code: grpc.status.UNAVAILABLE, text: messageOf(error) } };
@@ -352,8 +370,12 @@ export class Participants {
     const request = { branch: { xid: xidBytes(branch.xid), number: branch.number }, heldMs: Math.floor(heldMs) };
     const { instruction, retryAfterMs, stamp } = await this.client.caller.call<Instruction>("Branches/Inquire", request);
     const call = { stamp, branch, resource, payload: Buffer.alloc(0) };
-    if (instruction === "COMMIT") await this.#reporting({ resource, call: "commit", branch }, () => participant.commit(call));
-    if (instruction === "ROLLBACK") await this.#reporting({ resource, call: "rollback", branch }, () => participant.rollback(call));
+    if (instruction === "COMMIT" || instruction === "ROLLBACK") {
+      // An outcome that is being applied already does not hold up the other branches.
+      await new Promise<void>((resolve, reject) => {
+        this.#run(participant, instruction === "COMMIT" ? "commit" : "rollback", call, resolve).then(() => resolve(), reject);
+      });
+    }
     return retryAfterMs;
   }
 }

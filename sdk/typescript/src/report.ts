@@ -55,7 +55,7 @@ export function logError(error: unknown, { resource, call }: { resource: string;
   console.error(printable(`verdict: ${call} of ${resource} failed, will be repeated: ${inspect(error)}`));
 }
 
-/** Indents further lines and replaces control characters, so that a user's text cannot pass for a line of the log. */
+/** One line without control characters. A stack contains the user's text, so its line breaks are escaped too. */
 function printable(text: string): string {
-  return text.replace(/\p{Cc}/gu, (character) => (character === "\n" ? "\n  " : "\ufffd"));
+  return text.replace(/[\p{Cc}\p{Zl}\p{Zp}\p{Bidi_Control}]/gu, (character) => (character === "\n" ? "\\n" : "\ufffd"));
 }

@@ -129,7 +129,7 @@ describe("outcomes", { timeout: 120_000 }, () => {
   test("a bug in a step is logged with its stack", async (context) => {
     const log = context.mock.method(console, "error", () => undefined);
     await sagaOf({ bug: true }).runOrThrow();
-    assert.match(String(log.mock.calls[0]?.arguments[0]), /of steps failed.*a bug\n {2}\ufffd\[31m[^]*outcomes\.test\.js:\d+/);
+    assert.match(String(log.mock.calls[0]?.arguments[0]), /of steps failed.*a bug\\n\ufffd\[31m.*outcomes\.test\.js:\d+/);
   });
 
   test("the proxy in the environment is used only on request", async (context) => {

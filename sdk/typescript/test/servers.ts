@@ -20,6 +20,8 @@ export const VERDICT = resolve(process.env.VERDICT_BINARY ?? "../../target/debug
 delete process.env.VERDICT_BINARY;
 if (!existsSync(VERDICT)) throw new Error(`there is no program ${VERDICT}: set VERDICT_BINARY`);
 
+/** The path of Oracle's server, which then takes the place of MariaDB. */
+export const MYSQLD = process.env.VERDICT_TEST_MYSQLD;
 const POSTGRES = "/usr/lib/postgresql";
 
 export async function waitFor(what: string, condition: () => unknown, seconds = 20): Promise<void> {
@@ -64,7 +66,7 @@ async function stop(child: ChildProcess): Promise<void> {
   if (child.exitCode !== null || child.signalCode !== null) return;
   const ended = new Promise((done) => child.once("exit", done));
   // MariaDB ignores SIGINT.
-  child.kill(child.spawnfile === "mariadbd" ? "SIGKILL" : "SIGINT");
+  child.kill(child.spawnfile === (MYSQLD ?? "mariadbd") ? "SIGKILL" : "SIGINT");
   const timer = setTimeout(() => child.kill("SIGKILL"), 30_000);
   await ended;
   clearTimeout(timer);
@@ -86,14 +88,16 @@ export class Servers {
     const env = { ...process.env, PATH: `${process.env.PATH}:/usr/sbin` };
     const flags = [
       "--no-defaults", `--datadir=${data}`, `--tmpdir=${this.folder}`, "--innodb-buffer-pool-size=16M",
-      "--innodb-log-file-size=8M", "--skip-name-resolve", ...(process.getuid?.() === 0 ? ["--user=root"] : []),
+      ...(MYSQLD ? ["--innodb-redo-log-capacity=8M", "--loose-mysqlx=OFF"] : ["--innodb-log-file-size=8M", "--skip-name-resolve"]),
+      ...(process.getuid?.() === 0 ? ["--user=root"] : []),
     ];
     // With --user, the script would change the owner of installed files.
     const install = [...flags.filter((flag) => flag !== "--user=root"), "--auth-root-authentication-method=normal"];
-    execFileSync("mariadb-install-db", [...install, "--skip-test-db"], { env, stdio: "pipe" });
+    if (MYSQLD) execFileSync(MYSQLD, [...flags, "--initialize-insecure"], { stdio: "pipe" });
+    else execFileSync("mariadb-install-db", [...install, "--skip-test-db"], { env, stdio: "pipe" });
     const port = await freePort();
     const listen = [`--port=${port}`, "--bind-address=127.0.0.1", `--socket=${data}/socket`];
-    this.#children.push(spawn("mariadbd", [...flags, ...listen], { env, stdio: "ignore" }));
+    this.#children.push(spawn(MYSQLD ?? "mariadbd", [...flags, ...listen], { env, stdio: "ignore" }));
     const url = (name: string) => `mysql://root@127.0.0.1:${port}/${name}`;
     await waitFor("MariaDB is up", () => execute(url("mysql"), "SELECT 1").then(() => true, () => false));
     for (const name of databases) await execute(url("mysql"), `CREATE DATABASE ${name}`);

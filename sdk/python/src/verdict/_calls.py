@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import os
 import random
 import threading
@@ -25,9 +24,8 @@ import grpc
 import grpc.aio
 
 from . import _api
+from ._logs import log as _log
 from .types import Refused, Tls, Unknown
-
-_log = logging.getLogger("verdict")
 
 T = TypeVar("T")
 Steps = Generator[Any, Any, T]

@@ -3,11 +3,25 @@
 from __future__ import annotations
 
 import re
-from urllib.parse import parse_qsl, unquote, urlsplit
+from typing import Any, NamedTuple
+from urllib.parse import unquote, urlsplit
 
 _SCHEMES = {"postgres": "postgres", "postgresql": "postgres", "mysql": "mysql", "mariadb": "mysql"}
 _EXPECTED = "postgres://…, `host=… dbname=…`, mysql://…, or the path of an SQLite file"
 _LIBPQ = re.compile(r"(^|\s)(host|hostaddr|port|dbname|user|password|passfile|service|sslmode)\s*=")
+_MYSQL_PARAMETERS = ("socket", "charset", "ssl-mode", "ssl-ca", "ssl-cert", "ssl-key")
+_MYSQL_MODES = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
+
+
+class MysqlTls(NamedTuple):
+    mode: str
+    ca: str | None
+    cert: str | None
+    key: str | None
+
+    @property
+    def is_required(self) -> bool:
+        return self.mode not in ("DISABLED", "PREFERRED")
 
 
 def locate(text: str) -> tuple[str, str]:
@@ -26,8 +40,8 @@ def locate(text: str) -> tuple[str, str]:
     return "sqlite", text
 
 
-def mysql_options(url: str) -> dict[str, object]:
-    """The arguments of `pymysql.connect`."""
+def mysql_options(url: str) -> dict[str, Any]:
+    """The arguments of `connect_mysql`."""
     invalid = ValueError("write the URL as mysql://user:password@host:port/database, with special characters as %XX")
     try:
         parts = urlsplit(url)
@@ -36,9 +50,9 @@ def mysql_options(url: str) -> dict[str, object]:
         raise invalid from None
     if not parts.username or not parts.hostname or not parts.path[1:] or parts.fragment:
         raise invalid
-    parameters = dict(parse_qsl(parts.query, keep_blank_values=True))
-    if unknown := sorted(parameters.keys() - {"socket"}):
-        raise ValueError(f"the URL has the parameter {unknown[0]}, but only `socket` is supported")
+    if "," in parts.hostname:
+        raise ValueError("the URL has several hosts, but only one is supported")
+    parameters = _mysql_parameters(parts.query)
     return {
         "host": parts.hostname,
         "port": port,
@@ -47,4 +61,37 @@ def mysql_options(url: str) -> dict[str, object]:
         "password": unquote(parts.password or "").encode(),
         "database": unquote(parts.path[1:]),
         "unix_socket": parameters.get("socket"),
+        "charset": "utf8mb4",
+        "tls": _mysql_tls(parameters),
     }
+
+
+def _mysql_parameters(query: str) -> dict[str, str]:
+    parameters: dict[str, str] = {}
+    for pair in filter(None, query.split("&")):
+        written, _, value = map(unquote, pair.partition("="))
+        name = re.sub(r"^ssl[-_]?", "ssl-", written.lower())
+        if name not in _MYSQL_PARAMETERS:
+            raise ValueError(f"the URL's parameter {written!r} is not supported, only {', '.join(_MYSQL_PARAMETERS)}")
+        if name in parameters or not value:
+            raise ValueError(f"the URL's parameter {name} needs exactly one value")
+        parameters[name] = value
+    if parameters.get("charset", "utf8mb4").lower() != "utf8mb4":
+        raise ValueError("the URL's parameter charset must be utf8mb4")
+    return parameters
+
+
+def _mysql_tls(parameters: dict[str, str]) -> MysqlTls:
+    ca, cert, key = (parameters.get(f"ssl-{name}") for name in ("ca", "cert", "key"))
+    mode = parameters.get("ssl-mode", "VERIFY_CA" if ca else "PREFERRED").upper().replace("-", "_")
+    tls = MysqlTls(mode, ca, cert, key)
+    for is_wrong, text in [
+        (mode not in _MYSQL_MODES, f"ssl-mode must be one of {', '.join(_MYSQL_MODES)}"),
+        (mode == "VERIFY_CA" and not ca, "ssl-mode=VERIFY_CA needs ssl-ca"),
+        (ca and not tls.is_required, f"ssl-ca has no effect with ssl-mode={mode}"),
+        (cert and mode == "DISABLED", "ssl-cert has no effect with ssl-mode=DISABLED"),
+        (key and not cert, "ssl-key needs ssl-cert"),
+    ]:
+        if is_wrong:
+            raise ValueError(text)
+    return tls

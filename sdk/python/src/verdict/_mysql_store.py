@@ -9,6 +9,7 @@ from importlib import import_module
 from typing import Any
 
 from ._calls import run
+from ._connections import connect_mysql
 from ._drivers import Mysql, error_code, error_number
 from ._formats import migrate, read_format
 from ._locations import mysql_options
@@ -60,7 +61,7 @@ class MysqlStore:
 
     def _connect(self) -> Any:
         isolation = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
-        db = self._pymysql.connect(**self._options, autocommit=True, binary_prefix=True, init_command=isolation)
+        db = connect_mysql(**self._options, autocommit=True, binary_prefix=True, init_command=isolation)
         db.begin = db.commit = db.rollback = _refuse_end
         return db
 

@@ -188,4 +188,8 @@ def _output(row: Row) -> Done | None:
 def _stored_result(data: bytes) -> object:
     """A value that is sent as exactly these bytes. A service in another language may have written them."""
     value = decode_result(data)
-    return value if encode_result(Done(value)) == data else data
+    try:
+        return value if encode_result(Done(value)) == data else data
+    except ValueError:
+        # An earlier release may have stored NaN.
+        return data

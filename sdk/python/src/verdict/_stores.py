@@ -12,6 +12,7 @@ from importlib import resources
 from typing import Any
 
 from ._calls import Steps, run, run_async, with_block
+from ._connections import postgres_keepalive
 from ._formats import FORMAT, migrate, read_format
 from ._rules import Row, State
 from .contract import Branch, Refusal, Stamp
@@ -28,14 +29,16 @@ class _Purged(Exception):
 
 
 class Sqlite:
-    """One connection, which serves one call at a time."""
+    """One connection, which serves one call at a time. A second one lists the prepared branches meanwhile."""
 
     def __init__(self, path: str):
         self._lock = threading.RLock()
+        self._reader_lock = threading.Lock()
         self._is_guarded = False
         self._db = sqlite3.connect(path, timeout=5, isolation_level=None, check_same_thread=False)
         try:
             self._create_tables()
+            self._reader = sqlite3.connect(path, timeout=5, isolation_level=None, check_same_thread=False)
         except BaseException:
             self._db.close()
             raise
@@ -57,7 +60,8 @@ class Sqlite:
         return sqlite3.SQLITE_DENY if self._is_guarded and action == sqlite3.SQLITE_TRANSACTION else sqlite3.SQLITE_OK
 
     def close(self) -> None:
-        with self._lock:
+        with self._lock, self._reader_lock:
+            self._reader.close()
             self._db.close()
 
     @contextmanager
@@ -108,8 +112,8 @@ class Sqlite:
             return db.execute(delete, (horizon_ms.to_bytes(6, "big"), horizon_ms, PURGE_BATCH)).rowcount
 
     def in_doubt(self, limit: int) -> list[tuple[bytes, int]]:
-        with self.transaction() as db:
-            return db.execute(_IN_DOUBT, (limit,)).fetchall()
+        with self._reader_lock:
+            return self._reader.execute(_IN_DOUBT, (limit,)).fetchall()
 
     def is_conflict(self, error: Exception) -> bool:
         """Whether the same transaction may succeed now. There is only one at a time."""
@@ -140,7 +144,8 @@ class Postgres:
     def __init__(self, url: str):
         import psycopg
 
-        self._psycopg, self._url = psycopg, url
+        keepalive = postgres_keepalive(psycopg.conninfo.conninfo_to_dict(url))
+        self._psycopg, self._url = psycopg, psycopg.conninfo.make_conninfo(url, **keepalive)
         self._idle: list[Any] = []
         try:
             self._create_tables()

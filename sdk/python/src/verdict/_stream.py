@@ -4,17 +4,19 @@
          ▲              └─ not the leader, refused, disconnected ──────────────────┤
          └─────────────────────────── after a pause ───────────────────────────────┘
 
-If a stream breaks, its requests run to their end, but their replies are lost. The cluster repeats them.
+If a stream breaks, its requests run to their end, but their replies are lost. The cluster repeats them, and a repeat
+joins the running call.
 """
 
 from __future__ import annotations
 
+import functools
 import logging
 import random
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Executor
+from concurrent.futures import Future
 from typing import Any
 
 import grpc
@@ -29,14 +31,15 @@ _log = logging.getLogger("verdict")
 # The stream is broken if nothing arrives for this many heartbeats.
 _MISSED_HEARTBEATS = 4
 _FRAME_REPLIES = 256
+# The most that a node accepts.
+_CREDIT = 4096
 
 
 class Attachment:
     """Keeps a stream open in a thread of its own."""
 
-    def __init__(self, calls: Calls, resources: list[str], answer: Callable[[str, Any], Any], executor: Executor, credit: int):
-        self._calls, self._resources, self._answer = calls, resources, answer
-        self._executor, self._credit = executor, credit
+    def __init__(self, calls: Calls, resources: list[str], submit: Callable[[str, Any], tuple[Future[Any], bool]]):
+        self._calls, self._resources, self._submit = calls, resources, submit
         self._stopping = threading.Event()
         self._frames: _Frames | None = None
         self._thread = threading.Thread(target=self._run, name="verdict-stream", daemon=True)
@@ -80,7 +83,7 @@ class Attachment:
         open_stream = self._calls.channels.get(node).stream_stream(
             path, request_serializer=up.SerializeToString, response_deserializer=down.FromString
         )
-        frames = self._frames = _Frames(up(hello={"resources": self._resources}, credit=self._credit))
+        frames = self._frames = _Frames(up(hello={"resources": self._resources}, credit=_CREDIT))
         if self._stopping.is_set():
             return
         call = frames.call = open_stream(frames, metadata=self._calls.channels.metadata)
@@ -90,22 +93,25 @@ class Attachment:
                 if frame.HasField("welcome"):
                     _log.info("attached to the cluster at %s", node)
                 for ask in frame.asks:
-                    self._executor.submit(self._reply, frames, ask)
+                    self._accept(frames, ask)
         finally:
             frames.end()
 
-    def _reply(self, frames: _Frames, ask: Any) -> None:
-        reply = _api.message("Reply")(id=ask.id)
-        kind = ask.WhichOneof("body")
-        field = "settle" if kind in ("commit", "rollback") else kind
-        try:
-            if kind is None:
-                raise NotImplementedError("this participant does not know the request: update it")
-            getattr(reply, field).CopyFrom(self._answer(kind, getattr(ask, kind)))
-        except Exception as error:
+    def _accept(self, frames: _Frames, ask: Any) -> None:
+        kind = ask.WhichOneof("body") or ""
+        answer, has_joined = self._submit(kind, getattr(ask, kind, None))
+        if has_joined:
+            frames.return_credit()
+        answer.add_done_callback(functools.partial(self._reply, frames, ask.id, kind, has_joined))
+
+    def _reply(self, frames: _Frames, number: int, kind: str, has_joined: bool, answer: Future[Any]) -> None:
+        reply = _api.message("Reply")(id=number)
+        if error := answer.exception():
             reply.not_answered.code = grpc.StatusCode.UNAVAILABLE.value[0]
             reply.not_answered.text = describe(error)
-        frames.add(reply)
+        else:
+            getattr(reply, "settle" if kind in ("commit", "rollback") else kind).CopyFrom(answer.result())
+        frames.add(reply, credit=0 if has_joined else 1)
 
 
 class _Frames:
@@ -115,7 +121,10 @@ class _Frames:
         self.call: Any = None
         self._hello = hello
         self._changed = threading.Condition()
-        self._replies: list[Any] = []
+        self._replies: list[tuple[Any, int]] = []
+        """Each with the credit that it returns."""
+        self._returned = 0
+        """The credit of repeats, for the next frame."""
         self._running = 0
         self._credit = 0
         """How many replies may still be sent."""
@@ -132,10 +141,15 @@ class _Frames:
                 self._heartbeat = max(frame.welcome.heartbeat_ms, 1) / 1000
             self._changed.notify()
 
-    def add(self, reply: Any) -> None:
+    def return_credit(self) -> None:
+        with self._changed:
+            self._returned += 1
+            self._changed.notify()
+
+    def add(self, reply: Any, credit: int) -> None:
         with self._changed:
             self._running -= 1
-            self._replies.append(reply)
+            self._replies.append((reply, credit))
             self._changed.notify()
 
     def leave(self) -> None:
@@ -151,7 +165,7 @@ class _Frames:
     def _has_news(self) -> bool:
         is_done = self._is_announced and not self._running and not self._replies
         must_announce = self._is_leaving and not self._is_announced
-        return self._has_ended or is_done or must_announce or bool(self._replies and self._credit)
+        return self._has_ended or is_done or must_announce or bool(self._returned or (self._replies and self._credit))
 
     def __iter__(self) -> _Frames:
         return self
@@ -172,6 +186,6 @@ class _Frames:
             replies, self._replies = self._replies[:count], self._replies[count:]
             self._credit -= len(replies)
             self._is_announced = self._is_leaving
-            # Each reply makes room for another request.
-            credit = 0 if self._is_leaving else len(replies)
-            return _api.message("Up")(replies=replies, credit=credit, leaving=self._is_leaving)
+            credit = 0 if self._is_leaving else self._returned + sum(returned for _, returned in replies)
+            self._returned = 0
+            return _api.message("Up")(replies=[reply for reply, _ in replies], credit=credit, leaving=self._is_leaving)

@@ -8,6 +8,7 @@ import re
 from decimal import Decimal
 
 _MAX_TEXT = 500
+_NOT_FINITE = "NaN and infinity can't be written as JSON: use None or a string"
 # The module json writes no given digits as a number. So they are written as a text with a mark that no input has.
 _MARK = os.urandom(16).hex()
 _MARKED_NUMBER = re.compile(f'"{_MARK}([^"]+)"')
@@ -17,12 +18,20 @@ def encode(value: object) -> bytes:
     """Bytes stay as they are. Anything else becomes JSON, and a `Decimal` a number with all its digits."""
     if isinstance(value, bytes):
         return value
-    return _MARKED_NUMBER.sub(r"\1", json.dumps(value, default=_mark_number)).encode()
+    try:
+        text = json.dumps(value, default=_mark_number, allow_nan=False)
+    except ValueError as error:
+        if "Out of range float" in str(error):
+            raise ValueError(_NOT_FINITE) from None
+        raise
+    return _MARKED_NUMBER.sub(r"\1", text).encode()
 
 
 def _mark_number(value: object) -> str:
     if isinstance(value, Decimal) and value.is_finite():
         return f"{_MARK}{value}"
+    if isinstance(value, Decimal):
+        raise TypeError(_NOT_FINITE)
     raise TypeError(f"this {type(value).__name__} can't be written as JSON")
 
 

@@ -1,23 +1,19 @@
 """Participants for asyncio.
 
 The threads of `Participants` receive the requests and send the replies. The coroutines of the resource managers run in the
-event loop, so the application's own connections and locks work in them:
-
-    thread: request ─▶ waits ─────────────────▶ reply
-                         │                        ▲
-    event loop:          └─▶ await prepare(…) ────┘
+event loop, so the application's own connections and locks work in them. A call that waits has no thread.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from .async_client import AsyncClient
 from .client import Client
 from .contract import AsyncResourceManager, ResourceManager
-from .participants import Participants
+from .participants import InLoop, Participants
 
 
 class AsyncParticipants:
@@ -28,7 +24,11 @@ class AsyncParticipants:
     """
 
     def __init__(
-        self, client: AsyncClient, managers: Mapping[str, AsyncResourceManager | ResourceManager], *, threads: int = 16
+        self,
+        client: AsyncClient,
+        managers: Mapping[str, AsyncResourceManager | ResourceManager],
+        *,
+        threads: int | None = None,
     ):
         calls, loop = client._calls, asyncio.get_running_loop()
         channels = calls.channels
@@ -37,11 +37,11 @@ class AsyncParticipants:
         )
         if channels.tls is None and not channels.token:
             self._client._calls.channels.drop_credentials()
-        blocking: dict[str, Any] = {
-            name: _Blocking(manager, loop) if isinstance(manager, AsyncResourceManager) else manager
+        served: dict[str, Any] = {
+            name: InLoop(manager, loop) if isinstance(manager, AsyncResourceManager) else manager
             for name, manager in managers.items()
         }
-        self._participants = Participants(self._client, blocking, threads=threads)
+        self._participants = Participants(self._client, served, threads=threads)
 
     def attach(self) -> None:
         """Like `Participants.attach`."""
@@ -61,14 +61,3 @@ class AsyncParticipants:
 
     async def __aexit__(self, *_: object) -> None:
         await self.stop()
-
-
-class _Blocking:
-    """The methods of an `AsyncResourceManager` for other threads: each call waits until the event loop has run the coroutine."""
-
-    def __init__(self, manager: AsyncResourceManager, loop: asyncio.AbstractEventLoop):
-        self._manager, self._loop = manager, loop
-
-    def __getattr__(self, name: str) -> Callable[..., Any]:
-        method = getattr(self._manager, name)
-        return lambda *arguments: asyncio.run_coroutine_threadsafe(method(*arguments), self._loop).result()

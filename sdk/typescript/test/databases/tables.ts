@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { readFileSync } from "node:fs";
+import type { Socket } from "node:net";
 import { join } from "node:path";
 import { describe, test } from "node:test";
 import Database from "better-sqlite3";
@@ -85,6 +86,16 @@ for (const [kind, server] of [["postgres", bankUrl], ["mysql", shopUrl], ["sqlit
         await Promise.all(repeats);
       }
       assert.equal(runs, 2);
+    });
+
+    test("the connection of a call has TCP keepalive", async () => {
+      const table = await open(server, async (db: { connection: { stream: Socket } }) => {
+        const port = db.connection.stream.localPort!.toString(16).toUpperCase().padStart(4, "0");
+        // Timer 2 is that of keepalive. Its time is in hundredths of a second.
+        const timer = new RegExp(`: 0100007F:${port} \\S+ 01 \\S+ 02:00000`);
+        await waitFor("a probe is due within 41 s", () => timer.test(readFileSync("/proc/net/tcp", "utf8")));
+      });
+      assert.equal((await table.prepare(stepCall())).vote, "PREPARED");
     });
 
     test("one call gets past all dead connections, and old rows are purged", async () => {
