@@ -31,7 +31,8 @@ class Leader:
         _, up, self.down = _api.method("Branches", "Attach")
         attach = grpc.stream_stream_rpc_method_handler(self.attach, up.FromString, self.down.SerializeToString)
         service = grpc.method_handlers_generic_handler("verdict.v1.Branches", {"Attach": attach})
-        server = grpc.server(ThreadPoolExecutor(4), [service])
+        # Like a node, it accepts the pings of clients.
+        server = grpc.server(ThreadPoolExecutor(4), [service], options=[("grpc.http2.max_ping_strikes", 0)])
         self.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
         self.changed, self.replies, self.calls = threading.Condition(), [], []
         self.credit = self.first_credit = 0
