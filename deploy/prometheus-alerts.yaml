@@ -6,6 +6,26 @@ groups:
         for: 0m
         annotations:
           summary: "A transaction is in doubt for more than a minute. `verdict resource list` shows what it waits for."
+      - alert: VerdictDatabaseUnconfigured
+        expr: "max by (resource) (verdict_database_unconfigured) > 0"
+        for: 0m
+        annotations:
+          summary: "A node has no connection string for a database. While it leads, no agent settles branches there."
+      - alert: VerdictDatabaseUnreachable
+        expr: "max by (resource) (verdict_database_unreachable) > 0"
+        for: 1m
+        annotations:
+          summary: "The leader cannot read a database. `verdict resource list` shows why."
+      - alert: VerdictDatabaseIdentity
+        expr: "max by (resource) (verdict_database_identity_unconfirmed) > 0"
+        for: 0m
+        annotations:
+          summary: "A database was failed over or restored. `verdict doctor` shows the command that confirms it."
+      - alert: VerdictDatabaseLocks
+        expr: "max by (resource) (verdict_database_prepared_oldest_seconds) > 60"
+        for: 0m
+        annotations:
+          summary: "A branch is prepared for more than a minute. `verdict resource list` shows what it waits for."
       - alert: VerdictHeuristicOutcome
         expr: "max(verdict_heuristic_transactions) > 0"
         for: 0m

@@ -113,7 +113,7 @@ impl Bench {
         let pool = verdict_participant::postgres::pool(&dsn, MAX_CLIENTS).unwrap();
         let accounts = Postgres::open(&verdict, "accounts".try_into().unwrap(), pool).await.unwrap();
         // The plain client keeps its connections and their prepared statements as well.
-        let pool = mysql::pool(&format!("{url}&reset_connection=false"), MAX_CLIENTS).unwrap();
+        let pool = mysql::pool(&format!("{url}?reset_connection=false"), MAX_CLIENTS).unwrap();
         let ledger = Mysql::open(&verdict, "ledger".try_into().unwrap(), pool).await.unwrap();
         Self { cluster, postgres, mariadb, accounts, ledger }
     }

@@ -30,7 +30,7 @@ mod tasks;
 
 use verdict_client::wire::millis;
 
-pub use api::{ConnectionOwner, NodeStats, Services};
+pub use api::{ConnectionOwner, DatabaseProblem, DatabaseStats, NodeStats, Services};
 pub use cluster::MAX_MESSAGE_BYTES;
 pub use deprecated::*;
 pub use environment::{Databases, Environment, GrpcTransport, History, Participants, Transport};

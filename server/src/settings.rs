@@ -38,6 +38,20 @@ pub(crate) const STREAM: &str = "stream";
 /// The address of a database. Each node has its connection string in its own configuration.
 pub(crate) const DATABASE: &str = "database";
 
+/// The address of a database whose identity an operator has confirmed.
+#[must_use]
+pub fn database_address(identity: &str) -> String {
+    format!("{DATABASE}:{identity}")
+}
+
+pub(crate) fn confirmed_identity(address: &str) -> Option<&str> {
+    address.strip_prefix(DATABASE)?.strip_prefix(':').filter(|identity| identity.contains('/'))
+}
+
+pub(crate) fn is_database(address: &str) -> bool {
+    address == DATABASE || confirmed_identity(address).is_some()
+}
+
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Document {
@@ -215,7 +229,7 @@ fn check_tenants(settings: &Settings) -> Result<(), String> {
 
 /// Checks the address of a participant. Traffic beyond this machine has to be encrypted, unless plaintext is allowed.
 pub(crate) fn check_address(address: &str, has_tls: bool, allow_plaintext: bool) -> Result<(), String> {
-    if [STREAM, DATABASE].contains(&address) {
+    if address == STREAM || is_database(address) {
         return Ok(());
     }
     let host = parse_endpoint(address).map_err(|_| {

@@ -10,18 +10,16 @@ use std::{
 use mysql_async::{Conn, Row, prelude::Queryable};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
+use verdict_connect::mysql::Connector;
 
-use crate::{
-    database_server::{Access, DatabaseServer, Dbms},
-    ports::free_port,
-};
+use crate::database_server::{DatabaseServer, Dbms, NEWEST_SERVERS};
 
 const STARTS_WITHIN: Duration = Duration::from_secs(30);
 
 /// For a fast start, without loss of durability.
 const SMALL: [&str; 2] = ["innodb-buffer-pool-size=16M", "performance-schema=OFF"];
 
-/// A MariaDB server. It stops when this is dropped.
+/// A MariaDB or MySQL server. It stops when this is dropped.
 #[derive(Debug)]
 pub struct MariaDb {
     pub port: u16,
@@ -39,12 +37,18 @@ impl MariaDb {
 
     /// Starts a server with additional settings, as on the command line but without their dashes.
     pub async fn start_with(settings: &[&str]) -> Self {
+        let dbms = if std::env::var_os(NEWEST_SERVERS).is_some() { Dbms::Mysql } else { Dbms::Mariadb };
+        Self::start_as(dbms, settings, |_| {}).await
+    }
+
+    /// Starts MariaDB or MySQL. `configure` may be [`DatabaseServer::require_tls`].
+    pub async fn start_as(dbms: Dbms, settings: &[&str], configure: impl FnOnce(&mut DatabaseServer)) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let settings = SMALL.iter().chain(settings).map(ToString::to_string).collect();
-        let (port, files) = (free_port(), folder.path().join("server"));
-        let server = DatabaseServer::new(Dbms::Mariadb, files, port, Access::Open, settings).unwrap();
+        let mut server = DatabaseServer::for_test(dbms, folder.path().join("server"), settings);
+        configure(&mut server);
         server.init_from_template().await;
-        let mut server = Self { port, server, folder, process: None };
+        let mut server = Self { port: server.port, server, folder, process: None };
         server.restart().await;
         let mut root = server.root("").await;
         root.query_drop(
@@ -102,9 +106,15 @@ impl MariaDb {
         file
     }
 
+    /// The path of a file in the server's folder, such as `ca.pem`.
+    #[must_use]
+    pub fn file(&self, name: &str) -> String {
+        self.server.file(name).display().to_string()
+    }
+
     /// Connects as root.
     pub async fn root(&self, database: &str) -> Conn {
-        Conn::from_url(self.url("root", database)).await.unwrap()
+        Connector::new(self.url("root", database)).unwrap().connect().await.unwrap()
     }
 
     /// The committed balances of the accounts.

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
 use crate::{
-    database_server::{Access, DatabaseServer, Dbms, connect_to_postgres},
+    database_server::{DatabaseServer, Dbms, connect_to_postgres},
     ports::free_port,
 };
 
@@ -44,12 +44,75 @@ impl PostgresServer {
         server.start_first().await
     }
 
+    /// As [`Self::start`], for a server that accepts only TLS.
+    pub async fn start_with_tls(settings: &[&str]) -> Self {
+        let mut server = Self::new(settings);
+        server.server.require_tls();
+        server.server.init_from_template().await;
+        server.start_first().await
+    }
+
+    /// Starts an asynchronous standby with the same settings, and waits until it streams.
+    pub async fn start_standby(&self) -> Self {
+        let mut standby = Self::new(&self.server.settings.iter().map(String::as_str).collect::<Vec<_>>());
+        standby.server.init_as_standby_of(&self.server).await.unwrap();
+        standby.process = Some(standby.spawn());
+        standby.wait_for_row("SELECT 1 FROM pg_stat_wal_receiver WHERE status = 'streaming'").await;
+        standby
+    }
+
+    /// Makes commits wait for the standby.
+    pub async fn replicate_synchronously(&self) {
+        self.server.query("ALTER SYSTEM SET synchronous_standby_names = '*'").await.unwrap();
+        self.server.query("SELECT pg_reload_conf()").await.unwrap();
+        self.wait_for_row("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'").await;
+    }
+
+    pub async fn promote(&self) {
+        assert_eq!(self.server.query("SELECT pg_promote()").await.unwrap(), [["t"]]);
+    }
+
+    /// Waits until a query of the superuser returns a row.
+    pub async fn wait_for_row(&self, query: &str) {
+        let by = Instant::now() + Duration::from_secs(60);
+        while !self.server.query(query).await.is_ok_and(|rows| !rows.is_empty()) {
+            assert!(Instant::now() < by, "{query}: {}", std::fs::read_to_string(self.log()).unwrap_or_default());
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    /// Starts PgBouncer in transaction mode. Returns its process, which ends when it is dropped, and the application's
+    /// connection string.
+    pub async fn start_pgbouncer(&self, database: &str) -> (tokio::process::Child, String) {
+        let (port, own) = (free_port(), self.port);
+        let config = format!(
+            "[databases]\n{database} = host=127.0.0.1 port={own} user={APP}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
+             listen_port = {port}\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\n"
+        );
+        self.server.write_file("pgbouncer.ini", &config).unwrap();
+        let (program, arguments) =
+            self.server.command("/usr/sbin/pgbouncer", vec!["-q".into(), self.file("pgbouncer.ini")]);
+        let process = tokio::process::Command::new(program).args(arguments).kill_on_drop(true).spawn().unwrap();
+        let dsn = format!("host=127.0.0.1 port={port} user={APP} dbname={database}");
+        let by = Instant::now() + Duration::from_secs(30);
+        while let Err(error) = connect_to_postgres(&dsn).await {
+            assert!(Instant::now() < by, "PgBouncer does not start: {error:?}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        (process, dsn)
+    }
+
+    /// The path of a file in the server's folder, such as `ca.pem`.
+    #[must_use]
+    pub fn file(&self, name: &str) -> String {
+        self.server.file(name).display().to_string()
+    }
+
     fn new(settings: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let settings = ["max_connections=60"].iter().chain(settings).map(ToString::to_string).collect();
-        let (port, files) = (free_port(), folder.path().join("server"));
-        let server = DatabaseServer::new(Dbms::Postgres, files, port, Access::Open, settings).unwrap();
-        Self { port, server, folder, process: None }
+        let server = DatabaseServer::for_test(Dbms::Postgres, folder.path().join("server"), settings);
+        Self { port: server.port, server, folder, process: None }
     }
 
     async fn start_first(mut self) -> Self {

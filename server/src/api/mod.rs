@@ -10,6 +10,7 @@ mod attach;
 mod branches;
 mod call;
 mod context;
+mod databases;
 mod error;
 mod operator;
 mod peer;
@@ -34,7 +35,11 @@ use verdict_proto::{
 };
 use verdict_protocol::{CoordinatorStats, Settings};
 
-pub use self::{access::ConnectionOwner, stats::NodeStats};
+pub use self::{
+    access::ConnectionOwner,
+    databases::{DatabaseProblem, DatabaseStats},
+    stats::NodeStats,
+};
 pub(crate) use self::{call::TenantCalls, context::ApiContext, peer::RefusedNodes};
 
 /// The gRPC services of one node. Serve them all at the node's address:

@@ -20,6 +20,7 @@ use verdict_protocol::{self as protocol, BranchId, Caller, Instruction, Resource
 use verdict_raft_log::NodeId;
 
 use super::{
+    DatabaseProblem,
     access::Credentials,
     call::{Call, page_size},
     context::ApiContext,
@@ -27,7 +28,7 @@ use super::{
     routing::LeaderCall,
     wire,
 };
-use crate::{group::INCARNATION, millis, participants::SweepResult, settings::DATABASE};
+use crate::{group::INCARNATION, millis, participants::SweepResult, settings::is_database};
 
 /// The state of a participant whose certificate is not accepted any more.
 const BLOCKED: &str = "the settings block this participant: see `blocked` in `verdict settings show`";
@@ -188,9 +189,9 @@ impl LeaderCall for ListResourcesRequest {
     async fn serve(self, api: &Call<'_>) -> Result<ListResourcesResponse, ApiError> {
         let settings = api.settings();
         let status = |(name, address): (&ResourceName, &String)| {
-            let status = match address.as_str() {
-                DATABASE => api.database_status(name),
-                _ => resource_status(name, api.group.dispatcher.contact_status(name)),
+            let status = match is_database(address) {
+                true => api.database_status(name),
+                false => resource_status(name, api.group.dispatcher.contact_status(name)),
             };
             let participant = Caller { role: Role::Participant, name: name.to_string() };
             let is_blocked = settings.blocked.contains(&participant);
@@ -284,13 +285,21 @@ impl ApiContext {
     }
 
     fn database_status(&self, name: &ResourceName) -> ResourceStatus {
-        let Some(SweepResult { error, presumes, count, prepared }) = self.sweep_results.get(name) else {
-            return resource_status(name, None);
+        let Some(SweepResult { error, unconfirmed, count, prepared }) = self.sweep_results.get(name) else {
+            let is_missing = !self.sweep_results.has_agent(name);
+            return resource_status(name, is_missing.then(|| Err(DatabaseProblem::NoConnectionString.text())));
         };
+        let presumes = unconfirmed.is_none();
+        let problem = error
+            .as_deref()
+            .map(DatabaseProblem::Unreachable)
+            .or(unconfirmed.as_deref().map(DatabaseProblem::Unconfirmed));
         ResourceStatus {
             prepared_count: count as u64,
             prepared: prepared.into_iter().map(|(branch, since)| self.prepared(branch, since, presumes)).collect(),
-            ..resource_status(name, Some(error.map_or(Ok(()), Err)))
+            reached: error.is_none(),
+            error: problem.map(DatabaseProblem::text).unwrap_or_default(),
+            ..resource_status(name, None)
         }
     }
 

@@ -39,6 +39,14 @@ impl LeaderCall for ChangeSettingsRequest {
         let wanted = settings::from_toml(&self.toml, &current).map_err(ApiError::Invalid)?;
         let is_new = |(name, address): &(&_, &String)| current.resources.get(*name) != Some(*address);
         for (name, address) in wanted.resources.iter().filter(is_new) {
+            // An older node would take the address for an endpoint.
+            if settings::confirmed_identity(address).is_some()
+                && api.group.read(|ledger, _| ledger.version()) < protocol::ClusterVersion::V5
+            {
+                return Err(ApiError::Invalid(format!(
+                    "resources.{name}: run `verdict cluster upgrade` first, or set `identity` in each node's configuration"
+                )));
+            }
             settings::check_address(address, api.options.has_tls, api.options.allow_plaintext)
                 .map_err(|problem| ApiError::Invalid(format!("resources.{name}: {problem}")))?;
         }

@@ -8,6 +8,7 @@ use verdict_protocol::{ClusterId, ClusterVersion, Command, Limit, ProposalId, Se
 use verdict_raft_log::Replica;
 
 use super::{Group, propose::Proposal};
+use crate::settings::is_database;
 
 /// How often a leader checks whether its cluster is initialized.
 const CHECK_EVERY: Duration = Duration::from_millis(50);
@@ -67,7 +68,7 @@ pub(crate) async fn compare_settings(group: Arc<Group>, replica: Replica, own: S
         (value != here).then(|| format!("{} is {value}, not {here}", limit.name()))
     });
     let resources = own.resources.iter().filter_map(|(name, here)| match in_force.resources.get(name) {
-        Some(address) if address == here => None,
+        Some(address) if address == here || (is_database(address) && is_database(here)) => None,
         Some(address) => Some(format!("resource {name} is at {address}, not at {here}")),
         None => Some(format!("there is no resource {name}")),
     });

@@ -29,6 +29,7 @@ use crate::{
     group::Group,
     millis,
     options::{DatabaseOptions, Options, ParticipantAddress},
+    settings::confirmed_identity,
     tasks::Tasks,
 };
 
@@ -80,7 +81,7 @@ impl Agents {
         random: &mut StdRng,
         tasks: &Tasks,
     ) -> Arc<SweepResults> {
-        let results = Arc::new(SweepResults::default());
+        let results = Arc::new(SweepResults(Mutex::new(self.0.keys().map(|name| (name.clone(), None)).collect())));
         for (name, (agent, options)) in self.0 {
             let random = Mutex::new(StdRng::from_rng(random));
             let inquirer = LocalInquirer { group: Arc::clone(group), replica: replica.clone(), random };
@@ -90,17 +91,17 @@ impl Agents {
     }
 }
 
-/// The latest results of the sweeps, while this node leads.
+/// For each agent: the latest result of its sweep, while this node leads.
 #[derive(Debug, Default)]
-pub(crate) struct SweepResults(Mutex<BTreeMap<ResourceName, SweepResult>>);
+pub(crate) struct SweepResults(Mutex<BTreeMap<ResourceName, Option<SweepResult>>>);
 
 /// What the last sweep of a database found.
 #[derive(Clone, Debug)]
 pub(crate) struct SweepResult {
     /// Why the database could not be read.
     pub(crate) error: Option<String>,
-    /// Whether unknown transactions are presumed aborted there.
-    pub(crate) presumes: bool,
+    /// Its identity, if that is not the trusted one. Unknown transactions are then not presumed aborted there.
+    pub(crate) unconfirmed: Option<String>,
     /// The number of prepared branches.
     pub(crate) count: usize,
     /// The oldest prepared branches, each with the time when it was first seen.
@@ -109,17 +110,21 @@ pub(crate) struct SweepResult {
 
 impl SweepResults {
     pub(crate) fn get(&self, resource: &ResourceName) -> Option<SweepResult> {
-        self.0.lock().get(resource).cloned()
+        self.0.lock().get(resource).cloned().flatten()
     }
 
-    fn record(&self, resource: &ResourceName, sweep: &Sweep, presumes: bool) {
+    pub(crate) fn has_agent(&self, resource: &ResourceName) -> bool {
+        self.0.lock().contains_key(resource)
+    }
+
+    fn record(&self, resource: &ResourceName, sweep: &Sweep, unconfirmed: Option<String>) {
         let (error, held) = (sweep.error().map(str::to_owned), sweep.held());
-        let result = SweepResult { error, presumes, count: held.len(), prepared: held.take(MAX_LISTED).collect() };
-        self.0.lock().insert(resource.clone(), result);
+        let result = SweepResult { error, unconfirmed, count: held.len(), prepared: held.take(MAX_LISTED).collect() };
+        self.0.lock().insert(resource.clone(), Some(result));
     }
 
     fn remove(&self, resource: &ResourceName) {
-        self.0.lock().remove(resource);
+        self.0.lock().insert(resource.clone(), None);
     }
 }
 
@@ -150,13 +155,15 @@ async fn run_sweeps(
                 Err(_) => probe_at = Instant::now() + PROBE_EVERY,
             }
         }
+        let address = group.read(|ledger, _| ledger.settings().resources.get(&name).cloned());
+        agent.set_confirmed_identity(address.as_deref().and_then(confirmed_identity).map(str::to_owned));
         if let Some(cluster) = group.read(|ledger, coordinator| ledger.cluster().filter(|_| coordinator.leads())) {
             if let Err(error) = agent.bind_to_cluster(cluster) {
                 error!(resource = %name, %error, "the database's agent belongs to another cluster");
             }
             let failed_before = sweep.error().is_some();
             sweep.once(&inquirer).await;
-            results.record(&name, &sweep, agent.allows_presumed_abort());
+            results.record(&name, &sweep, agent.unconfirmed_identity().map(|found| found.to_string()));
             if failed_before && sweep.error().is_none() {
                 group.handle(Event::ParticipantConnected { resource: name.clone() });
             }

@@ -9,7 +9,7 @@ use verdict_protocol::ResourceName;
 use super::{contacts::Contact, streams::Streams};
 use crate::{
     environment::{Participants, Transport},
-    settings::{DATABASE, STREAM},
+    settings::{STREAM, is_database},
 };
 
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub(super) struct Participant {
 impl Participant {
     /// Whether this node connects to it.
     pub(super) fn has_endpoint(&self) -> bool {
-        ![STREAM, DATABASE].contains(&self.address.as_str())
+        self.address != STREAM && !is_database(&self.address)
     }
 }
 
@@ -58,7 +58,7 @@ impl Directory {
     fn connect(&self, name: &ResourceName, address: &str) -> Result<Arc<dyn ResourceManager>, String> {
         match address {
             STREAM => Ok(self.transport.stream(name, self.streams.participant(name.clone()))),
-            DATABASE => self.databases.get(name).cloned().ok_or_else(|| {
+            _ if is_database(address) => self.databases.get(name).cloned().ok_or_else(|| {
                 format!("{name} is a database, and this node has no connection string for it: add it to [databases]")
             }),
             _ => {

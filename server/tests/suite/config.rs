@@ -161,17 +161,17 @@ fn an_error_in_an_environment_variable_names_the_variable() {
 fn an_error_in_a_connection_string_does_not_show_the_password() {
     for (kinds, dsn, expected) in [
         (&["postgres"][..], "host=0.0.0.0 user=a dbname=b password=secret", "0.0.0.0 is not on this machine"),
-        (&["postgres"], "host=127.0.0.1 user=a dbname=b pasword=secret", "is no connection string of PostgreSQL"),
+        (&["postgres"], "host=127.0.0.1 user=a dbname=b pasword=secret", "the parameter pasword"),
         (&["postgres"], "postgres://a:secret@127.0.0.1:port/b", "is no connection string of PostgreSQL"),
         (&["postgres"], "host=127.0.0.1 dbname=b password=secret", "names no user"),
         (&["postgres"], "host=127.0.0.1 user=a password=secret", "names no dbname"),
-        (&["postgres"], "host=127.0.0.1 user=a dbname=b password=secret sslmode=require", "asks for TLS"),
+        (&["postgres"], "host=127.0.0.1 user=a dbname=b password=secret sslmode=verify-ca", "sslrootcert"),
         (&["mariadb", "mysql"], "mysql://a:secret@0.0.0.0/b", "0.0.0.0 is not on this machine"),
         (&["mariadb", "mysql"], "host=127.0.0.1 user=a password=secret", "is no URL of MariaDB's or MySQL's"),
         (&["mariadb", "mysql"], "mysql://a:secret@127.0.0.1:port/b", "is no URL of MariaDB's or MySQL's"),
         (&["mariadb", "mysql"], "mysql://127.0.0.1/b", "names no user"),
         (&["mariadb", "mysql"], "mysql://a:secret@127.0.0.1", "names no database"),
-        (&["mariadb", "mysql"], "mysql://a:secret@127.0.0.1/b?require_ssl=true", "asks for TLS"),
+        (&["mariadb", "mysql"], "mysql://a:secret@127.0.0.1/b?ssl-ca=/missing", "cannot use /missing"),
     ] {
         for kind in kinds {
             let environment = [("VERDICT_RESOURCES__SHOP", *kind), ("VERDICT_DATABASES__SHOP__DSN", dsn)];

@@ -12,9 +12,10 @@ use crate::support::{stderr, verdict};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use verdict_participant::{
-    mysql::mysql_async::{Conn, Opts, prelude::Queryable as _},
-    postgres::tokio_postgres::{self, NoTls},
+    mysql::{self, mysql_async::prelude::Queryable as _},
+    postgres,
 };
+use verdict_testkit::database_server::{Dbms, test_programs};
 
 const DATABASES: &[&str] = &["--databases", "postgres,mariadb"];
 
@@ -102,18 +103,35 @@ fn the_audit_of_both_database_servers_finds_no_error_after_all_faults() {
     assert_eq!(processes(folder.path()), [""; 0]);
 }
 
+/// The demo's users have no privileges beyond their own database, except `XA_RECOVER_ADMIN`.
+#[test]
+fn the_audit_holds_over_the_newest_postgresql_and_mysql_that_accept_only_tls() {
+    let folder = tempfile::tempdir().unwrap();
+    let [postgres, mysql] = [Dbms::Postgres, Dbms::Mysql].map(test_programs);
+    let path = format!("{}:{}:{}", postgres.display(), mysql.display(), std::env::var("PATH").unwrap());
+    let output = demo(folder.path(), &["--databases", "postgres,mysql"], 120).env("PATH", path).output().unwrap();
+    let report = report(&output);
+    assert!(output.status.success() && report["holds"] == true && report["in_doubt"] == 0, "{report}");
+    assert!(report["committed"].as_u64().unwrap() > 80, "{report}");
+    assert_eq!(report["faults"][3]["what"], "kill -9 MySQL, for 1.0 s");
+    let url = fs::read_to_string(folder.path().join("kept/wallet.dsn")).unwrap();
+    assert!(url.contains("ssl-mode=VERIFY_IDENTITY"));
+    assert_eq!(processes(folder.path()), [""; 0]);
+}
+
 /// The test takes a cent from a wallet, and leaves a foreign transaction prepared.
 #[tokio::test]
 async fn the_audit_detects_changes_from_outside() {
     let folder = tempfile::tempdir().unwrap();
     let demo = start(folder.path(), DATABASES, 60, "kill -9 the leader");
     let dsn = |kind: &str| fs::read_to_string(folder.path().join(format!("kept/{kind}.dsn"))).unwrap();
-    let (seats, connection) = tokio_postgres::connect(&dsn("seats"), NoTls).await.unwrap();
-    drop(tokio::spawn(connection));
+    let connect = async |dsn: String| postgres::Connector::new(dsn).unwrap().connect().await;
+    assert!(connect(dsn("seats") + " sslmode=disable").await.is_err(), "the server accepts only TLS");
+    let seats = connect(dsn("seats")).await.unwrap();
     let stray = "BEGIN; INSERT INTO sales VALUES ('stray', 'stray', 'nowhere', 1); PREPARE TRANSACTION 'stray'";
     seats.batch_execute(stray).await.unwrap();
     drop(seats);
-    let mut wallet = Conn::new(Opts::from_url(&dsn("wallet")).unwrap()).await.unwrap();
+    let mut wallet = mysql::Connector::new(dsn("wallet")).unwrap().connect().await.unwrap();
     wallet.query_drop("UPDATE customers SET balance = balance - 1 LIMIT 1").await.unwrap();
     wallet.disconnect().await.unwrap();
     let output = tokio::task::spawn_blocking(|| demo.wait_with_output().unwrap()).await.unwrap();

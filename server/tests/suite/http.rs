@@ -163,7 +163,8 @@ async fn metrics_are_those_of_the_catalog_whatever_callers_send() {
     let list = stdout(&verdict(["metrics", "list"]).output().unwrap());
     let listed = list.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
     let listed: BTreeSet<&str> = listed.map(|name| name.trim_end_matches("_total")).collect();
-    assert_eq!(exported, listed);
+    // This cluster has no database. `database_health` tests those metrics.
+    assert_eq!(exported, listed.into_iter().filter(|name| !name.starts_with("verdict_database_")).collect());
 }
 
 /// p13: what many open tabs cost.

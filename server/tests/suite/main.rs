@@ -7,6 +7,7 @@ mod clocks;
 mod commit_costs;
 mod commits;
 mod config;
+mod database_health;
 mod demo;
 mod dev;
 mod failover;

@@ -15,7 +15,10 @@ use opentelemetry_proto::tonic::{
 };
 use serde_json::json;
 use tokio::net::TcpListener;
-use tonic::{Request, Response, Status, transport::Server};
+use tonic::{
+    Request, Response, Status,
+    transport::{Certificate, Identity, Server, ServerTlsConfig},
+};
 use verdict_client::{Outcome, State};
 
 use crate::support::{Cluster, free_addresses, name};
@@ -104,4 +107,38 @@ async fn a_transaction_is_one_trace_also_after_a_change_of_the_leader() {
     assert!(of_trace().all(|(_, span)| span.span_id == root.span_id || span.parent_span_id == root.span_id));
     let expected = format!("00-{}-{}-01", hex::encode(trace), hex::encode(&root.span_id));
     assert_eq!(*contexts.lock().unwrap(), BTreeSet::from([expected]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn traces_reach_a_collector_that_requires_tls_and_a_client_certificate() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name: &str| folder.path().join(name).display().to_string();
+    for (name, text) in verdict_testkit::database_server::new_certificates().unwrap() {
+        std::fs::write(path(&name), text).unwrap();
+    }
+    let [ca, certificate, key] = ["ca.pem", "server.pem", "server.key"].map(|name| std::fs::read(path(name)).unwrap());
+    let tls =
+        ServerTlsConfig::new().identity(Identity::from_pem(certificate, key)).client_ca_root(Certificate::from_pem(ca));
+    let (collector, address) = (Collector::default(), free_addresses(1).remove(0));
+    let service = TraceServiceServer::new(collector.clone());
+    tokio::spawn(Server::builder().tls_config(tls).unwrap().add_service(service).serve(address.parse().unwrap()));
+    let mut cluster = Cluster::start().await;
+    // The collector's own CA, and the system's CAs.
+    for trust in ["OTEL_EXPORTER_OTLP_CERTIFICATE", "SSL_CERT_FILE"] {
+        cluster.kill_nodes();
+        cluster.environment = [
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", format!("https://{address}")),
+            (trust, path("ca.pem")),
+            ("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE", path("client.pem")),
+            ("OTEL_EXPORTER_OTLP_CLIENT_KEY", path("client.key")),
+            ("OTEL_BSP_SCHEDULE_DELAY", "50".to_owned()),
+        ]
+        .into();
+        cluster.start_nodes();
+        cluster.leader().await;
+        let mut booking = cluster.client().transaction();
+        booking.add(name("wallet"), "count".into()).unwrap();
+        booking.commit().await.unwrap();
+        cluster.wait_for(trust, |_| !collector.names(booking.xid().as_bytes()).is_empty()).await;
+    }
 }

@@ -59,7 +59,12 @@ impl Settings {
                     _ => "a crash loses the votes of the last second: set it to 1",
                 },
             ),
-            finding("log_bin", false, Severity::Fine, ""),
+            finding(
+                "log_bin",
+                self.get("log_bin") == "ON" && self.version().has_unsafe_binary_log(),
+                Severity::Warning,
+                "before MySQL 8.0.30 a crash can leave prepared branches and the binary log inconsistent: upgrade",
+            ),
             finding(
                 "sync_binlog",
                 self.get("log_bin") == "ON" && self.get("sync_binlog") != "1",
@@ -81,6 +86,19 @@ impl Settings {
                  keeps its locks until then",
             ),
         ]
+    }
+
+    /// The warning for a server that has replicas.
+    pub(super) fn replication_warning(&self) -> Option<CheckResult> {
+        let waits =
+            ["rpl_semi_sync_master_enabled", "rpl_semi_sync_source_enabled"].iter().any(|it| self.get(it) == "ON");
+        (!waits).then(|| CheckResult {
+            setting: "replication",
+            value: "asynchronous".to_owned(),
+            severity: Severity::Warning,
+            advice: "a failover can lose votes: turn semisynchronous replication on if a replica may be promoted"
+                .to_owned(),
+        })
     }
 }
 
@@ -109,6 +127,7 @@ mod tests {
         assert_eq!(wrong(&[]), []);
         for (changes, name, severity) in [
             (&[("version", "10.4.1-MariaDB")][..], "version", Severity::Error),
+            (&[("version", "8.0.29"), ("log_bin", "ON"), ("sync_binlog", "1")], "log_bin", Severity::Warning),
             (&[("read_only", "ON")], "read_only", Severity::Error),
             (&[("innodb_read_only", "ON")], "read_only", Severity::Error),
             (&[("innodb_flush_log_at_trx_commit", "")], "innodb_flush_log_at_trx_commit", Severity::Error),

@@ -9,13 +9,12 @@
 //! On MariaDB, only the session that prepared a branch can end it until that session has disconnected. An XA COMMIT of
 //! another session that arrives *while* it disconnects gets the reply OK, but commits nothing: the transaction keeps its
 //! locks, and XA RECOVER lists it only after a restart of the server (seen on 10.11). So the agent waits until the server
-//! no longer lists the session. Since 8.0.29 MySQL detaches a branch when it is prepared.
+//! no longer lists the session. With `xa_detach_on_prepare` MySQL detaches a branch when it is prepared.
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use mysql_async::{Conn, Error, Opts, OptsBuilder, Pool, PoolConstraints, UrlError, prelude::Queryable};
+use mysql_async::{Conn, Error, Pool, prelude::Queryable};
 use parking_lot::Mutex;
-use thiserror::Error as ThisError;
 use tokio::time::{Instant, sleep, timeout};
 use verdict_client::{NotAnswered, with_causes};
 use verdict_types::{BranchId, ClusterId, Outcome, ResourceName};
@@ -25,9 +24,11 @@ use super::{
         MAX_DEAD_CONNECTIONS,
         xa::{BranchName, CheckResult, Finished, Identity, PreparedBranch, Severity, XaDatabase, XaOutcome},
     },
+    ConnectorPool,
     errors::{NO_SUCH_THREAD, error_code, is_not_prepared, unavailable},
     evidence::{EvidenceTable, Holder, RowStatus, SWEEP_BATCH, uptime},
     name::{XaName, branch_of},
+    pool::{DsnError, parse, pool_with},
     settings::Settings,
 };
 
@@ -35,23 +36,8 @@ use super::{
 #[derive(Clone)]
 pub struct Database {
     resource: ResourceName,
-    pool: Pool,
+    pool: ConnectorPool,
     sweeps: Arc<Mutex<SweepTimes>>,
-}
-
-/// Why a URL is invalid. The URL is not shown, because it may contain a password.
-#[derive(Clone, Debug, PartialEq, Eq, ThisError)]
-pub enum DsnError {
-    #[error("is no URL of MariaDB's or MySQL's: write mysql://user:password@host:port/database")]
-    Syntax,
-    #[error("names no {0}")]
-    Missing(&'static str),
-    #[error("has a parameter {0} that is not known, or a value of it that is not allowed")]
-    Parameter(String),
-    #[error("asks for TLS, which this version does not support for databases: leave require_ssl out")]
-    Tls,
-    #[error("gets a pool of no connections: one at least is needed")]
-    NoConnections,
 }
 
 /// When old evidence was and will be deleted.
@@ -79,15 +65,21 @@ impl Database {
     /// `XA_RECOVER_ADMIN`.
     #[must_use]
     pub fn new(resource: ResourceName, pool: Pool) -> Self {
+        Self::with_pool(resource, pool.into())
+    }
+
+    /// As [`Self::new`], with a pool from [`pool_with`].
+    #[must_use]
+    pub fn with_pool(resource: ResourceName, pool: ConnectorPool) -> Self {
         Self { resource, pool, sweeps: Arc::default() }
     }
 
-    /// Uses the database of a URL, with its own [`pool`].
+    /// Uses the database of a URL, with a pool of its own.
     ///
     /// # Errors
     /// [`DsnError`]
     pub fn at(resource: ResourceName, url: &str, connections: usize) -> Result<Self, DsnError> {
-        Ok(Self::new(resource, pool(url, connections)?))
+        Ok(Self::with_pool(resource, pool_with(parse(url)?, connections)?))
     }
 
     #[must_use]
@@ -144,7 +136,7 @@ impl Database {
         if !self.recover(connection, name.cluster).await?.contains(&name.branch) {
             return Ok(Finished::NotPrepared);
         }
-        if !detaches_prepared_branches(connection.server_version()) {
+        if !detaches_prepared_branches(connection).await? {
             let unreadable = |error| unavailable("can't read which session holds it", error);
             let holder = table.holder(connection, &xa_name).await.map_err(unreadable)?;
             if let Some(Holder { connection: id, held, is_current: true }) = holder {
@@ -246,53 +238,6 @@ impl Database {
     }
 }
 
-/// The host of a URL; none for a Unix socket.
-///
-/// # Errors
-/// [`DsnError`]
-pub fn hosts(url: &str) -> Result<Vec<String>, DsnError> {
-    let options = options(url)?;
-    let by_network = options.socket().is_none();
-    Ok(by_network.then(|| options.ip_or_hostname().to_owned()).into_iter().collect())
-}
-
-/// Creates a pool of at most `connections` connections to the database of a URL,
-/// `mysql://user:password@host:port/database`. None is opened yet. When a connection returns, the driver resets its
-/// session state and prepared statements; `?reset_connection=false` avoids this cost if applications change no session
-/// state.
-///
-/// # Errors
-/// [`DsnError`]
-pub fn pool(url: &str, connections: usize) -> Result<Pool, DsnError> {
-    let options = options(url)?;
-    let bounds = PoolConstraints::new(0, connections).filter(|_| connections > 0).ok_or(DsnError::NoConnections)?;
-    let pool = options.pool_opts().clone().with_constraints(bounds);
-    Ok(Pool::new(OptsBuilder::from_opts(options).pool_opts(pool)))
-}
-
-fn options(url: &str) -> Result<Opts, DsnError> {
-    let options = Opts::from_url(url.trim()).map_err(|error| match error {
-        UrlError::UnknownParameter { param }
-        | UrlError::InvalidParamValue { param, .. }
-        | UrlError::FeatureRequired { param, .. } => DsnError::Parameter(param),
-        UrlError::Invalid
-        | UrlError::InvalidPoolConstraints { .. }
-        | UrlError::Parse(_)
-        | UrlError::UnsupportedScheme { .. } => DsnError::Syntax,
-    })?;
-    // The driver would silently connect without TLS.
-    if options.ssl_opts().is_some() {
-        return Err(DsnError::Tls);
-    }
-    if options.user().is_none_or(str::is_empty) {
-        return Err(DsnError::Missing("user"));
-    }
-    if options.db_name().is_none_or(str::is_empty) {
-        return Err(DsnError::Missing("database"));
-    }
-    Ok(options)
-}
-
 fn finding_for(setting: &'static str, refused: Option<NotAnswered>) -> CheckResult {
     let (value, severity) =
         if refused.is_some() { ("refused", Severity::Error) } else { ("can be used", Severity::Fine) };
@@ -320,9 +265,10 @@ async fn end_branch(connection: &mut Conn, name: &XaName, outcome: Outcome) -> R
     }
 }
 
-/// Whether the server releases a branch from its session when it is prepared. MariaDB, whose versions begin at 10, does not.
-fn detaches_prepared_branches(version: (u16, u16, u16)) -> bool {
-    ((8, 0, 29)..(10, 0, 0)).contains(&version)
+/// Whether the server releases a branch from its session when it is prepared. A server without the setting does not.
+async fn detaches_prepared_branches(connection: &mut Conn) -> Result<bool, NotAnswered> {
+    let row = connection.query_first::<(String, String), _>("SHOW GLOBAL VARIABLES LIKE 'xa_detach_on_prepare'").await;
+    Ok(row.map_err(|error| unavailable("can't read the server's settings", error))?.is_some_and(|(_, is)| is == "ON"))
 }
 
 /// Whether the server lists a session. It does until the session has released everything. Sessions of other users are
@@ -348,7 +294,6 @@ async fn with_timeout<T>(call: impl Future<Output = Result<T, NotAnswered>>) -> 
     })
 }
 
-/// `Pool` would show its password.
 impl fmt::Debug for Database {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "MariaDB or MySQL {}", self.resource)
@@ -365,6 +310,7 @@ impl XaDatabase for Database {
             let unreadable = |error| unavailable("can't read the server's settings", error);
             let settings = Settings::read(&mut connection).await.map_err(unreadable)?;
             if settings.is_read_only() {
+                self.pool.forget_host();
                 return Err(NotAnswered::unavailable(format!("{}: the server is read_only", self.resource)));
             }
             table.create(&mut connection).await.map_err(|error| unavailable("verdict_branches is missing", error))?;
@@ -384,7 +330,18 @@ impl XaDatabase for Database {
             let recover = self.recover(&mut connection, ClusterId([0; 16])).await.err();
             findings.push(finding_for("XA RECOVER", recover));
             let evidence = table.create(&mut connection).await.err();
+            let exists = evidence.is_none();
             findings.push(finding_for("verdict_branches", evidence.map(|error| unavailable("is missing", error))));
+            if exists && let Err(error) = table.check_delete(&mut connection).await {
+                let refused = unavailable("verdict_branches grows for ever: grant the agent DELETE on it", error);
+                findings.push(CheckResult { severity: Severity::Warning, ..finding_for("DELETE", Some(refused)) });
+            }
+            // Only a user with the privilege `PROCESS` sees the sessions of replicas.
+            let replicas = "SELECT 1 FROM information_schema.PROCESSLIST WHERE COMMAND LIKE 'Binlog Dump%'";
+            let replica = connection.query_first::<u8, _>(replicas).await;
+            if replica.map_err(|error| unavailable("can't list the server's sessions", error))?.is_some() {
+                findings.extend(settings.replication_warning());
+            }
             Ok(findings)
         })
         .await
@@ -393,6 +350,8 @@ impl XaDatabase for Database {
     async fn list_prepared(&self, cluster: ClusterId, limit: usize) -> Result<Vec<PreparedBranch>, NotAnswered> {
         let listed = with_timeout(self.list(cluster, limit)).await;
         if listed.is_err() {
+            // The other idle connections may lead to a lost machine too.
+            self.pool.forget_host();
             self.sweeps(|sweeps| sweeps.reachable_since = None);
         }
         listed

@@ -73,6 +73,11 @@ impl EvidenceTable {
         }
     }
 
+    /// Fails if the user may not delete rows.
+    pub(super) async fn check_delete(&self, connection: &mut Conn) -> Result<()> {
+        connection.query_drop(format!("EXPLAIN DELETE FROM {} WHERE FALSE", self.0)).await
+    }
+
     /// The table's creation time, in seconds since the epoch.
     pub(super) async fn created(&self, connection: &mut Conn) -> Result<Option<u64>> {
         const QUERY: &str = "SELECT UNIX_TIMESTAMP(CREATE_TIME) FROM information_schema.TABLES \

@@ -41,6 +41,7 @@ mod database;
 mod errors;
 mod evidence;
 mod name;
+mod pool;
 mod session;
 mod settings;
 pub mod table;
@@ -53,11 +54,16 @@ pub use mysql_async;
 use mysql_async::{Conn, Error, Pool};
 use thiserror::Error;
 use verdict_client::{CallError, Transaction, Verdict};
+pub use verdict_connect::{
+    ConnectError, Secret,
+    mysql::{Connector, Pool as ConnectorPool},
+};
 use verdict_types::{ClusterId, Outcome, ResourceName};
 
 pub use self::{
-    database::{Database, DsnError, hosts, pool},
+    database::Database,
     name::MAX_RESOURCE,
+    pool::{DsnError, hosts, pool, pool_with},
     session::{XaConnection, XaSession},
 };
 use self::{evidence::EvidenceTable, session::AccessMode, settings::Settings};
@@ -131,12 +137,20 @@ impl Mysql {
     /// # Errors
     /// [`MysqlError`], which names the remedy.
     pub async fn open(verdict: &Verdict, resource: ResourceName, pool: Pool) -> Result<Self, MysqlError> {
+        Self::open_with(verdict, resource, pool.into()).await
+    }
+
+    /// As [`Self::open`], with a pool from [`pool_with`].
+    ///
+    /// # Errors
+    /// [`MysqlError`]
+    pub async fn open_with(verdict: &Verdict, resource: ResourceName, pool: ConnectorPool) -> Result<Self, MysqlError> {
         if resource.as_str().len() > MAX_RESOURCE {
             return Err(MysqlError::NameTooLong { resource });
         }
         let cluster = cluster_for(verdict, &resource).await;
         let cluster = cluster.map_err(|source| MysqlError::Cluster { resource: resource.clone(), source })?;
-        let database = Database::new(resource.clone(), pool);
+        let database = Database::with_pool(resource.clone(), pool);
         let connection = database.connect().await;
         let mut connection = connection.map_err(|source| MysqlError::Connect { resource: resource.clone(), source })?;
         let Some(table) = EvidenceTable::of(&connection) else { return Err(MysqlError::NoDatabase { resource }) };

@@ -12,12 +12,13 @@ pub(super) struct Settings(BTreeMap<String, String>);
 pub(super) struct Version {
     pub(super) text: String,
     pub(super) is_mariadb: bool,
-    number: (u32, u32),
+    number: [u32; 3],
 }
 
 const NAMES: &str = "'version', 'hostname', 'port', 'server_uid', 'server_uuid', 'read_only', 'innodb_force_recovery', \
                      'innodb_flush_log_at_trx_commit', 'innodb_read_only', 'sync_binlog', 'log_bin', 'tx_isolation', \
-                     'transaction_isolation', 'innodb_lock_wait_timeout', 'wait_timeout', 'wsrep_on'";
+                     'transaction_isolation', 'innodb_lock_wait_timeout', 'wait_timeout', 'wsrep_on', \
+                     'rpl_semi_sync_master_enabled', 'rpl_semi_sync_source_enabled'";
 
 impl Settings {
     pub(super) async fn read(connection: &mut Conn) -> Result<Self> {
@@ -53,13 +54,18 @@ impl Settings {
 impl Version {
     fn parse(text: &str) -> Self {
         let mut numbers = text.split(['.', '-']).map_while(|part| part.parse().ok());
-        let number = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+        let number = std::array::from_fn(|_| numbers.next().unwrap_or(0));
         Self { text: text.to_owned(), is_mariadb: text.contains("MariaDB"), number }
     }
 
     /// Before MariaDB 10.5 a prepared branch was rolled back when its session ended.
     pub(super) fn keeps_prepared_branches(&self) -> bool {
-        self.number >= if self.is_mariadb { (10, 5) } else { (8, 0) }
+        self.number >= if self.is_mariadb { [10, 5, 0] } else { [8, 0, 0] }
+    }
+
+    /// Before MySQL 8.0.30 a crash can leave XA transactions and the binary log inconsistent.
+    pub(super) fn has_unsafe_binary_log(&self) -> bool {
+        !self.is_mariadb && self.number < [8, 0, 30]
     }
 }
 

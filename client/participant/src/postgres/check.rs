@@ -17,7 +17,9 @@ const SETTINGS: &str = "SELECT current_setting('server_version'), current_settin
         AND owner <> current_user AND starts_with(gid, 'verdict:')), \
     current_setting('fsync'), current_setting('full_page_writes'), current_setting('synchronous_commit'), \
     current_setting('default_transaction_isolation'), current_setting('lock_timeout'), \
-    current_setting('idle_in_transaction_session_timeout')";
+    current_setting('idle_in_transaction_session_timeout'), current_setting('synchronous_standby_names'), \
+    (SELECT count(*) FROM pg_stat_replication WHERE pid NOT IN (SELECT active_pid FROM pg_replication_slots \
+        WHERE slot_type = 'logical' AND active)), current_setting('track_commit_timestamp')";
 
 pub(super) async fn check(client: &Client) -> Result<Vec<CheckResult>, Error> {
     Ok(query_rows(client, SETTINGS).await?.first().map(findings).unwrap_or_default())
@@ -34,6 +36,7 @@ fn findings(row: &SimpleQueryRow) -> Vec<CheckResult> {
     let error = |wrong: bool, advice: &str| wrong.then(|| (Severity::Error, advice.to_owned()));
     let warning = |wrong: bool, advice: &str| wrong.then(|| (Severity::Warning, advice.to_owned()));
     let (prepares, connections, others) = (number(3), number(4), text(8));
+    let has_standby = number(16) > 0 || !is(15, "");
     vec![
         finding("version", text(0), error(number(1) < u64::from(OLDEST), "13 or newer is needed")),
         finding(
@@ -86,7 +89,7 @@ fn findings(row: &SimpleQueryRow) -> Vec<CheckResult> {
         finding(
             "synchronous_commit",
             text(11),
-            error(is(11, "off"), "a crash loses votes that were given: set it to on, for the applications' role too"),
+            error(is(11, "off"), "a crash loses votes that were given: set it to on, for the applications' role too").or_else(|| warning(has_standby && is(11, "local"), "votes do not wait for the standby, so a failover can lose them: set it to on")),
         ),
         finding("default_transaction_isolation", text(12), None),
         finding(
@@ -106,5 +109,7 @@ fn findings(row: &SimpleQueryRow) -> Vec<CheckResult> {
                  idle_in_transaction_session_timeout = '60s'",
             ),
         ),
+        finding("synchronous_standby_names", text(15), warning(has_standby && is(15, ""), "the standbys are asynchronous, so a failover can lose votes: name those that may be promoted")),
+        finding("track_commit_timestamp", text(17), warning(has_standby && is(17, "off"), "commits in the last second before a failover may need an operator: set it to on, on standbys too")),
     ]
 }

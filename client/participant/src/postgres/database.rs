@@ -1,23 +1,20 @@
 //! Implements [`XaDatabase`] for PostgreSQL.
 
-use std::{fmt, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
-use deadpool::managed::HookResult;
-use deadpool_postgres::{Hook, HookError, Manager, ManagerConfig, Pool, RecyclingMethod, Runtime};
-use thiserror::Error;
+use deadpool_postgres::Pool;
+use parking_lot::Mutex;
 use tokio::time::timeout;
-use tokio_postgres::{
-    Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow,
-    config::{Host, SslMode},
-    error::SqlState,
-};
+use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow, error::SqlState};
 use verdict_types::{ClusterId, Outcome, ResourceName};
 
 use super::{
     check::check,
     evidence::{Evidence, with_epoch},
+    failover::LogPositions,
     gid::{Gid, branch_of, prefix},
     lease::Lease,
+    pool::{DsnError, pool},
 };
 use crate::{
     NotAnswered,
@@ -35,33 +32,17 @@ pub(super) const SYSTEM: &str = "(SELECT system_identifier FROM pg_control_syste
 pub struct Database {
     resource: ResourceName,
     pool: Pool,
+    positions: Arc<Mutex<LogPositions>>,
 }
 
 /// Time limit of one call, including the wait for a connection.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// A connection that was used within this time is not checked.
-const ASSUMED_ALIVE: Duration = Duration::from_secs(1);
-
-/// Why a connection string is invalid. The string is not shown, because it may contain a password.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum DsnError {
-    #[error(
-        "is no connection string of PostgreSQL: write host=… user=… dbname=… or postgres://user:password@host:port/database"
-    )]
-    Syntax,
-    #[error("names no {0}")]
-    Missing(&'static str),
-    #[error("asks for TLS, which this version does not support for databases: leave sslmode out")]
-    Tls,
-    #[error("gets a pool of no connections: one at least is needed")]
-    NoConnections,
-}
 
 impl Database {
     /// Uses the pool's database. Does not connect yet.
     #[must_use]
     pub fn new(resource: ResourceName, pool: Pool) -> Self {
-        Self { resource, pool }
+        Self { resource, pool, positions: Arc::default() }
     }
 
     /// Uses the database of a connection string, with its own [`pool`].
@@ -93,75 +74,20 @@ impl Database {
     }
 }
 
-/// The TCP hosts of a connection string, without Unix sockets.
-///
-/// # Errors
-/// [`DsnError::Syntax`]
-pub fn hosts(dsn: &str) -> Result<Vec<String>, DsnError> {
-    let config: Config = dsn.trim().parse().map_err(|_| DsnError::Syntax)?;
-    let named = config.get_hosts().iter().filter_map(|host| match host {
-        Host::Tcp(name) => Some(name.clone()),
-        Host::Unix(_) => None,
-    });
-    Ok(named.chain(config.get_hostaddrs().iter().map(ToString::to_string)).collect())
-}
-
-/// Creates a pool of at most `connections` connections. None is opened yet. Idle connections are checked before they
-/// are used. Waiting for a connection and opening one take at most five seconds each.
-///
-/// # Errors
-/// [`DsnError`]
-pub fn pool(dsn: &str, connections: usize) -> Result<Pool, DsnError> {
-    let mut config: Config = dsn.trim().parse().map_err(|_| DsnError::Syntax)?;
-    if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
-        return Err(DsnError::Missing("host"));
-    }
-    if config.get_user().is_none() {
-        return Err(DsnError::Missing("user"));
-    }
-    if config.get_dbname().is_none() {
-        return Err(DsnError::Missing("dbname"));
-    }
-    if !matches!(config.get_ssl_mode(), SslMode::Disable | SslMode::Prefer) {
-        return Err(DsnError::Tls);
-    }
-    if connections == 0 {
-        return Err(DsnError::NoConnections);
-    }
-    if config.get_application_name().is_none() {
-        config.application_name("verdict");
-    }
-    if config.get_connect_timeout().is_none() {
-        config.connect_timeout(CALL_TIMEOUT);
-    }
-    let manager = ManagerConfig { recycling_method: RecyclingMethod::Fast };
-    Pool::builder(Manager::from_config(config, NoTls, manager))
-        .max_size(connections)
-        .pre_recycle(Hook::async_fn(|client, metrics| Box::pin(check_alive(client, metrics.last_used()))))
-        .runtime(Runtime::Tokio1)
-        .wait_timeout(Some(CALL_TIMEOUT))
-        .create_timeout(Some(CALL_TIMEOUT))
-        .build()
-        .map_err(|_| DsnError::NoConnections)
-}
-
-/// Takes a round trip, so a connection that was just used is not checked.
-async fn check_alive(client: &Client, idle: Duration) -> HookResult<tokio_postgres::Error> {
-    if idle < ASSUMED_ALIVE {
-        return Ok(());
-    }
-    let answered = timeout(CALL_TIMEOUT / 5, client.simple_query("")).await;
-    let answered = answered.map_err(|_| HookError::message("an idle connection did not answer"))?;
-    answered.map(drop).map_err(HookError::Backend)
-}
-
 #[tonic::async_trait]
 impl XaDatabase for Database {
     async fn probe(&self) -> Result<Identity, NotAnswered> {
-        let identity = format!("SELECT {SYSTEM}, {TIMELINE}");
+        let identity = format!(
+            "SELECT {SYSTEM}, {TIMELINE}, pg_snapshot_xmax(pg_current_snapshot()), pg_current_wal_insert_lsn() - '0/0'"
+        );
         let what = || "can't read the identity of its data".to_owned();
         let rows = self.ask(what, async |client| query_rows(client, &identity).await).await?;
         let text = |column| rows.first().and_then(|row| row.get(column)).unwrap_or_default().to_owned();
+        if let (Ok(system), Ok(timeline), Ok(xid8), Ok(position)) =
+            (text(0).parse(), text(1).parse(), text(2).parse(), text(3).parse())
+        {
+            self.positions.lock().record(Evidence { xid8, system: Some(system), timeline }, position);
+        }
         Ok(Identity { system: text(0), timeline: text(1) })
     }
 
@@ -200,7 +126,15 @@ impl XaDatabase for Database {
     async fn xa_outcome(&self, name: BranchName, evidence: &[u8]) -> Result<XaOutcome, NotAnswered> {
         let Some(evidence) = Evidence::parse(evidence) else { return Ok(XaOutcome::Unknown) };
         let what = || format!("can't read how {} ended, transaction {evidence}", Gid(name));
-        self.ask(what, async |client| read_outcome(client, evidence).await).await
+        let ended = self.ask(what, async |client| read_outcome(client, evidence).await).await?;
+        let query = (ended == XaOutcome::Unknown).then(|| self.positions.lock().status_query(evidence));
+        let Some(query) = query.flatten() else { return Ok(ended) };
+        self.ask(what, async |client| match read_status(client, &query).await {
+            Ok(XaOutcome::Committed) => Ok(XaOutcome::Committed),
+            Err(error) if error.code() != Some(&SqlState::INSUFFICIENT_PRIVILEGE) => Err(error),
+            Ok(_) | Err(_) => Ok(XaOutcome::Unknown),
+        })
+        .await
     }
 
     fn is_ambiguous_evidence(&self, evidence: &[u8]) -> bool {
@@ -246,7 +180,11 @@ pub(super) async fn read_outcome(client: &Client, evidence: Evidence) -> Result<
     // Without a system in the evidence, only the agent's check of the database's identity excludes another one.
     let same_system = system.map(|system| format!(" AND {SYSTEM} = {system}")).unwrap_or_default();
     let status = format!("SELECT pg_xact_status('{xid8}'::xid8) WHERE {TIMELINE} = {timeline}{same_system}");
-    let rows = match query_rows(client, &status).await {
+    read_status(client, &status).await
+}
+
+async fn read_status(client: &Client, query: &str) -> Result<XaOutcome, tokio_postgres::Error> {
+    let rows = match query_rows(client, query).await {
         // The number is in the future of this database, which was restored from an older backup.
         Err(error) if error.code() == Some(&SqlState::INVALID_PARAMETER_VALUE) => Vec::new(),
         asked => asked?,

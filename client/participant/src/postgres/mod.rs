@@ -40,8 +40,10 @@
 mod check;
 mod database;
 mod evidence;
+mod failover;
 mod gid;
 mod lease;
+mod pool;
 mod session;
 pub mod table;
 
@@ -53,11 +55,13 @@ pub use {deadpool_postgres, tokio_postgres};
 use deadpool_postgres::{Pool, PoolError};
 use thiserror::Error;
 use verdict_client::{CallError, Transaction, Verdict};
+pub use verdict_connect::{ConnectError, Secret, postgres::Connector};
 use verdict_types::{ClusterId, ResourceName};
 
 use self::{check::check, lease::Lease};
 pub use self::{
-    database::{Database, DsnError, hosts, pool},
+    database::Database,
+    pool::{DsnError, hosts, pool, pool_with},
     session::{XaConnection, XaSession},
 };
 use super::xa::{Agent, CheckResult, ClusterError, cluster_for, find_error};

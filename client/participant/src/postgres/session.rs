@@ -19,7 +19,7 @@ use tokio::{
     sync::{Mutex, MutexGuard},
     time::timeout,
 };
-use tokio_postgres::{Client, NoTls, error::SqlState};
+use tokio_postgres::{Client, error::SqlState};
 use verdict_client::{LocalBranch, Transaction};
 use verdict_types::{BranchId, Outcome, Reason};
 
@@ -189,6 +189,10 @@ impl SessionBranch {
             }
             None => XaOutcome::Unknown,
         };
+        if (ended, outcome) == (XaOutcome::Unknown, Outcome::Committed) {
+            // After a failover the agent has more evidence.
+            return Err(NotAnswered::unavailable(format!("{} is no longer prepared: its agent settles it", self.gid)));
+        }
         settlement_from_evidence(self.gid.0, outcome, ended)
     }
 }
@@ -285,7 +289,7 @@ impl LocalBranch for SessionBranch {
         }
         if state.stage == BranchStage::Unknown {
             // PREPARE may still wait for a lock there. `pg_xact_status` will show the result.
-            drop(timeout(CALL_TIMEOUT / 5, own.cancel_token().cancel_query(NoTls)).await);
+            drop(timeout(CALL_TIMEOUT / 5, verdict_connect::postgres::cancel(own.cancel_token())).await);
         }
         // Not from the pool: it counts the broken connection as long as the session exists, and may have no other if
         // all of them broke at once.

@@ -36,13 +36,17 @@ struct AgentState {
     prepared: Arc<BTreeMap<BranchId, Bytes>>,
     /// The expected database, as [`Identity`] is displayed.
     expected: Option<String>,
+    /// The identity that an operator has confirmed. It takes the place of `expected`.
+    confirmed: Option<String>,
     /// The database that the last probe found.
     found: Option<Identity>,
 }
 
 impl AgentState {
     fn is_expected_database(&self) -> bool {
-        self.found.as_ref().is_none_or(|found| self.expected.as_ref() == Some(&found.to_string()))
+        self.found
+            .as_ref()
+            .is_none_or(|found| self.confirmed.as_ref().or(self.expected.as_ref()) == Some(&found.to_string()))
     }
 }
 
@@ -60,6 +64,18 @@ impl<D: XaDatabase + ?Sized> Agent<D> {
     pub fn with_expected_identity(self, identity: impl Into<String>) -> Self {
         self.state.lock().expected = Some(identity.into());
         self
+    }
+
+    /// Sets the identity that an operator has confirmed after a failover. While there is one, no other is trusted.
+    pub fn set_confirmed_identity(&self, identity: Option<String>) {
+        self.state.lock().confirmed = identity;
+    }
+
+    /// The identity that the last probe found, if it is not the trusted one.
+    #[must_use]
+    pub fn unconfirmed_identity(&self) -> Option<Identity> {
+        let state = self.state.lock();
+        state.found.clone().filter(|_| !state.is_expected_database())
     }
 
     #[must_use]
@@ -145,13 +161,14 @@ impl<D: XaDatabase + ?Sized> Agent<D> {
             return;
         }
         let expected = state.expected.get_or_insert_with(|| found.to_string()).clone();
+        let expected = state.confirmed.clone().unwrap_or(expected);
         if expected == found.to_string() {
             tracing::info!(database = ?self.database, identity = %found, "connected to the expected database");
         } else {
             tracing::error!(
                 database = ?self.database, %expected, %found,
                 "the database is another one, or was failed over or restored, and may have lost acknowledged transactions. \
-                 Nothing is presumed aborted there until an operator sets the new identity in the configuration"
+                 Nothing is presumed aborted there until an operator sets the new identity: see `verdict doctor`"
             );
         }
         state.found = Some(found);

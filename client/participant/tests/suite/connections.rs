@@ -35,7 +35,7 @@ async fn the_first_call_succeeds_after_mariadb_closed_all_idle_connections() {
     let mut root = server.root("bank").await;
     root.run(steps::TABLES).await;
     // The driver closes idle connections above the minimum.
-    let url = format!("{}&pool_min={CONNECTIONS}&pool_max={CONNECTIONS}", server.url("root", "bank"));
+    let url = format!("{}?pool_min={CONNECTIONS}&pool_max={CONNECTIONS}", server.url("root", "bank"));
     let pool = mysql::mysql_async::Pool::from_url(url).unwrap();
     let table = BranchTable::open(pool.clone(), Steps(steps::mysql::Wallet), TableOptions::default()).await.unwrap();
     let connections = try_join_all((0..CONNECTIONS).map(|_| pool.get_conn())).await.unwrap();

@@ -147,7 +147,8 @@ async fn a_prepared_branch_is_settled_after_its_session_was_killed() {
         gate.commit_votes().await;
         let mut root = server.root("").await;
         // Kill all connections of the pool, also the idle ones.
-        let sessions: Vec<u32> = root.query("SELECT id FROM information_schema.processlist").await.unwrap();
+        let sessions: Vec<u32> =
+            root.query("SELECT id FROM information_schema.processlist WHERE user = 'root'").await.unwrap();
         assert!(sessions.contains(&id));
         let own = root.id();
         for other in sessions.into_iter().filter(|other| *other != own) {
@@ -207,7 +208,10 @@ async fn rejected_work_votes_refused_with_the_servers_message() {
     let loser = usize::from(second_lost);
     transactions[loser].commit().await.unwrap();
     let (code, text, again) = refused(&node);
-    assert_eq!((code.as_str(), again), ("1399 (XAE07)", true));
+    assert_eq!(
+        (code.as_str(), again),
+        (if crate::newest_servers::is_mysql() { "1614 (XA102)" } else { "1399 (XAE07)" }, true)
+    );
     assert!(text.contains("deadlock"), "{text}");
     transactions[1 - loser].commit().await.unwrap();
     assert_eq!((server.prepared().await, server.balances().await), (0, [100, 100]));
@@ -252,7 +256,7 @@ fn errors_about_urls_do_not_contain_passwords() {
     assert_eq!(at("hunter2"), DsnError::Syntax);
     assert_eq!(at("mysql://host/bank"), DsnError::Missing("user"));
     assert_eq!(at("mysql://app:hunter2@host"), DsnError::Missing("database"));
-    assert_eq!(at("mysql://app:hunter2@host/bank?require_ssl=true"), DsnError::Tls);
+    assert_eq!(at("mysql://app:hunter2@host/bank?ssl-ca=/missing"), DsnError::Tls);
     assert_eq!(at("mysql://app:hunter2@host/bank?pool_limit=7"), DsnError::Parameter("pool_limit".to_owned()));
     let none = Database::at("bank".try_into().unwrap(), "mysql://app:hunter2@host/bank", 0).unwrap_err();
     assert_eq!(none, DsnError::NoConnections);

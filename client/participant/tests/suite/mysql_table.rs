@@ -28,7 +28,11 @@ async fn work_that_mariadb_rejects_is_refused_with_its_code() {
     let server = MariaDb::start().await;
     let service = Service::new(&server, Isolation::RepeatableRead).await;
     let refusals = [
-        ("run: UPDATE seats SET confirmed = -1", "4025 (23000)", false),
+        (
+            "run: UPDATE seats SET confirmed = -1",
+            if crate::newest_servers::is_mysql() { "3819 (HY000)" } else { "4025 (23000)" },
+            false,
+        ),
         ("run: SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'sold out'", "1644 (45000)", false),
         ("conflict", "1213 (40001)", true),
         ("a seat on the sold-out bus", "SOLD_OUT", false),

@@ -168,7 +168,7 @@ async fn errors_about_connection_strings_do_not_contain_passwords() {
         assert!(!refused.contains("secret"), "{refused}");
     }
     assert!(pool("host=a user=b dbname=c", 0).is_err());
-    assert!(pool("host=a user=b dbname=c sslmode=require", 1).unwrap_err().to_string().contains("TLS"));
+    assert!(pool("host=a user=b dbname=c sslrootcert=/missing", 1).unwrap_err().to_string().contains("TLS"));
     let server = PostgresServer::start(PREPARES).await;
     let node = Node::answering(|_, call| outcome_by_votes(call));
     let verdict = Verdict::new(options(&[node.address])).unwrap();

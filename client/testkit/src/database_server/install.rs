@@ -40,9 +40,24 @@ pub(super) fn find(dbms: Dbms) -> Result<Programs, NotInstalled> {
     let mut folders: Vec<PathBuf> = env::split_paths(&path).filter(|folder| folder.is_absolute()).collect();
     match dbms {
         Dbms::Postgres => folders.extend(versions(Path::new(POSTGRES_VERSIONS))),
-        Dbms::Mariadb => folders.extend(MARIADB_FOLDERS.map(PathBuf::from)),
+        Dbms::Mariadb | Dbms::Mysql => folders.extend(MARIADB_FOLDERS.map(PathBuf::from)),
     }
     find_in(dbms, &folders)
+}
+
+/// With this variable, tests start the newest PostgreSQL instead of the system's, and MySQL instead of MariaDB.
+pub const NEWEST_SERVERS: &str = "VERDICT_TEST_NEWEST_SERVERS";
+
+/// Where `.ci/setup servers` installs MySQL and the newest PostgreSQL.
+#[must_use]
+pub fn test_programs(dbms: Dbms) -> PathBuf {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../target/servers/{}/bin", dbms.name()));
+    folder.canonicalize().unwrap_or_else(|error| panic!("{}: {error}: run `.ci/setup servers`", folder.display()))
+}
+
+pub(super) fn find_for_test(dbms: Dbms) -> Programs {
+    let is_own = dbms == Dbms::Mysql || (dbms == Dbms::Postgres && env::var_os(NEWEST_SERVERS).is_some());
+    if is_own { find_in(dbms, &[test_programs(dbms)]) } else { find(dbms) }.unwrap()
 }
 
 fn find_in(dbms: Dbms, folders: &[PathBuf]) -> Result<Programs, NotInstalled> {
@@ -54,6 +69,13 @@ fn find_in(dbms: Dbms, folders: &[PathBuf]) -> Result<Programs, NotInstalled> {
             usual: "/usr/lib/postgresql/*/bin",
             package: "postgresql",
             page: "https://www.postgresql.org/download/",
+        },
+        Dbms::Mysql => NotInstalled {
+            dbms,
+            program,
+            usual: "/usr/sbin and /usr/bin",
+            package: "mysql-server",
+            page: "https://dev.mysql.com/downloads/",
         },
         Dbms::Mariadb => NotInstalled {
             dbms,
@@ -69,6 +91,12 @@ fn find_in(dbms: Dbms, folders: &[PathBuf]) -> Result<Programs, NotInstalled> {
             let has_both = |folder: &&PathBuf| ["initdb", "postgres"].iter().all(|name| folder.join(name).is_file());
             let folder = folders.iter().find(has_both).ok_or_else(|| missing("initdb"))?;
             Ok(Programs { init: folder.join("initdb"), server: folder.join("postgres") })
+        }
+        // MariaDB installs a link of the same name.
+        Dbms::Mysql => {
+            let is_mysql = |folder: &&PathBuf| folder.join("mysqld").is_file() && !folder.join("mariadbd").exists();
+            let server = folders.iter().find(is_mysql).ok_or_else(|| missing("Oracle's mysqld"))?.join("mysqld");
+            Ok(Programs { init: server.clone(), server })
         }
         Dbms::Mariadb => Ok(Programs {
             server: found("mariadbd").ok_or_else(|| missing("mariadbd"))?,

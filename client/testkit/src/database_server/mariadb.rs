@@ -1,31 +1,38 @@
-//! What is special about a MariaDB server.
+//! What is special about a MariaDB or MySQL server.
 
-use mysql_async::{Conn, Opts, Row, Value, prelude::Queryable as _};
+use mysql_async::{Row, Value, prelude::Queryable as _};
+use verdict_connect::mysql::Connector;
 
-use super::{Access, DatabaseServer, QueryError, ServerError};
+use super::{Access, DatabaseServer, Dbms, QueryError, ServerError};
 
 /// Small, since the databases hold only some thousand rows.
-const LOG_SIZE: &str = "--innodb-log-file-size=8M";
+fn log_size(server: &DatabaseServer) -> String {
+    format!("--innodb-{}=8M", if server.dbms == Dbms::Mysql { "redo-log-capacity" } else { "log-file-size" })
+}
 
 pub(super) async fn init(server: &DatabaseServer) -> Result<(), ServerError> {
+    let is_mysql = server.dbms == Dbms::Mysql;
     // With a login, root can log in through a socket only. The server has none, so only the application can connect.
-    let root = if server.password().is_some() { "socket" } else { "normal" };
-    let arguments = vec![
-        "--no-defaults".to_owned(),
-        "--skip-test-db".to_owned(),
-        format!("--auth-root-authentication-method={root}"),
-        LOG_SIZE.to_owned(),
-        format!("--datadir={}", server.data_folder().display()),
-        tmpdir(server),
-    ];
+    let own: &[&str] = match (is_mysql, server.password().is_some()) {
+        (true, true) => &["--initialize"],
+        (true, false) => &["--initialize-insecure"],
+        (false, true) => &["--skip-test-db", "--auth-root-authentication-method=socket"],
+        (false, false) => &["--skip-test-db", "--auth-root-authentication-method=normal"],
+    };
+    let mut arguments: Vec<_> = ["--no-defaults"].iter().chain(own).map(ToString::to_string).collect();
+    arguments.extend([log_size(server), format!("--datadir={}", server.data_folder().display()), tmpdir(server)]);
     server.run_as.run(&server.programs.init, arguments).await?;
     let Access::Login { user, password, database } = &server.access else { return Ok(()) };
     // The collation compares names byte by byte, trailing spaces included.
-    let statements = format!(
-        "CREATE DATABASE IF NOT EXISTS {database} CHARACTER SET utf8mb4 COLLATE utf8mb4_nopad_bin;\n\
+    let collation = if is_mysql { "utf8mb4_0900_bin" } else { "utf8mb4_nopad_bin" };
+    let mut statements = format!(
+        "CREATE DATABASE IF NOT EXISTS {database} CHARACTER SET utf8mb4 COLLATE {collation};\n\
          CREATE USER IF NOT EXISTS {user}@'127.0.0.1' IDENTIFIED BY '{password}';\n\
-         GRANT ALL ON {database}.* TO {user}@'127.0.0.1';\n"
+         GRANT CREATE, SELECT, INSERT, UPDATE, DELETE ON {database}.* TO {user}@'127.0.0.1';\n"
     );
+    if is_mysql {
+        statements += &format!("GRANT XA_RECOVER_ADMIN ON *.* TO {user}@'127.0.0.1';\n");
+    }
     server.write_file("start.sql", &statements)
 }
 
@@ -46,8 +53,12 @@ pub(super) fn arguments(server: &DatabaseServer) -> Vec<String> {
         // No socket: its path may be too long.
         "--socket=".to_owned(),
         "--innodb-flush-log-at-trx-commit=1".to_owned(),
-        LOG_SIZE.to_owned(),
+        log_size(server),
     ];
+    if server.dbms == Dbms::Mysql {
+        // The X protocol would listen on a fixed port of all interfaces.
+        arguments.extend(["--loose-mysqlx=OFF", "--performance-schema=OFF"].map(str::to_owned));
+    }
     if server.password().is_some() {
         // Addresses are not resolved to names, since the user is one of 127.0.0.1.
         arguments.extend([format!("--init-file={}", path("start.sql")), "--skip-name-resolve".to_owned()]);
@@ -57,7 +68,7 @@ pub(super) fn arguments(server: &DatabaseServer) -> Vec<String> {
 }
 
 pub(super) async fn query(url: &str, sql: &str) -> Result<Vec<Vec<String>>, QueryError> {
-    let mut connection = Conn::new(Opts::from_url(url).map_err(mysql_async::Error::from)?).await?;
+    let mut connection = Connector::new(url)?.connect().await?;
     let rows: Vec<Row> = connection.query(sql).await?;
     connection.disconnect().await?;
     Ok(rows.into_iter().map(|row| row.unwrap().into_iter().map(text).collect()).collect())

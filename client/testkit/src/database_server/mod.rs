@@ -1,4 +1,4 @@
-//! [`DatabaseServer`]: PostgreSQL or MariaDB on loopback, with all files in one folder. The programs must be installed.
+//! [`DatabaseServer`]: PostgreSQL, MariaDB or MySQL on loopback, with all files in one folder. The programs must be installed.
 //!
 //! ```text
 //!   DatabaseServer::new ─▶ init ─▶ the caller starts `process_spec` ─▶ wait_until_ready ─▶ create_database
@@ -9,6 +9,7 @@ mod mariadb;
 mod postgres;
 mod run_as;
 mod template;
+mod tls;
 
 use std::{fmt, io, path::PathBuf, process::ExitStatus, str::FromStr, time::Duration};
 
@@ -17,8 +18,12 @@ use thiserror::Error;
 use tokio::time::{sleep, timeout};
 
 pub(crate) use self::postgres::connect as connect_to_postgres;
-pub use self::{install::NotInstalled, run_as::write_private_file};
 use self::{install::Programs, run_as::RunAs};
+pub use self::{
+    install::{NEWEST_SERVERS, NotInstalled, test_programs},
+    run_as::write_private_file,
+    tls::new_certificates,
+};
 
 /// How long a server may take until it accepts connections.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,6 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub enum Dbms {
     Postgres,
     Mariadb,
+    /// Oracle's.
+    Mysql,
 }
 
 /// Who can log in to a server.
@@ -44,6 +51,8 @@ pub enum Access {
 pub enum ServerError {
     #[error(transparent)]
     NotInstalled(#[from] NotInstalled),
+    #[error("cannot create certificates")]
+    Certificates(#[from] rcgen::Error),
     #[error("cannot write {}", path.display())]
     Write {
         path: PathBuf,
@@ -80,6 +89,8 @@ pub enum ServerError {
 #[derive(Debug, Error)]
 pub enum QueryError {
     #[error(transparent)]
+    Connect(#[from] verdict_connect::ConnectError),
+    #[error(transparent)]
     Postgres(#[from] tokio_postgres::Error),
     #[error(transparent)]
     Mariadb(#[from] mysql_async::Error),
@@ -93,6 +104,7 @@ pub struct DatabaseServer {
     run_as: RunAs,
     folder: PathBuf,
     access: Access,
+    is_tls_only: bool,
     pub(crate) settings: Vec<String>,
 }
 
@@ -120,7 +132,29 @@ impl DatabaseServer {
         settings: Vec<String>,
     ) -> Result<Self, ServerError> {
         let (programs, run_as) = (install::find(dbms)?, RunAs::for_server(dbms)?);
-        Ok(Self { dbms, port, programs, run_as, folder, access, settings })
+        Ok(Self { dbms, port, programs, run_as, folder, access, is_tls_only: false, settings })
+    }
+
+    /// A server without a login, on a free port.
+    pub(crate) fn for_test(dbms: Dbms, folder: PathBuf, settings: Vec<String>) -> Self {
+        let (programs, run_as) = (install::find_for_test(dbms), RunAs::for_server(dbms).unwrap());
+        let port = crate::ports::free_port();
+        Self { dbms, port, programs, run_as, folder, access: Access::Open, is_tls_only: false, settings }
+    }
+
+    /// Creates the files of a PostgreSQL standby.
+    pub(crate) async fn init_as_standby_of(&self, primary: &Self) -> Result<(), ServerError> {
+        self.create_folder()?;
+        let (data, url) = (self.data_folder().display().to_string(), primary.url());
+        let arguments = ["--no-sync", "--checkpoint=fast", "-R", "-D", &data, "-d", &url].map(str::to_owned);
+        // PATH may have links to only some of the programs.
+        let initdb = self.programs.init.canonicalize().unwrap();
+        self.run_as.run(&initdb.with_file_name("pg_basebackup"), arguments.into()).await
+    }
+
+    /// How to run another program as the server's user.
+    pub(crate) fn command(&self, program: &str, arguments: Vec<String>) -> (PathBuf, Vec<String>) {
+        self.run_as.command(program.as_ref(), arguments)
     }
 
     /// Creates the server's files.
@@ -131,12 +165,13 @@ impl DatabaseServer {
         self.create_folder()?;
         match self.dbms {
             Dbms::Postgres => postgres::init(self).await,
-            Dbms::Mariadb => mariadb::init(self).await,
+            Dbms::Mariadb | Dbms::Mysql => mariadb::init(self).await,
         }
     }
 
     pub(crate) fn create_folder(&self) -> Result<(), ServerError> {
-        self.run_as.create_folder(&self.folder)
+        self.run_as.create_folder(&self.folder)?;
+        if self.is_tls_only { self.write_tls_files() } else { Ok(()) }
     }
 
     /// How to run the server.
@@ -145,7 +180,7 @@ impl DatabaseServer {
         let (arguments, stop_signal, kill_signal) = match self.dbms {
             // Not SIGKILL: the server's children would run on until they notice that it is gone.
             Dbms::Postgres => (postgres::arguments(self), Signal::INT, Signal::QUIT),
-            Dbms::Mariadb => (mariadb::arguments(self), Signal::TERM, Signal::KILL),
+            Dbms::Mariadb | Dbms::Mysql => (mariadb::arguments(self), Signal::TERM, Signal::KILL),
         };
         let (program, arguments) = self.run_as.command(&self.programs.server, arguments);
         ProcessSpec { program, arguments, stop_signal, kill_signal }
@@ -172,8 +207,8 @@ impl DatabaseServer {
     /// Connects to the server once.
     pub(crate) async fn ping(&self) -> Result<(), QueryError> {
         match self.dbms {
-            Dbms::Postgres => Ok(postgres::ping(self).await?),
-            Dbms::Mariadb => mariadb::query(&self.url(), "SELECT 1").await.map(drop),
+            Dbms::Postgres => postgres::ping(self).await,
+            Dbms::Mariadb | Dbms::Mysql => mariadb::query(&self.url(), "SELECT 1").await.map(drop),
         }
     }
 
@@ -185,7 +220,7 @@ impl DatabaseServer {
         match self.dbms {
             Dbms::Postgres => postgres::create_database(self).await.map_err(|error| self.query_error(error)),
             // It does that itself whenever it starts.
-            Dbms::Mariadb => Ok(()),
+            Dbms::Mariadb | Dbms::Mysql => Ok(()),
         }
     }
 
@@ -196,7 +231,7 @@ impl DatabaseServer {
     pub async fn query(&self, sql: &str) -> Result<Vec<Vec<String>>, ServerError> {
         let rows = match self.dbms {
             Dbms::Postgres => postgres::query(&self.url(), sql).await,
-            Dbms::Mariadb => mariadb::query(&self.url(), sql).await,
+            Dbms::Mariadb | Dbms::Mysql => mariadb::query(&self.url(), sql).await,
         };
         rows.map_err(|source| self.query_error(source))
     }
@@ -207,22 +242,22 @@ impl DatabaseServer {
         match (&self.access, self.dbms) {
             (Access::Login { user, database, .. }, _) => self.url_of(user, database),
             (Access::Open, Dbms::Postgres) => self.url_of(postgres::SUPERUSER, postgres::SUPERUSER),
-            (Access::Open, Dbms::Mariadb) => self.url_of("root", ""),
+            (Access::Open, Dbms::Mariadb | Dbms::Mysql) => self.url_of("root", ""),
         }
     }
 
     /// The connection string of a user.
     #[must_use]
     pub fn url_of(&self, user: &str, database: &str) -> String {
-        let (port, password) = (self.port, self.password());
+        let (port, password, tls) = (self.port, self.password(), self.tls_parameters());
         match self.dbms {
             Dbms::Postgres => {
                 let password = password.map(|password| format!(" password={password}")).unwrap_or_default();
-                format!("host=127.0.0.1 port={port} user={user}{password} dbname={database}")
+                format!("host=127.0.0.1 port={port} user={user}{password} dbname={database}{tls}")
             }
-            Dbms::Mariadb => {
+            Dbms::Mariadb | Dbms::Mysql => {
                 let password = password.map(|password| format!(":{password}")).unwrap_or_default();
-                format!("mysql://{user}{password}@127.0.0.1:{port}/{database}?prefer_socket=false")
+                format!("mysql://{user}{password}@127.0.0.1:{port}/{database}{tls}")
             }
         }
     }
@@ -270,15 +305,16 @@ impl fmt::Debug for Access {
 
 impl Dbms {
     /// Their names in the configuration of a node.
-    pub const NAMES: [&str; 2] = ["postgres", "mariadb"];
+    pub const NAMES: [&str; 3] = ["postgres", "mariadb", "mysql"];
 
     /// Its name in the configuration of a node.
     #[must_use]
     pub fn name(self) -> &'static str {
-        let [postgres, mariadb] = Self::NAMES;
+        let [postgres, mariadb, mysql] = Self::NAMES;
         match self {
             Self::Postgres => postgres,
             Self::Mariadb => mariadb,
+            Self::Mysql => mysql,
         }
     }
 }
@@ -287,7 +323,7 @@ impl FromStr for Dbms {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        let all = [Self::Postgres, Self::Mariadb];
+        let all = [Self::Postgres, Self::Mariadb, Self::Mysql];
         all.into_iter().find(|dbms| dbms.name() == name).ok_or_else(|| format!("unknown database: {name}"))
     }
 }
@@ -297,6 +333,7 @@ impl fmt::Display for Dbms {
         f.write_str(match self {
             Self::Postgres => "PostgreSQL",
             Self::Mariadb => "MariaDB",
+            Self::Mysql => "MySQL",
         })
     }
 }

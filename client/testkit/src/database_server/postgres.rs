@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use tokio_postgres::{Client, Error, NoTls, SimpleQueryMessage, SimpleQueryRow};
+use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow};
+use verdict_connect::postgres::Connector;
 
 use super::{Access, DatabaseServer, QueryError, ServerError};
 
@@ -38,23 +39,20 @@ pub(super) fn arguments(server: &DatabaseServer) -> Vec<String> {
     arguments
 }
 
-pub(crate) async fn connect(url: &str) -> Result<Client, Error> {
-    let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
-    // The task ends with the client, which also gets its errors.
-    drop(tokio::spawn(connection));
-    Ok(client)
+pub(crate) async fn connect(url: &str) -> Result<Client, QueryError> {
+    Ok(Connector::new(url)?.connect().await?)
 }
 
-pub(super) async fn ping(server: &DatabaseServer) -> Result<(), Error> {
-    connect(&server.url_of(SUPERUSER, SUPERUSER)).await?.batch_execute("SELECT 1").await
+pub(super) async fn ping(server: &DatabaseServer) -> Result<(), QueryError> {
+    query(&server.url_of(SUPERUSER, SUPERUSER), "SELECT 1").await.map(drop)
 }
 
 /// Creates a role for the application, without further privileges, and a database that it owns.
-pub(super) async fn create_database(server: &DatabaseServer) -> Result<(), Error> {
+pub(super) async fn create_database(server: &DatabaseServer) -> Result<(), QueryError> {
     let Access::Login { user, password, database } = &server.access else { return Ok(()) };
     let client = connect(&server.url_of(SUPERUSER, SUPERUSER)).await?;
     client.batch_execute(&format!("CREATE ROLE {user} LOGIN PASSWORD '{password}'")).await?;
-    client.batch_execute(&format!("CREATE DATABASE {database} OWNER {user}")).await
+    Ok(client.batch_execute(&format!("CREATE DATABASE {database} OWNER {user}")).await?)
 }
 
 pub(super) async fn query(url: &str, sql: &str) -> Result<Vec<Vec<String>>, QueryError> {

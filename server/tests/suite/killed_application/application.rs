@@ -15,7 +15,7 @@ pub(crate) async fn transfer(arguments: &[String]) {
     let verdict = Verdict::new(Options::new(nodes.iter().cloned())).unwrap();
     let dsn = format!("host=127.0.0.1 port={accounts_port} user={APP} dbname=shop");
     let accounts = Postgres::open(&verdict, name("accounts"), postgres::pool(&dsn, 2).unwrap()).await.unwrap();
-    let url = format!("mysql://root@127.0.0.1:{ledger_port}/bank?prefer_socket=false");
+    let url = format!("mysql://root@127.0.0.1:{ledger_port}/bank");
     let ledger = Mysql::open(&verdict, name("ledger"), mysql::pool(&url, 2).unwrap()).await.unwrap();
 
     let mut transfer = verdict.transaction();

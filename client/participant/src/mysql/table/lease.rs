@@ -1,6 +1,7 @@
 //! A pooled connection that returns to the pool only if no transaction is open in it.
 
-use mysql_async::{Conn, Error, IsolationLevel, Pool, Transaction, TxOpts, prelude::Queryable};
+use mysql_async::{Conn, Error, IsolationLevel, Transaction, TxOpts, prelude::Queryable};
+use verdict_connect::mysql::Pool;
 
 use crate::MAX_DEAD_CONNECTIONS;
 

@@ -112,6 +112,18 @@ impl BranchTable {
     /// # Errors
     /// [`OpenError`]
     pub async fn open(pool: Pool, handler: impl Handler, options: TableOptions) -> Result<Self, OpenError> {
+        Self::open_with(pool.into(), handler, options).await
+    }
+
+    /// As [`Self::open`], with a pool from [`pool_with`](super::pool_with).
+    ///
+    /// # Errors
+    /// [`OpenError`]
+    pub async fn open_with(
+        pool: super::ConnectorPool,
+        handler: impl Handler,
+        options: TableOptions,
+    ) -> Result<Self, OpenError> {
         let store = MysqlStore::open(pool, Arc::new(handler), options).await?;
         Ok(Self { runner: Arc::new(CallRunner::new(store, options.call_timeout)) })
     }

@@ -2,7 +2,8 @@
 
 use std::{fmt, sync::Arc};
 
-use mysql_async::{Error, IsolationLevel, Pool, Transaction, prelude::Queryable};
+use mysql_async::{Error, IsolationLevel, Transaction, prelude::Queryable};
+use verdict_connect::mysql::Pool;
 use verdict_types::{BranchId, LogTime, StepResult};
 
 use super::{

@@ -2,6 +2,7 @@
 
 pub(crate) mod choices;
 pub(crate) mod connect;
+mod databases;
 pub(crate) mod outbox;
 pub(crate) mod preview;
 pub(crate) mod settings;

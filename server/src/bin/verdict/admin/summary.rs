@@ -123,6 +123,8 @@ impl Summary {
                 add(false, "/cluster", what, "`verdict cluster limits set` raises it");
             }
         }
+        findings.extend(self.resources.iter().flat_map(super::databases::findings));
+        findings.sort_by_key(|finding| !finding.is_urgent);
         findings
     }
 }

@@ -175,7 +175,7 @@ fn is_confirmed(changes: &[String]) -> Result<bool, ClientError> {
     Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
 }
 
-fn print_change(client: &ClientArgs, change: SettingsChange) -> Result<(), ClientError> {
+pub(super) fn print_change(client: &ClientArgs, change: SettingsChange) -> Result<(), ClientError> {
     let view = ChangeView { version: change.settings.version, changes: change.changes };
     print(client.output, &view, |view| match view.changes.is_empty() {
         true => "nothing changes".to_owned(),

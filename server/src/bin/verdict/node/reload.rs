@@ -74,7 +74,9 @@ fn log_changes(config: &Path, first: &Table) {
     let changed: Vec<&str> =
         keys.into_iter().filter(|key| first.get(*key) != now.get(*key)).map(String::as_str).collect();
     if changed.is_empty() {
-        tracing::info!("read the configuration again: nothing has changed");
+        tracing::info!(
+            "read the configuration again: nothing has changed in it; each new connection reads its dsn_file"
+        );
     } else {
         tracing::warn!(changed = changed.join(", "), "read the configuration again: these keys need a restart");
     }

@@ -69,7 +69,7 @@ fn waits_for(prepared: &PreparedBranch) -> String {
             format!("the application to commit; presumed aborted in {}", format_duration(left))
         }
         (None, State::Unknown, None) => {
-            "an operator: the database has another identity than expected, see the log of the leader".to_owned()
+            "an operator: the database has another identity than expected, see `verdict doctor`".to_owned()
         }
         (None, state, _) => format!("the decision; the transaction is {}", state_name(state)),
     }

@@ -1,5 +1,6 @@
 //! `verdict resource`: lists resources, and checks databases.
 
+mod confirm;
 mod list;
 
 use std::{collections::BTreeMap, path::PathBuf, process::ExitCode, sync::Arc};
@@ -55,6 +56,11 @@ pub(crate) enum Resource {
     /// Connects from this machine, and checks versions, privileges and settings. Exits with 1 if a database cannot be
     /// reached or a setting is wrong.
     Check(Check),
+    /// Trust the new identity of a database after a failover or restore. No node needs a restart.
+    ///
+    /// Its prepared branches of unknown transactions are then rolled back. If the database may have lost commits,
+    /// compare its data with the other databases first.
+    Confirm(confirm::Confirm),
 }
 
 #[derive(Debug, Args)]
@@ -113,6 +119,10 @@ impl Resource {
             }
             Self::Remove { name, note, client } => {
                 settings::remove_resource(&client, note, name).await?;
+                return Ok(ExitCode::SUCCESS);
+            }
+            Self::Confirm(confirm) => {
+                confirm.run().await?;
                 return Ok(ExitCode::SUCCESS);
             }
             Self::Check(check) => check,

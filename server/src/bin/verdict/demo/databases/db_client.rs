@@ -43,7 +43,9 @@ impl DbClient {
             Dbms::Postgres => {
                 Database::Postgres(Postgres::open(verdict, name, postgres::pool(dsn, connections)?).await?)
             }
-            Dbms::Mariadb => Database::Mariadb(Mysql::open(verdict, name, mysql::pool(dsn, connections)?).await?),
+            Dbms::Mariadb | Dbms::Mysql => {
+                Database::Mariadb(Mysql::open(verdict, name, mysql::pool(dsn, connections)?).await?)
+            }
         };
         Ok(Self { inventory, database })
     }

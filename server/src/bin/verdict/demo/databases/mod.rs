@@ -1,5 +1,5 @@
 //! Database servers for the demo. Their programs must be installed. Their files are in the demo's folder, and they
-//! listen on loopback, each with a random password.
+//! listen on loopback, accept only TLS, and have a random password each.
 //!
 //! ```text
 //!   Server::new ─▶ init ─▶ `Processes` starts it ─▶ wait_until_ready ─▶ create_tables ─▶ connect: bookings
@@ -71,13 +71,15 @@ impl Server {
                 "lock_timeout=5s".to_owned(),
                 "idle_in_transaction_session_timeout=60s".to_owned(),
             ],
-            Dbms::Mariadb => vec![
+            Dbms::Mariadb | Dbms::Mysql => vec![
                 format!("max-connections={connections}"),
                 "innodb-lock-wait-timeout=5".to_owned(),
                 "innodb-buffer-pool-size=32M".to_owned(),
             ],
         };
-        Ok(Self { inventory, server: DatabaseServer::new(dbms, folder, port, access, settings)?, in_flight })
+        let mut server = DatabaseServer::new(dbms, folder, port, access, settings)?;
+        server.require_tls();
+        Ok(Self { inventory, server, in_flight })
     }
 
     /// Creates the tables, and the trips or customers of these bookings.
@@ -95,7 +97,7 @@ impl Server {
                 let inserted = rows::insert_into_postgres(&self.url(), tables.insert_inventory, rows).await;
                 inserted.map_err(|error| self.query_error(error))
             }
-            Dbms::Mariadb => {
+            Dbms::Mariadb | Dbms::Mysql => {
                 let inserted = rows::insert_into_mariadb(&self.url(), tables.insert_inventory, rows).await;
                 inserted.map_err(|error| self.query_error(error))
             }
@@ -113,7 +115,7 @@ impl Server {
     pub(super) async fn version(&self) -> Result<String, ServerError> {
         let rows = match self.dbms {
             Dbms::Postgres => self.query("SHOW server_version").await?,
-            Dbms::Mariadb => self.query("SELECT version()").await?,
+            Dbms::Mariadb | Dbms::Mysql => self.query("SELECT version()").await?,
         };
         let text = rows.into_iter().flatten().next().unwrap_or_default();
         Ok(text.split([' ', '-']).next().unwrap_or_default().to_owned())
@@ -123,7 +125,7 @@ impl Server {
     pub(super) async fn count_prepared(&self) -> Result<u64, ServerError> {
         let rows = match self.dbms {
             Dbms::Postgres => self.query("SELECT gid FROM pg_prepared_xacts").await?,
-            Dbms::Mariadb => self.query("XA RECOVER").await?,
+            Dbms::Mariadb | Dbms::Mysql => self.query("XA RECOVER").await?,
         };
         Ok(rows.len() as u64)
     }

@@ -3,9 +3,10 @@
 //! A connection string may contain a password. So it comes from a file of its own or from the environment, and no error
 //! or log line shows it.
 
-use std::{fs, num::NonZeroUsize, path::Path, sync::Arc};
+use std::{error::Error, fs, num::NonZeroUsize, path::Path, sync::Arc};
 
 use serde::Deserialize;
+use verdict_connect::Secret;
 use verdict_participant::{mysql, postgres, xa::XaDatabase};
 use verdict_protocol::ResourceName;
 use verdict_server::DatabaseOptions;
@@ -42,7 +43,7 @@ impl Database {
         dbms: &str,
         sources: &Sources,
         folder: &Path,
-        check_host: impl Fn(&str, Result<&str, String>) -> Result<(), ConfigError>,
+        insecure: bool,
     ) -> Result<(DatabaseOptions, Arc<dyn XaDatabase>), ConfigError> {
         let name = resource.to_string();
         let key = |key: &str| format!("databases.{name}.{key}");
@@ -57,9 +58,9 @@ impl Database {
                 return invalid("dsn", problem);
             }
             (Some(_), Some(_)) => return invalid("dsn", "is set together with dsn_file: remove one of them".into()),
-            (Some(dsn), None) => (key("dsn"), dsn),
+            (Some(dsn), None) => (key("dsn"), Secret::Text(dsn)),
             (None, Some(file)) => match fs::read_to_string(folder.join(&file)) {
-                Ok(dsn) => (key("dsn_file"), dsn),
+                Ok(_) => (key("dsn_file"), Secret::File(folder.join(file))),
                 Err(error) => {
                     return invalid("dsn_file", format!("{} cannot be read: {error}", folder.join(file).display()));
                 }
@@ -73,10 +74,8 @@ impl Database {
         if connections > MAX_CONNECTIONS {
             return invalid("connections", format!("must be from 1 to {MAX_CONNECTIONS}, but it is {connections}"));
         }
-        let (hosts, database): (_, Arc<dyn XaDatabase>) = if dbms == "postgres" {
-            let invalid = |error| sources.error(&source, error);
-            let database = postgres::Database::at(resource.clone(), &dsn, connections).map_err(invalid)?;
-            (postgres::hosts(&dsn).map_err(invalid)?, Arc::new(database))
+        let database = if dbms == "postgres" {
+            open_postgres(resource, dsn, connections, insecure)
         } else {
             let (length, max) = (name.len(), mysql::MAX_RESOURCE);
             if length > max {
@@ -84,16 +83,40 @@ impl Database {
                     format!("must have at most {max} bytes to fit into an XA transaction name, but it has {length}");
                 return Err(sources.error(&format!("resources.{name}"), problem));
             }
-            let invalid = |error| sources.error(&source, error);
-            let database = mysql::Database::at(resource.clone(), &dsn, connections).map_err(invalid)?;
-            (mysql::hosts(&dsn).map_err(invalid)?, Arc::new(database))
+            open_mysql(resource, dsn, connections, insecure)
         };
-        for host in hosts {
-            check_host(&source, Ok(&host))?;
-        }
+        let database = database.map_err(|error| sources.error(&source, error))?;
         let mut options = DatabaseOptions { identity: self.identity, ..DatabaseOptions::default() };
         set(&mut options.sweep_every, self.sweep);
         set(&mut options.settle_after, self.settle_after);
         Ok((options, database))
     }
+}
+
+type Opened = Result<Arc<dyn XaDatabase>, Box<dyn Error>>;
+
+fn open_postgres(resource: &ResourceName, dsn: Secret, connections: usize, insecure: bool) -> Opened {
+    let mut connector = postgres::Connector::new(dsn)?;
+    if !insecure {
+        refuse_unprotected(connector.unprotected_host(), "sslmode=verify-full")?;
+        connector = connector.refusing_unprotected_hosts();
+    }
+    Ok(Arc::new(postgres::Database::new(resource.clone(), postgres::pool_with(connector, connections)?)))
+}
+
+fn open_mysql(resource: &ResourceName, url: Secret, connections: usize, insecure: bool) -> Opened {
+    let mut connector = mysql::Connector::new(url)?;
+    if !insecure {
+        refuse_unprotected(connector.unprotected_host(), "ssl-mode=VERIFY_IDENTITY")?;
+        connector = connector.refusing_unprotected_hosts();
+    }
+    Ok(Arc::new(mysql::Database::with_pool(resource.clone(), mysql::pool_with(connector, connections)?)))
+}
+
+fn refuse_unprotected(host: Option<String>, remedy: &str) -> Result<(), String> {
+    let Some(host) = host else { return Ok(()) };
+    Err(format!(
+        "{host} is not on this machine, and traffic to it may not be encrypted: add {remedy}, or set insecure = true \
+         if you trust everybody on that network"
+    ))
 }

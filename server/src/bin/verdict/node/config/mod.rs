@@ -219,7 +219,7 @@ impl Settings {
                 "stream" => ParticipantAddress::Stream,
                 "postgres" | "mariadb" | "mysql" => {
                     let settings = self.databases.remove(name).unwrap_or_default();
-                    let (options, database) = settings.open(&resource, text, sources, folder, check_host)?;
+                    let (options, database) = settings.open(&resource, text, sources, folder, self.insecure)?;
                     databases.insert(resource.clone(), database);
                     ParticipantAddress::Database(options)
                 }

@@ -4,6 +4,7 @@
 //! layer around the gRPC services sees each call.
 
 pub(crate) mod catalog;
+mod databases;
 mod samples;
 mod wrappers;
 
@@ -72,6 +73,7 @@ struct Gauges {
     in_doubt: Number,
     oldest_in_doubt: Number,
     heuristic: Number,
+    databases: databases::DatabaseGauges,
     settle_backlog: Family<Label, Number>,
     limit_used: Family<Label, Number>,
     applied_index: Number,
@@ -110,6 +112,7 @@ impl Metrics {
         let prepare_seconds = Family::<Label, Histogram, fn() -> Histogram>::new_with_constructor(new_histogram);
         register(all, "prepare_seconds", &prepare_seconds);
         let gauges = Gauges::default();
+        gauges.databases.register(all);
         register(all, "open_transactions", &gauges.open);
         register(all, "in_doubt_transactions", &gauges.in_doubt);
         register(all, "in_doubt_oldest_seconds", &gauges.oldest_in_doubt);
@@ -190,6 +193,7 @@ impl Metrics {
     #[allow(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
     fn update(&self, services: &Services, tls: Option<&Tls>) {
         let (stats, gauges) = (services.stats(), &self.0.gauges);
+        gauges.databases.update(services);
         gauges.open.set(stats.open as f64);
         gauges.in_doubt.set(stats.in_doubt as f64);
         gauges.oldest_in_doubt.set(stats.oldest_in_doubt.as_secs_f64());

@@ -8,7 +8,7 @@
 //! ```
 
 use std::{
-    env,
+    env, fs,
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -17,12 +17,15 @@ use opentelemetry::{
     InstrumentationScope, KeyValue, SpanId, TraceFlags, TraceId,
     trace::{SpanContext, SpanKind, Status, TraceState},
 };
-use opentelemetry_otlp::{OTEL_EXPORTER_OTLP_ENDPOINT, OTEL_EXPORTER_OTLP_TRACES_ENDPOINT, SpanExporter};
+use opentelemetry_otlp::{
+    OTEL_EXPORTER_OTLP_ENDPOINT, OTEL_EXPORTER_OTLP_TRACES_ENDPOINT, SpanExporter, WithTonicConfig as _,
+};
 use opentelemetry_sdk::{
     Resource,
     trace::{BatchSpanProcessor, IdGenerator as _, RandomIdGenerator, SpanData, SpanProcessor as _},
 };
 use tokio::task::spawn_blocking;
+use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 use verdict_client::{BranchId, EndedTransaction, LogTime, NotAnswered, ResourceName, Xid, with_causes};
 use verdict_participant::TraceSampling;
 
@@ -50,6 +53,29 @@ struct Span {
     status: Status,
 }
 
+/// TLS for a collector at an `https://` address. By itself the exporter trusts no CA and reads none of these variables.
+fn tls_from_environment() -> Result<Option<ClientTlsConfig>, String> {
+    let variable = |name: &str| {
+        let names = ["TRACES_", ""].map(|signal| format!("OTEL_EXPORTER_OTLP_{signal}{name}"));
+        names.into_iter().find_map(|name| Some((env::var(&name).ok().filter(|value| !value.is_empty())?, name)))
+    };
+    if !variable("ENDPOINT").is_some_and(|(url, _)| url.to_ascii_lowercase().starts_with("https://")) {
+        return Ok(None);
+    }
+    let read = |(path, name)| fs::read(&path).map_err(|error| format!("{name}: cannot read {path}: {error}"));
+    let tls = match variable("CERTIFICATE") {
+        Some(ca) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(ca)?)),
+        None => ClientTlsConfig::new().with_enabled_roots(),
+    };
+    match (variable("CLIENT_CERTIFICATE"), variable("CLIENT_KEY")) {
+        (Some(certificate), Some(key)) => Ok(Some(tls.identity(Identity::from_pem(read(certificate)?, read(key)?)))),
+        (None, None) => Ok(Some(tls)),
+        (Some((_, name)), None) | (None, Some((_, name))) => {
+            Err(format!("{name}: set both the certificate and its key"))
+        }
+    }
+}
+
 impl Traces {
     /// The collector that OpenTelemetry's variables name, if they name one.
     pub(crate) fn from_environment(node: u64) -> Result<Option<Self>, String> {
@@ -62,7 +88,11 @@ impl Traces {
         let share = env::var(SHARE).unwrap_or_else(|_| "1".to_owned());
         let sampling = share.parse().ok().filter(|share| (0.0..=1.0).contains(share)).map(TraceSampling::new);
         let sampling = sampling.ok_or_else(|| format!("{SHARE}: {share:?} is not a number from 0 to 1"))?;
-        let exporter = SpanExporter::builder().with_tonic().build().map_err(|error| with_causes(&error))?;
+        let mut exporter = SpanExporter::builder().with_tonic();
+        if let Some(tls) = tls_from_environment()? {
+            exporter = exporter.with_tls_config(tls);
+        }
+        let exporter = exporter.build().map_err(|error| with_causes(&error))?;
         let mut processor = BatchSpanProcessor::builder(exporter).build();
         let name = env::var("OTEL_SERVICE_NAME").unwrap_or_else(|_| "verdict".to_owned());
         let instance = KeyValue::new("service.instance.id", format!("node {node}"));

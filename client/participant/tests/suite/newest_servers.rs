@@ -1,0 +1,41 @@
+//! Runs tests of this program again, with the newest PostgreSQL and with MySQL. Only with `VERDICT_TEST_FULL=1`.
+
+use std::{env, process::Command};
+
+use verdict_testkit::database_server::NEWEST_SERVERS;
+
+/// Whether MySQL takes the place of MariaDB in this run.
+#[cfg(feature = "mysql")]
+pub(crate) fn is_mysql() -> bool {
+    env::var_os(NEWEST_SERVERS).is_some()
+}
+
+fn run_again(arguments: &[&str]) {
+    if env::var("VERDICT_TEST_FULL").is_ok_and(|full| full == "1") {
+        let mut tests = Command::new(env::current_exe().unwrap());
+        tests.args(arguments).args(["--skip", "newest_servers::"]).env(NEWEST_SERVERS, "1");
+        assert!(tests.status().unwrap().success());
+    }
+}
+
+#[test]
+fn the_tests_of_postgresql_pass_with_its_newest_version() {
+    run_again(&["postgres", "failover::"]);
+}
+
+#[test]
+fn the_tests_of_mariadb_pass_with_mysql() {
+    run_again(&[
+        "mysql::",
+        "mysql_agent::",
+        "mysql_table::",
+        "mariadb",
+        // These use settings and statements that only MariaDB has.
+        "--skip=open_rejects_a_server_without_safe_xa",
+        "--skip=mysql_agent::the_check_reports_unsafe_settings",
+        "--skip=mysql_agent::a_branch_that_an_operator_rolled_back",
+        // On MySQL no session holds a prepared branch.
+        "--skip=the_agent_kills_a_hung_session",
+        "--skip=an_agent_without_the_privilege_to_kill",
+    ]);
+}

@@ -1,0 +1,113 @@
+//! The ways to connect to PostgreSQL: TLS, logins, several hosts.
+#![cfg(feature = "postgres")]
+
+use std::{fs, net::TcpListener, process::Command, time::Duration};
+
+use verdict_client::with_causes;
+use verdict_participant::postgres::{Connector, Secret, pool, pool_with};
+use verdict_testkit::{
+    database_server::{new_certificates, write_private_file},
+    postgres::{PostgresServer, texts},
+};
+
+/// `encrypted`, `plain` or the error.
+async fn connect(server: &PostgresServer, host: &str, parameters: &str) -> String {
+    let dsn = format!("host={host} hostaddr=127.0.0.1 port={} user=app dbname=postgres {parameters}", server.port);
+    let query = "SELECT CASE WHEN ssl THEN 'encrypted' ELSE 'plain' END FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
+    match pool(&dsn, 1).unwrap().get().await {
+        Ok(client) => texts(&client, query).await.remove(0).unwrap(),
+        Err(error) => with_causes(&error),
+    }
+}
+
+async fn require_login(server: &mut PostgresServer, rule: &str) {
+    fs::write(server.file("hba.conf"), format!("hostssl all postgres all trust\n{rule}\n")).unwrap();
+    server.kill();
+    server.start_again().await;
+}
+
+#[tokio::test]
+async fn each_tls_mode_checks_what_it_does_in_psql() {
+    let mut server = PostgresServer::start_with_tls(&[]).await;
+    let (ca, other) = (server.file("ca.pem"), server.file("other.pem"));
+    fs::write(&other, &new_certificates().unwrap()[0].1).unwrap();
+    for (host, mode, ca, expected) in [
+        ("127.0.0.1", "disable", "", "no encryption"),
+        ("127.0.0.1", "allow", "", "encrypted"),
+        ("127.0.0.1", "", "", "encrypted"),
+        ("localhost", "require", "", "encrypted"),
+        ("127.0.0.1", "require", &other, "invalid peer certificate"),
+        ("127.0.0.1", "prefer", &other, "invalid peer certificate"),
+        ("localhost", "verify-ca", &ca, "encrypted"),
+        ("localhost", "verify-ca", &other, "invalid peer certificate"),
+        ("127.0.0.1", "verify-full", &ca, "encrypted"),
+        ("localhost", "verify-full", &ca, "not valid for name"),
+        ("127.0.0.1", "", "system", "invalid peer certificate"),
+    ] {
+        let result = connect(&server, host, &format!("sslmode='{mode}' sslrootcert='{ca}'")).await;
+        assert!(result.contains(expected), "{host} {mode} {ca}: {result}");
+    }
+
+    require_login(&mut server, "hostssl all app all cert").await;
+    assert!(connect(&server, "localhost", "").await.contains("requires a valid client certificate"));
+    let own = format!("sslcert={} sslkey={}", server.file("client.pem"), server.file("client.key"));
+    assert_eq!(connect(&server, "localhost", &own).await, "encrypted");
+
+    // A self-signed certificate with OpenSSL's defaults: marked as a CA, and with only a common name.
+    let mut openssl = Command::new("openssl");
+    openssl.args(["req", "-new", "-x509", "-nodes", "-subj", "/CN=127.0.0.1", "-out", &ca, "-keyout"]);
+    assert!(openssl.arg(server.file("server.key")).output().unwrap().status.success());
+    fs::copy(&ca, server.file("server.pem")).unwrap();
+    require_login(&mut server, "hostssl all app all trust").await;
+    let verify = |ca| format!("sslmode=verify-full sslrootcert={ca}");
+    assert_eq!(connect(&server, "127.0.0.1", &verify(&ca)).await, "encrypted");
+    assert!(connect(&server, "localhost", &verify(&ca)).await.contains("not valid for name"));
+    assert!(connect(&server, "127.0.0.1", &verify(&other)).await.contains("invalid peer certificate"));
+
+    require_login(&mut server, "hostnossl all app all trust").await;
+    assert_eq!(connect(&server, "localhost", "").await, "plain");
+    assert!(connect(&server, "localhost", "sslmode=require").await.contains("pg_hba.conf"));
+}
+
+#[tokio::test]
+async fn a_pool_follows_a_changed_password() {
+    let mut server = PostgresServer::start_with_tls(&[]).await;
+    require_login(&mut server, "hostssl all app all scram-sha-256").await;
+    let (file, passfile, dsn) = (server.file("dsn"), server.file("pgpass"), server.dsn("app", "postgres"));
+    let write = |password: &str| {
+        fs::write(&file, format!("{dsn} channel_binding=require password={password}\n")).unwrap();
+        let lines = format!("*:1:*:app:wrong\n127.0.0.1:*:postgres:app:{}\n", password.replace(':', r"\:"));
+        write_private_file(passfile.as_ref(), &lines).unwrap();
+    };
+    write("hunter:1");
+    let secrets = [Secret::File(file.clone().into()), format!("{dsn} passfile={passfile}").into()];
+    let pools = secrets.map(|secret| pool_with(Connector::new(secret).unwrap(), 1).unwrap());
+    server.superuser("postgres").await.batch_execute("ALTER ROLE app PASSWORD 'hunter:2'").await.unwrap();
+    for pool in &pools {
+        let shown = format!("{:?} {pool:?}", pool.get().await.unwrap_err());
+        assert!(shown.contains("password authentication failed") && !shown.contains("hunter"), "{shown}");
+    }
+    write("hunter:2");
+    for pool in &pools {
+        drop(pool.get().await.unwrap());
+    }
+
+    let guarded = Connector::new(Secret::File(file.clone().into())).unwrap().refusing_unprotected_hosts();
+    fs::write(&file, format!("host=0.0.0.0 port={}", server.port)).unwrap();
+    assert!(guarded.connect().await.unwrap_err().to_string().contains("must require TLS"));
+}
+
+#[tokio::test]
+async fn a_host_that_hangs_does_not_hide_the_next() {
+    let (server, silent) = (PostgresServer::start(&[]).await, TcpListener::bind("127.0.0.1:0").unwrap());
+    let url = format!("postgresql://app@{},127.0.0.1:{}/postgres", silent.local_addr().unwrap(), server.port);
+    drop(pool(&format!("{url}?target_session_attrs=primary"), 1).unwrap().get().await.unwrap());
+    let error = with_causes(&pool(&format!("{url}?target_session_attrs=standby"), 1).unwrap().get().await.unwrap_err());
+    assert!(error.contains("no answer within") && error.contains("is no standby"), "{error}");
+    assert!(connect(&server, "localhost", "sslmode=require").await.contains("does not support TLS"));
+
+    // The caller gives up before the host's time limit, and retries.
+    let patient = Connector::new(format!("{url}?connect_timeout=0")).unwrap();
+    assert!(tokio::time::timeout(Duration::from_secs(2), patient.connect()).await.is_err());
+    tokio::time::timeout(Duration::from_secs(60), patient.connect()).await.unwrap().unwrap();
+}

@@ -1,0 +1,73 @@
+//! What needs an operator in the databases of the cluster.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use verdict_protocol::ResourceName;
+
+use super::Services;
+use crate::settings::is_database;
+
+/// The state of a database, as one node sees it. Only the leader knows more than `is_configured`.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct DatabaseStats {
+    /// Whether this node has a connection string for it.
+    pub is_configured: bool,
+    pub is_unreachable: bool,
+    pub has_unconfirmed_identity: bool,
+    /// For how long the oldest branch has been seen prepared.
+    pub oldest_prepared: Duration,
+}
+
+impl Services {
+    #[must_use]
+    pub fn database_stats(&self) -> BTreeMap<ResourceName, DatabaseStats> {
+        let results = &self.0.sweep_results;
+        let stats = |name| {
+            let mut stats = DatabaseStats { is_configured: results.has_agent(name), ..DatabaseStats::default() };
+            if let Some(sweep) = results.get(name) {
+                stats.is_unreachable = sweep.error.is_some();
+                stats.has_unconfirmed_identity = sweep.unconfirmed.is_some();
+                stats.oldest_prepared =
+                    sweep.prepared.iter().map(|(_, since)| since.elapsed()).max().unwrap_or_default();
+            }
+            stats
+        };
+        let settings = self.0.group.read(|ledger, _| ledger.settings().clone());
+        let databases = settings.resources.iter().filter(|(_, address)| is_database(address));
+        databases.map(|(name, _)| (name.clone(), stats(name))).collect()
+    }
+}
+
+/// A problem of a database. Its text is the `error` of the resource's status, from which tools parse it again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum DatabaseProblem<'a> {
+    NoConnectionString,
+    /// With the cause.
+    Unreachable(&'a str),
+    /// With the identity that was found.
+    Unconfirmed(&'a str),
+}
+
+const NO_CONNECTION_STRING: &str = "the leader has no connection string for this database";
+const UNREACHABLE: &str = "the database cannot be read: ";
+const UNCONFIRMED: &str = "the database was failed over, restored or replaced, and has the unconfirmed identity ";
+
+impl<'a> DatabaseProblem<'a> {
+    #[must_use]
+    pub fn parse(error: &'a str) -> Option<Self> {
+        (error == NO_CONNECTION_STRING)
+            .then_some(Self::NoConnectionString)
+            .or(error.strip_prefix(UNREACHABLE).map(Self::Unreachable))
+            .or(error.strip_prefix(UNCONFIRMED).map(Self::Unconfirmed))
+    }
+
+    pub(super) fn text(self) -> String {
+        match self {
+            Self::NoConnectionString => NO_CONNECTION_STRING.to_owned(),
+            Self::Unreachable(cause) => format!("{UNREACHABLE}{cause}"),
+            Self::Unconfirmed(identity) => format!("{UNCONFIRMED}{identity}"),
+        }
+    }
+}
