@@ -8,6 +8,7 @@ import os
 import shutil
 import socket
 import subprocess
+import sysconfig
 import tempfile
 import time
 import weakref
@@ -28,14 +29,16 @@ class Node:
     """A cluster of one node, on a free port of 127.0.0.1, with a temporary folder. It serves once it is made.
 
     `resources` maps each name to "stream", the URL of a participant, or the connection string of a database. `binary`
-    is by default VERDICT_BINARY, or `verdict` on the PATH. `config` is TOML with more sections of the configuration.
+    is by default VERDICT_BINARY, or `verdict` on the PATH or in this Python environment. `config` is TOML with more
+    sections of the configuration.
     """
 
     def __init__(
         self, resources: Mapping[str, str] | None = None, *, binary: str | Path | None = None, config: str = ""
     ):
         name = binary or os.environ.get("VERDICT_BINARY") or "verdict"
-        program = shutil.which(name)
+        # The wheel installs it into this environment, which may not be activated.
+        program = shutil.which(name) or shutil.which(name, path=sysconfig.get_path("scripts"))
         if program is None:
             raise FileNotFoundError(f"found no program {name}: put `verdict` on the PATH, or set VERDICT_BINARY")
         self.address = ""

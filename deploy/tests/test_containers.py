@@ -1,0 +1,160 @@
+"""Starts real nodes with what the Helm chart and the compose file describe, without Kubernetes or Docker."""
+
+import contextlib
+import http.client
+import json
+import re
+import ssl
+import tempfile
+import unittest
+from pathlib import Path
+
+import yaml
+from common import GIVEN, ROOT, run, wait_for
+from machines import Machine, enter_own_network, publish_names
+
+OBSTACLE = enter_own_network()
+HELM, COMPOSE = (ROOT / "target/servers/containers/bin" / name for name in ("helm", "docker-compose"))
+CHART = ROOT / "deploy/helm"
+
+
+def run_helm(*command, fails=False, **values):
+    flags = ["--namespace=sales", "--kube-version=1.28.0", "--values=-"]
+    return run(HELM, *command, CHART, *flags, input=json.dumps({"image": "verdict:1", **values}), fails=fails)
+
+
+class Release:
+    """Does with the rendered objects what Kubernetes does."""
+
+    def __init__(self, secrets, **values):
+        run_helm("lint", "--strict", **values)
+        documents = yaml.safe_load_all(run_helm("template", "shop", **values))
+        self.objects = {(each["kind"], each["metadata"]["name"]): each for each in documents}
+        self.secrets, self.set = secrets, self.objects["StatefulSet", "shop"]["spec"]
+        (self.container,) = self.set["template"]["spec"]["containers"]
+        first = self.set["ordinals"]["start"]
+        self.ordinals = range(first, first + self.set["replicas"])
+
+    def host(self, ordinal):
+        return f"shop-{ordinal}.{self.set['serviceName']}.sales.svc.cluster.local"
+
+    def start(self, ordinal, pod):
+        mounts = {mount["name"]: mount["mountPath"] for mount in self.container["volumeMounts"]}
+        for volume in self.set["template"]["spec"]["volumes"]:
+            if "secret" in volume:
+                files = self.secrets[volume["secret"]["secretName"]]
+            else:
+                files = self.objects["ConfigMap", volume["configMap"]["name"]]["data"]
+            for name, text in files.items():
+                pod.write(f"{mounts[volume['name']]}/{name}", text)
+        fields, variables = {"metadata.labels['apps.kubernetes.io/pod-index']": str(ordinal)}, {}
+
+        def expand(text):
+            return re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], text)
+
+        for each in self.container["env"]:
+            source = each.get("valueFrom")
+            variables[each["name"]] = fields[source["fieldRef"]["fieldPath"]] if source else expand(each["value"])
+        pod.start(map(expand, self.container["args"]), variables)
+        wait_for("the pod has started", lambda: self.probe("startup", pod) == 200)
+        (claim,) = self.set["volumeClaimTemplates"]
+        assert any(pod.path(mounts[claim["metadata"]["name"]]).iterdir()), "the data is on the volume"
+
+    def probe(self, kind, pod):
+        assert pod.process.poll() is None, f"{pod.name} has exited"
+        get = self.container[f"{kind}Probe"]["httpGet"]
+        (port,) = [port["containerPort"] for port in self.container["ports"] if port["name"] == get["port"]]
+        if get["scheme"] == "HTTPS":
+            # The kubelet neither checks nor shows a certificate.
+            connection = http.client.HTTPSConnection(pod.ip, port, timeout=20, context=ssl._create_unverified_context())
+        else:
+            connection = http.client.HTTPConnection(pod.ip, port, timeout=20)
+        with contextlib.suppress(OSError), contextlib.closing(connection):
+            connection.request("GET", get["path"])
+            return connection.getresponse().status
+
+    def wait_until_ready(self, pods):
+        publish_names(pods.values())
+        wait_for("all pods are ready", lambda: all(self.probe("readiness", pod) == 200 for pod in pods.values()))
+
+
+class Chart(unittest.TestCase):
+    def test_wrong_values_are_refused(self):
+        for values, error in [
+            ({"insecure": False}, "set tlsSecret"),
+            ({"image": ""}, "set image"),
+            ({"founders": 2}, "founders"),
+            ({"tlsSecrets": "x"}, "tlsSecrets"),
+        ]:
+            self.assertIn(error, run_helm("template", "shop", fails=True, **{"insecure": True, **values}))
+
+    def test_pods_find_each_other_before_they_are_ready_and_leave_one_at_a_time(self):
+        release = Release({}, insecure=True)
+        self.assertEqual(release.set["podManagementPolicy"], "Parallel")
+        peers, clients = (release.objects["Service", name]["spec"] for name in (release.set["serviceName"], "shop"))
+        self.assertEqual((peers["clusterIP"], peers["publishNotReadyAddresses"]), ("None", True))
+        budget = release.objects["PodDisruptionBudget", "shop"]["spec"]
+        self.assertEqual(budget["maxUnavailable"], 1)
+        for selector in (peers["selector"], clients["selector"], budget["selector"]["matchLabels"]):
+            self.assertEqual(selector, release.set["template"]["metadata"]["labels"])
+
+
+@unittest.skipIf(OBSTACLE, OBSTACLE)
+class Nodes(unittest.TestCase):
+    def setUp(self):
+        self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+    def add_machine(self, name):
+        machine = Machine(self.folder, name)
+        self.addCleanup(machine.remove)
+        return machine
+
+    def test_the_chart_with_tls_forms_a_cluster_and_survives_an_update(self):
+        (commands,) = re.findall(r"```sh\n(verdict init.*?)kubectl", (ROOT / "docs/install.md").read_text(), re.S)
+        run("sh", "-ec", f'verdict() {{ "$0" "$@"; }}\n{commands}', GIVEN, cwd=self.folder)
+        shop = self.folder / "shop"
+        secrets = {"tls": {file.name: file.read_text() for file in (shop / "secret").iterdir()}}
+        admin = [f"--ca={shop}/ca.pem", f"--cert={shop}/admin.pem", f"--key={shop}/admin.key", "--timeout=60s"]
+        release = Release(secrets, tlsSecret="tls")
+        pods = {ordinal: self.add_machine(release.host(ordinal)) for ordinal in release.ordinals}
+        for ordinal, pod in pods.items():
+            release.start(ordinal, pod)
+            self.assertEqual((release.probe("liveness", pod), release.probe("readiness", pod)), (200, 503))
+        release.wait_until_ready(pods)
+        pods[1].run("resource", "add", "wallet", "stream", *admin)
+
+        secrets["dsn"] = {"bank.dsn": "host=/var/lib/absent user=bank dbname=bank"}
+        config = 'open_metrics = true\n[resources]\nbank = "postgres"\n'
+        config += '[databases.bank]\ndsn_file = "/etc/verdict/files/bank.dsn"'
+        update = Release(secrets, tlsSecret="tls", filesSecret="dsn", config=config)
+        self.assertNotEqual(update.set["template"]["metadata"], release.set["template"]["metadata"])
+        for ordinal, pod in reversed(pods.items()):
+            pod.stop()
+            update.start(ordinal, pod)
+            update.wait_until_ready(pods)
+        self.assertIn("wallet", pods[3].run("settings", "show", *admin))
+
+    def test_the_chart_with_one_node_and_no_tls(self):
+        release = Release({}, insecure=True, founders=1)
+        pod = self.add_machine(release.host(1))
+        release.start(1, pod)
+        release.wait_until_ready({1: pod})
+
+    def test_the_compose_file_forms_a_cluster(self):
+        services = json.loads(run(COMPOSE, "-f", ROOT / "deploy/compose.yaml", "config", "--format=json"))["services"]
+        machines = {self.add_machine(name): service for name, service in services.items()}
+        for machine, service in machines.items():
+            self.assertTrue(Path(service["build"]["context"], service["build"]["dockerfile"]).is_file())
+            self.assertEqual({port["host_ip"] for port in service["ports"]}, {"127.0.0.1"})
+            machine.start(service["command"], service["environment"])
+        publish_names(machines)
+        for machine, service in machines.items():
+            # As from Docker's host, where the names of the nodes are unknown.
+            node = f"--node={machine.ip}:{service['ports'][0]['target']}"
+            run(GIVEN, "resource", "add", machine.name, "stream", node, "--timeout=60s")
+            machine.run(*service["healthcheck"]["test"][2:], "--timeout=60s")
+            self.assertTrue(any(machine.path(service["volumes"][0]["target"]).iterdir()))
+
+
+if __name__ == "__main__":
+    unittest.main(buffer=True, verbosity=2)
