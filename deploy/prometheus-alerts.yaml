@@ -61,3 +61,28 @@ groups:
         for: 1m
         annotations:
           summary: "More than 80 % of a limit are in use. `verdict cluster limits` shows and changes it."
+      - alert: VerdictOutboxLate
+        expr: "max by (job, lane) (verdict_outbox_oldest_seconds) > 30"
+        for: 0m
+        annotations:
+          summary: "An event is unpublished for more than 30 seconds. `verdict outbox status` names the relay, whose log has the cause."
+      - alert: VerdictEventsParked
+        expr: "max by (job, lane) (verdict_outbox_parked) > 0"
+        for: 10m
+        annotations:
+          summary: "Events are parked for 10 minutes. `verdict outbox parked` shows why."
+      - alert: VerdictRelayTakeovers
+        expr: "sum by (job, lane) (increase(verdict_outbox_takeovers_total[1h])) > 10"
+        for: 0m
+        annotations:
+          summary: "A lane was taken over more than 10 times in an hour: its relays crash, pause or lose the database."
+      - alert: VerdictRelayNotReady
+        expr: "verdict_outbox_ready == 0 or up{job=~\"verdict-relay.*\"} == 0"
+        for: 1m
+        annotations:
+          summary: "A relay is down, or cannot use its database or broker. Its log has the cause."
+      - alert: VerdictMessagesParked
+        expr: "max by (job, consumer) (verdict_inbox_parked_oldest_seconds) > 600"
+        for: 0m
+        annotations:
+          summary: "A message of a consumer is parked for 10 minutes. `verdict inbox parked` shows why."

@@ -83,6 +83,12 @@ impl Event {
         headers.into_iter().map(|(name, value)| (name, text(value))).collect()
     }
 
+    /// The bytes of all parts whose length varies.
+    pub(crate) fn size(&self) -> usize {
+        let headers: usize = self.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+        self.payload.len() + self.key.len() + self.topic.len() + headers
+    }
+
     pub(crate) fn key_hash(&self) -> u32 {
         crc32fast::hash(self.key.as_bytes())
     }

@@ -5,10 +5,9 @@
 //! a commit is lost, the batch is published again: an [`Inbox`](crate::Inbox) drops the repeated events.
 //!
 //! Use `min.insync.replicas=2` and three replicas. Consumers read with `isolation.level=read_committed`.
-//!
-//! This module is tested with the mock cluster of Kafka's client library, not with a real server.
 
-use std::time::Duration;
+mod connect;
+mod producer;
 
 /// The driver, in the version whose types are used here.
 pub use rdkafka;
@@ -16,20 +15,18 @@ pub use rdkafka;
 use bytes::Bytes;
 use rdkafka::{
     ClientConfig, Message as _,
-    error::KafkaError,
-    message::{Header, Headers as _, OwnedHeaders, OwnedMessage},
-    producer::{BaseProducer, BaseRecord, Producer as _},
+    message::{Headers as _, OwnedMessage},
 };
 use tokio::task::spawn_blocking;
+use verdict_connect::Secret;
 
+use self::producer::Producer;
 use crate::{
-    Error, Event, InvalidMessage, Message,
-    headers::{check_headers, from_headers, to_headers},
+    Endpoint, Error, Event, InvalidMessage, Message,
+    headers::{check_headers, from_headers},
     relay::{Broker, Connect, PublishError},
 };
 
-/// How long Kafka may take for a batch.
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest name of a topic.
 const MAX_TOPIC: usize = 249;
 /// The library's default of `message.max.bytes`.
@@ -39,20 +36,38 @@ const MAX_MESSAGE_BYTES: usize = 1_000_000;
 #[derive(Clone, Debug)]
 pub struct Kafka {
     config: ClientConfig,
+    endpoint: Option<Endpoint>,
+    properties: Option<Secret>,
     name: String,
 }
 
 impl Kafka {
     /// `servers` is `HOST:PORT,…`. `name` begins the names of all topics.
     pub fn new(servers: impl Into<String>, name: impl Into<String>) -> Self {
-        let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", servers);
-        Self::with_config(config, name)
+        Self::at(Endpoint::new(servers.into()), name)
+    }
+
+    /// The same, with certificates or with servers from a file.
+    pub fn at(endpoint: Endpoint, name: impl Into<String>) -> Self {
+        Self { endpoint: Some(endpoint), ..Self::with_config(ClientConfig::new(), name) }
+    }
+
+    /// Adds settings of librdkafka, such as a login: lines of `NAME=VALUE`.
+    #[must_use]
+    pub fn properties(self, properties: Secret) -> Self {
+        Self { properties: Some(properties), ..self }
+    }
+
+    /// Puts each key into the partition that Java's producer and Debezium choose. The default is by CRC-32.
+    #[must_use]
+    pub fn java_partitioner(mut self) -> Self {
+        self.config.set("partitioner", "murmur2_random");
+        self
     }
 
     /// With further settings of the client library, for example for TLS.
     pub fn with_config(config: ClientConfig, name: impl Into<String>) -> Self {
-        Self { config, name: name.into() }
+        Self { config, endpoint: None, properties: None, name: name.into() }
     }
 }
 
@@ -60,16 +75,21 @@ impl Connect for Kafka {
     type Connection = KafkaBroker;
 
     async fn connect(&self, _lane: u16) -> Result<KafkaBroker, Error> {
-        Ok(KafkaBroker { settings: self.clone(), producer: None })
+        let config = self.client_config()?;
+        let max_bytes = config.get("message.max.bytes").and_then(|max| max.parse().ok()).unwrap_or(MAX_MESSAGE_BYTES);
+        // A relay that cannot log in must not take the lane.
+        spawn_blocking(move || Producer::connect(&config).map(drop)).await??;
+        Ok(KafkaBroker { settings: self.clone(), max_bytes, producer: None })
     }
 }
 
 /// A producer for one lane.
 pub struct KafkaBroker {
     settings: Kafka,
+    max_bytes: usize,
     /// Created for the first batch: a new one makes Kafka refuse the one before, which may belong to the relay that holds the
     /// lane. `None` after an error, too.
-    producer: Option<BaseProducer>,
+    producer: Option<Producer>,
 }
 
 impl std::fmt::Debug for KafkaBroker {
@@ -86,8 +106,7 @@ impl Broker for KafkaBroker {
         if event.topic.is_empty() || topic.len() > MAX_TOPIC || !topic.chars().all(valid) {
             return Err(format!("{topic:?} can't be a topic of Kafka"));
         }
-        let max = self.settings.config.get("message.max.bytes").and_then(|max| max.parse().ok());
-        let max: usize = max.unwrap_or(MAX_MESSAGE_BYTES);
+        let max = self.max_bytes;
         // Room for our own headers, whose lengths vary little.
         let headers: usize = event.headers.iter().map(|(name, value)| name.len() + value.len() + 8).sum();
         let size = event.payload.len() + 2 * event.key.len() + event.topic.len() + headers + 512;
@@ -99,42 +118,19 @@ impl Broker for KafkaBroker {
         let (settings, source) = (self.settings.clone(), first.source);
         let (producer, messages) = (self.producer.take(), messages.to_vec());
         let publishing = spawn_blocking(move || {
-            let producer = match producer {
-                Some(producer) => producer,
-                None => {
-                    let mut config = settings.config.clone();
-                    config.set("transactional.id", format!("verdict-{source}"));
-                    let producer: BaseProducer = config.create()?;
-                    producer.init_transactions(TIMEOUT)?;
-                    producer
-                }
-            };
-            producer.begin_transaction()?;
-            for message in &messages {
-                send(&producer, &settings.name, message)?;
+            match producer.map_or_else(|| Producer::take_over(settings.client_config()?, source), Ok) {
+                Ok(producer) => producer.publish(&settings.name, &messages),
+                Err(error) => (None, Err(PublishError::failed(0, error))),
             }
-            producer.commit_transaction(TIMEOUT)?;
-            Ok::<_, KafkaError>(producer)
         });
-        let published = publishing.await.map_err(|error| PublishError::failed(0, error))?;
-        self.producer = Some(published.map_err(|error| PublishError::failed(0, error))?);
-        Ok(())
+        let (producer, published) = publishing.await.map_err(|error| PublishError::failed(0, error))?;
+        self.producer = producer;
+        published
     }
 }
 
 fn topic(name: &str, event: &Event) -> String {
     format!("{name}.{}", event.topic)
-}
-
-/// Puts a message into the library's queue.
-fn send(producer: &BaseProducer, name: &str, message: &Message) -> Result<(), KafkaError> {
-    let headers = to_headers(message);
-    let headers = headers.iter().fold(OwnedHeaders::new(), |headers, (key, value)| {
-        headers.insert(Header { key, value: Some(value.as_bytes()) })
-    });
-    let topic = topic(name, &message.event);
-    let record = BaseRecord::to(&topic).key(message.event.key.as_bytes()).payload(message.event.payload.as_ref());
-    producer.send(record.headers(headers)).map_err(|(error, _)| error)
 }
 
 impl TryFrom<&OwnedMessage> for Message {

@@ -16,6 +16,7 @@
 //! | `nats`, `rabbitmq`, `redis`, `kafka` | the brokers (features of these names) |
 //! | [`relay`] | the relay, and the traits behind which databases and brokers are |
 
+mod endpoint;
 mod error;
 mod event;
 mod headers;
@@ -38,6 +39,7 @@ pub mod relay;
 pub mod sqlite;
 
 pub use self::{
+    endpoint::Endpoint,
     error::OpenError,
     event::{Event, Message, from_micros, micros},
     headers::InvalidMessage,
@@ -46,6 +48,8 @@ pub use self::{
 };
 
 pub use uuid::Uuid;
+/// Secrets, TLS settings and connectors to databases.
+pub use verdict_connect as connect;
 
 /// What a database or a broker reports.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;

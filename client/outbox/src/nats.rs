@@ -8,39 +8,69 @@
 //! `sync_interval: always`, which newer servers have. The relay creates a missing stream with one replica; create it
 //! yourself for other settings.
 
+mod connect;
+
+use std::{error::Error as _, time::Duration};
+
 /// The driver, in the version whose types are used here.
 pub use async_nats;
 
 use async_nats::{
     HeaderMap,
     jetstream::{
-        self, Context,
+        self, Context, ErrorCode,
+        context::{PublishError as NatsError, PublishErrorKind},
         message::{PublishMessage, StreamMessage},
         stream::{Config, LastRawMessageErrorKind, Stream},
     },
 };
 use bytes::Bytes;
+use verdict_connect::Secret;
 
 use crate::{
-    Error, Event, InvalidMessage, Message,
+    Endpoint, Error, Event, InvalidMessage, Message,
     headers::{check_headers, from_headers, to_headers},
     relay::{Broker, Connect, LastMessage, PublishError},
 };
 
 /// The longest topic, in bytes. NATS limits the line that contains the subject.
 const MAX_TOPIC: usize = 1000;
+/// JetStream stores the length of a message's headers in 16 bits.
+const MAX_HEADERS: usize = 65_535;
+/// How long a confirmation may take, and how much longer for each byte of the message.
+const ACK_TIMEOUT: (Duration, Duration) = (Duration::from_secs(5), Duration::from_micros(20));
 
 /// Connects a relay to NATS.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Nats {
-    url: String,
+    endpoint: Endpoint,
+    credentials: Option<Secret>,
     name: String,
 }
 
 impl Nats {
     /// `url` names one server or several, with commas. `name` begins the names of all streams. It has no spaces and no dots.
     pub fn new(url: impl Into<String>, name: impl Into<String>) -> Self {
-        Self { url: url.into(), name: name.into() }
+        Self::at(Endpoint::new(url.into()), name)
+    }
+
+    /// The same, with certificates or with URLs from a file.
+    pub fn at(endpoint: Endpoint, name: impl Into<String>) -> Self {
+        Self { endpoint, credentials: None, name: name.into() }
+    }
+
+    /// Logs in with a `.creds` file, or with the seed of an NKey.
+    #[must_use]
+    pub fn credentials(self, credentials: Secret) -> Self {
+        Self { credentials: Some(credentials), ..self }
+    }
+
+    /// Checks the settings without connecting. Returns a host on another machine that is reached without TLS.
+    ///
+    /// # Errors
+    /// What is invalid or not supported.
+    pub fn validate(&self) -> Result<Option<String>, Error> {
+        crate::endpoint::validate(self.servers()?)
     }
 }
 
@@ -48,19 +78,23 @@ impl Connect for Nats {
     type Connection = NatsBroker;
 
     async fn connect(&self, lane: u16) -> Result<NatsBroker, Error> {
-        let servers: Vec<&str> = self.url.split(',').collect();
-        let context = jetstream::new(async_nats::connect(&servers[..]).await?);
+        let (client, errors) = self.open().await?;
+        let context = jetstream::new(client);
         let subject = format!("{}.{lane}", self.name);
         let name = format!("{}-{lane}", self.name);
         let stream = Config { name, subjects: vec![format!("{subject}.>")], ..Config::default() };
         let stream = context.get_or_create_stream(stream).await?;
-        Ok(NatsBroker { context, stream, subject, last: None })
+        Ok(NatsBroker { settings: self.clone(), lane, errors, has_failed: false, context, stream, subject, last: None })
     }
 }
 
 /// A lane's stream.
 #[derive(Debug)]
 pub struct NatsBroker {
+    settings: Nats,
+    lane: u16,
+    errors: connect::ServerErrors,
+    has_failed: bool,
     context: Context,
     stream: Stream,
     subject: String,
@@ -85,7 +119,39 @@ impl NatsBroker {
         Ok((sequence, LastMessage { position: last.position, id: last.event.id }))
     }
 
-    async fn send(&self, messages: &[Message], mut sequence: u64) -> Result<(), PublishError> {
+    /// The driver reconnects with the password that it has. It is kept if no listed server answers, since it knows the other
+    /// servers of the cluster.
+    async fn reconnect_if_needed(&mut self) -> Result<(), Error> {
+        let is_connected = self.context.client().connection_state() == async_nats::connection::State::Connected;
+        if self.has_failed || !is_connected {
+            match self.settings.connect(self.lane).await {
+                Ok(broker) => *self = broker,
+                Err(error) if !is_connected => return Err(error),
+                Err(error) => tracing::debug!(%error, "kept the connection to NATS"),
+            }
+        }
+        Ok(())
+    }
+
+    /// The error for the message after the `confirmed` ones.
+    fn classify(&self, confirmed: usize, message: &Message, error: NatsError) -> PublishError {
+        let denied = format!("Violation for Publish to \"{}.{}\"", self.subject, message.event.topic);
+        if let Some(denial) = self.errors.borrow().iter().find(|error| error.contains(&denied)) {
+            return PublishError::permanent(confirmed, denial);
+        }
+        let code = error.source().and_then(|source| source.downcast_ref()).map(jetstream::Error::error_code);
+        match (error.kind(), code) {
+            (PublishErrorKind::MaxPayloadExceeded, _)
+            | (_, Some(ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM | ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM)) => {
+                PublishError::permanent(confirmed, error)
+            }
+            _ => PublishError::failed(confirmed, error),
+        }
+    }
+
+    async fn send(&mut self, messages: &[Message], mut sequence: u64) -> Result<(), PublishError> {
+        let largest = messages.iter().map(|message| message.event.size()).max().unwrap_or_default();
+        self.context.set_timeout(ACK_TIMEOUT.0 + ACK_TIMEOUT.1 * u32::try_from(largest).unwrap_or(u32::MAX));
         let mut replies = Vec::with_capacity(messages.len());
         let mut failure = None;
         for message in messages {
@@ -106,10 +172,10 @@ impl NatsBroker {
         }
         let sent = replies.len();
         for (confirmed, reply) in replies.into_iter().enumerate() {
-            reply.await.map_err(|error| PublishError::failed(confirmed, error))?;
+            reply.await.map_err(|error| self.classify(confirmed, &messages[confirmed], error))?;
         }
         match failure {
-            Some(error) => Err(PublishError::failed(sent, error)),
+            Some(error) => Err(self.classify(sent, &messages[sent], error)),
             None => Ok(()),
         }
     }
@@ -129,6 +195,9 @@ impl Broker for NatsBroker {
         // Room for our own headers, whose lengths vary little.
         let headers: usize = event.headers.iter().map(|(name, value)| name.len() + value.len() + 4).sum();
         let size = event.payload.len() + event.key.len() + event.topic.len() + headers + 512;
+        if size - event.payload.len() > MAX_HEADERS {
+            return Err(format!("the headers need {} bytes, NATS stores {MAX_HEADERS}", size - event.payload.len()));
+        }
         let of_stream = usize::try_from(self.stream.cached_info().config.max_message_size).unwrap_or_default();
         for (name, limit) in
             [("server's max_payload", self.context.client().max_payload()), ("stream's max_msg_size", of_stream)]
@@ -141,6 +210,8 @@ impl Broker for NatsBroker {
     }
 
     async fn publish(&mut self, messages: &[Message]) -> Result<(), PublishError> {
+        self.reconnect_if_needed().await.map_err(|error| PublishError::failed(0, error))?;
+        self.has_failed = true;
         let (sequence, last) = match self.last.take() {
             Some(last) => last,
             None => self.read_last().await.map_err(|error| PublishError::failed(0, error))?,
@@ -149,6 +220,7 @@ impl Broker for NatsBroker {
         self.send(&messages[stored..], sequence).await.map_err(|error| error.after(stored))?;
         let last = messages.last().map_or(last, |last| LastMessage { position: last.position, id: last.event.id });
         self.last = Some((sequence + (messages.len() - stored) as u64, last));
+        self.has_failed = false;
         Ok(())
     }
 }

@@ -28,6 +28,16 @@ pub trait Operator: Send {
     /// Deletes a parked event. If no refused event of its key is left, the others are published. Returns `false` if there
     /// is no such event.
     fn discard(&mut self, id: Uuid) -> impl Future<Output = Result<bool, Error>> + Send;
+
+    /// The same, and records the event with the reason in `verdict_discarded`.
+    fn discard_with_reason(&mut self, _id: Uuid, _reason: &str) -> impl Future<Output = Result<bool, Error>> + Send {
+        async { Err("this outbox cannot record a reason".into()) }
+    }
+
+    /// Gives each lane a new source, so that brokers and consumers can tell a copy of a database from the original.
+    fn replace_sources(&mut self) -> impl Future<Output = Result<(), Error>> + Send {
+        async { Err("this outbox cannot replace its sources".into()) }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]

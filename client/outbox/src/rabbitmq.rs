@@ -6,6 +6,8 @@
 //!
 //! Use quorum queues: others lose confirmed messages with their server.
 
+mod connect;
+
 /// The driver, in the version whose types are used here.
 pub use lapin;
 
@@ -14,15 +16,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use lapin::{
-    BasicProperties, Channel, Confirmation, Connection, ConnectionProperties, ExchangeKind,
+    BasicProperties, Channel, Confirmation, Connection, ExchangeKind,
     message::Delivery,
     options::{BasicPublishOptions, ConfirmSelectOptions, ExchangeDeclareOptions},
     types::{AMQPValue, FieldTable},
 };
-use uuid::Uuid;
 
 use crate::{
-    Error, Event, InvalidMessage, Message,
+    Endpoint, Error, Event, InvalidMessage, Message,
     headers::{check_headers, from_headers, to_headers},
     relay::{Broker, Connect, PublishError},
 };
@@ -33,11 +34,15 @@ const MAX_SHORT_STRING: usize = 255;
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 /// Delivery mode of messages that survive a restart.
 const PERSISTENT: u8 = 2;
+/// Reply codes of AMQP.
+const ACCESS_REFUSED: u16 = 403;
+const NOT_FOUND: u16 = 404;
+const PRECONDITION_FAILED: u16 = 406;
 
 /// Connects a relay to RabbitMQ.
 #[derive(Clone, Debug)]
 pub struct RabbitMq {
-    url: String,
+    endpoint: Endpoint,
     exchange: String,
     drop_unroutable: bool,
     max_message_bytes: usize,
@@ -45,12 +50,12 @@ pub struct RabbitMq {
 
 impl RabbitMq {
     pub fn new(url: impl Into<String>, exchange: impl Into<String>) -> Self {
-        Self {
-            url: url.into(),
-            exchange: exchange.into(),
-            drop_unroutable: false,
-            max_message_bytes: MAX_MESSAGE_BYTES,
-        }
+        Self::at(Endpoint::new(url.into()), exchange)
+    }
+
+    /// With certificates, or with URLs from a file.
+    pub fn at(endpoint: Endpoint, exchange: impl Into<String>) -> Self {
+        Self { endpoint, exchange: exchange.into(), drop_unroutable: false, max_message_bytes: MAX_MESSAGE_BYTES }
     }
 
     /// Lets RabbitMQ drop events that no queue receives. Otherwise the relay waits until one does.
@@ -65,15 +70,44 @@ impl RabbitMq {
         Self { max_message_bytes, ..self }
     }
 
-    async fn open(&self) -> Result<(Connection, Channel), lapin::Error> {
-        let properties = ConnectionProperties::default().with_connection_name("verdict relay".into());
-        let connection = Connection::connect(&self.url, properties).await?;
-        let channel = connection.create_channel().await?;
+    /// Checks the settings without connecting. Returns a host on another machine that is reached without TLS.
+    ///
+    /// # Errors
+    /// What is invalid or not supported.
+    pub fn validate(&self) -> Result<Option<String>, Error> {
+        crate::endpoint::validate(self.servers()?)
+    }
+
+    async fn open(&self) -> Result<(Connection, Channel), Error> {
+        let connection = self.client().await?;
+        // An existing exchange may have other arguments, and the user may lack the permission to configure it.
+        let channel = match self.declare(&connection, true).await {
+            Err(error) if reply_code(&error) == Some(NOT_FOUND) => self.declare(&connection, false).await?,
+            Err(error) if reply_code(&error) == Some(ACCESS_REFUSED) => connection.create_channel().await?,
+            channel => channel?,
+        };
         channel.confirm_select(ConfirmSelectOptions::default()).await?;
-        let options = ExchangeDeclareOptions { durable: true, ..ExchangeDeclareOptions::default() };
+        Ok((connection, channel))
+    }
+
+    async fn declare(&self, connection: &Connection, passive: bool) -> Result<Channel, lapin::Error> {
+        let channel = connection.create_channel().await?;
+        let options = ExchangeDeclareOptions { passive, durable: true, ..ExchangeDeclareOptions::default() };
         let exchange = self.exchange.as_str().into();
         channel.exchange_declare(exchange, ExchangeKind::Topic, options, FieldTable::default()).await?;
-        Ok((connection, channel))
+        Ok(channel)
+    }
+}
+
+fn reply_code(error: &lapin::Error) -> Option<u16> {
+    if let lapin::ErrorKind::ProtocolError(error) = error.kind() { Some(error.get_id()) } else { None }
+}
+
+/// The server has closed the channel because of one message: its size, a header, or the permission for its topic.
+fn is_permanent(error: &Error) -> bool {
+    match error.downcast_ref().and_then(reply_code) {
+        Some(ACCESS_REFUSED) => error.to_string().contains("access to topic"),
+        code => code == Some(PRECONDITION_FAILED),
     }
 }
 
@@ -100,13 +134,16 @@ pub struct RabbitMqBroker {
     connection: Option<(Connection, Channel)>,
     /// All headers of a message must fit into this many bytes. 0 is no limit.
     max_headers: usize,
-    /// Events of the current batch that are confirmed, after an earlier attempt failed.
-    stored: BTreeSet<Uuid>,
+    /// Positions of the current batch that are confirmed, after an earlier attempt failed.
+    stored: BTreeSet<i64>,
 }
 
 impl Broker for RabbitMqBroker {
     fn check(&self, event: &Event) -> Result<(), String> {
         check_headers(event)?;
+        if let Some(name) = ["CC", "BCC"].into_iter().find(|name| event.headers.contains_key(*name)) {
+            return Err(format!("the header {name:?} is an instruction to RabbitMQ"));
+        }
         let names = event.headers.keys().chain([&event.topic]);
         if let Some(name) = names.clone().find(|name| name.len() > MAX_SHORT_STRING) {
             return Err(format!("{name:?} is longer than {MAX_SHORT_STRING} bytes"));
@@ -127,46 +164,40 @@ impl Broker for RabbitMqBroker {
             None => self.settings.open().await.map_err(|error| PublishError::failed(0, error))?,
         };
         let mut keys: BTreeMap<&str, Vec<&Message>> = BTreeMap::new();
-        for message in messages.iter().filter(|message| !self.stored.contains(&message.event.id)) {
+        for message in messages.iter().filter(|message| !self.stored.contains(&message.position)) {
             keys.entry(&message.event.key).or_default().push(message);
         }
         let publishing = keys.into_values().map(|messages| self.settings.publish_in_turn(&channel, messages));
         let mut failure = None;
         for (stored, error) in join_all(publishing).await {
             self.stored.extend(stored);
-            failure = failure.or(error);
+            failure = if error.as_ref().is_some_and(is_permanent) { error } else { failure.or(error) };
         }
         let is_connected = channel.status().connected();
         if is_connected {
             self.connection = Some((connection, channel));
         }
+        // The relay does not send these again.
+        let confirmed = messages.iter().take_while(|message| self.stored.remove(&message.position)).count();
         match failure {
-            Some(error) => {
-                let is_stored = |message: &&Message| self.stored.contains(&message.event.id);
-                let confirmed = messages.iter().take_while(is_stored).count();
-                Err(match is_connected {
-                    true => PublishError::Refused { confirmed, source: error },
-                    false => PublishError::failed(confirmed, error),
-                })
-            }
-            None => {
-                self.stored.clear();
-                Ok(())
-            }
+            None => Ok(()),
+            Some(error) if is_permanent(&error) => Err(PublishError::permanent(confirmed, error)),
+            Some(source) if is_connected => Err(PublishError::Refused { confirmed, source }),
+            Some(error) => Err(PublishError::failed(confirmed, error)),
         }
     }
 }
 
 impl RabbitMq {
-    /// Publishes the messages of one key, each after the one before is confirmed. Returns the ids of the confirmed ones, and
+    /// Publishes the messages of one key, each after the one before is confirmed. Returns the positions of the confirmed ones, and
     /// the error that ended it.
-    async fn publish_in_turn(&self, channel: &Channel, messages: Vec<&Message>) -> (Vec<Uuid>, Option<Error>) {
+    async fn publish_in_turn(&self, channel: &Channel, messages: Vec<&Message>) -> (Vec<i64>, Option<Error>) {
         let mut stored = Vec::with_capacity(messages.len());
         for message in messages {
             if let Err(error) = self.publish_one(channel, message).await {
                 return (stored, Some(error));
             }
-            stored.push(message.event.id);
+            stored.push(message.position);
         }
         (stored, None)
     }

@@ -3,6 +3,8 @@
 //!
 //! Redis confirms what it may lose, unless it runs with `appendfsync always` and `maxmemory-policy noeviction`.
 
+mod connect;
+
 use std::collections::{BTreeMap, btree_map::Entry};
 
 /// The driver, in the version whose types are used here.
@@ -10,24 +12,26 @@ pub use redis;
 
 use bytes::Bytes;
 use redis::{
-    AsyncCommands as _, Client, RedisError, Value,
+    AsyncCommands as _, ErrorKind, RedisError, Value,
     aio::MultiplexedConnection,
     streams::{StreamId, StreamInfoStreamReply},
 };
 
 use crate::{
-    Error, Event, InvalidMessage, Message,
+    Endpoint, Error, Event, InvalidMessage, Message,
     headers::{check_headers, from_headers, to_headers},
     relay::{Broker, Connect, LastMessage, PublishError},
 };
 
 /// The field of an entry that holds the payload. The others are headers.
 const PAYLOAD: &str = "payload";
+/// The default of `proto-max-bulk-len`, for a user that may not read the setting.
+const MAX_VALUE: usize = 512 << 20;
 
 /// Connects a relay to Redis.
 #[derive(Clone, Debug)]
 pub struct Redis {
-    client: Client,
+    endpoint: Endpoint,
     name: String,
 }
 
@@ -37,7 +41,22 @@ impl Redis {
     /// # Errors
     /// The URL is invalid.
     pub fn new(url: &str, name: impl Into<String>) -> Result<Self, RedisError> {
-        Ok(Self { client: Client::open(url)?, name: name.into() })
+        let redis = Self::at(Endpoint::new(url), name);
+        redis.servers().map_err(|error| (ErrorKind::InvalidClientConfig, "invalid URL", error.to_string()))?;
+        Ok(redis)
+    }
+
+    /// The same, with certificates or with URLs from a file.
+    pub fn at(endpoint: Endpoint, name: impl Into<String>) -> Self {
+        Self { endpoint, name: name.into() }
+    }
+
+    /// Checks the settings without connecting. Returns a host on another machine that is reached without TLS.
+    ///
+    /// # Errors
+    /// What is invalid or not supported.
+    pub fn validate(&self) -> Result<Option<String>, Error> {
+        crate::endpoint::validate(self.servers()?)
     }
 }
 
@@ -45,16 +64,25 @@ impl Connect for Redis {
     type Connection = RedisBroker;
 
     async fn connect(&self, lane: u16) -> Result<RedisBroker, Error> {
-        let (client, prefix) = (self.client.clone(), format!("{}:{lane}", self.name));
-        let connection = client.get_multiplexed_async_connection().await?;
-        Ok(RedisBroker { client, connection: Some(connection), prefix, last: BTreeMap::new() })
+        let (settings, prefix) = (self.clone(), format!("{}:{lane}", self.name));
+        let mut connection = self.client().await?;
+        let limit = redis::cmd("CONFIG").arg("GET").arg("proto-max-bulk-len").query_async(&mut connection).await;
+        let max_value = limit.ok().and_then(|limit: BTreeMap<String, usize>| limit.into_values().next());
+        Ok(RedisBroker {
+            settings,
+            max_value: max_value.unwrap_or(MAX_VALUE),
+            connection: Some(connection),
+            prefix,
+            last: BTreeMap::new(),
+        })
     }
 }
 
 /// A lane's streams.
 #[derive(Debug)]
 pub struct RedisBroker {
-    client: Client,
+    settings: Redis,
+    max_value: usize,
     /// `None` after an error.
     connection: Option<MultiplexedConnection>,
     prefix: String,
@@ -75,7 +103,7 @@ impl RedisBroker {
         for message in messages {
             let stream = self.stream(&message.event.topic);
             if let Entry::Vacant(last) = self.last.entry(message.event.topic.clone()) {
-                last.insert(read_last(connection, &stream).await.map_err(|error| PublishError::failed(0, error))?);
+                last.insert(read_last(connection, &stream).await.map_err(classify)?);
             }
         }
         let mut new = Vec::new();
@@ -98,12 +126,22 @@ impl RedisBroker {
             }
             add.arg(PAYLOAD).arg(message.event.payload.as_ref()).ignore();
         }
-        transaction.exec_async(connection).await.map_err(|error| PublishError::failed(0, error))?;
+        transaction.exec_async(connection).await.map_err(|error| classify(error.into()))?;
         for message in new {
             let last = LastMessage { position: message.position, id: message.event.id };
             self.last.insert(message.event.topic, last);
         }
         Ok(())
+    }
+}
+
+/// A stream's key may hold another type, or be outside the user's permissions. A forbidden command concerns all events.
+fn classify(error: Error) -> PublishError {
+    let text = error.to_string();
+    if text.contains("the wrong kind of value") || text.contains("permissions to access") {
+        PublishError::permanent(0, text)
+    } else {
+        PublishError::failed(0, error)
     }
 }
 
@@ -123,16 +161,16 @@ impl Broker for RedisBroker {
         if event.headers.contains_key(PAYLOAD) {
             return Err(format!("the header name {PAYLOAD:?} is reserved"));
         }
+        if event.size() > self.max_value {
+            return Err(format!("the event has {} bytes, proto-max-bulk-len is {}", event.size(), self.max_value));
+        }
         check_headers(event)
     }
 
     async fn publish(&mut self, messages: &[Message]) -> Result<(), PublishError> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => {
-                let connected = self.client.get_multiplexed_async_connection().await;
-                connected.map_err(|error| PublishError::failed(0, error))?
-            }
+            None => self.settings.client().await.map_err(|error| PublishError::failed(0, error))?,
         };
         let published = self.publish_on(&mut connection, messages).await;
         match &published {

@@ -110,6 +110,13 @@ BUGS = {
             )
         ],
     ),
+    "M126": Bug(
+        "the relay's database session has no timeout",
+        "paused_within_a_transaction",
+        r"another relay gets the lane",
+        "postgres/store.rs",
+        [("SET LOCAL idle_in_transaction_session_timeout = '3s'; ", "")],
+    ),
     "M127": Bug(
         "parked events return with new numbers",
         "events_from_postgresql",
@@ -138,12 +145,32 @@ BUGS = {
         "nats.rs",
         [(".expected_last_sequence(sequence)", "")],
     ),
+    "M130": Bug(
+        "a batch is written to Redis without MULTI",
+        "refusals_of_redis",
+        r"the broker has just the accepted events",
+        "redis.rs",
+        [("transaction.atomic();", "")],
+    ),
     "M131": Bug(
         "a message that RabbitMQ returns counts as published",
         "s96_s127",
         r"relay\.stats\(\)\.published, outbox\.parked",
         "rabbitmq.rs",
         [("Confirmation::Ack(None) => Ok(()),", "Confirmation::Ack(_) => Ok(()),")],
+    ),
+    "M133": Bug(
+        "the inbox row and the effect are in two transactions",
+        "whose_transaction_rolls_back",
+        r"the effect is not lost",
+        "sqlite/inbox.rs",
+        [
+            (
+                "ready(self.0.once(Blocking(transaction), message))",
+                "let is_new = ready(self.0.once(Blocking(transaction), message));\n"
+                'transaction.execute_batch("COMMIT; BEGIN").and(is_new)',
+            )
+        ],
     ),
     "M134": Bug(
         "an inbox forgets by the wall clock",
@@ -173,13 +200,9 @@ BUGS = {
     ),
 }
 # Their tests need no server.
-QUICK = ["M128", "M134", "M135"]
-NOT_COVERED = {
-    "M126": "the relay's database session has no timeout",
-    "M130": "a batch is written to Redis without MULTI",
-    "M132": "a consumer acknowledges a message before its commit",
-    "M133": "the inbox row and the effect are in two transactions",
-}
+QUICK = ["M128", "M133", "M134", "M135"]
+# The library never acknowledges a message: the application does.
+NOT_COVERED = {"M132": "a consumer acknowledges a message before its commit"}
 
 
 def share():

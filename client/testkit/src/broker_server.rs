@@ -1,8 +1,10 @@
 //! [`BrokerServer`]: a message broker that a test can kill and restart.
 
+mod config;
+
 use std::{
     env,
-    fs::File,
+    fs::{self, File},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
@@ -20,12 +22,38 @@ pub enum Broker {
     Redis,
 }
 
+/// All brokers. [`Broker`] is exhaustive and released, so it cannot grow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum BrokerKind {
+    Nats,
+    RabbitMq,
+    Redis,
+    Kafka,
+}
+
+impl From<Broker> for BrokerKind {
+    fn from(broker: Broker) -> Self {
+        match broker {
+            Broker::Nats => Self::Nats,
+            Broker::RabbitMq => Self::RabbitMq,
+            Broker::Redis => Self::Redis,
+        }
+    }
+}
+
 /// A message broker on loopback, with durable storage. It stops when this is dropped.
 #[derive(Debug)]
 pub struct BrokerServer {
-    broker: Broker,
+    broker: BrokerKind,
     port: u16,
     folder: TempDir,
+    /// For Kafka's controller and Erlang's distribution, and for Kafka's own requests.
+    inner_ports: [u16; 2],
+    /// Lines for the configuration file.
+    settings: String,
+    /// If set, the server requires TLS, a client certificate, and this password of the user `relay`.
+    password: Option<String>,
     arguments: Vec<String>,
     /// `None` while the server is down.
     process: Option<Child>,
@@ -35,30 +63,94 @@ pub struct BrokerServer {
 
 impl BrokerServer {
     pub async fn start(broker: Broker) -> Self {
-        Self::start_with(broker, Vec::new()).await
+        Self::start_configured(broker, "").await
     }
 
-    async fn start_with(broker: Broker, arguments: Vec<String>) -> Self {
-        let port_mapper = (broker == Broker::RabbitMq).then(|| {
+    /// With further lines in the server's configuration file.
+    pub async fn start_configured(broker: impl Into<BrokerKind>, settings: &str) -> Self {
+        Self::start_with(broker.into(), |server| settings.clone_into(&mut server.settings)).await
+    }
+
+    /// A server that requires TLS, a client certificate, and the login of the user `relay`. See [`Self::file`].
+    pub async fn start_secured(broker: BrokerKind, password: &str) -> Self {
+        Self::start_with(broker, |server| {
+            config::write_certificates(server.folder.path());
+            server.password = Some(password.to_owned());
+        })
+        .await
+    }
+
+    /// `ca.pem` has signed `client.pem`, which includes its key, and the server's certificate, which names only 127.0.0.1.
+    /// `other-ca.pem` has signed nothing.
+    #[must_use]
+    pub fn file(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    #[must_use]
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Sets the password that the running server requires after its next restart. In Kafka only for the mechanism PLAIN.
+    pub fn change_password(&mut self, password: &str) {
+        self.password = Some(password.to_owned());
+        if self.broker == BrokerKind::RabbitMq {
+            self.run_erlang(&format!(
+                r#"rabbit_auth_backend_internal:change_password(<<"relay">>, <<"{password}">>, <<>>)"#
+            ));
+        }
+    }
+
+    /// Evaluates an expression in RabbitMQ, which is much quicker than `rabbitmqctl`. It must return `ok`.
+    pub fn run_erlang(&self, expression: &str) {
+        fs::write(self.file("call"), format!("{expression}.\n")).unwrap();
+        let cookie = fs::read_to_string(self.file(".erlang.cookie")).unwrap();
+        let mut call = Command::new("/usr/lib/erlang/bin/erl_call");
+        call.args(["-address", &format!("127.0.0.1:{}", self.inner_ports[0]), "-c", &cookie, "-e"]);
+        let output = call.stdin(File::open(self.file("call")).unwrap()).output().unwrap();
+        assert!(output.stdout.starts_with(b"{ok, ok}"), "{output:?}");
+    }
+
+    async fn start_with(broker: BrokerKind, configure: impl FnOnce(&mut Self)) -> Self {
+        let port_mapper = (broker == BrokerKind::RabbitMq).then(|| {
             let port = free_port();
             let mut command = Command::new(find_program("epmd"));
             command.args(["-address", "127.0.0.1", "-port", &port.to_string()]);
             (command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap(), port)
         });
         let folder = tempfile::tempdir().unwrap();
-        let mut server = Self { broker, port: free_port(), folder, arguments, process: None, port_mapper };
+        let mut server = Self {
+            broker,
+            port: free_port(),
+            folder,
+            inner_ports: [free_port(), free_port()],
+            settings: String::new(),
+            password: None,
+            arguments: Vec::new(),
+            process: None,
+            port_mapper,
+        };
+        configure(&mut server);
         server.restart().await;
         server
     }
 
     #[must_use]
     pub fn url(&self) -> String {
-        let scheme = match self.broker {
-            Broker::Nats => "nats",
-            Broker::RabbitMq => "amqp",
-            Broker::Redis => "redis",
+        let address = format!("127.0.0.1:{}", self.port);
+        let (plain, secure) = match self.broker {
+            BrokerKind::Nats => ("nats", "tls"),
+            BrokerKind::RabbitMq => ("amqp", "amqps"),
+            BrokerKind::Redis => ("redis", "rediss"),
+            BrokerKind::Kafka => return address,
         };
-        format!("{scheme}://127.0.0.1:{}", self.port)
+        match &self.password {
+            Some(password) => {
+                format!("{secure}://relay:{}@{address}", password.replace('@', "%40").replace('/', "%2F"))
+            }
+            None => format!("{plain}://{address}"),
+        }
     }
 
     /// Kills the server without a clean shutdown.
@@ -77,22 +169,41 @@ impl BrokerServer {
         let mut command = self.command(folder);
         command.args(&self.arguments);
         self.process = Some(command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
-        let by = Instant::now() + Duration::from_secs(60);
+        let by = Instant::now() + Duration::from_secs(120);
         while TcpStream::connect(("127.0.0.1", self.port)).await.is_err() {
-            assert!(Instant::now() < by, "{:?} does not start: see {}", self.broker, folder.display());
+            let is_running = self.process.as_mut().unwrap().try_wait().unwrap().is_none();
+            let log = || fs::read_to_string(folder.join("server.log")).unwrap();
+            assert!(is_running && Instant::now() < by, "{:?} does not start: {}", self.broker, log());
             sleep(Duration::from_millis(20)).await;
         }
     }
 
     fn command(&self, folder: &Path) -> Command {
         let port = self.port.to_string();
+        let config = folder.join("server.conf");
+        fs::write(&config, self.config()).unwrap();
         match self.broker {
-            Broker::Nats => {
-                let mut command = Command::new(find_program("nats-server"));
-                command.args(["--addr", "127.0.0.1", "--port", &port, "--jetstream", "--store_dir"]).arg(folder);
+            BrokerKind::Kafka => {
+                if !folder.join("data").exists() {
+                    let mut format = kafka("kafka.tools.StorageTool");
+                    format.args(["format", "--cluster-id", "dmVyZGljdC10ZXN0LWtpdA", "--config"]).arg(&config);
+                    if let Some(password) = &self.password {
+                        format.args(["--add-scram", &format!("SCRAM-SHA-512=[name=relay,password={password}]")]);
+                    }
+                    let output = format.output().unwrap();
+                    assert!(output.status.success(), "{output:?}");
+                }
+                let mut command = kafka("kafka.Kafka");
+                command.arg(config);
                 command
             }
-            Broker::RabbitMq => {
+            BrokerKind::Nats => {
+                let mut command = Command::new(find_program("nats-server"));
+                command.args(["--addr", "127.0.0.1", "--port", &port, "--jetstream", "--store_dir"]).arg(folder);
+                command.arg("--config").arg(config);
+                command
+            }
+            BrokerKind::RabbitMq => {
                 let mut command = Command::new("/usr/lib/rabbitmq/bin/rabbitmq-server");
                 let port_mapper = self.port_mapper.as_ref().map_or(0, |(_, port)| *port);
                 command
@@ -103,22 +214,31 @@ impl BrokerServer {
                     .env("RABBITMQ_ENABLED_PLUGINS_FILE", folder.join("plugins"))
                     .env("RABBITMQ_CONF_ENV_FILE", "/dev/null")
                     .env("RABBITMQ_NODENAME", format!("test-{port}@localhost"))
-                    .env("RABBITMQ_NODE_IP_ADDRESS", "127.0.0.1")
-                    .env("RABBITMQ_NODE_PORT", &port)
-                    .env("RABBITMQ_DIST_PORT", free_port().to_string())
+                    .env("RABBITMQ_CONFIG_FILE", config)
+                    .env("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "+sbt u -kernel inet_dist_use_interface {127,0,0,1}")
+                    .env("RABBITMQ_DIST_PORT", self.inner_ports[0].to_string())
                     .env("ERL_EPMD_PORT", port_mapper.to_string())
                     // Makes the server this process, not a child of it.
                     .env("RUNNING_UNDER_SYSTEMD", "1");
                 command
             }
-            Broker::Redis => {
+            BrokerKind::Redis => {
                 let mut command = Command::new(find_program("redis-server"));
-                command.args(["--bind", "127.0.0.1", "--port", &port, "--dir"]).arg(folder);
+                command.arg(config).args(["--bind", "127.0.0.1", "--dir"]).arg(folder);
                 command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", ""]);
                 command
             }
         }
     }
+}
+
+fn kafka(class: &str) -> Command {
+    let jars = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/servers/kafka");
+    assert!(jars.is_dir(), "Kafka is missing: run `.ci/setup servers`");
+    let mut java = Command::new(find_program("java"));
+    java.args(["-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-XX:-UsePerfData"]);
+    java.args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp"]).arg(jars.join("*")).arg(class);
+    java
 }
 
 /// Searches PATH, then the folder of daemons, which the PATH of many users lacks.
@@ -137,7 +257,7 @@ pub async fn nats_cluster() -> [BrokerServer; 3] {
         let arguments = [("--name", name), ("--cluster_name", "test".to_owned()), ("--cluster", address)];
         let arguments = arguments.into_iter().chain([("--routes", routes.clone())]);
         let arguments = arguments.flat_map(|(option, value)| [option.to_owned(), value]).collect();
-        BrokerServer::start_with(Broker::Nats, arguments)
+        BrokerServer::start_with(BrokerKind::Nats, |server| server.arguments = arguments)
     };
     [start(0).await, start(1).await, start(2).await]
 }

@@ -30,6 +30,8 @@ mod membership;
 mod operators;
 mod outbox;
 mod postgres;
+mod relay_brokers;
+mod relay_operations;
 mod resource_commands;
 mod saga_failures;
 mod sagas;

@@ -120,3 +120,27 @@ async fn first_parked<D: Database>(
     };
     Ok(rows.first().map(row))
 }
+
+/// The parked messages of one consumer.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct ParkedCount {
+    pub consumer: String,
+    pub messages: i64,
+    pub oldest_seconds: f64,
+}
+
+/// Counts the parked messages of each consumer that has some.
+///
+/// # Errors
+/// The database's errors.
+pub async fn count_parked<D: Database>(mut database: D) -> Result<Vec<ParkedCount>, D::Error> {
+    let count = "SELECT consumer, COUNT(*), MIN(parked_at) FROM verdict_inbox_parked GROUP BY consumer";
+    let rows = database.query(count, Vec::new()).await?;
+    let counts = rows.iter().map(|row| ParkedCount {
+        consumer: row[0].text().to_owned(),
+        messages: row[1].integer(),
+        oldest_seconds: crate::from_micros(row[2].integer()).elapsed().unwrap_or_default().as_secs_f64(),
+    });
+    Ok(counts.collect())
+}

@@ -15,6 +15,7 @@
 //! ```
 
 mod inbox;
+mod migration;
 mod operator;
 mod store;
 
@@ -22,6 +23,7 @@ mod store;
 pub use mysql_async;
 
 use mysql_async::{Conn, Opts, Params, TxOpts, Value, prelude::Queryable};
+use verdict_connect::mysql::Connector;
 
 pub use self::store::MysqlStore;
 use crate::{Error, Event, OpenError, relay::Connect};
@@ -37,12 +39,13 @@ pub struct Outbox {
 
 impl Outbox {
     /// Creates the tables that are missing, and `lanes` lanes. Lanes publish side by side; a key has one lane. Their number
-    /// changes only while the outbox is empty: stop its writers first.
+    /// changes only while the outbox is empty: stop its writers first. Migrates the tables of an earlier release.
     ///
     /// # Errors
     /// The user may not create tables, or the outbox holds events and has another number of lanes.
     pub async fn init(connection: &mut Conn, lanes: u16) -> Result<Self, OpenError> {
         connection.query_drop(SCHEMA).await.map_err(OpenError::database)?;
+        migration::migrate(connection).await.map_err(OpenError::database)?;
         let existing = count_lanes(connection).await?;
         if existing == lanes {
             return Ok(Self { lanes });
@@ -128,12 +131,18 @@ fn open_error(error: mysql_async::Error) -> OpenError {
 
 /// Connects a relay to the database.
 #[derive(Clone, Debug)]
-pub struct Database(Opts);
+pub struct Database(Connector);
 
 impl Database {
     #[must_use]
     pub fn new(options: Opts) -> Self {
-        Self(options)
+        Self(options.into())
+    }
+}
+
+impl From<Connector> for Database {
+    fn from(connector: Connector) -> Self {
+        Self(connector)
     }
 }
 
@@ -141,6 +150,6 @@ impl Connect for Database {
     type Connection = MysqlStore;
 
     async fn connect(&self, lane: u16) -> Result<MysqlStore, Error> {
-        Ok(MysqlStore::open(Conn::new(self.0.clone()).await?, lane).await?)
+        Ok(MysqlStore::open(self.0.connect().await?, lane).await?)
     }
 }

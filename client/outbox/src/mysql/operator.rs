@@ -1,8 +1,8 @@
-use mysql_async::{Conn, prelude::Queryable as _};
+use mysql_async::{Conn, TxOpts, prelude::Queryable as _};
 use uuid::Uuid;
 
-use super::{Outbox, open_error};
-use crate::{Error, LaneStatus, OpenError, Operator, ParkedStatus};
+use super::{Outbox, open_error, store::lossy};
+use crate::{Error, LaneStatus, OpenError, Operator, ParkedStatus, relay::refusal::shown_id};
 
 impl Operator for Conn {
     async fn init(&mut self, lanes: u16) -> Result<(), OpenError> {
@@ -32,23 +32,53 @@ impl Operator for Conn {
     }
 
     async fn parked(&mut self, limit: u32) -> Result<Vec<ParkedStatus>, Error> {
-        let parked = "SELECT id, topic, `key`, version, reason, TIMESTAMPDIFF(MICROSECOND, parked_at, NOW(6)) / 1e6, redrive \
+        let parked = "SELECT seq, id, topic, `key`, version, reason, TIMESTAMPDIFF(MICROSECOND, parked_at, NOW(6)) / 1e6, redrive \
                       FROM verdict_parked ORDER BY seq LIMIT ?";
-        let rows: Vec<(String, _, _, _, _, _, _)> = self.exec(parked, (limit,)).await?;
-        let event = |(id, topic, key, version, reason, parked_seconds, redrive): (String, _, _, _, _, _, _)| {
-            Ok(ParkedStatus { id: id.parse()?, topic, key, version, reason, parked_seconds, redrive })
+        let event = |(seq, id, topic, key, version, reason, parked_seconds, redrive)| {
+            let [id, topic, key] = [id, topic, key].map(|text: Vec<u8>| lossy(&text));
+            ParkedStatus { id: shown_id(seq, &id), topic, key, version, reason, parked_seconds, redrive }
         };
-        rows.into_iter().map(event).collect()
+        Ok(self.exec_map(parked, (limit,), event).await?)
     }
 
     async fn redrive(&mut self, key: Option<&str>) -> Result<u64, Error> {
-        let redrive = "UPDATE verdict_parked SET redrive = true WHERE ? IS NULL OR `key` = ?";
+        let redrive =
+            "UPDATE verdict_parked SET redrive = true WHERE ? IS NULL OR CAST(`key` AS BINARY) = CAST(? AS BINARY)";
         self.exec_drop(redrive, (key, key)).await?;
         Ok(self.affected_rows())
     }
 
     async fn discard(&mut self, id: Uuid) -> Result<bool, Error> {
-        self.exec_drop("DELETE FROM verdict_parked WHERE id = ?", (id.to_string(),)).await?;
-        Ok(self.affected_rows() > 0)
+        discard(self, id, None).await
     }
+
+    async fn discard_with_reason(&mut self, id: Uuid, reason: &str) -> Result<bool, Error> {
+        discard(self, id, Some(reason)).await
+    }
+
+    async fn replace_sources(&mut self) -> Result<(), Error> {
+        Ok(self.query_drop("UPDATE verdict_relay SET source = uuid(), n = n + 1, holder = ''").await?)
+    }
+}
+
+async fn discard(connection: &mut Conn, id: Uuid, reason: Option<&str>) -> Result<bool, Error> {
+    // The column may hold any spelling of the id, or none.
+    let find = |mut found: Vec<(u16, i64)>, (lane, seq, stored): (u16, i64, Vec<u8>)| {
+        found.extend((shown_id(seq, &lossy(&stored)) == id).then_some((lane, seq)));
+        found
+    };
+    let found = connection.query_fold("SELECT lane, seq, id FROM verdict_parked", Vec::new(), find).await?;
+    let mut transaction = connection.start_transaction(TxOpts::default()).await?;
+    let mut deleted = 0;
+    for (lane, seq) in found {
+        if let Some(reason) = reason {
+            let record = "INSERT INTO verdict_discarded (id, topic, event_key, refusal, reason) \
+                          SELECT id, topic, `key`, reason, ? FROM verdict_parked WHERE lane = ? AND seq = ? FOR UPDATE";
+            transaction.exec_drop(record, (reason, lane, seq)).await?;
+        }
+        transaction.exec_drop("DELETE FROM verdict_parked WHERE lane = ? AND seq = ?", (lane, seq)).await?;
+        deleted += transaction.affected_rows();
+    }
+    transaction.commit().await?;
+    Ok(deleted > 0)
 }

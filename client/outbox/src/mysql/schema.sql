@@ -24,12 +24,13 @@ CREATE TABLE IF NOT EXISTS verdict_relay (
     PRIMARY KEY (lane, n)
 ) ENGINE = InnoDB;
 
+-- Keys compare byte for byte, also in trailing spaces. MariaDB and MySQL name that collation differently.
 CREATE TABLE IF NOT EXISTS verdict_parked (
     lane SMALLINT NOT NULL,
     seq BIGINT NOT NULL,
     id CHAR(36) CHARACTER SET ascii NOT NULL,
     topic VARCHAR(255) CHARACTER SET utf8mb4 NOT NULL,
-    `key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    `key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*M! utf8mb4_nopad_bin */ /*!80017 utf8mb4_0900_bin */ NOT NULL,
     version BIGINT,
     payload LONGBLOB NOT NULL,
     headers TEXT CHARACTER SET utf8mb4 NOT NULL,
@@ -41,9 +42,20 @@ CREATE TABLE IF NOT EXISTS verdict_parked (
     PRIMARY KEY (lane, seq)
 ) ENGINE = InnoDB;
 
+-- Events that an operator has discarded with a reason.
+CREATE TABLE IF NOT EXISTS verdict_discarded (
+    n BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    id TEXT CHARACTER SET utf8mb4 NOT NULL,
+    topic TEXT CHARACTER SET utf8mb4 NOT NULL,
+    event_key TEXT CHARACTER SET utf8mb4 NOT NULL,
+    refusal TEXT CHARACTER SET utf8mb4 NOT NULL,
+    reason TEXT CHARACTER SET utf8mb4 NOT NULL,
+    discarded_at TIMESTAMP(3) NOT NULL DEFAULT CURRENT_TIMESTAMP(3)
+) ENGINE = InnoDB;
+
 -- Inboxes. Times are microseconds since 1970. First: the messages that a consumer has applied.
 CREATE TABLE IF NOT EXISTS verdict_inbox (
-    consumer VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    consumer VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*M! utf8mb4_nopad_bin */ /*!80017 utf8mb4_0900_bin */ NOT NULL,
     id CHAR(36) CHARACTER SET ascii NOT NULL,
     written_at BIGINT NOT NULL,
     -- 0 while an effect outside the database is not known to have happened.
@@ -54,25 +66,25 @@ CREATE TABLE IF NOT EXISTS verdict_inbox (
 
 -- The latest version of each key that a consumer has applied.
 CREATE TABLE IF NOT EXISTS verdict_inbox_key (
-    consumer VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
-    event_key VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    consumer VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*M! utf8mb4_nopad_bin */ /*!80017 utf8mb4_0900_bin */ NOT NULL,
+    event_key VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*M! utf8mb4_nopad_bin */ /*!80017 utf8mb4_0900_bin */ NOT NULL,
     version BIGINT NOT NULL,
     PRIMARY KEY (consumer, event_key)
 ) ENGINE = InnoDB;
 
 -- Up to where a consumer has applied a log.
 CREATE TABLE IF NOT EXISTS verdict_inbox_log (
-    consumer VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
-    log VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    consumer VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*M! utf8mb4_nopad_bin */ /*!80017 utf8mb4_0900_bin */ NOT NULL,
+    log VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*M! utf8mb4_nopad_bin */ /*!80017 utf8mb4_0900_bin */ NOT NULL,
     position BIGINT NOT NULL,
     PRIMARY KEY (consumer, log)
 ) ENGINE = InnoDB;
 
 -- Messages that a consumer has set aside.
 CREATE TABLE IF NOT EXISTS verdict_inbox_parked (
-    consumer VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    consumer VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*M! utf8mb4_nopad_bin */ /*!80017 utf8mb4_0900_bin */ NOT NULL,
     id CHAR(36) CHARACTER SET ascii NOT NULL,
-    event_key VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
+    event_key VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*M! utf8mb4_nopad_bin */ /*!80017 utf8mb4_0900_bin */ NOT NULL,
     -- The version if apply_order is 2. Otherwise it counts the parked messages of the key.
     place BIGINT NOT NULL,
     -- 0 any, 1 as they arrive, 2 by version.

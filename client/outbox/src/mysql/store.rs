@@ -2,7 +2,10 @@
 
 use std::{collections::VecDeque, fmt::Write as _, time::Duration};
 
-use mysql_async::{Conn, Row, Value, prelude::Queryable as _};
+use mysql_async::{
+    Conn, Row, Value,
+    prelude::{FromValue, Queryable as _},
+};
 use tokio::time::Instant;
 use verdict_types::Xid;
 
@@ -10,6 +13,7 @@ use crate::{
     Error, Event, from_micros,
     relay::{
         Advance, BEHIND, LaneState, MAX_BATCH_BYTES, ParkedKey, Store, StoredEvent, WAITING, format_batch, parse_batch,
+        refusal::stand_in,
     },
 };
 
@@ -25,6 +29,7 @@ const MAX_OPEN: usize = 1000;
 
 const COLUMNS: &str =
     "seq, id, topic, `key`, version, payload, headers, xid, CAST(UNIX_TIMESTAMP(at) * 1000000 AS SIGNED) AS at";
+const BYTES: &str = "(LENGTH(payload) + LENGTH(headers))";
 const EVENT_COLUMNS: &str = "lane, seq, id, topic, `key`, version, payload, headers, xid, at";
 
 /// A lane of an outbox in MariaDB or MySQL.
@@ -115,7 +120,8 @@ impl Store for MysqlStore {
         }
         if !change.redrive.is_empty() {
             let keys = change.redrive.iter().map(|key| quote(key)).collect::<Vec<_>>().join(", ");
-            let returned = format!("verdict_parked WHERE lane = {lane} AND `key` IN ({keys}) AND @held = 1");
+            let returned =
+                format!("verdict_parked WHERE lane = {lane} AND CAST(`key` AS BINARY) IN ({keys}) AND @held = 1");
             write!(
                 sql,
                 "INSERT INTO verdict_outbox ({EVENT_COLUMNS}) SELECT {EVENT_COLUMNS} FROM {returned}; DELETE FROM {returned}; "
@@ -147,9 +153,7 @@ impl Store for MysqlStore {
             write!(wanted, " AND seq NOT IN ({})", numbers(recorded))?;
         }
         let next = format!("SELECT * FROM verdict_outbox WHERE {wanted} ORDER BY seq LIMIT {limit}");
-        let sized = format!(
-            "SELECT *, SUM(LENGTH(payload)) OVER (ORDER BY seq) - LENGTH(payload) AS bytes_before FROM ({next}) next"
-        );
+        let sized = format!("SELECT *, SUM({BYTES}) OVER (ORDER BY seq) - {BYTES} AS bytes_before FROM ({next}) next");
         let read = format!("SELECT {COLUMNS} FROM ({sized}) sized WHERE bytes_before < {MAX_BATCH_BYTES} ORDER BY seq");
         let rows: Vec<Row> = self.connection.query(read).await?;
         let events = rows.into_iter().map(stored_event).collect::<Result<Vec<_>, _>>()?;
@@ -169,13 +173,15 @@ impl Store for MysqlStore {
     }
 
     async fn parked_keys(&mut self) -> Result<Vec<ParkedKey>, Error> {
-        let keys = "SELECT `key`, MAX(redrive), MAX(reason NOT IN (?, ?)), MIN(CASE WHEN reason = ? THEN HEX(xid) END) \
-                    FROM verdict_parked WHERE lane = ? GROUP BY `key`";
-        let keys: Vec<(String, bool, bool, Option<String>)> =
+        // As bytes, for tables that are not migrated.
+        let keys = "SELECT CAST(`key` AS BINARY) AS exact, MAX(redrive), MAX(reason NOT IN (?, ?)), \
+                    MIN(CASE WHEN reason = ? THEN HEX(xid) END) \
+                    FROM verdict_parked WHERE lane = ? GROUP BY exact";
+        let keys: Vec<(Vec<u8>, bool, bool, Option<String>)> =
             self.connection.exec(keys, (BEHIND, WAITING, WAITING, self.lane)).await?;
-        let key = |(key, redrive, refused, xid): (_, _, _, Option<String>)| {
+        let key = |(key, redrive, refused, xid): (Vec<u8>, _, _, Option<String>)| {
             let waits_for = xid.and_then(|xid| Xid::parse(&xid).ok());
-            ParkedKey { key, redrive, refused, waits_for }
+            ParkedKey { key: lossy(&key), redrive, refused, waits_for }
         };
         Ok(keys.into_iter().map(key).collect())
     }
@@ -186,19 +192,27 @@ fn quote(text: &str) -> String {
     Value::from(text).as_sql(false)
 }
 
-fn stored_event(row: Row) -> Result<StoredEvent, Error> {
-    let (seq, id, topic, key, version, payload, headers, xid, at) =
-        mysql_async::from_row_opt::<(i64, String, String, String, Option<i64>, Vec<u8>, String, Option<Vec<u8>>, i64)>(
-            row,
-        )?;
-    let event = Event {
-        id: id.parse()?,
-        topic,
-        key,
-        version,
-        payload: payload.into(),
-        headers: Event::read_headers(&headers),
-        xid: xid.and_then(|xid| Xid::from_slice(&xid).ok()),
+pub(super) fn lossy(text: &[u8]) -> String {
+    String::from_utf8_lossy(text).into_owned()
+}
+
+fn stored_event(mut row: Row) -> Result<StoredEvent, Error> {
+    let (seq, id, key) = (take(&mut row, "seq")?, take::<Vec<u8>>(&mut row, "id")?, take::<Vec<u8>>(&mut row, "key")?);
+    let mut read = || {
+        let event = Event {
+            id: uuid::Uuid::try_parse_ascii(&id).map_err(|_| "the id is no UUID")?,
+            topic: take(&mut row, "topic")?,
+            key: str::from_utf8(&key).map_err(|_| "the key is no UTF-8")?.to_owned(),
+            version: take(&mut row, "version")?,
+            payload: take::<Vec<u8>>(&mut row, "payload")?.into(),
+            headers: Event::read_headers(&take::<String>(&mut row, "headers")?),
+            xid: take::<Option<Vec<u8>>>(&mut row, "xid")?.and_then(|xid| Xid::from_slice(&xid).ok()),
+        };
+        Ok(StoredEvent { seq, written_at: from_micros(take(&mut row, "at")?), event })
     };
-    Ok(StoredEvent { seq, written_at: from_micros(at), event })
+    Ok(read().unwrap_or_else(|cause| stand_in(seq, &lossy(&id), lossy(&key), &cause)))
+}
+
+fn take<T: FromValue>(row: &mut Row, column: &str) -> Result<T, Error> {
+    row.take_opt(column).and_then(Result::ok).ok_or_else(|| format!("the column {column} has an invalid value").into())
 }

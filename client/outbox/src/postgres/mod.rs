@@ -22,10 +22,11 @@ mod store;
 pub use tokio_postgres;
 
 use tokio_postgres::{
-    Client, Config, GenericClient, NoTls,
+    Client, Config, GenericClient,
     error::SqlState,
     types::{ToSql, Type},
 };
+use verdict_connect::postgres::Connector;
 
 pub use self::store::PostgresStore;
 use crate::{Error, Event, OpenError, relay::Connect};
@@ -130,12 +131,18 @@ fn open_error(error: tokio_postgres::Error) -> OpenError {
 
 /// Connects a relay to the database. Use a direct connection: not one of a transaction pooler.
 #[derive(Clone, Debug)]
-pub struct Database(Config);
+pub struct Database(Connector);
 
 impl Database {
     #[must_use]
     pub fn new(config: Config) -> Self {
-        Self(config)
+        Self(config.into())
+    }
+}
+
+impl From<Connector> for Database {
+    fn from(connector: Connector) -> Self {
+        Self(connector)
     }
 }
 
@@ -143,9 +150,6 @@ impl Connect for Database {
     type Connection = PostgresStore;
 
     async fn connect(&self, lane: u16) -> Result<PostgresStore, Error> {
-        let (client, connection) = self.0.connect(NoTls).await?;
-        // Ends with the client.
-        tokio::spawn(connection);
-        Ok(PostgresStore::open(client, lane).await?)
+        Ok(PostgresStore::open(self.0.connect().await?, lane).await?)
     }
 }

@@ -12,7 +12,8 @@ impl Operator for Client {
     async fn lanes(&mut self) -> Result<Vec<LaneStatus>, OpenError> {
         let lanes = "SELECT lane, holder, extract(epoch FROM now() - moved_at)::float8, \
                      (SELECT count(*) FROM verdict_outbox e WHERE e.lane = r.lane), \
-                     (SELECT extract(epoch FROM now() - min(at))::float8 FROM verdict_outbox e WHERE e.lane = r.lane), \
+                     (SELECT extract(epoch FROM now() - min(at))::float8 FROM verdict_outbox e \
+                      WHERE e.lane = r.lane AND isfinite(at)), \
                      (SELECT count(*) FROM verdict_parked p WHERE p.lane = r.lane) \
                      FROM verdict_relay r ORDER BY lane";
         let rows = self.query(lanes, &[]).await.map_err(open_error)?;
@@ -52,6 +53,17 @@ impl Operator for Client {
     async fn redrive(&mut self, key: Option<&str>) -> Result<u64, Error> {
         let redrive = "UPDATE verdict_parked SET redrive = true WHERE $1::text IS NULL OR key = $1";
         Ok(self.execute(redrive, &[&key]).await?)
+    }
+
+    async fn replace_sources(&mut self) -> Result<(), Error> {
+        Ok(self.batch_execute("UPDATE verdict_relay SET source = gen_random_uuid(), n = n + 1, holder = ''").await?)
+    }
+
+    async fn discard_with_reason(&mut self, id: Uuid, reason: &str) -> Result<bool, Error> {
+        let discard = "WITH gone AS (DELETE FROM verdict_parked WHERE id = $1 RETURNING *) \
+                       INSERT INTO verdict_discarded (id, topic, event_key, refusal, reason) \
+                       SELECT id, topic, key, reason, $2 FROM gone";
+        Ok(self.execute(discard, &[&id, &reason]).await? > 0)
     }
 
     async fn discard(&mut self, id: Uuid) -> Result<bool, Error> {

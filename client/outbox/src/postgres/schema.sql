@@ -45,6 +45,17 @@ CREATE TABLE IF NOT EXISTS verdict_parked (
     PRIMARY KEY (lane, seq)
 );
 
+-- Events that an operator has discarded with a reason.
+CREATE TABLE IF NOT EXISTS verdict_discarded (
+    n bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    id text NOT NULL,
+    topic text NOT NULL,
+    event_key text NOT NULL,
+    refusal text NOT NULL,
+    reason text NOT NULL,
+    discarded_at timestamptz NOT NULL DEFAULT now()
+);
+
 -- Inboxes. Times are microseconds since 1970. First: the messages that a consumer has applied.
 CREATE TABLE IF NOT EXISTS verdict_inbox (
     consumer text NOT NULL,

@@ -1,5 +1,6 @@
 //! [`PostgresStore`]: a lane of an outbox in PostgreSQL.
 
+use futures_util::future::{try_join, try_join3};
 use tokio_postgres::{Client, Error as PostgresError, Row, Statement, types::ToSql};
 use verdict_types::Xid;
 
@@ -13,13 +14,16 @@ use crate::{
 /// Scans of whole tables are never right here: after a burst, deleted events are in their way. Recording a batch is durable,
 /// and with it all transactions before: none of their events is published and then lost in a crash. A relay that is paused
 /// within a transaction loses its session, so that another one can take the lane.
-const SESSION: &str = "SET enable_seqscan = off; SET enable_bitmapscan = off; SET lock_timeout = '3s'; \
-                       SET idle_in_transaction_session_timeout = '3s'; SET synchronous_commit = on";
+///
+/// The settings end with the transaction: behind a pooler, those of a session would reach other clients.
+const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL enable_seqscan = off; \
+                     SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off; SET LOCAL lock_timeout = '3s'; \
+                     SET LOCAL idle_in_transaction_session_timeout = '3s'; SET LOCAL synchronous_commit = on";
 
 const STATE: &str = "SELECT n, source, position, batch, holder, clock_timestamp() FROM verdict_relay WHERE lane = $1 \
                      ORDER BY n DESC LIMIT 1";
 
-/// One statement, so that a relay can't be paused in the middle of it. It changes nothing if the lane's number is another.
+/// Changes nothing if the lane's number is another.
 const ADVANCE: &str = "
     WITH held AS (
         UPDATE verdict_relay SET n = n + 1, position = $3, batch = $4, holder = $5, moved_at = now()
@@ -39,8 +43,9 @@ const ADVANCE: &str = "
 const READ: &str = "
     SELECT pg_current_snapshot()::text, event.* FROM (SELECT 1) AS one LEFT JOIN (
         SELECT * FROM (
-            SELECT *, sum(octet_length(payload)) OVER (ORDER BY seq) - octet_length(payload) AS bytes_before FROM (
-                SELECT * FROM (
+            SELECT *, sum(bytes) OVER (ORDER BY seq) - bytes AS bytes_before FROM (
+                SELECT *, octet_length(payload) + octet_length(headers) + octet_length(key) + octet_length(topic) AS bytes
+                FROM (
                     SELECT * FROM verdict_outbox
                     WHERE lane = $1 AND tx = ANY ($2::text[]::xid8[]) AND seq + 0 <= $4 AND seq <> ALL ($6)
                     UNION ALL
@@ -95,16 +100,23 @@ impl Cursor {
 
 impl PostgresStore {
     pub(super) async fn open(client: Client, lane: u16) -> Result<Self, PostgresError> {
-        client.batch_execute(SESSION).await?;
         let (state, advance, read) =
             (client.prepare(STATE).await?, client.prepare(ADVANCE).await?, client.prepare(READ).await?);
         Ok(Self { client, lane: lane.cast_signed(), state, advance, read, cursor: Cursor::start() })
+    }
+
+    /// Runs a statement in a transaction, in one round trip: the driver sends each request when it is first polled.
+    async fn query(&self, statement: &Statement, values: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>, PostgresError> {
+        let client = &self.client;
+        Ok(try_join3(client.batch_execute(BEGIN), client.query(statement, values), client.batch_execute("COMMIT"))
+            .await?
+            .1)
     }
 }
 
 impl Store for PostgresStore {
     async fn state(&mut self) -> Result<Option<LaneState>, Error> {
-        let Some(row) = self.client.query_opt(&self.state, &[&self.lane]).await? else { return Ok(None) };
+        let Some(row) = self.query(&self.state, &[&self.lane]).await?.pop() else { return Ok(None) };
         Ok(Some(LaneState {
             n: row.get(0),
             source: row.get(1),
@@ -122,14 +134,15 @@ impl Store for PostgresStore {
         let values: [&(dyn ToSql + Sync); 8] =
             [&self.lane, &n, &change.position, &batch, &change.holder, &change.published, &park, &reasons];
         if change.redrive.is_empty() {
-            return Ok(self.client.query_opt(&self.advance, &values).await?.is_some());
+            return Ok(!self.query(&self.advance, &values).await?.is_empty());
         }
-        let transaction = self.client.transaction().await?;
-        if transaction.query_opt(&self.advance, &values).await?.is_none() {
+        let client = &self.client;
+        if try_join(client.batch_execute(BEGIN), client.query(&self.advance, &values)).await?.1.is_empty() {
+            client.batch_execute("ROLLBACK").await?;
             return Ok(false);
         }
-        transaction.execute(REDRIVE, &[&self.lane, &change.redrive]).await?;
-        transaction.commit().await?;
+        client.execute(REDRIVE, &[&self.lane, &change.redrive]).await?;
+        client.batch_execute("COMMIT").await?;
         self.cursor = Cursor::start();
         Ok(true)
     }
@@ -138,7 +151,7 @@ impl Store for PostgresStore {
         let Cursor { head, in_progress, next } = &self.cursor;
         let (limit, bytes) = (i64::try_from(limit)?, i64::try_from(MAX_BATCH_BYTES)?);
         let values: [&(dyn ToSql + Sync); 7] = [&self.lane, in_progress, next, head, &limit, &recorded, &bytes];
-        let rows = self.client.query(&self.read, &values).await?;
+        let rows = self.query(&self.read, &values).await?;
         let snapshot: &str = rows.first().ok_or("PostgreSQL returned no snapshot")?.get(0);
         let events = rows.iter().filter(|row| row.get::<_, Option<i64>>("seq").is_some()).map(stored_event);
         let events = events.collect::<Result<Vec<_>, _>>()?;
@@ -151,7 +164,8 @@ impl Store for PostgresStore {
     }
 
     async fn read_batch(&mut self, numbers: &[i64]) -> Result<Vec<StoredEvent>, Error> {
-        self.client.query(READ_BATCH, &[&self.lane, &numbers]).await?.iter().map(stored_event).collect()
+        let read = self.client.prepare(READ_BATCH).await?;
+        self.query(&read, &[&self.lane, &numbers]).await?.iter().map(stored_event).collect()
     }
 
     async fn parked_keys(&mut self) -> Result<Vec<ParkedKey>, Error> {

@@ -66,7 +66,22 @@ pub enum PublishError {
     },
 }
 
+#[derive(Debug, Error)]
+#[error("{0}")]
+struct Permanent(String);
+
 impl PublishError {
+    /// The first `confirmed` messages are stored, and the broker will never accept one of the others. The relay finds it by
+    /// sending fewer, and parks it.
+    pub fn permanent(confirmed: usize, reason: impl std::fmt::Display) -> Self {
+        Self::Refused { confirmed, source: Box::new(Permanent(reason.to_string())) }
+    }
+
+    pub(super) fn permanent_reason(&self) -> Option<&str> {
+        let Self::Refused { source, .. } = self else { return None };
+        source.downcast_ref().map(|Permanent(reason)| reason.as_str())
+    }
+
     /// The first `confirmed` messages are stored. Some of the others may be.
     pub fn failed(confirmed: usize, source: impl Into<Error>) -> Self {
         Self::Failed { confirmed, source: source.into() }

@@ -11,9 +11,9 @@
 //! the same positions, and a relay that was paused can only repeat what it had recorded.
 
 use std::{
-    collections::{BTreeSet, HashSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     convert::Infallible,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::atomic::Ordering::Relaxed,
     time::Duration,
 };
 
@@ -22,12 +22,14 @@ use tracing::{info, warn};
 use verdict_types::Xid;
 
 use super::{
-    End, Shared,
+    Activity, End, OnRefused, Shared,
     broker::{Broker, PublishError},
     lease::{Batch, HEARTBEAT, Lease, Moves, limited, wait_until_free},
+    portion::Portion,
+    refusal::{check_readable, stored_reason},
     store::{BEHIND, ParkedKey, Store, StoredEvent, WAITING},
 };
-use crate::{Message, event::micros};
+use crate::{Event, Message, event::micros};
 
 /// A relay that holds many lanes is slower to take another, so that they spread.
 const DELAY_PER_LANE: Duration = Duration::from_millis(100);
@@ -41,13 +43,19 @@ const MAX_PUBLISH: Duration = Duration::from_secs(60);
 const MAX_FAILING: Duration = Duration::from_secs(15);
 /// How long a relay that is stopped waits for the broker.
 const MAX_STOPPING: Duration = Duration::from_secs(3);
+/// How long a lane that has stopped at an event waits before the next attempt.
+const HALT: Duration = Duration::from_secs(5);
 /// Events in a batch.
 const BATCH: usize = 500;
 
-pub(super) struct Lane<S, B> {
+pub(super) struct Lane<'a, S, B> {
+    number: u16,
     lease: Lease<S>,
     broker: B,
-    shared: Arc<Shared>,
+    shared: &'a Shared,
+    portion: &'a Portion,
+    /// Why the lane stops after the current batch.
+    halt: Option<String>,
     /// The position of the next new event.
     next_position: i64,
     /// Keys with parked events, as of `parked_at` and with those that were parked since.
@@ -56,25 +64,44 @@ pub(super) struct Lane<S, B> {
 }
 
 /// Waits for the lane and publishes its events, until something ends that.
-pub(super) async fn run<S: Store, B: Broker>(mut store: S, broker: B, shared: &Arc<Shared>) -> Result<Infallible, End> {
-    let state = shared.unless_stopped(wait_until_free(&mut store)).await?;
+pub(super) async fn run<S: Store, B: Broker>(
+    number: u16,
+    mut store: S,
+    broker: B,
+    shared: &Shared,
+    portion: &Portion,
+) -> Result<Infallible, End> {
+    let stands_by = || shared.report(number, Activity::Ready(true));
+    let state = shared.unless_stopped(wait_until_free(&mut store, stands_by)).await?;
     sleep(DELAY_PER_LANE * shared.held.load(Relaxed)).await;
-    let lease = Lease::take(store, &state, shared.options.name.clone()).await?;
+    let lease = Lease::take(store, &state, shared.settings.options.name.clone()).await?;
     info!(source = %lease.source, unconfirmed = lease.batch().numbers.len(), "took the lane");
 
     shared.held.fetch_add(1, Relaxed);
     shared.counters.takeovers.fetch_add(1, Relaxed);
-    let mut lane =
-        Lane { lease, broker, shared: Arc::clone(shared), next_position: 0, parked: HashSet::new(), parked_at: None };
+    if !state.holder.is_empty() {
+        shared.report(number, Activity::TookOver);
+    }
+    let mut lane = Lane {
+        lease,
+        broker,
+        number,
+        shared,
+        portion,
+        halt: None,
+        next_position: 0,
+        parked: HashSet::new(),
+        parked_at: None,
+    };
     let Err(end) = lane.publish_all(micros(state.now)).await;
     shared.held.fetch_sub(1, Relaxed);
     if matches!(end, End::TakenOver) {
-        shared.counters.fenced.fetch_add(1, Relaxed);
+        shared.report(number, Activity::Fenced);
     }
     Err(end)
 }
 
-impl<S: Store, B: Broker> Lane<S, B> {
+impl<S: Store, B: Broker> Lane<'_, S, B> {
     /// `now` is the database's clock in microseconds.
     async fn publish_all(&mut self, now: i64) -> Result<Infallible, End> {
         self.repeat_recorded().await?;
@@ -87,6 +114,11 @@ impl<S: Store, B: Broker> Lane<S, B> {
                 return Err(End::Stopped);
             }
             self.publish_next().await?;
+            if let Some(problem) = self.halt.take() {
+                self.record(Vec::new(), Moves::default()).await?;
+                return Err(self.stop_at(problem).await);
+            }
+            self.report(Activity::Ready(true));
         }
     }
 
@@ -97,7 +129,11 @@ impl<S: Store, B: Broker> Lane<S, B> {
         // Events that are gone leave gaps, so that the others keep their positions.
         let position = |event: &StoredEvent| first + offset(numbers.partition_point(|number| *number < event.seq));
         let events = limited(self.lease.store.read_batch(&numbers)).await?;
-        let messages = events.into_iter().map(|event| self.message(position(&event), event)).collect();
+        let mut messages: Vec<_> = events.into_iter().map(|event| self.message(position(&event), event)).collect();
+        let unreadable = |(index, message): (usize, &Message)| Some((index, check_readable(&message.event).err()?));
+        while let Some((index, reason)) = messages.iter().enumerate().find_map(unreadable) {
+            self.park_recorded(&mut messages, index, &reason).await?;
+        }
         self.publish(messages, true).await
     }
 
@@ -151,16 +187,56 @@ impl<S: Store, B: Broker> Lane<S, B> {
             } else if stored.event.xid.is_some_and(|xid| open.contains(&xid)) {
                 self.parked.insert(stored.event.key);
                 park.push((stored.seq, WAITING.to_owned()));
-            } else if let Err(reason) = self.broker.check(&stored.event) {
-                warn!(event = %stored.event.id, key = stored.event.key, reason, "parked an event that the broker refuses");
-                self.parked.insert(stored.event.key);
-                park.push((stored.seq, reason));
+            } else if let Err(reason) = check_readable(&stored.event).and_then(|()| self.broker.check(&stored.event)) {
+                match self.refuse(stored.seq, &stored.event, &reason) {
+                    Ok(reason) => park.push((stored.seq, reason)),
+                    Err(problem) => {
+                        self.halt = Some(problem);
+                        break;
+                    }
+                }
             } else {
                 accepted.push(stored);
             }
         }
         self.shared.counters.parked.fetch_add(park.len() as u64, Relaxed);
         (accepted, park)
+    }
+
+    /// Returns the reason with which to park an event, or else why the lane stops at it.
+    fn refuse(&mut self, seq: i64, event: &Event, reason: &str) -> Result<String, String> {
+        let reason = stored_reason(reason);
+        if self.shared.settings.on_refused == OnRefused::Stop {
+            return Err(format!("stopped at the event with seq {seq} in verdict_outbox: {reason}"));
+        }
+        warn!(event = %event.id, seq, key = event.key, reason, "parked an event that cannot be published");
+        self.parked.insert(event.key.clone());
+        Ok(reason)
+    }
+
+    /// Parks a message of the recorded batch, with the later ones of its key.
+    async fn park_recorded(&mut self, messages: &mut Vec<Message>, index: usize, reason: &str) -> Result<(), End> {
+        let Batch { position, numbers } = self.lease.batch().clone();
+        let numbers: BTreeMap<i64, i64> = (position..).zip(numbers).collect();
+        let refused = messages.remove(index);
+        let seq = numbers[&refused.position];
+        let mut park = match self.refuse(seq, &refused.event, reason) {
+            Ok(reason) => vec![(seq, reason)],
+            Err(problem) => return Err(self.stop_at(problem).await),
+        };
+        let behind = messages.extract_if(index.., |message| message.event.key == refused.event.key);
+        park.extend(behind.map(|message| (numbers[&message.position], BEHIND.to_owned())));
+        self.shared.counters.parked.fetch_add(park.len() as u64, Relaxed);
+        self.lease.park(&park).await
+    }
+
+    /// Holds the lane for a while. New connections then read the event and the broker's limits again.
+    async fn stop_at(&mut self, problem: String) -> End {
+        self.report(Activity::Ready(false));
+        match self.lease.renew_during(timeout(HALT, self.shared.stopped())).await {
+            Ok(_) => self.give_up(&problem).await,
+            Err(end) => end,
+        }
     }
 
     /// Records the next batch. The one before must be published.
@@ -174,31 +250,39 @@ impl<S: Store, B: Broker> Lane<S, B> {
     async fn publish(&mut self, mut messages: Vec<Message>, mut repeated: bool) -> Result<(), End> {
         let mut pause = PAUSES.0;
         let mut progress = Instant::now();
+        // The broker has messages up to this position. It recognizes a repeat only if that reaches so far.
+        let mut reach = i64::MIN;
         while !messages.is_empty() {
+            let count = self.portion.count(&messages).max(messages.partition_point(|it| it.position <= reach));
             if repeated {
-                self.shared.counters.repeated.fetch_add(messages.len() as u64, Relaxed);
+                self.report(Activity::Repeated(count as u64));
             }
-            let publishing = async {
-                tokio::select! {
-                    published = timeout(MAX_PUBLISH, self.broker.publish(&messages)) => published.ok(),
-                    () = async { self.shared.stopped().await; sleep(MAX_STOPPING).await } => None,
+            let confirmed = match self.send(&messages[..count]).await? {
+                Ok(()) => {
+                    (pause, progress) = (PAUSES.0, Instant::now());
+                    count
                 }
-            };
-            let Some(published) = self.lease.renew_during(publishing).await? else {
-                return self.give_up("the broker does not answer").await;
-            };
-            let confirmed = match published {
-                Ok(()) => messages.len(),
                 Err(PublishError::PositionTaken { last }) => {
-                    warn!(last, "the broker has later positions: the batch goes behind them");
-                    let first = last.max(self.next_position) + 1;
-                    self.next_position = first + offset(messages.len());
-                    self.lease.move_batch(first).await?;
-                    (first..).zip(&mut messages).for_each(|(position, message)| message.position = position);
+                    if messages[count..].iter().any(|message| message.position == last) {
+                        reach = last;
+                    } else {
+                        self.move_behind(last, &mut messages).await?;
+                    }
                     continue;
+                }
+                Err(error) if error.permanent_reason().is_some() => {
+                    progress = Instant::now();
+                    // A call that has to reach the broker's last message cannot become smaller.
+                    let is_smallest = error.confirmed() + 1 == count || messages[count - 1].position <= reach;
+                    match error.permanent_reason().filter(|_| is_smallest) {
+                        Some(reason) => self.park_recorded(&mut messages, error.confirmed(), reason).await?,
+                        None => self.portion.restart(),
+                    }
+                    error.confirmed()
                 }
                 Err(error) => {
                     warn!(error = &error as &dyn std::error::Error, "cannot publish, will retry");
+                    self.report(Activity::Ready(false));
                     if self.shared.is_stopped() {
                         self.lease.release().await?;
                         return Err(End::Stopped);
@@ -212,21 +296,58 @@ impl<S: Store, B: Broker> Lane<S, B> {
                     if error.confirmed() > 0 || matches!(error, PublishError::Refused { .. }) {
                         progress = Instant::now();
                     } else if progress.elapsed() > MAX_FAILING {
-                        return self.give_up("the broker has stored nothing for a while").await;
+                        return Err(self.give_up("the broker has stored nothing for a while").await);
                     }
                     error.confirmed()
                 }
             };
-            self.shared.counters.published.fetch_add(confirmed as u64, Relaxed);
+            self.report(Activity::Published(confirmed as u64));
             messages.drain(..confirmed);
         }
         Ok(())
     }
 
+    /// Makes one call to the broker.
+    async fn send(&mut self, messages: &[Message]) -> Result<Result<(), PublishError>, End> {
+        let began = Instant::now();
+        let publishing = async {
+            tokio::select! {
+                published = timeout(MAX_PUBLISH, self.broker.publish(messages)) => published.ok(),
+                () = async { self.shared.stopped().await; sleep(MAX_STOPPING).await } => None,
+            }
+        };
+        let published = self.lease.renew_during(publishing).await?;
+        let is_stored = matches!(published, Some(Ok(())));
+        self.portion.adapt(messages, began.elapsed(), is_stored);
+        if is_stored {
+            self.report(Activity::BatchStored(began.elapsed()));
+        }
+        match published {
+            Some(published) => Ok(published),
+            None => Err(self.give_up("the broker does not answer").await),
+        }
+    }
+
+    /// Gives the recorded batch positions above `last`, with the same gaps.
+    async fn move_behind(&mut self, last: i64, messages: &mut [Message]) -> Result<(), End> {
+        warn!(last, "the broker has later positions: the batch goes behind them");
+        let (first, batch) = (last.max(self.next_position) + 1, self.lease.batch());
+        self.next_position = first + offset(batch.numbers.len());
+        messages.iter_mut().for_each(|message| message.position += first - batch.position);
+        self.lease.move_batch(first).await
+    }
+
+    fn report(&self, activity: Activity) {
+        self.shared.report(self.number, activity);
+    }
+
     /// Makes the lane free: another relay may reach the broker. This one takes a lane again once it has connected.
-    async fn give_up(&mut self, problem: &'static str) -> Result<(), End> {
-        self.lease.release().await?;
-        Err(if self.shared.is_stopped() { End::Stopped } else { End::Failed(problem.into()) })
+    async fn give_up(&mut self, problem: &str) -> End {
+        match self.lease.release().await {
+            Err(end) => end,
+            Ok(()) if self.shared.is_stopped() => End::Stopped,
+            Ok(()) => End::Failed(problem.into()),
+        }
     }
 
     fn message(&self, position: i64, stored: StoredEvent) -> Message {

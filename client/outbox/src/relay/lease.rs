@@ -47,7 +47,7 @@ pub(super) struct Moves<'a> {
 }
 
 /// Waits until no other relay works on the lane.
-pub(super) async fn wait_until_free<S: Store>(store: &mut S) -> Result<LaneState, End> {
+pub(super) async fn wait_until_free<S: Store>(store: &mut S, stands_by: impl Fn()) -> Result<LaneState, End> {
     let mut last: Option<i64> = None;
     let mut changed = Instant::now();
     loop {
@@ -58,6 +58,7 @@ pub(super) async fn wait_until_free<S: Store>(store: &mut S) -> Result<LaneState
         if state.holder.is_empty() || changed.elapsed() >= EXPIRY {
             return Ok(state);
         }
+        stands_by();
         last = Some(state.n);
         sleep(WATCH_INTERVAL).await;
     }
@@ -113,6 +114,11 @@ impl<S: Store> Lease<S> {
     pub(super) async fn move_batch(&mut self, position: i64) -> Result<(), End> {
         self.batch.position = position;
         self.renew().await
+    }
+
+    /// Parks events of the recorded batch. Their numbers stay in it, so that the others keep their positions.
+    pub(super) async fn park(&mut self, park: &[(i64, String)]) -> Result<(), End> {
+        self.advance(&[], Moves { park, ..Moves::default() }).await
     }
 
     /// Makes the lane free. The next relay publishes the recorded batch again.

@@ -124,7 +124,7 @@ impl Store for MemoryOutbox {
         let new = tables.events.values().filter(|stored| !recorded.contains(&stored.seq)).take(limit);
         let fits = new.take_while(|stored| {
             let before = bytes;
-            bytes += stored.event.payload.len();
+            bytes += stored.event.size();
             before < MAX_BATCH_BYTES
         });
         Ok(fits.cloned().collect())

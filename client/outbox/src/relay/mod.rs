@@ -13,6 +13,9 @@ mod broker;
 mod lane;
 mod lease;
 pub mod memory;
+mod portion;
+pub(crate) mod refusal;
+mod settings;
 mod store;
 mod transactions;
 
@@ -30,6 +33,7 @@ use tracing::{Instrument as _, info, info_span, warn};
 
 pub use self::{
     broker::{Broker, LastMessage, PublishError},
+    settings::{Activity, Observer, OnRefused, Settings},
     store::{
         Advance, BEHIND, LaneState, MAX_BATCH_BYTES, ParkedKey, Store, StoredEvent, WAITING, format_batch, parse_batch,
     },
@@ -39,6 +43,8 @@ use crate::Error;
 
 /// Pause before the next attempt, after the connection to the database or the broker has failed.
 const RECONNECT: Duration = Duration::from_secs(1);
+/// How long both connections may take, with all their hosts and first queries.
+const MAX_CONNECTING: Duration = Duration::from_secs(120);
 
 /// Opens a connection for one lane: a [`Store`] or a [`Broker`].
 pub trait Connect: Send + Sync + 'static {
@@ -102,7 +108,9 @@ struct Counters {
 /// What the lanes of a relay share.
 #[derive(Debug)]
 struct Shared {
-    options: RelayOptions,
+    settings: Settings,
+    /// When a failed call to the cluster was last logged.
+    warned_at: std::sync::Mutex<Option<tokio::time::Instant>>,
     /// Lanes that this relay holds.
     held: AtomicU32,
     counters: Arc<Counters>,
@@ -132,10 +140,21 @@ impl Relay {
         D: Connect<Connection: Store>,
         B: Connect<Connection: Broker>,
     {
+        Self::start_with(Settings::new(options), lanes, database, broker)
+    }
+
+    /// The same with further settings.
+    #[must_use]
+    pub fn start_with<D, B>(settings: Settings, lanes: impl IntoIterator<Item = u16>, database: D, broker: B) -> Self
+    where
+        D: Connect<Connection: Store>,
+        B: Connect<Connection: Broker>,
+    {
         let (stop, stopped) = watch::channel(false);
         let counters = Arc::new(Counters::default());
         let shared = Arc::new(Shared {
-            options: options.into(),
+            settings,
+            warned_at: None.into(),
             held: AtomicU32::new(0),
             counters: Arc::clone(&counters),
             stop: stopped,
@@ -174,17 +193,20 @@ where
     D: Connect<Connection: Store>,
     B: Connect<Connection: Broker>,
 {
+    let portion = portion::Portion::unlimited();
     loop {
         let work = async {
             let connect = async { Ok((database.connect(lane).await?, broker.connect(lane).await?)) };
+            let connect = async { timeout(MAX_CONNECTING, connect).await.map_err(|_| "a server does not answer")? };
             let (store, broker) = shared.unless_stopped(connect).await?;
-            lane::run(store, broker, shared).await
+            lane::run(lane, store, broker, shared, &portion).await
         };
         let Err(end): Result<Infallible, End> = work.await;
         match end {
             End::Stopped => return,
             End::TakenOver => info!("another relay works on the lane"),
             End::Failed(error) => {
+                shared.report(lane, Activity::Ready(false));
                 warn!(error = &*error as &(dyn std::error::Error + 'static), "cannot work on the lane, will retry");
                 let _ = timeout(RECONNECT, shared.stopped()).await;
             }
@@ -193,6 +215,18 @@ where
 }
 
 impl Shared {
+    fn report(&self, lane: u16, activity: Activity) {
+        match activity {
+            Activity::Published(events) => _ = self.counters.published.fetch_add(events, Relaxed),
+            Activity::Repeated(events) => _ = self.counters.repeated.fetch_add(events, Relaxed),
+            Activity::Fenced => _ = self.counters.fenced.fetch_add(1, Relaxed),
+            Activity::BatchStored(_) | Activity::TookOver | Activity::Ready(_) => {}
+        }
+        if let Some(observer) = &self.settings.observer {
+            observer.observe(lane, activity);
+        }
+    }
+
     fn is_stopped(&self) -> bool {
         *self.stop.borrow()
     }

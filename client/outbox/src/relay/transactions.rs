@@ -20,6 +20,8 @@ const PATIENCE: Duration = Duration::from_millis(200);
 const ASK_AGAIN: Duration = Duration::from_millis(20);
 /// Calls at the same time.
 const CONCURRENT: usize = 64;
+/// How often failed calls are logged.
+const WARN_EVERY: Duration = Duration::from_secs(10);
 
 /// Knows which transactions have ended: a cluster.
 pub trait Transactions: Debug + Send + Sync {
@@ -36,6 +38,15 @@ impl Transactions for verdict_client::Verdict {
 }
 
 impl Shared {
+    fn warn_of(&self, xid: Xid, error: &Error) {
+        let mut warned_at = self.warned_at.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        if warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
+            *warned_at = Some(Instant::now());
+            let error: &dyn std::error::Error = &**error;
+            tracing::warn!(%xid, error, "cannot ask the cluster whether a transaction has ended: its events wait");
+        }
+    }
+
     /// Waits a moment for the end of these transactions. Returns those that are still open.
     pub(super) async fn wait_for_end(&self, xids: BTreeSet<Xid>) -> BTreeSet<Xid> {
         let began = Instant::now();
@@ -50,7 +61,7 @@ impl Shared {
     /// Returns those of these transactions that are not known to have ended. Empty if events don't wait for that. If the cluster
     /// does not answer, it is not asked about the others: thousands of them would delay the events that wait for nothing.
     pub(super) async fn find_open(&self, xids: BTreeSet<Xid>) -> BTreeSet<Xid> {
-        let Some(transactions) = &self.options.after_end else { return BTreeSet::new() };
+        let Some(transactions) = &self.settings.options.after_end else { return BTreeSet::new() };
         let is_silent = &AtomicBool::new(false);
         let ask = |xid| async move {
             if is_silent.load(Relaxed) {
@@ -58,6 +69,13 @@ impl Shared {
             }
             let answer = timeout(PATIENCE, transactions.has_ended(xid)).await;
             is_silent.fetch_or(answer.is_err(), Relaxed);
+            match &answer {
+                Ok(Ok(_)) => {}
+                Ok(Err(error)) => self.warn_of(xid, error),
+                Err(_) => {
+                    self.warn_of(xid, &"no answer in time: check the nodes, and the credentials if they use TLS".into())
+                }
+            }
             (!matches!(answer, Ok(Ok(true)))).then_some(xid)
         };
         stream::iter(xids).map(ask).buffer_unordered(CONCURRENT).filter_map(async |open| open).collect().await

@@ -1,8 +1,11 @@
-use rusqlite::{Connection, Row, params};
+use rusqlite::{Connection, Row, TransactionBehavior, params};
 use uuid::Uuid;
 
-use super::{Outbox, open_error};
-use crate::{Error, LaneStatus, OpenError, Operator, ParkedStatus};
+use super::{
+    Outbox, open_error,
+    store::{find_parked, lossy},
+};
+use crate::{Error, LaneStatus, OpenError, Operator, ParkedStatus, relay::refusal::shown_id};
 
 /// These calls block for as long as another connection writes.
 impl Operator for Connection {
@@ -36,17 +39,17 @@ impl Operator for Connection {
     }
 
     async fn parked(&mut self, limit: u32) -> Result<Vec<ParkedStatus>, Error> {
-        let parked = "SELECT id, topic, key, version, reason, unixepoch('subsec') - unixepoch(parked_at, 'subsec'), redrive \
+        let parked = "SELECT id, topic, key, version, reason, unixepoch('subsec') - unixepoch(parked_at, 'subsec'), redrive, seq \
                       FROM verdict_parked ORDER BY seq LIMIT ?1";
         let mut parked = self.prepare(parked)?;
         let mut rows = parked.query([limit])?;
         let mut events = Vec::new();
         while let Some(row) = rows.next()? {
             events.push(ParkedStatus {
-                id: row.get::<_, String>(0)?.parse()?,
-                topic: row.get(1)?,
-                key: row.get(2)?,
-                version: row.get(3)?,
+                id: shown_id(row.get("seq")?, &lossy(row, "id")),
+                topic: lossy(row, "topic"),
+                key: lossy(row, "key"),
+                version: row.get(3).unwrap_or_default(),
                 reason: row.get(4)?,
                 parked_seconds: row.get(5)?,
                 redrive: row.get(6)?,
@@ -56,11 +59,39 @@ impl Operator for Connection {
     }
 
     async fn redrive(&mut self, key: Option<&str>) -> Result<u64, Error> {
-        let redrive = "UPDATE verdict_parked SET redrive = 1 WHERE ?1 IS NULL OR key = ?1";
+        let redrive = "UPDATE verdict_parked SET redrive = 1 WHERE ?1 IS NULL OR CAST(key AS TEXT) = ?1";
         Ok(self.execute(redrive, params![key])? as u64)
     }
 
     async fn discard(&mut self, id: Uuid) -> Result<bool, Error> {
-        Ok(self.execute("DELETE FROM verdict_parked WHERE id = ?1", [id.to_string()])? > 0)
+        discard(self, id, None)
     }
+
+    async fn discard_with_reason(&mut self, id: Uuid, reason: &str) -> Result<bool, Error> {
+        discard(self, id, Some(reason))
+    }
+
+    async fn replace_sources(&mut self) -> Result<(), Error> {
+        let transaction = self.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        for lane in 0..super::count_lanes(&transaction)? {
+            let replace = "UPDATE verdict_relay SET source = ?2, n = n + 1, holder = '' WHERE lane = ?1";
+            transaction.execute(replace, params![lane, Uuid::new_v4().to_string()])?;
+        }
+        Ok(transaction.commit()?)
+    }
+}
+
+fn discard(database: &mut Connection, id: Uuid, reason: Option<&str>) -> Result<bool, Error> {
+    let transaction = database.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    let found = find_parked(&transaction, |seq, row| shown_id(seq, &lossy(row, "id")) == id)?;
+    for seq in &found {
+        if let Some(reason) = reason {
+            let record = "INSERT INTO verdict_discarded (id, topic, event_key, refusal, reason) \
+                          SELECT id, topic, key, reason, ?2 FROM verdict_parked WHERE seq = ?1";
+            transaction.execute(record, params![seq, reason])?;
+        }
+        transaction.execute("DELETE FROM verdict_parked WHERE seq = ?1", [seq])?;
+    }
+    transaction.commit()?;
+    Ok(!found.is_empty())
 }

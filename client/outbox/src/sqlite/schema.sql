@@ -37,6 +37,17 @@ CREATE TABLE IF NOT EXISTS verdict_parked (
     parked_at TEXT NOT NULL DEFAULT CURRENT_TIMESTAMP
 );
 
+-- Events that an operator has discarded with a reason.
+CREATE TABLE IF NOT EXISTS verdict_discarded (
+    n INTEGER PRIMARY KEY,
+    id TEXT NOT NULL,
+    topic TEXT NOT NULL,
+    event_key TEXT NOT NULL,
+    refusal TEXT NOT NULL,
+    reason TEXT NOT NULL,
+    discarded_at TEXT NOT NULL DEFAULT CURRENT_TIMESTAMP
+);
+
 -- Inboxes. Times are microseconds since 1970. First: the messages that a consumer has applied.
 CREATE TABLE IF NOT EXISTS verdict_inbox (
     consumer TEXT NOT NULL,

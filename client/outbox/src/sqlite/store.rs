@@ -1,6 +1,7 @@
 //! [`SqliteStore`]: a lane of an outbox in SQLite.
 
 use std::{
+    collections::BTreeSet,
     path::Path,
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, SystemTime},
@@ -15,6 +16,7 @@ use crate::{
     Error, Event, from_micros,
     relay::{
         Advance, BEHIND, LaneState, MAX_BATCH_BYTES, ParkedKey, Store, StoredEvent, WAITING, format_batch, parse_batch,
+        refusal::stand_in,
     },
 };
 
@@ -44,7 +46,7 @@ impl SqliteStore {
     }
 
     /// Reads events of the lane, in the order of their numbers.
-    async fn events(&self, condition: String, limit: usize) -> Result<Vec<StoredEvent>, Error> {
+    async fn events(&self, condition: String, limit: usize, max_bytes: usize) -> Result<Vec<StoredEvent>, Error> {
         let lane = self.lane;
         let read =
             format!("SELECT {COLUMNS} FROM verdict_outbox WHERE lane = ?1 AND {condition} ORDER BY seq LIMIT ?2");
@@ -52,11 +54,11 @@ impl SqliteStore {
             let (mut events, mut bytes) = (Vec::new(), 0);
             let mut statement = database.prepare_cached(&read)?;
             let mut rows = statement.query(params![lane, i64::try_from(limit)?])?;
-            while bytes < MAX_BATCH_BYTES
+            while bytes < max_bytes
                 && let Some(row) = rows.next()?
             {
                 let event = stored_event(row)?;
-                bytes += event.event.payload.len();
+                bytes += event.event.size();
                 events.push(event);
             }
             Ok(events)
@@ -103,10 +105,8 @@ impl Store for SqliteStore {
                 delete.execute([seq])?;
             }
             drop(delete);
-            for key in redrive {
-                let copy = format!("INSERT INTO verdict_outbox ({COLUMNS}) SELECT {COLUMNS} FROM verdict_parked WHERE lane = ?1 AND key = ?2");
-                transaction.execute(&copy, params![lane, key])?;
-                transaction.execute("DELETE FROM verdict_parked WHERE lane = ?1 AND key = ?2", params![lane, key])?;
+            if !redrive.is_empty() {
+                return_parked(&transaction, lane, &redrive.into_iter().collect())?;
             }
             transaction.commit()?;
             Ok(true)
@@ -117,23 +117,23 @@ impl Store for SqliteStore {
     async fn read(&mut self, recorded: &[i64], limit: usize) -> Result<Vec<StoredEvent>, Error> {
         // All events of the lane up to the last recorded one are recorded, or were parked.
         let last = recorded.last().copied().unwrap_or_default();
-        self.events(format!("seq > {last}"), limit).await
+        self.events(format!("seq > {last}"), limit, MAX_BATCH_BYTES).await
     }
 
     async fn read_batch(&mut self, numbers: &[i64]) -> Result<Vec<StoredEvent>, Error> {
         let list = numbers.iter().map(i64::to_string).collect::<Vec<_>>().join(", ");
-        self.events(format!("seq IN ({list})"), numbers.len()).await
+        self.events(format!("seq IN ({list})"), numbers.len(), usize::MAX).await
     }
 
     async fn parked_keys(&mut self) -> Result<Vec<ParkedKey>, Error> {
         let lane = self.lane;
         self.run(move |database| {
             let keys = "SELECT key, MAX(redrive), MAX(reason NOT IN (?2, ?3)), MIN(CASE WHEN reason = ?3 THEN hex(xid) END) \
-                        FROM verdict_parked WHERE lane = ?1 GROUP BY key";
+                        FROM verdict_parked WHERE lane = ?1 GROUP BY CAST(key AS TEXT)";
             let key = |row: &Row<'_>| {
                 let waits_for: Option<String> = row.get(3)?;
                 let waits_for = waits_for.and_then(|xid| Xid::parse(&xid).ok());
-                Ok(ParkedKey { key: row.get(0)?, redrive: row.get(1)?, refused: row.get(2)?, waits_for })
+                Ok(ParkedKey { key: lossy(row, "key"), redrive: row.get(1)?, refused: row.get(2)?, waits_for })
             };
             let mut keys = database.prepare_cached(keys)?;
             let keys = keys.query_map(params![lane, BEHIND, WAITING], key)?.collect::<Result<_, _>>()?;
@@ -143,15 +143,44 @@ impl Store for SqliteStore {
     }
 }
 
+fn return_parked(transaction: &Connection, lane: u16, keys: &BTreeSet<String>) -> rusqlite::Result<()> {
+    let copy = format!("INSERT INTO verdict_outbox ({COLUMNS}) SELECT {COLUMNS} FROM verdict_parked WHERE seq = ?1");
+    for seq in find_parked(transaction, |_, row| row.get("lane") == Ok(lane) && keys.contains(&lossy(row, "key")))? {
+        transaction.prepare_cached(&copy)?.execute([seq])?;
+        transaction.prepare_cached("DELETE FROM verdict_parked WHERE seq = ?1")?.execute([seq])?;
+    }
+    Ok(())
+}
+
+/// The numbers of parked rows. SQL would not find a damaged id or key by the text that is shown for it.
+pub(super) fn find_parked(
+    database: &Connection,
+    matches: impl Fn(i64, &Row<'_>) -> bool,
+) -> rusqlite::Result<Vec<i64>> {
+    let mut all = database.prepare("SELECT seq, lane, id, key FROM verdict_parked")?;
+    let found = all.query_map([], |row| Ok(Some(row.get(0)?).filter(|seq| matches(*seq, row))))?;
+    found.filter_map(Result::transpose).collect()
+}
+
+/// A column of the type TEXT, which may hold any bytes.
+pub(super) fn lossy(row: &Row<'_>, column: &str) -> String {
+    let bytes = row.get_ref(column).ok().and_then(|value| value.as_bytes().ok());
+    String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned()
+}
+
 fn stored_event(row: &Row<'_>) -> Result<StoredEvent, Error> {
+    read_event(row).or_else(|cause| Ok(stand_in(row.get("seq")?, &lossy(row, "id"), lossy(row, "key"), &cause)))
+}
+
+fn read_event(row: &Row<'_>) -> Result<StoredEvent, Error> {
     let xid: Option<Vec<u8>> = row.get("xid")?;
     let event = Event {
-        id: row.get::<_, String>("id")?.parse()?,
+        id: row.get::<_, String>("id")?.parse().map_err(|_| "the id is no UUID")?,
         topic: row.get("topic")?,
         key: row.get("key")?,
         version: row.get("version")?,
         // Programs in other languages may write it as text.
-        payload: Bytes::copy_from_slice(row.get_ref("payload")?.as_bytes()?),
+        payload: Bytes::copy_from_slice(row.get_ref("payload")?.as_bytes().map_err(|_| "the payload is a number")?),
         headers: Event::read_headers(&row.get::<_, String>("headers")?),
         xid: xid.and_then(|xid| Xid::from_slice(&xid).ok()),
     };

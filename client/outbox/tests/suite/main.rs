@@ -2,9 +2,12 @@
 
 mod brokers;
 mod common;
+mod connections;
 mod databases;
 mod inbox;
 mod lanes;
 mod order;
 mod parking;
+mod refusals;
 mod relay;
+mod rows;

@@ -5,6 +5,7 @@ mod http;
 mod load;
 mod local_node;
 mod participant;
+pub(crate) mod relay;
 mod shop;
 
 use std::{

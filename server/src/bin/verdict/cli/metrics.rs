@@ -8,7 +8,10 @@ use serde_json::{Value, json};
 use crate::{
     admin::connect::ClientError,
     support::output::{Format, print},
-    telemetry::metrics::catalog::{ALERTS, CHARTS, Chart, Kind, METRICS},
+    telemetry::metrics::{
+        catalog::{ALERTS, CHARTS, Chart, Kind, METRICS, Metric},
+        events,
+    },
 };
 
 /// The panels of the dashboard: two in a row.
@@ -18,7 +21,11 @@ const PANEL_HEIGHT: usize = 8;
 #[derive(Debug, Subcommand)]
 pub(crate) enum MetricsCommand {
     /// Describe all metrics that a node exports.
-    List,
+    List {
+        /// Those of relays and inboxes instead.
+        #[arg(long)]
+        relay: bool,
+    },
     /// Print alert rules for Prometheus.
     Alerts,
     /// Print a dashboard for Grafana.
@@ -28,7 +35,7 @@ pub(crate) enum MetricsCommand {
 impl MetricsCommand {
     pub(crate) fn run(&self) -> Result<ExitCode, ClientError> {
         print(Format::Text, &(), |()| match self {
-            Self::List => list(),
+            Self::List { relay } => list(if *relay { events::METRICS } else { METRICS }),
             Self::Alerts => alerts(),
             Self::Dashboard => dashboard(),
         })?;
@@ -37,9 +44,9 @@ impl MetricsCommand {
 }
 
 /// A table in Markdown.
-pub(super) fn list() -> String {
+pub(super) fn list(metrics: &[Metric]) -> String {
     let mut text = "| metric | kind | labels | meaning |\n|---|---|---|---|\n".to_owned();
-    for metric in METRICS {
+    for metric in metrics {
         let (kind, ending) = match metric.kind {
             Kind::Counter => ("counter", "_total"),
             Kind::Gauge => ("gauge", ""),
@@ -55,7 +62,7 @@ pub(super) fn list() -> String {
 /// Rules in YAML. Strings of JSON are valid there.
 pub(super) fn alerts() -> String {
     let mut text = "groups:\n  - name: verdict\n    rules:\n".to_owned();
-    for alert in ALERTS {
+    for alert in ALERTS.iter().chain(events::ALERTS) {
         let (expression, summary) = (json!(alert.expression), json!(alert.summary));
         let _ = write!(
             text,
@@ -67,7 +74,8 @@ pub(super) fn alerts() -> String {
 }
 
 pub(super) fn dashboard() -> String {
-    let panels: Vec<Value> = CHARTS.iter().enumerate().map(|(place, chart)| panel(place, chart)).collect();
+    let panels: Vec<Value> =
+        CHARTS.iter().chain(events::CHARTS).enumerate().map(|(place, chart)| panel(place, chart)).collect();
     let dashboard = json!({
         "title": "Verdict",
         "uid": "verdict",
@@ -112,7 +120,8 @@ mod tests {
 
     #[test]
     fn alerts_and_dashboard_use_only_metrics_that_exist() {
-        let known: BTreeSet<String> = METRICS.iter().map(|metric| metric.name.to_owned()).collect();
+        let known: BTreeSet<String> =
+            METRICS.iter().chain(events::METRICS).map(|metric| metric.name.to_owned()).collect();
         let used: BTreeSet<String> = names_in(&alerts()).union(&names_in(&dashboard())).cloned().collect();
         assert!(used.is_subset(&known), "{:?}", used.difference(&known).collect::<Vec<_>>());
         assert_eq!(known.difference(&used).collect::<Vec<_>>(), [""; 0], "each metric has a use");
@@ -129,6 +138,7 @@ mod tests {
             assert_eq!(file, text, "run: verdict metrics {command} > {path}");
         }
         let docs = fs::read_to_string(root.join("docs/metrics.md")).unwrap();
-        assert!(docs.contains(&list()), "put the output of `verdict metrics list` into docs/metrics.md");
+        assert!(docs.contains(&list(events::METRICS)), "the same for `verdict metrics list --relay`");
+        assert!(docs.contains(&list(METRICS)), "put the output of `verdict metrics list` into docs/metrics.md");
     }
 }

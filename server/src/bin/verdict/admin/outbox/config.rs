@@ -9,14 +9,15 @@ use std::{
 
 use serde::Deserialize;
 use thiserror::Error;
-use verdict_client::{Options, Verdict};
+use verdict_client::with_causes;
+use verdict_connect::{Secret, mysql, postgres};
 use verdict_outbox::{
-    mysql::mysql_async::{Conn, Opts},
-    postgres::tokio_postgres::{self, Client, NoTls},
+    mysql::mysql_async::Conn,
+    postgres::tokio_postgres::Client,
     sqlite::{open_file, rusqlite::Connection},
 };
 
-use super::OutboxError;
+use super::{OutboxError, broker::BrokerTable, cluster::WaitForEnd};
 
 #[derive(Debug, Error)]
 pub(crate) enum ConfigError {
@@ -30,16 +31,11 @@ pub(crate) enum ConfigError {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
+    #[serde(default)]
+    insecure: bool,
     database: DatabaseTable,
     broker: Option<BrokerTable>,
     wait_for_end: Option<WaitForEnd>,
-}
-
-/// Events wait until their Verdict transaction has ended.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct WaitForEnd {
-    nodes: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -57,83 +53,47 @@ enum DatabaseTable {
     },
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct BrokerTable {
-    kind: BrokerKind,
-    url_file: PathBuf,
-    name: String,
-    #[serde(default)]
-    drop_unroutable: bool,
-}
-
-#[derive(Clone, Copy, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum BrokerKind {
-    Nats,
-    RabbitMq,
-    Redis,
-    Kafka,
-}
-
 pub(crate) struct RelayConfig {
+    /// Connections to other machines without TLS are intended.
+    pub(crate) insecure: bool,
     pub(crate) database: Database,
-    pub(crate) broker: Option<Broker>,
-    /// Where to ask whether transactions have ended.
-    pub(crate) cluster: Option<Verdict>,
+    pub(crate) broker: Option<BrokerTable>,
+    pub(crate) wait_for_end: Option<WaitForEnd>,
 }
 
+#[derive(Clone)]
 pub(crate) enum Database {
-    Postgres(Box<tokio_postgres::Config>),
-    Mysql(Opts),
+    Postgres(postgres::Connector),
+    Mysql(mysql::Connector),
     Sqlite(PathBuf),
 }
 
-pub(crate) struct Broker {
-    pub(crate) kind: BrokerKind,
-    pub(crate) url: String,
-    /// Begins the names of all streams or topics. In RabbitMQ, the exchange.
-    pub(crate) name: String,
-    pub(crate) drop_unroutable: bool,
+impl Database {
+    pub(crate) fn unprotected_host(&self) -> Option<String> {
+        match self {
+            Self::Postgres(connector) => connector.unprotected_host(),
+            Self::Mysql(connector) => connector.unprotected_host(),
+            Self::Sqlite(_) => None,
+        }
+    }
 }
 
 pub(crate) fn load(path: &Path) -> Result<RelayConfig, ConfigError> {
-    let file: File = toml::from_str(&read(path)?).map_err(|error| invalid(path, error.to_string().trim_end()))?;
-    let folder = path.parent().unwrap_or(Path::new(""));
-    let secret = |file: &Path| Ok((folder.join(file), read(&folder.join(file))?.trim().to_owned()));
-    let database = match file.database {
-        DatabaseTable::Postgres { dsn_file } => {
-            let (path, dsn): (_, String) = secret(&dsn_file)?;
-            let example = "is no connection string of PostgreSQL: write host=… user=… dbname=…";
-            Database::Postgres(Box::new(dsn.parse().map_err(|_| invalid(&path, example))?))
-        }
-        DatabaseTable::Mariadb { dsn_file } => {
-            let (path, dsn): (_, String) = secret(&dsn_file)?;
-            let example = "is no URL of MariaDB or MySQL: write mysql://user:password@host/database";
-            Database::Mysql(Opts::from_url(&dsn).map_err(|_| invalid(&path, example))?)
-        }
-        DatabaseTable::Sqlite { path } => Database::Sqlite(folder.join(path)),
+    let File { insecure, database, broker, wait_for_end } =
+        toml::from_str(&read(path)?).map_err(|error| invalid(path, error.to_string().trim_end()))?;
+    let secret = |file| Secret::File(folder(path).join(file));
+    let database = match database {
+        DatabaseTable::Postgres { dsn_file } => postgres::Connector::new(secret(dsn_file)).map(Database::Postgres),
+        DatabaseTable::Mariadb { dsn_file } => mysql::Connector::new(secret(dsn_file)).map(Database::Mysql),
+        DatabaseTable::Sqlite { path: file } => Ok(Database::Sqlite(folder(path).join(file))),
     };
-    let broker = match file.broker {
-        Some(BrokerTable { kind, url_file, name, drop_unroutable }) => {
-            if name.is_empty() || name.contains(|char: char| char.is_whitespace() || ".*>".contains(char)) {
-                return Err(invalid(path, "broker.name: must have no spaces, dots and wildcards"));
-            }
-            if drop_unroutable && !matches!(kind, BrokerKind::RabbitMq) {
-                return Err(invalid(path, "broker.drop_unroutable: only RabbitMQ has this setting"));
-            }
-            Some(Broker { kind, url: secret(&url_file)?.1, name, drop_unroutable })
-        }
-        None => None,
-    };
-    let cluster = match file.wait_for_end {
-        Some(WaitForEnd { nodes }) => {
-            let options = Options::new(nodes);
-            Some(Verdict::new(options).map_err(|error| invalid(path, format!("wait_for_end.nodes: {error}")))?)
-        }
-        None => None,
-    };
-    Ok(RelayConfig { database, broker, cluster })
+    let database = database.map_err(|error| invalid(path, format!("database.dsn_file: {}", with_causes(&error))))?;
+    broker.iter().try_for_each(BrokerTable::check).map_err(|problem| invalid(path, problem))?;
+    Ok(RelayConfig { insecure, database, broker, wait_for_end })
+}
+
+pub(crate) fn folder(config: &Path) -> &Path {
+    config.parent().unwrap_or(Path::new(""))
 }
 
 fn read(path: &Path) -> Result<String, ConfigError> {
@@ -144,14 +104,12 @@ pub(crate) fn invalid(path: &Path, problem: impl Into<String>) -> ConfigError {
     ConfigError::Invalid { path: path.to_owned(), problem: problem.into() }
 }
 
-pub(crate) async fn connect_to_postgres(config: &tokio_postgres::Config) -> Result<Client, OutboxError> {
-    let (client, connection) = config.connect(NoTls).await.map_err(|error| OutboxError::Connect(error.into()))?;
-    tokio::spawn(connection);
-    Ok(client)
+pub(crate) async fn connect_to_postgres(connector: &postgres::Connector) -> Result<Client, OutboxError> {
+    connector.connect().await.map_err(|error| OutboxError::Connect(error.into()))
 }
 
-pub(crate) async fn connect_to_mysql(options: Opts) -> Result<Conn, OutboxError> {
-    Conn::new(options).await.map_err(|error| OutboxError::Connect(error.into()))
+pub(crate) async fn connect_to_mysql(connector: &mysql::Connector) -> Result<Conn, OutboxError> {
+    connector.connect().await.map_err(|error| OutboxError::Connect(error.into()))
 }
 
 pub(crate) fn open_sqlite(path: &Path) -> Result<Connection, OutboxError> {

@@ -1,5 +1,7 @@
 //! Reads and changes an outbox, whatever its database is.
 
+pub(crate) mod broker;
+mod cluster;
 pub(crate) mod config;
 
 use std::{path::Path, time::Duration};
@@ -13,13 +15,13 @@ use verdict_outbox::{
 };
 
 use self::config::{ConfigError, Database, load};
-use crate::support::{format::format_duration, output::OutputError};
+use crate::support::{format::format_duration, listener::ListenError, output::OutputError};
 
 /// Parked events that a page shows at most.
 const MAX_SHOWN: u32 = 100;
 
-/// How long a page waits for the database.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a page waits for the database: enough to pass over one silent host.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug, Error)]
 pub(crate) enum OutboxError {
@@ -29,12 +31,16 @@ pub(crate) enum OutboxError {
     Logging(String),
     #[error("cannot install signal handlers")]
     Signals(#[source] std::io::Error),
+    #[error(transparent)]
+    Listen(#[from] ListenError),
     #[error("cannot connect to the database")]
     Connect(#[source] verdict_outbox::Error),
     #[error("cannot use the outbox")]
     Open(#[from] OpenError),
     #[error("the database reported an error")]
     Database(#[source] verdict_outbox::Error),
+    #[error("cannot discard the event and record it in verdict_discarded, a table that `verdict outbox init` creates")]
+    NotRecorded(#[source] verdict_outbox::Error),
     #[error("no event with id {0} is parked: `verdict outbox parked` lists them")]
     NotParked(String),
     #[error("consumer {consumer:?} has no parked messages with key {key:?}: `verdict inbox parked` lists them")]
@@ -51,10 +57,14 @@ pub(crate) trait Operation: Sized + Send {
 
     /// Connects to the database that the configuration names.
     async fn connect_and_run(self, config: &Path) -> Result<Self::Output, OutboxError> {
-        match load(config)?.database {
-            Database::Postgres(config) => self.run_in(config::connect_to_postgres(&config).await?).await,
+        self.run_on(&load(config)?.database).await
+    }
+
+    async fn run_on(self, database: &Database) -> Result<Self::Output, OutboxError> {
+        match database {
+            Database::Postgres(config) => self.run_in(config::connect_to_postgres(config).await?).await,
             Database::Mysql(options) => self.run_in(config::connect_to_mysql(options).await?).await,
-            Database::Sqlite(path) => self.run_in(config::open_sqlite(&path)?).await,
+            Database::Sqlite(path) => self.run_in(config::open_sqlite(path)?).await,
         }
     }
 }
@@ -64,6 +74,18 @@ pub(crate) trait Operation: Sized + Send {
 pub(crate) struct OutboxView {
     pub(crate) lanes: Vec<LaneStatus>,
     pub(crate) parked: Vec<ParkedStatus>,
+}
+
+/// Reads the lanes. There is at least one.
+pub(crate) struct Lanes;
+
+impl Operation for Lanes {
+    type Output = Vec<LaneStatus>;
+
+    async fn run_in(self, mut outbox: impl Operator) -> Result<Self::Output, OutboxError> {
+        let lanes = outbox.lanes().await?;
+        if lanes.is_empty() { Err(OpenError::Missing.into()) } else { Ok(lanes) }
+    }
 }
 
 struct Look;

@@ -7,17 +7,25 @@ use comfy_table::Table;
 use verdict_outbox::{
     inbox::{
         Database,
-        operator::{ParkedMessage, Skipped, parked, release, skip},
+        operator::{ParkedCount, ParkedMessage, Skipped, count_parked, parked, release, skip},
     },
     mysql::mysql_async::TxOpts,
     relay::BEHIND,
     sqlite::{Blocking, rusqlite::TransactionBehavior},
 };
 
-use super::CountView;
+use super::{CountView, monitor};
 use crate::{
     admin::outbox::{OutboxError, config, seconds},
-    support::output::{Format, new_table, print},
+    support::{
+        listener::bind,
+        output::{Format, new_table, print},
+        shutdown::StopSignals,
+    },
+    telemetry::{
+        logging::Logging,
+        metrics::events::{EventMetrics, Tables},
+    },
 };
 
 #[derive(Debug, Args)]
@@ -39,6 +47,14 @@ enum InboxCommand {
         /// The number of messages to list at most.
         #[arg(long, default_value_t = 100, value_name = "NUMBER")]
         limit: u32,
+    },
+    /// Export the numbers of parked messages to Prometheus, until it is stopped.
+    Metrics {
+        /// Serve /metrics, /readyz and /livez at this address, over HTTP without a login.
+        #[arg(long, value_name = "HOST:PORT")]
+        listen: String,
+        #[command(flatten)]
+        logging: Logging,
     },
     /// Let a consumer apply its parked messages, once you have removed the cause.
     #[command(group(ArgGroup::new("messages").required(true).args(["key", "all"])))]
@@ -66,16 +82,35 @@ enum InboxCommand {
 /// What a command has found or changed.
 enum Report {
     Parked(Vec<ParkedMessage>),
+    Counted(Vec<ParkedCount>),
     Released(u64),
     Skipped(Skipped),
 }
 
 impl Inbox {
     pub(crate) async fn run(self) -> Result<ExitCode, OutboxError> {
+        let database = config::load(&self.config)?.database;
+        let InboxCommand::Metrics { listen, logging } = &self.command else {
+            return self.print(&self.run_on(&database).await?);
+        };
+        logging.start().map_err(OutboxError::Logging)?;
+        let mut signals = StopSignals::listen().map_err(OutboxError::Signals)?;
+        let read = async || match self.run_on(&database).await? {
+            Report::Counted(consumers) => Ok(Tables { consumers, ..Tables::default() }),
+            _ => Ok(Tables::default()),
+        };
+        let (listener, _) = bind(listen).await?;
+        tokio::select! {
+            _ = signals.received() => Ok(ExitCode::SUCCESS),
+            never = monitor::serve(listener, EventMetrics::new(&[]).into(), read) => match never {},
+        }
+    }
+
+    async fn run_on(&self, target: &config::Database) -> Result<Report, OutboxError> {
         let database = |error: Box<dyn std::error::Error + Send + Sync>| OutboxError::Database(error);
-        let report = match config::load(&self.config)?.database {
+        let report = match target {
             config::Database::Postgres(config) => {
-                let mut client = config::connect_to_postgres(&config).await?;
+                let mut client = config::connect_to_postgres(config).await?;
                 let transaction = client.transaction().await.map_err(|error| database(error.into()))?;
                 let report = self.operate(&transaction).await?;
                 transaction.commit().await.map_err(|error| database(error.into()))?;
@@ -90,7 +125,7 @@ impl Inbox {
                 report
             }
             config::Database::Sqlite(path) => {
-                let mut connection = config::open_sqlite(&path)?;
+                let mut connection = config::open_sqlite(path)?;
                 let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate);
                 let transaction = transaction.map_err(|error| database(error.into()))?;
                 let report = self.operate(Blocking(&transaction)).await?;
@@ -98,7 +133,7 @@ impl Inbox {
                 report
             }
         };
-        self.print(&report)
+        Ok(report)
     }
 
     async fn operate<D: Database<Error: Into<verdict_outbox::Error>>>(
@@ -108,6 +143,7 @@ impl Inbox {
         let failed = |error: D::Error| OutboxError::Database(error.into());
         match &self.command {
             InboxCommand::Parked { limit } => parked(database, *limit).await.map(Report::Parked).map_err(failed),
+            InboxCommand::Metrics { .. } => count_parked(database).await.map(Report::Counted).map_err(failed),
             InboxCommand::Redrive { consumer, key, all: _ } => {
                 release(database, consumer, key.as_deref()).await.map(Report::Released).map_err(failed)
             }
@@ -124,6 +160,7 @@ impl Inbox {
                 true => "no messages are parked".to_owned(),
                 false => table(messages).to_string(),
             })?,
+            Report::Counted(_) => {}
             Report::Released(events) => print(self.output, &CountView { events: *events }, |_| match events {
                 0 => "no such messages are parked".to_owned(),
                 1 => "the consumer will apply 1 message".to_owned(),

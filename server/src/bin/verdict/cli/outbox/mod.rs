@@ -2,6 +2,7 @@
 //! need no cluster.
 
 mod inbox;
+mod monitor;
 mod relay;
 
 use std::{path::PathBuf, process::ExitCode};
@@ -31,12 +32,15 @@ pub(crate) struct Outbox {
 
 #[derive(Debug, Subcommand)]
 enum OutboxCommand {
-    /// Create the tables of the outbox and the inbox.
+    /// Create the tables of the outbox and the inbox, or migrate those of an earlier release.
     Init {
         /// Lanes publish side by side, and the events of one key use the same lane. A new outbox has one. Before you change
         /// their number, stop the writers and the relays.
         #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..=1024))]
         lanes: Option<u16>,
+        /// Give the lanes new identities. For a copy of a database, before its first relay starts.
+        #[arg(long)]
+        new_source: bool,
     },
     /// Show the lanes: their relay, and how many events wait for how long.
     Status,
@@ -58,8 +62,11 @@ enum OutboxCommand {
     },
     /// Delete a parked event for ever. The later events of its key are then published.
     Discard {
-        /// Id of the event.
+        /// Id of the event, as `verdict outbox parked` shows it.
         id: Uuid,
+        /// Why. It is recorded in the table verdict_discarded.
+        #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        reason: Option<String>,
     },
 }
 
@@ -81,10 +88,13 @@ impl Operation for Outbox {
     async fn run_in(self, mut outbox: impl Operator) -> Result<ExitCode, OutboxError> {
         let output = self.output;
         match self.command {
-            OutboxCommand::Init { lanes } => {
+            OutboxCommand::Init { lanes, new_source } => {
                 let existing = outbox.lanes().await.map_or(0, |lanes| lanes.len());
                 let lanes = lanes.unwrap_or(u16::try_from(existing).unwrap_or(u16::MAX).max(1));
                 outbox.init(lanes).await?;
+                if new_source {
+                    outbox.replace_sources().await.map_err(OutboxError::Database)?;
+                }
                 print(output, &outbox.lanes().await?, |_| {
                     format!("the outbox has {lanes} {}", if lanes == 1 { "lane" } else { "lanes" })
                 })?;
@@ -115,8 +125,12 @@ impl Operation for Outbox {
                     _ => format!("the relay will publish {events} events again"),
                 })?;
             }
-            OutboxCommand::Discard { id } => {
-                if !outbox.discard(id).await.map_err(OutboxError::Database)? {
+            OutboxCommand::Discard { id, reason } => {
+                let discarded = match reason {
+                    Some(reason) => outbox.discard_with_reason(id, &reason).await.map_err(OutboxError::NotRecorded)?,
+                    None => outbox.discard(id).await.map_err(OutboxError::Database)?,
+                };
+                if !discarded {
                     return Err(OutboxError::NotParked(id.to_string()));
                 }
                 print(output, &CountView { events: 1 }, |_| format!("discarded event {id}"))?;

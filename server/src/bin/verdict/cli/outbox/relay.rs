@@ -3,25 +3,26 @@
 use std::{path::PathBuf, process::ExitCode, sync::Arc};
 
 use clap::Args;
-use tracing::info;
-use verdict_client::Verdict;
+use tracing::{info, warn};
+use verdict_client::with_causes;
 use verdict_outbox::{
-    OpenError, Operator, mysql,
-    nats::Nats,
-    postgres,
-    rabbitmq::RabbitMq,
-    redis::Redis,
-    relay::{self, Connect, RelayOptions, Store},
+    Error, mysql, postgres,
+    relay::{self, Connect, Settings, Store},
     sqlite,
 };
 
+use super::monitor;
 use crate::{
     admin::outbox::{
-        OutboxError,
-        config::{self, Broker, BrokerKind, Database, RelayConfig, invalid, load},
+        Lanes, Operation as _, OutboxError,
+        broker::Broker,
+        config::{Database, RelayConfig, folder, invalid, load},
     },
-    support::shutdown::StopSignals,
-    telemetry::logging::Logging,
+    support::{listener::bind, shutdown::StopSignals},
+    telemetry::{
+        logging::Logging,
+        metrics::events::{EventMetrics, Tables},
+    },
 };
 
 /// Publish the events of an outbox to a message broker, in their order.
@@ -36,6 +37,9 @@ pub(crate) struct Relay {
     /// Name of this relay in `verdict outbox status`.
     #[arg(long, env = "HOSTNAME", default_value = "relay")]
     name: String,
+    /// Serve /metrics, /readyz and /livez at this address, over HTTP without a login.
+    #[arg(long, value_name = "HOST:PORT")]
+    listen: Option<String>,
     #[command(flatten)]
     logging: Logging,
 }
@@ -44,72 +48,60 @@ impl Relay {
     pub(crate) async fn run(self) -> Result<ExitCode, OutboxError> {
         self.logging.start().map_err(OutboxError::Logging)?;
         let mut signals = StopSignals::listen().map_err(OutboxError::Signals)?;
-        let RelayConfig { database, broker, cluster } = load(&self.config)?;
-        let broker = broker.ok_or_else(|| invalid(&self.config, "the table [broker] is missing"))?;
-        let relay = match database {
-            Database::Postgres(config) => {
-                let lanes = lanes(config::connect_to_postgres(&config).await?).await?;
-                self.start(lanes, postgres::Database::new(*config), broker, cluster)?
-            }
-            Database::Mysql(options) => {
-                let lanes = lanes(config::connect_to_mysql(options.clone()).await?).await?;
-                self.start(lanes, mysql::Database::new(options), broker, cluster)?
-            }
-            Database::Sqlite(path) => {
-                let lanes = lanes(config::open_sqlite(&path)?).await?;
-                self.start(lanes, sqlite::Database::new(path), broker, cluster)?
-            }
+        let RelayConfig { insecure, database, broker, wait_for_end } = load(&self.config)?;
+        let invalid_in =
+            |table: &str, error: Error| invalid(&self.config, format!("{table}: {}", with_causes(&*error)));
+        let table = broker.ok_or_else(|| invalid(&self.config, "the table [broker] is missing"))?;
+        let (unprotected, broker) = table.open(folder(&self.config)).map_err(|error| invalid_in("broker", error))?;
+        for host in [database.unprotected_host(), unprotected].into_iter().flatten().filter(|_| !insecure) {
+            warn!(host, "events and passwords may cross the network unprotected: require TLS, or set insecure = true");
+        }
+        let mut settings = Settings::new(&self.name);
+        settings.on_refused = table.on_refused;
+        if let Some(table) = wait_for_end {
+            let cluster = table.open(folder(&self.config)).map_err(|error| invalid_in("wait_for_end", error))?;
+            settings.options.after_end = Some(Arc::new(cluster));
+        }
+        let listener = match &self.listen {
+            Some(address) => Some(bind(address).await?.0),
+            None => None,
         };
-        let signal = signals.received().await;
+        let lanes: Vec<u16> = Lanes.run_on(&database).await?.iter().map(|lane| lane.lane).collect();
+        let metrics = Arc::new(EventMetrics::new(&lanes));
+        settings.observer = Some(metrics.clone());
+        info!(lanes = lanes.len(), "started");
+        let relay = match database.clone() {
+            Database::Postgres(connector) => start(settings, lanes, postgres::Database::from(connector), broker),
+            Database::Mysql(connector) => start(settings, lanes, mysql::Database::from(connector), broker),
+            Database::Sqlite(path) => start(settings, lanes, sqlite::Database::new(path), broker),
+        };
+        let read = async || Ok(Tables { lanes: Lanes.run_on(&database).await?, ..Tables::default() });
+        let signal = match listener {
+            Some(listener) => tokio::select! {
+                signal = signals.received() => signal,
+                never = monitor::serve(listener, metrics, read) => match never {},
+            },
+            None => signals.received().await,
+        };
         info!(signal, "stopping");
         let stats = relay.stats();
         relay.stop().await;
         info!(published = stats.published, repeated = stats.repeated, "stopped");
         Ok(ExitCode::SUCCESS)
     }
-
-    fn start(
-        &self,
-        lanes: Vec<u16>,
-        database: impl Connect<Connection: Store>,
-        broker: Broker,
-        cluster: Option<Verdict>,
-    ) -> Result<relay::Relay, OutboxError> {
-        let mut options = RelayOptions::from(&self.name);
-        if let Some(cluster) = cluster {
-            options.after_end = Some(Arc::new(cluster));
-        }
-        let Broker { kind, url, name, drop_unroutable } = broker;
-        info!(lanes = lanes.len(), "started");
-        Ok(match kind {
-            BrokerKind::Nats => relay::Relay::start(options, lanes, database, Nats::new(url, name)),
-            BrokerKind::RabbitMq => {
-                let rabbitmq = RabbitMq::new(url, name);
-                let rabbitmq = if drop_unroutable { rabbitmq.drop_unroutable() } else { rabbitmq };
-                relay::Relay::start(options, lanes, database, rabbitmq)
-            }
-            BrokerKind::Redis => {
-                let redis = Redis::new(&url, name);
-                let redis = redis.map_err(|_| invalid(&self.config, "broker.url_file: is no URL of Redis"))?;
-                relay::Relay::start(options, lanes, database, redis)
-            }
-            #[cfg(feature = "kafka")]
-            BrokerKind::Kafka => {
-                relay::Relay::start(options, lanes, database, verdict_outbox::kafka::Kafka::new(url, name))
-            }
-            #[cfg(not(feature = "kafka"))]
-            BrokerKind::Kafka => {
-                let problem = "broker.kind: this program was built without Kafka: build it with `--features kafka`";
-                return Err(invalid(&self.config, problem).into());
-            }
-        })
-    }
 }
 
-async fn lanes(mut outbox: impl Operator) -> Result<Vec<u16>, OutboxError> {
-    let lanes = outbox.lanes().await?;
-    if lanes.is_empty() {
-        return Err(OpenError::Missing.into());
+fn start(
+    settings: Settings,
+    lanes: Vec<u16>,
+    database: impl Connect<Connection: Store>,
+    broker: Broker,
+) -> relay::Relay {
+    match broker {
+        Broker::Nats(broker) => relay::Relay::start_with(settings, lanes, database, broker),
+        Broker::RabbitMq(broker) => relay::Relay::start_with(settings, lanes, database, broker),
+        Broker::Redis(broker) => relay::Relay::start_with(settings, lanes, database, broker),
+        #[cfg(feature = "kafka")]
+        Broker::Kafka(broker) => relay::Relay::start_with(settings, lanes, database, broker),
     }
-    Ok(lanes.into_iter().map(|lane| lane.lane).collect())
 }

@@ -5,6 +5,7 @@
 
 pub(crate) mod catalog;
 mod databases;
+pub(crate) mod events;
 mod samples;
 mod wrappers;
 
