@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 use verdict_connect::mysql::Connector;
 
-use crate::database_server::{DatabaseServer, Dbms, NEWEST_SERVERS};
+use crate::database_server::{DatabaseServer, NEWEST_SERVERS, Product};
 
 const STARTS_WITHIN: Duration = Duration::from_secs(30);
 
@@ -37,12 +37,12 @@ impl MariaDb {
 
     /// Starts a server with additional settings, as on the command line but without their dashes.
     pub async fn start_with(settings: &[&str]) -> Self {
-        let dbms = if std::env::var_os(NEWEST_SERVERS).is_some() { Dbms::Mysql } else { Dbms::Mariadb };
+        let dbms = if std::env::var_os(NEWEST_SERVERS).is_some() { Product::Mysql } else { Product::Mariadb };
         Self::start_as(dbms, settings, |_| {}).await
     }
 
     /// Starts MariaDB or MySQL. `configure` may be [`DatabaseServer::require_tls`].
-    pub async fn start_as(dbms: Dbms, settings: &[&str], configure: impl FnOnce(&mut DatabaseServer)) -> Self {
+    pub async fn start_as(dbms: Product, settings: &[&str], configure: impl FnOnce(&mut DatabaseServer)) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let settings = SMALL.iter().chain(settings).map(ToString::to_string).collect();
         let mut server = DatabaseServer::for_test(dbms, folder.path().join("server"), settings);

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
 use crate::{
-    database_server::{DatabaseServer, Dbms, connect_to_postgres},
+    database_server::{DatabaseServer, Product, connect_to_postgres},
     ports::free_port,
 };
 
@@ -111,7 +111,7 @@ impl PostgresServer {
     fn new(settings: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let settings = ["max_connections=60"].iter().chain(settings).map(ToString::to_string).collect();
-        let server = DatabaseServer::for_test(Dbms::Postgres, folder.path().join("server"), settings);
+        let server = DatabaseServer::for_test(Product::Postgres, folder.path().join("server"), settings);
         Self { port: server.port, server, folder, process: None }
     }
 

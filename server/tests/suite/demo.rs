@@ -15,7 +15,7 @@ use verdict_participant::{
     mysql::{self, mysql_async::prelude::Queryable as _},
     postgres,
 };
-use verdict_testkit::database_server::{Dbms, test_programs};
+use verdict_testkit::database_server::{Product, test_programs};
 
 const DATABASES: &[&str] = &["--databases", "postgres,mariadb"];
 
@@ -107,7 +107,7 @@ fn the_audit_of_both_database_servers_finds_no_error_after_all_faults() {
 #[test]
 fn the_audit_holds_over_the_newest_postgresql_and_mysql_that_accept_only_tls() {
     let folder = tempfile::tempdir().unwrap();
-    let [postgres, mysql] = [Dbms::Postgres, Dbms::Mysql].map(test_programs);
+    let [postgres, mysql] = [Product::Postgres, Product::Mysql].map(test_programs);
     let path = format!("{}:{}:{}", postgres.display(), mysql.display(), std::env::var("PATH").unwrap());
     let output = demo(folder.path(), &["--databases", "postgres,mysql"], 120).env("PATH", path).output().unwrap();
     let report = report(&output);

@@ -28,7 +28,7 @@ use super::{
     errors::{NO_SUCH_THREAD, error_code, is_not_prepared, unavailable},
     evidence::{EvidenceTable, Holder, RowStatus, SWEEP_BATCH, uptime},
     name::{XaName, branch_of},
-    pool::{DsnError, parse, pool_with},
+    pools::{DsnError, parse, pool_with},
     settings::Settings,
 };
 

@@ -41,7 +41,7 @@ mod database;
 mod errors;
 mod evidence;
 mod name;
-mod pool;
+mod pools;
 mod session;
 mod settings;
 pub mod table;
@@ -63,7 +63,7 @@ use verdict_types::{ClusterId, Outcome, ResourceName};
 pub use self::{
     database::Database,
     name::MAX_RESOURCE,
-    pool::{DsnError, hosts, pool, pool_with},
+    pools::{DsnError, hosts, pool, pool_with},
     session::{XaConnection, XaSession},
 };
 use self::{evidence::EvidenceTable, session::AccessMode, settings::Settings};

@@ -14,7 +14,7 @@ use super::{
     failover::LogPositions,
     gid::{Gid, branch_of, prefix},
     lease::Lease,
-    pool::{DsnError, pool},
+    pools::{DsnError, pool},
 };
 use crate::{
     NotAnswered,

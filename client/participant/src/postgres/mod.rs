@@ -43,7 +43,7 @@ mod evidence;
 mod failover;
 mod gid;
 mod lease;
-mod pool;
+mod pools;
 mod session;
 pub mod table;
 
@@ -61,7 +61,7 @@ use verdict_types::{ClusterId, ResourceName};
 use self::{check::check, lease::Lease};
 pub use self::{
     database::Database,
-    pool::{DsnError, hosts, pool, pool_with},
+    pools::{DsnError, hosts, pool, pool_with},
     session::{XaConnection, XaSession},
 };
 use super::xa::{Agent, CheckResult, ClusterError, cluster_for, find_error};

@@ -10,7 +10,7 @@ use verdict_participant::{
     xa::{BranchName, Finished, XaDatabase as _},
 };
 use verdict_testkit::{
-    database_server::{DatabaseServer, Dbms, new_certificates},
+    database_server::{DatabaseServer, Product, new_certificates},
     mariadb::MariaDb,
 };
 
@@ -26,7 +26,7 @@ async fn connect(url: String) -> String {
 
 #[tokio::test]
 async fn each_tls_mode_checks_what_it_does_in_the_mysql_client() {
-    for dbms in [Dbms::Mariadb, Dbms::Mysql] {
+    for dbms in [Product::Mariadb, Product::Mysql] {
         let server = MariaDb::start_as(dbms, &[], DatabaseServer::require_tls).await;
         let (port, ca, other) = (server.port, server.file("ca.pem"), server.file("other.pem"));
         fs::write(&other, &new_certificates().unwrap()[0].1).unwrap();
@@ -70,8 +70,8 @@ async fn each_tls_mode_checks_what_it_does_in_the_mysql_client() {
 
 #[tokio::test]
 async fn a_pool_reuses_connections_and_finds_the_server_that_takes_writes() {
-    let first = MariaDb::start_as(Dbms::Mariadb, &["log-bin", "skip-ssl"], |_| {}).await;
-    let second = MariaDb::start_as(Dbms::Mariadb, &["server-id=2"], |_| {}).await;
+    let first = MariaDb::start_as(Product::Mariadb, &["log-bin", "skip-ssl"], |_| {}).await;
+    let second = MariaDb::start_as(Product::Mariadb, &["server-id=2"], |_| {}).await;
     let (pool, mut sessions) = (pool(&first.url("root", "bank"), 1).unwrap(), BTreeSet::new());
     for _ in 0..3 {
         let session = pool.get_conn().await.unwrap();
@@ -103,7 +103,7 @@ async fn a_pool_reuses_connections_and_finds_the_server_that_takes_writes() {
 
 #[tokio::test]
 async fn on_mysql_a_hung_session_is_killed_only_if_it_holds_its_branch() {
-    let server = MariaDb::start_as(Dbms::Mysql, &[], |_| {}).await;
+    let server = MariaDb::start_as(Product::Mysql, &[], |_| {}).await;
     // The certificate that MySQL generates for itself names no host.
     let url = format!("{}?ssl-ca={}", server.url("root", "bank"), server.file("data/ca.pem"));
     let database = Database::at("bank".try_into().unwrap(), &url, 2).unwrap();

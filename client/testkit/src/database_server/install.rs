@@ -7,7 +7,7 @@ use std::{
 
 use thiserror::Error;
 
-use super::Dbms;
+use super::Product;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Programs {
@@ -22,7 +22,7 @@ pub(super) struct Programs {
      {package}. On other systems: {page}"
 )]
 pub struct NotInstalled {
-    dbms: Dbms,
+    dbms: Product,
     program: &'static str,
     usual: &'static str,
     package: &'static str,
@@ -35,12 +35,12 @@ const POSTGRES_VERSIONS: &str = "/usr/lib/postgresql";
 const MARIADB_FOLDERS: [&str; 2] = ["/usr/sbin", "/usr/bin"];
 
 /// Searches PATH first, since a program there was put there on purpose.
-pub(super) fn find(dbms: Dbms) -> Result<Programs, NotInstalled> {
+pub(super) fn find(dbms: Product) -> Result<Programs, NotInstalled> {
     let path = env::var_os("PATH").unwrap_or_default();
     let mut folders: Vec<PathBuf> = env::split_paths(&path).filter(|folder| folder.is_absolute()).collect();
     match dbms {
-        Dbms::Postgres => folders.extend(versions(Path::new(POSTGRES_VERSIONS))),
-        Dbms::Mariadb | Dbms::Mysql => folders.extend(MARIADB_FOLDERS.map(PathBuf::from)),
+        Product::Postgres => folders.extend(versions(Path::new(POSTGRES_VERSIONS))),
+        Product::Mariadb | Product::Mysql => folders.extend(MARIADB_FOLDERS.map(PathBuf::from)),
     }
     find_in(dbms, &folders)
 }
@@ -50,34 +50,34 @@ pub const NEWEST_SERVERS: &str = "VERDICT_TEST_NEWEST_SERVERS";
 
 /// Where `.ci/setup servers` installs MySQL and the newest PostgreSQL.
 #[must_use]
-pub fn test_programs(dbms: Dbms) -> PathBuf {
+pub fn test_programs(dbms: Product) -> PathBuf {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../target/servers/{}/bin", dbms.name()));
     folder.canonicalize().unwrap_or_else(|error| panic!("{}: {error}: run `.ci/setup servers`", folder.display()))
 }
 
-pub(super) fn find_for_test(dbms: Dbms) -> Programs {
-    let is_own = dbms == Dbms::Mysql || (dbms == Dbms::Postgres && env::var_os(NEWEST_SERVERS).is_some());
+pub(super) fn find_for_test(dbms: Product) -> Programs {
+    let is_own = dbms == Product::Mysql || (dbms == Product::Postgres && env::var_os(NEWEST_SERVERS).is_some());
     if is_own { find_in(dbms, &[test_programs(dbms)]) } else { find(dbms) }.unwrap()
 }
 
-fn find_in(dbms: Dbms, folders: &[PathBuf]) -> Result<Programs, NotInstalled> {
+fn find_in(dbms: Product, folders: &[PathBuf]) -> Result<Programs, NotInstalled> {
     let found = |name: &str| folders.iter().map(|folder| folder.join(name)).find(|path| path.is_file());
     let missing = |program| match dbms {
-        Dbms::Postgres => NotInstalled {
+        Product::Postgres => NotInstalled {
             dbms,
             program,
             usual: "/usr/lib/postgresql/*/bin",
             package: "postgresql",
             page: "https://www.postgresql.org/download/",
         },
-        Dbms::Mysql => NotInstalled {
+        Product::Mysql => NotInstalled {
             dbms,
             program,
             usual: "/usr/sbin and /usr/bin",
             package: "mysql-server",
             page: "https://dev.mysql.com/downloads/",
         },
-        Dbms::Mariadb => NotInstalled {
+        Product::Mariadb => NotInstalled {
             dbms,
             program,
             usual: "/usr/sbin and /usr/bin",
@@ -87,18 +87,18 @@ fn find_in(dbms: Dbms, folders: &[PathBuf]) -> Result<Programs, NotInstalled> {
     };
     match dbms {
         // Both programs must be of the same version.
-        Dbms::Postgres => {
+        Product::Postgres => {
             let has_both = |folder: &&PathBuf| ["initdb", "postgres"].iter().all(|name| folder.join(name).is_file());
             let folder = folders.iter().find(has_both).ok_or_else(|| missing("initdb"))?;
             Ok(Programs { init: folder.join("initdb"), server: folder.join("postgres") })
         }
         // MariaDB installs a link of the same name.
-        Dbms::Mysql => {
+        Product::Mysql => {
             let is_mysql = |folder: &&PathBuf| folder.join("mysqld").is_file() && !folder.join("mariadbd").exists();
             let server = folders.iter().find(is_mysql).ok_or_else(|| missing("Oracle's mysqld"))?.join("mysqld");
             Ok(Programs { init: server.clone(), server })
         }
-        Dbms::Mariadb => Ok(Programs {
+        Product::Mariadb => Ok(Programs {
             server: found("mariadbd").ok_or_else(|| missing("mariadbd"))?,
             init: found("mariadb-install-db").ok_or_else(|| missing("mariadb-install-db"))?,
         }),
@@ -136,7 +136,7 @@ mod tests {
         touch(&at("notes/bin/postgres"));
         let folders = versions(folder.path());
         assert_eq!(folders, [at("17/bin"), at("15/bin"), at("9.6/bin")]);
-        let found = find_in(Dbms::Postgres, &folders).unwrap();
+        let found = find_in(Product::Postgres, &folders).unwrap();
         assert_eq!(found, Programs { init: at("15/bin/initdb"), server: at("15/bin/postgres") });
     }
 
@@ -145,14 +145,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let folders = [folder.path().to_owned()];
         let error = |dbms| find_in(dbms, &folders).unwrap_err().to_string();
-        let postgres = error(Dbms::Postgres);
+        let postgres = error(Product::Postgres);
         assert!(postgres.contains("initdb is neither in PATH nor in /usr/lib/postgresql/*/bin"), "{postgres}");
         assert!(postgres.contains("apt-get install postgresql") && postgres.contains("https://www.postgresql.org"));
         touch(&folder.path().join("mariadbd"));
-        let mariadb = error(Dbms::Mariadb);
+        let mariadb = error(Product::Mariadb);
         assert!(mariadb.contains("MariaDB is not installed: mariadb-install-db is neither"), "{mariadb}");
         assert!(mariadb.contains("apt-get install mariadb-server") && mariadb.contains("https://mariadb.org"));
         touch(&folder.path().join("mariadb-install-db"));
-        find_in(Dbms::Mariadb, &folders).unwrap();
+        find_in(Product::Mariadb, &folders).unwrap();
     }
 }

@@ -3,15 +3,15 @@
 use mysql_async::{Row, Value, prelude::Queryable as _};
 use verdict_connect::mysql::Connector;
 
-use super::{Access, DatabaseServer, Dbms, QueryError, ServerError};
+use super::{Access, DatabaseServer, Product, QueryError, ServerError};
 
 /// Small, since the databases hold only some thousand rows.
 fn log_size(server: &DatabaseServer) -> String {
-    format!("--innodb-{}=8M", if server.dbms == Dbms::Mysql { "redo-log-capacity" } else { "log-file-size" })
+    format!("--innodb-{}=8M", if server.product == Product::Mysql { "redo-log-capacity" } else { "log-file-size" })
 }
 
 pub(super) async fn init(server: &DatabaseServer) -> Result<(), ServerError> {
-    let is_mysql = server.dbms == Dbms::Mysql;
+    let is_mysql = server.product == Product::Mysql;
     // With a login, root can log in through a socket only. The server has none, so only the application can connect.
     let own: &[&str] = match (is_mysql, server.password().is_some()) {
         (true, true) => &["--initialize"],
@@ -55,7 +55,7 @@ pub(super) fn arguments(server: &DatabaseServer) -> Vec<String> {
         "--innodb-flush-log-at-trx-commit=1".to_owned(),
         log_size(server),
     ];
-    if server.dbms == Dbms::Mysql {
+    if server.product == Product::Mysql {
         // The X protocol would listen on a fixed port of all interfaces.
         arguments.extend(["--loose-mysqlx=OFF", "--performance-schema=OFF"].map(str::to_owned));
     }

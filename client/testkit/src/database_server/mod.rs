@@ -7,6 +7,7 @@
 mod install;
 mod mariadb;
 mod postgres;
+mod product;
 mod run_as;
 mod template;
 mod tls;
@@ -16,11 +17,13 @@ use std::{fmt, io, path::PathBuf, process::ExitStatus, str::FromStr, time::Durat
 use rustix::process::Signal;
 use thiserror::Error;
 use tokio::time::{sleep, timeout};
+use verdict_connect::ConnectError;
 
 pub(crate) use self::postgres::connect as connect_to_postgres;
 use self::{install::Programs, run_as::RunAs};
 pub use self::{
     install::{NEWEST_SERVERS, NotInstalled, test_programs},
+    product::Product,
     run_as::write_private_file,
     tls::new_certificates,
 };
@@ -34,8 +37,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub enum Dbms {
     Postgres,
     Mariadb,
-    /// Oracle's.
-    Mysql,
 }
 
 /// Who can log in to a server.
@@ -51,8 +52,6 @@ pub enum Access {
 pub enum ServerError {
     #[error(transparent)]
     NotInstalled(#[from] NotInstalled),
-    #[error("cannot create certificates")]
-    Certificates(#[from] rcgen::Error),
     #[error("cannot write {}", path.display())]
     Write {
         path: PathBuf,
@@ -89,16 +88,29 @@ pub enum ServerError {
 #[derive(Debug, Error)]
 pub enum QueryError {
     #[error(transparent)]
-    Connect(#[from] verdict_connect::ConnectError),
-    #[error(transparent)]
     Postgres(#[from] tokio_postgres::Error),
     #[error(transparent)]
     Mariadb(#[from] mysql_async::Error),
 }
 
+/// Keeps an error of a driver. Only MariaDB's can carry any other, such as a timeout.
+impl From<ConnectError> for QueryError {
+    fn from(error: ConnectError) -> Self {
+        let source = match error {
+            ConnectError::Unreachable { source, .. } => source,
+            other => other.into(),
+        };
+        match source.downcast() {
+            Ok(error) => Self::Postgres(*error),
+            Err(source) => Self::Mariadb(source.downcast().map_or_else(mysql_async::Error::Other, |error| *error)),
+        }
+    }
+}
+
 /// The files of a database server, and how to start it.
 pub struct DatabaseServer {
     pub dbms: Dbms,
+    pub product: Product,
     pub port: u16,
     programs: Programs,
     run_as: RunAs,
@@ -131,15 +143,31 @@ impl DatabaseServer {
         access: Access,
         settings: Vec<String>,
     ) -> Result<Self, ServerError> {
-        let (programs, run_as) = (install::find(dbms)?, RunAs::for_server(dbms)?);
-        Ok(Self { dbms, port, programs, run_as, folder, access, is_tls_only: false, settings })
+        Self::of(dbms.into(), folder, port, access, settings)
+    }
+
+    /// As [`Self::new`], also for MySQL.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn of(
+        product: Product,
+        folder: PathBuf,
+        port: u16,
+        access: Access,
+        settings: Vec<String>,
+    ) -> Result<Self, ServerError> {
+        let dbms = product.dbms();
+        let (programs, run_as) = (install::find(product)?, RunAs::for_server(dbms)?);
+        Ok(Self { dbms, product, port, programs, run_as, folder, access, is_tls_only: false, settings })
     }
 
     /// A server without a login, on a free port.
-    pub(crate) fn for_test(dbms: Dbms, folder: PathBuf, settings: Vec<String>) -> Self {
-        let (programs, run_as) = (install::find_for_test(dbms), RunAs::for_server(dbms).unwrap());
+    pub(crate) fn for_test(product: Product, folder: PathBuf, settings: Vec<String>) -> Self {
+        let dbms = product.dbms();
+        let (programs, run_as) = (install::find_for_test(product), RunAs::for_server(dbms).unwrap());
         let port = crate::ports::free_port();
-        Self { dbms, port, programs, run_as, folder, access: Access::Open, is_tls_only: false, settings }
+        Self { dbms, product, port, programs, run_as, folder, access: Access::Open, is_tls_only: false, settings }
     }
 
     /// Creates the files of a PostgreSQL standby.
@@ -165,7 +193,7 @@ impl DatabaseServer {
         self.create_folder()?;
         match self.dbms {
             Dbms::Postgres => postgres::init(self).await,
-            Dbms::Mariadb | Dbms::Mysql => mariadb::init(self).await,
+            Dbms::Mariadb => mariadb::init(self).await,
         }
     }
 
@@ -180,7 +208,7 @@ impl DatabaseServer {
         let (arguments, stop_signal, kill_signal) = match self.dbms {
             // Not SIGKILL: the server's children would run on until they notice that it is gone.
             Dbms::Postgres => (postgres::arguments(self), Signal::INT, Signal::QUIT),
-            Dbms::Mariadb | Dbms::Mysql => (mariadb::arguments(self), Signal::TERM, Signal::KILL),
+            Dbms::Mariadb => (mariadb::arguments(self), Signal::TERM, Signal::KILL),
         };
         let (program, arguments) = self.run_as.command(&self.programs.server, arguments);
         ProcessSpec { program, arguments, stop_signal, kill_signal }
@@ -208,7 +236,7 @@ impl DatabaseServer {
     pub(crate) async fn ping(&self) -> Result<(), QueryError> {
         match self.dbms {
             Dbms::Postgres => postgres::ping(self).await,
-            Dbms::Mariadb | Dbms::Mysql => mariadb::query(&self.url(), "SELECT 1").await.map(drop),
+            Dbms::Mariadb => mariadb::query(&self.url(), "SELECT 1").await.map(drop),
         }
     }
 
@@ -220,7 +248,7 @@ impl DatabaseServer {
         match self.dbms {
             Dbms::Postgres => postgres::create_database(self).await.map_err(|error| self.query_error(error)),
             // It does that itself whenever it starts.
-            Dbms::Mariadb | Dbms::Mysql => Ok(()),
+            Dbms::Mariadb => Ok(()),
         }
     }
 
@@ -231,7 +259,7 @@ impl DatabaseServer {
     pub async fn query(&self, sql: &str) -> Result<Vec<Vec<String>>, ServerError> {
         let rows = match self.dbms {
             Dbms::Postgres => postgres::query(&self.url(), sql).await,
-            Dbms::Mariadb | Dbms::Mysql => mariadb::query(&self.url(), sql).await,
+            Dbms::Mariadb => mariadb::query(&self.url(), sql).await,
         };
         rows.map_err(|source| self.query_error(source))
     }
@@ -242,7 +270,7 @@ impl DatabaseServer {
         match (&self.access, self.dbms) {
             (Access::Login { user, database, .. }, _) => self.url_of(user, database),
             (Access::Open, Dbms::Postgres) => self.url_of(postgres::SUPERUSER, postgres::SUPERUSER),
-            (Access::Open, Dbms::Mariadb | Dbms::Mysql) => self.url_of("root", ""),
+            (Access::Open, Dbms::Mariadb) => self.url_of("root", ""),
         }
     }
 
@@ -255,7 +283,7 @@ impl DatabaseServer {
                 let password = password.map(|password| format!(" password={password}")).unwrap_or_default();
                 format!("host=127.0.0.1 port={port} user={user}{password} dbname={database}{tls}")
             }
-            Dbms::Mariadb | Dbms::Mysql => {
+            Dbms::Mariadb => {
                 let password = password.map(|password| format!(":{password}")).unwrap_or_default();
                 format!("mysql://{user}{password}@127.0.0.1:{port}/{database}{tls}")
             }
@@ -305,16 +333,15 @@ impl fmt::Debug for Access {
 
 impl Dbms {
     /// Their names in the configuration of a node.
-    pub const NAMES: [&str; 3] = ["postgres", "mariadb", "mysql"];
+    pub const NAMES: [&str; 2] = ["postgres", "mariadb"];
 
     /// Its name in the configuration of a node.
     #[must_use]
     pub fn name(self) -> &'static str {
-        let [postgres, mariadb, mysql] = Self::NAMES;
+        let [postgres, mariadb] = Self::NAMES;
         match self {
             Self::Postgres => postgres,
             Self::Mariadb => mariadb,
-            Self::Mysql => mysql,
         }
     }
 }
@@ -323,7 +350,7 @@ impl FromStr for Dbms {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        let all = [Self::Postgres, Self::Mariadb, Self::Mysql];
+        let all = [Self::Postgres, Self::Mariadb];
         all.into_iter().find(|dbms| dbms.name() == name).ok_or_else(|| format!("unknown database: {name}"))
     }
 }
@@ -333,7 +360,6 @@ impl fmt::Display for Dbms {
         f.write_str(match self {
             Self::Postgres => "PostgreSQL",
             Self::Mariadb => "MariaDB",
-            Self::Mysql => "MySQL",
         })
     }
 }

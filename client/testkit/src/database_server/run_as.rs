@@ -39,7 +39,7 @@ impl RunAs {
         }
         let name = match dbms {
             Dbms::Postgres => "postgres",
-            Dbms::Mariadb | Dbms::Mysql => "mysql",
+            Dbms::Mariadb => "mysql",
         };
         let ids = numeric_id("-u", name).zip(numeric_id("-g", name)).filter(|_| Path::new(SETPRIV).exists());
         let (user, group) = ids.ok_or(ServerError::NoUser { dbms, user: name })?;

@@ -42,7 +42,7 @@ impl DatabaseServer {
         let mut hasher = DefaultHasher::new();
         (&self.programs.server, program.len(), program.mtime()).hash(&mut hasher);
         (include_str!("postgres.rs"), include_str!("mariadb.rs")).hash(&mut hasher);
-        format!("{}-{:x}.tar", self.dbms.name(), hasher.finish())
+        format!("{}-{:x}.tar", self.product.name(), hasher.finish())
     }
 
     async fn run_tar(&self, mode: &str, archive: &Path) {

@@ -43,7 +43,7 @@ impl DatabaseServer {
                 format!("ssl_key_file={key}"),
                 format!("hba_file={hba}"),
             ],
-            Dbms::Mariadb | Dbms::Mysql => vec![
+            Dbms::Mariadb => vec![
                 "require-secure-transport=ON".to_owned(),
                 format!("ssl-ca={ca}"),
                 format!("ssl-cert={certificate}"),
@@ -64,7 +64,8 @@ impl DatabaseServer {
             let method = if self.password().is_some() { "scram-sha-256" } else { "trust" };
             self.write_file("hba.conf", &format!("hostssl all all 127.0.0.1/32 {method}\n"))?;
         }
-        new_certificates()?.iter().try_for_each(|(name, text)| self.write_file(name, text))
+        let failed = |error| ServerError::Write { path: self.file("ca.pem"), source: std::io::Error::other(error) };
+        new_certificates().map_err(failed)?.iter().try_for_each(|(name, text)| self.write_file(name, text))
     }
 
     /// The end of a connection string.
@@ -75,7 +76,7 @@ impl DatabaseServer {
             Dbms::Postgres => {
                 format!(" sslmode=verify-full sslrootcert='{}'", ca.replace('\\', r"\\").replace('\'', r"\'"))
             }
-            Dbms::Mariadb | Dbms::Mysql => {
+            Dbms::Mariadb => {
                 format!("?ssl-mode=VERIFY_IDENTITY&ssl-ca={}", utf8_percent_encode(&ca, NON_ALPHANUMERIC))
             }
         }

@@ -124,7 +124,7 @@ impl FaultInjector<'_> {
         self.pace.full_speed();
 
         self.wait_for_stage(3).await;
-        let last = self.processes.servers().last().map(|server| (server.inventory.kind(), server.dbms.to_string()));
+        let last = self.processes.servers().last().map(|server| (server.inventory.kind(), server.product.to_string()));
         let (kind, name) = last.unwrap_or_else(|| (Kind::Wallet, "the participant wallet".to_owned()));
         faults.push(self.begin_fault(format!("kill -9 {name}, for {}", format_duration(PARTICIPANT_DOWNTIME))));
         let (role, address) = self.processes.resource(kind);

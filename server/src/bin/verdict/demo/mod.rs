@@ -41,7 +41,7 @@ use clap::{
 use thiserror::Error;
 use tokio::time::{sleep, timeout};
 use verdict_client::{ClusterStatus, Options, OptionsError, Verdict};
-use verdict_testkit::database_server::{Dbms, ServerError};
+use verdict_testkit::database_server::{Product, ServerError};
 
 use self::services::Kind;
 use self::{
@@ -104,7 +104,7 @@ pub(crate) struct Demo {
     /// Keep the seats in the first of these databases, and the wallet in the second. The demo starts a server for each
     /// and stops it at the end; the programs must be installed. Participants with SQLite files keep the rest.
     #[arg(long, value_parser = dbms_parser(), value_name = "NAME,NAME", value_delimiter = ',')]
-    databases: Vec<Dbms>,
+    databases: Vec<Product>,
 }
 
 #[derive(Debug, Error)]
@@ -145,8 +145,8 @@ pub(crate) enum DemoError {
     Interrupted,
 }
 
-fn dbms_parser() -> impl TypedValueParser<Value = Dbms> {
-    PossibleValuesParser::new(Dbms::NAMES).try_map(|name| name.parse::<Dbms>())
+fn dbms_parser() -> impl TypedValueParser<Value = Product> {
+    PossibleValuesParser::new(Product::NAMES).try_map(|name| name.parse::<Product>())
 }
 
 impl Demo {
@@ -282,7 +282,7 @@ async fn set_up_databases(
     for server in processes.servers() {
         server.wait_until_ready().await?;
         server.create_tables(lines).await?;
-        databases.insert(server.inventory.kind().name(), format!("{} {}", server.dbms, server.version().await?));
+        databases.insert(server.inventory.kind().name(), format!("{} {}", server.product, server.version().await?));
     }
     processes.check_running()?;
     Ok(databases)

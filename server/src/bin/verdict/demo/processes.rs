@@ -21,7 +21,7 @@ use tokio::{
     time::timeout,
 };
 use verdict_testkit::{
-    database_server::{Dbms, ProcessSpec, ServerError},
+    database_server::{ProcessSpec, Product, ServerError},
     ports::{self, PORTS},
 };
 
@@ -122,7 +122,7 @@ impl Processes {
     pub(super) fn configure(
         dir: &Path,
         ports: [u16; PORT_COUNT],
-        databases: &[Dbms],
+        databases: &[Product],
         in_flight: u16,
         more_resources: &[ResourceConfig],
     ) -> Result<Self, ProcessError> {
@@ -149,7 +149,7 @@ impl Processes {
 
         let demo_resources = resources.iter().map(|(kind, address)| {
             let (value, dsn) = match processes.server(*kind) {
-                Some(server) => (server.dbms.name().to_owned(), Some(server.url())),
+                Some(server) => (server.product.name().to_owned(), Some(server.url())),
                 None => (format!("http://{address}"), None),
             };
             ResourceConfig { name: kind.name().to_owned(), value, dsn }

@@ -43,9 +43,7 @@ impl DbClient {
             Dbms::Postgres => {
                 Database::Postgres(Postgres::open(verdict, name, postgres::pool(dsn, connections)?).await?)
             }
-            Dbms::Mariadb | Dbms::Mysql => {
-                Database::Mariadb(Mysql::open(verdict, name, mysql::pool(dsn, connections)?).await?)
-            }
+            Dbms::Mariadb => Database::Mariadb(Mysql::open(verdict, name, mysql::pool(dsn, connections)?).await?),
         };
         Ok(Self { inventory, database })
     }

@@ -14,7 +14,7 @@ use std::{collections::BTreeSet, error::Error, ops::Deref, path::Path};
 
 use thiserror::Error;
 use verdict_client::Verdict;
-use verdict_testkit::database_server::{Access, DatabaseServer, Dbms, ServerError};
+use verdict_testkit::database_server::{Access, DatabaseServer, Dbms, Product, ServerError};
 
 pub(super) use self::{db_client::DbClient, tables::Inventory};
 use super::{bookings::Line, services::Kind};
@@ -28,7 +28,7 @@ const USER: &str = "verdict";
 #[derive(Debug, Error)]
 #[error("cannot open the {dbms} database {}", kind.name())]
 pub(crate) struct OpenError {
-    dbms: Dbms,
+    dbms: Product,
     kind: Kind,
     #[source]
     source: Box<dyn Error + Send + Sync>,
@@ -55,7 +55,7 @@ impl Server {
     /// Finds the programs of the server. Creates no files yet.
     pub(super) fn new(
         inventory: Inventory,
-        dbms: Dbms,
+        dbms: Product,
         folder: &Path,
         port: u16,
         in_flight: u16,
@@ -64,20 +64,20 @@ impl Server {
         let password = format!("{:032x}", rand::random::<u128>());
         let access = Access::Login { user: USER, password, database: DATABASE };
         let connections = in_flight + OTHER_CONNECTIONS;
-        let settings = match dbms {
+        let settings = match dbms.dbms() {
             Dbms::Postgres => vec![
                 format!("max_connections={connections}"),
                 format!("max_prepared_transactions={connections}"),
                 "lock_timeout=5s".to_owned(),
                 "idle_in_transaction_session_timeout=60s".to_owned(),
             ],
-            Dbms::Mariadb | Dbms::Mysql => vec![
+            Dbms::Mariadb => vec![
                 format!("max-connections={connections}"),
                 "innodb-lock-wait-timeout=5".to_owned(),
                 "innodb-buffer-pool-size=32M".to_owned(),
             ],
         };
-        let mut server = DatabaseServer::new(dbms, folder, port, access, settings)?;
+        let mut server = DatabaseServer::of(dbms, folder, port, access, settings)?;
         server.require_tls();
         Ok(Self { inventory, server, in_flight })
     }
@@ -97,7 +97,7 @@ impl Server {
                 let inserted = rows::insert_into_postgres(&self.url(), tables.insert_inventory, rows).await;
                 inserted.map_err(|error| self.query_error(error))
             }
-            Dbms::Mariadb | Dbms::Mysql => {
+            Dbms::Mariadb => {
                 let inserted = rows::insert_into_mariadb(&self.url(), tables.insert_inventory, rows).await;
                 inserted.map_err(|error| self.query_error(error))
             }
@@ -108,14 +108,14 @@ impl Server {
     pub(super) async fn connect(&self, verdict: &Verdict) -> Result<DbClient, OpenError> {
         let (dsn, connections) = (self.url(), usize::from(self.in_flight));
         let client = DbClient::connect(self.dbms, self.inventory, verdict, &dsn, connections).await;
-        client.map_err(|source| OpenError { dbms: self.dbms, kind: self.inventory.kind(), source })
+        client.map_err(|source| OpenError { dbms: self.product, kind: self.inventory.kind(), source })
     }
 
     /// Such as 15.13.
     pub(super) async fn version(&self) -> Result<String, ServerError> {
         let rows = match self.dbms {
             Dbms::Postgres => self.query("SHOW server_version").await?,
-            Dbms::Mariadb | Dbms::Mysql => self.query("SELECT version()").await?,
+            Dbms::Mariadb => self.query("SELECT version()").await?,
         };
         let text = rows.into_iter().flatten().next().unwrap_or_default();
         Ok(text.split([' ', '-']).next().unwrap_or_default().to_owned())
@@ -125,7 +125,7 @@ impl Server {
     pub(super) async fn count_prepared(&self) -> Result<u64, ServerError> {
         let rows = match self.dbms {
             Dbms::Postgres => self.query("SELECT gid FROM pg_prepared_xacts").await?,
-            Dbms::Mariadb | Dbms::Mysql => self.query("XA RECOVER").await?,
+            Dbms::Mariadb => self.query("XA RECOVER").await?,
         };
         Ok(rows.len() as u64)
     }

@@ -2,14 +2,15 @@
 
 use std::num::NonZeroUsize;
 
-use thiserror::Error;
+use mysql_async::Pool;
+use thiserror::Error as ThisError;
 use verdict_connect::{
     ConnectError,
     mysql::{Connector, Pool as ConnectorPool},
 };
 
 /// Why a URL is invalid. The URL is not shown, because it may contain a password.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[derive(Clone, Debug, PartialEq, Eq, ThisError)]
 pub enum DsnError {
     #[error("is no URL of MariaDB's or MySQL's: write mysql://user:password@host:port/database")]
     Syntax,
@@ -58,7 +59,7 @@ pub fn hosts(url: &str) -> Result<Vec<String>, DsnError> {
 ///
 /// # Errors
 /// [`DsnError`]
-pub fn pool(url: &str, connections: usize) -> Result<mysql_async::Pool, DsnError> {
+pub fn pool(url: &str, connections: usize) -> Result<Pool, DsnError> {
     parse(url)?.driver_pool(NonZeroUsize::new(connections).ok_or(DsnError::NoConnections)?).map_err(refuse)
 }
 
