@@ -10,7 +10,7 @@ use verdict_outbox::{
     mysql::{self, mysql_async::prelude::Queryable as _},
     relay::{Advance, BEHIND, Connect, MAX_BATCH_BYTES, Relay, Store, memory::MemoryBroker},
 };
-use verdict_testkit::{database_server::Dbms, mariadb::MariaDb};
+use verdict_testkit::{database_server::Product, mariadb::MariaDb};
 
 use crate::common::{Entities as _, eventually, postgres::PostgresEntities, sqlite::SqliteEntities};
 
@@ -102,7 +102,7 @@ async fn unusual_rows_and_old_tables_in_mariadb() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unusual_rows_and_old_tables_in_mysql() {
-    check_rows_and_migration(MariaDb::start_as(Dbms::Mysql, &[], |_| ()).await).await;
+    check_rows_and_migration(MariaDb::start_as(Product::Mysql, &[], |_| ()).await).await;
 }
 
 async fn check_rows_and_migration(server: MariaDb) {
