@@ -148,7 +148,7 @@ BUGS = {
     "M130": Bug(
         "a batch is written to Redis without MULTI",
         "refusals_of_redis",
-        r"the broker has just the accepted events",
+        r"parked\.len\(\), expected\.len|the broker has just the accepted events",
         "redis.rs",
         [("transaction.atomic();", "")],
     ),
