@@ -179,7 +179,7 @@ impl Application {
                 session.connection().await?.batch_execute(&sql).await?;
             } else {
                 // The server's Unix socket would bypass the proxy.
-                let pool = mysql::pool(url, 2)?;
+                let pool = mysql::pool(&url, 2)?;
                 let database = Mysql::open(&self.verdict, resource, pool).await?;
                 let session = database.enlist(transfer).await?;
                 session.connection().await?.query_drop(sql).await?;
