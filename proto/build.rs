@@ -10,6 +10,7 @@ const ROOT: &str = "proto";
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={ROOT}");
+    println!("cargo::rustc-check-cfg=cfg(madsim)");
     let descriptors = protox::compile(FILES, [ROOT])?;
     let path = PathBuf::from(env::var("OUT_DIR")?).join("verdict.descriptors");
     fs::write(&path, descriptors.encode_to_vec())?;
@@ -22,7 +23,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             .skip_protoc_run()
             .compile_protos(&FILES, &[ROOT])?;
     } else {
-        tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
+        tonic_prost_build::configure().bytes(".").codec_path("crate::codec::BoundedCodec").compile_fds(descriptors)?;
     }
     Ok(())
 }

@@ -2,6 +2,8 @@
 
 #![allow(clippy::all, missing_docs, reason = "generated code")]
 
+#[cfg(not(madsim))]
+pub mod codec;
 mod deprecated;
 
 /// The API for clients, participants and operators.

@@ -72,8 +72,11 @@ pub struct GrpcTransport {
 
 /// The time to connect to a participant.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The longest time for any call to a participant: longer than the dispatcher waits for one.
-const MAX_CALL_TIME: Duration = Duration::from_secs(60);
+/// How long a message to a participant stays open.
+pub(crate) const MAX_CALL_TIME: Duration = Duration::from_secs(3_600);
+/// By default gRPC servers close a connection that pings more often than every five minutes.
+const PING_EVERY: Duration = Duration::from_secs(360);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Transport for GrpcTransport {
     fn participants(&self, resources: &BTreeMap<ResourceName, String>) -> Result<Participants, String> {
@@ -93,6 +96,7 @@ impl Transport for GrpcTransport {
                 };
                 let endpoint = verdict_client::endpoint(host, CONNECT_TIMEOUT)
                     .ok_or_else(|| format!("{name}: {address:?} is no endpoint: write http://host:port"))?;
+                let endpoint = endpoint.http2_keep_alive_interval(PING_EVERY).keep_alive_timeout(PING_TIMEOUT);
                 let channel = connector.connect(&endpoint, Server::Participant(name.as_str()));
                 let participant =
                     RemoteParticipant::new(name.clone(), address.trim_end_matches('/'), channel, MAX_CALL_TIME);
@@ -148,6 +152,10 @@ pub trait History: fmt::Debug + Send + Sync + 'static {
     /// Records that the node's state was replaced by a snapshot up to `index`: the transactions that ended since the
     /// last recorded entry are missing. The snapshot has the latest actions. It must not wait either.
     fn skip_to(&self, index: u64, at: LogTime, actions: Vec<AuditRecord>);
+
+    /// Blocks for a short time until what was recorded is durable. It is called before a snapshot is stored, because a
+    /// restart does not apply the entries before a snapshot again.
+    fn flush(&self) {}
 
     /// Finds ended transactions, the latest first. An error says why it cannot, and what to do.
     fn search(&self, query: HistoryQuery) -> BoxFuture<'_, Result<HistoryPage, String>>;

@@ -19,6 +19,7 @@
 pub mod address;
 mod api;
 mod cluster;
+mod congestion;
 mod deprecated;
 mod environment;
 mod group;

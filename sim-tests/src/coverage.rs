@@ -62,6 +62,10 @@ impl Counting<'_> {
         let committed = outcomes.filter(|decision| decision.outcome == Outcome::Committed).count() as u64;
         self.add("transactions committed", committed);
         self.add("transactions aborted", all - committed);
+        self.add(
+            "! transactions committed beside many bad sagas",
+            if evidence.plan.bad_sagas > 100 { committed } else { 0 },
+        );
         self.add("fault-free seeds", u64::from(evidence.plan.is_fault_free()));
         self.add(
             "! a transaction committed while all clocks were far ahead of log time",

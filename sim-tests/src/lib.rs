@@ -40,6 +40,7 @@ pub mod runner;
 pub mod seeded_bugs;
 pub mod shared;
 pub mod shrink;
+mod trouble;
 pub mod watcher;
 pub mod workload;
 pub mod world;

@@ -225,6 +225,8 @@ pub struct Plan {
     pub has_operator: bool,
     /// The cluster starts at the last released version, and an admin upgrades it.
     pub upgrades: bool,
+    /// Sagas whose step always fails, hangs or is slow. They arrive at one participant before all other work.
+    pub bad_sagas: usize,
 }
 
 impl Plan {
@@ -283,6 +285,10 @@ impl Plan {
             has_watcher: watching.random_bool(0.5),
             watch_buffer: *pick(watching, &[30, 300, 50_000]),
             upgrades: !fault_free && stream(seed, "upgrades").random_bool(0.3),
+            bad_sagas: *pick(
+                &mut stream(seed, "bad sagas"),
+                if fault_free { &[0, 240, 240] } else { &[0, 0, 0, 0, 0, 0, 0, 12] },
+            ),
             has_operator: !fault_free && stream(seed, "operator").random_bool(0.25),
         };
         if random.random_bool(0.25) {

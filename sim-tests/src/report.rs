@@ -130,7 +130,7 @@ const LEAST: u64 = 10;
 const LEAST_IN: u64 = 400;
 
 /// Situations that a batch must reach: the dangerous ones.
-pub const REQUIRED_SITUATIONS: [&str; 49] = [
+pub const REQUIRED_SITUATIONS: [&str; 50] = [
     "! a leader died while branches were in doubt",
     "! the leader died between the last vote and its append",
     "! a participant died between vote and outcome",
@@ -168,6 +168,7 @@ pub const REQUIRED_SITUATIONS: [&str; 49] = [
     "! a step of a saga was undone",
     "! the pivot of a saga was called",
     "! a retriable step was called",
+    "! transactions committed beside many bad sagas",
     "! a transaction committed while all clocks were far ahead of log time",
     "! an agent found a commit by name, without evidence",
     "! two admins changed the settings at the same time",

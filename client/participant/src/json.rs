@@ -38,7 +38,9 @@ use verdict_client::{
 use verdict_proto::v1;
 use verdict_types::{BranchId, Conclusion, ResourceName, StepContext, Xid};
 
-use super::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Stamp, TraceSampling, Voted};
+use super::{
+    ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Stamp, TraceSampling, Voted,
+};
 
 /// The largest reply that is read: enough for a list of 50,000 prepared branches.
 const MAX_REPLY: usize = 4 << 20;
@@ -95,12 +97,12 @@ struct JsonResult {
 
 #[derive(Debug, Deserialize)]
 struct JsonReason {
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_absent")]
     text: String,
     /// The participant's own error code.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_absent")]
     code: String,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_absent")]
     retryable: bool,
 }
 
@@ -108,9 +110,9 @@ struct JsonReason {
 struct VoteReply {
     vote: String,
     reason: Option<JsonReason>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_absent")]
     result: String,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_absent")]
     no_confirm: bool,
 }
 
@@ -124,7 +126,7 @@ struct SettleReply {
 struct OnePhaseReply {
     conclusion: String,
     reason: Option<JsonReason>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_absent")]
     result: String,
 }
 
@@ -137,6 +139,19 @@ struct RecoverReply {
 struct JsonBranch {
     xid: String,
     branch: u32,
+}
+
+fn null_as_absent<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(json: D) -> Result<T, D::Error> {
+    Option::deserialize(json).map(Option::unwrap_or_default)
+}
+
+/// Names the field that is wrong, without the value that the participant has sent.
+fn describe(error: &serde_path_to_error::Error<serde_json::Error>) -> String {
+    let text = error.inner().to_string();
+    match text.rsplit_once(", expected ") {
+        Some((_, expected)) if error.inner().is_data() => format!("`{}` must be {expected}", error.path()),
+        _ => text,
+    }
 }
 
 impl From<JsonReason> for v1::Reason {
@@ -210,16 +225,20 @@ impl JsonParticipant {
             let reply = self.client.request(request).await.map_err(|source| error("did not answer", source.into()))?;
             if reply.status() != StatusCode::OK {
                 let what = format!("{}/{name} answered with status {}", self.url, reply.status().as_u16());
-                return Err(NotAnswered::unavailable(what));
+                return Err(ErrorReply::wrap(what, ""));
             }
             let body = Limited::new(reply.into_body(), MAX_REPLY).collect().await;
             Ok(body.map_err(|source| error("broke off its answer", source))?.to_bytes())
         };
         let reply = timeout(self.timeout, reply).await;
         let reply = reply.map_err(|late| error("did not answer in time", late.into()))??;
-        serde_json::from_slice(&reply).map_err(|_| {
-            NotAnswered::unavailable(format!("{}/{name} answered with other JSON than expected", self.url))
-        })
+        let mut json =
+            serde_json::Deserializer::from_slice(reply.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&reply));
+        let unexpected = |cause: String| {
+            ErrorReply::wrap(format!("{}/{name} answered with other JSON than expected", self.url), cause)
+        };
+        let parsed = serde_path_to_error::deserialize(&mut json).map_err(|error| unexpected(describe(&error)))?;
+        json.end().map(|()| parsed).map_err(|error| unexpected(error.to_string()))
     }
 
     async fn settle(&self, name: &str, request: Settle) -> Result<Settled, NotAnswered> {
@@ -234,12 +253,12 @@ impl JsonParticipant {
     /// A name of an enum, which must be one of the `known` ones.
     fn parse<T>(&self, name: &str, known: &str, value: Option<T>) -> Result<T, NotAnswered> {
         let problem = || format!("{}/{name} answered with another word than {known}", self.url);
-        value.ok_or_else(|| NotAnswered::unavailable(problem()))
+        value.ok_or_else(|| ErrorReply::wrap(problem(), ""))
     }
 
     fn invalid(&self, name: &str, source: WireError) -> NotAnswered {
         let what = format!("{}/{name} sent an invalid answer", self.url);
-        NotAnswered::Unavailable { what, source: Some(source.into()) }
+        ErrorReply::wrap(what, source)
     }
 }
 

@@ -28,6 +28,7 @@ mod call;
 pub mod conformance;
 mod contract;
 mod deprecated;
+mod error_reply;
 mod fence;
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
 mod hold;
@@ -42,6 +43,7 @@ pub mod postgres;
 mod remote;
 mod reservation;
 pub mod rules;
+mod running;
 mod server;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
@@ -60,6 +62,7 @@ pub use verdict_client::{NotAnswered, Settled, Stamp, StepContext, StepOutput, S
 pub use self::{
     attachment::StreamStatus,
     contract::{OnePhase, Prepare, ResourceManager, Settle},
+    error_reply::ErrorReply,
     fence::{Fence, Purpose},
     inquiry::InquiryOptions,
     remote::RemoteParticipant,

@@ -8,7 +8,7 @@ use verdict_client::wire::{FromWire, ToWire};
 use verdict_proto::v1::{self, participant_client::ParticipantClient};
 use verdict_types::{BranchId, Conclusion, ResourceName, Xid};
 
-use super::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, TraceSampling, Voted};
+use super::{ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, TraceSampling, Voted};
 
 /// A participant that is reached over gRPC. Clones share one connection, which is opened on first use.
 #[derive(Clone, Debug)]
@@ -60,7 +60,8 @@ impl RemoteParticipant {
             None => unavailable(&format!("answered {name} with an error"), status.into()),
             Some(_) => unavailable("did not answer", status.into()),
         })?;
-        T::from_wire(reply.into_inner()).map_err(|error| unavailable("sent an invalid reply", error.into()))
+        T::from_wire(reply.into_inner())
+            .map_err(|error| ErrorReply::wrap(format!("{} sent an invalid reply", self.address), error))
     }
 }
 

@@ -5,7 +5,8 @@
 //!                                                        └ limited in number; stop() waits for it
 //! ```
 //!
-//! If a caller goes away, its deadline passes or its stream breaks, the task still runs to completion.
+//! If a caller goes away, its deadline passes or its stream breaks, the task still runs to completion. A repeat of
+//! the request waits for the same task.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +18,7 @@ use std::{
 };
 
 use thiserror::Error;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Response, Status};
 use verdict_client::{
     Verdict,
@@ -30,13 +31,15 @@ use super::{
     OnePhase, Prepare, ResourceManager, Settle,
     attachment::{Attachment, StreamStatus},
     inquiry::{InquiryOptions, InquiryTasks},
+    running::{RequestKey, Running, Started},
 };
 
 /// Options of [`Participants`].
 #[derive(Clone, Copy, Debug)]
 pub struct ParticipantOptions {
     /// The maximum number of concurrent requests. Others are refused, and Verdict repeats them. Over a stream, the
-    /// cluster sends at most this many at a time, and at most 4,096. Default: 1,024.
+    /// cluster sends at most this many at a time, and at most 4,096. Repeats of a running request do not count.
+    /// Default: 4,096.
     pub in_flight: u32,
     /// The maximum number of branches in a reply to Recover, which must stay below gRPC's limit of 4 MiB. Default:
     /// 50,000.
@@ -47,7 +50,7 @@ pub struct ParticipantOptions {
 
 impl Default for ParticipantOptions {
     fn default() -> Self {
-        Self { in_flight: 1024, recover_limit: 50_000, inquiry: InquiryOptions::default() }
+        Self { in_flight: 4096, recover_limit: 50_000, inquiry: InquiryOptions::default() }
     }
 }
 
@@ -110,6 +113,9 @@ pub(super) struct Dispatcher {
     pub(super) options: ParticipantOptions,
     permits: Arc<Semaphore>,
     stopping: AtomicBool,
+    prepares: Running<v1::PrepareResponse>,
+    settlements: Running<v1::SettleResponse>,
+    decisions: Running<v1::OnePhaseResponse>,
 }
 
 /// Why a request was not completed.
@@ -150,6 +156,9 @@ impl Participants {
             options,
             permits: Arc::new(Semaphore::new(options.in_flight as usize)),
             stopping: AtomicBool::new(false),
+            prepares: Running::default(),
+            settlements: Running::default(),
+            decisions: Running::default(),
         });
         let inquiries = InquiryTasks::start(&dispatcher, verdict.clone());
         Self { dispatcher, verdict, inquiries, attachment: None }
@@ -197,17 +206,20 @@ impl Dispatcher {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, RunError> {
-        if self.stopping.load(Ordering::Acquire) {
-            return Err(RunError::Stopping);
-        }
-        let full = |_| RunError::Full(self.options.in_flight);
-        let permit = self.permits.clone().try_acquire_owned().map_err(full)?;
+        let permit = self.admit()?;
         let task = tokio::spawn(async move {
             let result = work.await;
             drop(permit);
             result
         });
         task.await.map_err(|_| RunError::Panicked)
+    }
+
+    fn admit(&self) -> Result<OwnedSemaphorePermit, RunError> {
+        if self.stopping.load(Ordering::Acquire) {
+            return Err(RunError::Stopping);
+        }
+        self.permits.clone().try_acquire_owned().map_err(|_| RunError::Full(self.options.in_flight))
     }
 
     fn manager(&self, resource: &ResourceName) -> Result<Arc<dyn ResourceManager>, Status> {
@@ -218,28 +230,44 @@ impl Dispatcher {
         })
     }
 
-    pub(super) async fn prepare(&self, request: v1::PrepareRequest) -> Result<v1::PrepareResponse, Status> {
+    pub(super) fn prepare(&self, request: v1::PrepareRequest) -> Result<Started<v1::PrepareResponse>, Status> {
         let request = Prepare::from_wire(request)?;
         let manager = self.manager(&request.resource)?;
-        Ok(self.run(async move { manager.prepare(request).await }).await??.to_wire())
+        let key = RequestKey::new(&request.stamp, request.branch, &request.resource, [request.step.is_some(), false]);
+        self.prepares.start(key, || self.admit(), async move { Ok(manager.prepare(request).await?.to_wire()) })
     }
 
-    pub(super) async fn commit(&self, request: v1::SettleRequest) -> Result<v1::SettleResponse, Status> {
+    pub(super) fn commit(&self, request: v1::SettleRequest) -> Result<Started<v1::SettleResponse>, Status> {
         let request = Settle::from_wire(request)?;
         let manager = self.manager(&request.resource)?;
-        Ok(self.run(async move { manager.commit(request).await }).await??.to_wire())
+        let key = RequestKey::new(&request.stamp, request.branch, &request.resource, [true, false]);
+        self.settlements.start(key, || self.admit(), async move { Ok(manager.commit(request).await?.to_wire()) })
     }
 
-    pub(super) async fn rollback(&self, request: v1::SettleRequest) -> Result<v1::SettleResponse, Status> {
+    pub(super) fn rollback(&self, request: v1::SettleRequest) -> Result<Started<v1::SettleResponse>, Status> {
         let request = Settle::from_wire(request)?;
         let manager = self.manager(&request.resource)?;
-        Ok(self.run(async move { manager.rollback(request).await }).await??.to_wire())
+        let key = RequestKey::new(&request.stamp, request.branch, &request.resource, [false, false]);
+        self.settlements.start(key, || self.admit(), async move { Ok(manager.rollback(request).await?.to_wire()) })
     }
 
-    pub(super) async fn commit_one_phase(&self, request: v1::OnePhaseRequest) -> Result<v1::OnePhaseResponse, Status> {
+    pub(super) fn commit_one_phase(
+        &self,
+        request: v1::OnePhaseRequest,
+    ) -> Result<Started<v1::OnePhaseResponse>, Status> {
         let request = OnePhase::from_wire(request)?;
         let manager = self.manager(&request.resource)?;
-        Ok(self.run(async move { manager.commit_one_phase(request).await }).await??.to_wire())
+        let key = RequestKey::new(
+            &request.stamp,
+            request.branch,
+            &request.resource,
+            [request.fence, request.step.as_ref().is_some_and(|step| step.by_hand)],
+        );
+        self.decisions.start(
+            key,
+            || self.admit(),
+            async move { Ok(manager.commit_one_phase(request).await?.to_wire()) },
+        )
     }
 
     pub(super) async fn recover(&self, request: v1::RecoverRequest) -> Result<v1::RecoverResponse, Status> {
@@ -260,22 +288,22 @@ pub struct Handlers {
 #[tonic::async_trait]
 impl Participant for Handlers {
     async fn prepare(&self, request: Request<v1::PrepareRequest>) -> Result<Response<v1::PrepareResponse>, Status> {
-        self.dispatcher.prepare(request.into_inner()).await.map(Response::new)
+        self.dispatcher.prepare(request.into_inner())?.reply.await.map(Response::new)
     }
 
     async fn commit(&self, request: Request<v1::SettleRequest>) -> Result<Response<v1::SettleResponse>, Status> {
-        self.dispatcher.commit(request.into_inner()).await.map(Response::new)
+        self.dispatcher.commit(request.into_inner())?.reply.await.map(Response::new)
     }
 
     async fn rollback(&self, request: Request<v1::SettleRequest>) -> Result<Response<v1::SettleResponse>, Status> {
-        self.dispatcher.rollback(request.into_inner()).await.map(Response::new)
+        self.dispatcher.rollback(request.into_inner())?.reply.await.map(Response::new)
     }
 
     async fn commit_one_phase(
         &self,
         request: Request<v1::OnePhaseRequest>,
     ) -> Result<Response<v1::OnePhaseResponse>, Status> {
-        self.dispatcher.commit_one_phase(request.into_inner()).await.map(Response::new)
+        self.dispatcher.commit_one_phase(request.into_inner())?.reply.await.map(Response::new)
     }
 
     async fn recover(&self, request: Request<v1::RecoverRequest>) -> Result<Response<v1::RecoverResponse>, Status> {

@@ -91,11 +91,13 @@ struct Any {
 }
 
 const DETAIL_TYPE: &str = "type.googleapis.com/verdict.v1.ErrorDetail";
+/// The text of an error travels in headers, once percent-encoded and once in Base64. Clients accept 8 KiB of headers.
+const MAX_ERROR_BYTES: usize = 1_500;
 
 /// Makes a gRPC error with a detail.
 #[must_use]
 pub fn status(code: Code, text: impl Into<String>, detail: &v1::ErrorDetail) -> Status {
-    let message = text.into();
+    let message = verdict_types::shorten(&text.into(), MAX_ERROR_BYTES).into_owned();
     let details = vec![Any { type_url: DETAIL_TYPE.to_owned(), value: detail.encode_to_vec() }];
     let rich = RichStatus { code: code.into(), message: message.clone(), details };
     Status::with_details(code, message, rich.encode_to_vec().into())

@@ -258,11 +258,11 @@ pub enum IdError {
     Key,
     #[error("a session's name is 1 to 128 bytes of text without control characters")]
     Session,
-    #[error("a resource name is 1 to 64 of a-z 0-9 - _ . but this is {0:?}")]
+    #[error("a resource name is 1 to 64 of a-z 0-9 - _ . but this is {:?}", crate::shorten(.0, 100))]
     Resource(String),
-    #[error("a tenant's name is 1 to 64 of a-z 0-9 - _ . but this is {0:?}")]
+    #[error("a tenant's name is 1 to 64 of a-z 0-9 - _ . but this is {:?}", crate::shorten(.0, 100))]
     Tenant(String),
-    #[error("a caller is its role and its name, such as client/checkout, but this is {0:?}")]
+    #[error("a caller is its role and its name, such as client/checkout, but this is {:?}", crate::shorten(.0, 100))]
     Caller(String),
 }
 

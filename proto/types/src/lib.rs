@@ -9,6 +9,7 @@ mod credential;
 mod deprecated;
 mod ids;
 mod saga;
+mod shorten;
 mod step;
 mod transaction;
 mod vocabulary;
@@ -19,5 +20,6 @@ pub use ids::{
     BranchId, BranchNumber, ClusterId, IdError, Instance, Key, ResourceName, SessionName, SessionRef, TenantName, Xid,
 };
 pub use saga::{RetryPolicy, StepContext, StepKind, StepOutput, StepResult};
+pub use shorten::shorten;
 pub use transaction::{AuditRecord, EndedTransaction, OperatorNote, Resolution, State};
 pub use vocabulary::{Conclusion, LogTime, Outcome, Reason, ReasonCode, Settlement, Vote};

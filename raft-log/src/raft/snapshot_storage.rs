@@ -43,6 +43,9 @@ struct State {
     current: Option<CurrentSnapshot>,
     /// Sections of a snapshot that a peer is sending: they must not be removed.
     incoming: Vec<StoredSection>,
+    last_written_bytes: u64,
+    /// Each transfer to a peer holds a clone.
+    transfers: Arc<()>,
 }
 
 impl SnapshotStorage {
@@ -58,7 +61,7 @@ impl SnapshotStorage {
                 Some((meta, manifest.sections.iter().map(section_info).collect()))
             }
         };
-        let state = State { current, incoming: Vec::new() };
+        let state = State { current, ..State::default() };
         Ok(Self { store: Arc::new(Mutex::new(Some(store))), state: Arc::new(Mutex::new(state)) })
     }
 
@@ -146,7 +149,25 @@ impl SnapshotStorage {
             let section = self.with_store(move |store| store.put(SectionId::new(id)?, body)).await?;
             made.push(section_info(&section));
         }
+        let before = self.current().map(|(_, sections)| sections).unwrap_or_default();
+        let new = made.iter().filter(|section| before.iter().all(|old| old.id != section.id));
+        self.state.lock().last_written_bytes = new.map(|section| section.length).sum();
         self.set_current(meta, made).await
+    }
+
+    /// Marks a transfer to a peer until the result is dropped.
+    pub(crate) fn begin_transfer(&self) -> Arc<()> {
+        Arc::clone(&self.state.lock().transfers)
+    }
+
+    /// Whether sections are being sent. A new snapshot would remove some of them, and the transfer would begin again.
+    pub(crate) fn is_transferring(&self) -> bool {
+        Arc::strong_count(&self.state.lock().transfers) > 1
+    }
+
+    /// The size of the sections that were new in the last snapshot that this process took.
+    pub(crate) fn last_written_bytes(&self) -> u64 {
+        self.state.lock().last_written_bytes
     }
 
     /// Makes a snapshot whose sections are all stored the current one, unless a newer one is.

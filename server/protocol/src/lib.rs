@@ -31,7 +31,7 @@ pub use coordinator::{
     Anomaly, Blocker, CallToken, Coordinator, CoordinatorStats, Effect, Event, KEEP_EARLY_VOTES_MS, ProposalId, Reply,
     ReplyWhen, Request,
     backoff::{Backoff, FIRST_RETRY_MS, MAX_RETRY_MS},
-    circuit_breaker::{MAX_RESUMED, MAX_UNANSWERED, MAX_WAITING},
+    scheduler::{MAX_BURST, MAX_RESUMED, MAX_UNANSWERED, MAX_WAITING},
     voting::{COLLECT_VOTES_AFTER_FAILOVER_MS, COLLECT_VOTES_MS},
 };
 pub use deprecated::*;
@@ -48,5 +48,6 @@ pub use verdict_types::{
     AuditRecord, BranchId, BranchNumber, Caller, ClusterId, Conclusion, Credential, EndedTransaction, IdError,
     Instance, Key, LogTime, OperatorNote, Outcome, Reason, ReasonCode, Resolution, ResourceName, RetryPolicy, Role,
     SessionName, SessionRef, Settlement, State, StepContext, StepKind, StepOutput, StepResult, TenantName, Vote, Xid,
+    shorten,
 };
 pub use version::ClusterVersion;

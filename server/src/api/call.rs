@@ -126,7 +126,25 @@ impl<'a> Call<'a> {
                 !ledger.settings().tenants.is_empty()
                     && ledger.status(xid).state != protocol::State::Unknown
                     && ledger.tenant(xid) != self.tenant.as_ref()
+                    && !ledger.is_unclaimed(xid)
             })
+    }
+
+    /// Removes what another tenant may have written, or its name, from the status of a transaction without an owner.
+    pub(super) fn conceal(&self, xid: Xid, mut status: v1::TransactionStatus) -> v1::TransactionStatus {
+        let may_be_foreign =
+            |ledger: &protocol::Ledger| !ledger.settings().tenants.is_empty() && ledger.is_unclaimed(xid);
+        if let Some(reason) =
+            status.reason.as_mut().filter(|_| self.is_client() && self.group.read(|ledger, _| may_be_foreign(ledger)))
+        {
+            let named = reason.text.split_once(" of tenant ").and_then(|(_, rest)| rest.split(' ').next());
+            if reason.code == "ROLLBACK"
+                || named.is_some_and(|named| self.tenant.as_ref().is_none_or(|own| own.as_str() != named))
+            {
+                "the transaction was aborted before it had a branch".clone_into(&mut reason.text);
+            }
+        }
+        status
     }
 
     /// Refuses the transaction of another tenant, as if it did not exist.

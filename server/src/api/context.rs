@@ -10,7 +10,7 @@ use super::{call::TenantCalls, error::ApiError, peer::RefusedNodes};
 use crate::{
     Compatibility, History, Options,
     cluster::{GrpcPeers, PeerClocks},
-    group::{EventBuffer, Group},
+    group::{Busy, EventBuffer, Group},
     participants::{Streams, SweepResults},
 };
 
@@ -41,7 +41,12 @@ pub(crate) struct ApiContext {
 impl ApiContext {
     /// Gives a request to the coordinator and waits for the reply. Refusals and lost leadership are errors.
     pub(super) async fn request(&self, request: Request) -> Result<Reply, ApiError> {
-        match self.group.request(request).await.ok_or_else(|| self.too_many_calls())? {
+        let refuse = |busy| match busy {
+            Busy::Calls => self.too_many_calls(),
+            Busy::Log => ApiError::Congested("the cluster".to_owned()),
+            Busy::Participant(resource) => ApiError::Congested(format!("participant {resource}")),
+        };
+        match self.group.request(request).await.map_err(refuse)? {
             Reply::Refused(refusal) => Err(ApiError::Refused(refusal)),
             Reply::Interrupted => Err(self.stopped().unwrap_or(ApiError::Interrupted)),
             Reply::NotLeader => Err(self.no_leader()),

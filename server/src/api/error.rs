@@ -30,6 +30,8 @@ pub(crate) enum ApiError {
     SessionWaits { name: SessionName, xid: Xid, branches: String },
     #[error("this node processes {limit} calls already: call again, or raise limits.calls")]
     TooManyCalls { limit: usize },
+    #[error("{0} receives more work than it can do: call again later")]
+    Congested(String),
     #[error(
         "tenant {tenant} may make {limit} calls {unit}, its quota: call again, or raise calls or calls_per_second in its settings"
     )]
@@ -92,6 +94,7 @@ impl ApiError {
             | Self::SessionWaits { .. }
             | Self::Refused(_)
             | Self::TooManyCalls { .. }
+            | Self::Congested(_)
             | Self::TooManyWatchers { .. }
             | Self::TooManyTenantCalls { .. }
             | Self::NoCredentials
@@ -121,9 +124,10 @@ impl ApiError {
             Self::SessionWaits { .. } => (Code::FailedPrecondition, Detail::Interrupted, OVERLOAD_MS),
             Self::Invalid(_) => (Code::InvalidArgument, Detail::Invalid, 0),
             Self::Refused(refusal) => refused(&refusal),
-            Self::TooManyCalls { .. } | Self::TooManyWatchers { .. } | Self::TooManyTenantCalls { .. } => {
-                (Code::ResourceExhausted, Detail::Overloaded, OVERLOAD_MS)
-            }
+            Self::Congested(_)
+            | Self::TooManyCalls { .. }
+            | Self::TooManyWatchers { .. }
+            | Self::TooManyTenantCalls { .. } => (Code::ResourceExhausted, Detail::Overloaded, OVERLOAD_MS),
             Self::Stopped { .. } | Self::NoHistory { .. } => (Code::Unavailable, Detail::Storage, ELECTION_MS),
             Self::NotTransferred(_) | Self::NeedsUpgrade(_) => (Code::FailedPrecondition, Detail::Invalid, 0),
             Self::NoSuchResource(_) => (Code::NotFound, Detail::UnknownResource, 0),

@@ -100,6 +100,7 @@ impl LeaderCall for EnlistRequest {
         // A participant enlists its own resource only.
         self.branches.iter().try_for_each(|branch| api.check_resource(&branch.resource))?;
         api.check_transaction(xid)?;
+        api.check_length(xid, self.branches.len())?;
         let branches = wire::new_branches(api, xid, self.branches).map_err(ApiError::Invalid)?;
         let timeout_ms = api.timeout_ms(0)?;
         let numbers: Vec<_> = branches.iter().map(|branch| branch.number).collect();
@@ -130,6 +131,11 @@ impl LeaderCall for CommitRequest {
             )));
         }
         let (delegate, tenant) = (self.delegate, api.tenant.clone());
+        if let Err(refusal) = api.check_length(xid, branches.len())
+            && !api.group.read(|ledger, _| ledger.has_closed(xid, &branches, delegate))
+        {
+            return Err(api.abort_refused(xid, refusal).await);
+        }
         let commit = protocol::Request::Commit { xid, branches, vote_timeout_ms, delegate, session, tenant };
         let status = api.change(xid, commit).await?;
         Ok(api.with_credentials(status, xid, with_vote))
@@ -163,7 +169,7 @@ impl LeaderCall for GetRequest {
             let state = wire::state(protocol::State::Unknown).into();
             return Ok(TransactionStatus { xid: xid.to_wire(), state, ..TransactionStatus::default() });
         }
-        let mut status = api.status(xid);
+        let mut status = api.conceal(xid, api.status(xid));
         if !api.sees_results() {
             status.results.clear();
         }
@@ -224,13 +230,49 @@ impl LeaderCall for ListRequest {
     }
 }
 
-impl ApiContext {
+impl Call<'_> {
     /// Requests a change and returns the transaction's status after it.
     pub(super) async fn change(&self, xid: Xid, request: protocol::Request) -> Result<TransactionStatus, ApiError> {
-        self.request(request).await?;
-        Ok(self.status(xid))
+        let enlists = matches!(request, protocol::Request::Enlist { .. });
+        match self.request(request).await {
+            // The ledger takes an aborted transaction without a tenant for that of another one.
+            Err(ApiError::Refused(Refusal::UnknownTransaction))
+                if self.tenant.is_some() && self.group.read(|ledger, _| ledger.is_unclaimed(xid)) =>
+            {
+                if enlists {
+                    return Err(Refusal::Closed.into());
+                }
+            }
+            result => drop(result?),
+        }
+        Ok(self.conceal(xid, self.status(xid)))
     }
 
+    /// Refuses a list that `apply` would refuse for its length, so that it never reaches the log.
+    fn check_length(&self, xid: Xid, listed: usize) -> Result<(), Refusal> {
+        self.group.read(|ledger, _| {
+            // The limit may have been lowered after branches were registered.
+            let registered = ledger.transaction(xid).map_or(0, |open| open.branches.len());
+            let limit = ledger.rules().max_branches;
+            if listed <= registered || listed as u64 <= limit {
+                return Ok(());
+            }
+            Err(Refusal::Limit { what: protocol::Limit::Branches.of().to_owned(), limit })
+        })
+    }
+
+    /// Records ABORTED for a refused commit, because its client may have prepared branches. Returns the call's error.
+    async fn abort_refused(&self, xid: Xid, refusal: Refusal) -> ApiError {
+        use protocol::State::{Active, Expired, Unknown};
+        if !self.group.read(|ledger, _| matches!(ledger.status(xid).state, Unknown | Active | Expired)) {
+            return Refusal::Mismatch.into();
+        }
+        let reason = Reason::new(ReasonCode::Limit, refusal.to_string());
+        self.request(protocol::Request::Rollback { xid, reason }).await.err().unwrap_or(refusal.into())
+    }
+}
+
+impl ApiContext {
     /// Adds the credentials of these branches to a status. With them the client may act for the branches.
     fn with_credentials(
         &self,

@@ -49,7 +49,7 @@ impl Group {
 }
 
 impl StateMachine for LedgerStateMachine {
-    type Snapshot = LedgerSnapshot;
+    type Snapshot = (LedgerSnapshot, Option<Arc<dyn History>>);
     type Decoded = DecodedSnapshot;
 
     fn apply(&mut self, _: Position, _: Bytes) -> Bytes {
@@ -67,11 +67,14 @@ impl StateMachine for LedgerStateMachine {
         Ok(encode_answers(&applied.answers))
     }
 
-    fn snapshot(&mut self) -> LedgerSnapshot {
-        self.group.lock().ledger.snapshot()
+    fn snapshot(&mut self) -> Self::Snapshot {
+        (self.group.lock().ledger.snapshot(), self.history.clone())
     }
 
-    fn encode(frozen: LedgerSnapshot) -> Vec<Section> {
+    fn encode((frozen, history): Self::Snapshot) -> Vec<Section> {
+        if let Some(history) = history {
+            history.flush();
+        }
         frozen.sections().into_iter().map(|(id, body)| Section { id, body }).collect()
     }
 

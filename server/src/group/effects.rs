@@ -5,9 +5,10 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::MutexGuard;
 use tracing::{error, warn};
 use verdict_participant::{OnePhase, Prepare, Settle};
-use verdict_protocol::{Anomaly, Effect, Event, StepContext};
+use verdict_protocol::{Anomaly, Coordinator, Effect, Event, StepContext};
 
-use super::{Group, GroupState, propose::Proposal};
+use super::{Group, GroupState};
+use crate::participants::Message;
 
 impl Group {
     /// Gives an event to the coordinator and performs the effects.
@@ -15,7 +16,16 @@ impl Group {
         self.handle_events(self.lock(), [event]);
     }
 
-    /// Does the same for several events under a lock that the caller took. Reports are logged after it is released.
+    /// Lets a call to a participant produce an event under the lock, so that no attempt of the same call starts meanwhile.
+    /// `report` receives no coordinator if the leadership of `term` has ended.
+    pub(crate) fn report(self: &Arc<Self>, term: u64, report: impl FnOnce(Option<&mut Coordinator>) -> Option<Event>) {
+        let mut state = self.lock();
+        let leads = state.term == term && state.coordinator.leads();
+        let event = report(leads.then_some(&mut state.coordinator));
+        self.handle_events(state, event);
+    }
+
+    /// Handles several events under a lock that the caller took. Reports are logged after it is released.
     pub(super) fn handle_events(
         self: &Arc<Self>,
         mut state: MutexGuard<'_, GroupState>,
@@ -37,7 +47,7 @@ impl Group {
     fn perform(self: &Arc<Self>, state: &mut GroupState, effect: Effect, reports: &mut Vec<Anomaly>) {
         match effect {
             Effect::Propose { proposal, commands } => {
-                state.proposals.push(Proposal { id: proposal, commands });
+                state.propose(proposal, commands);
                 self.proposals_added.notify_one();
             }
             Effect::ProposeLater { item } => {
@@ -51,30 +61,32 @@ impl Group {
                 let vote_timeout = Duration::from_millis(within_ms);
                 let step = results.map(|results| StepContext { results, ..StepContext::default() });
                 let request = Prepare { stamp, branch, resource, payload, vote_timeout, credential, step };
-                self.dispatcher.prepare(Arc::clone(self), request);
+                self.dispatcher.send(self, Message::Prepare(request));
             }
             Effect::RequestDecision { branch, resource, payload, fence, results } => {
                 let Some(stamp) = state.stamp(Some(&resource)) else { return };
                 let step =
                     state.ledger.is_saga(branch.xid).then_some(StepContext { results, ..StepContext::default() });
                 let request = OnePhase { stamp, branch, resource, payload, fence, step };
-                self.dispatcher.commit_one_phase(Arc::clone(self), request);
+                self.dispatcher.send(self, Message::Decide(request));
             }
             Effect::SettleByHand { branch, resource, payload } => {
                 let Some(stamp) = state.stamp(Some(&resource)) else { return };
                 let step = Some(StepContext { by_hand: true, ..StepContext::default() });
                 let request = OnePhase { stamp, branch, resource, payload, fence: true, step };
-                self.dispatcher.settle_step(Arc::clone(self), request);
+                self.dispatcher.send(self, Message::SettleStep(request));
             }
             Effect::RunRetriable { branch, resource, payload, results } => {
                 let Some(stamp) = state.stamp(Some(&resource)) else { return };
                 let step = Some(StepContext { results, retriable: true, by_hand: false });
                 let request = OnePhase { stamp, branch, resource, payload, fence: false, step };
-                self.dispatcher.settle_step(Arc::clone(self), request);
+                self.dispatcher.send(self, Message::SettleStep(request));
             }
             Effect::SendOutcome { branch, resource, payload, outcome } => {
                 let Some(stamp) = state.stamp(Some(&resource)) else { return };
-                self.dispatcher.settle(Arc::clone(self), Settle { stamp, branch, resource, payload }, outcome);
+                let (request, is_step) =
+                    (Settle { stamp, branch, resource, payload }, state.ledger.is_saga(branch.xid));
+                self.dispatcher.send(self, Message::Settle { request, outcome, is_step });
             }
             Effect::Reply { token, reply } => {
                 if let Some(sender) = state.waiting.remove(&token) {

@@ -7,8 +7,8 @@ use tracing::warn;
 use verdict_protocol::{ClusterId, ClusterVersion, Command, Limit, ProposalId, Secret, Settings, Timeouts};
 use verdict_raft_log::Replica;
 
-use super::{Group, propose::Proposal};
 use crate::settings::is_database;
+use super::Group;
 
 /// How often a leader checks whether its cluster is initialized.
 const CHECK_EVERY: Duration = Duration::from_millis(50);
@@ -94,7 +94,7 @@ impl Group {
             state.initial_version.get_or_insert(version);
             // The answer is not needed. The coordinator's own proposals are numbered from 1.
             let commands = vec![Command::InitCluster { cluster, secret, settings: settings.clone() }];
-            state.proposals.push(Proposal { id: ProposalId(0), commands });
+            state.propose(ProposalId(0), commands);
             self.proposals_added.notify_one();
         }
     }

@@ -128,7 +128,8 @@ impl Group {
     /// Stops the coordinator, and drops what was to be proposed.
     fn stop_leading(self: &Arc<Self>) {
         let mut state = self.lock();
-        state.proposals.clear();
+        let dropped = mem::take(&mut state.proposals).len();
+        state.congestion.remove(dropped);
         state.settlements.clear();
         state.wake_at = None;
         self.handle_events(state, [Event::LostLeadership]);

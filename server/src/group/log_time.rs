@@ -6,7 +6,7 @@ use tokio::time::sleep;
 use tracing::warn;
 use verdict_protocol::{Command, Event, LogClock, LogTime, ProposalId};
 
-use super::{Group, GroupState, propose::Proposal};
+use super::{Group, GroupState};
 
 /// How often log time is steered towards the majority's clocks.
 const STEER_EVERY: Duration = Duration::from_secs(1);
@@ -62,7 +62,7 @@ impl Group {
         }
         // The answer is not needed: if the proposal gets lost, the next comparison repeats it.
         let commands = vec![Command::RecordClockOffset { offset_ms }];
-        state.proposals.push(Proposal { id: ProposalId(0), commands });
+        state.propose(ProposalId(0), commands);
         drop(state);
         self.proposals_added.notify_one();
         warn!(

@@ -41,11 +41,12 @@ use verdict_protocol::{
 use verdict_raft_log::NodeId;
 
 use self::{digests::Digests, long_results::LongResults, propose::Proposal};
-use crate::{cluster::PeerClocks, participants::Dispatcher};
+use crate::{cluster::PeerClocks, congestion::Congestion, participants::Dispatcher};
 
 pub(crate) use self::{
     apply::LedgerStateMachine,
     event_buffer::{BufferRead, EntryEvents, EventBuffer},
+    request::Busy,
 };
 
 /// A restore from a backup would increase it. There is no restore yet.
@@ -89,6 +90,8 @@ struct GroupState {
     last_token: u64,
     /// To be proposed.
     proposals: Vec<Proposal>,
+    /// Of the proposals that are not applied yet.
+    congestion: Congestion,
     /// To be proposed together with other commands. By branch, so that a repeated acknowledgement takes no more room.
     settlements: BTreeMap<BranchId, (u64, Settlement)>,
     last_settlement: u64,
@@ -112,6 +115,7 @@ impl Group {
             waiting: BTreeMap::new(),
             last_token: 0,
             proposals: Vec::new(),
+            congestion: Congestion::default(),
             settlements: BTreeMap::new(),
             last_settlement: 0,
             wake_at: None,

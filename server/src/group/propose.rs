@@ -10,7 +10,7 @@ use verdict_protocol::{
 };
 use verdict_raft_log::{ProposeError, Replica};
 
-use super::Group;
+use super::{Group, GroupState};
 
 /// Entries that are replicated at a time. While the first one is written, the next is gathered and sent; with more of
 /// them in flight, each would only hold fewer commands.
@@ -28,6 +28,7 @@ const MAX_SETTLEMENTS_PER_ENTRY: usize = 1_000;
 pub(super) struct Proposal {
     pub(super) id: ProposalId,
     pub(super) commands: Vec<Command>,
+    pub(super) made_at: Instant,
 }
 
 /// The contents of the next entry.
@@ -37,6 +38,13 @@ struct Batch {
     at: LogTime,
     proposals: Vec<Proposal>,
     settlements: Vec<SettledItem>,
+}
+
+impl GroupState {
+    pub(super) fn propose(&mut self, id: ProposalId, commands: Vec<Command>) {
+        self.proposals.push(Proposal { id, commands, made_at: Instant::now() });
+        self.congestion.add(1);
+    }
 }
 
 impl Group {
@@ -116,6 +124,7 @@ async fn propose(group: Arc<Group>, replica: Replica, batch: Batch) {
     let Batch { version, at, proposals, settlements } = batch;
     let command_counts: Vec<(ProposalId, usize)> =
         proposals.iter().map(|proposal| (proposal.id, proposal.commands.len())).collect();
+    let oldest = proposals.first().map(|proposal| proposal.made_at);
     let mut commands: Vec<Command> = proposals.into_iter().flat_map(|proposal| proposal.commands).collect();
     if !settlements.is_empty() {
         commands.push(Command::Settled { items: settlements });
@@ -131,6 +140,11 @@ async fn propose(group: Arc<Group>, replica: Replica, batch: Batch) {
             Err(error.to_string())
         }
     };
+    if let Some(oldest) = oldest {
+        let congestion = &mut group.lock().congestion;
+        congestion.remove(command_counts.len());
+        congestion.record(oldest, Instant::now());
+    }
     match answers {
         Ok(answers) => group.handle_answers(command_counts, answers),
         Err(error) => {

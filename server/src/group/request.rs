@@ -2,19 +2,28 @@
 
 use std::sync::Arc;
 
-use tokio::sync::oneshot;
-use verdict_protocol::{CallToken, Event, Reply, Request, Xid};
+use tokio::{sync::oneshot, time::Instant};
+use verdict_protocol::{CallToken, Event, Reply, Request, ResourceName, State, Xid};
 
-use super::Group;
+use super::{Group, GroupState};
+
+/// Why a request is not taken now.
+#[derive(Debug)]
+pub(crate) enum Busy {
+    /// Too many requests wait for their replies.
+    Calls,
+    Log,
+    Participant(ResourceName),
+}
 
 impl Group {
-    /// Gives a request to the coordinator and waits for the reply. Returns `None` if too many requests wait already.
+    /// Gives a request to the coordinator and waits for the reply.
     ///
     /// Requests that help transactions to end (votes, inquiries, rollbacks) have twice the room of those that add work.
     ///
     /// Dropping the future gives up the reply, not the request: until the request is in the log, it still counts as
     /// waiting.
-    pub(crate) async fn request(self: &Arc<Self>, request: Request) -> Option<Reply> {
+    pub(crate) async fn request(self: &Arc<Self>, request: Request) -> Result<Reply, Busy> {
         let max_requests = match request {
             Request::Begin { .. }
             | Request::Enlist { .. }
@@ -43,8 +52,9 @@ impl Group {
         let token = {
             let mut state = self.lock();
             if state.waiting.len() + state.coordinator.disconnected_callers() >= max_requests {
-                return None;
+                return Err(Busy::Calls);
             }
+            self.check_congestion(&state, &request)?;
             state.last_token += 1;
             let token = CallToken(state.last_token);
             state.waiting.insert(token, sender);
@@ -53,7 +63,30 @@ impl Group {
         };
         let _waiting = WaitingRequest { group: self, token, xid };
         // The sender is dropped without a reply only when the node stops.
-        Some(receiver.await.unwrap_or(Reply::Interrupted))
+        Ok(receiver.await.unwrap_or(Reply::Interrupted))
+    }
+
+    /// Refuses a new transaction while the log, or a participant that it needs, has a standing queue.
+    fn check_congestion(&self, state: &GroupState, request: &Request) -> Result<(), Busy> {
+        let now = Instant::now();
+        let is_busy = |resource: &&ResourceName| self.dispatcher.is_congested(resource, now);
+        let (xid, participant) = match request {
+            Request::Begin { xid, .. } => (xid, None),
+            Request::Enlist { xid, branches, .. } => {
+                (xid, branches.iter().map(|branch| &branch.resource).find(is_busy))
+            }
+            Request::Commit { xid, branches, .. } => {
+                let called = branches.iter().filter(|listed| listed.vote.is_none());
+                (xid, called.map(|listed| &listed.branch.resource).find(is_busy))
+            }
+            Request::Submit { xid, plan, .. } => {
+                (xid, plan.steps.iter().map(|step| &step.branch.resource).find(is_busy))
+            }
+            _ => return Ok(()),
+        };
+        let busy =
+            participant.cloned().map(Busy::Participant).or(state.congestion.is_standing(now).then_some(Busy::Log));
+        busy.filter(|_| state.ledger.status(*xid).state == State::Unknown).map_or(Ok(()), Err)
     }
 }
 

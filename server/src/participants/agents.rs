@@ -210,7 +210,7 @@ impl Inquirer for LocalInquirer {
         if self.group.read(|ledger, _| ledger.instruction(branch)) == protocol::Instruction::Wait {
             self.replica.read_barrier().await.map_err(|error| InquiryError::Unreachable(error.to_string()))?;
         }
-        let order = match self.group.request(Request::Inquire { branch, held_ms: millis(held) }).await {
+        let order = match self.group.request(Request::Inquire { branch, held_ms: millis(held) }).await.ok() {
             Some(Reply::Instruction { order, .. }) => order,
             Some(Reply::Refused(refusal)) => return Err(InquiryError::Refused(refusal.to_string())),
             Some(_) => return Err(unreachable("the leadership was lost")),

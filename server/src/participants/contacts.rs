@@ -1,70 +1,114 @@
 //! Whether a participant replies. A lost and a regained participant is logged once.
 
-use std::{
-    sync::atomic::{AtomicUsize, Ordering::Relaxed},
-    time::Duration,
-};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::{info, warn};
 use verdict_client::{NotAnswered, with_causes};
-use verdict_protocol::ResourceName;
+use verdict_participant::ErrorReply;
+use verdict_protocol::{ResourceName, shorten};
+
+use crate::congestion::Congestion;
 
 /// A participant counts as lost when a call fails and none was answered for this long.
 const LOST_AFTER: Duration = Duration::from_secs(2);
-/// With more calls than this at a time a participant counts as slow.
+/// A participant with slow steps is probed after this time without a reply.
+const PROBE_AFTER: Duration = Duration::from_millis(450);
+/// With more calls than this at a time a participant counts as busy.
 const MAX_FAST_CALLS: usize = 32;
+/// Open calls to one participant. Over HTTP each has a connection. New work is refused at half of them.
+pub(super) const MAX_CALLS: usize = 8_192;
+/// The last error is kept for each branch.
+const MAX_ERROR_BYTES: usize = 1_000;
+
+/// Why an attempt failed.
+#[derive(Debug)]
+pub(super) enum Failure {
+    /// The participant is alive, and replied with this error.
+    Replied(String),
+    Unreached(String),
+}
 
 #[derive(Debug)]
 pub(super) struct Contact {
-    resource: ResourceName,
-    /// Calls that wait for a reply.
-    calls: AtomicUsize,
+    pub(super) resource: ResourceName,
     state: Mutex<ContactState>,
 }
 
 #[derive(Debug, Default)]
 struct ContactState {
+    /// Calls that wait for a reply.
+    calls: usize,
+    /// Of the calls that should be quick: all but those of sagas.
+    congestion: Congestion,
     replied_at: Option<Instant>,
+    probed_at: Option<Instant>,
     /// The error with which the participant was lost.
     lost: Option<String>,
 }
 
 impl Contact {
     pub(super) fn new(resource: ResourceName) -> Self {
-        Self { resource, calls: AtomicUsize::new(0), state: Mutex::default() }
+        Self { resource, state: Mutex::default() }
     }
 
-    /// Counts a call while it is running.
-    pub(super) async fn count<T>(&self, call: impl Future<Output = T>) -> T {
-        self.calls.fetch_add(1, Relaxed);
-        let reply = call.await;
-        self.calls.fetch_sub(1, Relaxed);
-        reply
+    pub(super) fn begin_call(&self, is_step: bool) {
+        let mut state = self.state.lock();
+        state.calls += 1;
+        state.congestion.add(usize::from(!is_step));
+    }
+
+    pub(super) fn end_call(&self, is_step: bool) {
+        let mut state = self.state.lock();
+        state.calls -= 1;
+        state.congestion.remove(usize::from(!is_step));
     }
 
     /// Whether many calls wait for a reply. Then a late reply is hardly a lost one.
-    pub(super) fn is_slow(&self) -> bool {
-        self.calls.load(Relaxed) > MAX_FAST_CALLS
+    pub(super) fn is_busy(&self) -> bool {
+        self.state.lock().calls > MAX_FAST_CALLS
     }
 
-    /// Records the result of a call, which is `None` after a `timeout`. `expected` names the reply in the error.
-    pub(super) fn record<T>(
-        &self,
-        reply: Option<Result<T, NotAnswered>>,
-        expected: &str,
-        timeout: Duration,
-    ) -> Result<T, String> {
-        let reply = match reply {
-            Some(reply) => reply.map_err(|error| with_causes(&error)),
-            None => Err(format!("no {expected} within {timeout:?}")),
-        };
-        match &reply {
-            Ok(_) => self.record_reply(),
-            Err(error) => self.record_failure(error),
+    pub(super) fn is_full(&self) -> bool {
+        self.state.lock().calls >= MAX_CALLS
+    }
+
+    pub(super) fn is_congested(&self, now: Instant) -> bool {
+        let state = self.state.lock();
+        state.calls >= MAX_CALLS / 2 || state.congestion.is_standing(now)
+    }
+
+    /// Whether a probe is due. The next one is not due for a while.
+    pub(super) fn begin_probe(&self) -> bool {
+        let mut state = self.state.lock();
+        let is_due = state.replied_at.max(state.probed_at).is_none_or(|at| at.elapsed() >= PROBE_AFTER);
+        if is_due {
+            state.probed_at = Some(Instant::now());
         }
-        reply
+        is_due
+    }
+
+    /// Records the result of a message. `began` is the start of its call; none for a probe.
+    pub(super) fn record<T>(&self, reply: Result<T, NotAnswered>, began: Option<Instant>) -> Result<T, Failure> {
+        let result = reply.map_err(|error| {
+            let text = shorten(&with_causes(&error), MAX_ERROR_BYTES).into_owned();
+            if ErrorReply::is_cause_of(&error) { Failure::Replied(text) } else { Failure::Unreached(text) }
+        });
+        match &result {
+            Ok(_) => self.record_reply(began),
+            // A participant that is full refuses quickly.
+            Err(Failure::Replied(_)) => self.record_reply(None),
+            Err(Failure::Unreached(error)) => self.record_failure(error),
+        }
+        result
+    }
+
+    /// `expected` names the reply that did not come.
+    pub(super) fn record_timeout(&self, expected: &str, waited: Duration) -> Failure {
+        let error = format!("no {expected} within {waited:?}");
+        self.record_failure(&error);
+        Failure::Unreached(error)
     }
 
     pub(super) fn is_lost(&self) -> bool {
@@ -82,9 +126,13 @@ impl Contact {
         replied_at.is_some_and(|at| at.elapsed() <= LOST_AFTER)
     }
 
-    fn record_reply(&self) {
+    fn record_reply(&self, began: Option<Instant>) {
         let mut state = self.state.lock();
-        state.replied_at = Some(Instant::now());
+        let now = Instant::now();
+        state.replied_at = Some(now);
+        if let Some(began) = began {
+            state.congestion.record(began, now);
+        }
         let was_lost = state.lost.take().is_some();
         drop(state);
         if was_lost {

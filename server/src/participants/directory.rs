@@ -1,8 +1,9 @@
 //! The participants in the cluster's settings, each with its connection.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
+use tokio::time::Instant;
 use verdict_participant::ResourceManager;
 use verdict_protocol::ResourceName;
 
@@ -11,6 +12,12 @@ use crate::{
     environment::{Participants, Transport},
     settings::{STREAM, is_database},
 };
+
+/// How often a lost endpoint gets a new connection. Pings would find a dead one too, but gRPC servers forbid frequent ones.
+const RECONNECT_EVERY: Duration = Duration::from_secs(2);
+
+/// Calls a participant. Or why this node cannot.
+type Manager = Result<Arc<dyn ResourceManager>, String>;
 
 #[derive(Debug)]
 pub(crate) struct Directory {
@@ -25,8 +32,8 @@ pub(crate) struct Directory {
 pub(super) struct Participant {
     address: String,
     pub(super) contact: Contact,
-    /// Calls the participant. Or why this node cannot.
-    pub(super) manager: Result<Arc<dyn ResourceManager>, String>,
+    /// With the time at which it was made.
+    manager: Mutex<(Manager, Instant)>,
 }
 
 impl Participant {
@@ -49,13 +56,29 @@ impl Directory {
         participants.retain(|name, participant| resources.get(name) == Some(&participant.address));
         for (name, address) in resources {
             participants.entry(name.clone()).or_insert_with(|| {
-                let (contact, manager) = (Contact::new(name.clone()), self.connect(name, address));
+                let (contact, manager) =
+                    (Contact::new(name.clone()), Mutex::new((self.connect(name, address), Instant::now())));
                 Arc::new(Participant { address: address.clone(), contact, manager })
             });
         }
     }
 
-    fn connect(&self, name: &ResourceName, address: &str) -> Result<Arc<dyn ResourceManager>, String> {
+    /// The connection for the next message. Open messages keep theirs.
+    pub(super) fn manager(&self, participant: &Participant) -> Manager {
+        let is_lost = participant.has_endpoint() && participant.contact.is_lost();
+        let (manager, since) = &mut *participant.manager.lock();
+        if is_lost && since.elapsed() >= RECONNECT_EVERY {
+            (*manager, *since) = (self.connect(&participant.contact.resource, &participant.address), Instant::now());
+        }
+        manager.clone()
+    }
+
+    /// Fails for a participant that should have a stream and has none.
+    pub(super) fn check_attached(&self, participant: &Participant) -> Result<(), String> {
+        if participant.address == STREAM { self.streams.check_attached(&participant.contact.resource) } else { Ok(()) }
+    }
+
+    fn connect(&self, name: &ResourceName, address: &str) -> Manager {
         match address {
             STREAM => Ok(self.transport.stream(name, self.streams.participant(name.clone()))),
             _ if is_database(address) => self.databases.get(name).cloned().ok_or_else(|| {

@@ -5,16 +5,21 @@
 //!                                                      ──▶ streams     the participants connect to the leader
 //!                                                      ──▶ agents      databases, each with an agent in this node
 //! ```
+//!
+//! The coordinator's scheduler decides when an attempt starts, and `call.rs` what it sends.
 
 mod agents;
+mod call;
 mod contacts;
 mod directory;
 mod dispatcher;
+mod message;
 mod streams;
 
 pub(crate) use self::{
     agents::{Agents, SweepResult, SweepResults},
     directory::Directory,
     dispatcher::Dispatcher,
+    message::Message,
     streams::{AttachError, AttachedStream, HEARTBEAT, MAX_SILENCE, MAX_STREAMS, NextStep, Streams, Violation},
 };

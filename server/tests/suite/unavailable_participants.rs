@@ -65,8 +65,8 @@ async fn a_hanging_participant_gets_few_calls_under_load_and_is_called_again_soo
         sleep(Duration::from_millis(100)).await;
     }
     let calls = seats.calls() - before;
-    // 100 calls are sent, each once, before the participant counts as hanging.
-    assert!(calls < 150, "{calls} calls to a participant that does not reply");
+    // One burst is sent before the participant counts as silent, and then only probes.
+    assert!(calls < verdict_protocol::MAX_BURST as usize + 50, "{calls} calls to a participant that does not reply");
     seats.open();
     let opened = Instant::now();
     loop {

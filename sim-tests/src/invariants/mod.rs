@@ -5,6 +5,7 @@ mod branches;
 mod data;
 mod durability;
 mod outcomes;
+mod progress;
 mod sagas;
 mod watch;
 
@@ -29,10 +30,11 @@ use crate::{
 type Check = fn(&Evidence) -> Vec<String>;
 
 /// The recorded killers of seeded bugs (`sim-tests/seeds/killers`) name the first invariant that a bug breaks.
-const INVARIANTS: [(&str, Check); 40] = [
+const INVARIANTS: [(&str, Check); 41] = [
     ("I1 one outcome", outcomes::one_outcome),
     ("I2 an outcome never changes", outcomes::unchanged_outcome),
     ("I3 committed only with every vote", outcomes::every_vote),
+    ("I30 healthy work progresses", progress::check),
     ("I4 without faults it commits", outcomes::commits_without_faults),
     ("no branch is reported as heuristic", branches::no_heuristic),
     ("I5 everything settles", outcomes::everything_settles),

@@ -23,6 +23,7 @@ use crate::{
     history::{EventKind, History, now},
     participant::Participant,
     plan::{Host, ParticipantFaults},
+    trouble::{SLOW_STEP, Trouble},
 };
 
 #[derive(Clone, Debug)]
@@ -144,6 +145,12 @@ impl ResourceManager for SimParticipant {
         self.record(EventKind::PrepareReceived { branch, term: request.stamp.term });
         self.record_step_call(branch, request.step.as_ref());
         *self.last_stamp.lock() = Some(request.stamp);
+        match Trouble::of(&request.payload) {
+            Some(Trouble::Fails) => return Err(NotAnswered::unavailable("one provider is down")),
+            Some(Trouble::Hangs) => return std::future::pending().await,
+            Some(Trouble::IsSlow) => sleep(SLOW_STEP).await,
+            None => {}
+        }
         let Misbehavior { refuses, stalls, stalls_first, dies } = self.draw_misbehavior();
         if stalls_first {
             sleep(stalls).await;

@@ -22,7 +22,7 @@ pub use self::calls::look_up;
 pub(crate) use self::{intruder::run_intruder, operator::run_operator, upgrade::run_upgrade};
 use crate::{
     addresses::resource_name,
-    history::{EventKind, History},
+    history::{EventKind, History, now},
     plan::Host,
     shared::Shared,
 };
@@ -31,14 +31,17 @@ use crate::{
 pub async fn run_client(shared: Arc<Shared>, client: usize) {
     let verdict = shared.verdict(Host::Client(client));
     let workers: Vec<_> = (0..shared.plan.workers)
-        .map(|_| {
+        .map(|number| {
             let worker = Worker {
                 shared: Arc::clone(&shared),
                 host: Host::Client(client),
                 verdict: verdict.clone(),
                 random: Arc::new(Mutex::new(StdRng::seed_from_u64(shared.draw()))),
             };
-            tokio::spawn(async move { worker.run(client).await })
+            tokio::spawn(async move {
+                worker.wait_for_bad_sagas(client, number).await;
+                worker.run(client).await
+            })
         })
         .collect();
     for worker in workers {
@@ -121,6 +124,20 @@ impl Worker {
 
     fn history(&self) -> &History {
         &self.shared.history
+    }
+
+    /// The first worker submits them at a quiet moment, when nothing else shows that their participant is alive.
+    async fn wait_for_bad_sagas(&self, client: usize, worker: usize) {
+        const SUBMIT_AT: Duration = Duration::from_secs(1);
+        if self.shared.plan.bad_sagas == 0 || now() > SUBMIT_AT {
+            return;
+        }
+        sleep(SUBMIT_AT - now()).await;
+        if (client, worker) == (0, 0) && self.shared.registry.begin(client) {
+            self.submit_bad_sagas().await;
+            self.shared.registry.end(client);
+        }
+        sleep(SUBMIT_AT).await;
     }
 
     async fn run(&self, client: usize) {

@@ -19,6 +19,7 @@ use crate::{
     participant::{Operation, StepMode},
     plan::ACCOUNTS,
     randomness::pick,
+    trouble::{self, Trouble},
 };
 
 /// The longest time limit. Clients may wait for so long after the last fault.
@@ -68,6 +69,29 @@ impl Worker {
                 self.submit_again(&draft, &key).await;
             }
         }
+    }
+
+    /// Submits the plan's bad sagas: a slow one, and others that all fail, all hang, or do either.
+    pub(super) async fn submit_bad_sagas(&self) {
+        let kinds = *pick(&mut self.random(), &[&Trouble::ALL[..1], &Trouble::ALL[1..2], &Trouble::ALL[..2]]);
+        let troubles = [Trouble::IsSlow].into_iter().chain(kinds.iter().copied().cycle());
+        let submit = |trouble: Trouble| async move {
+            let operation = Operation::Append { list: 0 };
+            let payload = [StepMode::AtOnce.prefix(), &operation.payload(0), trouble.suffix()].concat();
+            let step = StepDraft {
+                kind: StepKind::Step,
+                participant: 0,
+                operation,
+                payload,
+                after: None,
+                give_up_after: None,
+            };
+            let saga = self
+                .new_saga(&SagaDraft { steps: vec![step], time_limit: trouble::TIME_LIMIT, undo_at_once: false }, "");
+            let call = self.record_request(saga.xid(), Request::RunSaga);
+            self.record_answer(call, saga.xid(), Request::RunSaga, status(saga.submit().await));
+        };
+        futures_util::future::join_all(troubles.take(self.shared.plan.bad_sagas).map(submit)).await;
     }
 
     fn new_saga(&self, draft: &SagaDraft, key: &str) -> Saga {

@@ -2,9 +2,9 @@
 //!
 //! Credit limits both directions. The cluster can send only as many requests as the participant has granted, and a
 //! request's credit is granted again with its reply. So the limit includes replies that wait for credit from the
-//! cluster.
+//! cluster. A repeat that joins a running request gives its credit back at once.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt as _, Stream, StreamExt as _, future::BoxFuture, stream, stream::FuturesUnordered};
 use prost::Message as _;
@@ -17,11 +17,14 @@ use verdict_client::StreamRouter;
 use verdict_proto::v1::{self, ask, branches_client::BranchesClient, reply};
 
 use super::{super::server::Dispatcher, broken};
+use crate::running::Started;
 
 /// The stream is broken if nothing arrives for this many of the cluster's heartbeat intervals.
 const MAX_MISSED_HEARTBEATS: u32 = 4;
 /// The maximum number of concurrent requests.
 const MAX_CREDIT: u32 = 4_096;
+/// The maximum number of waiting repeats that hold no credit.
+const MAX_REPEATS: usize = 65_536;
 /// The number of outgoing frames in the queue: the next frame collects replies while one is being sent.
 const QUEUED_FRAMES: usize = 1;
 /// The maximum number of replies in a frame, and its maximum size in bytes. A single reply may be longer, up to gRPC's
@@ -50,6 +53,10 @@ struct Requests {
     running: FuturesUnordered<BoxFuture<'static, v1::Reply>>,
     /// Replies that were not sent yet.
     replies: Vec<v1::Reply>,
+    /// The ids of the repeats that hold no credit.
+    repeats: BTreeSet<u64>,
+    /// Their credit, as far as it was not sent yet.
+    freed: u32,
     /// How many requests the cluster may still send.
     granted: u32,
     /// How many replies may still be sent.
@@ -94,6 +101,8 @@ impl ParticipantStream {
             dispatcher: Arc::clone(dispatcher),
             running: FuturesUnordered::new(),
             replies: Vec::new(),
+            repeats: BTreeSet::new(),
+            freed: 0,
             granted,
             credit,
             heartbeat: Duration::from_millis(welcome.heartbeat_ms.max(1)),
@@ -156,8 +165,14 @@ impl Requests {
                 .granted
                 .checked_sub(1)
                 .ok_or_else(|| broken("the cluster sent more requests than it was granted"))?;
-            let dispatcher = Arc::clone(&self.dispatcher);
-            self.running.push(async move { v1::Reply { id, body: Some(answer(&dispatcher, body).await) } }.boxed());
+            let started = start_request(&self.dispatcher, body);
+            if started.as_ref().is_ok_and(|started| started.is_repeat)
+                && self.repeats.len() < MAX_REPEATS
+                && self.repeats.insert(id)
+            {
+                self.freed += 1;
+            }
+            self.running.push(answer(id, started).boxed());
         }
         Ok(())
     }
@@ -177,7 +192,7 @@ impl Requests {
 
     /// Whether there is something to send before the next heartbeat.
     fn has_news(&self) -> bool {
-        self.shutdown == Shutdown::Requested || (!self.replies.is_empty() && self.credit > 0)
+        self.shutdown == Shutdown::Requested || self.freed > 0 || (!self.replies.is_empty() && self.credit > 0)
     }
 
     /// Makes the next frame, with as many replies as its limits and the credit allow.
@@ -194,7 +209,9 @@ impl Requests {
         let answered = u32::try_from(count).unwrap_or(u32::MAX);
         self.credit = self.credit.saturating_sub(answered);
         let leaving = self.shutdown != Shutdown::No;
-        let credit = if leaving { 0 } else { answered };
+        let held: u32 = replies.iter().map(|reply| u32::from(!self.repeats.remove(&reply.id))).sum();
+        let freed = std::mem::take(&mut self.freed);
+        let credit = if leaving { 0 } else { held + freed };
         self.granted += credit;
         if leaving {
             self.shutdown = Shutdown::Announced;
@@ -211,19 +228,27 @@ fn into_stream(frames: mpsc::Receiver<v1::Up>) -> impl Stream<Item = v1::Up> {
     stream::unfold(frames, |mut frames| async move { frames.recv().await.map(|frame| (frame, frames)) })
 }
 
-async fn answer(dispatcher: &Dispatcher, body: Option<ask::Body>) -> reply::Body {
-    let answered = match body {
-        Some(ask::Body::Prepare(request)) => dispatcher.prepare(request).await.map(reply::Body::Prepare),
-        Some(ask::Body::Commit(request)) => dispatcher.commit(request).await.map(reply::Body::Settle),
-        Some(ask::Body::Rollback(request)) => dispatcher.rollback(request).await.map(reply::Body::Settle),
-        Some(ask::Body::CommitOnePhase(request)) => {
-            dispatcher.commit_one_phase(request).await.map(reply::Body::CommitOnePhase)
+fn start_request(dispatcher: &Arc<Dispatcher>, body: Option<ask::Body>) -> Result<Started<reply::Body>, Status> {
+    fn wrap<T: 'static>(Started { is_repeat, reply }: Started<T>, body: fn(T) -> reply::Body) -> Started<reply::Body> {
+        Started { is_repeat, reply: reply.map(move |reply| reply.map(body)).boxed() }
+    }
+    Ok(match body.ok_or_else(|| Status::unimplemented("this participant does not know the request: update it"))? {
+        ask::Body::Prepare(request) => wrap(dispatcher.prepare(request)?, reply::Body::Prepare),
+        ask::Body::Commit(request) => wrap(dispatcher.commit(request)?, reply::Body::Settle),
+        ask::Body::Rollback(request) => wrap(dispatcher.rollback(request)?, reply::Body::Settle),
+        ask::Body::CommitOnePhase(request) => wrap(dispatcher.commit_one_phase(request)?, reply::Body::CommitOnePhase),
+        ask::Body::Recover(request) => {
+            let dispatcher = Arc::clone(dispatcher);
+            let reply = async move { dispatcher.recover(request).await.map(reply::Body::Recover) };
+            Started { is_repeat: false, reply: reply.boxed() }
         }
-        Some(ask::Body::Recover(request)) => dispatcher.recover(request).await.map(reply::Body::Recover),
-        None => Err(Status::unimplemented("this participant does not know the request: update it")),
-    };
-    answered.unwrap_or_else(|status| {
+    })
+}
+
+async fn answer(id: u64, started: Result<Started<reply::Body>, Status>) -> v1::Reply {
+    let body = async { started?.reply.await }.await.unwrap_or_else(|status| {
         let code = i32::from(status.code()).unsigned_abs();
         reply::Body::NotAnswered(v1::NotAnswered { code, text: status.message().to_owned() })
-    })
+    });
+    v1::Reply { id, body: Some(body) }
 }

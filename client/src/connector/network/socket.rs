@@ -4,16 +4,20 @@
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
 };
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpStream, lookup_host};
 use tonic::transport::{Channel, Endpoint};
 
 /// Where clouds serve the credentials of a machine. Most others are link-local.
 const METADATA: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)), IpAddr::V6(Ipv6Addr::new(0xfd00, 0x0ec2, 0, 0, 0, 0, 0, 0x0254))];
+
+const KEEPALIVE: Duration = Duration::from_secs(2);
 
 /// A resolver and a dialer.
 trait Network {
@@ -38,6 +42,9 @@ impl Network for System {
     async fn dial(&self, addresses: &[SocketAddr]) -> io::Result<TcpStream> {
         let socket = TcpStream::connect(addresses).await?;
         socket.set_nodelay(true)?;
+        // Ends a call that waits for a machine which is gone.
+        let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
+        SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;
         Ok(socket)
     }
 }

@@ -11,7 +11,6 @@
 
 pub(crate) mod backoff;
 mod callers;
-pub(crate) mod circuit_breaker;
 mod delegation;
 mod message;
 mod outcomes;
@@ -19,6 +18,7 @@ mod progress;
 mod proposals;
 mod retries;
 mod saga;
+pub(crate) mod scheduler;
 mod stats;
 mod timers;
 pub(crate) mod voting;
@@ -87,38 +87,38 @@ impl Coordinator {
             }
             Event::ProposalInterrupted { proposal } => self.handle_interrupted(now, proposal, ledger, &mut effects),
             Event::Voted { branch, vote, reason, output } => {
-                let resumed = self.record_answer(branch, ledger);
+                self.record_answer(branch, ledger);
                 self.handle_vote(now, branch, BranchVote { vote, reason, output }, ledger, &mut effects);
-                self.retry_branches(now, resumed, ledger, &mut effects);
             }
             Event::PrepareFailed { branch, error } => {
                 self.record_failure(branch, &error, ledger);
-                let Some(progress) = self.progress.get_mut(&branch.xid) else { return effects };
-                if let Some(call) = progress.prepare_calls.get_mut(&branch.number) {
+                if let Some(progress) = self.progress.get_mut(&branch.xid)
+                    && let Some(call) = progress.prepare_calls.get_mut(&branch.number)
+                {
                     call.retry_later(now, branch, error, &mut self.timers);
                 }
             }
             Event::Acknowledged { branch, settlement } => {
-                let resumed = self.record_answer(branch, ledger);
+                self.record_answer(branch, ledger);
                 self.handle_acknowledgement(now, branch, settlement, ledger, &mut effects);
-                self.retry_branches(now, resumed, ledger, &mut effects);
             }
             Event::OutcomeNotDelivered { branch, error } => {
                 self.record_failure(branch, &error, ledger);
-                let Some(progress) = self.progress.get_mut(&branch.xid) else { return effects };
-                if let Some(call) = progress.outcome_calls.get_mut(&branch.number) {
+                if let Some(progress) = self.progress.get_mut(&branch.xid)
+                    && let Some(call) = progress.outcome_calls.get_mut(&branch.number)
+                {
                     call.retry_later(now, branch, error, &mut self.timers);
                 }
             }
             Event::Concluded { branch, conclusion } => {
-                let resumed = self.record_answer(branch, ledger);
+                self.record_answer(branch, ledger);
                 self.handle_conclusion(branch, conclusion, ledger, &mut effects);
-                self.retry_branches(now, resumed, ledger, &mut effects);
             }
             Event::ParticipantConnected { resource } => self.handle_reachable(now, &resource, ledger, &mut effects),
             Event::TimerFired => self.handle_timers(now, ledger, &mut effects),
         }
-        let next = self.timers.first();
+        self.start_waiting_calls(now, ledger, &mut effects);
+        let next = self.timers.first(now);
         if next != self.wake_at {
             self.wake_at = next;
             effects.extend(next.map(Effect::WakeAt));
@@ -190,7 +190,7 @@ impl Coordinator {
                     return;
                 }
                 if ledger.would_close(xid, &branches, delegate, session.as_ref(), tenant.as_ref()) {
-                    if let Some(refusal) = self.overload_refusal(xid, &branches, ledger) {
+                    if let Some(refusal) = self.overload_refusal(now, xid, &branches, ledger) {
                         effects.push(Effect::Reply { token, reply: Reply::Refused(refusal) });
                         return;
                     }

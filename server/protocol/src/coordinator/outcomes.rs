@@ -93,6 +93,7 @@ impl Coordinator {
             return;
         }
         let call = self.progress.entry(branch.xid).or_default().outcome_calls.entry(branch.number).or_default();
+        call.holds_locks = true;
         if call.start(now, branch, &record.resource, &mut self.timers) {
             let (resource, payload) = (record.resource.clone(), record.payload.clone());
             effects.push(Effect::SendOutcome { branch, resource, payload, outcome });

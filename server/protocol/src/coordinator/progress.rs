@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::{
     backoff::Backoff,
     message::{CallToken, Effect},
+    scheduler::Place,
     timers::Timers,
 };
 use crate::{
@@ -72,17 +73,19 @@ pub(super) struct ParticipantCall {
     /// When the next attempt is due, if one is scheduled.
     pub(super) due: Option<LogTime>,
     pub(super) last_error: Option<String>,
-    /// The participant whose circuit breaker delays this call.
-    pub(super) waits_for: Option<ResourceName>,
+    /// Where the scheduler lets this call wait.
+    pub(super) waits_for: Option<Place>,
     /// For a step of a saga: the results of the steps before it.
     pub(super) results: Option<Vec<StepResult>>,
     pub(super) retry: RetryPolicy,
     /// For a step of a saga: the last call told that people have done or undone it.
     pub(super) by_hand: bool,
+    /// It carries the outcome of a two-phase commit.
+    pub(super) holds_locks: bool,
 }
 
 impl ParticipantCall {
-    /// Begins an attempt. Returns false if one is under way, or if the participant's circuit breaker delays it.
+    /// Begins an attempt. Returns false if one is under way, or if the scheduler delays it.
     pub(super) fn start(
         &mut self,
         now: LogTime,
@@ -90,7 +93,7 @@ impl ParticipantCall {
         resource: &ResourceName,
         timers: &mut Timers,
     ) -> bool {
-        let starts = !self.in_flight && timers.breakers.admit(now, resource, branch, self);
+        let starts = !self.in_flight && timers.scheduler.admit(now, resource, branch, self);
         self.in_flight |= starts;
         starts
     }
@@ -98,7 +101,7 @@ impl ParticipantCall {
     /// Cancels the next attempt.
     pub(super) fn cancel_retry(&mut self, branch: BranchId, timers: &mut Timers) {
         timers.clear(branch.xid, Some(branch.number), &mut self.due);
-        timers.breakers.stop_waiting(branch, self);
+        timers.scheduler.stop_waiting(branch, self);
     }
 
     /// Schedules the next attempt after a failure.

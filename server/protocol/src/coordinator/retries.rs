@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{CallToken, Coordinator, Effect, Pending, Reply, circuit_breaker::CircuitBreakers, progress::TxnProgress};
+use super::{CallToken, Coordinator, Effect, Pending, Reply, progress::TxnProgress, scheduler::Scheduler};
 use crate::{
     BranchId, BranchNumber, Command, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode, ResourceName, Xid,
 };
@@ -27,9 +27,6 @@ impl Coordinator {
                 None => self.check_deadline(now, xid, ledger, effects),
             }
         }
-        while let Some(branch) = self.timers.breakers.pop_due(now) {
-            self.retry_branch(now, branch, ledger, effects);
-        }
     }
 
     /// Repeats failed calls to this participant now, instead of at their scheduled time.
@@ -40,7 +37,8 @@ impl Coordinator {
         ledger: &Ledger,
         effects: &mut Vec<Effect>,
     ) {
-        let mut branches = self.timers.breakers.record_answer(resource);
+        self.record_sign_of_life(resource);
+        let mut branches = Vec::new();
         for (xid, progress) in &mut self.progress {
             let Some(open) = ledger.transaction(*xid) else { continue };
             for (number, _) in open.branches.iter().filter(|(_, branch)| branch.resource == *resource) {
@@ -71,20 +69,14 @@ impl Coordinator {
         effects.push(Effect::Reply { token, reply: Reply::Done { xid } });
     }
 
-    pub(super) fn retry_branches(
-        &mut self,
-        now: LogTime,
-        branches: Vec<BranchId>,
-        ledger: &Ledger,
-        effects: &mut Vec<Effect>,
-    ) {
+    fn retry_branches(&mut self, now: LogTime, branches: Vec<BranchId>, ledger: &Ledger, effects: &mut Vec<Effect>) {
         for branch in branches {
             self.retry_branch(now, branch, ledger, effects);
         }
     }
 
     /// Nothing is repeated before the list is closed: `handle_list_closed` does that.
-    fn retry_branch(&mut self, now: LogTime, branch: BranchId, ledger: &Ledger, effects: &mut Vec<Effect>) {
+    pub(super) fn retry_branch(&mut self, now: LogTime, branch: BranchId, ledger: &Ledger, effects: &mut Vec<Effect>) {
         let Some(open) = ledger.transaction(branch.xid) else { return };
         let Some(record) = open.branches.get(&branch.number) else { return };
         let Some(progress) = self.progress.get_mut(&branch.xid) else { return };
@@ -135,8 +127,8 @@ impl Coordinator {
         let progress = self.progress.entry(xid).or_default();
         if !progress.votes_proposed && !std::mem::replace(&mut progress.abort_proposed, true) {
             let reason = match give_up.filter(|(at, _)| *at <= now) {
-                Some((_, number)) => give_up_reason(transaction, number, progress, &self.timers.breakers),
-                None => timeout_reason(transaction, progress, &self.timers.breakers),
+                Some((_, number)) => give_up_reason(transaction, number, progress, &self.timers.scheduler),
+                None => timeout_reason(transaction, progress, &self.timers.scheduler),
             };
             let command = Command::Abort { xid, reason };
             self.propose(Pending::Abort { xid }, vec![command], effects);
@@ -152,7 +144,7 @@ impl Coordinator {
 }
 
 /// The reason of an abort at the deadline: which branches have not voted, and the errors of their participants.
-fn timeout_reason(transaction: &OpenTransaction, progress: &TxnProgress, breakers: &CircuitBreakers) -> Reason {
+fn timeout_reason(transaction: &OpenTransaction, progress: &TxnProgress, scheduler: &Scheduler) -> Reason {
     if matches!(transaction.phase, Phase::Active { .. }) {
         return Reason::new(ReasonCode::Timeout, "no client asked to commit the transaction within its timeout");
     }
@@ -171,7 +163,7 @@ fn timeout_reason(transaction: &OpenTransaction, progress: &TxnProgress, breaker
     let mut explained = BTreeSet::new();
     for (number, branch) in missing {
         let own = progress.prepare_calls.get(&number).and_then(|call| call.last_error.as_deref());
-        if let Some(error) = own.or_else(|| breakers.blocker(&branch.resource).0)
+        if let Some(error) = own.or_else(|| scheduler.last_error(&branch.resource))
             && explained.len() < MAX_NAMED
             && explained.insert(&branch.resource)
         {
@@ -187,14 +179,14 @@ fn give_up_reason(
     transaction: &OpenTransaction,
     number: BranchNumber,
     progress: &TxnProgress,
-    breakers: &CircuitBreakers,
+    scheduler: &Scheduler,
 ) -> Reason {
     let resource = transaction.branches.get(&number).map(|branch| &branch.resource);
     let retry = transaction.saga.as_ref().map(|saga| saga.order(number).retry).unwrap_or_default();
     let name = resource.map_or_else(String::new, |resource| format!(" ({resource})"));
     let mut text = format!("gave up step {number}{name} after {} ms", retry.give_up_after_ms);
     let own = progress.prepare_calls.get(&number).and_then(|call| call.last_error.as_deref());
-    if let Some(error) = own.or_else(|| breakers.blocker(resource?).0) {
+    if let Some(error) = own.or_else(|| scheduler.last_error(resource?)) {
         text += &format!("; its last error: {}", error.chars().take(MAX_ERROR_CHARS).collect::<String>());
     }
     Reason::new(ReasonCode::Deadline, text)

@@ -39,7 +39,7 @@ impl Coordinator {
         // A retriable step can wait for its participant: it does not delay the outcome.
         let needed = plan.steps.iter().filter(|step| step.order.kind != StepKind::Retriable);
         if let Some(refusal) =
-            needed.map(|step| &step.branch.resource).find_map(|name| self.timers.breakers.overload_refusal(name))
+            needed.map(|step| &step.branch.resource).find_map(|name| self.timers.scheduler.overload_refusal(now, name))
         {
             effects.push(Effect::Reply { token, reply: Reply::Refused(refusal) });
             return;

@@ -47,11 +47,16 @@ impl Coordinator {
     /// Whether a call to the branch is under way, or will be repeated.
     #[must_use]
     pub fn is_called(&self, branch: BranchId) -> bool {
-        let calls = |progress: &TxnProgress| {
-            progress.outcome_calls.contains_key(&branch.number)
-                || progress.prepare_calls.contains_key(&branch.number) && !progress.votes.contains_key(&branch.number)
-        };
-        self.progress.get(&branch.xid).is_some_and(calls)
+        let settles = |progress: &TxnProgress| progress.outcome_calls.contains_key(&branch.number);
+        self.awaits_vote(branch) || self.progress.get(&branch.xid).is_some_and(settles)
+    }
+
+    /// Whether the branch was asked to vote or to decide, and its reply is still needed.
+    #[must_use]
+    pub fn awaits_vote(&self, branch: BranchId) -> bool {
+        self.progress.get(&branch.xid).is_some_and(|progress| {
+            progress.prepare_calls.contains_key(&branch.number) && !progress.votes.contains_key(&branch.number)
+        })
     }
 
     /// Why a branch has not voted or is not settled yet; none if no attempt has failed.
@@ -59,8 +64,9 @@ impl Coordinator {
     pub fn blocker(&self, branch: BranchId) -> Option<Blocker<'_>> {
         let progress = self.progress.get(&branch.xid)?;
         let call = progress.outcome_calls.get(&branch.number).or_else(|| progress.prepare_calls.get(&branch.number))?;
-        let (participant_error, probe_at) =
-            call.waits_for.as_ref().map_or((None, None), |resource| self.timers.breakers.blocker(resource));
+        let (scheduler, place) = (&self.timers.scheduler, call.waits_for.as_ref());
+        let participant_error = place.and_then(|place| scheduler.last_error(&place.resource));
+        let probe_at = place.and_then(|place| scheduler.earliest_start(place));
         let error = call.last_error.as_deref().or(participant_error)?;
         Some(Blocker {
             error,

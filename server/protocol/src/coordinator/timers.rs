@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::circuit_breaker::CircuitBreakers;
+use super::scheduler::Scheduler;
 use crate::{BranchNumber, LogTime, Xid};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -10,7 +10,7 @@ pub(super) struct Timers {
     /// The branch number is `None` for a transaction's own timer.
     due: BTreeSet<(LogTime, Xid, Option<BranchNumber>)>,
     /// Calls without a timer of their own, because they wait for a participant.
-    pub(super) breakers: CircuitBreakers,
+    pub(super) scheduler: Scheduler,
 }
 
 impl Timers {
@@ -31,9 +31,9 @@ impl Timers {
         *self = Self::default();
     }
 
-    pub(super) fn first(&self) -> Option<LogTime> {
+    pub(super) fn first(&self, now: LogTime) -> Option<LogTime> {
         let due = self.due.first().map(|(at, _, _)| *at);
-        due.into_iter().chain(self.breakers.first_probe()).min()
+        due.into_iter().chain(self.scheduler.next_start(now)).min()
     }
 
     /// Removes and returns the first timer that is due.
@@ -42,6 +42,6 @@ impl Timers {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.due.len() + self.breakers.len()
+        self.due.len() + self.scheduler.len()
     }
 }

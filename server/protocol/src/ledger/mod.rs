@@ -6,6 +6,7 @@
 //! first.
 
 mod audit;
+mod bucket;
 mod clocks;
 mod deciding;
 pub(crate) mod digest;

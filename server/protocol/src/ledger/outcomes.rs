@@ -14,48 +14,15 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use serde::{Deserialize, Serialize};
-
-use super::saga::KeptResults;
-use crate::{BranchNumber, LogTime, Outcome, Reason, Rules, TenantName, Xid};
-
-/// What is kept of a decided transaction.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct OutcomeRecord {
-    pub outcome: Outcome,
-    pub reason: Option<Box<Reason>>,
-    /// The index of the log entry that decided it.
-    pub index: u64,
-    /// The digest of the closed list; 0 if no list was closed.
-    pub list: u64,
-    /// Branches that voted PREPARED. Only these may ever receive COMMIT.
-    pub prepared: Box<[BranchNumber]>,
-    /// The other registered branches.
-    pub others: Box<[BranchNumber]>,
-    pub extra: Option<Box<Extra>>,
-}
-
-/// What only some transactions have.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Extra {
-    /// The results of a saga's steps, if they are short.
-    pub results: KeptResults,
-    pub tenant: Option<TenantName>,
-}
-
-impl OutcomeRecord {
-    pub(super) fn contains(&self, number: BranchNumber) -> bool {
-        self.prepared.contains(&number) || self.others.contains(&number)
-    }
-}
-
-pub(super) type Bucket = BTreeMap<Xid, OutcomeRecord>;
+use super::bucket::KeptOutcome;
+pub(super) use super::bucket::{Bucket, Extra, OutcomeRecord};
+use crate::{LogTime, Rules, Xid};
 
 /// The maximum number of outcomes of xids that were created too far ahead of log time. All nodes must use the same
 /// value.
 const MAX_AHEAD: usize = 10_000;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Outcomes {
     pub(super) buckets: BTreeMap<u64, Arc<Bucket>>,
     /// Outcomes of xids that were created too far ahead of the clocks to begin.
@@ -63,19 +30,19 @@ pub(super) struct Outcomes {
 }
 
 impl Outcomes {
-    pub(super) fn get(&self, xid: Xid, rules: &Rules) -> Option<&OutcomeRecord> {
+    pub(super) fn get(&self, xid: Xid, rules: &Rules) -> Option<&KeptOutcome> {
         // An outcome is never in a bucket before the creation time of its xid, and usually in the one of that time.
         let first = xid.created_at().as_millis() / rules.bucket_ms;
-        self.buckets.range(first..).find_map(|(_, bucket)| bucket.get(&xid)).or_else(|| self.ahead.get(&xid))
+        self.buckets.range(first..).find_map(|(_, bucket)| bucket.get(xid)).or_else(|| self.ahead.get(xid))
     }
 
     /// For an xid that was created too far ahead of the clocks to begin.
     pub(super) fn insert_ahead(&mut self, xid: Xid, record: OutcomeRecord) {
         let ahead = Arc::make_mut(&mut self.ahead);
         if ahead.len() >= MAX_AHEAD
-            && let Some(oldest) = ahead.iter().min_by_key(|(_, record)| record.index).map(|(xid, _)| *xid)
+            && let Some(oldest) = ahead.iter().min_by_key(|(_, record)| record.index).map(|(xid, _)| xid)
         {
-            ahead.remove(&oldest);
+            ahead.remove(oldest);
         }
         ahead.insert(xid, record);
     }
@@ -94,8 +61,10 @@ impl Outcomes {
             }
             entry.remove();
         }
-        while self.ahead.first_key_value().is_some_and(|(xid, _)| xid.created_at() < horizon) {
-            Arc::make_mut(&mut self.ahead).pop_first();
+        let expired: Vec<Xid> =
+            self.ahead.iter().map(|(xid, _)| xid).take_while(|xid| xid.created_at() < horizon).collect();
+        for xid in expired {
+            Arc::make_mut(&mut self.ahead).remove(xid);
         }
     }
 

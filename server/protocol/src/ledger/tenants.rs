@@ -58,6 +58,15 @@ impl Ledger {
         }
     }
 
+    /// Whether the transaction was aborted before it had a tenant or a branch: by a refusal, a rollback or a presumption.
+    /// Any client that knows its xid may be its owner, and has to learn the outcome.
+    #[must_use]
+    pub fn is_unclaimed(&self, xid: Xid) -> bool {
+        self.outcomes.get(xid, &self.settings.rules).is_some_and(|kept| {
+            kept.list == 0 && kept.prepared.is_empty() && kept.others.is_empty() && kept.extra.is_none()
+        })
+    }
+
     /// Refuses the transaction of another tenant, and whatever is above the tenant's quotas.
     pub(super) fn check_tenant<'a>(
         &self,

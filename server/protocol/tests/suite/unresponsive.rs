@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use verdict_protocol::{
-    CallToken, Command, CoordinatorStats, Effect, Event, Instance, MAX_RESUMED, MAX_RETRY_MS, MAX_UNANSWERED,
-    MAX_WAITING, Refusal, Reply, Request, Rules, SessionName, SessionRef, Xid,
+    CallToken, Command, CoordinatorStats, Effect, Event, Instance, MAX_BURST, MAX_RESUMED, MAX_RETRY_MS, MAX_WAITING,
+    Refusal, Reply, Request, Rules, SessionName, SessionRef, Xid,
 };
 
 use crate::support::*;
@@ -112,64 +112,61 @@ fn not_asked(x: Xid) -> Event {
 }
 
 #[test]
-fn an_unresponsive_participant_receives_one_call_at_a_time_until_it_answers() {
+fn a_silent_participant_receives_only_probes_the_newest_first_and_then_its_backlog_as_fast_as_it_answers() {
     let mut leader = Leader::new();
-    let most = MAX_UNANSWERED as usize;
-    assert_eq!(begin_many(&mut leader, 0..500), most, "the participant has answered none of these");
-    for n in 0..most as u64 {
-        leader.handle(not_asked(xid(n)));
-    }
-    // Two seconds: enough for six retries of a single branch.
-    let mut called = Vec::new();
-    for ms in (10..1_990).step_by(10) {
-        let now = calls(&leader.wake(ms));
-        now.iter().for_each(|x| drop(leader.handle(not_asked(*x))));
-        called.extend(now);
-    }
-    assert!((3..20).contains(&called.len()), "{} calls", called.len());
-    let different: BTreeSet<_> = called.iter().collect();
-    assert_eq!(different.len(), called.len(), "the branches take turns, so one that always fails delays no other");
+    assert_eq!(begin_many(&mut leader, 0..200), 200);
+    leader.wake(250);
+    assert_eq!(begin_many(&mut leader, 200..700), 1);
+    let probes: Vec<Xid> = (260..=1_000).step_by(10).flat_map(|ms| calls(&leader.wake(ms))).collect();
+    assert_eq!(probes, [xid(699), xid(698), xid(697)]);
 
-    // The participant recovers: each answer permits more calls, until no branch waits.
-    let mut to_answer = vec![*called.last().unwrap()];
-    let mut answered = 0;
-    while let Some(x) = to_answer.pop() {
-        let effects = leader.receive_vote(x, 1, READ_ONLY);
+    let (mut called, mut answered) = (VecDeque::from([xid(697)]), 0);
+    while let Some(x) = called.pop_front() {
+        called.extend(calls(&leader.receive_vote(x, 1, READ_ONLY)));
         answered += 1;
-        to_answer.extend(calls(&effects));
-        let then = leader.apply(&effects);
-        to_answer.extend(calls(&then));
+        assert!(called.len() <= MAX_RESUMED, "{} concurrent calls", called.len());
     }
-    assert!(answered >= 400, "{answered} answers");
+    assert_eq!(answered, 497);
 }
 
 #[test]
-fn waiting_branches_are_called_no_faster_than_their_participant_answers() {
+fn a_call_whose_deadline_passes_while_it_waits_is_not_sent() {
     let mut leader = Leader::new();
-    begin_many(&mut leader, 0..500);
-    (0..u64::from(MAX_UNANSWERED)).for_each(|n| drop(leader.handle(not_asked(xid(n)))));
-    let mut called = VecDeque::from(calls(&leader.wake(100)));
-    assert_eq!(called.len(), 1, "one call probes the participant");
-    let mut answered = 0;
-    while let Some(x) = called.pop_front() {
-        // A failed call permits another one too.
-        let effects = if answered < 300 { leader.receive_vote(x, 1, READ_ONLY) } else { leader.handle(not_asked(x)) };
-        answered += 1;
-        called.extend(calls(&effects));
-        called.extend(calls(&leader.apply(&effects)));
-        assert!(called.len() <= MAX_RESUMED, "{} concurrent calls", called.len());
-    }
-    assert!(answered > 300, "{answered} answers");
-    let mut called = calls(&leader.wake(900));
-    assert!(!called.is_empty(), "the failed calls are retried");
-    let mut more = 0;
+    assert!(begin_many(&mut leader, 0..700) < 700);
+    leader.coordinator.record_sign_of_life(&"seats".try_into().unwrap());
+    assert_eq!(calls(&leader.wake(2_000)), []);
+}
+
+/// Replies to each call with an error, also to those that follow from it. Returns them all.
+fn fail_all(leader: &mut Leader, mut called: Vec<Xid>) -> Vec<Xid> {
+    let mut failed = Vec::new();
     while let Some(x) = called.pop() {
-        let effects = leader.receive_vote(x, 1, READ_ONLY);
-        more += 1;
-        called.extend(calls(&effects));
-        called.extend(calls(&leader.apply(&effects)));
+        leader.coordinator.record_sign_of_life(&"seats".try_into().unwrap());
+        called.extend(calls(&leader.handle(not_asked(x))));
+        failed.push(x);
     }
-    assert!(more > 50, "{more} answers");
+    failed
+}
+
+#[test]
+fn repeats_take_turns_within_a_budget_and_delay_neither_new_work_nor_the_repeat_of_an_outcome() {
+    let mut leader = Leader::new();
+    for n in 0..500 {
+        assert_eq!(begin_many(&mut leader, n..n + 1), 1);
+        fail_all(&mut leader, vec![xid(n)]);
+    }
+    let mut repeats = Vec::new();
+    for ms in (10..=1_000).step_by(10) {
+        let called = calls(&leader.wake(ms));
+        repeats.extend(fail_all(&mut leader, called));
+    }
+    assert_eq!((repeats.len(), repeats.iter().collect::<BTreeSet<_>>().len()), (64, 64));
+
+    let healthy = xid(500);
+    assert_eq!(begin_many(&mut leader, 500..501), 1);
+    assert_eq!(calls(&leader.replicate_vote(healthy, 1, PREPARED)), [healthy]);
+    leader.handle(Event::OutcomeNotDelivered { branch: branch(healthy, 1), error: "a deadlock".to_owned() });
+    assert!(calls(&leader.wake(1_050)).contains(&healthy));
 }
 
 #[test]
@@ -200,10 +197,12 @@ fn a_branch_that_always_fails_does_not_delay_others() {
 fn commits_are_refused_when_too_many_wait_for_an_unresponsive_participant() {
     let rules = Rules { max_open: 10_000, max_open_per_resource: 10_000, ..RULES };
     let mut leader = Leader::elected(Log::with(rules)).0;
-    let most = MAX_UNANSWERED as u64 + MAX_WAITING as u64;
+    // Two of them are probes.
+    let most = u64::from(MAX_BURST) + MAX_WAITING as u64 + 2;
     begin_many(&mut leader, 0..most - 1);
     leader.handle(not_asked(xid(0)));
     begin_many(&mut leader, most - 1..most);
+    leader.wake(250);
     let refused = leader.commit(1, xid(most), listed(&[1]));
     let [Effect::Reply { reply: Reply::Refused(refusal @ Refusal::NoAnswer { .. }), .. }] = &actions(refused)[..]
     else {
@@ -226,7 +225,7 @@ fn a_new_leader_calls_a_participant_no_faster_than_it_answers() {
     let (mut leader, effects) = Leader::elected(log);
     let woken = leader.wake(900);
     let mut called: Vec<Xid> = calls(&effects).into_iter().chain(calls(&woken)).collect();
-    assert!(called.len() <= MAX_UNANSWERED as usize + 1, "{} calls at once", called.len());
+    assert!(called.len() <= MAX_BURST as usize + 1, "{} calls at once", called.len());
     while let Some(x) = called.pop() {
         let acknowledged = leader.receive_ack(x, 1);
         called.extend(calls(&acknowledged));

@@ -133,6 +133,10 @@ impl Streams {
         self.lock().end_all();
     }
 
+    pub(crate) fn check_attached(&self, resource: &ResourceName) -> Result<(), String> {
+        self.lock().check_attached(resource).map_err(|error| error.to_string())
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.lock().is_empty()
     }

@@ -1,17 +1,13 @@
 //! A resource whose participants connect to this node, as a resource manager.
 
-use std::time::Duration;
-
 use tokio::{sync::oneshot, time::timeout};
 use verdict_client::wire::{FromWire, ToWire as _, WireError};
-use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
+use verdict_participant::{ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
 use verdict_proto::v1::{self, ask, reply};
 use verdict_protocol::{BranchId, Conclusion, ResourceName};
 
 use super::{Streams, registry::CallResult};
-
-/// The longest time for any call: longer than the dispatcher waits for one.
-const MAX_CALL_TIME: Duration = Duration::from_secs(60);
+use crate::environment::MAX_CALL_TIME;
 
 #[derive(Debug)]
 pub(super) struct StreamParticipant {
@@ -33,7 +29,7 @@ impl StreamParticipant {
         match reply {
             Ok(Ok(Ok(reply::Body::NotAnswered(v1::NotAnswered { code, text })))) => {
                 let code = tonic::Code::from(i32::try_from(code).unwrap_or_default());
-                Err(self.not_answered(format!("did not answer ({code:?}): {text}")))
+                Err(ErrorReply::wrap(format!("{} answered with an error ({code:?})", self.resource), text))
             }
             Ok(Ok(reply)) => reply,
             // The sender is dropped without a reply only when the node stops.
@@ -51,7 +47,7 @@ impl StreamParticipant {
     }
 
     fn invalid_reply(&self, why: &str) -> NotAnswered {
-        self.not_answered(format!("sent an invalid reply: {why}"))
+        ErrorReply::wrap(format!("{} sent an invalid reply", self.resource), why)
     }
 
     async fn settle(&self, body: ask::Body) -> Result<Settled, NotAnswered> {

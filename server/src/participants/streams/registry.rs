@@ -140,6 +140,10 @@ impl Registry {
         self.streams.values().filter(move |stream| !stream.leaving && stream.resources.contains(resource))
     }
 
+    pub(super) fn check_attached(&self, resource: &ResourceName) -> Result<(), NotAnswered> {
+        self.serving(resource).next().map(drop).ok_or_else(|| not_attached(resource))
+    }
+
     /// Queues a call and returns its id. The result is sent through `result`.
     pub(super) fn call(
         &mut self,
@@ -147,9 +151,7 @@ impl Registry {
         body: ask::Body,
         result: oneshot::Sender<CallResult>,
     ) -> Result<u64, NotAnswered> {
-        if self.serving(resource).next().is_none() {
-            return Err(not_attached(resource));
-        }
+        self.check_attached(resource)?;
         let Some(waiting) = self.waiting.get_mut(resource) else { return Err(not_attached(resource)) };
         if waiting.len() >= MAX_WAITING {
             return Err(NotAnswered::unavailable(format!(

@@ -71,6 +71,8 @@ pub(crate) struct Control {
     pub(crate) commit: Gate,
     pub(crate) rollback: Gate,
     pub(crate) commit_one_phase: Gate,
+    /// Only for the payload "hang". The payload "fail" always fails, and "free" leaves no record.
+    pub(crate) hanging: Gate,
     failing_prepares: AtomicUsize,
     failing_commits: AtomicBool,
     is_down: AtomicBool,
@@ -107,6 +109,7 @@ pub(crate) struct Gate {
     closed: AtomicBool,
     calls: AtomicUsize,
     changed: Notify,
+    opened: Notify,
 }
 
 impl Gate {
@@ -116,7 +119,7 @@ impl Gate {
 
     pub(crate) fn open(&self) {
         self.closed.store(false, SeqCst);
-        self.changed.notify_waiters();
+        self.opened.notify_waiters();
     }
 
     /// How many calls have arrived, including those that are held back.
@@ -132,7 +135,13 @@ impl Gate {
     async fn pass(&self) {
         self.calls.fetch_add(1, SeqCst);
         self.changed.notify_waiters();
-        self.wait_until(|gate| !gate.closed.load(SeqCst)).await;
+        loop {
+            let opened = self.opened.notified();
+            if !self.closed.load(SeqCst) {
+                return;
+            }
+            opened.await;
+        }
     }
 
     async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
@@ -166,6 +175,12 @@ fn failing_over() -> NotAnswered {
 impl ResourceManager for Controlled {
     async fn prepare(&self, request: Prepare) -> Result<Voted, NotAnswered> {
         self.control.prepare.pass().await;
+        match &*request.payload {
+            b"fail" => return Err(NotAnswered::unavailable("one provider is down")),
+            b"hang" => self.control.hanging.pass().await,
+            b"free" => return Ok(Voted::PREPARED),
+            _ => {}
+        }
         self.control.check_up()?;
         if self.control.failing_prepares.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
             return Err(failing_over());
@@ -178,6 +193,9 @@ impl ResourceManager for Controlled {
 
     async fn commit(&self, request: Settle) -> Result<Settled, NotAnswered> {
         self.control.commit.pass().await;
+        if request.payload == "free" {
+            return Ok(Settled::DONE);
+        }
         if self.control.failing_commits.load(SeqCst) {
             return Err(failing_over());
         }

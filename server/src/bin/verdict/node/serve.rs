@@ -162,6 +162,7 @@ impl Serve {
         let (mut status, mut health) = (node.status(), Health::new(health).await);
         let mut leader = None;
         let cause = loop {
+            verdict_proto::codec::allow_entries(services.settings().rules.max_branches);
             data_version.record(services.cluster_version());
             metrics.set_leads(status.leads());
             if status.leader.is_some() && mem::replace(&mut leader, status.leader) != status.leader {

@@ -30,7 +30,7 @@ use self::{
     store::{Rows, Store},
 };
 
-/// How long a stopping node waits until the queue is written.
+/// How long a stopping node, or a snapshot, waits until the queue is written.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a history keeps at most.
@@ -152,6 +152,13 @@ impl History for SledHistory {
 
     fn skip_to(&self, index: u64, at: LogTime, actions: Vec<AuditRecord>) {
         self.shared.queue.skip_to(index, at, actions);
+    }
+
+    fn flush(&self) {
+        self.shared.queue.wait_until_written(STOP_TIMEOUT);
+        let State::Open(rows) = self.shared.state().clone() else { return };
+        // The writer reports a database that fails.
+        drop(catch_unwind(AssertUnwindSafe(|| rows.flush())));
     }
 
     fn search(&self, query: HistoryQuery) -> BoxFuture<'_, Result<HistoryPage, String>> {

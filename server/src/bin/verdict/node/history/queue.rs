@@ -34,6 +34,7 @@ pub(super) struct Batch {
 pub(super) struct Queue {
     waiting: Mutex<Waiting>,
     added: Condvar,
+    written: Condvar,
     max_bytes: usize,
 }
 
@@ -43,12 +44,14 @@ struct Waiting {
     bytes: usize,
     /// The progress of the last batch taken.
     taken: Progress,
+    /// The index up to which batches are written: the writer has asked for the next one.
+    written: u64,
     closed: bool,
 }
 
 impl Queue {
     pub(super) fn new() -> Self {
-        Self { waiting: Mutex::default(), added: Condvar::new(), max_bytes: MAX_BYTES }
+        Self { waiting: Mutex::default(), added: Condvar::new(), written: Condvar::new(), max_bytes: MAX_BYTES }
     }
 
     /// Adds the transactions that a log entry has ended, and its actions. Transactions that do not fit become a gap.
@@ -91,6 +94,8 @@ impl Queue {
         let is_idle = |waiting: &mut Waiting| waiting.next.is_empty() && !waiting.closed;
         loop {
             let mut waiting = self.waiting.lock();
+            waiting.written = waiting.taken.index;
+            self.written.notify_all();
             self.added.wait_while_for(&mut waiting, is_idle, PROGRESS_INTERVAL);
             let closed = waiting.closed;
             drop(waiting);
@@ -107,6 +112,13 @@ impl Queue {
                 return None;
             }
         }
+    }
+
+    /// Waits at most `limit` until the writer has written what was recorded so far.
+    pub(super) fn wait_until_written(&self, limit: Duration) {
+        let mut waiting = self.waiting.lock();
+        let index = if waiting.next.is_empty() { waiting.taken.index } else { waiting.next.progress.index };
+        self.written.wait_while_for(&mut waiting, |waiting| waiting.written < index && !waiting.closed, limit);
     }
 
     /// Rejects further records. Returns whether the queue was closed already.

@@ -207,6 +207,11 @@ fn wait_until_unlocked(file: &Path) -> io::Result<()> {
 }
 
 impl Rows {
+    /// Makes all trees durable.
+    pub(super) fn flush(&self) -> Result<(), Error> {
+        self.ended.flush().map(drop)
+    }
+
     pub(super) fn search(&self, query: &HistoryQuery) -> Result<HistoryPage, Error> {
         let limit = usize::try_from(query.limit).unwrap_or(usize::MAX);
         let since = query.since.unwrap_or_default();

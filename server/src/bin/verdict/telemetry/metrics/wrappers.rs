@@ -213,6 +213,10 @@ impl History for MeasuredHistory {
         self.inner.skip_to(index, at, actions);
     }
 
+    fn flush(&self) {
+        self.inner.flush();
+    }
+
     fn search(&self, query: HistoryQuery) -> BoxFuture<'_, Result<HistoryPage, String>> {
         self.inner.search(query)
     }

@@ -1,0 +1,251 @@
+//! One call to a participant, from its first message until a reply.
+//!
+//! An attempt without a reply is reported as failed after two seconds, so that operators see it and the coordinator can
+//! change its request. But its message stays open, and the next attempt continues the same call. So work may take
+//! minutes, even at a server that cancels it when the caller leaves.
+//!
+//! A message may be lost, so attempts also send copies. The pause between them grows while the participant is alive and
+//! only this step is slow. Only the first message and the latest copies stay open.
+
+use std::{collections::BTreeMap, sync::Arc, task::Poll, time::Duration};
+
+use futures_util::{FutureExt as _, future::BoxFuture};
+use parking_lot::Mutex;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep_until},
+};
+use verdict_participant::{NotAnswered, ResourceManager};
+use verdict_protocol::{BranchId, Event};
+
+use super::{contacts::Failure, directory::Participant, message::Message};
+use crate::group::Group;
+
+const ATTEMPT: Duration = Duration::from_secs(2);
+/// The pause before the first copy: what a lost message costs.
+const FIRST_PAUSE: Duration = Duration::from_millis(500);
+const MAX_OPEN_MESSAGES: usize = 3;
+
+/// The calls that wait for their next attempt, which reaches them through a channel. Removing one ends it. It is changed
+/// only under the group's lock.
+#[derive(Debug, Default)]
+pub(super) struct IdleCalls(Mutex<BTreeMap<BranchId, mpsc::Sender<Message>>>);
+
+impl IdleCalls {
+    /// Passes an attempt to the open call of its branch. Returns it if there is none.
+    pub(super) fn resume(&self, message: Message) -> Option<Message> {
+        let Some(call) = self.0.lock().remove(&message.head().0) else { return Some(message) };
+        call.try_send(message).err().map(mpsc::error::TrySendError::into_inner)
+    }
+}
+
+pub(super) struct Call {
+    group: Arc<Group>,
+    participant: Arc<Participant>,
+    message: Message,
+    began: Instant,
+    /// No message is sent after it.
+    deadline: Option<Instant>,
+    open: Vec<BoxFuture<'static, Result<Event, NotAnswered>>>,
+    pause: Duration,
+    next_copy: Instant,
+}
+
+impl Call {
+    /// Runs the call, and after it any other request that has replaced it.
+    pub(super) async fn run(group: Arc<Group>, first: Message) {
+        let mut next = Some(first);
+        while let Some(message) = next {
+            let (_, resource, stamp) = message.head();
+            let participant = match group.dispatcher.participant(resource) {
+                Ok(participant) => participant,
+                Err(error) => return group.report(stamp.term, |leads| leads.map(|_| message.failure(error))),
+            };
+            let (group, began) = (Arc::clone(&group), Instant::now());
+            participant.contact.begin_call(message.is_step());
+            let call = Self {
+                group,
+                participant,
+                message,
+                began,
+                deadline: None,
+                open: Vec::new(),
+                pause: FIRST_PAUSE,
+                next_copy: began,
+            };
+            next = call.run_attempts().await;
+        }
+    }
+
+    /// Returns a request that this call cannot answer.
+    async fn run_attempts(mut self) -> Option<Message> {
+        loop {
+            let result = self.attempt().await;
+            if result.is_ok() || self.open.is_empty() {
+                return self.finish(result, None);
+            }
+            let mut attempts = self.become_idle(result)?;
+            let next = loop {
+                tokio::select! {
+                    biased;
+                    next = attempts.recv() => break next?,
+                    result = self.next_reply() => if result.is_ok() || self.open.is_empty() {
+                        return self.finish(result, Some(attempts));
+                    },
+                    () = tokio::time::sleep(ATTEMPT) => self.end_if_unwanted(&attempts),
+                }
+            };
+            if !self.continues_with(&next) {
+                return Some(next);
+            }
+            let may_be_slow = next.is_step() || matches!(next, Message::Prepare(_));
+            if !may_be_slow || self.participant.contact.is_lost() || next.is_fence() != self.message.is_fence() {
+                (self.pause, self.next_copy) = (FIRST_PAUSE, Instant::now());
+            }
+            self.message = next;
+        }
+    }
+
+    fn continues_with(&self, next: &Message) -> bool {
+        let current = self.group.dispatcher.directory.get(next.head().1);
+        next.repeats(&self.message) && current.is_some_and(|current| Arc::ptr_eq(&current, &self.participant))
+    }
+
+    /// The first reply counts. An error counts only if no other message is open.
+    async fn attempt(&mut self) -> Result<Event, Failure> {
+        let start = Instant::now();
+        self.deadline = self.message.time_left().map(|left| start + *left);
+        let end = self.deadline.map_or(start + ATTEMPT, |deadline| deadline.min(start + ATTEMPT));
+        let (mut wake, mut error) = (start, None);
+        while wake < end {
+            // The scheduler has a budget for attempts. Further copies would make a busy participant slower.
+            if self.next_copy <= wake && (wake == start || !self.participant.contact.is_busy()) {
+                self.send(
+                    self.group.dispatcher.directory.manager(&self.participant).map_err(Failure::Unreached)?,
+                    wake,
+                );
+            }
+            wake = (wake + FIRST_PAUSE).min(end);
+            loop {
+                tokio::select! {
+                    biased;
+                    result = self.next_reply() => match result {
+                        Err(failure) if !self.open.is_empty() => error = Some(failure),
+                        result => return result,
+                    },
+                    () = sleep_until(wake) => break,
+                }
+            }
+            if self.message.is_step() {
+                self.group.dispatcher.probe_if_quiet(&self.group, &self.participant, self.message.head().2.term);
+            }
+        }
+        if self.deadline == Some(end) {
+            self.open.clear();
+        }
+        let waited = Duration::from_millis(verdict_client::wire::millis(end - self.began));
+        Err(error.unwrap_or_else(|| self.participant.contact.record_timeout(self.message.expected(), waited)))
+    }
+
+    fn send(&mut self, manager: Arc<dyn ResourceManager>, at: Instant) {
+        let mut message = self.message.clone();
+        if let Some((left, deadline)) = message.time_left().zip(self.deadline) {
+            *left = deadline - at;
+        }
+        if self.open.len() == MAX_OPEN_MESSAGES {
+            drop(self.open.remove(1));
+        }
+        self.open.push(message.send(manager).boxed());
+        self.next_copy = at + self.pause;
+        self.pause = self.pause.saturating_mul(if self.pause < ATTEMPT { 2 } else { 4 });
+    }
+
+    async fn next_reply(&mut self) -> Result<Event, Failure> {
+        let reply = std::future::poll_fn(|context| {
+            for place in 0..self.open.len() {
+                if let Poll::Ready(reply) = self.open[place].poll_unpin(context) {
+                    drop(self.open.remove(place));
+                    return Poll::Ready(reply);
+                }
+            }
+            Poll::Pending
+        });
+        let reply = reply.await;
+        let result = self.participant.contact.record(reply, Some(self.began));
+        if matches!(result, Err(Failure::Unreached(_))) {
+            // Messages get lost, so the silence of the others does not mean that the work is slow.
+            (self.pause, self.next_copy) = (FIRST_PAUSE, self.began);
+        }
+        result
+    }
+
+    fn event(&self, result: Result<Event, Failure>, coordinator: &mut verdict_protocol::Coordinator) -> Event {
+        if !matches!(result, Err(Failure::Unreached(_))) {
+            coordinator.record_sign_of_life(self.message.head().1);
+        }
+        result.unwrap_or_else(|(Failure::Unreached(error) | Failure::Replied(error))| self.message.failure(error))
+    }
+
+    /// Reports a failed attempt. Returns the channel of the next one, unless none will come.
+    fn become_idle(&self, result: Result<Event, Failure>) -> Option<mpsc::Receiver<Message>> {
+        let (branch, _, stamp) = self.message.head();
+        let mut attempts = None;
+        self.group.report(stamp.term, |coordinator| {
+            let coordinator = coordinator?;
+            if self.is_wanted(coordinator) {
+                let (sender, receiver) = mpsc::channel(1);
+                self.group.dispatcher.idle.0.lock().insert(branch, sender);
+                attempts = Some(receiver);
+            }
+            Some(self.event(result, coordinator))
+        });
+        attempts
+    }
+
+    fn is_wanted(&self, coordinator: &verdict_protocol::Coordinator) -> bool {
+        let branch = self.message.head().0;
+        match self.message {
+            Message::Prepare(_) | Message::Decide(_) => coordinator.awaits_vote(branch),
+            Message::SettleStep(_) | Message::Settle { .. } => coordinator.is_called(branch),
+        }
+    }
+
+    fn end_if_unwanted(&self, attempts: &mpsc::Receiver<Message>) {
+        let (branch, _, stamp) = self.message.head();
+        self.group.report(stamp.term, |coordinator| {
+            if !attempts.is_closed() && !coordinator.is_some_and(|coordinator| self.is_wanted(coordinator)) {
+                self.group.dispatcher.idle.0.lock().remove(&branch);
+            }
+            None
+        });
+    }
+
+    /// Reports the last result. If the coordinator has just asked for something else, returns that instead.
+    fn finish(&self, result: Result<Event, Failure>, attempts: Option<mpsc::Receiver<Message>>) -> Option<Message> {
+        let (branch, _, stamp) = self.message.head();
+        let mut other = None;
+        self.group.report(stamp.term, |coordinator| {
+            match attempts.map(|mut attempts| attempts.try_recv()) {
+                Some(Ok(next)) if result.is_err() || !self.continues_with(&next) => {
+                    other = Some(next);
+                    return None;
+                }
+                Some(Err(mpsc::error::TryRecvError::Disconnected)) => return None,
+                Some(Err(mpsc::error::TryRecvError::Empty)) => {
+                    self.group.dispatcher.idle.0.lock().remove(&branch);
+                    // The next attempt is scheduled already.
+                    result.as_ref().ok()?;
+                }
+                Some(Ok(_)) | None => {}
+            }
+            Some(self.event(result, coordinator?))
+        });
+        other
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        self.participant.contact.end_call(self.message.is_step());
+    }
+}

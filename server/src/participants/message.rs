@@ -1,0 +1,114 @@
+//! What the leader asks of a participant, and the event that each reply becomes.
+
+use std::{sync::Arc, time::Duration};
+
+use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Stamp, Voted};
+use verdict_protocol::{BranchId, Conclusion, Event, Outcome, Recorded, ResourceName, Settlement};
+
+#[derive(Clone, Debug)]
+pub(crate) enum Message {
+    /// Prepare a branch, or do a step.
+    Prepare(Prepare),
+    /// Commit the last resource or the pivot, which decides the transaction.
+    Decide(OnePhase),
+    /// Run a retriable step of a committed saga, or learn that a step was settled by hand.
+    SettleStep(OnePhase),
+    /// Commit, roll back or undo.
+    Settle { request: Settle, outcome: Recorded<Outcome>, is_step: bool },
+}
+
+impl Message {
+    pub(super) fn head(&self) -> (BranchId, &ResourceName, &Stamp) {
+        match self {
+            Self::Prepare(Prepare { branch, resource, stamp, .. })
+            | Self::Decide(OnePhase { branch, resource, stamp, .. })
+            | Self::SettleStep(OnePhase { branch, resource, stamp, .. })
+            | Self::Settle { request: Settle { branch, resource, stamp, .. }, .. } => (*branch, resource, stamp),
+        }
+    }
+
+    /// Whether it belongs to a saga, whose work may take minutes.
+    pub(super) fn is_step(&self) -> bool {
+        match self {
+            Self::Prepare(Prepare { step, .. }) | Self::Decide(OnePhase { step, .. }) => step.is_some(),
+            Self::SettleStep(_) => true,
+            Self::Settle { is_step, .. } => *is_step,
+        }
+    }
+
+    /// Whether a reply to `earlier`, a message for the same branch, answers this one too.
+    pub(super) fn repeats(&self, earlier: &Self) -> bool {
+        self.head().2.term == earlier.head().2.term
+            && match (self, earlier) {
+                (Self::Prepare(new), Self::Prepare(old)) => new.payload == old.payload,
+                // Whatever the participant concludes is final, whether or not it is fenced afterwards.
+                (Self::Decide(_), Self::Decide(_)) | (Self::Settle { .. }, Self::Settle { .. }) => true,
+                (Self::SettleStep(new), Self::SettleStep(old)) => new.fence == old.fence,
+                _ => false,
+            }
+    }
+
+    pub(super) fn is_fence(&self) -> bool {
+        matches!(self, Self::Decide(OnePhase { fence: true, .. }))
+    }
+
+    /// How long the reply is of use. An outcome has no such limit.
+    pub(super) fn time_left(&mut self) -> Option<&mut Duration> {
+        if let Self::Prepare(request) = self { Some(&mut request.vote_timeout) } else { None }
+    }
+
+    /// The name of the reply, for errors.
+    pub(super) fn expected(&self) -> &'static str {
+        match self {
+            Self::Prepare(_) => "vote",
+            Self::Decide(_) => "decision",
+            Self::SettleStep(_) => "reply",
+            Self::Settle { .. } => "acknowledgement",
+        }
+    }
+
+    pub(super) fn failure(&self, error: String) -> Event {
+        let branch = self.head().0;
+        match self {
+            Self::Prepare(_) | Self::Decide(_) => Event::PrepareFailed { branch, error },
+            Self::SettleStep(_) | Self::Settle { .. } => Event::OutcomeNotDelivered { branch, error },
+        }
+    }
+
+    pub(super) async fn send(self, manager: Arc<dyn ResourceManager>) -> Result<Event, NotAnswered> {
+        let branch = self.head().0;
+        Ok(match self {
+            Self::Prepare(request) => {
+                let Voted { vote, reason, output } = manager.prepare(request).await?;
+                Event::Voted { branch, vote, reason, output }
+            }
+            Self::Decide(request) => Event::Concluded { branch, conclusion: manager.commit_one_phase(request).await? },
+            Self::SettleStep(request) => {
+                let is_by_hand = request.step.as_ref().is_some_and(|step| step.by_hand);
+                settled_step(branch, manager.commit_one_phase(request).await?, is_by_hand)
+            }
+            Self::Settle { request, outcome, .. } => {
+                let settled = match outcome.value() {
+                    Outcome::Committed => manager.commit(request).await,
+                    Outcome::Aborted => manager.rollback(request).await,
+                };
+                Event::Acknowledged { branch, settlement: settled?.settlement }
+            }
+        })
+    }
+}
+
+fn settled_step(branch: BranchId, conclusion: Conclusion, is_by_hand: bool) -> Event {
+    match (conclusion, is_by_hand) {
+        (Conclusion::Committed(_), false) | (Conclusion::Fenced(_), true) => {
+            Event::Acknowledged { branch, settlement: Settlement::Done }
+        }
+        // The service had done or undone it as well.
+        (Conclusion::Committed(_), true) => Event::Acknowledged { branch, settlement: Settlement::HeuristicMixed },
+        (Conclusion::Fenced(reason), false) => {
+            let why = reason.map_or_else(|| "no reason given".to_owned(), |reason| reason.text);
+            let error = format!("it refused a retriable step, which must succeed in the end: {why}");
+            Event::OutcomeNotDelivered { branch, error }
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Work that fails or hangs at a participant leaves its other work alone.
+
+use futures_util::future::join_all;
+use tonic::transport::Channel;
+use verdict_client::{Outcome, SagaOutcome, SagaStep, State, Verdict, wire::ToWire as _};
+use verdict_proto::v1::{self, transactions_client::TransactionsClient};
+
+use crate::support::{Cluster, commit, stdout};
+
+fn saga(verdict: &Verdict, payload: &'static str) -> verdict_client::Saga {
+    let mut saga = verdict.saga("").time_limit(std::time::Duration::from_secs(600));
+    saga.step(SagaStep::raw("seats", payload.into())).unwrap();
+    saga
+}
+
+async fn check_healthy_work_beside(cluster: Cluster, payload: &'static str) {
+    let (verdict, seats) = (cluster.client(), cluster.control("seats"));
+    seats.hanging.close();
+    let bad: Vec<_> = (0..1_000).map(|_| saga(&verdict, payload)).collect();
+    for some in bad.chunks(20) {
+        join_all(some.iter().map(async |saga| saga.submit().await.unwrap())).await;
+    }
+    // All are called, although nothing else shows that the participant is alive.
+    seats.prepare.wait_for_calls(bad.len()).await;
+    for _ in 0..20 {
+        assert_eq!(commit(verdict.transaction(), &["seats"], "free").await.outcome, Outcome::Committed);
+        assert!(matches!(saga(&verdict, "free").run().await.unwrap(), SagaOutcome::Committed(_)));
+    }
+    assert_eq!(verdict.get(bad[0].xid()).await.unwrap().state, State::Voting);
+    if payload == "hang" {
+        assert_eq!(seats.hanging.calls(), bad.len(), "a repeat joins the running call");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn healthy_work_commits_beside_a_thousand_failing_sagas() {
+    check_healthy_work_beside(Cluster::start().await, "fail").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn healthy_work_commits_beside_a_thousand_hanging_sagas() {
+    check_healthy_work_beside(Cluster::start_attached().await, "hang").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_participant_that_answers_200_clients_is_never_called_silent() {
+    let cluster = Cluster::start().await;
+    let address = format!("http://{}", cluster.nodes[&cluster.leader().await]);
+    let (channel, verdict) = (Channel::from_shared(address).unwrap().connect().await.unwrap(), cluster.client());
+    let branch = |number| v1::Branch { number, resource: "seats".into(), payload: "free".into(), ..Default::default() };
+    let client = async |_| {
+        let mut committed = 0;
+        while committed < 10 {
+            let xid = verdict.new_xid().to_wire();
+            let request = v1::CommitRequest { xid, branches: vec![branch(1), branch(2)], ..Default::default() };
+            match TransactionsClient::new(channel.clone()).commit(request).await {
+                Ok(status) => {
+                    assert_eq!(status.get_ref().outcome(), v1::Outcome::Committed, "{status:?}");
+                    committed += 1;
+                }
+                Err(status) => {
+                    assert!(!status.message().contains("does not answer"), "{status}");
+                    tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+                }
+            }
+        }
+    };
+    join_all((0..200).map(client)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_participant_whose_stream_has_ended_is_not_listed_as_reached() {
+    let mut cluster = Cluster::start_attached().await;
+    let decision = commit(cluster.client().transaction(), &["seats"], "work").await;
+    cluster.wait_for_state(decision.xid, State::Ended).await;
+    let is_missed =
+        |cluster: &Cluster| stdout(&cluster.run(1, &["resource", "list"])).contains("no participant is attached");
+    assert!(!is_missed(&cluster));
+    cluster.attached.remove("seats").unwrap().stop().await;
+    cluster.wait_for("the list shows it", is_missed).await;
+}
