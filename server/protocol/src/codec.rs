@@ -3,7 +3,7 @@
 //! ```text
 //!   1 · see ledger/format1
 //!   4 · postcard(at, commands)
-//!   5 · postcard(at, commands, optional SetVersion)
+//!   5 · postcard(at, commands, optional SetVersion, optional Operation)
 //! ```
 //!
 //! Postcard stores fields and variants by position, so a released layout never changes.
@@ -13,7 +13,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::{ClusterVersion, DecodeError, Entry, LogTime, OperatorNote, ResourceName, Timeouts, ledger::format1};
+use crate::{
+    ClusterVersion, DecodeError, Entry, LogTime, Operation, OperatorNote, ResourceName, Timeouts, ledger::format1,
+};
 
 /// An entry together with the format in which the log stores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +23,7 @@ pub struct VersionedEntry {
     pub(crate) format: ClusterVersion,
     pub entry: Entry,
     pub(crate) set_version: Option<SetVersion>,
+    pub(crate) operation: Option<Operation>,
 }
 
 /// Raises the cluster version to the format of its entry. A program that does not support the version cannot decode the
@@ -36,7 +39,13 @@ impl VersionedEntry {
     /// Commands for a cluster of this version. The entry that initializes a cluster sets its version.
     #[must_use]
     pub fn new(version: ClusterVersion, entry: Entry) -> Self {
-        Self { format: version.max(ClusterVersion::V4), entry, set_version: None }
+        Self { format: version.max(ClusterVersion::V4), entry, set_version: None, operation: None }
+    }
+
+    /// An entry with one operation, which has one answer. Append it only if cluster version 5 is in force.
+    #[must_use]
+    pub fn operation(at: LogTime, operation: Operation) -> Self {
+        Self { operation: Some(operation), ..Self::new(ClusterVersion::V5, Entry { at, commands: Vec::new() }) }
     }
 
     /// The entry that raises the cluster version to [`ClusterVersion::HIGHEST`]. A cluster of version 1 takes its resources
@@ -48,7 +57,12 @@ impl VersionedEntry {
         configured: Option<(BTreeMap<ResourceName, String>, Timeouts)>,
     ) -> Self {
         let entry = Entry { at, commands: Vec::new() };
-        Self { format: ClusterVersion::HIGHEST, entry, set_version: Some(SetVersion { note, configured }) }
+        Self {
+            format: ClusterVersion::HIGHEST,
+            entry,
+            set_version: Some(SetVersion { note, configured }),
+            operation: None,
+        }
     }
 
     /// # Panics
@@ -58,7 +72,7 @@ impl VersionedEntry {
         match self.format {
             ClusterVersion::V1 => panic!("format 1 is only read"),
             ClusterVersion::V4 => self.entry.encode(),
-            format => encode(format, &(&self.entry, &self.set_version)),
+            format => encode(format, &(&self.entry, &self.set_version, &self.operation)),
         }
     }
 
@@ -68,12 +82,12 @@ impl VersionedEntry {
         let (&found, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
         let unsupported = DecodeError::Version { found, known: ClusterVersion::HIGHEST.byte() };
         let format = ClusterVersion::new(found.into()).ok_or(unsupported)?;
-        let (entry, set_version) = match format {
-            ClusterVersion::V1 => (format1::decode_entry(body)?, None),
-            ClusterVersion::V4 => (decode_whole(body)?, None),
+        let (entry, set_version, operation) = match format {
+            ClusterVersion::V1 => (format1::decode_entry(body)?, None, None),
+            ClusterVersion::V4 => (decode_whole(body)?, None, None),
             _ => decode_whole(body)?,
         };
-        Ok(Self { format, entry, set_version })
+        Ok(Self { format, entry, set_version, operation })
     }
 }
 

@@ -18,6 +18,7 @@ mod coordinator;
 mod deprecated;
 mod ledger;
 mod log_clock;
+mod operation;
 mod saga;
 mod secret;
 mod version;
@@ -39,9 +40,11 @@ pub use ledger::{
     Applied, Branch, Change, Instruction, Ledger, Limit, OpenTransaction, Phase, Recorded, Rules, Settings, Status,
     Step, Tenant, Timeouts, Token, Transition,
     digest::Digester,
+    fingerprint::Fingerprint,
     snapshot::{DecodedSnapshot, LedgerSnapshot, SectionBody, SnapshotError},
 };
 pub use log_clock::LogClock;
+pub use operation::Operation;
 pub use saga::{PlannedStep, Saga, SagaPlan, StepOrder};
 pub use secret::Secret;
 pub use verdict_types::{

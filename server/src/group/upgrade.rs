@@ -1,7 +1,9 @@
-//! Raises the cluster version.
+//! Raises the cluster version, and proposes the operations that version 5 adds.
 
 use tokio::time::timeout;
-use verdict_protocol::{ClusterVersion, OperatorNote, Settings, VersionedEntry};
+use verdict_protocol::{
+    Answer, ClusterVersion, Operation, OperatorNote, Refusal, Settings, VersionedEntry, decode_answers,
+};
 use verdict_raft_log::Replica;
 
 use super::{Group, propose::PROPOSE_TIMEOUT};
@@ -41,6 +43,17 @@ impl Group {
         self.lock().start_clock(&mut self.clocks.readings());
         let note = OperatorNote { who: "the leader".to_owned(), why: "the data is of cluster version 1".to_owned() };
         self.raise_version(replica, note, Some(configured)).await
+    }
+
+    /// Appends an operation in an entry of its own, and returns its answer. Without an answer it may still be applied.
+    /// Before cluster version 5 nothing is appended, because older programs would stop at the entry.
+    pub(crate) async fn propose_operation(&self, replica: &Replica, operation: Operation) -> Option<Answer> {
+        if self.version() < ClusterVersion::V5 {
+            return Some(Err(Refusal::NotInitialized));
+        }
+        let entry = VersionedEntry::operation(self.now(), operation).encode();
+        let applied = timeout(PROPOSE_TIMEOUT, replica.propose(entry)).await.ok()?.ok()?;
+        decode_answers(&applied.response).ok()?.pop()
     }
 
     /// Appends `SetVersion` in an entry of its own. Returns whether it was applied; if not, it may still be.

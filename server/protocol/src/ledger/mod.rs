@@ -11,6 +11,7 @@ mod clocks;
 mod deciding;
 pub(crate) mod digest;
 mod ended;
+pub(crate) mod fingerprint;
 pub(crate) mod format1;
 mod keys;
 mod outcomes;

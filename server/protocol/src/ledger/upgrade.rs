@@ -1,7 +1,7 @@
 //! The cluster version in the ledger: the first entry sets it, and `SetVersion` raises it.
 
-use super::{Applied, Ledger};
-use crate::{ClusterVersion, Refusal, VersionedEntry, codec::SetVersion};
+use super::{Applied, Change, Ledger};
+use crate::{Answer, ClusterVersion, Operation, Refusal, VersionedEntry, codec::SetVersion};
 
 impl Ledger {
     /// The cluster version in force. It has no meaning before the cluster is initialized.
@@ -18,14 +18,34 @@ impl Ledger {
         }
         if stored.format <= self.version {
             // A repeated `SetVersion` ends here, and changes nothing.
-            return self.apply(index, &stored.entry);
+            let Some(operation) = &stored.operation else { return self.apply(index, &stored.entry) };
+            self.begin_entry(index, stored.entry.at);
+            let mut changes = Vec::new();
+            let answers = vec![self.apply_operation(operation, &mut changes)];
+            return self.end_entry(Applied { answers, changes, ..Applied::default() });
         }
         self.begin_entry(index, stored.entry.at);
         if let Some(set_version) = &stored.set_version {
             self.set_version(stored.format, set_version);
         }
-        let answers = vec![Err(Refusal::NotInitialized); stored.entry.commands.len()];
+        let answers =
+            vec![Err(Refusal::NotInitialized); stored.entry.commands.len() + usize::from(stored.operation.is_some())];
         self.end_entry(Applied { answers, ..Applied::default() })
+    }
+
+    fn apply_operation(&mut self, operation: &Operation, changes: &mut Vec<Change>) -> Answer {
+        if self.cluster.is_none() {
+            return Err(Refusal::NotInitialized);
+        }
+        match operation {
+            Operation::Resolve { xid, resolution, note, force, seen } => {
+                if self.fingerprint(*xid) == *seen {
+                    self.resolve(*xid, *resolution, note, *force, changes)
+                } else {
+                    self.answer_outdated(*xid, *resolution, note)
+                }
+            }
+        }
     }
 
     fn set_version(&mut self, version: ClusterVersion, SetVersion { note, configured }: &SetVersion) {
