@@ -14,7 +14,7 @@ use verdict_raft_log::{
 
 use crate::{
     Compatibility, Options, OptionsError, Services,
-    api::{ApiContext, RefusedNodes, TenantCalls},
+    api::{ApiContext, Readiness, RefusedNodes, TenantCalls},
     cluster::{GrpcPeers, PeerClocks},
     environment::Environment,
     group::{EventBuffer, Group, LedgerStateMachine, digests, init, leadership, log_time, lost_nodes, propose},
@@ -134,6 +134,7 @@ impl Node {
             streams,
             events,
             history,
+            readiness: Readiness::default(),
             refused_nodes: RefusedNodes::default(),
             sweep_results,
         });

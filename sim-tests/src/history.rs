@@ -40,10 +40,21 @@ pub enum Intrusion {
     Get,
     List,
     Inquire,
+    Attach,
+    NodeMessage,
 }
 
 impl Intrusion {
-    pub const ALL: [Self; 6] = [Self::Rollback, Self::Commit, Self::Enlist, Self::Get, Self::List, Self::Inquire];
+    pub const ALL: [Self; 8] = [
+        Self::Rollback,
+        Self::Commit,
+        Self::Enlist,
+        Self::Get,
+        Self::List,
+        Self::Inquire,
+        Self::Attach,
+        Self::NodeMessage,
+    ];
 
     /// The name of its counter.
     #[must_use]
@@ -55,6 +66,8 @@ impl Intrusion {
             Self::Get => "! an intruder tried to read a foreign transaction (I29)",
             Self::List => "! an intruder tried to list a foreign transaction (I29)",
             Self::Inquire => "! an intruder tried to inquire about a foreign branch (I29)",
+            Self::Attach => "! an intruder tried to attach as another participant (I29)",
+            Self::NodeMessage => "! an intruder tried to send a message of the nodes (I29)",
         }
     }
 }

@@ -130,7 +130,7 @@ const LEAST: u64 = 10;
 const LEAST_IN: u64 = 400;
 
 /// Situations that a batch must reach: the dangerous ones.
-pub const REQUIRED_SITUATIONS: [&str; 50] = [
+pub const REQUIRED_SITUATIONS: [&str; 52] = [
     "! a leader died while branches were in doubt",
     "! the leader died between the last vote and its append",
     "! a participant died between vote and outcome",
@@ -178,6 +178,8 @@ pub const REQUIRED_SITUATIONS: [&str; 50] = [
     Intrusion::Get.situation(),
     Intrusion::List.situation(),
     Intrusion::Inquire.situation(),
+    Intrusion::Attach.situation(),
+    Intrusion::NodeMessage.situation(),
     "! an admin raised the cluster version",
     "digests of ledgers",
     "fault-free seeds",

@@ -1,6 +1,6 @@
 //! Calls for operators: the state of the cluster, and transactions that need help.
 
-use verdict_proto::v1::{self, operator_client::OperatorClient};
+use verdict_proto::v1::{self, cluster_client::ClusterClient, operator_client::OperatorClient};
 use verdict_types::{OperatorNote, Resolution, Xid};
 
 use super::{CallError, ClusterStatus, TransactionStatus, Verdict, call::NoAnswer};
@@ -53,14 +53,7 @@ impl Verdict {
         note: OperatorNote,
         force: bool,
     ) -> Result<TransactionStatus, CallError> {
-        use v1::resolve_request::Resolution as Wire;
-        let resolution = Some(match resolution {
-            Resolution::Decide(outcome) => Wire::Outcome(outcome.to_wire().into()),
-            Resolution::Settle { number, settlement } => {
-                Wire::Branch(v1::BranchSettlement { number, settlement: settlement.to_wire().into() })
-            }
-        });
-        let request = v1::ResolveRequest { xid: xid.to_wire(), word: Some(note.to_wire()), force, resolution };
+        let request = resolve_request(xid, resolution, note, force);
         self.caller
             .call(
                 self.deadline,
@@ -69,6 +62,25 @@ impl Verdict {
                 |reply| Ok(TransactionStatus::from_wire(reply)?),
             )
             .await
+    }
+
+    /// As [`Self::resolve`], if the transaction is still in the state `seen`, the `state` of a preview. The cluster compares
+    /// and decides in one step. Needs cluster version 5.
+    ///
+    /// # Errors
+    /// As [`Self::resolve`], or [`RefusalCode::Outdated`](crate::RefusalCode::Outdated) if the transaction has changed.
+    pub async fn resolve_unchanged(
+        &self,
+        xid: Xid,
+        resolution: Resolution,
+        note: OperatorNote,
+        force: bool,
+        seen: u64,
+    ) -> Result<TransactionStatus, CallError> {
+        let request =
+            v1::ResolveUnchangedRequest { decision: Some(resolve_request(xid, resolution, note, force)), seen };
+        let send = |channel, request| async move { ClusterClient::new(channel).resolve_unchanged(request).await };
+        self.caller.call(self.deadline, request, send, |reply| Ok(TransactionStatus::from_wire(reply)?)).await
     }
 
     /// Makes the cluster call the participants that a transaction waits for now, instead of at their next scheduled attempt.
@@ -102,4 +114,15 @@ impl Verdict {
             )
             .await
     }
+}
+
+fn resolve_request(xid: Xid, resolution: Resolution, note: OperatorNote, force: bool) -> v1::ResolveRequest {
+    use v1::resolve_request::Resolution as Wire;
+    let resolution = Some(match resolution {
+        Resolution::Decide(outcome) => Wire::Outcome(outcome.to_wire().into()),
+        Resolution::Settle { number, settlement } => {
+            Wire::Branch(v1::BranchSettlement { number, settlement: settlement.to_wire().into() })
+        }
+    });
+    v1::ResolveRequest { xid: xid.to_wire(), word: Some(note.to_wire()), force, resolution }
 }

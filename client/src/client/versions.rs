@@ -21,6 +21,12 @@ pub struct NodeVersion {
     pub digest: Option<(u64, Vec<u8>)>,
     /// The nodes whose ledger differed from this node's at the latest comparison.
     pub differs_from: Vec<u64>,
+    /// Whether its configuration allows unencrypted traffic beyond its machine.
+    pub insecure: bool,
+    /// When its certificate expires, in milliseconds since 1970. None without TLS, and for an older program.
+    pub certificate_ends_ms: Option<u64>,
+    /// The clock of its machine, in milliseconds since 1970. None for an older program.
+    pub wall_ms: Option<u64>,
 }
 
 /// The result of [`Verdict::upgrade_cluster`].
@@ -54,6 +60,9 @@ impl Verdict {
             cluster_version: Some(reply.cluster_version).filter(|version| *version > 0),
             digest: reply.digests.pop().map(|digest| (digest.index, digest.sha256.into())),
             differs_from: reply.differs_from,
+            insecure: reply.insecure,
+            certificate_ends_ms: Some(reply.certificate_ends_ms).filter(|ms| *ms > 0),
+            wall_ms: Some(reply.wall_ms).filter(|ms| *ms > 0),
         })
     }
 

@@ -40,7 +40,7 @@ impl Identity {
     /// Reads the owner of the certificate in a PEM file. None if it names no owner.
     #[must_use]
     pub fn read(path: &Path) -> Option<Self> {
-        Self::of(&CertificateDer::from_pem_file(path).ok()?).ok()
+        Self::of(&CertificateDer::from_pem_slice(&super::read_pem(path).ok()?).ok()?).ok()
     }
 
     fn parse(uri: &str) -> Option<Self> {

@@ -27,7 +27,7 @@ use rustls::{
     CertificateError, ClientConfig, RootCertStore, ServerConfig,
     crypto::{CryptoProvider, ring},
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _},
-    server::WebPkiClientVerifier,
+    server::{WebPkiClientVerifier, danger::ClientCertVerifier},
 };
 use thiserror::Error;
 use time::OffsetDateTime;
@@ -77,6 +77,7 @@ struct Files {
 struct Loaded {
     identity: Identity,
     certificate: CertificateDer<'static>,
+    ends: UnixTime,
     client: Arc<ClientConfig>,
     /// For connections on which each call has a token.
     anonymous: Arc<ClientConfig>,
@@ -108,6 +109,12 @@ impl Tls {
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.loaded().identity
+    }
+
+    /// When the certificate in use, or an intermediate one, expires: in milliseconds since 1970.
+    #[must_use]
+    pub fn ends_ms(&self) -> u64 {
+        self.loaded().ends.as_secs().saturating_mul(1_000)
     }
 
     /// Reads the files again, and uses them for new connections. Returns whether the certificate is another one.
@@ -253,7 +260,7 @@ impl Files {
     fn load(&self) -> Result<Loaded, TlsError> {
         let (provider, roots) = (provider(), read_roots(&self.authorities)?);
         let chain = read_certificates(&self.certificate)?;
-        let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|error| file_error(&self.key, error))?;
+        let key = PrivateKeyDer::from_pem_slice(&read_pem(&self.key)?).map_err(|error| file_error(&self.key, error))?;
         let certificate = chain.first().ok_or_else(|| file_error(&self.certificate, "it has no certificate"))?.clone();
         let identity = Identity::of(&certificate).map_err(|error| file_error(&self.certificate, error))?;
 
@@ -262,6 +269,7 @@ impl Files {
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
         let verifier = verifier.allow_unauthenticated().build();
         let verifier = verifier.map_err(|error| file_error(&self.authorities, error))?;
+        let ends = find_end(&*verifier, &certificate, &chain[1..]);
         let load = || {
             let server =
                 || ServerConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions();
@@ -275,7 +283,7 @@ impl Files {
             Ok((Arc::new(client), Arc::new(anonymous), Arc::new(grpc), Arc::new(web)))
         };
         let (client, anonymous, server, web) = load().map_err(|error: rustls::Error| file_error(&self.key, error))?;
-        Ok(Loaded { identity, certificate, client, anonymous, server, web })
+        Ok(Loaded { identity, certificate, ends, client, anonymous, server, web })
     }
 
     /// Checks whether the certificate is valid at this time.
@@ -295,6 +303,25 @@ impl Files {
             Err(error) => Err(file_error(&self.certificate, error)),
         }
     }
+}
+
+/// The last time at which a chain is valid. The verifier names the end of one expired certificate at a time.
+fn find_end(verifier: &dyn ClientCertVerifier, own: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> UnixTime {
+    const YEAR_10000: Duration = Duration::from_secs(253_402_300_800);
+    let mut end = UnixTime::since_unix_epoch(YEAR_10000);
+    while let Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) =
+        verifier.verify_client_cert(own, rest, end)
+        && not_after < end
+    {
+        end = not_after;
+    }
+    end
+}
+
+/// Reads a file without byte-order marks. Files that were joined may have several.
+fn read_pem(path: &Path) -> Result<Vec<u8>, TlsError> {
+    let bytes = std::fs::read(path).map_err(|error| file_error(path, error))?;
+    Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "").into_bytes())
 }
 
 fn read_roots(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
@@ -332,7 +359,7 @@ fn anonymous_config(roots: Arc<RootCertStore>) -> Result<ClientConfig, rustls::E
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let certificates = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let certificates = CertificateDer::pem_slice_iter(&read_pem(path)?).collect::<Result<Vec<_>, _>>();
     certificates.map_err(|error| file_error(path, error))
 }
 

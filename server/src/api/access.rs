@@ -28,6 +28,7 @@ fn is_allowed(role: Role, method: &str) -> bool {
         | "Operator/GetLimits"
         | "Operator/GetSettings"
         | "Operator/ListAudit" => &[Reader, Operator, Admin],
+        "Cluster/ResolveUnchanged" => &[Operator, Admin],
         "Operator/Resolve" | "Operator/Forget" | "Operator/Retry" | "Operator/TransferLeader" => &[Operator, Admin],
         "Operator/ChangeSettings" | "Cluster/Upgrade" => &[Admin],
         _ => &[],
@@ -128,7 +129,10 @@ pub(super) fn check_resource(caller: Option<&Caller>, resource: &str) -> Result<
 
 /// Refuses a message between nodes unless it comes from the node that it names.
 pub(super) fn check_node<T>(request: &Request<T>) -> Result<NodeCheck, ApiError> {
-    match Credentials::of(request).owner {
+    let Credentials { owner, token } = Credentials::of(request);
+    match owner {
+        // A caller has the rights of its token, and no token is that of a node.
+        _ if token.is_some() => Err(ApiError::InvalidToken),
         ConnectionOwner::Unchecked => Ok(NodeCheck(None)),
         ConnectionOwner::Certified(Caller { role: Role::Node, name }) => Ok(NodeCheck(Some(name))),
         ConnectionOwner::Certified(caller) => {

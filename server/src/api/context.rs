@@ -6,7 +6,7 @@ use tokio::sync::Semaphore;
 use verdict_protocol::{Reply, Request};
 use verdict_raft_log::{NodeId, Replica};
 
-use super::{call::TenantCalls, error::ApiError, peer::RefusedNodes};
+use super::{call::TenantCalls, error::ApiError, peer::RefusedNodes, readiness::Readiness};
 use crate::{
     Compatibility, History, Options,
     cluster::{GrpcPeers, PeerClocks},
@@ -34,6 +34,7 @@ pub(crate) struct ApiContext {
     /// One permit for each watcher.
     pub(crate) watchers: Arc<Semaphore>,
     pub(crate) history: Option<Arc<dyn History>>,
+    pub(crate) readiness: Readiness,
     pub(crate) refused_nodes: RefusedNodes,
     pub(crate) sweep_results: Arc<SweepResults>,
 }
@@ -90,8 +91,15 @@ impl ApiContext {
         if let Some(reason) = status.stopped.or(status.waiting) {
             return Some(reason);
         }
-        match self.group.leader() {
+        if self.readiness.is_expired_at(self.clocks.own_ms()) {
+            return Some("the certificate of this node has expired: `verdict certs create` makes a new one".to_owned());
+        }
+        let leader = self.group.leader();
+        let applied = status.applied.map_or(0, |applied| applied.index);
+        let replay = leader.and(status.last_index).and_then(|last| self.readiness.describe_replay(applied, last));
+        match leader {
             Some(leader) if !self.has_contact(leader) => Some(self.describe_lost_contact(leader)),
+            _ if replay.is_some() => replay,
             _ if self.group.needs_conversion() => Some(
                 "the data of cluster version 1 is not converted yet: a majority of the nodes must run this program"
                     .to_owned(),

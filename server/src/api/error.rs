@@ -38,6 +38,8 @@ pub(crate) enum ApiError {
     TooManyTenantCalls { tenant: TenantName, limit: u64, unit: &'static str },
     #[error("this cluster needs a certificate or a token: see docs/security.md")]
     NoCredentials,
+    #[error("the transaction has changed since the preview: look at it again, then decide")]
+    OutdatedPreview,
     #[error("the token is not valid: it was revoked, or belongs to another cluster")]
     InvalidToken,
     #[error("this node has {limit} watchers already: watch another node, or raise limits.watchers")]
@@ -105,6 +107,7 @@ impl ApiError {
             | Self::NeedsUpgrade(_)
             | Self::NoSuchResource(_)
             | Self::NoHello
+            | Self::OutdatedPreview
             | Self::NotAllowed { .. }
             | Self::TooManyStreams { .. } => false,
         }
@@ -131,6 +134,7 @@ impl ApiError {
             Self::Stopped { .. } | Self::NoHistory { .. } => (Code::Unavailable, Detail::Storage, ELECTION_MS),
             Self::NotTransferred(_) | Self::NeedsUpgrade(_) => (Code::FailedPrecondition, Detail::Invalid, 0),
             Self::NoSuchResource(_) => (Code::NotFound, Detail::UnknownResource, 0),
+            Self::OutdatedPreview => (Code::FailedPrecondition, Detail::Outdated, 0),
             Self::NoHello => (Code::Unavailable, Detail::Interrupted, 0),
             Self::NotAllowed { .. } => (Code::PermissionDenied, Detail::Forbidden, 0),
             Self::NoCredentials | Self::InvalidToken => (Code::Unauthenticated, Detail::Forbidden, 0),

@@ -14,6 +14,7 @@ mod databases;
 mod error;
 mod operator;
 mod peer;
+mod readiness;
 mod routing;
 mod sagas;
 mod sessions;
@@ -38,9 +39,9 @@ use verdict_protocol::{CoordinatorStats, Settings};
 pub use self::{
     access::ConnectionOwner,
     databases::{DatabaseProblem, DatabaseStats},
-    stats::NodeStats,
+    stats::{AppendObserver, NodeStats},
 };
-pub(crate) use self::{call::TenantCalls, context::ApiContext, peer::RefusedNodes};
+pub(crate) use self::{call::TenantCalls, context::ApiContext, peer::RefusedNodes, readiness::Readiness};
 
 /// The gRPC services of one node. Serve them all at the node's address:
 ///

@@ -13,10 +13,12 @@ use verdict_proto::v1::{
     ChangeSettingsRequest, ChangeSettingsResponse, ClusterLimits, ClusterSettings, ClusterStatusRequest,
     ClusterStatusResponse, ForgetRequest, GetLimitsRequest, GetSettingsRequest, Limit, ListAuditRequest,
     ListAuditResponse, ListHistoryRequest, ListHistoryResponse, ListResourcesRequest, ListResourcesResponse,
-    NodeStatus, Outcome, PreparedBranch, ResolveRequest, ResourceStatus, RetryRequest, TransactionStatus,
-    TransferLeaderRequest, TransferLeaderResponse, operator_server::Operator,
+    NodeStatus, Outcome, PreparedBranch, ResolveRequest, ResolveUnchangedRequest, ResourceStatus, RetryRequest,
+    TransactionStatus, TransferLeaderRequest, TransferLeaderResponse, operator_server::Operator,
 };
-use verdict_protocol::{self as protocol, BranchId, Caller, Instruction, ResourceName, Role, State};
+use verdict_protocol::{
+    self as protocol, BranchId, Caller, ClusterVersion, Instruction, Operation, Refusal, ResourceName, Role, State,
+};
 use verdict_raft_log::NodeId;
 
 use super::{
@@ -145,6 +147,32 @@ impl LeaderCall for ResolveRequest {
     }
 }
 
+impl LeaderCall for ResolveUnchangedRequest {
+    const KIND: u32 = 30;
+    const METHOD: &'static str = "Cluster/ResolveUnchanged";
+    type Reply = TransactionStatus;
+
+    async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
+        let ResolveRequest { xid, word, force, resolution } = self.decision.unwrap_or_default();
+        let xid = wire::xid(&xid).map_err(ApiError::Invalid)?;
+        let note = api.note(word)?;
+        let resolution = wire::resolution(resolution).map_err(ApiError::Invalid)?;
+        if api.group.version() < ClusterVersion::V5 {
+            return Err(ApiError::NeedsUpgrade(
+                "this needs cluster version 5: run `verdict cluster upgrade`".to_owned(),
+            ));
+        }
+        let _permit = api.calls.try_acquire().map_err(|_| api.too_many_calls())?;
+        warn!(%xid, ?resolution, word = %note, force, "an operator asked to resolve a transaction");
+        let operation = Operation::Resolve { xid, resolution, note, force, seen: self.seen.into() };
+        match api.group.propose_operation(&api.replica, operation).await.ok_or(ApiError::Interrupted)? {
+            Ok(()) => Ok(api.status(xid)),
+            Err(Refusal::Mismatch) => Err(ApiError::OutdatedPreview),
+            Err(refusal) => Err(refusal.into()),
+        }
+    }
+}
+
 impl LeaderCall for ForgetRequest {
     const KIND: u32 = 11;
     const METHOD: &'static str = "Operator/Forget";
@@ -263,7 +291,8 @@ impl ApiContext {
             nodes: nodes.chain(configured).collect(),
             last_index: status.last_index.unwrap_or(0),
             applied_index: status.applied.map_or(0, |applied| applied.index),
-            log_time_ms,
+            // The clock of log time starts when a node leads.
+            log_time_ms: log_time_ms.max(ledger.at().as_millis()),
             open_transactions: ledger.open_count() as u64,
             in_doubt: ledger.in_doubt_count(),
             ended_transactions: ledger.outcome_count() as u64,

@@ -12,8 +12,8 @@ use verdict_proto::{
     v1::{
         BeginRequest, ChangeSettingsRequest, CommitRequest, EnlistRequest, ForgetRequest, GetLimitsRequest, GetRequest,
         GetSettingsRequest, InquireRequest, ListAuditRequest, ListRequest, ListResourcesRequest, OpenSessionRequest,
-        ReportSettledRequest, ResolveRequest, RetryRequest, RollbackRequest, RunSagaRequest, TransferLeaderRequest,
-        UpgradeRequest, VoteRequest,
+        ReportSettledRequest, ResolveRequest, ResolveUnchangedRequest, RetryRequest, RollbackRequest, RunSagaRequest,
+        TransferLeaderRequest, UpgradeRequest, VoteRequest,
     },
 };
 use verdict_raft_log::{MessageKind, NodeId};
@@ -135,6 +135,7 @@ impl Peer for Service {
             InquireRequest::KIND => api.answer_forwarded::<InquireRequest>(body, caller).await,
             OpenSessionRequest::KIND => api.answer_forwarded::<OpenSessionRequest>(body, caller).await,
             ResolveRequest::KIND => api.answer_forwarded::<ResolveRequest>(body, caller).await,
+            ResolveUnchangedRequest::KIND => api.answer_forwarded::<ResolveUnchangedRequest>(body, caller).await,
             ForgetRequest::KIND => api.answer_forwarded::<ForgetRequest>(body, caller).await,
             TransferLeaderRequest::KIND => api.answer_forwarded::<TransferLeaderRequest>(body, caller).await,
             RetryRequest::KIND => api.answer_forwarded::<RetryRequest>(body, caller).await,

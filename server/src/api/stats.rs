@@ -1,6 +1,6 @@
 //! What a node measures: numbers of the ledger, for metrics and the console.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, fmt::Debug, sync::Arc, time::Duration};
 
 use verdict_protocol::{Limit, ResourceName};
 
@@ -26,7 +26,18 @@ pub struct NodeStats {
     pub limits: BTreeMap<&'static str, (u64, u64)>,
 }
 
+/// Learns of each batch of commands that this node appends as the leader.
+pub trait AppendObserver: Debug + Send + Sync {
+    /// `time` has passed from the proposal until the entry was applied, or given up.
+    fn record_append(&self, commands: usize, time: Duration);
+}
+
 impl Services {
+    /// Sets the observer of appends, in the place of an earlier one.
+    pub fn observe_appends(&self, observer: Arc<dyn AppendObserver>) {
+        *self.0.group.append_observer.lock() = Some(observer);
+    }
+
     #[must_use]
     pub fn stats(&self) -> NodeStats {
         let group = &self.0.group;

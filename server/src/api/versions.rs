@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
-use verdict_proto::v1::{GetVersionRequest, NodeVersion, UpgradeRequest, UpgradeResponse, cluster_server::Cluster};
+use verdict_proto::v1::{
+    GetVersionRequest, NodeVersion, ResolveUnchangedRequest, TransactionStatus, UpgradeRequest, UpgradeResponse,
+    cluster_server::Cluster,
+};
 use verdict_protocol::ClusterVersion;
 use verdict_raft_log::NodeId;
 
@@ -19,6 +22,13 @@ impl Cluster for Service {
     async fn get_version(&self, request: Request<GetVersionRequest>) -> Result<Response<NodeVersion>, Status> {
         let allowed = self.0.admit_caller(&Credentials::of(&request), "Cluster/GetVersion").await;
         self.0.respond(allowed.map(|_| self.0.node_version()))
+    }
+
+    async fn resolve_unchanged(
+        &self,
+        request: Request<ResolveUnchangedRequest>,
+    ) -> Result<Response<TransactionStatus>, Status> {
+        self.0.route(request).await
     }
 
     async fn upgrade(&self, request: Request<UpgradeRequest>) -> Result<Response<UpgradeResponse>, Status> {
@@ -73,6 +83,9 @@ impl ApiContext {
             cluster_version: self.group.read(|ledger, _| ledger.cluster().map_or(0, |_| ledger.version().number())),
             digests: self.group.digests.latest(),
             differs_from: self.group.digests.differs_from(),
+            insecure: self.options.allow_plaintext,
+            certificate_ends_ms: self.readiness.certificate_ends_ms(),
+            wall_ms: self.clocks.own_ms(),
         }
     }
 }

@@ -60,6 +60,7 @@ pub(crate) struct Group {
     max_requests: usize,
     pub(crate) dispatcher: Dispatcher,
     pub(crate) digests: Arc<Digests>,
+    pub(crate) append_observer: Mutex<Option<Arc<dyn crate::AppendObserver>>>,
     clocks: Arc<PeerClocks>,
     /// There is something to propose.
     proposals_added: Notify,
@@ -125,6 +126,7 @@ impl Group {
             max_requests,
             dispatcher,
             digests: Arc::default(),
+            append_observer: Mutex::default(),
             clocks,
             proposals_added: Notify::new(),
             wake_changed: Notify::new(),

@@ -129,8 +129,12 @@ async fn propose(group: Arc<Group>, replica: Replica, batch: Batch) {
     if !settlements.is_empty() {
         commands.push(Command::Settled { items: settlements });
     }
+    let (count, began) = (commands.len(), Instant::now());
     let entry = VersionedEntry::new(version, Entry { at, commands }).encode();
     let applied = timeout(PROPOSE_TIMEOUT, replica.propose(entry)).await;
+    if let Some(observer) = group.append_observer.lock().as_ref() {
+        observer.record_append(count, began.elapsed());
+    }
     let answers = match applied {
         Err(_) => Err(format!("no majority stored the entry within {PROPOSE_TIMEOUT:?}")),
         Ok(Ok(applied)) => decode_answers(&applied.response).map_err(|error| error.to_string()),

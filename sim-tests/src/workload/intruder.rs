@@ -7,8 +7,13 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join;
 use rand::{RngExt as _, rngs::StdRng};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
+use tonic::Code;
 use verdict_client::{BranchId, ClusterSettings, ListQuery, RefusalCode, State, Verdict};
+use verdict_proto::{
+    peer::v1::{Message, peer_client::PeerClient},
+    v1::{Hello, Up, branches_client::BranchesClient},
+};
 use verdict_protocol::{OperatorNote, Role, Token};
 
 use crate::{
@@ -20,6 +25,7 @@ use crate::{
 };
 
 const HOST: Host = Host::Admin;
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Works until no new transactions may begin.
 pub(crate) async fn run_intruder(shared: Arc<Shared>) {
@@ -65,6 +71,14 @@ pub(crate) async fn run_intruder(shared: Arc<Shared>) {
                 let page = mallory.list(ListQuery::default()).await;
                 page.map(|page| page.transactions.iter().any(|listed| listed.xid == xid))
             }
+            Intrusion::Attach => {
+                let Some(succeeded) = attach_as(&spy, open.branches[0].resource.to_string()).await else { continue };
+                Ok(succeeded)
+            }
+            Intrusion::NodeMessage => {
+                let Some(succeeded) = send_node_message(&mallory).await else { continue };
+                Ok(succeeded)
+            }
             Intrusion::Inquire => {
                 let branch = BranchId { xid, number: open.branches[0].number };
                 let reply = spy.inquire(branch, Duration::ZERO).await;
@@ -82,6 +96,38 @@ pub(crate) async fn run_intruder(shared: Arc<Shared>) {
             Err(_) => continue,
         };
         shared.history.record(HOST, EventKind::Intruded { attempt, xid, succeeded });
+    }
+}
+
+/// Whether a stream for the resource passes access control. None if the reply does not tell.
+async fn attach_as(spy: &Verdict, resource: String) -> Option<bool> {
+    // The reply directs the client to the leader.
+    spy.cluster_status().await.ok()?;
+    let router = spy.stream_router();
+    let hello = Up { hello: Some(Hello { resources: vec![resource] }), credit: 1, ..Up::default() };
+    let attach = async {
+        let request = router.request(futures_util::stream::iter([hello]));
+        let mut down = BranchesClient::new(router.next_node().1).attach(request).await?.into_inner();
+        down.message().await
+    };
+    match timeout(REPLY_TIMEOUT, attach).await.ok()?.map_err(|status| status.code()) {
+        // Whether the resource uses a stream is checked after the caller's rights.
+        Ok(Some(_)) | Err(Code::NotFound) => Some(true),
+        Err(Code::PermissionDenied) => Some(false),
+        Ok(None) | Err(_) => None,
+    }
+}
+
+/// Whether a message between nodes passes access control. None if the reply does not tell.
+async fn send_node_message(mallory: &Verdict) -> Option<bool> {
+    let router = mallory.stream_router();
+    let request = router.request(Message { cluster: "simulated".into(), from: 2, to: 1, ..Message::default() });
+    let mut peer = PeerClient::new(router.next_node().1);
+    match timeout(REPLY_TIMEOUT, peer.call(request)).await.ok()?.map_err(|status| status.code()) {
+        // The content is checked after the caller's rights.
+        Ok(_) | Err(Code::FailedPrecondition) => Some(true),
+        Err(Code::Unauthenticated) => Some(false),
+        Err(_) => None,
     }
 }
 

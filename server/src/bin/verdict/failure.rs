@@ -10,6 +10,7 @@ use crate::{
     admin::{connect::ClientError, outbox::OutboxError},
     cli::{certificates::CertificateError, resource::ResourceError},
     node::serve::ServeError,
+    support::escape::{one_line, printable},
 };
 
 #[derive(Debug, Error)]
@@ -51,6 +52,16 @@ impl Failure {
             _ => None,
         };
         FailureView { code, detail: with_causes(self), exit_code: self.exit_code() }
+    }
+
+    /// For a terminal. An error in a local file shows its place on further lines. The cluster may quote other users.
+    pub(crate) fn text(&self) -> String {
+        let text = with_causes(self);
+        if matches!(self.client_error(), Some(ClientError::Call(_))) {
+            one_line(&text)
+        } else {
+            printable(&text.replace("\r\n", "\n"))
+        }
     }
 
     fn client_error(&self) -> Option<&ClientError> {

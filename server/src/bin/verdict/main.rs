@@ -30,7 +30,10 @@ use std::process::ExitCode;
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
 
-use self::{failure::Failure, support::output::Format};
+use self::{
+    failure::Failure,
+    support::{escape::printable_json, output::Format},
+};
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -128,10 +131,10 @@ fn main() -> ExitCode {
             if has_json_output(&arguments)
                 && let Ok(error) = serde_json::to_string_pretty(&failure.view())
             {
-                eprintln!("{error}");
+                eprintln!("{}", printable_json(&error));
                 return ExitCode::from(failure.exit_code());
             }
-            eprintln!("verdict: {}", verdict_client::with_causes(&failure));
+            eprintln!("verdict: {}", failure.text());
             if let Some(hint) = failure.hint() {
                 eprintln!("{hint}");
             }

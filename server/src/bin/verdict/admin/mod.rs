@@ -1,6 +1,7 @@
 //! What the command line and the web port share: calls to a cluster or an outbox, and views of the replies.
 
 pub(crate) mod choices;
+pub(crate) mod commit;
 pub(crate) mod connect;
 mod databases;
 pub(crate) mod outbox;

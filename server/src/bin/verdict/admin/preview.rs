@@ -1,10 +1,6 @@
 //! What an operator's decision would do to a transaction, or to all transactions that wait for a lost participant.
 
-use std::{
-    collections::BTreeMap,
-    hash::{DefaultHasher, Hash as _, Hasher as _},
-    pin::pin,
-};
+use std::{collections::BTreeMap, pin::pin};
 
 use futures_util::{StreamExt as _, stream};
 use schemars::JsonSchema;
@@ -13,6 +9,7 @@ use verdict_client::{
     BranchNumber, BranchStatus, CallError, ListQuery, OperatorNote, Outcome, RefusalCode, Resolution, ResourceName,
     Settlement, State, TransactionStatus, Verdict, Vote, Xid,
 };
+use verdict_protocol::{ClusterVersion, Fingerprint};
 
 /// Transactions in one request of a list.
 const PAGE: u32 = 1_000;
@@ -45,11 +42,35 @@ pub(crate) struct BranchPreview {
 
 /// Identifies what has happened to a transaction so far.
 pub(crate) fn fingerprint(status: &TransactionStatus) -> String {
-    let mut hasher = DefaultHasher::new();
-    let branch = |branch: &BranchStatus| (branch.number, branch.vote, branch.settlement, branch.by_hand);
-    let branches: Vec<_> = status.branches.iter().map(branch).collect();
-    format!("{:?} {:?} {branches:?}", status.state, status.decision.as_ref().map(|it| it.outcome)).hash(&mut hasher);
-    format!("{:016x}", hasher.finish())
+    format!("{:016x}", fingerprint_number(status))
+}
+
+fn fingerprint_number(status: &TransactionStatus) -> u64 {
+    let branches = status.branches.iter().map(|branch| (branch.number, branch.vote, branch.settlement, branch.by_hand));
+    Fingerprint::new(status.state, status.decision.as_ref().map(|it| it.outcome), branches).into()
+}
+
+/// Carries out an operator's decision, unless the transaction has left the `state` of a preview. From cluster version 5 on,
+/// the ledger compares it again as it decides.
+pub(crate) async fn decide(
+    cluster: &Verdict,
+    xid: Xid,
+    resolution: Resolution,
+    note: OperatorNote,
+    force: bool,
+    state: Option<String>,
+) -> Result<TransactionStatus, CallError> {
+    if let Some(state) = state {
+        let status = cluster.get(xid).await?;
+        if fingerprint(&status) != state {
+            let text = "the transaction has changed since the preview: look at it again, then decide".to_owned();
+            return Err(CallError::Refused { code: RefusalCode::Outdated, text });
+        }
+        if cluster.node_version().await?.cluster_version.is_none_or(|version| version >= ClusterVersion::V5.number()) {
+            return cluster.resolve_unchanged(xid, resolution, note, force, fingerprint_number(&status)).await;
+        }
+    }
+    cluster.resolve(xid, resolution, note, force).await
 }
 
 pub(crate) fn preview(status: &TransactionStatus, resolution: Resolution) -> PreviewView {

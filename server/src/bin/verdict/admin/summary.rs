@@ -8,7 +8,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync;
-use verdict_client::{Caller, Role, Verdict};
+use verdict_client::{Caller, Clock as _, Role, SystemClock, Verdict};
 
 use super::{
     connect::{ClientError, Target},
@@ -28,6 +28,7 @@ const MAX_TOKENS: usize = 256;
 const WAITS_LONG_MS: u64 = 5_000;
 /// From this share in percent on, a limit is worth a look.
 const LIMIT_WARNING: u64 = 80;
+pub(crate) const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 24 * 3_600);
 
 #[derive(Debug)]
 pub(crate) struct Summary {
@@ -106,7 +107,13 @@ impl Summary {
         }
         for node in status.nodes.iter().filter(|node| node.state != "up") {
             let what = format!("node {} at {} is {}", node.node, node.address, node.state);
-            add(false, "/cluster", what, "its log names the reason");
+            add(false, "/cluster", what, node.problem.as_deref().unwrap_or("its log names the reason"));
+        }
+        for node in &status.nodes {
+            if let Some(end) = node.certificate_ends_ms.and_then(describe_expiry) {
+                let advice = format!("`verdict certs create node {}` makes a new one: copy it to the node", node.node);
+                add(false, "/cluster", format!("the certificate of node {} {end}", node.node), &advice);
+            }
         }
         let highest = status.nodes.iter().filter_map(|node| node.highest_version).max();
         for node in status.nodes.iter().filter(|node| node.highest_version.is_some() && node.highest_version < highest)
@@ -126,6 +133,14 @@ impl Summary {
         findings.extend(self.resources.iter().flat_map(super::databases::findings));
         findings.sort_by_key(|finding| !finding.is_urgent);
         findings
+    }
+}
+
+/// Such as `expires in 3 d 4 h`, if it is time to renew a certificate.
+pub(crate) fn describe_expiry(ends_ms: u64) -> Option<String> {
+    match ends_ms.checked_sub(SystemClock.now().as_millis()).map(Duration::from_millis) {
+        None => Some("has expired".to_owned()),
+        Some(left) => (left < CERTIFICATE_WARNING).then(|| format!("expires in {}", format_duration(left))),
     }
 }
 

@@ -41,6 +41,11 @@ pub(crate) struct Access {
 }
 
 impl Access {
+    /// None without a usable certificate.
+    pub(super) fn certificate_ends_ms(&self) -> Option<u64> {
+        Some(Tls::load(self.ca.as_ref()?, self.cert.as_ref()?, self.key.as_ref()?).ok()?.ends_ms())
+    }
+
     /// None without TLS.
     pub(super) fn connector(&self) -> Result<Option<Connector>, ClientError> {
         match (&self.ca, &self.cert, &self.key) {

@@ -36,10 +36,13 @@ impl ClientArgs {
     }
 
     pub(crate) fn target(&self) -> Result<Target, ClientError> {
+        self.target_of(self.access()?)
+    }
+
+    pub(super) fn access(&self) -> Result<Access, ClientError> {
         let is_context_wanted = self.context.is_some() || self.access.nodes.is_empty();
         let remembered = if is_context_wanted { access::find(self.context.clone())? } else { None };
-        let access = remembered.unwrap_or_else(|| self.access.clone());
-        self.target_of(access)
+        Ok(remembered.unwrap_or_else(|| self.access.clone()))
     }
 
     fn target_of(&self, access: Access) -> Result<Target, ClientError> {

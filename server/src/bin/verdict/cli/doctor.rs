@@ -9,27 +9,25 @@ use std::{
 use clap::Args;
 use rustix::fs::statvfs;
 use serde::Serialize;
-use verdict_client::{Clock as _, LogTime, SystemClock};
 
 use super::client::ClientArgs;
 use crate::{
     admin::{
         connect::ClientError,
-        summary::{Finding, Summary},
-        views::cluster::StatusView,
+        summary::{CERTIFICATE_WARNING, Finding, Summary, describe_expiry},
+        views::cluster::{NodeView, StatusView},
     },
     node::config::Config,
-    support::{format::format_duration, output::print},
+    support::{escape::one_line, format::format_duration, output::print},
 };
 
-/// Log time follows the clocks of the nodes, so a larger difference is one of this machine's clock.
+/// Well above the time that the replies of the nodes may take.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(10);
 const MIN_FREE_BYTES: u64 = 2 << 30;
-const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 24 * 3_600);
 
 /// Look for problems, and say what to do about each.
 ///
-/// It checks the nodes and their versions, the participants, the limits and the clock of this machine. On a node, --config also checks its
+/// It checks the nodes with their versions, certificates and clocks, the participants and the limits. On a node, --config also checks its
 /// configuration, its disk and its certificate.
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
@@ -51,12 +49,15 @@ impl Doctor {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
         let mut findings = self.config.as_deref().map(check_node).unwrap_or_default();
         let target = self.client.target()?;
+        if let Some(end) = self.client.access()?.certificate_ends_ms().and_then(describe_expiry) {
+            findings.push(problem(false, format!("your certificate {end}"), "`verdict certs create` makes a new one"));
+        }
         let mut versions = String::new();
         match Summary::fetch(&target, &target.connect()?).await {
             Ok(summary) => {
                 versions = describe_versions(&summary.status);
                 findings.extend(summary.findings());
-                findings.extend(check_clock(LogTime::from_millis(summary.status.log_time_ms)));
+                findings.extend(summary.status.nodes.iter().filter_map(check_clock));
             }
             Err(error) => {
                 findings.push(problem(true, error.to_string(), "start the nodes, or name others with --node"))
@@ -81,7 +82,7 @@ fn text(views: &[FindingView]) -> String {
     }
     let line = |view: &FindingView| {
         let severity = if view.urgent { "ERROR" } else { "WARNING" };
-        format!("{severity:<8} {}\n         {}", view.problem, view.advice)
+        format!("{severity:<8} {}\n         {}", one_line(&view.problem), one_line(&view.advice))
     };
     views.iter().map(line).collect::<Vec<_>>().join("\n")
 }
@@ -90,16 +91,11 @@ fn problem(is_urgent: bool, what: String, advice: &str) -> Finding {
     Finding { is_urgent, what, advice: advice.to_owned(), page: String::new() }
 }
 
-/// Without a leader there is no log time.
-fn check_clock(log_time: LogTime) -> Option<Finding> {
-    if log_time.as_millis() == 0 {
-        return None;
-    }
-    let now = SystemClock.now();
-    let difference = Duration::from_millis(now.since(log_time).max(log_time.since(now)));
+fn check_clock(node: &NodeView) -> Option<Finding> {
+    let difference = Duration::from_millis(node.clock_difference_ms?);
     (difference > MAX_CLOCK_DIFFERENCE).then(|| {
         let what =
-            format!("the clock of this machine and those of the nodes differ by {}", format_duration(difference));
+            format!("the clocks of this machine and of node {} differ by {}", node.node, format_duration(difference));
         problem(false, what, "run a time service such as chrony on all machines")
     })
 }
@@ -127,4 +123,16 @@ fn check_node(path: &Path) -> Vec<Finding> {
         findings.push(problem(false, error.to_string(), "`verdict certs create` makes a new one"));
     }
     findings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_clock_that_is_known_and_far_off_is_reported() {
+        let warns =
+            |clock_difference_ms| check_clock(&NodeView { clock_difference_ms, ..NodeView::default() }).is_some();
+        assert_eq!([None, Some(2_000), Some(60_000)].map(warns), [false, false, true]);
+    }
 }

@@ -13,4 +13,5 @@ pub(crate) mod outbox;
 pub(crate) mod participant_check;
 pub(crate) mod resource;
 pub(crate) mod settings;
+pub(crate) mod settings_history;
 pub(crate) mod tx;

@@ -15,7 +15,10 @@ use toml::{Table, Value};
 use verdict_client::{Clock as _, ClusterSettings, OperatorNote, Role, SettingsChange, SystemClock};
 use verdict_protocol::Token;
 
-use super::client::ClientArgs;
+use super::{
+    client::ClientArgs,
+    settings_history::{Diff, History},
+};
 use crate::{
     admin::{
         connect::ClientError,
@@ -23,6 +26,7 @@ use crate::{
         views::audit::{AuditView, audit_view},
     },
     support::{
+        escape::one_line,
         format::format_duration,
         output::{new_table, print, wrap_columns_after},
     },
@@ -59,6 +63,8 @@ pub(crate) enum Settings {
         #[command(flatten)]
         client: ClientArgs,
     },
+    History(History),
+    Diff(Diff),
 }
 
 #[derive(Debug, Subcommand)]
@@ -164,11 +170,15 @@ impl Apply {
     }
 }
 
+fn changes_text(changes: &[String]) -> String {
+    changes.iter().map(|change| one_line(change)).collect::<Vec<_>>().join("\n")
+}
+
 fn is_confirmed(changes: &[String]) -> Result<bool, ClientError> {
     if !io::stdin().is_terminal() {
         return Err(ClientError::Settings("nobody can be asked here: add --yes to make the changes".to_owned()));
     }
-    print!("{}\n\nMake these changes? [y/N] ", changes.join("\n"));
+    print!("{}\n\nMake these changes? [y/N] ", changes_text(changes));
     io::stdout().flush()?;
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
@@ -179,7 +189,7 @@ pub(super) fn print_change(client: &ClientArgs, change: SettingsChange) -> Resul
     let view = ChangeView { version: change.settings.version, changes: change.changes };
     print(client.output, &view, |view| match view.changes.is_empty() {
         true => "nothing changes".to_owned(),
-        false => view.changes.join("\n"),
+        false => changes_text(&view.changes),
     })?;
     Ok(())
 }
@@ -208,7 +218,11 @@ pub(crate) async fn remove_resource(client: &ClientArgs, note: NoteArgs, name: S
 
 impl Settings {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
-        let Self::Show { client } = self;
+        let client = match self {
+            Self::Show { client } => client,
+            Self::History(history) => return history.run().await.map(|()| ExitCode::SUCCESS),
+            Self::Diff(diff) => return diff.run().await.map(|()| ExitCode::SUCCESS),
+        };
         let settings = client.connect()?.settings().await?;
         let mut table: Table = settings.toml.parse().unwrap_or_default();
         table.insert(VERSION.to_owned(), Value::Integer(settings.version.cast_signed()));

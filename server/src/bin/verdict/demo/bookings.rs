@@ -49,14 +49,24 @@ pub(super) fn read(path: Option<&Path>) -> Result<Vec<Line>, BookingsError> {
 
 fn parse(file: &str, text: &str) -> Result<Vec<Line>, BookingsError> {
     let csv_error = |source| BookingsError::Csv { file: file.to_owned(), source };
-    let mut reader = csv::ReaderBuilder::new().trim(csv::Trim::All).from_reader(text.as_bytes());
-    let header = reader.headers().map_err(csv_error)?.clone();
+    let text = text.trim_start_matches('\u{feff}');
+    // Spreadsheets choose the separator by the user's country.
+    let delimiter = text.bytes().find(|byte| b",;\t".contains(byte)).unwrap_or(b',');
+    let mut reader = csv::ReaderBuilder::new().delimiter(delimiter).trim(csv::Trim::All).from_reader(text.as_bytes());
+    let header: csv::StringRecord = reader.headers().map_err(csv_error)?.iter().map(str::to_lowercase).collect();
     let mut lines = Vec::new();
     for record in reader.records() {
         let record = record.map_err(csv_error)?;
         let number = record.position().map_or(0, csv::Position::line);
-        let order: Order = record.deserialize(Some(&header)).map_err(csv_error)?;
         let invalid = |problem| Err(BookingsError::Line { file: file.to_owned(), line: number, problem });
+        for (column, value) in header.iter().zip(&record) {
+            match (column, value.parse::<u32>()) {
+                ("seats", Err(_)) => return invalid("seats must be a whole number, such as 4"),
+                ("price_cents", Err(_)) => return invalid("price_cents must be a whole number, such as 3000"),
+                _ => {}
+            }
+        }
+        let order: Order = record.deserialize(Some(&header)).map_err(csv_error)?;
         if order.order_id.is_empty() || order.customer.is_empty() || order.trip.is_empty() {
             return invalid("order_id, customer and trip must not be empty");
         }
@@ -98,12 +108,22 @@ mod tests {
     }
 
     #[test]
+    fn the_way_a_spreadsheet_saves_the_file_changes_nothing() {
+        let parsed = |text: &str| format!("{:?}", parse("b.csv", text).unwrap());
+        let plain = parsed("order_id,customer,trip,seats,price_cents\nA,\"b,c\",d,1,2\n");
+        for separator in [",", ";", "\t"] {
+            let saved = "\u{feff}Order_ID|CUSTOMER|Trip|seats|price_cents\nA|\"b,c\"|d|1|2\n";
+            assert_eq!(parsed(&saved.replace('|', separator)), plain);
+        }
+    }
+
+    #[test]
     fn errors_name_the_line() {
         for (text, expected) in [
             ("", "no booking"),
             ("order_id,customer,trip,seats,price_cents\n", "no booking"),
             ("order_id,customer,trip,seats\na,b,c,1\n", "price_cents"),
-            ("order_id,customer,trip,seats,price_cents\na,b,c,x,1\n", "line: 2"),
+            ("order_id,customer,trip,seats,price_cents\na,b,c,4.0,1\n", "line 2: seats must be a whole number"),
             ("order_id,customer,trip,seats,price_cents\na,b,c,1,1\na,b,c,0,1\n", "line 3: seats"),
             ("order_id,customer,trip,seats,price_cents\n,b,c,1,1\n", "line 2: order_id"),
             ("order_id,customer,trip,seats,price_cents\na,b\n", "line: 2"),

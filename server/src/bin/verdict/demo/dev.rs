@@ -15,6 +15,7 @@ use verdict_client::{Options, Verdict};
 use super::{
     DemoError, READY_TIMEOUT,
     cluster_probe::ClusterProbe,
+    console_port,
     folder::{Folder, FolderError},
     keyboard::Keyboard,
     node_config::ResourceConfig,
@@ -35,6 +36,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// For node 1, 2 and 3.
 const KILL_KEYS: &str = "123";
 const PAUSE_KEYS: &str = "qwe";
+
+/// The place of the first HTTP port among the ports.
+const CONSOLE: usize = 6;
 
 const MAX_FIRST_PORT: i64 = u16::MAX as i64 + 1 - PORT_COUNT as i64;
 
@@ -57,14 +61,18 @@ pub(crate) struct Dev {
 impl Dev {
     pub(crate) async fn run(self) -> Result<ExitCode, DemoError> {
         let mut stop = StopSignals::listen().map_err(DemoError::Signals)?;
-        let ports = processes::consecutive_ports(self.port)?;
+        let mut ports = processes::consecutive_ports(self.port)?;
         let folder = Folder::create("--data", self.data.as_deref(), |path| path.join("node-1.toml").exists())?;
         let _lock = lock(folder.path())?;
+        let console = ports[CONSOLE];
+        let listener = console_port::take_port(&mut ports[CONSOLE]).await?;
         let mut processes = Processes::configure(folder.path(), ports, &[], 0, &self.resources)?;
+        let forwarding = console_port::serve(listener, processes.http().to_vec());
         let result = tokio::select! {
             biased;
             _ = stop.received() => Ok(()),
-            result = run_cluster(&mut processes, folder.path()) => result.map(|never| match never {}),
+            never = forwarding => match never {},
+            result = run_cluster(&mut processes, folder.path(), console) => result.map(|never| match never {}),
         };
         processes.kill_all().await;
         if let Err(error) = result {
@@ -85,7 +93,7 @@ fn lock(dir: &Path) -> Result<File, FolderError> {
 }
 
 /// Starts all processes, prints how to use them, and restarts those that end.
-async fn run_cluster(processes: &mut Processes, dir: &Path) -> Result<Infallible, DemoError> {
+async fn run_cluster(processes: &mut Processes, dir: &Path, console: u16) -> Result<Infallible, DemoError> {
     let started = Instant::now();
     processes.start_all()?;
     let probe = ClusterProbe::new(processes.nodes())?;
@@ -102,7 +110,7 @@ async fn run_cluster(processes: &mut Processes, dir: &Path) -> Result<Infallible
     let verdict = Verdict::new(Options::new(processes.nodes()))?;
     set_resources(&verdict, "verdict dev", processes.addresses().to_vec()).await?;
     let mut keyboard = Keyboard::open();
-    print(Format::Text, &(), |()| introduction(processes, keyboard.is_open()))?;
+    print(Format::Text, &(), |()| introduction(processes, console, keyboard.is_open()))?;
     let mut nodes = [NodeState::Running; 3];
     loop {
         tokio::select! {
@@ -155,7 +163,7 @@ async fn press(key: char, processes: &mut Processes, nodes: &mut [NodeState; 3])
     Ok(())
 }
 
-fn introduction(processes: &Processes, has_keyboard: bool) -> String {
+fn introduction(processes: &Processes, console: u16, has_keyboard: bool) -> String {
     // As the user called it, so that the commands work as printed.
     let verdict = std::env::args().next().unwrap_or_else(|| "verdict".to_owned());
     let participants = Kind::ALL.map(|kind| format!("{} {}", kind.name(), processes.resource(kind).1)).join(", ");
@@ -167,7 +175,7 @@ fn introduction(processes: &Processes, has_keyboard: bool) -> String {
 Three nodes are running at these addresses, and three participants:
 {participants}. Press Ctrl-C to end them.{keys}
 
-Console: http://{}
+Console: http://127.0.0.1:{console}
 
 Run the first line in another terminal, then try:
 
@@ -175,6 +183,5 @@ Run the first line in another terminal, then try:
   {verdict} tx commit seats="bus 42, seat 8" wallet="alice, 900.00" tickets="alice, bus 42, seat 8"
   {verdict} tx history"#,
         processes.nodes().join(","),
-        processes.http()[0],
     )
 }

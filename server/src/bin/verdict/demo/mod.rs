@@ -13,6 +13,7 @@
 mod audit;
 mod bookings;
 mod cluster_probe;
+mod console_port;
 mod databases;
 mod dev;
 mod faults;

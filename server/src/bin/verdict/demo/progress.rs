@@ -7,7 +7,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use verdict_client::ClusterStatus;
 
 use super::{cluster_probe::ClusterProbe, stats::Stats};
-use crate::support::format::format_number;
+use crate::support::{escape::printable, format::format_number};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -31,7 +31,7 @@ impl Progress {
     }
 
     pub(super) fn print(&self, text: &str) {
-        self.bar.suspend(|| eprintln!("{text}"));
+        self.bar.suspend(|| eprintln!("{}", printable(text)));
     }
 
     /// Redraws the bar until this future is dropped.

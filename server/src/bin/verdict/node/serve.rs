@@ -29,7 +29,10 @@ use super::{
     reload::follow_files,
 };
 use crate::{
-    admin::connect::{ClientError, Target},
+    admin::{
+        connect::{ClientError, Target},
+        views::cluster::INSECURE,
+    },
     support::{
         listener::{self, ListenError},
         shutdown::{StopSignals, exit_with_parent, survive_file_size_limit},
@@ -106,9 +109,22 @@ impl Serve {
         self.logging.start().map_err(ServeError::Logging)?;
         let mut stop = StopSignals::listen().map_err(ServeError::Signals)?;
         survive_file_size_limit().map_err(ServeError::Signals)?;
-        let Config { options, data, listen, http, databases, history, tls, compatibility, warnings } =
-            Config::load(&self.config)?;
+        let Config {
+            options,
+            data,
+            listen,
+            max_connection_age,
+            http,
+            databases,
+            history,
+            tls,
+            compatibility,
+            warnings,
+        } = Config::load(&self.config)?;
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        if options.allow_plaintext {
+            tracing::warn!("{INSECURE}");
+        }
         let unusable = |source| ServeError::Data { data: data.clone(), source };
         let mut data_version = DataVersion::check(&data).map_err(unusable)?;
         let (blocked_sender, blocked) = watch::channel(BTreeSet::new());
@@ -137,7 +153,16 @@ impl Serve {
         let (health, health_service) = tonic_health::server::health_reporter();
         let reflection = || Reflection::configure().register_encoded_file_descriptor_set(verdict_proto::DESCRIPTORS);
         let (services, calls) = (node.services(), Calls::new(metrics.clone()));
-        let router = listener::server()
+        services.observe_appends(Arc::new(metrics.clone()));
+        if let Some(tls) = tls.clone() {
+            tokio::spawn(services.clone().follow_certificate(move || tls.ends_ms()));
+        }
+        let mut builder = listener::server();
+        if let Some(age) = max_connection_age {
+            // Without a grace period, a connection would last as long as its streams.
+            builder = builder.max_connection_age(age).max_connection_age_grace(Duration::ZERO);
+        }
+        let router = builder
             .add_service(health_service)
             .add_service(reflection().build_v1()?)
             .add_service(reflection().build_v1alpha()?)

@@ -1,7 +1,18 @@
 //! Logging to standard error.
 
+use std::{fmt, io};
+
 use clap::{Args, ValueEnum};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::{
+    EnvFilter,
+    field::RecordFields,
+    fmt::{
+        FormatFields,
+        format::{DefaultFields, Writer},
+    },
+};
+
+use crate::support::escape::{one_line, printable_json};
 
 #[derive(Debug, Args)]
 pub(crate) struct Logging {
@@ -31,9 +42,34 @@ impl Logging {
         };
         let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
         match self.log_format {
-            LogFormat::Text => builder.with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr())).init(),
-            LogFormat::Json => builder.json().init(),
+            LogFormat::Text => builder.with_ansi(io::IsTerminal::is_terminal(&io::stderr())).fmt_fields(OneLine).init(),
+            LogFormat::Json => builder.json().with_writer(|| JsonLines).init(),
         }
+        Ok(())
+    }
+}
+
+/// Formats the message and the fields of all events and spans, so that none can add a line or an escape code.
+struct OneLine;
+
+impl<'writer> FormatFields<'writer> for OneLine {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&one_line(&text))
+    }
+}
+
+/// Standard error. Each write is one whole event.
+struct JsonLines;
+
+impl io::Write for JsonLines {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        io::Write::write_all(&mut io::stderr(), printable_json(&String::from_utf8_lossy(event)).as_bytes())?;
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
 }

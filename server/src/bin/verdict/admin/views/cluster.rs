@@ -5,13 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::try_join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
-use verdict_client::{ClusterStatus, NodeVersion};
+use verdict_client::{Clock as _, ClusterStatus, NodeVersion, SystemClock};
 
 use crate::admin::connect::{ClientError, Target};
 
 /// A node that lacks more log entries than this is shown as behind. The nodes are not asked at the same instant, so a
 /// node that lacks fewer may be up to date.
 const MAX_LAG: u64 = 1_000;
+
+pub(crate) const INSECURE: &str = "insecure = true: everybody on the network can read and change traffic without TLS";
 
 #[derive(Debug, Default, Serialize, JsonSchema)]
 #[schemars(rename = "Cluster")]
@@ -62,6 +64,13 @@ pub(crate) struct NodeView {
     pub(crate) ledger_digest: Option<String>,
     /// The nodes whose ledger differed from this node's at the latest comparison.
     pub(crate) ledger_differs_from: Vec<u64>,
+    /// Whether its configuration allows unencrypted traffic beyond its machine.
+    pub(crate) insecure: bool,
+    /// When its certificate expires; none without TLS, or if the node is down or too old to report it.
+    pub(crate) certificate_ends_ms: Option<u64>,
+    /// The distance between its clock and that of this machine, with the time that the replies took.
+    #[serde(skip)]
+    pub(crate) clock_difference_ms: Option<u64>,
 }
 
 impl NodeView {
@@ -73,6 +82,13 @@ impl NodeView {
 }
 
 impl StatusView {
+    /// A warning that names the nodes with `insecure = true`.
+    pub(crate) fn describe_insecure(&self) -> Option<String> {
+        let nodes = self.nodes.iter().filter(|node| node.insecure).map(|node| format!("node {}", node.node));
+        let nodes = nodes.collect::<Vec<_>>().join(", ");
+        (!nodes.is_empty()).then(|| format!("{INSECURE} ({nodes})"))
+    }
+
     /// The cluster version, and whether it can be raised, for people.
     pub(crate) fn describe_version(&self) -> String {
         match (self.cluster_version, self.nodes.iter().map(|node| node.highest_version).min().flatten()) {
@@ -142,6 +158,7 @@ fn view(mut replies: BTreeMap<u64, Reply>) -> StatusView {
     let status = best.cloned().expect("at least one node has replied");
     let serving = status.not_serving.is_none();
     let leader = status.leader.filter(|_| serving);
+    let now_ms = SystemClock.now().as_millis();
     let is_from_leader = leader == Some(status.node);
     let nodes = status.nodes.into_iter().map(|member| {
         let (reply, version) = replies.remove(&member.node).unzip();
@@ -168,6 +185,9 @@ fn view(mut replies: BTreeMap<u64, Reply>) -> StatusView {
             matched_index: is_from_leader.then_some(member.matched_index),
             program: version.as_ref().and_then(|version| version.program.clone()),
             highest_version: version.as_ref().map(|version| version.highest_version),
+            insecure: version.as_ref().is_some_and(|version| version.insecure),
+            certificate_ends_ms: version.as_ref().and_then(|version| version.certificate_ends_ms),
+            clock_difference_ms: version.as_ref().and_then(|version| version.wall_ms).map(|ms| ms.abs_diff(now_ms)),
             ledger_digest: digest.map(|(index, sha256)| format!("{index}:{}", hex::encode(sha256))),
             ledger_differs_from: version.map(|version| version.differs_from).unwrap_or_default(),
         }

@@ -188,7 +188,7 @@ pub(crate) fn waiting_for(branch: &BranchView) -> Option<String> {
 
 pub(crate) fn reason_text(reason: &ReasonView) -> String {
     let source = reason.source_code.as_ref().map_or(String::new(), |code| format!(" ({code})"));
-    format!("{}: {}{source}", reason.code, reason.text.replace(['\r', '\n'], " "))
+    crate::support::escape::one_line(&format!("{}: {}{source}", reason.code, reason.text))
 }
 
 pub(crate) fn state_name(state: State) -> &'static str {

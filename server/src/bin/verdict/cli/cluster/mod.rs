@@ -16,6 +16,7 @@ use crate::{
         views::cluster::{StatusView, status},
     },
     support::{
+        escape::one_line,
         format::format_number,
         output::{new_table, print},
     },
@@ -97,12 +98,12 @@ impl Cluster {
 fn text(view: &StatusView) -> String {
     let leader = match (view.leader, &view.problem) {
         (Some(leader), _) => format!("node {leader} leads"),
-        (None, Some(problem)) => format!("NOT SERVING: {problem}"),
+        (None, Some(problem)) => format!("NOT SERVING: {}", one_line(problem)),
         (None, None) => "no leader".to_owned(),
     };
     let cluster = view.cluster.as_deref().unwrap_or("not formed yet");
     let mut nodes = new_table(&["NODE", "ADDRESS", "ROLE", "STATE", "APPLIED INDEX", "PROGRAM"]);
-    let mut problems = String::new();
+    let mut problems = view.describe_insecure().map(|text| format!("\nWARNING: {text}")).unwrap_or_default();
     for node in &view.nodes {
         let applied = node.applied_index.map_or("?".to_owned(), format_number);
         nodes.add_row([
@@ -117,7 +118,7 @@ fn text(view: &StatusView) -> String {
             problems.push_str(&format!("\nnode {}: its ledger differs from that of node {other}", node.node));
         }
         if let Some(problem) = node.problem.as_ref().filter(|problem| Some(*problem) != view.problem.as_ref()) {
-            problems.push_str(&format!("\nnode {}: {problem}", node.node));
+            problems.push_str(&format!("\nnode {}: {}", node.node, one_line(problem)));
         }
     }
     format!(

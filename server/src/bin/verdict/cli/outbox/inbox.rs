@@ -3,7 +3,6 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::{ArgGroup, Args, Subcommand};
-use comfy_table::Table;
 use verdict_outbox::{
     inbox::{
         Database,
@@ -19,7 +18,7 @@ use crate::{
     admin::outbox::{OutboxError, config, seconds},
     support::{
         listener::bind,
-        output::{Format, new_table, print},
+        output::{Format, Table, new_table, print},
         shutdown::StopSignals,
     },
     telemetry::{

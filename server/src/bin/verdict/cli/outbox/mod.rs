@@ -8,14 +8,13 @@ mod relay;
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::{ArgGroup, Args, Subcommand};
-use comfy_table::Table;
 use serde::Serialize;
 use verdict_outbox::{LaneStatus, Operator, ParkedStatus, Uuid};
 
 pub(crate) use self::{inbox::Inbox, relay::Relay};
 use crate::{
     admin::outbox::{Operation, OutboxError, parked_reason, seconds},
-    support::output::{Format, new_table, print},
+    support::output::{Format, Table, new_table, print},
 };
 
 #[derive(Debug, Args)]

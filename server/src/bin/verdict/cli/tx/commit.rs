@@ -9,6 +9,7 @@ use verdict_server::settings::parse_duration;
 
 use crate::{
     admin::{
+        commit::commit_and_wait,
         connect::ClientError,
         views::transaction::{DecisionView, reason_text},
     },
@@ -30,23 +31,24 @@ pub(crate) struct Commit {
     /// A resource, and the payload that tells its participant what to do.
     #[arg(required = true, value_name = "RESOURCE=PAYLOAD", value_parser = parse_branch)]
     branches: Vec<(ResourceName, String)>,
-    /// How long the participants may take to vote, such as 500ms, 5s or 1m.
-    #[arg(long, value_parser = parse_duration, value_name = "TIME", default_value = "10s")]
-    vote_timeout: Duration,
+    /// How long the participants may take to vote, such as 500ms, 5s or 1m. Default: timeouts.vote of the cluster.
+    #[arg(long, value_parser = parse_duration, value_name = "TIME")]
+    vote_timeout: Option<Duration>,
     #[command(flatten)]
     client: ClientArgs,
 }
 
 impl Commit {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
-        let mut transaction = self.client.connect()?.transaction();
-        transaction.set_vote_timeout(self.vote_timeout);
+        let cluster = self.client.connect()?;
+        let mut transaction = cluster.transaction();
+        transaction.set_vote_timeout(self.vote_timeout.unwrap_or_default());
         for (resource, payload) in self.branches {
             transaction.add(resource, Bytes::from(payload))?;
         }
         let xid = transaction.xid();
         let hint = format!("the transaction may still commit: `verdict tx show {xid}` shows its outcome");
-        let Some(decision) = unless_interrupted(transaction.commit(), &hint).await? else {
+        let Some(decision) = unless_interrupted(commit_and_wait(&cluster, &transaction), &hint).await? else {
             return Ok(ExitCode::from(INTERRUPTED));
         };
         let is_committed = decision.outcome == Outcome::Committed;

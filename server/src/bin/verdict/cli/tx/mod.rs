@@ -19,7 +19,7 @@ use self::{
     commit::Commit,
     history::History,
     saga::RunSaga,
-    text::{list_text, show_text},
+    text::{list_text, preview_text, show_text},
     watch::Watch,
 };
 use super::client::ClientArgs;
@@ -27,6 +27,7 @@ use crate::{
     admin::{
         choices::{EndedArg, OutcomeArg},
         connect::ClientError,
+        preview::{decide, preview},
         views::transaction::{ListView, complete_view, view},
     },
     support::output::{Format, print},
@@ -115,6 +116,12 @@ pub(crate) enum Tx {
         /// How the branch ended.
         #[arg(long, value_enum, requires = "branch", value_name = "HOW")]
         ended: Option<EndedArg>,
+        /// Show what the decision would do to each branch, and change nothing.
+        #[arg(long, conflicts_with = "state")]
+        dry_run: bool,
+        /// The state that --dry-run has printed. If the transaction has changed since, nothing happens.
+        #[arg(long)]
+        state: Option<String>,
         #[command(flatten)]
         operator: OperatorArgs,
         #[command(flatten)]
@@ -192,18 +199,23 @@ impl Tx {
             Self::Saga(saga) => saga.run().await,
             Self::History(history) => history.run().await,
             Self::Watch(watch) => watch.run().await,
-            Self::Resolve { xid, outcome, branch, ended, operator, client } => {
+            Self::Resolve { xid, outcome, branch, ended, dry_run, state, operator, client } => {
                 let resolution = match (outcome, branch, ended) {
                     (_, Some(number), Some(ended)) => Resolution::Settle { number, settlement: ended.into() },
                     (outcome, ..) => Resolution::Decide(outcome.map_or(Outcome::Aborted, Outcome::from)),
                 };
                 let (force, note) = (operator.force, operator.into());
                 let (cluster, xid) = (client.connect()?, Xid::parse(&xid)?);
+                if dry_run {
+                    let view = preview(&cluster.get(xid).await?, resolution);
+                    print(client.output, &view, preview_text)?;
+                    return Ok(if view.refused.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+                }
                 if matches!(resolution, Resolution::Settle { .. }) && cluster.get(xid).await?.state == State::Ended {
                     let text = "the transaction has ended, with all its branches: nothing was changed".to_owned();
                     return Err(CallError::Refused { code: RefusalCode::Closed, text }.into());
                 }
-                let resolved = cluster.resolve(xid, resolution, note, force).await;
+                let resolved = decide(&cluster, xid, resolution, note, force, state).await;
                 let status = resolved.map_err(|error| explain_closed(error, resolution))?;
                 print(client.output, &view(status), show_text)?;
                 Ok(ExitCode::SUCCESS)
@@ -222,10 +234,10 @@ impl Tx {
 async fn show(client: &ClientArgs, status: TransactionStatus) -> Result<ExitCode, ClientError> {
     let (xid, state) = (status.xid, status.state);
     match state {
-        State::Unknown if client.output == Format::Text => eprintln!(
+        State::Unknown if client.output != Format::Json => eprintln!(
             "verdict: {xid}: the cluster does not know this transaction; its first call may not have arrived yet"
         ),
-        State::Expired if client.output == Format::Text => eprintln!(
+        State::Expired if client.output != Format::Json => eprintln!(
             "verdict: {xid}: the transaction has expired: it cannot commit any more, and its outcome is no longer kept"
         ),
         _ => print(client.output, &complete_view(&client.connect()?, status).await?, show_text)?,

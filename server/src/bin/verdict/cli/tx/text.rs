@@ -2,16 +2,19 @@
 
 use std::time::Duration;
 
-use comfy_table::Table;
 use verdict_client::State;
 
 use crate::{
-    admin::views::transaction::{
-        BlockerView, BranchView, ListView, TransactionView, reason_text, state_name, waiting_for,
+    admin::{
+        preview::PreviewView,
+        views::transaction::{
+            BlockerView, BranchView, ListView, TransactionView, reason_text, state_name, waiting_for,
+        },
     },
     support::{
+        escape::one_line,
         format::format_duration,
-        output::{new_table, wrap_columns_after},
+        output::{Table, new_table, wrap_columns_after},
     },
 };
 
@@ -54,7 +57,7 @@ pub(crate) fn show_text(view: &TransactionView) -> String {
         text.push_str(&format!("age          {}\n", format_duration(Duration::from_millis(view.age_ms))));
     }
     for note in &view.operator_notes {
-        text.push_str(&format!("operator     {}: {}\n", note.who, note.why));
+        text.push_str(&format!("operator     {}: {}\n", one_line(&note.who), one_line(&note.why)));
     }
     if view.state == state_name(State::Ended) {
         text.push_str(&format!("steps        `verdict tx watch {}` prints them\n", view.xid));
@@ -64,7 +67,7 @@ pub(crate) fn show_text(view: &TransactionView) -> String {
     }
     if view.branches.is_empty() {
         for (number, result) in &view.results {
-            text.push_str(&format!("result       step {number}: {result}\n"));
+            text.push_str(&format!("result       step {number}: {}\n", one_line(result)));
         }
         return text;
     }
@@ -84,6 +87,26 @@ pub(crate) fn show_text(view: &TransactionView) -> String {
         ]);
     }
     format!("{text}\n{branches}")
+}
+
+pub(crate) fn preview_text(view: &PreviewView) -> String {
+    if let Some(problem) = &view.refused {
+        return format!("not possible: {problem}");
+    }
+    let mut branches = new_table(&["BRANCH", "RESOURCE", "NOW", "AFTERWARDS", "NOTE"]);
+    wrap_columns_after(&mut branches, 2);
+    for branch in &view.branches {
+        let note = if branch.may_differ { "may contradict the outcome" } else { "" };
+        branches.add_row([
+            branch.number.to_string().as_str(),
+            branch.resource.as_str(),
+            branch.now.as_str(),
+            branch.after.as_str(),
+            note,
+        ]);
+    }
+    let force = if view.needs_force { " --force" } else { "" };
+    format!("{branches}\n\nto decide, replace --dry-run with: --state {}{force}", view.state)
 }
 
 fn steps_table(view: &TransactionView) -> Table {

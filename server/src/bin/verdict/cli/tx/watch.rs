@@ -18,7 +18,10 @@ use crate::{
         },
     },
     cli::client::ClientArgs,
-    support::output::Format,
+    support::{
+        escape::{one_line, printable_json},
+        output::Format,
+    },
 };
 
 /// Print a line for each state change, until interrupted.
@@ -56,19 +59,19 @@ impl Watch {
         loop {
             let event = event_view(watch.next().await?);
             let line = match (self.client.output, &event) {
-                (Format::Json, event) => serde_json::to_string(event).map_err(io::Error::other)?,
+                (Format::Json, event) => printable_json(&serde_json::to_string(event).map_err(io::Error::other)?),
                 // A mark only tells a program where to resume.
-                (Format::Text, EventView::Mark { .. }) => continue,
+                (_, EventView::Mark { .. }) => continue,
                 // Before the transaction, unless nothing is kept of it.
-                (Format::Text, EventView::Gap { .. }) if xid.is_some() && self.after.is_none() => continue,
-                (Format::Text, EventView::Transition(view)) if xid.is_some() => {
+                (_, EventView::Gap { .. }) if xid.is_some() && self.after.is_none() => continue,
+                (_, EventView::Transition(view)) if xid.is_some() => {
                     outcome = outcome.or(view.outcome);
                     story(view, outcome)
                 }
-                (Format::Text, event) => text(event),
+                (_, event) => text(event),
             };
             let mut out = io::stdout().lock();
-            match writeln!(out, "{line}").and_then(|()| out.flush()) {
+            match writeln!(out, "{}", one_line(&line)).and_then(|()| out.flush()) {
                 // The reader closed the pipe, as `head` does.
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(ExitCode::SUCCESS),
                 written => written?,

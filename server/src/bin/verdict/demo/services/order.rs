@@ -25,8 +25,9 @@ impl Order {
     /// Parses both forms. In an order that was given as text, the whole text is the order's id.
     pub(super) fn parse(kind: Kind, payload: &[u8]) -> Result<Self, Reason> {
         let invalid = |problem: String| Reason::refused(problem, "INVALID_ORDER", false);
+        let payload = payload.strip_prefix(b"\xef\xbb\xbf").unwrap_or(payload);
         if !is_text(payload) {
-            return serde_json::from_slice(payload)
+            return crate::support::json::parse_object(payload)
                 .map_err(|error| invalid(format!("the payload is not an order: {error}")));
         }
         let text = std::str::from_utf8(payload).unwrap_or_default().trim();

@@ -10,6 +10,7 @@ use std::{
     num::{NonZeroU64, NonZeroUsize},
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use serde::Deserialize;
@@ -36,6 +37,7 @@ pub(crate) struct Config {
     pub(crate) data: PathBuf,
     /// `host:port`.
     pub(crate) listen: String,
+    pub(crate) max_connection_age: Option<Duration>,
     /// None if there is no HTTP port.
     pub(crate) http: Option<HttpPort>,
     /// The databases in `[resources]`.
@@ -68,6 +70,7 @@ struct Settings {
     node: Option<u64>,
     data: PathBuf,
     listen: Option<String>,
+    max_connection_age: Option<Time<1_000>>,
     http: Option<String>,
     open_metrics: bool,
     insecure: bool,
@@ -259,6 +262,7 @@ impl Settings {
             options,
             data: folder.join(self.data),
             listen,
+            max_connection_age: self.max_connection_age.map(Duration::from),
             http: http.transpose()?,
             databases,
             history,

@@ -15,7 +15,6 @@ pub(crate) struct Metric {
 pub(crate) enum Kind {
     Counter,
     Gauge,
-    /// Of seconds.
     Histogram,
 }
 
@@ -49,6 +48,9 @@ pub(crate) const METRICS: &[Metric] = &[
     counter("calls_rejected", &["code"], "Calls of clients that this node answered with an error, by gRPC status"),
     histogram("write_seconds", &[], "Time of a write to a file of the log"),
     histogram("sync_seconds", &[], "Time of a sync (fdatasync) of a file of the log"),
+    histogram("append_seconds", &[], "Time until an entry of this leader was replicated and applied, or given up"),
+    histogram("batch_commands", &[], "Commands in an entry of this leader"),
+    histogram("snapshot_seconds", &[], "Time to store the files of a snapshot"),
     gauge("applied_index", &[], "Index of the last log entry that this node has applied"),
     gauge("leads", &[], "1 if this node is the leader"),
     gauge("has_leader", &[], "1 if this node knows a leader"),
@@ -207,6 +209,30 @@ pub(crate) const CHARTS: &[Chart] = &[
                 "write {{instance}}",
             ),
         ],
+    },
+    Chart {
+        title: "Append latency (p99)",
+        unit: "s",
+        lines: &[(
+            "histogram_quantile(0.99, sum by (le, instance) (rate(verdict_append_seconds_bucket[1m])))",
+            "{{instance}}",
+        )],
+    },
+    Chart {
+        title: "Commands per log entry (p50)",
+        unit: "short",
+        lines: &[(
+            "histogram_quantile(0.5, sum by (le, instance) (rate(verdict_batch_commands_bucket[1m])))",
+            "{{instance}}",
+        )],
+    },
+    Chart {
+        title: "Time to store a snapshot (p99)",
+        unit: "s",
+        lines: &[(
+            "histogram_quantile(0.99, sum by (le, instance) (rate(verdict_snapshot_seconds_bucket[1h])))",
+            "{{instance}}",
+        )],
     },
     Chart {
         title: "Log entries applied per second",

@@ -29,7 +29,7 @@ use prometheus_client::{
 };
 use tokio::time::sleep;
 use verdict_client::{Clock as _, EndedTransaction, SystemClock, tls::Tls};
-use verdict_server::{Environment, Services};
+use verdict_server::{AppendObserver, Environment, Services};
 
 use self::samples::Samples;
 pub(crate) use self::samples::{SAMPLE_EVERY, Sample};
@@ -59,6 +59,9 @@ struct Inner {
     calls_rejected: Family<Label, Counter>,
     write_seconds: Histogram,
     sync_seconds: Histogram,
+    append_seconds: Histogram,
+    batch_commands: Histogram,
+    snapshot_seconds: Histogram,
     leader_changes: Counter,
     /// Set when the metrics are read.
     gauges: Gauges,
@@ -96,6 +99,13 @@ fn register<M: registry::Metric + Clone>(registry: &mut Registry, name: &'static
     registry.register(name, help, metric.clone());
 }
 
+impl AppendObserver for Metrics {
+    fn record_append(&self, commands: usize, time: Duration) {
+        self.0.append_seconds.observe(time.as_secs_f64());
+        self.0.batch_commands.observe(commands as f64);
+    }
+}
+
 impl Metrics {
     pub(crate) fn new(traces: Option<Traces>) -> Self {
         let mut registry = Registry::with_prefix("verdict");
@@ -110,6 +120,11 @@ impl Metrics {
         register(all, "commit_seconds", &commit_seconds);
         register(all, "write_seconds", &write_seconds);
         register(all, "sync_seconds", &sync_seconds);
+        let (append_seconds, snapshot_seconds) = (new_histogram(), new_histogram());
+        let batch_commands = Histogram::new(exponential_buckets(1.0, 2.0, 13));
+        register(all, "append_seconds", &append_seconds);
+        register(all, "batch_commands", &batch_commands);
+        register(all, "snapshot_seconds", &snapshot_seconds);
         let prepare_seconds = Family::<Label, Histogram, fn() -> Histogram>::new_with_constructor(new_histogram);
         register(all, "prepare_seconds", &prepare_seconds);
         let gauges = Gauges::default();
@@ -135,6 +150,9 @@ impl Metrics {
             calls_rejected,
             write_seconds,
             sync_seconds,
+            append_seconds,
+            batch_commands,
+            snapshot_seconds,
             leader_changes,
             gauges,
             samples: Samples::default(),

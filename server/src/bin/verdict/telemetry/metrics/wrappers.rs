@@ -8,6 +8,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use tonic::transport::{Channel, Endpoint};
 use verdict_client::{
@@ -27,7 +28,7 @@ pub(super) fn wrap(metrics: &Metrics, environment: Environment) -> Environment {
     let Environment { disk, transport, history, .. } = environment;
     let history = history.map(|inner| Arc::new(MeasuredHistory { inner, metrics: metrics.clone() }) as _);
     Environment {
-        disk: Arc::new(MeasuredDisk { inner: disk, metrics: metrics.clone() }),
+        disk: Arc::new(MeasuredDisk { inner: disk, metrics: metrics.clone(), snapshot_began: Mutex::default() }),
         transport: Arc::new(MeasuredTransport { inner: transport, metrics: metrics.clone() }),
         history,
         ..environment
@@ -45,6 +46,8 @@ fn measure<T>(histogram: &Histogram, run: impl FnOnce() -> T) -> T {
 #[derive(Debug)]
 struct MeasuredDisk {
     inner: Arc<dyn Disk>,
+    /// A snapshot begins with its first file, and ends when its manifest gets its name.
+    snapshot_began: Mutex<Option<Instant>>,
     metrics: Metrics,
 }
 
@@ -62,6 +65,9 @@ impl MeasuredDisk {
 
 impl Disk for MeasuredDisk {
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
+        if name.starts_with("section-") || name.starts_with("snapshot.") {
+            self.snapshot_began.lock().get_or_insert_with(Instant::now);
+        }
         Ok(self.wrap(self.inner.create(name)?))
     }
 
@@ -74,7 +80,13 @@ impl Disk for MeasuredDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.inner.rename(from, to)
+        self.inner.rename(from, to)?;
+        if to == "snapshot.manifest"
+            && let Some(began) = self.snapshot_began.lock().take()
+        {
+            self.metrics.0.snapshot_seconds.observe(began.elapsed().as_secs_f64());
+        }
+        Ok(())
     }
 
     fn list(&self) -> io::Result<Vec<String>> {

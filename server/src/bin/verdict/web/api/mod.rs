@@ -4,8 +4,6 @@ mod openapi;
 mod route;
 mod watch;
 
-use std::time::Duration;
-
 use axum::{Router, routing::get};
 use bytes::Bytes;
 use schemars::JsonSchema;
@@ -23,6 +21,7 @@ use super::common::{
 };
 use crate::admin::{
     self,
+    commit::commit_and_wait,
     preview::{BacklogView, PreviewView, SettledAllView},
     views::{
         audit::{AuditView, audit_view},
@@ -44,9 +43,6 @@ struct InstructionView {
     /// With `WAIT`: when to ask again.
     retry_after_ms: Option<u64>,
 }
-
-/// How long participants may take to vote, unless the request sets a time.
-const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Reply<T> = Result<T, Problem>;
 
@@ -101,7 +97,6 @@ async fn begin(request: Request, input: input::Begin) -> Reply<TransactionView> 
         None if input.commit => cluster.transaction(),
         None => cluster.begin(timeout).await?,
     };
-    transaction.set_vote_timeout(VOTE_TIMEOUT);
     let xid = transaction.xid();
     let about = |error: CallError| Problem::from(error).about(xid);
     for (place, input_branch) in (1..).zip(input.branches) {
@@ -113,7 +108,7 @@ async fn begin(request: Request, input: input::Begin) -> Reply<TransactionView> 
         }
     }
     if input.commit {
-        transaction.commit().await.map_err(about)?;
+        commit_and_wait(cluster, &transaction).await.map_err(about)?;
     }
     Ok(view(cluster.get(xid).await.map_err(about)?))
 }
@@ -139,11 +134,11 @@ async fn add_branch(request: Request, input: input::NewBranch) -> Reply<Transact
 
 async fn commit(request: Request, input: input::Commit) -> Reply<DecisionView> {
     let mut transaction = request.visitor.cluster.resume(request.xid()?);
-    transaction.set_vote_timeout(if input.vote_timeout.0.is_zero() { VOTE_TIMEOUT } else { input.vote_timeout.0 });
+    transaction.set_vote_timeout(input.vote_timeout.0);
     for input in input.branches {
         transaction.add_branch(branch(input, None)?)?;
     }
-    decision(transaction.xid(), transaction.commit().await)
+    decision(transaction.xid(), commit_and_wait(&request.visitor.cluster, &transaction).await)
 }
 
 async fn roll_back(request: Request, input: input::Rollback) -> Reply<DecisionView> {

@@ -12,13 +12,16 @@ use axum::{
 };
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Serialize, de::DeserializeOwned};
-use serde_json::{Map, Value, from_value};
+use serde_json::Value;
 use verdict_client::Xid;
 
-use crate::web::common::{
-    problem::Problem,
-    requests::parse_xid,
-    visitor::{Site, Visitor, token},
+use crate::{
+    support::json::parse_object,
+    web::common::{
+        problem::Problem,
+        requests::parse_xid,
+        visitor::{Site, Visitor, token},
+    },
 };
 
 /// The header with an idempotency key.
@@ -83,10 +86,7 @@ impl Route {
         F: Future<Output = Result<O, Problem>> + Send + 'static,
     {
         let handler = move |State(site): State<Site>, uri: Uri, headers: HeaderMap, body: Bytes| async move {
-            let body = if body.is_empty() { Bytes::from_static(b"{}") } else { body };
-            // A list would be taken for the values of the keys in their order.
-            let input = serde_json::from_slice(&body).and_then(|object: Map<String, Value>| from_value(object.into()));
-            answer(&site, &uri, &headers, input.map_err(|error| Problem::invalid(error.to_string())), run).await
+            answer(&site, &uri, &headers, parse_object::<I>(&body).map_err(Problem::invalid), run).await
         };
         let (input, output, handler) = (schema_of::<I> as _, schema_of::<O> as _, post(handler));
         Self { method: "post", path, summary, input, output, has_key: false, is_stream: false, handler }

@@ -1,11 +1,10 @@
 //! Operations that both the JSON API and the console offer.
 
-use axum::http::StatusCode;
 use verdict_client::{WatchQuery, Xid};
 
 use super::{problem::Problem, requests as input, visitor::Visitor};
 use crate::admin::{
-    preview::{self, PreviewView, fingerprint},
+    preview::{self, PreviewView},
     views::{
         event::{EventsView, event_view},
         transaction::{TransactionView, view},
@@ -26,11 +25,5 @@ pub(crate) async fn preview(visitor: &Visitor, xid: Xid, input: input::Preview) 
 /// Carries out an operator's decision, unless the transaction has changed since the preview.
 pub(crate) async fn decide(visitor: &Visitor, xid: Xid, input: input::Resolve) -> Result<TransactionView, Problem> {
     let resolution = input.what.resolution()?;
-    if let Some(state) = input.state
-        && fingerprint(&visitor.cluster.get(xid).await?) != state
-    {
-        let text = "the transaction has changed since the preview: look at it again, then decide";
-        return Err(Problem::new(StatusCode::CONFLICT, "OUTDATED", text));
-    }
-    Ok(view(visitor.cluster.resolve(xid, resolution, input.note.into(), input.force).await?))
+    Ok(view(preview::decide(&visitor.cluster, xid, resolution, input.note.into(), input.force, input.state).await?))
 }

@@ -91,7 +91,52 @@ impl FromRequestParts<Site> for Visitor {
 pub(crate) fn token(headers: &HeaderMap) -> Option<String> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let bearer = text(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
-    let cookies = text(header::COOKIE).unwrap_or_default().split(';');
+    // HTTP/2 may send a header for each cookie, and those of other programs on this host may have any bytes.
+    let cookies =
+        headers.get_all(header::COOKIE).into_iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b';'));
+    let cookies = cookies.filter_map(|cookie| std::str::from_utf8(cookie).ok());
     let mut cookies = cookies.filter_map(|cookie| cookie.trim().strip_prefix(TOKEN_COOKIE)?.strip_prefix('='));
     bearer.map(str::trim).or_else(|| cookies.next()).filter(|token| !token.is_empty()).map(str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "a test")]
+
+    use axum::http::HeaderValue;
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+    use verdict_protocol::{Role, Settings, Token};
+
+    use super::*;
+
+    #[test]
+    fn damaged_tokens_and_cookies_admit_nobody_and_hide_no_valid_cookie() {
+        let (kept, text) = Token::issue(Role::Reader, "anna", [7; 32]);
+        let settings = Settings { tokens: [("anna".to_owned(), kept)].into(), ..Settings::default() };
+        let admits = |headers: &HeaderMap| token(headers).and_then(|token| settings.owner_of_token(&token)).is_some();
+        let cookie = format!("{TOKEN_COOKIE}={text}");
+        let mut random = StdRng::seed_from_u64(1);
+        for (name, valid) in [(header::AUTHORIZATION, format!("Bearer {text}")), (header::COOKIE, cookie.clone())] {
+            for _ in 0..5_000 {
+                let mut bytes = valid.clone().into_bytes();
+                for _ in 0..random.random_range(1..4) {
+                    let at = random.random_range(0..bytes.len());
+                    match random.random_range(0..3) {
+                        0 => bytes[at] = random.random(),
+                        1 => bytes.insert(at, b"_;= "[at % 4]),
+                        _ => bytes.truncate(at + 1),
+                    }
+                }
+                let Ok(value) = HeaderValue::from_bytes(&bytes) else { continue };
+                let damaged = String::from_utf8_lossy(&bytes);
+                let mut headers = HeaderMap::new();
+                headers.append(name.clone(), value);
+                assert!(!admits(&headers) || damaged.contains(&text), "{damaged}");
+                if name == header::COOKIE && !damaged.contains(TOKEN_COOKIE) {
+                    headers.append(header::COOKIE, HeaderValue::from_str(&cookie).unwrap());
+                    assert!(admits(&headers), "{damaged}");
+                }
+            }
+        }
+    }
 }

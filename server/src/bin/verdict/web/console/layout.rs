@@ -71,7 +71,11 @@ pub(super) fn menu(title: &str, page: Option<&Page>) -> Markup {
 
 /// A page with a menu.
 pub(super) fn show(title: &str, page: &Page, body: &Markup) -> Markup {
-    layout(title, &menu(title, Some(page)), body)
+    let body = html! {
+        @if let Some(warning) = page.summary.status.describe_insecure() { p.notice.bad { (warning) } }
+        (body)
+    };
+    layout(title, &menu(title, Some(page)), &body)
 }
 
 /// For a list that is empty, or unknown because the cluster does not serve.
