@@ -148,7 +148,7 @@ impl LeaderCall for ResolveRequest {
 }
 
 impl LeaderCall for ResolveUnchangedRequest {
-    const KIND: u32 = 30;
+    const KIND: u32 = 31;
     const METHOD: &'static str = "Cluster/ResolveUnchanged";
     type Reply = TransactionStatus;
 

@@ -2,6 +2,7 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
+import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { createServer as createListener } from "node:net";
 import { resolve } from "node:path";
@@ -97,6 +98,13 @@ export class Cluster {
   async commit(payloads) {
     const branches = Object.entries(payloads).map(([resource, payload]) => ({ resource, payload }));
     return this.ask("/v1/transactions", { branches, commit: true });
+  }
+
+  /** Sends a signal to the process of a node. */
+  signal(node, signal) {
+    const children = readFileSync(`/proc/${this.#dev.pid}/task/${this.#dev.pid}/children`, "utf8").trim().split(" ");
+    const child = children.find((id) => readFileSync(`/proc/${id}/cmdline`, "utf8").includes(`node-${node}.toml`));
+    process.kill(Number(child), signal);
   }
 
   async stop() {

@@ -142,3 +142,16 @@ test("a page refreshes itself", async () => {
   await tab.getByText("No transaction waits for a resource.").waitFor();
   await context.close();
 });
+
+test("an open page goes on without any one node, and shows it as down", async () => {
+  const { tab, context } = await openTab({ viewport: WIDE });
+  await tab.goto("/");
+  for (const node of [1, 2, 3]) {
+    const finding = tab.getByText(new RegExp(`node ${node} at .* is down`));
+    // A killed node would be started again at once.
+    cluster.signal(node, "SIGSTOP");
+    await finding.waitFor().finally(() => cluster.signal(node, "SIGCONT"));
+    await finding.waitFor({ state: "detached" });
+  }
+  await context.close();
+});

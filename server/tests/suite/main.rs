@@ -1,6 +1,7 @@
 //! Integration tests of the `verdict` binary with real processes, sockets and databases. One program, so that they link once.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod certificate_expiry;
 mod cli;
 mod client_votes;
 mod clocks;
@@ -34,6 +35,8 @@ mod oversized;
 mod postgres;
 mod relay_brokers;
 mod relay_operations;
+mod previews;
+mod reports;
 mod resource_commands;
 mod restart;
 mod saga_failures;
@@ -49,5 +52,6 @@ mod tls;
 #[cfg(feature = "traces")]
 mod traces;
 mod unavailable_participants;
+mod user_input;
 mod versions;
 mod watch;

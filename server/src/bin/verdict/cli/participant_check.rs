@@ -26,6 +26,7 @@ use verdict_server::{GrpcTransport, Transport as _};
 use crate::{
     admin::connect::ClientError,
     support::{
+        escape::one_line,
         output::{Format, print},
         shutdown::{INTERRUPTED, StopSignals},
     },
@@ -129,7 +130,9 @@ fn text(views: &[CaseView]) -> String {
     let line = |view: &CaseView| match (&view.problem, view.skipped) {
         (None, None) => format!("ok       {}", view.case),
         (None, Some(missing)) => format!("skipped  {}: it needs {missing}", view.case),
-        (Some(problem), _) => format!("FAILED   {}: {problem}\n         The rule: {}", view.case, view.rule),
+        (Some(problem), _) => {
+            format!("FAILED   {}: {}\n         The rule: {}", view.case, one_line(problem), view.rule)
+        }
     };
     let failed = views.iter().filter(|view| view.problem.is_some()).count();
     let skipped = views.iter().filter(|view| view.skipped.is_some()).count();

@@ -10,7 +10,7 @@ use thiserror::Error;
 use super::escape::{one_line, printable, printable_json};
 
 thread_local! {
-    /// The format of the text that [`print`] is making.
+    /// The format of the text that `print` is making.
     static FORMAT: Cell<Format> = const { Cell::new(Format::Text) };
 }
 
