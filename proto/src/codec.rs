@@ -96,9 +96,7 @@ impl<T, U: Message + Default + 'static> Decoder for BoundedCodec<T, U> {
                 lists::<U>().iter().map(|path| count_entries(&bytes, path)).find(|count| *count > limit)
         {
             // The same code as for a message with too many bytes.
-            return Err(Status::out_of_range(format!(
-                "a list has {count} entries, far more than limits.branches allows"
-            )));
+            return Err(Status::out_of_range(format!("a list has {count} entries, far more than allowed")));
         }
         U::decode(bytes).map(Some).map_err(|error| Status::internal(error.to_string()))
     }

@@ -156,6 +156,9 @@ async fn exchange_frames(
                         return StreamEnd::Violation(violation);
                     }
                 }
+                Err(status) if status.code() == tonic::Code::OutOfRange => {
+                    return StreamEnd::Refused(ApiError::Invalid(status.message().to_owned()));
+                }
                 Ok(None) | Err(_) => return StreamEnd::Disconnected,
             },
             () = down.closed() => return StreamEnd::Disconnected,

@@ -7,8 +7,8 @@ use tracing::warn;
 use verdict_protocol::{ClusterId, ClusterVersion, Command, Limit, ProposalId, Secret, Settings, Timeouts};
 use verdict_raft_log::Replica;
 
-use crate::settings::is_database;
 use super::Group;
+use crate::settings::is_database;
 
 /// How often a leader checks whether its cluster is initialized.
 const CHECK_EVERY: Duration = Duration::from_millis(50);

@@ -123,7 +123,7 @@ async fn a_branch_that_two_leaders_commit_takes_effect_once() {
     // The paused leader still waits for a reply when the next leader sends the commit as well.
     let leader = cluster.leader().await;
     cluster.pause(leader);
-    cluster.control("wallet").commit.wait_for_calls(2).await;
+    cluster.wait_until_unanswered(booking.xid()).await;
     cluster.resume(leader);
     cluster.control("wallet").commit.open();
     cluster.wait_for_state(booking.xid(), State::Ended).await;

@@ -90,10 +90,9 @@ async fn s109_a_service_that_is_down_delays_the_undo_before_it_unless_all_are_un
         let mut saga = two_steps(&verdict, &format!("at once: {at_once}"));
         saga = if at_once { saga.undo_at_once() } else { saga };
         saga.step(refusing("tickets")).unwrap();
-        let before = cluster.control("wallet").rollback.calls();
         cluster.control("wallet").rollback.close();
         aborted(saga.run().await);
-        cluster.control("wallet").rollback.wait_for_calls(before + 2).await;
+        cluster.wait_until_unanswered(saga.xid()).await;
         let released = u32::from(at_once);
         if at_once {
             cluster.wait_for("the seats are released", |cluster| cluster.runs("seats", saga.xid(), 1) == (1, 1)).await;

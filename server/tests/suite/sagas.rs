@@ -101,7 +101,7 @@ async fn s70_s110_undo_is_repeated_in_order_and_then_the_key_is_free() {
     cluster.control("wallet").rollback.close();
     let reason = aborted(saga.run().await);
     assert_eq!((reason.code, reason.source_code.as_str()), (ReasonCode::Refused, "E42"));
-    cluster.control("wallet").rollback.wait_for_calls(2).await;
+    cluster.wait_until_unanswered(saga.xid()).await;
     assert_eq!(cluster.control("seats").rollback.calls(), 0, "the seats wait for the wallet");
     let mut again = two_steps(&verdict, "booking 1");
     again.step(refusing("tickets")).unwrap();

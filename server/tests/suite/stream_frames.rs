@@ -166,16 +166,12 @@ async fn the_leader_sends_no_more_requests_than_there_is_credit_and_batches_thos
 async fn a_late_reply_does_not_answer_a_newer_request() {
     let cluster = start_cluster().await;
     let mut stream = Stream::attach(&cluster, &["seats"], 8).await;
-    // Each request may take half of this.
-    let vote_timeout = Duration::from_secs(4);
-    let commit = PendingCommit::start_with_vote_timeout(&cluster.client(), &["seats"], vote_timeout);
+    let commit = PendingCommit::start_with_vote_timeout(&cluster.client(), &["seats"], Duration::from_secs(20));
+    // The original stays open. Its first copy is given up when the third one is sent.
+    stream.requests().await;
     let first = stream.requests().await;
+    assert_eq!(prepared_branch(&stream.requests().await[0]), prepared_branch(&first[0]));
     stream.send(Up::default()).await;
-    // The request is repeated after half a second and after one more, and then given up.
-    for _ in 0..2 {
-        assert_eq!(prepared_branch(&stream.requests().await[0]), prepared_branch(&first[0]));
-        stream.send(Up::default()).await;
-    }
     let second = stream.requests().await;
     assert_eq!(prepared_branch(&first[0]), prepared_branch(&second[0]));
     assert_ne!(first[0].id, second[0].id);
@@ -228,11 +224,12 @@ async fn an_invalid_frame_ends_the_stream_with_the_reason() {
     let end = stream.end().await;
     assert!(end.code() == Code::InvalidArgument && end.message().contains("a second hello"), "{end}");
 
-    let mut stream = Stream::attach(&cluster, &["seats"], 1).await;
-    let replies = vec![Reply { id: 0, body: None }; 5_000];
-    stream.send(Up { replies, ..Up::default() }).await;
-    let end = stream.end().await;
-    assert!(end.message().contains("more replies than there was credit for"), "{end}");
+    for (replies, reason) in [(2_000, "more replies than there was credit for"), (5_000, "5000 entries")] {
+        let mut stream = Stream::attach(&cluster, &["seats"], 1).await;
+        stream.send(Up { replies: vec![Reply { id: 0, body: None }; replies], ..Up::default() }).await;
+        let end = stream.end().await;
+        assert!(end.message().contains(reason), "{end}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -57,7 +57,8 @@ async fn the_next_leader_asks_for_a_missing_vote_through_a_new_stream() {
     cluster.wait_for_state(pending.xid, State::Voting).await;
     cluster.kill(leader);
     // The participant has not yet replied to the first leader.
-    cluster.control("tickets").prepare.wait_for_calls(2).await;
+    cluster.wait_until_unanswered(pending.xid).await;
+    assert_eq!(cluster.control("tickets").prepare.calls(), 1, "the request of the next leader joins it");
     cluster.control("tickets").prepare.open();
     pending.commits_once(&cluster).await;
     cluster.wait_until_attached(cluster.leader().await).await;
@@ -73,8 +74,8 @@ async fn the_next_leader_sends_the_outcome_again_through_new_streams() {
         cluster.control(resource).commit.wait_for_calls(1).await;
     }
     cluster.kill(leader);
+    cluster.wait_until_unanswered(pending.xid).await;
     for resource in RESOURCES {
-        cluster.control(resource).commit.wait_for_calls(2).await;
         cluster.control(resource).commit.open();
     }
     pending.commits_once(&cluster).await;

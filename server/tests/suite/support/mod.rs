@@ -378,6 +378,13 @@ impl Cluster {
         }
     }
 
+    /// Waits until an attempt of the present leader has had no reply.
+    pub(crate) async fn wait_until_unanswered(&self, xid: Xid) {
+        let is_unanswered =
+            |status: &TransactionStatus| status.branches.iter().any(|branch| branch.last_error.contains(" within "));
+        self.wait_for_status(xid, "an attempt has had no reply", is_unanswered).await;
+    }
+
     pub(crate) async fn wait_for_state(&self, xid: Xid, state: State) -> TransactionStatus {
         self.wait_for_status(xid, &format!("{state:?}"), |status| status.state == state).await
     }

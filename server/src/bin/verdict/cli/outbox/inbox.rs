@@ -17,6 +17,7 @@ use super::{CountView, monitor};
 use crate::{
     admin::outbox::{OutboxError, config, seconds},
     support::{
+        escape::one_line,
         listener::bind,
         output::{Format, Table, new_table, print},
         shutdown::StopSignals,
@@ -166,7 +167,7 @@ impl Inbox {
                 _ => format!("the consumer will apply {events} messages"),
             })?,
             Report::Skipped(skipped) => print(self.output, skipped, |skipped| match skipped {
-                Skipped::Refused(id) => format!("deleted message {id}: the consumer goes on without it"),
+                Skipped::Refused(id) => format!("deleted message {}: the consumer goes on without it", one_line(&id)),
                 Skipped::MissingUpTo(version) => format!("the consumer goes on without versions up to {version}"),
                 Skipped::Nothing => "nothing holds back this key any more: the consumer is about to go on".to_owned(),
             })?,

@@ -177,7 +177,7 @@ fn view(name: &ResourceName, findings: Result<Vec<CheckResult>, NotAnswered>) ->
 
 fn text(view: &CheckView) -> String {
     if let Some(error) = &view.error {
-        return format!("{}: {ERROR}: {error}", view.resource);
+        return format!("{}: {ERROR}: {}", view.resource, crate::support::escape::one_line(error));
     }
     let mut rows = new_table(&["SETTING", "VALUE", "", "ADVICE"]);
     for row in &view.settings {

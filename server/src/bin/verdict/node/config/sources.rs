@@ -74,7 +74,10 @@ pub(super) fn read(
             let mut table = Table::new();
             insert(&mut table, &key, value.clone());
             translate_keys(&mut table)?;
+            // The other keys of its table may come from the file or from other variables.
             parse(table)
+                .map(drop)
+                .or_else(|error| if error.1.starts_with("missing field") { Ok(()) } else { Err(error) })
         };
         // The text stands for a number or a boolean only where the key takes one.
         let value = text.parse().map(Value::Integer).or_else(|_| text.parse().map(Value::Boolean)).ok();
