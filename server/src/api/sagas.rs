@@ -75,9 +75,6 @@ fn plan(api: &Call<'_>, xid: Xid, wire: RunSagaRequest) -> Result<SagaPlan, wire
 fn planned_step(api: &Call<'_>, xid: Xid, wire: v1::SagaStep) -> Result<PlannedStep, wire::Invalid> {
     let resource = ResourceName::try_from(wire.resource).map_err(|error| error.to_string())?;
     api.check_use(xid, &resource)?;
-    if wire.after.len() > SagaPlan::MAX_STEPS {
-        return Err(format!("after: name at most {} steps", SagaPlan::MAX_STEPS));
-    }
     let v1::Retry { first_pause_ms, longest_pause_ms, give_up_after_ms } = wire.retry.unwrap_or_default();
     let order = StepOrder {
         kind: StepKind::from_wire(wire.kind).map_err(|error| error.to_string())?,

@@ -99,7 +99,7 @@ impl Call {
                 return Some(next);
             }
             let may_be_slow = next.is_step() || matches!(next, Message::Prepare(_));
-            if !may_be_slow || self.participant.contact.is_lost() || next.is_fence() != self.message.is_fence() {
+            if !may_be_slow || self.participant.contact.is_silent() || next.is_fence() != self.message.is_fence() {
                 (self.pause, self.next_copy) = (FIRST_PAUSE, Instant::now());
             }
             self.message = next;

@@ -11,7 +11,7 @@ use verdict_protocol::{ResourceName, shorten};
 
 use crate::congestion::Congestion;
 
-/// A participant counts as lost when a call fails and none was answered for this long.
+/// A participant counts as lost when a call fails and none has succeeded for this long.
 const LOST_AFTER: Duration = Duration::from_secs(2);
 /// A participant with slow steps is probed after this time without a reply.
 const PROBE_AFTER: Duration = Duration::from_millis(450);
@@ -42,7 +42,9 @@ struct ContactState {
     calls: usize,
     /// Of the calls that should be quick: all but those of sagas.
     congestion: Congestion,
+    /// With an error too.
     replied_at: Option<Instant>,
+    succeeded_at: Option<Instant>,
     probed_at: Option<Instant>,
     /// The error with which the participant was lost.
     lost: Option<String>,
@@ -97,8 +99,11 @@ impl Contact {
         });
         match &result {
             Ok(_) => self.record_reply(began),
-            // A participant that is full refuses quickly.
-            Err(Failure::Replied(_)) => self.record_reply(None),
+            Err(Failure::Replied(_)) if began.is_none() => self.record_reply(None),
+            Err(Failure::Replied(error)) => {
+                self.state.lock().replied_at = Some(Instant::now());
+                self.record_failure(error);
+            }
             Err(Failure::Unreached(error)) => self.record_failure(error),
         }
         result
@@ -111,8 +116,9 @@ impl Contact {
         Failure::Unreached(error)
     }
 
-    pub(super) fn is_lost(&self) -> bool {
-        self.state.lock().lost.is_some()
+    /// Whether it is lost, and has not even replied with an error.
+    pub(super) fn is_silent(&self) -> bool {
+        !self.has_replied_lately() && self.state.lock().lost.is_some()
     }
 
     /// Whether the participant replies, or the error with which it was lost. None before the first reply or loss.
@@ -129,7 +135,7 @@ impl Contact {
     fn record_reply(&self, began: Option<Instant>) {
         let mut state = self.state.lock();
         let now = Instant::now();
-        state.replied_at = Some(now);
+        (state.replied_at, state.succeeded_at) = (Some(now), Some(now));
         if let Some(began) = began {
             state.congestion.record(began, now);
         }
@@ -142,11 +148,11 @@ impl Contact {
 
     fn record_failure(&self, error: &str) {
         let mut state = self.state.lock();
-        let is_silent = state.replied_at.is_none_or(|at| at.elapsed() > LOST_AFTER);
-        let is_newly_lost = is_silent && state.lost.replace(error.to_owned()).is_none();
+        let only_fails = state.succeeded_at.is_none_or(|at| at.elapsed() > LOST_AFTER);
+        let is_newly_lost = only_fails && state.lost.replace(error.to_owned()).is_none();
         drop(state);
         if is_newly_lost {
-            warn!(error, "lost participant {}: its branches wait until it replies", self.resource);
+            warn!(error, "lost participant {}: no call succeeds, will retry", self.resource);
         }
     }
 }

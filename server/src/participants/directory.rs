@@ -65,9 +65,9 @@ impl Directory {
 
     /// The connection for the next message. Open messages keep theirs.
     pub(super) fn manager(&self, participant: &Participant) -> Manager {
-        let is_lost = participant.has_endpoint() && participant.contact.is_lost();
+        let is_silent = participant.has_endpoint() && participant.contact.is_silent();
         let (manager, since) = &mut *participant.manager.lock();
-        if is_lost && since.elapsed() >= RECONNECT_EVERY {
+        if is_silent && since.elapsed() >= RECONNECT_EVERY {
             (*manager, *since) = (self.connect(&participant.contact.resource, &participant.address), Instant::now());
         }
         manager.clone()

@@ -40,7 +40,7 @@ impl Dispatcher {
     /// Whether calls fail, and no participant has replied lately.
     pub(crate) fn reaches_nobody(&self) -> bool {
         let participants = self.directory.all();
-        participants.iter().any(|(_, participant)| participant.contact.is_lost())
+        participants.iter().any(|(_, participant)| participant.contact.is_silent())
             && !participants.iter().any(|(_, participant)| participant.contact.has_replied_lately())
     }
 

@@ -176,7 +176,7 @@ async fn s71_sagas_end_after_all_nodes_were_killed_without_a_new_request() {
 
 /// s80: a participant never replies.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s80_a_step_without_a_reply_is_called_again_and_undone_after_its_time() {
+async fn s80_a_step_without_a_reply_is_undone_after_its_time() {
     let cluster = Cluster::start().await;
     let verdict = cluster.client();
     cluster.control("wallet").prepare.close();
@@ -189,7 +189,7 @@ async fn s80_a_step_without_a_reply_is_called_again_and_undone_after_its_time() 
     assert_eq!(reason.code, ReasonCode::Deadline);
     assert!(reason.text.contains("step 2 (wallet)"), "{}", reason.text);
     assert!((Duration::from_millis(1_400)..Duration::from_secs(4)).contains(&began.elapsed()), "{:?}", began.elapsed());
-    assert!(cluster.control("wallet").prepare.calls() >= 2, "it is called again");
+    assert_eq!(cluster.control("wallet").prepare.calls(), 1, "its repeats join it");
     cluster.wait_for_state(saga.xid(), State::Ended).await;
     // The calls that were held back arrive after the end.
     cluster.control("wallet").prepare.open();
