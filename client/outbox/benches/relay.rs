@@ -40,7 +40,8 @@ struct Sizes {
     /// Events in the large backlog.
     #[arg(long, default_value_t = 1_000_000)]
     backlog: u64,
-    /// Events that are published beside an open snapshot before it is measured. Ten minutes at 800/s are 480000.
+    /// Events that are published beside an open snapshot and a branch in doubt before these are measured.
+    /// Ten minutes at 800/s are 480000.
     #[arg(long, default_value_t = 100_000)]
     dead_rows: u64,
     /// Run only the relay, so that the memory and processor time of the process are its own.
@@ -64,7 +65,7 @@ async fn main() {
     }
     let nats = BrokerServer::start(Broker::Nats).await;
     println!("PostgreSQL");
-    let postgres = PostgresServer::start(&["fsync=on"]).await;
+    let postgres = PostgresServer::start(&["fsync=on", "max_prepared_transactions=1"]).await;
     postgres.database("shop").await;
     postgres.client("shop").await.init(1).await.unwrap();
     measure(&sizes, &postgres.dsn("app", "shop"), &nats.url()).await;
@@ -103,13 +104,25 @@ async fn measure(sizes: &Sizes, dsn: &str, url: &str) {
     reader
         .run("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ; BEGIN; SELECT count(*) FROM verdict_relay")
         .await;
-    let mut rate = 0.0;
-    for events in [sizes.dead_rows, sizes.events] {
-        database.fill(events).await;
-        rate = drain(dsn, nats, events).await;
+    let mut branch = Session::open(dsn).await;
+    let [begin, prepare, rollback] = match branch {
+        Session::Postgres(_) => ["BEGIN", "PREPARE TRANSACTION 'doubt'", "ROLLBACK PREPARED 'doubt'"],
+        Session::Mariadb(_) => ["XA START 'doubt'", "XA END 'doubt'; XA PREPARE 'doubt'", "XA ROLLBACK 'doubt'"],
+    };
+    branch.run(begin).await;
+    branch.fill(1).await;
+    branch.run(prepare).await;
+    // Both are older than these rows, so that one pass serves both cases.
+    database.fill(sizes.dead_rows).await;
+    drain(dsn, nats, sizes.dead_rows).await;
+    for (case, mut session, end) in
+        [("open snapshot and branch in doubt", reader, "COMMIT"), ("branch in doubt", branch, rollback)]
+    {
+        database.fill(sizes.events).await;
+        let rate = drain(dsn, nats, sizes.events).await;
+        println!("  {case}, {} dead rows: {rate:.0}/s, p50 {:.1} ms", sizes.dead_rows, latency(dsn, nats).await);
+        session.run(end).await;
     }
-    println!("  open snapshot, {} dead rows: {rate:.0}/s, p50 {:.1} ms", sizes.dead_rows, latency(dsn, nats).await);
-    reader.run("COMMIT").await;
     clear(&mut database).await;
 
     database.fill(sizes.backlog).await;

@@ -159,6 +159,19 @@ BUGS = {
         "rabbitmq.rs",
         [("Confirmation::Ack(None) => Ok(()),", "Confirmation::Ack(_) => Ok(()),")],
     ),
+    # The library never acknowledges a message, so this one is in the test's copy of the documented loop.
+    "M132": Bug(
+        "a consumer acknowledges a message before its commit",
+        "a_consumer_that_dies_at_any_step",
+        r"each message has one effect",
+        "../tests/suite/consumer.rs",
+        [
+            (
+                "transaction.commit().unwrap();\n    survive(4)?;\n    message.double_ack().await.unwrap();",
+                "message.double_ack().await.unwrap();\n    survive(4)?;\n    transaction.commit().unwrap();",
+            )
+        ],
+    ),
     "M133": Bug(
         "the inbox row and the effect are in two transactions",
         "whose_transaction_rolls_back",
@@ -196,13 +209,11 @@ BUGS = {
         "s124",
         r"messages arrived",
         "inbox/mod.rs",
-        [("self.remember(&mut database, message, true).await\n", 'self.newer(database, "", message.position).await\n')],
+        [("self.remember(&mut database, message, true)", 'self.newer(database, "", message.position)')],
     ),
 }
 # Their tests need no server.
 QUICK = ["M128", "M133", "M134", "M135"]
-# The library never acknowledges a message: the application does.
-NOT_COVERED = {"M132": "a consumer acknowledges a message before its commit"}
 
 
 def share():
@@ -314,9 +325,7 @@ def main(numbers):
             result = "THE TEST DOES NOT PASS WITHOUT THE BUG"
         found += result.startswith("found")
         print(f"{number:<5} {result}: {bug.mistake}", flush=True)
-    for number, mistake in NOT_COVERED.items():
-        print(f"{number:<5} not covered: {mistake}")
-    print(f"{found} of {len(numbers)} found, {len(BUGS) - len(numbers)} not run, {len(NOT_COVERED)} not covered")
+    print(f"{found} of {len(numbers)} found, {len(BUGS) - len(numbers)} not run")
     shutil.rmtree(COPY)
     return 0 if found == len(numbers) else 1
 

@@ -65,6 +65,31 @@ class Consumer:
         return self.call("apply_released", self.handle)
 
 
+class Counts(unittest.TestCase):
+    def test_an_inbox_counts_also_what_is_rolled_back(self) -> None:
+        db = sqlite3.connect(":memory:")
+        self.addCleanup(db.close)
+        db.executescript((ROOT / "client/outbox/src/sqlite/schema.sql").read_text())
+        inbox, twin = verdict.Inbox('a"\\\n'), verdict.Inbox('a"\\\n')
+        event, effect = new_event("k"), new_event("k")
+        inbox.once(db, event)
+        db.rollback()
+        for repeated in (0, 3):
+            inbox.once(db, event)
+            inbox.newer(db, "state", 1)
+            inbox.begin_effect(db, effect)
+            self.assertEqual(inbox.counts(), verdict.InboxCounts(4, repeated))
+        for version, counts in [(2, (0, 0)), (1, (2, 0)), (1, (2, 1))]:
+            twin.apply(db, new_event("k", version=version), Order.VERSION, lambda *_: None)
+            self.assertEqual(twin.counts(), verdict.InboxCounts(*counts))
+        expected = r"""# TYPE verdict_inbox_applied_total counter
+verdict_inbox_applied_total{consumer="a\"\\\n"} 6
+# TYPE verdict_inbox_repeated_total counter
+verdict_inbox_repeated_total{consumer="a\"\\\n"} 4
+"""
+        self.assertEqual(verdict.Inbox.metrics([inbox, copy.deepcopy(twin)]), expected)
+
+
 class Events(unittest.TestCase):
     @classmethod
     def setUpClass(cls):

@@ -17,7 +17,10 @@ export interface SqlResult {
 /** A connection in a transaction. Implement it to use the outbox and the inbox with another library. */
 export interface Driver {
   readonly dialect: "postgres" | "mysql";
-  /** Runs one statement. Parameters are `$1`, `$2` … for PostgreSQL and `?` for MySQL, whose errors need their `errno`. */
+  /**
+   * Runs one statement, after those of earlier calls, which may not have ended yet. Parameters are `$1`, `$2` … for PostgreSQL
+   * and `?` for MySQL, whose errors need their `errno`.
+   */
   run(sql: string, values: SqlValue[]): Promise<SqlResult>;
 }
 

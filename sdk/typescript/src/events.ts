@@ -10,7 +10,7 @@ import { type Adapter, type AnyDatabase, type AsyncDatabase, type SqlValue, exec
 import { hasErrno } from "./mysql-server.js";
 import { checkText, warnOnce } from "./report.js";
 import type { SqliteDatabase } from "./store-sqlite.js";
-import type { Work } from "./work.js";
+import { type Work, wait } from "./work.js";
 
 /** An event that `Outbox.add` writes. */
 export interface NewEvent {
@@ -97,8 +97,9 @@ const POSTGRES_MAY_READ = "has_column_privilege(to_regclass('verdict_relay'), 'l
 /** PostgreSQL checks the rights for all of a statement first, but those for the query of `ts_stat` only if it runs. */
 const POSTGRES_LANES = `SELECT CASE WHEN ${POSTGRES_MAY_READ}
   THEN (SELECT word::int FROM ts_stat('SELECT lanes::text::tsvector FROM (${LANES}) relay')) ELSE ? END AS lanes`;
-/** MySQL skips the comment: it has no such variable. */
-const MYSQL_LANES = "SELECT MAX(lane) + 1 AS lanes /*M! , @@in_transaction AS inside */ FROM verdict_relay";
+const MYSQL_LANES = "SELECT MAX(lane) + 1, ? INTO @verdict_lanes, @verdict_event FROM verdict_relay";
+/** NULL, which the column refuses, unless the lanes were read for this event: a failed read may have ended the transaction. */
+const MYSQL_LANE = "IF(@verdict_event = ? AND @verdict_lanes = COALESCE(?, @verdict_lanes), ? % @verdict_lanes, NULL)";
 const MYSQL_NULL_REFUSED = 1048;
 /** For a table, and for a column. */
 const MYSQL_ACCESS_DENIED = [1142, 1143];
@@ -126,9 +127,22 @@ export class Outbox {
     const [hash, values] = [crc32(Buffer.from(row.key)), Object.values(row)];
     const columns = Object.keys(row).map((name) => (db.dialect === "mysql" ? `\`${name}\`` : name));
     const [insert, marks] = [`INSERT INTO verdict_outbox (lane, ${columns.join(", ")})`, values.map(() => "?").join(", ")];
-    // One statement cannot be overtaken by the caller's ROLLBACK, and lets SQLite wait for its write lock. In MySQL it would
-    // lock the relay's row.
-    if (db.dialect !== "mysql") {
+    const insertIn = (lanes: number) => execute(db, `${insert} VALUES (?, ${marks})`, hash % lanes, ...values);
+    if (db.dialect === "mysql") {
+      // One statement would lock the relay's row. These two are queued together, so no ROLLBACK can come between them.
+      const [read, written] = yield* wait(Promise.allSettled([
+        db.run(MYSQL_LANES, [row.id]),
+        db.run(`${insert} VALUES (${MYSQL_LANE}, ${marks})`, [row.id, this.lanes ?? null, hash, ...values]),
+      ]));
+      if (written.status === "fulfilled") return row.id;
+      if (read.status === "rejected" && !hasErrno(read.reason, ...MYSQL_ACCESS_DENIED)) throw read.reason;
+      if (!hasErrno(written.reason, MYSQL_NULL_REFUSED)) throw written.reason;
+      if (read.status === "rejected") {
+        yield* insertIn(this.#assumeLanes());
+        return row.id;
+      }
+    } else {
+      // One statement cannot be overtaken by the caller's ROLLBACK, and lets SQLite wait for its write lock.
       const isPostgres = db.dialect === "postgres";
       const sql = `${insert} SELECT CAST(? AS bigint) % lanes, ${marks} FROM (${isPostgres ? POSTGRES_LANES : LANES}) relay
         WHERE lanes = COALESCE(?, lanes) RETURNING CAST(${isPostgres ? POSTGRES_MAY_READ : 1} AS int) AS known`;
@@ -137,29 +151,13 @@ export class Outbox {
       if (Number(rows[0]?.known) === 0) this.#assumeLanes();
       if (changed === 1) return row.id;
     }
-    const { lanes, isInTransaction } = yield* this.#readLanes(db);
+    const lanes = Number((yield* execute(db, LANES)).rows[0]?.lanes);
     if (!lanes) throw new Error("the outbox has no lanes: run `verdict outbox init`");
     if (lanes !== Number(this.lanes ?? lanes)) {
       throw new RangeError(`the outbox has ${lanes} lanes, not ${this.lanes}: use new Outbox() without a number`);
     }
-    try {
-      const lane = isInTransaction ? "IF(@@in_transaction, ?, NULL)" : "?";
-      yield* execute(db, `${insert} VALUES (${lane}, ${marks})`, hash % lanes, ...values);
-    } catch (error) {
-      if (!hasErrno(error, MYSQL_NULL_REFUSED)) throw error;
-      throw new Error("the transaction ended before the event was written: await outbox.add", { cause: error });
-    }
+    yield* insertIn(lanes);
     return row.id;
-  }
-
-  *#readLanes(db: Adapter): Work<{ lanes: number; isInTransaction: boolean }> {
-    try {
-      const [row] = (yield* execute(db, db.dialect === "mysql" ? MYSQL_LANES : LANES)).rows;
-      return { lanes: Number(row?.lanes), isInTransaction: Number(row?.inside) === 1 };
-    } catch (error) {
-      if (hasErrno(error, ...MYSQL_ACCESS_DENIED)) return { lanes: this.#assumeLanes(), isInTransaction: false };
-      throw error;
-    }
   }
 
   #assumeLanes(): number {

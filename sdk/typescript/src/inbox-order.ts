@@ -5,12 +5,13 @@ import { execute } from "./driver.js";
 import { type Event, versionOf } from "./events.js";
 import type { InboxTables, Order, Parked } from "./inbox-tables.js";
 import { diagnostic, warn } from "./report.js";
-import { type Work, waitForHandler } from "./work.js";
+import type { Work } from "./work.js";
 
 /** `now`: the handler has applied the event. `before`: it is a repeat. `parked`: it was refused, or waits for another. */
 export type Applied = "now" | "before" | "parked";
 
-type Handle = (event: Event) => unknown;
+/** Throws `Refusal` if the event is refused. */
+type Handle = (event: Event) => Work<void>;
 
 /** The reasons of events that were not refused: an earlier one is parked, or has not arrived. */
 const [BEHIND, EARLY] = ["behind", "early"];
@@ -94,7 +95,7 @@ function* runHandler({ db }: InboxTables, event: Event, handle: Handle): Work<st
   let refusal: string | undefined;
   yield* execute(db, "SAVEPOINT verdict_inbox");
   try {
-    yield* waitForHandler(handle(event));
+    yield* handle(event);
   } catch (error) {
     if (!(error instanceof Refusal)) throw error;
     yield* execute(db, "ROLLBACK TO SAVEPOINT verdict_inbox");

@@ -9,7 +9,7 @@ import { type Applied, applyEvent, applyParked } from "./inbox-order.js";
 import { InboxTables, ORDERS, type Order } from "./inbox-tables.js";
 import { messageOf } from "./report.js";
 import type { SqliteDatabase } from "./store-sqlite.js";
-import type { Work } from "./work.js";
+import { type Work, waitForHandler } from "./work.js";
 
 /** For how long an event can come again. An inbox remembers events for the sum. */
 export interface InboxWindow {
@@ -21,6 +21,14 @@ export interface InboxWindow {
   redriveMs: number;
   /** The greatest age from which events are read again on purpose. */
   replayMs: number;
+}
+
+/** An inbox does not see how a transaction ends: an event that is rolled back and comes again counts as applied twice. */
+export interface InboxCounts {
+  /** Events that a handler has accepted, or that were new to `once`, `newer` or `beginEffect`. */
+  applied: number;
+  /** Events that were known already, or outdated by a later version. */
+  repeated: number;
 }
 
 /** How far an effect outside the database has got. `interrupted`: a consumer has begun it, and died or is still at work. */
@@ -35,6 +43,7 @@ export type EventHandler<Database> = (db: Database, event: Event) => unknown;
  */
 export class Inbox {
   private readonly windowUs: bigint | undefined;
+  private readonly counted: InboxCounts = { applied: 0, repeated: 0 };
 
   /** `consumer` is the consumer's name: each has an inbox of its own. `clean` needs the `window`. */
   constructor(
@@ -53,15 +62,15 @@ export class Inbox {
   once(db: AsyncDatabase, event: Event): Promise<boolean>;
   once(db: SqliteDatabase, event: Event): boolean;
   once(db: AnyDatabase, event: Event): Promise<boolean> | boolean {
-    return this.#run(db, "warn if pg", (tables) => tables.remember(event));
+    return this.#run(db, "warn if pg", (tables, counts) => count(counts, tables.remember(event)));
   }
 
   /** For events that hold the whole state. False if this version of the key, or a later one, was applied: then skip it. */
   newer<Database extends AnyDatabase>(db: Database, key: string, version: number | bigint): Returned<Database, boolean> {
-    return this.#run(db, "refuse", function* (tables) {
+    return this.#run(db, "refuse", function* (tables, counts) {
       const exact = exactInteger("the version", version);
       yield* tables.lockKey(key, exact - 1n);
-      return yield* tables.raiseVersion(key, exact);
+      return yield* count(counts, tables.raiseVersion(key, exact));
     });
   }
 
@@ -69,10 +78,12 @@ export class Inbox {
   apply<Database extends AnyDatabase>(
     db: Database, event: Event, order: Order, handler: EventHandler<Database>,
   ): Returned<Database, Applied> {
-    return this.#run(db, "refuse", function* (tables) {
+    return this.#run(db, "refuse", function* (tables, counts) {
       if (!ORDERS.includes(order)) throw new TypeError(`the order must be one of ${ORDERS.join(", ")}`);
       yield* checkTransaction(db, tables.db, handler);
-      return yield* applyEvent(tables, event, order, (next) => handler(db, next));
+      const applied = yield* applyEvent(tables, event, order, countingHandler(counts, db, handler));
+      if (applied === "before") counts.repeated += 1;
+      return applied;
     });
   }
 
@@ -81,18 +92,19 @@ export class Inbox {
    * number. Call it from time to time, in a transaction of its own.
    */
   applyReleased<Database extends AnyDatabase>(db: Database, handler: EventHandler<Database>): Returned<Database, number> {
-    return this.#run(db, "refuse", function* (tables) {
+    return this.#run(db, "refuse", function* (tables, counts) {
       yield* checkTransaction(db, tables.db, handler);
+      const handle = countingHandler(counts, db, handler);
       let applied = 0;
-      for (const key of yield* tables.releasedKeys()) applied += yield* applyParked(tables, key, (next) => handler(db, next));
+      for (const key of yield* tables.releasedKeys()) applied += yield* applyParked(tables, key, handle);
       return applied;
     });
   }
 
   /** Records that an effect outside the database begins, such as a payment. Commit before you cause it. */
   beginEffect<Database extends AnyDatabase>(db: Database, event: Event): Returned<Database, Effect> {
-    return this.#run(db, "accept", function* (tables): Work<Effect> {
-      if (yield* tables.remember(event, false)) return "new";
+    return this.#run(db, "accept", function* (tables, counts): Work<Effect> {
+      if (yield* count(counts, tables.remember(event, false))) return "new";
       return (yield* tables.isFinished(event)) ? "finished" : "interrupted";
     });
   }
@@ -124,9 +136,44 @@ export class Inbox {
     return this.#run(db, "accept", (tables) => tables.clean(windowUs));
   }
 
-  #run<Database, T>(db: Database, pools: PoolRule, work: (tables: InboxTables) => Work<T>): Returned<Database, T> {
-    return runWith(db, pools, (adapter) => work(new InboxTables(adapter, this.consumer)));
+  /** What this object has counted, also in transactions that were rolled back. */
+  counts(): InboxCounts {
+    return { ...this.counted };
   }
+
+  /** The counts in Prometheus's text format. Those of one consumer are added up. */
+  static metrics(inboxes: readonly Inbox[]): string {
+    let text = "";
+    for (const name of ["applied", "repeated"] as const) {
+      const sums = new Map<string, number>();
+      for (const { consumer, counted } of inboxes) sums.set(consumer, (sums.get(consumer) ?? 0) + counted[name]);
+      text += `# TYPE verdict_inbox_${name}_total counter\n`;
+      for (const [consumer, sum] of sums) {
+        const label = consumer.replace(/["\\]/g, "\\$&").replaceAll("\n", "\\n");
+        text += `verdict_inbox_${name}_total{consumer="${label}"} ${sum}\n`;
+      }
+    }
+    return text;
+  }
+
+  #run<Database, T>(
+    db: Database, pools: PoolRule, work: (tables: InboxTables, counts: InboxCounts) => Work<T>,
+  ): Returned<Database, T> {
+    return runWith(db, pools, (adapter) => work(new InboxTables(adapter, this.consumer), this.counted));
+  }
+}
+
+function* count(counts: InboxCounts, check: Work<boolean>): Work<boolean> {
+  const isNew = yield* check;
+  counts[isNew ? "applied" : "repeated"] += 1;
+  return isNew;
+}
+
+function countingHandler<Database>(counts: InboxCounts, db: Database, handler: EventHandler<Database>) {
+  return function* (event: Event): Work<void> {
+    yield* waitForHandler(handler(db, event));
+    counts.applied += 1;
+  };
 }
 
 function exactInteger(what: string, value: number | bigint): bigint {

@@ -16,7 +16,7 @@ export type {
 export { Event, Outbox } from "./events.js";
 export type { NewEvent } from "./events.js";
 export { Inbox } from "./inbox.js";
-export type { Effect, EventHandler, InboxWindow } from "./inbox.js";
+export type { Effect, EventHandler, InboxCounts, InboxWindow } from "./inbox.js";
 export type { Applied } from "./inbox-order.js";
 export type { Order } from "./inbox-tables.js";
 export type { MysqlPool, MysqlPoolConnection, PostgresPool } from "./lease.js";

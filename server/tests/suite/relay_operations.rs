@@ -52,6 +52,17 @@ async fn a_lane_can_stop_at_a_refused_event() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rows_of_an_inbox_are_counted_beside_a_writer() {
+    let mut exporter = RelayProcess::prepare("nats", "", "");
+    let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 10003) \
+                INSERT INTO verdict_inbox SELECT iif(i > 3, 'many', 'few'), i, 0, 1 FROM n; BEGIN IMMEDIATE";
+    exporter.database.execute_batch(fill).unwrap();
+    exporter.start(&["inbox", "metrics"]).await;
+    exporter.wait_for("it has counted", || exporter.metric(r#"inbox_rows{consumer="few"}"#) == Some(3.0)).await;
+    assert_eq!(exporter.metric(r#"inbox_rows{consumer="many"}"#), Some(10_000.0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn parked_messages_of_an_inbox_are_exported() {
     let mut exporter = RelayProcess::prepare("nats", "", "");
     let park = r#"INSERT INTO verdict_inbox_parked VALUES ('a "b"', '1', 'k', 1, 1, 'a', '', '{}', 'closed', 0, 0)"#;

@@ -96,13 +96,13 @@ impl Inbox {
         match (order, message.event.version) {
             (Order::Any, _) => {
                 if !self.remember(database, message, true).await? {
-                    return Ok(Applied::Before);
+                    return Ok(self.count_repeat());
                 }
             }
             (Order::Arrival, _) => {
                 lock_key(database, &self.consumer, key).await?;
                 if !self.remember(database, message, true).await? {
-                    return Ok(Applied::Before);
+                    return Ok(self.count_repeat());
                 }
                 if self.next_parked(database, key, &FIRST).await?.is_some() {
                     return self.park(database, message, order, BEHIND).await;
@@ -110,14 +110,14 @@ impl Inbox {
             }
             (Order::Version, None) => {
                 if !self.remember(database, message, true).await? {
-                    return Ok(Applied::Before);
+                    return Ok(self.count_repeat());
                 }
                 return self.park(database, message, Order::Any, "the message has no version").await;
             }
             (Order::Version, Some(version)) => {
                 let last = lock_key(database, &self.consumer, key).await?;
                 if version <= last || self.is_parked(database, message).await? {
-                    return Ok(Applied::Before);
+                    return Ok(self.count_repeat());
                 }
                 if version > last + 1 {
                     return self.park(database, message, order, EARLY).await;
@@ -131,7 +131,13 @@ impl Inbox {
             self.set_version(database, key, version).await?;
             self.apply_parked(database, key, &mut handler).await?;
         }
+        self.counters.record(true);
         Ok(Applied::Now)
+    }
+
+    fn count_repeat(&self) -> Applied {
+        self.counters.record(false);
+        Applied::Before
     }
 
     /// Applies the parked messages that an operator has released with `verdict inbox redrive` or `skip`, and those that they
@@ -203,7 +209,10 @@ impl Inbox {
                 last = place;
                 self.set_version(database, key, last).await?;
             }
-            applied += u64::from(!is_old);
+            if !is_old {
+                applied += 1;
+                self.counters.record(true);
+            }
         }
         if is_held_back {
             // They follow the one that holds them back. Until then this key must not keep others from their turn.

@@ -2,13 +2,15 @@
 //! transaction.
 
 mod apply;
+mod counts;
 mod database;
 pub mod operator;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 pub use self::{
     apply::{Applied, NotApplied, Order},
+    counts::Counts,
     database::{Database, Value},
 };
 use crate::{Message, event::micros};
@@ -41,6 +43,7 @@ impl Window {
 pub struct Inbox {
     consumer: String,
     window: Duration,
+    counters: Arc<counts::Counters>,
 }
 
 /// How far an effect outside the database has got.
@@ -56,7 +59,7 @@ pub enum Effect {
 impl Inbox {
     /// The inbox of a consumer. `Outbox::init` and `verdict outbox init` create its tables.
     pub fn new(consumer: impl Into<String>, window: Window) -> Self {
-        Self { consumer: consumer.into(), window: window.total() }
+        Self { consumer: consumer.into(), window: window.total(), counters: Arc::default() }
     }
 
     /// Records that the transaction applies a message. Returns `false` if one has done so before: then skip the message.
@@ -64,7 +67,7 @@ impl Inbox {
     /// # Errors
     /// The database's errors. Roll the transaction back.
     pub async fn once<D: Database>(&self, mut database: D, message: &Message) -> Result<bool, D::Error> {
-        self.remember(&mut database, message, true).await
+        Ok(self.counters.record(self.remember(&mut database, message, true).await?))
     }
 
     /// Records that the transaction applies this version of a key. Returns `false` if a later one, or this one, has been
@@ -75,10 +78,12 @@ impl Inbox {
     pub async fn newer<D: Database>(&self, mut database: D, key: &str, version: i64) -> Result<bool, D::Error> {
         let insert = "INSERT INTO verdict_inbox_key (consumer, event_key, version) VALUES (?, ?, ?)";
         if database.insert(insert, vec![self.consumer(), key.into(), version.into()]).await? {
-            return Ok(true);
+            return Ok(self.counters.record(true));
         }
         let update = "UPDATE verdict_inbox_key SET version = ? WHERE consumer = ? AND event_key = ? AND version < ?";
-        Ok(database.execute(update, vec![version.into(), self.consumer(), key.into(), version.into()]).await? == 1)
+        let changed =
+            database.execute(update, vec![version.into(), self.consumer(), key.into(), version.into()]).await?;
+        Ok(self.counters.record(changed == 1))
     }
 
     /// Records that an effect outside the database begins: a payment, an SMS. Commit before you cause it.
@@ -86,7 +91,7 @@ impl Inbox {
     /// # Errors
     /// The database's errors. Roll the transaction back.
     pub async fn begin_effect<D: Database>(&self, mut database: D, message: &Message) -> Result<Effect, D::Error> {
-        if self.remember(&mut database, message, false).await? {
+        if self.counters.record(self.remember(&mut database, message, false).await?) {
             return Ok(Effect::New);
         }
         let finished = "SELECT finished FROM verdict_inbox WHERE consumer = ? AND id = ?";

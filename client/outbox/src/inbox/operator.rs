@@ -1,6 +1,6 @@
-//! What operators see and change in the inboxes of a database. `verdict inbox` uses it. Each function takes a transaction.
+//! What operators see and change in the inboxes of a database. `verdict inbox` uses it. Changes need a transaction.
 
-use std::time::SystemTime;
+use std::{collections::BTreeMap, time::SystemTime};
 
 use serde::Serialize;
 
@@ -143,4 +143,34 @@ pub async fn count_parked<D: Database>(mut database: D) -> Result<Vec<ParkedCoun
         oldest_seconds: crate::from_micros(row[2].integer()).elapsed().unwrap_or_default().as_secs_f64(),
     });
     Ok(counts.collect())
+}
+
+/// Counts the messages that each consumer remembers. Pass a connection outside a transaction: the count takes many short
+/// statements, because a long one would block the writers of a SQLite database that is not in WAL mode.
+///
+/// # Errors
+/// The database's errors.
+pub async fn count_rows<D: Database>(mut database: D) -> Result<BTreeMap<String, i64>, D::Error> {
+    const PAGE: i64 = 5_000;
+    let first = "SELECT consumer FROM verdict_inbox ORDER BY consumer LIMIT 1";
+    let next = "SELECT consumer FROM verdict_inbox WHERE consumer > ? ORDER BY consumer LIMIT 1";
+    let page = "SELECT COUNT(*), COALESCE(MAX(id), '') FROM \
+                (SELECT id FROM verdict_inbox WHERE consumer = ? AND id > ? ORDER BY id LIMIT ?) ids";
+    let mut counts = BTreeMap::new();
+    let mut found = database.query(first, Vec::new()).await?;
+    while let Some(consumer) = found.into_iter().flatten().next() {
+        let (mut rows, mut after) = (0, super::Value::from(""));
+        while let Some(row) = database.query(page, vec![consumer.clone(), after, PAGE.into()]).await?.pop() {
+            rows += row[0].integer();
+            if row[0].integer() < PAGE {
+                break;
+            }
+            after = row[1].clone();
+            // SQLite's futures never yield.
+            tokio::task::yield_now().await;
+        }
+        counts.insert(consumer.text().to_owned(), rows);
+        found = database.query(next, vec![consumer]).await?;
+    }
+    Ok(counts)
 }

@@ -5,7 +5,7 @@ use rusqlite::{Connection, Error, Result, types::Value as SqliteValue};
 
 use crate::{
     Message,
-    inbox::{Applied, Database, Effect, Inbox as AsyncInbox, NotApplied, Order, Value, Window},
+    inbox::{Applied, Counts, Database, Effect, Inbox as AsyncInbox, NotApplied, Order, Value, Window},
 };
 
 /// What a consumer has applied, in its own database. See [`crate::Inbox`], which has the same methods for other databases.
@@ -69,6 +69,18 @@ impl Inbox {
     /// See [`crate::Inbox::advance`].
     pub fn advance(&self, transaction: &Connection, log: &str, from: i64, to: i64) -> Result<bool> {
         ready(self.0.advance(Blocking(transaction), log, from, to))
+    }
+
+    /// See [`crate::Inbox::counts`].
+    #[must_use]
+    pub fn counts(&self) -> Counts {
+        self.0.counts()
+    }
+
+    /// See [`crate::Inbox::metrics`].
+    #[must_use]
+    pub fn metrics(inboxes: &[&Self]) -> String {
+        AsyncInbox::metrics(&inboxes.iter().map(|inbox| &inbox.0).collect::<Vec<_>>())
     }
 
     /// See [`crate::Inbox::clean`].

@@ -69,6 +69,9 @@ macro_rules! check_inbox {
             applied.push(inbox.newer($transaction, "wallet 7", version).await.unwrap());
         }
         assert_eq!(applied, [true, false, false, true]);
+        assert_eq!((inbox.counts().applied, inbox.counts().repeated), (3, 3));
+        let rows = Vec::from_iter(operator::count_rows($transaction).await.unwrap());
+        assert_eq!(rows, [("mail".to_owned(), 1), ("wallet".to_owned(), 1)]);
 
         // s94: what is older than the window by the wall clock, but not by the messages, is kept.
         let inbox = Inbox::new("late", WINDOW);
@@ -85,6 +88,7 @@ macro_rules! check_inbox {
         assert_eq!(inbox.begin_effect($transaction, &message).await.unwrap(), Effect::Interrupted);
         inbox.finish_effect($transaction, &message).await.unwrap();
         assert_eq!(inbox.begin_effect($transaction, &message).await.unwrap(), Effect::Finished);
+        assert_eq!((inbox.counts().applied, inbox.counts().repeated), (1, 2));
 
         // A log that the consumer reads by itself.
         assert_eq!(inbox.position($transaction, "partition 3").await.unwrap(), 0);
@@ -107,6 +111,7 @@ macro_rules! check_inbox {
         assert_eq!(repeated, Some(Skipped::Nothing), "the second one was not refused");
         assert_eq!(inbox.apply_released($transaction, accept).await.unwrap(), 1);
         assert_eq!(operator::parked($transaction, 10).await.unwrap(), []);
+        assert_eq!((inbox.counts().applied, inbox.counts().repeated), (1, 1));
 
         // Without an order, it holds back nothing.
         let inbox = Inbox::new("any order", WINDOW);
@@ -260,4 +265,15 @@ async fn sqlite_applies_a_message_once() {
         inbox.apply(&database, &message, Order::Any, handler).unwrap()
     });
     assert_eq!((applied, handled), ([Applied::Now, Applied::Before], 1));
+
+    let odd = [(); 2].map(|()| SqliteInbox::new("a\"\\\n", WINDOW));
+    assert!(odd[0].once(&database, &message).unwrap() && !odd[1].once(&database, &message).unwrap());
+    let expected = r#"# TYPE verdict_inbox_applied_total counter
+verdict_inbox_applied_total{consumer="a\"\\\n"} 1
+verdict_inbox_applied_total{consumer="blocking"} 1
+# TYPE verdict_inbox_repeated_total counter
+verdict_inbox_repeated_total{consumer="a\"\\\n"} 1
+verdict_inbox_repeated_total{consumer="blocking"} 1
+"#;
+    assert_eq!(SqliteInbox::metrics(&[&inbox, &odd[0], &odd[1]]), expected);
 }

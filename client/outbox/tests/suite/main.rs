@@ -3,6 +3,8 @@
 mod brokers;
 mod common;
 mod connections;
+#[cfg(all(feature = "nats", feature = "sqlite"))]
+mod consumer;
 mod databases;
 mod inbox;
 mod lanes;

@@ -14,7 +14,7 @@ from .branch_table import AsyncBranchTable, BranchTable
 from .client import Client, Saga, Session, Transaction
 from .context import NoTransaction, TransactionContext
 from .contract import AsyncResourceManager, Branch, Done, ReadOnly, Refusal, ResourceManager, Settled, Stamp
-from .events import Applied, AsyncInbox, AsyncOutbox, Effect, Event, Inbox, Order, Outbox, Window
+from .events import Applied, AsyncInbox, AsyncOutbox, Effect, Event, Inbox, InboxCounts, Order, Outbox, Window
 from .participants import Participants
 from .types import Aborted, Decision, Existing, Refused, SagaStatus, Status, Tls, UncheckedAbortWarning, Unknown
 from .watch import AsyncWatch, Gap, Mark, Transition, Watch, WatchEvent
@@ -42,6 +42,7 @@ __all__ = [
     "Existing",
     "Gap",
     "Inbox",
+    "InboxCounts",
     "Mark",
     "NoTransaction",
     "Order",

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum
 from typing import Any
 
 from ._calls import Steps
+from ._counts import Counters, InboxCounts, to_prometheus
 from ._event import Event
 from ._ordering import Applied, Applier, Handler, Order, remember
 from ._outbox import check_names
@@ -59,6 +61,16 @@ class BaseInbox:
         if window is not None and not isinstance(window, Window):
             raise TypeError(f"the window must be a verdict.Window, got {type(window).__name__}")
         self._consumer, self._window = consumer, window
+        self._counters = Counters()
+
+    def counts(self) -> InboxCounts:
+        """What this object has counted, also in transactions that were rolled back."""
+        return InboxCounts(self._counters.applied, self._counters.repeated)
+
+    @staticmethod
+    def metrics(inboxes: Iterable[BaseInbox]) -> str:
+        """The counts in Prometheus's text format. Those of one consumer are added up."""
+        return to_prometheus([(inbox._consumer, inbox.counts()) for inbox in inboxes])
 
     def _open(self, connection: Any, *, in_transaction: bool = False, **names: str) -> Steps[DatabaseSession]:
         session = yield from open_session(connection, is_async=self._is_async, user="Inbox")
@@ -72,29 +84,33 @@ class BaseInbox:
         # Released programs may call `Inbox.once` like this.
         if driver.commits_at_once():
             warnings.warn(_NO_TRANSACTION, RuntimeWarning, stacklevel=4)
-        return (yield from remember(driver, self._consumer, event))
+        return self._counters.record((yield from remember(driver, self._consumer, event)))
 
     def _newer(self, connection: Any, key: str, version: int) -> Steps[bool]:
         driver = (yield from self._open(connection, in_transaction=True, key=key)).driver
         insert = "INSERT INTO verdict_inbox_key (consumer, event_key, version) VALUES (?, ?, ?)"
         if (yield from driver.insert_new(insert, self._consumer, key, version)):
-            return True
+            return self._counters.record(True)
         update = "UPDATE verdict_inbox_key SET version = ? WHERE consumer = ? AND event_key = ? AND version < ?"
-        return (yield from driver.execute(update, version, self._consumer, key, version)).changed == 1
+        result = yield from driver.execute(update, version, self._consumer, key, version)
+        return self._counters.record(result.changed == 1)
 
     def _apply(self, connection: Any, event: Event, order: Order, handler: Handler) -> Steps[Applied]:
         if not isinstance(order, Order):
             raise TypeError(f"the order must be verdict.Order.ANY, ARRIVAL or VERSION, got {order!r}")
         session = yield from self._open(connection, in_transaction=True, key=event.key)
-        return (yield from Applier(session, self._consumer, connection, handler).apply(event, order))
+        applied = yield from Applier(session, self._consumer, connection, handler, self._counters).apply(event, order)
+        if applied is Applied.BEFORE:
+            self._counters.record(False)
+        return applied
 
     def _apply_released(self, connection: Any, handler: Handler) -> Steps[int]:
         session = yield from self._open(connection, in_transaction=True)
-        return (yield from Applier(session, self._consumer, connection, handler).apply_released())
+        return (yield from Applier(session, self._consumer, connection, handler, self._counters).apply_released())
 
     def _begin_effect(self, connection: Any, event: Event) -> Steps[Effect]:
         driver = (yield from self._open(connection)).driver
-        if (yield from remember(driver, self._consumer, event, finished=False)):
+        if self._counters.record((yield from remember(driver, self._consumer, event, finished=False))):
             return Effect.NEW
         query = "SELECT finished FROM verdict_inbox WHERE consumer = ? AND id = ?"
         finished = yield from driver.value(query, self._consumer, str(event.id))

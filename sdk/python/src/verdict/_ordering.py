@@ -11,6 +11,7 @@ from enum import Enum
 from typing import Any
 
 from ._calls import Steps
+from ._counts import Counters
 from ._drivers import Driver
 from ._event import Event, to_headers
 from ._rules import raise_if_error
@@ -78,9 +79,9 @@ def remember(driver: Driver, consumer: str, event: Event, *, finished: bool = Tr
 class Applier:
     """One call in a consumer's transaction. The handler gets `connection`, as the application has passed it."""
 
-    def __init__(self, session: DatabaseSession, consumer: str, connection: Any, handler: Handler):
+    def __init__(self, session: DatabaseSession, consumer: str, connection: Any, handler: Handler, counters: Counters):
         self._session, self._db, self._consumer = session, session.driver, consumer
-        self._connection, self._handler = connection, handler
+        self._connection, self._handler, self._counters = connection, handler, counters
         self._for_update = "" if self._db.dialect == "sqlite" else "FOR UPDATE"
 
     def apply(self, event: Event, order: Order) -> Steps[Applied]:
@@ -155,6 +156,7 @@ class Applier:
             yield from self._session.in_savepoint(work)
         except Refusal as refusal:
             return f"refused: {refusal.text}" if refusal.text in (_EARLY, _BEHIND) else refusal.text
+        self._counters.record(True)
         return None
 
     def _log_refusal(self, event: Event, reason: str) -> None:

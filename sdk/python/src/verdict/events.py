@@ -10,12 +10,13 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from ._calls import run, run_async
+from ._counts import InboxCounts
 from ._event import Event
 from ._inbox import BaseInbox, Effect, Window
 from ._ordering import Applied, Order
 from ._outbox import BaseOutbox
 
-__all__ = ["Applied", "AsyncInbox", "AsyncOutbox", "Effect", "Event", "Inbox", "Order", "Outbox", "Window"]
+__all__ = ["Applied", "AsyncInbox", "AsyncOutbox", "Effect", "Event", "Inbox", "InboxCounts", "Order", "Outbox", "Window"]
 
 
 class Outbox(BaseOutbox):

@@ -83,6 +83,30 @@ for (const [name, server] of [["PostgreSQL", bankUrl], ["MariaDB", shopUrl], ["S
     };
     const numbered = (key: string, ...versions: number[]) => versions.map((version) => eventOf(key, version, `${version}`));
 
+    test("an inbox counts also what is rolled back", async () => {
+      const [one, twin] = [new Inbox('a"\\\n'), new Inbox('a"\\\n')];
+      const [event, effect] = [eventOf("a"), eventOf("b")];
+      await main.sql("BEGIN");
+      await one.once(main.db as pg.Client, event);
+      await main.sql("ROLLBACK");
+      for (const repeated of [0, 3]) {
+        await committed(main, () => one.once(main.db as pg.Client, event));
+        await committed(main, () => one.newer(main.db, "state", 1));
+        await one.beginEffect(main.db, effect);
+        assert.deepEqual(one.counts(), { applied: 4, repeated });
+      }
+      const bad = eventOf("d", undefined, "bad");
+      refused.add("bad");
+      for (const next of [event, eventOf("c"), bad]) {
+        await committed(main, () => twin.apply(main.db, next, "any", handler(main)));
+      }
+      assert.equal(Inbox.metrics([one, twin]), String.raw`# TYPE verdict_inbox_applied_total counter
+verdict_inbox_applied_total{consumer="a\"\\\n"} 5
+# TYPE verdict_inbox_repeated_total counter
+verdict_inbox_repeated_total{consumer="a\"\\\n"} 4
+`);
+    });
+
     test("a writer takes the lanes from the database, and writes only rows that can be read", async () => {
       const add = async (outbox: Outbox, more: object = {}) => {
         const event: NewEvent = { key: "123456789", payload: { id: LARGE }, ...more };

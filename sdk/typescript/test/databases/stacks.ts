@@ -17,7 +17,7 @@ import {
   Refusal, transactionMiddleware,
 } from "verdict-client";
 import { eventOf } from "../messages.js";
-import { MYSQLD, execute } from "../servers.js";
+import { execute } from "../servers.js";
 import { LIMIT, bank, bankUrl, client, closing, column, mysqlPool, postgresPool, shop, shopUrl, stepCall } from "./shared.js";
 
 /** Work in a library's own transaction. */
@@ -206,16 +206,22 @@ describe("sessions", LIMIT, () => {
     });
   }
 
-  const todo = MYSQLD ? "the outbox relies on @@in_transaction, which only MariaDB has" : false;
-  test("an event does not outlive a rollback that was sent before it was written", { todo }, async (context) => {
+  test("an event does not outlive a rollback that was sent before it was written", async (context) => {
     const [inBank, inShop] = [new pg.Client(bankUrl), await mysql.createConnection(shopUrl)];
     context.after(() => Promise.all([inBank.end(), inShop.end()]));
     await inBank.connect();
     const event = { key: "k", payload: {} };
     await Promise.all([inBank.query("BEGIN"), outbox.add(inBank, "t", event), inBank.query("ROLLBACK")]);
-    const overtaken = Promise.all([inShop.query("BEGIN"), outbox.add(inShop, "t", event), inShop.query("ROLLBACK")]);
-    await assert.rejects(overtaken, /ended before the event was written/);
+    await Promise.all([inShop.query("BEGIN"), outbox.add(inShop, "t", event), inShop.query("ROLLBACK")]);
     for (const url of [bankUrl, shopUrl]) assert.deepEqual(await column(url, "SELECT topic FROM verdict_outbox"), []);
+  });
+
+  test("an event does not lock the relay's row", async (context) => {
+    const db = await mysql.createConnection(shopUrl);
+    context.after(() => db.end());
+    await db.query("BEGIN");
+    await outbox.add(db, "t", { key: "k", payload: {} });
+    await execute(shopUrl, "SELECT * FROM verdict_relay FOR UPDATE NOWAIT");
   });
 
   test("a step's event that is not awaited commits with the step", async () => {

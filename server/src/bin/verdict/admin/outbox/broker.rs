@@ -52,7 +52,7 @@ pub(crate) enum Broker {
 impl BrokerTable {
     pub(super) fn check(&self) -> Result<(), String> {
         if self.name.is_empty() || self.name.contains(|char: char| char.is_whitespace() || ".*>".contains(char)) {
-            return Err("broker.name: must have no spaces, dots and wildcards".to_owned());
+            return Err("broker.name: must have no spaces, dots and wildcards, and must not be empty".to_owned());
         }
         for (key, is_set, kind, owner) in [
             ("credentials_file", self.credentials_file.is_some(), Kind::Nats, "NATS"),

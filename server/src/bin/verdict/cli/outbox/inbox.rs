@@ -1,12 +1,15 @@
 //! `verdict inbox`: messages that consumers have set aside.
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{collections::BTreeMap, convert::Infallible, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
 use clap::{ArgGroup, Args, Subcommand};
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+use verdict_client::with_causes;
 use verdict_outbox::{
     inbox::{
         Database,
-        operator::{ParkedCount, ParkedMessage, Skipped, count_parked, parked, release, skip},
+        operator::{ParkedCount, ParkedMessage, Skipped, count_parked, count_rows, parked, release, skip},
     },
     mysql::mysql_async::TxOpts,
     relay::BEHIND,
@@ -28,6 +31,10 @@ use crate::{
     },
 };
 
+/// Counting reads the whole inbox, so it is rare.
+const COUNT_EVERY: Duration = Duration::from_secs(300);
+const COUNT_RETRY: Duration = Duration::from_secs(30);
+
 #[derive(Debug, Args)]
 pub(crate) struct Inbox {
     #[command(subcommand)]
@@ -48,7 +55,7 @@ enum InboxCommand {
         #[arg(long, default_value_t = 100, value_name = "NUMBER")]
         limit: u32,
     },
-    /// Export the numbers of parked messages to Prometheus, until it is stopped.
+    /// Export the numbers of parked and of remembered messages to Prometheus, until it is stopped.
     Metrics {
         /// Serve /metrics, /readyz and /livez at this address, over HTTP without a login.
         #[arg(long, value_name = "HOST:PORT")]
@@ -100,9 +107,11 @@ impl Inbox {
             _ => Ok(Tables::default()),
         };
         let (listener, _) = bind(listen).await?;
+        let metrics = Arc::new(EventMetrics::new(&[]));
         tokio::select! {
             _ = signals.received() => Ok(ExitCode::SUCCESS),
-            never = monitor::serve(listener, EventMetrics::new(&[]).into(), read) => match never {},
+            never = monitor::serve(listener, Arc::clone(&metrics), read) => match never {},
+            never = export_rows(&database, &metrics) => match never {},
         }
     }
 
@@ -126,7 +135,11 @@ impl Inbox {
             }
             config::Database::Sqlite(path) => {
                 let mut connection = config::open_sqlite(path)?;
-                let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate);
+                let behavior = match self.command {
+                    InboxCommand::Parked { .. } | InboxCommand::Metrics { .. } => TransactionBehavior::Deferred,
+                    InboxCommand::Redrive { .. } | InboxCommand::Skip { .. } => TransactionBehavior::Immediate,
+                };
+                let transaction = connection.transaction_with_behavior(behavior);
                 let transaction = transaction.map_err(|error| database(error.into()))?;
                 let report = self.operate(Blocking(&transaction)).await?;
                 transaction.commit().map_err(|error| database(error.into()))?;
@@ -174,6 +187,31 @@ impl Inbox {
         }
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// Runs beside the other reads, so that a large inbox delays neither readiness nor the alert for parked messages.
+async fn export_rows(database: &config::Database, metrics: &EventMetrics) -> Infallible {
+    loop {
+        let rows = timeout(COUNT_EVERY, read_rows(database)).await;
+        let rows = rows.unwrap_or_else(|late| Err(OutboxError::Database(late.into())));
+        let rows = rows.inspect_err(|error| warn!(error = with_causes(error), "cannot count the inbox's rows")).ok();
+        let pause = if rows.is_some() { COUNT_EVERY } else { COUNT_RETRY };
+        metrics.set_inbox_rows(rows.unwrap_or_default());
+        sleep(pause).await;
+    }
+}
+
+async fn read_rows(database: &config::Database) -> Result<BTreeMap<String, i64>, OutboxError> {
+    let rows: Result<_, verdict_outbox::Error> = match database {
+        config::Database::Postgres(config) => {
+            count_rows(&config::connect_to_postgres(config).await?).await.map_err(Into::into)
+        }
+        config::Database::Mysql(options) => {
+            count_rows(&mut config::connect_to_mysql(options).await?).await.map_err(Into::into)
+        }
+        config::Database::Sqlite(path) => count_rows(Blocking(&config::open_sqlite(path)?)).await.map_err(Into::into),
+    };
+    rows.map_err(OutboxError::Database)
 }
 
 fn table(messages: &[ParkedMessage]) -> Table {

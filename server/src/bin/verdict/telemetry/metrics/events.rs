@@ -32,6 +32,9 @@ pub(crate) const METRICS: &[Metric] = &[
     histogram("outbox_batch_seconds", &["lane"], "Time until the broker had stored a batch"),
     gauge("inbox_parked", &["consumer"], "Parked messages"),
     gauge("inbox_parked_oldest_seconds", &["consumer"], "How long the oldest of them has been parked"),
+    gauge("inbox_rows", &["consumer"], "Messages that the inbox remembers, counted every 5 minutes"),
+    counter("inbox_applied", &["consumer"], "Applied messages, even if rolled back. The consumer exports it"),
+    counter("inbox_repeated", &["consumer"], "Messages that were known or outdated. The consumer exports it"),
 ];
 
 pub(crate) const ALERTS: &[Alert] = &[
@@ -104,6 +107,19 @@ pub(crate) const CHARTS: &[Chart] = &[
             ("sum by (instance) (increase(verdict_outbox_fenced_total[5m]))", "{{instance}} was fenced"),
         ],
     },
+    Chart {
+        title: "Consumed messages per second",
+        unit: "ops",
+        lines: &[
+            ("sum by (consumer) (rate(verdict_inbox_applied_total[1m]))", "{{consumer}} applied"),
+            ("sum by (consumer) (rate(verdict_inbox_repeated_total[1m]))", "{{consumer}} repeated"),
+        ],
+    },
+    Chart {
+        title: "Rows of inboxes",
+        unit: "short",
+        lines: &[("max by (consumer) (verdict_inbox_rows)", "{{consumer}}")],
+    },
 ];
 
 /// What was last read from the database.
@@ -123,6 +139,7 @@ pub(crate) struct EventMetrics {
     ready: Mutex<BTreeMap<u16, bool>>,
     /// None while the database cannot be read, so that no old value is exported.
     tables: Mutex<Option<Tables>>,
+    inbox_rows: Mutex<BTreeMap<String, i64>>,
 }
 
 impl EventMetrics {
@@ -141,11 +158,16 @@ impl EventMetrics {
             batch_seconds: Family::new_with_constructor(new_histogram),
             ready: Mutex::new(lanes.iter().map(|lane| (*lane, false)).collect()),
             tables: Mutex::new(None),
+            inbox_rows: Mutex::default(),
         }
     }
 
     pub(crate) fn set_tables(&self, tables: Option<Tables>) {
         *self.tables.lock() = tables;
+    }
+
+    pub(crate) fn set_inbox_rows(&self, rows: BTreeMap<String, i64>) {
+        *self.inbox_rows.lock() = rows;
     }
 
     /// Why the process is not ready.
@@ -176,6 +198,8 @@ impl EventMetrics {
             };
             register(all, "inbox_parked", by_consumer(|parked| parked.messages as f64));
             register(all, "inbox_parked_oldest_seconds", by_consumer(|parked| parked.oldest_seconds));
+            let rows = self.inbox_rows.lock().clone().into_iter();
+            register(all, "inbox_rows", gauges(rows.map(|(name, rows)| ([("consumer", name)], rows as f64))));
         }
         let mut text = String::new();
         // Writing to a string does not fail.
