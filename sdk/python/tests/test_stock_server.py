@@ -43,7 +43,7 @@ class StockServer(unittest.TestCase):
         cluster = Cluster(f"slow=http://127.0.0.1:{port}")
         self.addCleanup(cluster.stop)
 
-        with verdict.Client(cluster.wait().nodes) as client, client.transaction(vote_timeout=60) as transaction:
+        with verdict.Client(cluster.wait().nodes) as client, client.atomic(vote_timeout=60) as transaction:
             # One branch alone would commit in one phase.
             transaction.add("slow", b"first")
             transaction.add("slow", b"second")
