@@ -12,7 +12,7 @@ _LOCK = threading.Lock()
 
 @dataclass(frozen=True)
 class InboxCounts:
-    """An inbox does not see how a transaction ends: an event that is rolled back and comes again counts as applied twice."""
+    """An event that is rolled back and comes again counts as applied twice."""
 
     applied: int
     """Events that a handler has accepted, or that were new to `once`, `newer` or `begin_effect`."""
