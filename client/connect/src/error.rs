@@ -20,7 +20,7 @@ pub enum ConnectError {
     #[error("the parameter {name} {problem}")]
     Parameter { name: String, problem: String },
     /// `source` is the failure of the last host. `hosts` also describes the failures before it.
-    #[error("cannot connect to {hosts}")]
+    #[error("cannot connect to {hosts}{}", crate::tls::advise(source))]
     Unreachable {
         hosts: String,
         #[source]

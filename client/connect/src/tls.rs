@@ -15,7 +15,7 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
     server::ParsedCertificate,
 };
-use x509_cert::{Certificate, der::Decode as _, ext::pkix::SubjectAltName};
+use x509_cert::{Certificate, Version, der::Decode as _, ext::pkix::SubjectAltName};
 
 /// What is checked of the server's certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,11 +62,11 @@ impl Tls {
             (None, Some(key)) => Err(unusable(key, "a client key needs a client certificate")),
             (Some(certificate), key) => {
                 let path = key.as_ref().unwrap_or(certificate);
-                let key = PrivateKeyDer::from_pem_file(path)
+                let key = PrivateKeyDer::from_pem_slice(&read(path)?)
                     .map_err(|error| unusable(path, format!("no unencrypted private key: {error}")))?;
                 builder
                     .with_client_auth_cert(read_certificates(certificate)?, key)
-                    .map_err(|error| unusable(path, error))
+                    .map_err(|error| unusable(certificate, format!("{error}{}", advise(&error))))
             }
         }
     }
@@ -95,9 +95,24 @@ fn has_only_common_name(certificate: &CertificateDer<'_>, host: &ServerName<'_>)
         && fields.subject.0.iter().any(|part| part.to_string().eq_ignore_ascii_case(&wanted))
 }
 
+/// What to do about an error that TLS libraries only name. Empty for others.
+pub(crate) fn advise(error: &dyn std::fmt::Debug) -> &'static str {
+    if format!("{error:?}").contains("UnsupportedCertVersion") {
+        " (the certificate has X.509 version 1: sign it again with a subjectAltName, as docs/connections.md shows)"
+    } else {
+        ""
+    }
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+    let bytes = std::fs::read(path).map_err(|error| unusable(path, error))?;
+    Ok(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).to_vec())
+}
+
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let all: Vec<_> =
-        CertificateDer::pem_file_iter(path).and_then(Iterator::collect).map_err(|error| unusable(path, error))?;
+    let all: Vec<_> = CertificateDer::pem_slice_iter(&read(path)?)
+        .collect::<Result<_, _>>()
+        .map_err(|error| unusable(path, error))?;
     if all.is_empty() { Err(unusable(path, "it has no certificate in PEM format")) } else { Ok(all) }
 }
 
@@ -111,6 +126,25 @@ struct Verifier {
     roots: RootCertStore,
     trusted: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl Verifier {
+    /// webpki cannot read a certificate of version 1, which OpenSSL before 3.2 makes by default. Where the certificate is
+    /// not verified, only its key is needed.
+    fn verify_with_version1(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Option<HandshakeSignatureValid> {
+        let fields = Certificate::from_der(leaf).ok()?.tbs_certificate;
+        let key =
+            fields.subject_public_key_info.subject_public_key.as_bytes().filter(|_| fields.version == Version::V1)?;
+        let (_, algorithms) = self.algorithms.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme)?;
+        let is_valid =
+            algorithms.iter().any(|algorithm| algorithm.verify_signature(key, message, signed.signature()).is_ok());
+        is_valid.then(HandshakeSignatureValid::assertion)
+    }
 }
 
 impl ServerCertVerifier for Verifier {
@@ -142,7 +176,8 @@ impl ServerCertVerifier for Verifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, leaf, signature, &self.algorithms)
+        self.verify_with_version1(message, leaf, signature)
+            .map_or_else(|| verify_tls12_signature(message, leaf, signature, &self.algorithms), Ok)
     }
 
     fn verify_tls13_signature(
@@ -151,7 +186,8 @@ impl ServerCertVerifier for Verifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, leaf, signature, &self.algorithms)
+        self.verify_with_version1(message, leaf, signature)
+            .map_or_else(|| verify_tls13_signature(message, leaf, signature, &self.algorithms), Ok)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -209,6 +209,11 @@ impl Broker for NatsBroker {
         Ok(())
     }
 
+    async fn refresh_limits(&mut self) -> Result<(), Error> {
+        self.stream.info().await?;
+        Ok(())
+    }
+
     async fn publish(&mut self, messages: &[Message]) -> Result<(), PublishError> {
         self.reconnect_if_needed().await.map_err(|error| PublishError::failed(0, error))?;
         self.has_failed = true;

@@ -65,16 +65,10 @@ impl Connect for Redis {
 
     async fn connect(&self, lane: u16) -> Result<RedisBroker, Error> {
         let (settings, prefix) = (self.clone(), format!("{}:{lane}", self.name));
-        let mut connection = self.client().await?;
-        let limit = redis::cmd("CONFIG").arg("GET").arg("proto-max-bulk-len").query_async(&mut connection).await;
-        let max_value = limit.ok().and_then(|limit: BTreeMap<String, usize>| limit.into_values().next());
-        Ok(RedisBroker {
-            settings,
-            max_value: max_value.unwrap_or(MAX_VALUE),
-            connection: Some(connection),
-            prefix,
-            last: BTreeMap::new(),
-        })
+        let mut broker =
+            RedisBroker { settings, max_value: MAX_VALUE, connection: None, prefix, last: BTreeMap::new() };
+        broker.refresh_limits().await?;
+        Ok(broker)
     }
 }
 
@@ -165,6 +159,15 @@ impl Broker for RedisBroker {
             return Err(format!("the event has {} bytes, proto-max-bulk-len is {}", event.size(), self.max_value));
         }
         check_headers(event)
+    }
+
+    async fn refresh_limits(&mut self) -> Result<(), Error> {
+        let connection = self.connection.insert(self.settings.client().await?);
+        let limit = redis::cmd("CONFIG").arg("GET").arg("proto-max-bulk-len").query_async(connection).await;
+        let limit = limit.ok().and_then(|limit: BTreeMap<String, usize>| limit.into_values().next());
+        self.max_value = limit.unwrap_or(MAX_VALUE);
+        self.last.clear();
+        Ok(())
     }
 
     async fn publish(&mut self, messages: &[Message]) -> Result<(), PublishError> {

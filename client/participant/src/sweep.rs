@@ -240,7 +240,7 @@ impl Sweep {
             if !self.manager.allows_presumed_abort() && !inquirer.is_decided(branch.xid).await? {
                 tracing::warn!(
                     %resource, %branch, ?held,
-                    "branch in doubt, and this resource does not allow presumed abort: resolve it by hand"
+                    "branch in doubt, and this resource does not allow presumed abort: it waits for an outcome, or for an operator"
                 );
                 return Ok(None);
             }

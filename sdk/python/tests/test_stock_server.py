@@ -49,6 +49,15 @@ class StockServer(unittest.TestCase):
             transaction.add("slow", b"second")
         self.assertTrue(committed.wait(60))
 
+    def test_a_saga_whose_undo_does_not_end_still_has_its_outcome(self) -> None:
+        cluster = Cluster("absent=stream")
+        self.addCleanup(cluster.stop)
+        with verdict.Client(cluster.wait().nodes, deadline=3) as client:
+            saga = client.saga("order 1", time_limit=1)
+            saga.step("absent", {})
+            status = saga.run()
+        self.assertEqual((bool(status), status.state), (False, "DECIDED"))
+
 
 if __name__ == "__main__":
     unittest.main()

@@ -2,7 +2,7 @@
 
 import { Aborted, warnIfUnread } from "./aborted.js";
 import { type Message, type Status, jsonBytes, readStatus, xidBytes } from "./api.js";
-import { hasOutcome } from "./call.js";
+import { Unknown, hasOutcome } from "./call.js";
 import type { Client } from "./client.js";
 
 /** Options of a saga. */
@@ -66,14 +66,20 @@ export class Saga {
 
   /**
    * Runs the saga to its end, and returns its status with the outcome and the results of its steps. The cluster runs it: it
-   * goes on if this process dies. Can be repeated after `Unknown`.
+   * goes on if this process dies. Can be repeated after `Unknown`. If an undo or a retriable step outlasts the time limit and
+   * the deadline, it returns the outcome in the state DECIDED.
    */
   async run(): Promise<Status> {
     const { timeLimitMs = 60_000, undoAtOnce } = this.options;
     const request = {
-      xid: xidBytes(this.xid), steps: this.#steps, key: this.key, timeLimitMs, undoAtOnce, replyWhen: "END",
+      xid: xidBytes(this.xid), steps: this.#steps, key: this.key, timeLimitMs, undoAtOnce,
     };
-    const status = readStatus(await this.client.caller.call("Transactions/RunSaga", request, timeLimitMs, hasOutcome));
+    const call = async (replyWhen: string, withinMs: number): Promise<Status> =>
+      readStatus(await this.client.caller.call("Transactions/RunSaga", { ...request, replyWhen }, withinMs, hasOutcome));
+    const status = await call("END", timeLimitMs).catch((error: unknown) => {
+      if (!(error instanceof Unknown)) throw error;
+      return call("DECISION", 0);
+    });
     warnIfUnread(status.xid, status.decision!);
     return status;
   }

@@ -21,6 +21,9 @@ use verdict_protocol::{BranchId, Event};
 use super::{contacts::Failure, directory::Participant, message::Message};
 use crate::group::Group;
 
+/// Begins the last error of a step or an undo that has had no reply yet from a participant that is alive.
+pub const STILL_RUNNING: &str = "still running";
+
 const ATTEMPT: Duration = Duration::from_secs(2);
 /// The pause before the first copy: what a lost message costs.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
@@ -144,6 +147,12 @@ impl Call {
             self.open.clear();
         }
         let waited = Duration::from_millis(verdict_client::wire::millis(end - self.began));
+        if error.is_none() && self.message.is_step() && self.participant.contact.has_replied_lately() {
+            return Err(Failure::Unreached(format!(
+                "{STILL_RUNNING}: no {} within {waited:?}",
+                self.message.expected()
+            )));
+        }
         Err(error.unwrap_or_else(|| self.participant.contact.record_timeout(self.message.expected(), waited)))
     }
 

@@ -16,6 +16,7 @@ mod dispatcher;
 mod message;
 mod streams;
 
+pub use self::call::STILL_RUNNING;
 pub(crate) use self::{
     agents::{Agents, SweepResult, SweepResults},
     directory::Directory,

@@ -9,7 +9,7 @@ use axum::{Router, routing::post};
 use tokio::time::sleep;
 use verdict_client::{SagaStep, State};
 
-use crate::support::Cluster;
+use crate::support::{Cluster, stdout};
 
 /// Several attempts, or minutes.
 fn slow() -> Duration {
@@ -53,6 +53,11 @@ async fn slow_steps_and_their_slow_undos_finish() {
         }
         sleep(slow()).await;
         assert_eq!(gates.map(|gate| gate.calls()), [1, 1], "a repeat joins the running call");
+        let shown = |arguments: &[&str]| stdout(&cluster.run(1, arguments));
+        let is_running =
+            |_: &Cluster| shown(&["tx", "show", &saga.xid().to_string()]).contains("wallet: still running");
+        cluster.wait_for("it is shown as running", is_running).await;
+        assert!(!shown(&["doctor"]).contains("wallet"));
         gates.iter().for_each(|gate| gate.open());
     }
     let status = cluster.wait_for_state(saga.xid(), State::Ended).await;

@@ -13,6 +13,11 @@ pub trait Broker: Send {
     /// Why the broker will never accept the event, for example because it is too large. The relay parks it.
     fn check(&self, event: &Event) -> Result<(), String>;
 
+    /// Reads the limits again by which [`Self::check`] refuses events. It is called before refused events are redriven.
+    fn refresh_limits(&mut self) -> impl Future<Output = Result<(), crate::Error>> + Send {
+        async { Ok(()) }
+    }
+
     /// Publishes messages in this order, and returns once the broker has stored them all. If it can't store one, it must
     /// not store a later one of the same key.
     ///

@@ -171,6 +171,10 @@ impl<S: Store, B: Broker> Lane<'_, S, B> {
         if redrive.is_empty() {
             return Ok(());
         }
+        if redrive.iter().any(|key| key.redrive) {
+            let refreshed = self.lease.renew_during(timeout(MAX_FAILING, self.broker.refresh_limits())).await?;
+            refreshed.map_err(|_| End::from("the broker does not answer"))??;
+        }
         info!(keys = redrive.len(), "returned parked events to the outbox");
         let redrive: Vec<String> = redrive.into_iter().map(|parked| parked.key).collect();
         self.record(Vec::new(), Moves { redrive: &redrive, ..Moves::default() }).await

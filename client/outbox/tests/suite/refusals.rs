@@ -192,3 +192,17 @@ async fn the_text_of_a_refusal_is_never_a_marker_and_can_be_stored() {
     let accepted = assert_parks(broker.clone(), &refused).await;
     assert_has_only(&broker.log.messages(), &accepted);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_redrive_follows_a_limit_that_was_raised() {
+    let server = TestRedis(BrokerServer::start_configured(Broker::Redis, "proto-max-bulk-len 1mb").await);
+    let (outbox, redis) = (MemoryOutbox::default(), Redis::new(&server.0.url(), "shop").unwrap());
+    outbox.add(Event::new(TOPIC, "large", vec![0; 2 << 20]));
+    let relay = Relay::start("test", [0], outbox.clone(), redis.clone());
+    eventually("it is parked", Duration::from_secs(60), async || outbox.parked().len() == 1).await;
+    let mut raise = verdict_outbox::redis::redis::cmd("CONFIG");
+    raise.arg(&["SET", "proto-max-bulk-len", "4mb"]).exec_async(&mut redis.client().await.unwrap()).await.unwrap();
+    outbox.redrive("large");
+    eventually("it is published", Duration::from_secs(60), async || relay.stats().published == 1).await;
+    relay.stop().await;
+}

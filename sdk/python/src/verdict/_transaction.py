@@ -238,7 +238,13 @@ class BaseSaga:
             time_limit_ms=millis(self._time_limit),
             reply_when=_api.value("ReplyWhen", "END"),
         )
-        reply = yield from self._calls.call("Transactions", "RunSaga", request, within=self._time_limit or 60, needs_outcome=True)
+        within = self._time_limit or 60
+        try:
+            reply = yield from self._calls.call("Transactions", "RunSaga", request, within=within, needs_outcome=True)
+        except Unknown:
+            # The outcome may be recorded while an undo or a retriable step still runs.
+            request.reply_when = _api.value("ReplyWhen", "DECISION")
+            reply = yield from self._calls.call("Transactions", "RunSaga", request, needs_outcome=True)
         return SagaStatus(**vars(status(reply)))
 
 

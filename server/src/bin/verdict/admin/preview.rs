@@ -143,7 +143,7 @@ fn expect(branch: &BranchStatus, resolution: Resolution, outcome: Option<Outcome
         Resolution::Settle { number, settlement } if number == branch.number => {
             let settled = BranchStatus { settlement: Some(settlement), ..branch.clone() };
             Some((
-                format!("recorded as {}; not asked again", describe(&settled, outcome)),
+                format!("recorded as {}; not asked to do it again", describe(&settled, outcome)),
                 settlement != Settlement::Done,
             ))
         }

@@ -64,7 +64,12 @@ impl Summary {
     /// Resources that transactions have waited for, longer than a commit takes.
     pub(crate) fn blocked(&self) -> impl Iterator<Item = &ResourceView> {
         let is_blocked = |it: &&ResourceView| it.unsettled > 0 && (it.error.is_some() || it.oldest_ms > WAITS_LONG_MS);
-        self.resources.iter().filter(is_blocked)
+        // A step may take minutes.
+        let is_working = |it: &&ResourceView| {
+            it.oldest_ms < 600_000
+                && it.error.as_ref().is_some_and(|error| error.starts_with(verdict_server::STILL_RUNNING))
+        };
+        self.resources.iter().filter(move |it| is_blocked(it) && !is_working(it))
     }
 
     /// Whether the caller may change something.

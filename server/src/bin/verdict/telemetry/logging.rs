@@ -38,7 +38,7 @@ impl Logging {
             })?,
             // openraft logs every message that it could not send, and logs messages that arrive while it stops as
             // errors. The node itself logs why it stops. A relay logs what it could not publish.
-            Err(_) => EnvFilter::new("info,openraft=off,async_nats=error"),
+            Err(_) => EnvFilter::new("info,openraft=off,async_nats=error,lapin=off"),
         };
         let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
         match self.log_format {

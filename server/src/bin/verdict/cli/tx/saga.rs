@@ -53,7 +53,6 @@ struct OutcomeView {
 
 impl RunSaga {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
-        let has_key = !self.idempotency_key.is_empty();
         let mut saga = self.client.connect()?.saga(self.idempotency_key).time_limit(self.time_limit);
         let step = |(resource, payload): (ResourceName, String)| SagaStep::raw(resource, payload.into());
         for named in self.steps {
@@ -65,8 +64,8 @@ impl RunSaga {
         for named in self.retriable {
             saga.retriable(step(named))?;
         }
-        // If another saga has the key already, this is its outcome.
-        let xid = if has_key { saga.submit().await?.xid } else { saga.xid() };
+        // If another saga has the key already, this is its outcome. A full cluster refuses here, within --timeout.
+        let xid = saga.submit().await?.xid;
         let hint = format!("the saga may still run: `verdict tx show {xid}` shows its state");
         let Some(outcome) = unless_interrupted(saga.run(), &hint).await? else {
             return Ok(ExitCode::from(INTERRUPTED));

@@ -127,6 +127,9 @@ fn steps_table(view: &TransactionView) -> Table {
 
 fn blocker_text(branch: &BranchView) -> Option<String> {
     let BlockerView { last_error, failed_attempts, next_attempt_ms } = branch.blocker.as_ref()?;
+    if last_error.starts_with(verdict_server::STILL_RUNNING) {
+        return Some(format!("{}: {last_error}", branch.resource));
+    }
     let next = match next_attempt_ms {
         0 => "now".to_owned(),
         ms => format!("in {}", format_duration(Duration::from_millis(*ms))),
