@@ -15,6 +15,7 @@ use super::{
     error::{CallError, ErrorClass, RefusalCode, classify},
     options::{Backoff, Options, OptionsError},
     routes::Routes,
+    window::{Slot, Windows},
 };
 use crate::wire::{self, WireError};
 
@@ -30,6 +31,7 @@ pub(crate) struct Caller {
     /// The value of the header `authorization`.
     authorization: Option<MetadataValue<Ascii>>,
     state: Arc<Mutex<CallerState>>,
+    windows: Windows,
 }
 
 #[derive(Debug)]
@@ -63,13 +65,19 @@ impl Caller {
         let Options { attempt_timeout, backoff, .. } = *options;
         let authorization = options.token.as_deref().map(authorization).transpose()?;
         let state = Arc::new(Mutex::new(CallerState { routes, random }));
-        Ok(Self { attempt_timeout, backoff, authorization, state })
+        Ok(Self { attempt_timeout, backoff, authorization, state, windows: Windows::default() })
     }
 
     /// The same caller with another token.
     pub(super) fn with_token(&self, token: &str) -> Result<Self, OptionsError> {
         let (authorization, state) = (Some(authorization(token)?), Arc::clone(&self.state));
-        Ok(Self { attempt_timeout: self.attempt_timeout, backoff: self.backoff, authorization, state })
+        Ok(Self {
+            attempt_timeout: self.attempt_timeout,
+            backoff: self.backoff,
+            authorization,
+            state,
+            windows: Windows::default(),
+        })
     }
 
     /// A request with the token, if there is one.
@@ -112,10 +120,18 @@ impl Caller {
         read: impl Fn(R) -> Result<T, NoAnswer>,
     ) -> Result<T, CallError>
     where
-        M: Clone,
+        M: Clone + 'static,
         F: Future<Output = Result<Response<R>, Status>>,
     {
         let start = Instant::now();
+        let window = self.windows.of(&message);
+        let slot = match window {
+            Some(window) => Some(window.enter(deadline / 4).await.ok_or_else(|| CallError::Refused {
+                code: RefusalCode::Overloaded,
+                text: "the call was not sent: this client starts more work than the cluster takes now".to_owned(),
+            })?),
+            None => None,
+        };
         let mut attempts = 0;
         let node_count = self.state().routes.configured();
         // Attempts that failed at once do not count: they do not show how long an answer takes.
@@ -142,6 +158,7 @@ impl Caller {
                 Some(Ok(reply)) => {
                     let leader = reply.metadata().get(wire::LEADER_ADDRESS).and_then(|value| value.to_str().ok());
                     self.state().routes.record_answer(&node, leader, Instant::now());
+                    slot.iter().for_each(Slot::record_success);
                     match read(reply.into_inner()) {
                         Ok(answer) => return Ok(answer),
                         Err(NoAnswer::Refused(code, text)) => return Err(CallError::Refused { code, text }),
@@ -157,6 +174,7 @@ impl Caller {
                         return Err(CallError::Refused { code, text: status.message().to_owned() });
                     }
                     ErrorClass::Overloaded { retry_after } => {
+                        slot.iter().for_each(Slot::record_overload);
                         self.state().routes.record_answer(&node, None, Instant::now());
                         // Otherwise all calls that were refused at the same time would come back at the same time.
                         (retry_after + self.jitter(retry_after) / 2, status)

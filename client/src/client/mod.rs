@@ -23,6 +23,7 @@ mod stream_router;
 mod transaction;
 mod versions;
 mod watch;
+mod window;
 
 pub use self::{
     answers::{NotAnswered, Settled, Stamp, Voted, with_causes},

@@ -28,8 +28,9 @@ use crate::{BranchId, Ledger, ListedBranch, LogTime, OpenTransaction, Refusal, R
 pub const MAX_UNANSWERED: u32 = 100;
 /// After this many calls without a reply the next ones wait at once. It paces a new leader.
 pub const MAX_BURST: u32 = 512;
-/// If this many calls wait for a silent participant, commits that need it are refused.
-pub const MAX_WAITING: usize = 1_000;
+/// If this many calls wait for a silent participant, commits that need it are refused. A pause of some seconds must fit:
+/// the backlog is paced afterwards, but refused clients all come back at once.
+pub const MAX_WAITING: usize = 5_000;
 /// The slots of the backlog.
 pub const MAX_RESUMED: usize = 64;
 /// The slots of each lane.

@@ -121,6 +121,10 @@ enum ParticipantCommand {
     Run(demo::services::Participant),
 }
 
+/// With thousands of waiting calls, glibc's allocator takes a quarter of a leader's processor time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let arguments =
         Cli::command().get_matches_from(support::deprecated::translate_arguments(std::env::args_os().collect()));
