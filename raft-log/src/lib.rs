@@ -21,6 +21,8 @@ mod runtime;
 
 pub use deprecated::*;
 pub use raft::errors::{MembersError, MessageError, ProposeError, ReadError, StartError, TransferError};
+pub use raft::folder::{FolderContents, create_folder, read_folder};
+pub use raft::identity::Identity;
 pub use raft::link::{LinkError, MessageKind, PeerLink};
 pub use raft::options::Options;
 pub use raft::replica::{Applied, Replica};

@@ -17,6 +17,7 @@
 
 use std::fmt::Debug;
 use std::io;
+use std::time::Duration;
 
 /// The unit in bytes that a disk writes completely or not at all.
 pub const SECTOR: usize = 512;
@@ -40,6 +41,31 @@ pub trait Disk: Debug + Send + Sync + 'static {
     fn list(&self) -> io::Result<Vec<String>>;
     /// Makes all earlier creations, renames and removals durable.
     fn sync_dir(&self) -> io::Result<()>;
+
+    /// What distinguishes a file from its copies. Without it, copies of a data folder are not recognized, so a disk that
+    /// wraps another must pass the call on.
+    fn file_id(&self, _name: &str) -> io::Result<Option<FileId>> {
+        Ok(None)
+    }
+}
+
+/// Stays the same when a file is written or renamed, and differs in a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct FileId {
+    inode: u64,
+    created: Option<Duration>,
+}
+
+impl FileId {
+    /// `created` is the time since the epoch, if the file system reports it.
+    pub fn new(inode: u64, created: Option<Duration>) -> Self {
+        Self { inode, created }
+    }
+
+    /// Whether a creation time is reported also depends on the kernel, so a missing one is no difference.
+    pub(crate) fn matches(self, other: Self) -> bool {
+        self.inode == other.inode && self.created.zip(other.created).is_none_or(|(one, other)| one == other)
+    }
 }
 
 /// An open file. It stays readable after it was removed or renamed.

@@ -133,7 +133,7 @@ impl SnapshotStorage {
     /// Reads and decodes a snapshot whose sections are all stored.
     pub(crate) async fn load<M: StateMachine>(&self, sections: &[SectionInfo]) -> io::Result<M::Decoded> {
         let mut bodies = Vec::with_capacity(sections.len());
-        for section in sections {
+        for section in sections.iter().filter(|section| !super::retired::is_section(&section.id)) {
             bodies.push((section.id.clone(), self.read_section(section).await?));
         }
         runtime::spawn_blocking(move || M::decode(bodies)).await?.map_err(io::Error::other)
