@@ -24,8 +24,10 @@ pub use raft::errors::{MembersError, MessageError, ProposeError, ReadError, Star
 pub use raft::folder::{FolderContents, create_folder, read_folder};
 pub use raft::identity::Identity;
 pub use raft::link::{LinkError, MessageKind, PeerLink};
-pub use raft::options::Options;
+pub use raft::members::{ChangeProgress, MemberChange};
+pub use raft::options::{Options, StartOptions};
 pub use raft::replica::{Applied, Replica};
+pub use raft::roster::Roster;
 pub use raft::state_machine::{DecodeError, Section, StateMachine};
 pub use raft::status::{Member, NodeId, Position, Role, Status};
 pub use runtime::spawn_blocking;

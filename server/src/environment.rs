@@ -110,7 +110,8 @@ impl Transport for GrpcTransport {
     }
 
     fn connect(&self, node: NodeId, endpoint: &Endpoint) -> Channel {
-        self.connector.connect(endpoint, Server::Node(node.0))
+        // An address in `join` has no number, and comes with 0.
+        self.connector.connect(endpoint, if node.0 == 0 { Server::AnyNode } else { Server::Node(node.0) })
     }
 
     fn peers(&self, _: NodeId, plain: Arc<dyn PeerLink>) -> Arc<dyn PeerLink> {

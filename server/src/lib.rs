@@ -37,7 +37,7 @@ pub use deprecated::*;
 pub use environment::{Databases, Environment, GrpcTransport, History, Participants, Transport};
 pub use node::{Node, StartError};
 pub use options::{
-    Compatibility, DatabaseOptions, LogOptions, Options, OptionsError, ParticipantAddress, WatchOptions,
+    Compatibility, DatabaseOptions, LogOptions, Membership, Options, OptionsError, ParticipantAddress, WatchOptions,
 };
 pub use participants::STILL_RUNNING;
 

@@ -8,22 +8,22 @@ use thiserror::Error;
 use tokio::{sync::Semaphore, time::timeout};
 use verdict_protocol::{ClusterId, CoordinatorStats, Secret};
 use verdict_raft_log::{
-    PeerLink, Replica, Status, TransferError,
+    PeerLink, Replica, Roster, StartOptions, Status, TransferError,
     files::{Disk, Spawn},
 };
 
 use crate::{
-    Compatibility, Options, OptionsError, Services,
+    Compatibility, Membership, Options, OptionsError, Services,
     api::{ApiContext, Readiness, RefusedNodes, TenantCalls},
     cluster::{GrpcPeers, PeerClocks},
     environment::Environment,
-    group::{EventBuffer, Group, LedgerStateMachine, digests, init, leadership, log_time, lost_nodes, propose},
+    group::{
+        EventBuffer, Group, LedgerStateMachine, digests, init, joining, leadership, log_time, lost_nodes, propose,
+    },
     participants::{Agents, Directory, Dispatcher, Streams},
     tasks::Tasks,
 };
 
-/// The time to connect to another node.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a graceful stop tries to hand the leadership over.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -66,11 +66,32 @@ impl Node {
         compatibility: Compatibility,
         environment: Environment,
     ) -> Result<Self, StartError> {
+        Self::start_member(options, compatibility, Membership::default(), environment).await
+    }
+
+    /// Starts a node of a cluster whose members can change.
+    ///
+    /// # Errors
+    /// As [`Node::start`].
+    pub async fn start_member(
+        options: Options,
+        compatibility: Compatibility,
+        membership: Membership,
+        environment: Environment,
+    ) -> Result<Self, StartError> {
         options.check()?;
+        for address in options.nodes.values().chain(&membership.join) {
+            if verdict_client::endpoint(address, Duration::ZERO).is_none() {
+                return Err(StartError::Address { address: address.clone() });
+            }
+        }
+        let mut start = StartOptions::default();
+        (start.strict, start.trust_folder) = (membership.strict_restart, membership.trust_folder);
+        let roster = start.roster.clone();
         let Environment { disk, log_driver, clock, seed, transport, databases, history } = environment;
         let mut random = StdRng::seed_from_u64(seed);
         let tasks = Tasks::new();
-        let clocks = Arc::new(PeerClocks::new(clock));
+        let clocks = Arc::new(PeerClocks::new(clock, roster.clone()));
 
         let streams = Streams::new(tasks.clone());
         let agents = Agents::new(&options, databases).map_err(StartError::Participants)?;
@@ -79,17 +100,13 @@ impl Node {
 
         let group = Arc::new(Group::new(dispatcher, Arc::clone(&clocks), options.max_calls));
 
-        let mut nodes = Vec::new();
-        for (node, address) in &options.nodes {
-            let endpoint = verdict_client::endpoint(address, CONNECT_TIMEOUT)
-                .ok_or_else(|| StartError::Address { address: address.clone() })?;
-            let (node, transport) = (*node, Arc::clone(&transport));
-            nodes.push((node, move || transport.connect(node, &endpoint)));
-        }
-        let peers = GrpcPeers::new(&options.cluster, options.node, nodes, Arc::clone(&clocks), tasks.clone());
+        let peers =
+            GrpcPeers::new(&options, roster.clone(), Arc::clone(&transport), Arc::clone(&clocks), tasks.clone());
+        peers.join.lock().clone_from(&membership.join);
         let peers = Arc::new(peers);
         let link = transport.peers(options.node, Arc::clone(&peers) as _);
         let log = verdict_raft_log::Options {
+            join_existing: !membership.join.is_empty(),
             heartbeat: options.log.heartbeat,
             election_min: options.log.election_min,
             election_max: options.log.election_max,
@@ -101,22 +118,23 @@ impl Node {
         let events = Arc::new(EventBuffer::new(options.watch.transitions));
         let machine =
             LedgerStateMachine { group: Arc::clone(&group), events: Arc::clone(&events), history: history.clone() };
-        let replica = start_replica(log, disk, log_driver, machine, link).await?;
+        // The repair of a damaged log needs the members too.
+        tasks.spawn(joining::find_members(Arc::clone(&group), Arc::clone(&peers)));
+        let replica = start_replica(log, start, disk, log_driver, machine, link).await.inspect_err(|_| tasks.stop())?;
+        tasks.spawn(joining::record_identity(Arc::clone(&group), replica.clone()));
 
         let (cluster, secret) = (ClusterId(random.random()), Secret(random.random()));
-        let node_count = options.nodes.len();
-        let node_ids = options.nodes.keys().copied().collect();
         let (settings, limits) = (options.initial_settings(), options.configured_limits.clone());
         tasks.spawn(leadership::follow_raft(Arc::clone(&group), streams.clone(), replica.clone(), settings.clone()));
         tasks.spawn(log_time::run_timer(Arc::clone(&group)));
         tasks.spawn(leadership::confirm(streams.clone(), replica.clone()));
         tasks.spawn(leadership::hand_over_if_isolated(Arc::clone(&group), Arc::clone(&peers), replica.clone()));
-        tasks.spawn(log_time::follow_clocks(Arc::clone(&group), node_count));
-        tasks.spawn(lost_nodes::log_lost_nodes(Arc::clone(&group), Arc::clone(&clocks), options.node, node_ids));
+        tasks.spawn(log_time::follow_clocks(Arc::clone(&group)));
+        tasks.spawn(lost_nodes::log_lost_nodes(Arc::clone(&group), Arc::clone(&clocks), options.node, roster));
         tasks.spawn(digests::compare_ledgers(Arc::clone(&group.digests), Arc::clone(&peers)));
         let (founders, highest) = (Arc::clone(&peers), compatibility.initial_version);
         let version = move || founders.common_version().min(highest);
-        tasks.spawn(init::init_cluster(Arc::clone(&group), node_count, cluster, secret, settings.clone(), version));
+        tasks.spawn(init::init_cluster(Arc::clone(&group), cluster, secret, settings.clone(), version));
         tasks.spawn(init::compare_settings(Arc::clone(&group), replica.clone(), settings, limits));
         tasks.spawn(propose::run(Arc::clone(&group), replica.clone()));
         let sweep_results = agents.start_sweeps(&group, &replica, &mut random, &tasks);
@@ -151,6 +169,12 @@ impl Node {
     #[must_use]
     pub fn status(&self) -> Status {
         self.replica.status()
+    }
+
+    /// The members, as this node knows them.
+    #[must_use]
+    pub fn roster(&self) -> &Roster {
+        self.replica.roster()
     }
 
     /// Waits until the status differs from `known`, and returns it.
@@ -189,10 +213,11 @@ impl Node {
 /// Not an `async fn`, whose body every calling program would compile again, with all of Raft in it.
 fn start_replica(
     options: verdict_raft_log::Options,
+    start: StartOptions,
     disk: Arc<dyn Disk>,
     driver: Spawn,
     machine: LedgerStateMachine,
     link: Arc<dyn PeerLink>,
 ) -> BoxFuture<'static, Result<Replica, verdict_raft_log::StartError>> {
-    Box::pin(Replica::start(options, disk, driver, machine, link))
+    Box::pin(Replica::start_with(options, start, disk, driver, machine, link))
 }

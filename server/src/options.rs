@@ -14,7 +14,7 @@ pub struct Options {
     /// The cluster's name, the same on all its nodes. Nodes of other clusters are refused.
     pub cluster: String,
     pub node: NodeId,
-    /// The addresses (`host:port`) of all nodes, including this one.
+    /// The addresses (`host:port`) of this node and, for a new cluster, of all founders. Later the log records the members.
     pub nodes: BTreeMap<NodeId, String>,
     /// The participants of a new cluster. They are recorded in the log, so later changes here have no effect: they are
     /// changed with `verdict apply` and `verdict resource`.
@@ -52,6 +52,18 @@ impl Default for Compatibility {
     fn default() -> Self {
         Self { initial_version: ClusterVersion::HIGHEST, bare_error_details: false }
     }
+}
+
+/// How a node takes its place among the members.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Membership {
+    /// Addresses of members. A node with any never forms a cluster. All nodes need some before the members can change.
+    pub join: Vec<String>,
+    /// Treats the data folder as a copy at every start, so that a start needs all members.
+    pub strict_restart: bool,
+    /// Accepts the data folder as complete at this start. If it is not, commits can be lost.
+    pub trust_folder: bool,
 }
 
 /// Options for watchers of transactions.

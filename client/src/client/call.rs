@@ -80,6 +80,19 @@ impl Caller {
         })
     }
 
+    /// The same caller for calls that take at least this long.
+    pub(super) fn with_attempt_timeout(&self, at_least: Duration) -> Self {
+        let (authorization, state) = (self.authorization.clone(), Arc::clone(&self.state));
+        Self { attempt_timeout: self.attempt_timeout.max(at_least), backoff: self.backoff, authorization, state }
+    }
+
+    /// Records the members that a reply names.
+    pub(super) fn learn_members(&self, metadata: &tonic::metadata::MetadataMap) {
+        if let Some(members) = metadata.get(wire::MEMBERS).and_then(|value| value.to_str().ok()) {
+            self.state().routes.set_members(members);
+        }
+    }
+
     /// A request with the token, if there is one.
     pub(super) fn request<M>(&self, message: M) -> Request<M> {
         let mut request = Request::new(message);
@@ -156,6 +169,7 @@ impl Caller {
 
             let (pause_at_least, status) = match reply {
                 Some(Ok(reply)) => {
+                    self.learn_members(reply.metadata());
                     let leader = reply.metadata().get(wire::LEADER_ADDRESS).and_then(|value| value.to_str().ok());
                     self.state().routes.record_answer(&node, leader, Instant::now());
                     slot.iter().for_each(Slot::record_success);

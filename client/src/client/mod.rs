@@ -11,6 +11,7 @@ mod handle;
 mod history;
 mod limits;
 mod local;
+mod members;
 mod operator;
 mod options;
 mod resources;
@@ -32,6 +33,7 @@ pub use self::{
     history::{HistoryPage, HistoryQuery},
     limits::{ClusterLimits, LimitStatus},
     local::LocalBranch,
+    members::{MemberChange, MemberProgress},
     options::{Backoff, Clock, Options, OptionsError, SystemClock},
     resources::{PreparedBranch, ResourceStatus},
     routes::endpoint,

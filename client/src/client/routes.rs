@@ -20,7 +20,7 @@ const SUSPICION: Duration = Duration::from_secs(1);
 const MAX_DOUBLINGS: u32 = 6;
 
 /// How many addresses are kept in addition to the configured ones. Only nodes that were added later are not configured.
-const MAX_LEARNT: usize = 8;
+const MAX_LEARNT: usize = 16;
 
 #[derive(Debug)]
 struct Node {
@@ -36,6 +36,8 @@ struct Node {
 pub(super) struct Routes {
     nodes: Vec<Node>,
     configured: usize,
+    /// The addresses of the voters in the latest reply, separated by commas.
+    members: String,
     preferred: usize,
     connect_timeout: Duration,
     connector: Connector,
@@ -45,7 +47,8 @@ impl Routes {
     /// `start` is a random number. It spreads clients over the nodes until they know the leader.
     pub(super) fn new(options: &Options, start: u64) -> Result<Self, OptionsError> {
         let (connect_timeout, connector) = (options.connect_timeout, options.connector.clone());
-        let mut routes = Self { nodes: Vec::new(), configured: 0, preferred: 0, connect_timeout, connector };
+        let mut routes =
+            Self { nodes: Vec::new(), configured: 0, members: String::new(), preferred: 0, connect_timeout, connector };
         for address in &options.nodes {
             let node = routes.node(address).ok_or_else(|| OptionsError::Address { address: address.clone() })?;
             routes.nodes.push(node);
@@ -68,9 +71,30 @@ impl Routes {
         u32::try_from(self.configured).unwrap_or(u32::MAX)
     }
 
-    /// The configured nodes in turn.
+    /// Replaces the learnt addresses. The configured ones always stay, so an outdated list does no harm.
+    pub(super) fn set_members(&mut self, members: &str) {
+        if self.members == members || members.is_empty() {
+            return;
+        }
+        members.clone_into(&mut self.members);
+        let preferred = self.nodes[self.preferred].address.clone();
+        let mut learnt = self.nodes.split_off(self.configured);
+        for address in members.split(',').take(MAX_LEARNT) {
+            if self.index(address).is_none() {
+                let known = learnt.iter().position(|node| node.address == address).map(|at| learnt.swap_remove(at));
+                let node = known.or_else(|| self.node(address));
+                self.nodes.extend(node);
+            }
+        }
+        self.preferred = self.index(&preferred).unwrap_or(0);
+    }
+
+    /// The configured nodes in turn, and the learnt ones too if a configured address is not a member's.
     pub(super) fn nth(&self, number: u64) -> (String, Channel) {
-        let place = number.checked_rem(self.configured as u64).unwrap_or(0);
+        let is_member = |node: &Node| self.members.split(',').any(|address| address == node.address);
+        let is_current = self.members.is_empty() || self.nodes[..self.configured].iter().all(is_member);
+        let count = if is_current { self.configured } else { self.nodes.len() };
+        let place = number.checked_rem(count as u64).unwrap_or(0);
         let node = &self.nodes[usize::try_from(place).unwrap_or(0)];
         (node.address.clone(), node.channel.clone())
     }

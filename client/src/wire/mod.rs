@@ -28,6 +28,8 @@ use crate::{
 pub const LEADER: &str = "verdict-leader";
 /// Reply metadata key of the address where the leader serves clients, `host:port`.
 pub const LEADER_ADDRESS: &str = "verdict-leader-address";
+/// Reply metadata key of the addresses of all voters, separated by commas.
+pub const MEMBERS: &str = "verdict-members";
 
 /// Why a message is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

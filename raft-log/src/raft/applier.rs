@@ -4,6 +4,7 @@
 //! reading and decoding its sections) run elsewhere; on this worker run only `StateMachine::snapshot`,
 //! `StateMachine::restore` and the replacement of the manifest.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use bytes::Bytes;
@@ -12,11 +13,12 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, S
 use openraft_rt::watch::WatchSender;
 use parking_lot::Mutex;
 
+use super::retired;
 use super::snapshot_storage::{SnapshotData, SnapshotStorage};
 use super::state_machine::StateMachine;
 use super::types::{Body, LogId, Payload, SnapshotMeta, StoredMembers, TypeConfig, position};
-use crate::runtime;
 use crate::runtime::watch::OrderedSender;
+use crate::{NodeId, Roster, runtime};
 
 type RaftSnapshot<M> = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData<M>>;
 
@@ -31,6 +33,9 @@ pub(crate) struct Applier<M> {
     machine: Mutex<M>,
     applied: Option<LogId>,
     members: StoredMembers,
+    /// As of `applied`. The roster may know more.
+    retired: BTreeSet<NodeId>,
+    roster: Roster,
     snapshots: SnapshotStorage,
     progress: OrderedSender<Progress>,
 }
@@ -40,6 +45,8 @@ impl<M: StateMachine> Applier<M> {
     pub(crate) fn new(
         machine: M,
         meta: Option<SnapshotMeta>,
+        retired: BTreeSet<NodeId>,
+        roster: Roster,
         snapshots: SnapshotStorage,
         progress: OrderedSender<Progress>,
     ) -> Self {
@@ -48,6 +55,8 @@ impl<M: StateMachine> Applier<M> {
             machine: Mutex::new(machine),
             applied: meta.last_log_id,
             members: meta.last_membership,
+            retired,
+            roster,
             snapshots,
             progress,
         };
@@ -89,7 +98,9 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for Applier<M> {
                     self.machine().try_apply(position(&entry.log_id), command.0).map_err(io::Error::other)?
                 }
                 Payload::Membership(members) => {
+                    self.retired.extend(retired::removed(self.members.membership(), &members));
                     self.members = StoredMembers::new(Some(entry.log_id), members);
+                    self.roster.record_committed(&self.members, &self.retired);
                     Bytes::new()
                 }
             };
@@ -104,7 +115,12 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for Applier<M> {
 
     async fn get_snapshot_builder(&mut self) -> Builder<M> {
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.members.clone() };
-        Builder { snapshot: Mutex::new(Some(self.machine().snapshot())), meta, snapshots: self.snapshots.clone() }
+        Builder {
+            snapshot: Mutex::new(Some(self.machine().snapshot())),
+            meta,
+            retired: self.retired.clone(),
+            snapshots: self.snapshots.clone(),
+        }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: SnapshotData<M>) -> Result<(), io::Error> {
@@ -112,6 +128,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for Applier<M> {
             // The snapshot is out of date: entries after it have been applied meanwhile.
             return Ok(());
         }
+        self.retired = retired::load(&self.snapshots, &data.sections).await?;
         let decoded = match data.decoded {
             Some(decoded) => {
                 self.snapshots.set_current(meta.clone(), data.sections).await?;
@@ -128,6 +145,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for Applier<M> {
         self.machine().restore(decoded);
         self.applied = meta.last_log_id;
         self.members = meta.last_membership.clone();
+        self.roster.record_committed(&self.members, &self.retired);
         self.publish_progress();
         Ok(())
     }
@@ -141,6 +159,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for Applier<M> {
 pub(crate) struct Builder<M: StateMachine> {
     snapshot: Mutex<Option<M::Snapshot>>,
     meta: SnapshotMeta,
+    retired: BTreeSet<NodeId>,
     snapshots: SnapshotStorage,
 }
 
@@ -150,7 +169,8 @@ impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for Builder<M> {
     async fn build_snapshot(&mut self) -> Result<RaftSnapshot<M>, io::Error> {
         let snapshot = self.snapshot.get_mut().take();
         if let Some(snapshot) = snapshot {
-            let sections = runtime::spawn_blocking(move || M::encode(snapshot)).await?;
+            let mut sections = runtime::spawn_blocking(move || M::encode(snapshot)).await?;
+            sections.extend(retired::section(&self.retired));
             self.snapshots.write(self.meta.clone(), sections).await?;
         }
         // A newer snapshot may have been installed meanwhile; it is then the current one.

@@ -14,7 +14,7 @@ use super::state_machine::StateMachine;
 use super::types::LogId;
 use super::wire::{self, Extent, Fetch, FetchReply, SectionInfo};
 use crate::files::Record;
-use crate::{MessageKind, NodeId, PeerLink};
+use crate::{MessageKind, NodeId, PeerLink, Roster};
 
 /// How many bytes of a section one reply contains.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -63,6 +63,8 @@ pub(crate) enum FetchError {
     NoLeader(String),
     #[error("no reply from node {peer}: {why}")]
     Unreachable { peer: NodeId, why: String },
+    #[error("the members have changed meanwhile")]
+    MembersChanged,
     #[error("node {0} no longer has the requested data")]
     Gone(NodeId),
     #[error("unexpected reply from node {0}")]
@@ -92,10 +94,11 @@ async fn request_within(
 /// Asks each other member what it can provide, for at most `within` each. Ordered by node id.
 pub(crate) async fn fetch_extents(
     options: &Options,
+    roster: &Roster,
     link: &dyn PeerLink,
     within: Duration,
 ) -> Vec<(NodeId, Result<Extent, FetchError>)> {
-    let peers: Vec<NodeId> = options.members.keys().copied().filter(|id| *id != options.node).collect();
+    let peers: Vec<NodeId> = roster.peers(options.node).into_iter().collect();
     let replies = join_all(peers.iter().map(|peer| request_within(link, *peer, &Fetch::Extent, within))).await;
     let extent = |(peer, reply)| match reply {
         Ok(FetchReply::Extent(extent)) => (peer, Ok(*extent)),

@@ -4,22 +4,25 @@
 //!   starting node                                              every other node
 //!      │── Hello: configured members, last log entry ─────────►│  checks that both belong to one cluster
 //!      │◄── HelloReply: its vote, its last log entry, up to ───│
-//!      │    where the starting node's log was durable
+//!      │    where the starting node's log was durable,
+//!      │    and the members that it knows
 //! ```
 //!
 //! A `Hello` changes nothing at the receiver, so late and repeated ones are harmless.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::log_storage::LogStorage;
 use super::options::Options;
-use super::types::LogId;
-use super::wire::{self, Hello, HelloReply};
-use crate::{LinkError, Member, MessageKind, NodeId, PeerLink};
+use super::retired;
+use super::types::{LogId, Vote};
+use super::wire::{self, Hello, HelloReply, MemberView};
+use crate::{LinkError, MessageKind, NodeId, PeerLink, Roster};
 
 /// How often the message is sent to a peer that does not reply: a single one may be lost.
 const ATTEMPTS: u32 = 3;
@@ -32,6 +35,7 @@ pub(crate) struct PeerLogs(Arc<Mutex<BTreeMap<NodeId, PeerLog>>>);
 #[derive(Debug)]
 struct PeerLog {
     up_to: LogId,
+    received_at: Instant,
     /// Whether it was already logged that the peer lost these entries.
     logged: bool,
 }
@@ -40,8 +44,13 @@ impl PeerLogs {
     /// The highest entry counts, so a late or repeated message changes nothing, nor does one of a former leader.
     pub(crate) fn record(&self, peer: NodeId, up_to: LogId) {
         let mut all = self.0.lock();
-        let known = all.entry(peer).or_insert(PeerLog { up_to, logged: false });
-        *known = PeerLog { up_to: up_to.max(known.up_to), logged: false };
+        let up_to = all.get(&peer).map_or(up_to, |known| known.up_to.max(up_to));
+        all.insert(peer, PeerLog { up_to, received_at: Instant::now(), logged: false });
+    }
+
+    /// The peers that have sent or acknowledged an append since then.
+    pub(crate) fn active_since(&self, since: Instant) -> BTreeSet<NodeId> {
+        self.0.lock().iter().filter(|(_, log)| log.received_at >= since).map(|(peer, _)| *peer).collect()
     }
 
     /// How far the peer's log is known to have been durable. Logs a warning if the log now ends before that, with
@@ -64,13 +73,19 @@ impl PeerLogs {
 pub(crate) fn reply(
     options: &Options,
     store: &LogStorage,
-    members: &[Member],
+    roster: &Roster,
     peer_logs: &PeerLogs,
     from: NodeId,
     hello: &Hello,
 ) -> Result<HelloReply, String> {
     let last = store.last();
-    check_member(options, members, from)?;
+    // A node with data may have been added while this one lagged.
+    if !has_data(hello.last) {
+        if options.join_existing && !has_data(last) && store.vote().is_none() {
+            return Err(format!("node {} has no data, and forms no cluster because `join` is set", options.node));
+        }
+        check_member(options, roster, from)?;
+    }
     if !has_data(last) && !has_data(hello.last) && !options.join_existing && options.members != hello.members {
         return Err(format!(
             "node {} lists the nodes {}, and node {from} lists {}: a new cluster needs the same list on each node",
@@ -82,14 +97,9 @@ pub(crate) fn reply(
     Ok(HelloReply { vote: store.vote(), last, acknowledged: peer_logs.acknowledged_by(from, hello.last) })
 }
 
-fn check_member(options: &Options, members: &[Member], from: NodeId) -> Result<(), String> {
-    // The log lists the members once the cluster is formed; until then the configuration does.
-    let members: Vec<NodeId> = if members.is_empty() {
-        options.members.keys().copied().collect()
-    } else {
-        members.iter().map(|member| member.node).collect()
-    };
-    if options.join_existing || members.contains(&from) {
+fn check_member(options: &Options, roster: &Roster, from: NodeId) -> Result<(), String> {
+    let members: Vec<NodeId> = roster.members().into_keys().collect();
+    if members.contains(&from) {
         return Ok(());
     }
     let members: Vec<String> = members.iter().map(NodeId::to_string).collect();
@@ -110,24 +120,63 @@ pub(crate) fn has_data(last: Option<LogId>) -> bool {
     last.is_some_and(|last| last.index > 0)
 }
 
-/// Asks each other member, and repeats the message to those that do not reply in time.
-pub(crate) async fn ask_peers(
-    options: &Options,
-    last: Option<LogId>,
-    link: &dyn PeerLink,
-) -> Vec<(NodeId, Result<HelloReply, LinkError>)> {
-    let hello = wire::encode(&Hello { members: options.members.clone(), last });
-    let ask = async |peer: NodeId| {
-        let unusable = |e: wire::WireError| LinkError::Refused(e.to_string());
-        let body = hello.as_ref().map_err(|e| LinkError::Refused(e.to_string()))?;
-        for _ in 1..ATTEMPTS {
-            match link.call(peer, MessageKind::Hello, body.clone(), options.election_min).await {
-                Err(LinkError::TimedOut) => {}
-                reply => return wire::decode(&reply?).map_err(unusable),
+/// A [`HelloReply`] with the view that follows it.
+#[derive(Debug)]
+pub(crate) struct PeerState {
+    pub(crate) vote: Option<Vote>,
+    pub(crate) last: Option<LogId>,
+    pub(crate) acknowledged: Option<LogId>,
+    pub(crate) view: MemberView,
+}
+
+pub(crate) type Replies = Vec<(NodeId, Result<PeerState, LinkError>)>;
+
+/// Asks each peer, and records what the replies contain about the members. Members that this reveals are not asked yet.
+pub(crate) async fn ask_peers(options: &Options, roster: &Roster, last: Option<LogId>, link: &dyn PeerLink) -> Replies {
+    let hello = &Hello { members: options.members.clone(), last };
+    let peers = roster.peers(options.node).into_iter();
+    let mut replies =
+        join_all(peers.map(|peer| async move { (peer, ask_peer(options, peer, hello, link).await) })).await;
+    refuse_foreign(roster, &mut replies);
+    for (_, reply) in &replies {
+        match reply {
+            Ok(state) => roster.record_committed(&state.view.committed, &state.view.retired),
+            Err(LinkError::Refused(why)) if why.contains(&retired::refusal(options.node)) => {
+                roster.record_retired(options.node)
             }
+            Err(_) => {}
         }
-        wire::decode(&link.call(peer, MessageKind::Hello, body.clone(), options.election_min).await?).map_err(unusable)
+    }
+    replies.retain(|(peer, _)| !roster.is_retired(*peer));
+    replies
+}
+
+async fn ask_peer(options: &Options, peer: NodeId, hello: &Hello, link: &dyn PeerLink) -> Result<PeerState, LinkError> {
+    let unusable = |e: wire::WireError| LinkError::Refused(e.to_string());
+    let body = wire::encode(hello).map_err(unusable)?;
+    for _ in 0..ATTEMPTS {
+        let reply = link.call(peer, MessageKind::Hello, body.clone(), options.election_min).await;
+        if !matches!(reply, Err(LinkError::TimedOut)) {
+            let (HelloReply { vote, last, acknowledged }, view) =
+                wire::decode_hello_reply(&reply?).map_err(unusable)?;
+            return Ok(PeerState { vote, last, acknowledged, view });
+        }
+    }
+    Err(LinkError::TimedOut)
+}
+
+/// Turns the replies of other clusters into errors. A node without an identity cannot choose between two clusters.
+fn refuse_foreign(roster: &Roster, replies: &mut Replies) {
+    let expected: Vec<_> = match roster.identity() {
+        Some(own) => vec![own],
+        None => replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()?.view.identity).collect(),
     };
-    let others = options.members.keys().copied().filter(|id| *id != options.node);
-    join_all(others.map(async |peer| (peer, ask(peer).await))).await
+    for (_, reply) in replies {
+        if let Some(found) = reply.as_ref().ok().and_then(|state| state.view.identity)
+            && let Some(other) = expected.iter().find(|other| **other != found)
+        {
+            *reply =
+                Err(LinkError::Refused(format!("its data folder belongs to another cluster: {found}, not {other}")));
+        }
+    }
 }

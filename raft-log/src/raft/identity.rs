@@ -43,7 +43,7 @@ pub(crate) struct FolderRecord {
     pub(crate) identity: Option<Identity>,
     /// Reserved for several Raft groups in one process.
     group: u16,
-    /// An entry that was applied and durable here. Later ones may have been applied too.
+    /// An entry that was applied here. Later ones may have been applied too.
     pub(crate) applied: Option<LogId>,
     file: Option<FileId>,
     /// The file was damaged, so the folder may be a copy.
@@ -113,6 +113,13 @@ impl IdentityFile {
     pub(crate) async fn trust(&self) -> io::Result<()> {
         let id = self.id;
         self.update(move |record| (record.file, record.was_damaged) = (id, false)).await
+    }
+
+    /// Records the identity unless the folder has one.
+    pub(crate) async fn adopt(&self, identity: Option<Identity>, roster: &crate::Roster) -> io::Result<()> {
+        self.update(move |record| record.identity = record.identity.or(identity)).await?;
+        roster.set_identity(self.record().identity);
+        Ok(())
     }
 
     /// Changes the record; durable on return.

@@ -8,7 +8,9 @@
 //!   a stored vote    one knows that entries were durable here    deletes its vote, and continues without a stored vote
 //!                    that are missing now: the files are an
 //!                    older copy
-//!   no stored vote   all reply, and none has data                forms the cluster with them
+//!   suspect          all reply, and copies are no majority       joins; until it has the longest log, it votes for no
+//!                                                                shorter one and is no candidate
+//!   no stored vote   all reply, and none has data                forms the cluster with them, unless `join_existing`
 //!   no stored vote   some node has data                          copies everything from the leader
 //!   no stored vote   not all reply                               waits: a node that does not reply may have data
 //! ```
@@ -30,34 +32,35 @@
 //!   ([`JoinOutcome::Behind`]). This keeps the entries. An intact follower that lags may do the same, since the node
 //!   with the longer log can be elected.
 //!
-//! Not detected: if the nodes that have the missing entries were restarted, and are not reachable until the older copy has
-//! caught up, this looks like an ordinary restart. Hence the documentation says not to restore copies of a data directory.
+//! - *A suspect folder does no harm*: one whose identity file was copied, or any folder with a strict start. A committed
+//!   entry is on a majority, so on a node that is no copy, and the longest log contains it.
+//!
+//! Not detected without a strict start: a disk snapshot, or files that were overwritten in place, while the nodes with the
+//! missing entries are down.
 //!
 //! The vote is stored last. So after a crash in the middle the node still has none, and starts again from the
 //! beginning.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use bytes::BytesMut;
-use openraft::BasicNode;
 use openraft::entry::RaftEntry;
 
 use super::entry_codec;
 use super::fetch::{FetchError, Leader, REPLY_TIMEOUT, fetch_extents};
-use super::hello::{self, has_data};
+use super::hello::{self, Replies, has_data};
 use super::lifecycle::JoinReporter;
 use super::log_storage::LogStorage;
 use super::options::Options;
-use super::snapshot_storage::SnapshotStorage;
+use super::roster::{is_majority_of, is_quorum};
+use super::start::StartParts;
 use super::types::{Entry, LeaderId, LogId, Payload, Vote};
-use super::wire::HelloReply;
 use crate::files::Record;
-use crate::{LinkError, NodeId, PeerLink};
+use crate::{LinkError, NodeId, PeerLink, Roster};
 
 /// Ordered before all real leaders.
 const NO_LEADER: LeaderId = LeaderId { term: 0, node_id: 0 };
-
-type Replies = Vec<(NodeId, Result<HelloReply, LinkError>)>;
 
 /// How a node joined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,40 +71,53 @@ pub(crate) enum JoinOutcome {
     Joined,
     /// The cluster already existed, and another node has a longer log, which ends with this entry.
     Behind(LogId),
+    /// Like `Behind`, but this node may have acknowledged the missing entries. So it waits for them whatever happens.
+    Suspect(LogId),
+    /// It was removed from the cluster, and takes no part.
+    Removed,
+}
+
+impl JoinOutcome {
+    /// The entry that a log needs before this node votes for it.
+    pub(crate) fn awaited_entry(self) -> Option<LogId> {
+        match self {
+            Self::Behind(entry) | Self::Suspect(entry) => Some(entry),
+            Self::Formed | Self::Joined | Self::Removed => None,
+        }
+    }
 }
 
 /// Waits, without a time limit, until the other nodes have confirmed this node, and copies the data that it lacks.
 ///
 /// # Errors
 /// If the disk fails.
-pub(crate) async fn join_cluster(
-    options: &Options,
-    store: &mut LogStorage,
-    snapshots: &SnapshotStorage,
-    link: &dyn PeerLink,
-    reporter: &mut JoinReporter,
-) -> io::Result<JoinOutcome> {
-    if options.join_existing && store.vote().is_none() {
-        return Ok(JoinOutcome::Joined);
-    }
+pub(crate) async fn join_cluster(parts: &StartParts, reporter: &mut JoinReporter) -> io::Result<JoinOutcome> {
+    let StartParts { options, roster, folder, link, .. } = parts;
+    let store = &mut parts.store.clone();
+    let is_suspect = parts.strict || folder.is_copy();
     loop {
-        let replies = hello::ask_peers(options, store.last(), link).await;
+        let replies = hello::ask_peers(options, roster, store.last(), &**link).await;
+        if roster.is_retired(options.node) {
+            return Ok(JoinOutcome::Removed);
+        }
         let pause = if store.vote().is_some() {
             if is_older_copy(options, store, &replies) {
                 store.delete_vote().await?;
                 continue;
             }
-            let replied = replies.iter().filter(|(_, reply)| reply.is_ok()).count();
-            if (replied + 1) * 2 > replies.len() + 1 {
+            let obstacle = if is_suspect { check_suspect(parts, &replies) } else { check_majority(parts, &replies) };
+            let Err(why) = obstacle else {
                 raise_vote(store, &replies).await?;
-                let longer = longest_log(&replies).filter(|it| Some(*it) > store.last());
-                return Ok(longer.map_or(JoinOutcome::Joined, JoinOutcome::Behind));
-            }
-            reporter
-                .report(format!("a majority of the nodes must reply before this node can join: {}", silent(&replies)));
+                return Ok(match longest_log(&replies).filter(|it| Some(*it) > store.last()) {
+                    None => JoinOutcome::Joined,
+                    Some(entry) if is_suspect => JoinOutcome::Suspect(entry),
+                    Some(entry) => JoinOutcome::Behind(entry),
+                });
+            };
+            reporter.report(why);
             options.heartbeat
         } else if has_data(store.last()) || replies.iter().flat_map(|(_, reply)| reply).any(|it| has_data(it.last)) {
-            match catch_up(options, store, snapshots, link).await {
+            match catch_up(parts, &replies, reporter).await {
                 Ok(()) => return Ok(JoinOutcome::Joined),
                 Err(FetchError::Storage(error)) => return Err(error),
                 Err(why) => reporter.report(format!(
@@ -110,8 +126,16 @@ pub(crate) async fn join_cluster(
                 )),
             }
             options.election_max
+        } else if options.join_existing {
+            reporter.report(format!(
+                "this node has no data, and forms no cluster because `join` is set: it must reach a member, and be added \
+                 with `verdict cluster add`. {}",
+                silent(&replies)
+            ));
+            options.election_max
         } else if replies.iter().all(|(_, reply)| reply.is_ok()) {
             write_first_entry(options, store).await?;
+            roster.load(store, &parts.snapshots, None).await?;
             raise_vote(store, &replies).await?;
             return Ok(JoinOutcome::Formed);
         } else {
@@ -126,15 +150,68 @@ pub(crate) async fn join_cluster(
     }
 }
 
-/// The last entry of the longest log among the other nodes that have joined.
+fn repliers<T, E>(replies: &[(NodeId, Result<T, E>)]) -> BTreeSet<NodeId> {
+    replies.iter().filter(|(_, reply)| reply.is_ok()).map(|(peer, _)| *peer).collect()
+}
+
+/// A peer with a longer log may have a newer membership, and need this node's vote to commit it.
+fn check_majority(parts: &StartParts, replies: &Replies) -> Result<(), String> {
+    let mut present = repliers(replies);
+    present.insert(parts.options.node);
+    let peers = replies.iter().flat_map(|(_, reply)| reply);
+    let mut newer = peers.filter(|peer| peer.last > parts.store.last() && peer.view.logged.log_id().is_some());
+    if parts.roster.is_majority(&present) || newer.any(|peer| is_quorum(peer.view.logged.membership(), &present)) {
+        return Ok(());
+    }
+    Err(format!("a majority of the nodes must reply before this node can join: {}", silent(replies)))
+}
+
+/// Whether the replies contain every vote and committed entry that this node may have lost.
+fn check_suspect(parts: &StartParts, replies: &Replies) -> Result<(), String> {
+    let StartParts { options, roster, folder, .. } = parts;
+    if !roster.other_members(options.node).is_subset(&repliers(replies)) {
+        let cause = if folder.is_copy() { "the data folder of this node is a copy" } else { "`restart` is \"strict\"" };
+        return Err(format!(
+            "{cause}, so all other members must reply before it can join. Start them, or use `verdict serve \
+             --trust-folder` if this folder is certain to be the node's latest: {}",
+            silent(replies)
+        ));
+    }
+    let doubtful =
+        replies.iter().filter(|(_, reply)| reply.as_ref().is_ok_and(|it| it.view.is_copy || it.vote.is_none()));
+    let doubtful: BTreeSet<NodeId> = doubtful.map(|(peer, _)| *peer).chain([options.node]).collect();
+    if folder.is_copy() && roster.current().get_joint_config().iter().any(|voters| is_majority_of(voters, &doubtful)) {
+        return Err(
+            "the data folders of a majority are copies or empty, so commits may be missing. If the nodes have not \
+                    run since they were copied, start each once with `verdict serve --trust-folder`. Otherwise use \
+                    `verdict backup --data` and `verdict restore`"
+                .to_owned(),
+        );
+    }
+    Ok(())
+}
+
+/// The last entry of the longest log among the other voters that have joined. A learner cannot be elected, so its last
+/// entries might never arrive.
 fn longest_log(replies: &Replies) -> Option<LogId> {
-    let logs = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok().filter(|reply| reply.vote.is_some())?.last);
+    let logs = replies.iter().filter_map(|(peer, reply)| {
+        let reply = reply.as_ref().ok().filter(|reply| reply.vote.is_some())?;
+        let members = &reply.view.logged;
+        reply.last.filter(|_| members.log_id().is_none() || members.voter_ids().any(|id| id == peer.0))
+    });
     logs.max()
 }
 
 /// Waits until this node's log has reached `entry`, or no node that has this entry is reachable.
-pub(crate) async fn wait_until_caught_up(options: &Options, store: &LogStorage, link: &dyn PeerLink, entry: LogId) {
-    while store.last() < Some(entry) && longest_log(&hello::ask_peers(options, store.last(), link).await) >= Some(entry)
+pub(crate) async fn wait_until_caught_up(
+    options: &Options,
+    roster: &Roster,
+    store: &LogStorage,
+    link: &dyn PeerLink,
+    entry: LogId,
+) {
+    while store.last() < Some(entry)
+        && longest_log(&hello::ask_peers(options, roster, store.last(), link).await) >= Some(entry)
     {
         tokio::time::sleep(options.heartbeat).await;
     }
@@ -186,33 +263,36 @@ fn vote_for(leader_id: LeaderId) -> Vote {
 async fn write_first_entry(options: &Options, store: &mut LogStorage) -> io::Result<()> {
     // An entry from before a crash may list other members.
     store.remove_all().await?;
-    let members = options.members.iter().map(|(id, address)| (id.0, BasicNode::new(address)));
-    let members = members.collect::<std::collections::BTreeMap<_, _>>().into();
     let first = LogId { leader_id: NO_LEADER, index: 0 };
     let mut body = BytesMut::new();
-    entry_codec::encode(&Entry::new(first, Payload::Membership(members)), &mut body)?;
+    entry_codec::encode(&Entry::new(first, Payload::Membership(options.founders())), &mut body)?;
     store.append_encoded(vec![Record::new(0, body)]).await
 }
 
 /// Copies the leader's whole log, and stores the highest vote that any of the other nodes knows.
-async fn catch_up(
-    options: &Options,
-    store: &mut LogStorage,
-    snapshots: &SnapshotStorage,
-    link: &dyn PeerLink,
-) -> Result<(), FetchError> {
-    let mut extents = fetch_extents(options, link, REPLY_TIMEOUT).await;
-    if let Some(failed) = extents.iter().position(|(_, extent)| extent.is_err()) {
+async fn catch_up(parts: &StartParts, replies: &Replies, reporter: &mut JoinReporter) -> Result<(), FetchError> {
+    let StartParts { options, roster, folder, snapshots, .. } = parts;
+    let (store, link) = (&mut parts.store.clone(), &*parts.link);
+    // No majority depends on a learner, so it needs only the leader.
+    let needed = || if roster.may_vote(options.node) { roster.other_members(options.node) } else { BTreeSet::new() };
+    let mut extents = fetch_extents(options, roster, link, REPLY_TIMEOUT).await;
+    let replied = repliers(&extents);
+    if let Some(failed) = extents.iter().position(|(peer, extent)| extent.is_err() && needed().contains(peer)) {
         extents.swap_remove(failed).1?;
     }
     let votes = extents.iter().filter_map(|(_, extent)| Some(extent.as_ref().ok()?.vote?.leader_id));
     let highest = votes.max().unwrap_or(NO_LEADER);
     let leader = Leader::find(extents, link)?;
+    let Some((_, Ok(state))) = replies.iter().find(|(peer, _)| *peer == leader.node) else {
+        return Err(FetchError::NoLeader(silent(replies)));
+    };
+    folder.adopt(state.view.identity, roster).await?;
     let continues = match store.last() {
         Some(mine) => leader.has_entry(mine).await?,
         None => false,
     };
     if !continues {
+        reporter.report(format!("copying the snapshot of node {}", leader.node));
         store.remove_all().await?;
         if let Some(last) = leader.fetch_snapshot(snapshots).await? {
             store.continue_after(last).await?;
@@ -223,7 +303,13 @@ async fn catch_up(
         if next > leader.last {
             break;
         }
+        reporter.report(format!("copying the log of node {}: entry {next} of {}", leader.node, leader.last));
         store.append_encoded(leader.fetch_entries(next).await?).await?;
+    }
+    // The copied log may promote this node, or name members that were not asked for their votes.
+    roster.load(store, snapshots, None).await?;
+    if !needed().is_subset(&replied) {
+        return Err(FetchError::MembersChanged);
     }
     store.store_vote(vote_for(highest)).await?;
     Ok(())

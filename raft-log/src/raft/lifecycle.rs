@@ -18,6 +18,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::hello::PeerLogs;
+use super::identity::IdentityFile;
 use super::log_storage::LogStorage;
 use super::options::Options;
 use super::replica::{Applied, DynReplica};
@@ -25,10 +26,11 @@ use super::running::Running;
 use super::snapshot_storage::SnapshotStorage;
 use super::state_machine::StateMachine;
 use super::types::LogId;
-use super::{members, message_handler};
+use super::{members, message_handler, upkeep};
 use crate::runtime::watch::{OrderedReceiver, OrderedSender};
 use crate::{
-    MembersError, MessageError, MessageKind, NodeId, Position, ProposeError, ReadError, Role, Status, TransferError,
+    ChangeProgress, Identity, MemberChange, MembersError, MessageError, MessageKind, NodeId, Position, ProposeError,
+    ReadError, Role, Roster, Status, TransferError,
 };
 
 /// How long a node waits before it logs the reason: a cluster that starts takes less.
@@ -40,6 +42,8 @@ pub(crate) struct Lifecycle<M: StateMachine> {
     pub(crate) options: Options,
     pub(crate) store: LogStorage,
     pub(crate) snapshots: SnapshotStorage,
+    pub(crate) roster: Roster,
+    pub(crate) folder: IdentityFile,
     pub(crate) peer_logs: PeerLogs,
     pub(crate) status: OrderedReceiver<Status>,
     /// Set when Raft runs.
@@ -190,6 +194,24 @@ impl<M: StateMachine> DynReplica for Lifecycle<M> {
         })
     }
 
+    fn advance_change(&self, change: MemberChange) -> BoxFuture<'_, Result<ChangeProgress, MembersError>> {
+        Box::pin(async move {
+            match (self.running.get(), self.stopped()) {
+                (Some(running), _) => members::advance(running, &change, true).await,
+                (None, Some(reason)) => Err(MembersError::Stopped { reason }),
+                (None, None) => Err(MembersError::NotLeader { leader: None }),
+            }
+        })
+    }
+
+    fn roster(&self) -> &Roster {
+        &self.roster
+    }
+
+    fn record_identity(&self, identity: Identity) -> BoxFuture<'_, std::io::Result<()>> {
+        Box::pin(self.folder.adopt(Some(identity), &self.roster))
+    }
+
     fn take_snapshot(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             if let Some(running) = self.running.get() {
@@ -208,7 +230,11 @@ impl<M: StateMachine> DynReplica for Lifecycle<M> {
             }
             if let Some(running) = self.running.get() {
                 running.raft.shutdown().await.ok();
+                if let Err(error) = upkeep::record_applied(running).await {
+                    tracing::warn!(%error, "could not record the last applied entry");
+                }
             }
+            self.folder.close().await;
             self.store.close().await;
             self.snapshots.close().await;
         })

@@ -9,7 +9,7 @@ use super::lifecycle::Lifecycle;
 use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 use super::wire::{self, Extent, Fetch, FetchReply, ReadIndexReply, WireError};
-use super::{fetch, hello};
+use super::{fetch, hello, upkeep};
 use crate::{MessageError, MessageKind, NodeId, ReadError};
 
 /// Handles one message. Raft itself handles late, repeated and reordered messages, by vote and log position. How other
@@ -28,13 +28,14 @@ pub(crate) async fn handle<M: StateMachine>(
     if let Some(reason) = status.stopped {
         return Err(MessageError::Stopped { reason });
     }
+    replica.roster.check_sender(from).map_err(MessageError::NotNow)?;
     let running = replica.running.get();
     let encoded = match (kind, running) {
         (MessageKind::Hello, _) => {
             let hello = wire::decode(&body).map_err(unreadable)?;
             let reply =
-                hello::reply(&replica.options, &replica.store, &status.members, &replica.peer_logs, from, &hello);
-            wire::encode(&reply.map_err(MessageError::NotNow)?)
+                hello::reply(&replica.options, &replica.store, &replica.roster, &replica.peer_logs, from, &hello);
+            wire::encode(&(reply.map_err(MessageError::NotNow)?, replica.roster.view(replica.folder.is_copy())))
         }
         (MessageKind::Fetch, None) if matches!(wire::decode(&body), Ok(Fetch::Extent)) => {
             let store = &replica.store;
@@ -42,12 +43,17 @@ pub(crate) async fn handle<M: StateMachine>(
             wire::encode(&FetchReply::Extent(Box::new(Extent { vote, committed: None, purged, last, snapshot: None })))
         }
         (_, None) => {
+            if kind == MessageKind::Append {
+                // All members that this node knows may have been replaced.
+                replica.roster.add_contact(from);
+            }
             let why =
                 format!("node {} has not joined the cluster yet: see its log for the reason", replica.options.node);
             return Err(MessageError::NotNow(why));
         }
         (MessageKind::Append, Some(running)) => {
             let (request, flushed) = wire::decode_append(&body).map_err(unreadable)?;
+            upkeep::check_history(running, &request).await?;
             if let Some(flushed) = flushed {
                 replica.peer_logs.record(from, flushed);
             }
@@ -65,6 +71,7 @@ pub(crate) async fn handle<M: StateMachine>(
         }
         (MessageKind::TransferLeader, Some(running)) => {
             let request = wire::decode(&body).map_err(unreadable)?;
+            replica.vote_guard.check(replica.store.last())?;
             wire::encode(&running.raft.handle_transfer_leader(request).await.map_err(stopped)?)
         }
         (MessageKind::OfferSnapshot, Some(running)) => {

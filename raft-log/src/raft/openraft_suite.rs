@@ -103,7 +103,14 @@ fn build(disk: Arc<dyn Disk>, spawn: Spawn) -> (FromAnywhere, Applier<Counter>) 
     assert_eq!(damage, None);
     let (files, _) = LogFiles::open(disk, LogOptions { id: 1, segment_bytes: 4096 }).unwrap();
     let (progress, _receiver) = watch::channel(Progress::default());
-    let applier = Applier::new(Counter::default(), None, SnapshotStorage::new(snapshots).unwrap(), progress);
+    let applier = Applier::new(
+        Counter::default(),
+        None,
+        [].into(),
+        crate::Roster::default(),
+        SnapshotStorage::new(snapshots).unwrap(),
+        progress,
+    );
     (FromAnywhere(LogStorage::start(files, spawn).unwrap()), applier)
 }
 

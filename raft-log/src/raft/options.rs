@@ -3,18 +3,32 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::{NodeId, StartError};
+use openraft::BasicNode;
+
+use super::types::Members;
+use crate::{NodeId, Roster, StartError};
+
+/// Further options of [`crate::Replica::start_with`].
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct StartOptions {
+    /// The replica keeps it up to date, so that its link can look up addresses. Use a new one for each start.
+    pub roster: Roster,
+    /// Treats the folder as a copy at every start. This also covers disk snapshots, but a start needs all members.
+    pub strict: bool,
+    /// Accepts the folder as complete, even if it is a copy or `strict` is set. If it is not, commits can be lost.
+    pub trust_folder: bool,
+}
 
 /// The configuration of a replica. The defaults of [`Options::new`] fit three nodes in one data centre.
 #[derive(Debug, Clone)]
 pub struct Options {
     pub node: NodeId,
     /// The members with their addresses, the same on each of them. The first start forms the cluster from this list.
-    /// Later the log records the members; a node that lost its files still asks the nodes of this list, so keep it up
-    /// to date.
+    /// Later the log records the members, and this list only names nodes that a starting node can ask for them.
     pub members: BTreeMap<NodeId, String>,
-    /// Set for a new node that joins an existing cluster: it waits until [`crate::Replica::change_members`] adds it.
-    /// Only for the first start of a node with a new id. A former member that lost its files must not set this.
+    /// The node never forms a cluster. Without data it waits until it is a member, and copies the leader's log. Set it on
+    /// all nodes before the members change: founders that lose their files would otherwise form a second cluster.
     pub join_existing: bool,
     /// How often the leader sends a heartbeat when it sends nothing else.
     pub heartbeat: Duration,
@@ -66,11 +80,16 @@ impl Options {
         }
     }
 
+    /// The membership of a new cluster.
+    pub(crate) fn founders(&self) -> Members {
+        self.members.iter().map(|(id, address)| (id.0, BasicNode::new(address))).collect::<BTreeMap<_, _>>().into()
+    }
+
     /// Refuses options that contradict each other.
     pub(crate) fn check(&self) -> Result<(), StartError> {
         let wrong = |what: String| Err(StartError::Options(what));
         if !self.join_existing && !self.members.contains_key(&self.node) {
-            return wrong(format!("node {} is not among the members: list it, or set `joins`", self.node));
+            return wrong(format!("node {} is not among the members: list it, or set `join_existing`", self.node));
         }
         if self.heartbeat.is_zero() || self.heartbeat * 2 > self.election_min {
             return wrong(format!(

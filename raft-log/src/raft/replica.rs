@@ -7,13 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use super::options::Options;
+use super::options::{Options, StartOptions};
 use super::start;
 use super::state_machine::StateMachine;
 use crate::files::{Disk, Spawn};
 use crate::{
-    MembersError, MessageError, MessageKind, NodeId, PeerLink, Position, ProposeError, ReadError, StartError, Status,
-    TransferError,
+    ChangeProgress, Identity, MemberChange, MembersError, MessageError, MessageKind, NodeId, PeerLink, Position,
+    ProposeError, ReadError, Roster, StartError, Status, TransferError,
 };
 
 /// A replica of the log and of the state machine on this node. Clones are handles to the same replica.
@@ -45,6 +45,9 @@ pub(crate) trait DynReplica: Send + Sync {
         body: Bytes,
     ) -> BoxFuture<'_, Result<Bytes, MessageError>>;
     fn change_members(&self, members: BTreeMap<NodeId, String>) -> BoxFuture<'_, Result<(), MembersError>>;
+    fn advance_change(&self, change: MemberChange) -> BoxFuture<'_, Result<ChangeProgress, MembersError>>;
+    fn roster(&self) -> &Roster;
+    fn record_identity(&self, identity: Identity) -> BoxFuture<'_, std::io::Result<()>>;
     fn take_snapshot(&self) -> BoxFuture<'_, ()>;
     fn stop(&self) -> BoxFuture<'_, ()>;
 }
@@ -66,7 +69,22 @@ impl Replica {
         machine: M,
         link: Arc<dyn PeerLink>,
     ) -> Result<Self, StartError> {
-        let inner = start::start(options, disk, spawn, machine, link).await?;
+        Self::start_with(options, StartOptions::default(), disk, spawn, machine, link).await
+    }
+
+    /// Like [`Self::start`], with further options.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub async fn start_with<M: StateMachine>(
+        options: Options,
+        start: StartOptions,
+        disk: Arc<dyn Disk>,
+        spawn: Spawn,
+        machine: M,
+        link: Arc<dyn PeerLink>,
+    ) -> Result<Self, StartError> {
+        let inner = start::start(options, start, disk, spawn, machine, link).await?;
         Ok(Self { inner })
     }
 
@@ -122,12 +140,32 @@ impl Replica {
     }
 
     /// Makes these nodes the members of the cluster. A new node must be running, started with
-    /// [`Options::join_existing`]. A removed node receives no more entries and should be stopped.
+    /// [`Options::join_existing`]. A removed node stops, and its number cannot be used again.
     ///
     /// # Errors
     /// See [`MembersError`]. It is safe to call this again with the same members: it continues where it stopped.
     pub async fn change_members(&self, members: BTreeMap<NodeId, String>) -> Result<(), MembersError> {
         self.inner.change_members(members).await
+    }
+
+    /// Takes the next step of a change. Call it on the leader, whichever node that is, until the change is done.
+    ///
+    /// # Errors
+    /// See [`MembersError`]. A leader that is to be removed first transfers the leadership.
+    pub async fn advance_change(&self, change: MemberChange) -> Result<ChangeProgress, MembersError> {
+        self.inner.advance_change(change).await
+    }
+
+    pub fn roster(&self) -> &Roster {
+        self.inner.roster()
+    }
+
+    /// Records in the data folder which cluster it belongs to, unless that is recorded already.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub async fn record_identity(&self, identity: Identity) -> std::io::Result<()> {
+        self.inner.record_identity(identity).await
     }
 
     /// Takes a snapshot in the background now, regardless of [`Options::snapshot_every`].

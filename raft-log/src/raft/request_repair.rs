@@ -18,16 +18,18 @@
 
 use super::entry_codec;
 use super::fetch::{FetchError, Leader, REPLY_TIMEOUT, fetch_extents};
+use super::hello;
 use super::log_storage;
 use super::options::Options;
 use super::start::OpenedFiles;
 use super::types::LogId;
 use crate::files::{LogFiles, Purged, RepairFrom};
-use crate::{PeerLink, StartError};
+use crate::{PeerLink, Roster, StartError};
 
 /// Repairs the files if they are damaged. Retries until it succeeds, the disk fails, or the time is up.
 pub(crate) async fn repair_if_damaged(
     options: &Options,
+    roster: &Roster,
     mut opened: OpenedFiles,
     link: &dyn PeerLink,
 ) -> Result<OpenedFiles, StartError> {
@@ -39,13 +41,16 @@ pub(crate) async fn repair_if_damaged(
     let failed = |source| StartError::Storage { node: options.node, source };
     let attempts = async {
         loop {
-            match repair_from_leader(options, &mut opened, link).await {
+            match repair_from_leader(options, roster, &mut opened, link).await {
                 Ok(()) => return Ok(()),
                 // After an error the content of the disk is unknown until the files are opened again.
                 Err(FetchError::Storage(source)) => return Err(failed(source)),
                 Err(FetchError::Files(error)) => return Err(failed(std::io::Error::other(error))),
                 Err(why) => {
                     tracing::warn!(node = %options.node, %why, "repair failed, will retry");
+                    // The leader may be a member that this node does not know yet.
+                    let last = last_readable(&opened.files).ok().flatten();
+                    hello::ask_peers(options, roster, last, link).await;
                     tokio::time::sleep(options.election_max).await;
                 }
             }
@@ -64,10 +69,11 @@ pub(crate) async fn repair_if_damaged(
 
 async fn repair_from_leader(
     options: &Options,
+    roster: &Roster,
     opened: &mut OpenedFiles,
     link: &dyn PeerLink,
 ) -> Result<(), FetchError> {
-    let leader = Leader::find(fetch_extents(options, link, REPLY_TIMEOUT).await, link)?;
+    let leader = Leader::find(fetch_extents(options, roster, link, REPLY_TIMEOUT).await, link)?;
     let kept = match last_readable(&opened.files)? {
         Some(mine) if opened.snapshot_damage.is_none() && leader.has_entry(mine).await? => Some(mine.index),
         _ => None,

@@ -42,3 +42,8 @@ pub(crate) async fn load(snapshots: &SnapshotStorage, sections: &[SectionInfo]) 
         None => Ok(BTreeSet::new()),
     }
 }
+
+/// The reply to a removed node. Nodes of other releases compare this text, so it never changes.
+pub(crate) fn refusal(node: NodeId) -> String {
+    format!("node {node} was removed from the cluster, and its number is retired")
+}

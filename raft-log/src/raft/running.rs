@@ -10,6 +10,8 @@ use openraft::raft::linearizable_read::LinearizerOption;
 use openraft_rt::watch::{WatchReceiver, WatchSender};
 
 use super::applier::{Applier, Progress};
+use super::hello::PeerLogs;
+use super::identity::IdentityFile;
 use super::log_storage::LogStorage;
 use super::options::Options;
 use super::replica::Applied;
@@ -19,7 +21,9 @@ use super::state_machine::StateMachine;
 use super::types::{Body, LogId, TypeConfig, position};
 use super::wire::{self, ReadIndexReply};
 use crate::runtime::watch::{OrderedReceiver, OrderedSender};
-use crate::{LinkError, MessageKind, NodeId, PeerLink, Position, ProposeError, ReadError, Role, Status, TransferError};
+use crate::{
+    LinkError, MessageKind, NodeId, PeerLink, Position, ProposeError, ReadError, Role, Roster, Status, TransferError,
+};
 
 pub(crate) type Raft<M> = openraft::Raft<TypeConfig, Applier<M>>;
 
@@ -33,9 +37,25 @@ pub(crate) struct Running<M: StateMachine> {
     pub(crate) receiver: SnapshotReceiver<M>,
     pub(crate) progress: OrderedReceiver<Progress>,
     pub(crate) status: OrderedReceiver<Status>,
+    pub(crate) status_sender: OrderedSender<Status>,
+    pub(crate) roster: Roster,
+    pub(crate) folder: IdentityFile,
+    pub(crate) peer_logs: PeerLogs,
 }
 
 impl<M: StateMachine> Running<M> {
+    /// Stops Raft for a reason that it does not know.
+    pub(crate) async fn halt(&self, reason: String) {
+        self.status_sender.send_if_modified(|status| status.stopped.is_none() && status.set_stopped(reason));
+        // Fails only if Raft has ended already.
+        self.raft.shutdown().await.ok();
+    }
+
+    /// The last entry that was applied here, also before a restart.
+    pub(crate) fn applied(&self) -> Option<LogId> {
+        self.folder.record().applied.max(self.progress.borrow_watched().applied)
+    }
+
     fn stop_reason(&self, fatal: &Fatal<TypeConfig>) -> String {
         match self.status.borrow_watched().stopped.clone() {
             Some(reason) => reason,
@@ -159,6 +179,7 @@ impl<M: StateMachine> Running<M> {
 /// Publishes the status until Raft ends. The first reason for a stop stays.
 pub(crate) async fn publish_status<M: StateMachine>(
     raft: Raft<M>,
+    roster: Roster,
     mut progress: OrderedReceiver<Progress>,
     status: OrderedSender<Status>,
 ) {
@@ -166,6 +187,11 @@ pub(crate) async fn publish_status<M: StateMachine>(
     drop(raft);
     loop {
         let now = super::status::status_of(&metrics.borrow_and_update(), progress.borrow_and_update().applied);
+        let logged = Arc::clone(&metrics.borrow_watched().membership_config);
+        // Raft's first metrics are empty.
+        if logged.log_id().is_some() {
+            roster.set_logged(&logged);
+        }
         let over = now.stopped.is_some();
         status.send_if_modified(|known| known.stopped.is_none() && known.update(now));
         if over {

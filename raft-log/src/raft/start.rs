@@ -1,32 +1,34 @@
 //! Starts a replica: open the files, repair them, join the cluster, restore the state machine, start Raft.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
-use openraft_rt::watch::WatchSender;
+use openraft_rt::watch::{WatchReceiver, WatchSender};
 use tokio::sync::{Mutex, Notify};
 
 use super::applier::{Applier, Progress};
-use super::compaction;
 use super::errors::with_causes;
 use super::hello::{self, PeerLogs};
+use super::identity::IdentityFile;
 use super::join::{JoinOutcome, join_cluster, wait_until_caught_up};
 use super::lifecycle::{JoinReporter, Lifecycle, VoteGuard, first_status};
 use super::log_storage::LogStorage;
 use super::network::PeerClients;
-use super::options::Options;
+use super::options::{Options, StartOptions};
 use super::replica::DynReplica;
 use super::request_repair;
 use super::running::{Raft, Running, publish_status};
 use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_storage::SnapshotStorage;
 use super::state_machine::StateMachine;
+use super::{compaction, retired, upkeep};
 use crate::files::{Damage, Disk, LogFiles, LogOptions, SnapshotStore, Spawn, StorageError};
 use crate::runtime;
 use crate::runtime::watch::{self, OrderedReceiver, OrderedSender};
-use crate::{DecodeError, PeerLink, StartError, Status};
+use crate::{DecodeError, PeerLink, Roster, StartError, Status};
 
 /// The opened files of a node.
 pub(crate) struct OpenedFiles {
@@ -40,6 +42,7 @@ pub(crate) struct OpenedFiles {
 /// the other nodes may need this node's replies to join.
 pub(crate) async fn start<M: StateMachine>(
     options: Options,
+    start: StartOptions,
     disk: Arc<dyn Disk>,
     spawn: Spawn,
     machine: M,
@@ -47,12 +50,21 @@ pub(crate) async fn start<M: StateMachine>(
 ) -> Result<Arc<dyn DynReplica>, StartError> {
     options.check()?;
     let storage = |source: io::Error| StartError::Storage { node: options.node, source };
-    let mut opened = open(&options, disk).await?;
+    let StartOptions { roster, strict, trust_folder } = start;
+    let mut opened = open(&options, Arc::clone(&disk)).await?;
+    let folder = runtime::spawn_blocking(move || IdentityFile::open(&disk)).await.map_err(storage)?.map_err(storage)?;
+    folder.record().check_complete().map_err(storage)?;
+    if trust_folder {
+        tracing::warn!(node = %options.node, "trusted the data folder as requested; do not request it at the next start");
+        folder.trust().await.map_err(storage)?;
+    }
+    roster.configure(&options, folder.record().identity);
     if opened.snapshot_damage.is_none() {
         opened.snapshot_damage = opened.snapshots.verify().await.map_err(storage)?;
     }
-    let opened = request_repair::repair_if_damaged(&options, opened, &*link).await?;
+    let opened = request_repair::repair_if_damaged(&options, &roster, opened, &*link).await?;
     let store = LogStorage::start(opened.files, spawn).map_err(storage)?;
+    roster.load(&store, &opened.snapshots, folder.record().applied).await.map_err(storage)?;
     let (status_sender, status) = watch::channel(first_status(&options, &store));
     let (running, vote_guard, give_up) = (Arc::new(OnceLock::new()), VoteGuard::default(), Arc::new(Notify::new()));
     let parts = StartParts {
@@ -60,6 +72,9 @@ pub(crate) async fn start<M: StateMachine>(
         store: store.clone(),
         snapshots: opened.snapshots.clone(),
         peer_logs: PeerLogs::default(),
+        roster: roster.clone(),
+        folder: folder.clone(),
+        strict: strict && !trust_folder,
         link,
         status: status.clone(),
         status_sender,
@@ -68,6 +83,8 @@ pub(crate) async fn start<M: StateMachine>(
     let starting =
         tokio::spawn(join_and_run(parts, machine, Arc::clone(&running), vote_guard.clone(), Arc::clone(&give_up)));
     Ok(Arc::new(Lifecycle {
+        roster,
+        folder,
         options,
         store,
         snapshots: opened.snapshots,
@@ -81,19 +98,22 @@ pub(crate) async fn start<M: StateMachine>(
 }
 
 /// The parts of a replica other than its state machine.
-struct StartParts {
-    options: Options,
-    store: LogStorage,
-    snapshots: SnapshotStorage,
+pub(crate) struct StartParts {
+    pub(crate) options: Options,
+    pub(crate) store: LogStorage,
+    pub(crate) snapshots: SnapshotStorage,
+    pub(crate) roster: Roster,
+    pub(crate) folder: IdentityFile,
+    pub(crate) strict: bool,
+    pub(crate) link: Arc<dyn PeerLink>,
     peer_logs: PeerLogs,
-    link: Arc<dyn PeerLink>,
     status: OrderedReceiver<Status>,
     status_sender: OrderedSender<Status>,
 }
 
 /// Joins the cluster, then starts Raft. Errors are reported in the status.
 async fn join_and_run<M: StateMachine>(
-    mut parts: StartParts,
+    parts: StartParts,
     machine: M,
     running: Arc<OnceLock<Running<M>>>,
     vote_guard: VoteGuard,
@@ -101,7 +121,7 @@ async fn join_and_run<M: StateMachine>(
 ) {
     let status_sender = parts.status_sender.clone();
     let mut reporter = JoinReporter::new(parts.options.node, status_sender.clone());
-    let joining = join_cluster(&parts.options, &mut parts.store, &parts.snapshots, &*parts.link, &mut reporter);
+    let joining = join_cluster(&parts, &mut reporter);
     let outcome = tokio::select! {
         biased;
         () = give_up.notified() => {
@@ -110,11 +130,15 @@ async fn join_and_run<M: StateMachine>(
         }
         outcome = joining => outcome,
     };
+    if matches!(outcome, Ok(JoinOutcome::Removed)) {
+        status_sender.send_if_modified(|status| status.set_stopped(retired::refusal(parts.options.node)));
+        return;
+    }
     reporter.finish();
     let storage = |source: io::Error| StartError::Storage { node: parts.options.node, source };
     let started = match outcome.map_err(storage) {
         Ok(outcome) => {
-            vote_guard.set(if let JoinOutcome::Behind(entry) = outcome { Some(entry) } else { None });
+            vote_guard.set(outcome.awaited_entry());
             start_raft(parts, machine, outcome).await.map(|started| (outcome, started))
         }
         Err(error) => Err(error),
@@ -126,22 +150,30 @@ async fn join_and_run<M: StateMachine>(
             return;
         }
     };
-    let Running { options, store, link, raft, .. } = started;
+    let Running { options, store, link, raft, roster, folder, .. } = started;
     let first_steps = async {
         match outcome {
-            JoinOutcome::Joined => {}
+            JoinOutcome::Joined | JoinOutcome::Removed => {}
             JoinOutcome::Formed => elect_first_leader(started).await,
-            JoinOutcome::Behind(entry) => {
-                wait_until_caught_up(options, store, &**link, entry).await;
-                vote_guard.set(None);
-                raft.runtime_config().elect(true);
+            JoinOutcome::Behind(entry) => wait_until_caught_up(options, roster, store, &**link, entry).await,
+            JoinOutcome::Suspect(entry) => {
+                while store.flushed() < Some(entry) {
+                    tokio::time::sleep(options.heartbeat).await;
+                }
             }
+        }
+        vote_guard.set(None);
+        raft.runtime_config().elect(true);
+        if folder.is_copy()
+            && let Err(error) = folder.trust().await
+        {
+            started.halt(with_causes(&error)).await;
         }
     };
     tokio::select! {
         biased;
         () = give_up.notified() => {}
-        ((), ()) = futures_util::future::join(first_steps, compaction::bound_log(started)) => {}
+        _ = futures_util::future::join3(first_steps, compaction::bound_log(started), upkeep::run(started)) => {}
     }
 }
 
@@ -151,9 +183,9 @@ async fn start_raft<M: StateMachine>(
     mut machine: M,
     outcome: JoinOutcome,
 ) -> Result<Running<M>, StartError> {
-    let StartParts { options, store, snapshots, peer_logs, link, status, status_sender } = parts;
+    let StartParts { options, store, snapshots, peer_logs, link, status, status_sender, roster, folder, .. } = parts;
     let storage = |source: io::Error| StartError::Storage { node: options.node, source };
-    let mut restored = None;
+    let (mut restored, mut gone) = (None, BTreeSet::new());
     if let Some((meta, sections)) = snapshots.current() {
         let decoded = snapshots.load::<M>(&sections).await.map_err(|e| match e.downcast::<DecodeError>() {
             Ok(undecodable) => StartError::Snapshot(undecodable),
@@ -161,50 +193,71 @@ async fn start_raft<M: StateMachine>(
         })?;
         machine.restore(decoded);
         restored = Some(meta);
+        gone = retired::load(&snapshots, &sections).await.map_err(storage)?;
     }
     let (progress_sender, progress) = watch::channel(Progress::default());
-    let applier = Applier::new(machine, restored, snapshots.clone(), progress_sender);
+    let applier = Applier::new(machine, restored, gone, roster.clone(), snapshots.clone(), progress_sender);
     let network = PeerClients::<M> {
         node: options.node,
         link: Arc::clone(&link),
         store: store.clone(),
         snapshots: snapshots.clone(),
-        peer_logs,
+        peer_logs: peer_logs.clone(),
         append_timeout: options.append_timeout,
         chunk_bytes: options.chunk_bytes,
         machine: std::marker::PhantomData,
     };
-    let config = Config { enable_elect: !matches!(outcome, JoinOutcome::Behind(_)), ..config(&options) };
+    let config = Config { enable_elect: outcome.awaited_entry().is_none(), ..config(&options) };
     let config = Arc::new(config.validate().map_err(|e| StartError::Options(e.to_string()))?);
     let raft = Raft::<M>::new(options.node.0, config, network, store.clone(), applier)
         .await
         .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
     // This task ends with Raft.
-    drop(tokio::spawn(publish_status::<M>(raft.clone(), progress.clone(), status_sender.clone())));
-    let receiver = SnapshotReceiver::new(raft.clone(), snapshots.clone(), progress.clone(), status_sender);
-    Ok(Running { receiver, options, raft, link, store, snapshots, progress, status })
+    drop(tokio::spawn(publish_status::<M>(raft.clone(), roster.clone(), progress.clone(), status_sender.clone())));
+    let receiver = SnapshotReceiver::new(raft.clone(), snapshots.clone(), progress.clone(), status_sender.clone());
+    Ok(Running {
+        receiver,
+        options,
+        raft,
+        link,
+        store,
+        snapshots,
+        progress,
+        status,
+        status_sender,
+        roster,
+        folder,
+        peer_logs,
+    })
 }
 
 /// In a cluster that was just formed, the first member starts an election as soon as all others have joined. So no node
 /// waits for an election timeout, and equal candidates do not depose each other.
 async fn elect_first_leader<M: StateMachine>(running: &Running<M>) {
-    let Running { options, store, link, raft, .. } = running;
+    let Running { options, store, link, raft, roster, .. } = running;
     if options.members.keys().next() != Some(&options.node) {
         return;
     }
-    let all_joined = async {
+    let none_has_voted = async {
         loop {
-            let replies = hello::ask_peers(options, store.last(), &**link).await;
+            let replies = hello::ask_peers(options, roster, store.last(), &**link).await;
             if replies.iter().all(|(_, reply)| reply.as_ref().is_ok_and(|reply| reply.vote.is_some())) {
-                return;
+                return replies
+                    .iter()
+                    .flat_map(|(_, reply)| reply)
+                    .filter_map(|reply| reply.vote)
+                    .all(|vote| vote.leader_id.term == 0);
             }
             tokio::time::sleep(options.heartbeat / 4).await;
         }
     };
     // If some nodes are later than this, an election timeout starts the election.
-    if tokio::time::timeout(options.election_max, all_joined).await.is_ok() {
+    let is_first = tokio::time::timeout(options.election_max, none_has_voted).await.unwrap_or(false);
+    // Term 1 of the lowest number is ordered before all other leaders. The pre-vote covers one that is elected meanwhile.
+    let term = raft.metrics().borrow_watched().current_term;
+    if is_first && term == 0 {
         // Fails only if the replica has stopped; its status shows why.
-        raft.trigger().elect(false).await.ok();
+        raft.trigger().elect(true).await.ok();
     }
 }
 
@@ -249,8 +302,6 @@ fn config(options: &Options) -> Config {
         max_in_snapshot_log_to_keep: options.keep_entries,
         // Each purge costs a sync, and only whole files are freed.
         purge_batch_size: (options.keep_entries / 4).max(1),
-        // How close a new node's log must be to the leader's before the node may vote.
-        replication_lag_threshold: options.keep_entries,
         enable_pre_vote: Some(true),
         // The commit index is not stored, so a restarted leader must be elected again.
         enable_leader_restore: Some(false),

@@ -1,7 +1,7 @@
 //! The bodies of the messages between replicas: a format version, followed by postcard. Log entries are encoded as in
 //! the log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::raft::AppendEntriesRequest;
@@ -9,8 +9,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::entry_codec;
-use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
-use crate::NodeId;
+use super::types::{LogId, SnapshotMeta, StoredMembers, TypeConfig, Vote};
+use crate::{Identity, NodeId};
 
 /// The first byte of each body.
 const VERSION: u8 = 2;
@@ -206,6 +206,22 @@ pub(crate) struct HelloReply {
     pub(crate) last: Option<LogId>,
     /// Up to which entry the starting node's log is known to have been durable, if the replying node remembers it.
     pub(crate) acknowledged: Option<LogId>,
+}
+
+/// Follows a [`HelloReply`] in the same body. Release 487a5e0 does not send it, and ignores it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct MemberView {
+    pub(crate) identity: Option<Identity>,
+    /// Whether the replying node's folder is a copy that may lack entries.
+    pub(crate) is_copy: bool,
+    pub(crate) logged: StoredMembers,
+    pub(crate) committed: StoredMembers,
+    pub(crate) retired: BTreeSet<NodeId>,
+}
+
+pub(crate) fn decode_hello_reply(body: &[u8]) -> Result<(HelloReply, MemberView), WireError> {
+    let (reply, rest) = postcard::take_from_bytes(versioned(body)?)?;
+    Ok((reply, if rest.is_empty() { MemberView::default() } else { postcard::from_bytes(rest)? }))
 }
 
 #[cfg(test)]

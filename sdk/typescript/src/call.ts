@@ -123,6 +123,8 @@ export class Caller {
   /** Attempts without an answer, since the last answer. */
   readonly #unanswered = new Map<string, number>();
   readonly #suspectedUntil = new Map<string, number>();
+  /** The voters in the latest reply. The configured nodes always stay, so an outdated list does no harm. */
+  #members: string[] = [];
   #preferred: string;
 
   constructor(options: ConnectionOptions) {
@@ -193,6 +195,7 @@ export class Caller {
       );
       call.on("metadata", (headers) => {
         this.#unanswered.delete(node);
+        this.learnMembers(headers);
         this.#prefer(String(headers.get("verdict-leader-address")[0] ?? ""));
       });
     });
@@ -210,9 +213,23 @@ export class Caller {
     return this.#preferred;
   }
 
-  /** The configured nodes in turn: `number` grows by one to get the next one. */
+  /** Records the members that a reply names. */
+  learnMembers(headers: grpc.Metadata): void {
+    const members = headers.get("verdict-members").join(",").split(",").filter(Boolean);
+    if (members.length > 0) this.#members = members;
+  }
+
+  #known(): string[] {
+    return [...new Set([...this.#nodes, ...this.#members])];
+  }
+
+  /**
+   * The configured nodes in turn, and the other members too if a configured address is not a member's. `number` grows by one to
+   * get the next one.
+   */
   node(number: number): string {
-    return this.#nodes[number % this.#nodes.length]!;
+    const nodes = this.#nodes.every((node) => this.#members.includes(node)) ? this.#nodes : this.#known();
+    return nodes[number % nodes.length]!;
   }
 
   /** A connection to a node. Does not wait longer than a second for an address that does not answer. */
@@ -251,7 +268,10 @@ export class Caller {
     }
     const namesLeader = this.#prefer(detail?.leaderAddress ?? "");
     if (!namesLeader && this.#preferred === node) {
-      this.#preferred = this.#nodes[(this.#nodes.indexOf(node) + 1) % this.#nodes.length] ?? node;
+      const isUsable = (other: string) =>
+        this.#nodes.includes(other) || (this.#suspectedUntil.get(other) ?? 0) <= performance.now();
+      const nodes = this.#known().filter((other) => other === node || isUsable(other));
+      this.#preferred = nodes[(nodes.indexOf(node) + 1) % nodes.length] ?? node;
     }
     const redirected = namesLeader && next === "RETRY_AT_LEADER";
     return { ...failure, redirected, timedOut: error.code === grpc.status.DEADLINE_EXCEEDED };

@@ -31,6 +31,7 @@ fn is_allowed(role: Role, method: &str) -> bool {
         "Cluster/ResolveUnchanged" => &[Operator, Admin],
         "Operator/Resolve" | "Operator/Forget" | "Operator/Retry" | "Operator/TransferLeader" => &[Operator, Admin],
         "Operator/ChangeSettings" | "Cluster/Upgrade" => &[Admin],
+        "Cluster/ChangeMembers" => &[Admin],
         _ => &[],
     };
     allowed.contains(&role)
@@ -92,6 +93,15 @@ impl ApiContext {
         credentials: &Credentials,
         method: &'static str,
     ) -> Result<Option<Caller>, ApiError> {
+        // A token does not make up for the certificate of a removed node.
+        if let ConnectionOwner::Certified(owner @ Caller { role: Role::Node, name }) = &credentials.owner
+            && name.parse().is_ok_and(|node| self.peers.roster.is_retired(verdict_raft_log::NodeId(node)))
+        {
+            return Err(ApiError::NotAllowed {
+                caller: owner.clone(),
+                what: "call this cluster: it was removed".to_owned(),
+            });
+        }
         let caller = match (&credentials.token, &credentials.owner) {
             (Some(token), _) => Some(self.settings().owner_of_token(token).ok_or(ApiError::InvalidToken)?),
             (None, ConnectionOwner::Certified(caller)) => Some(caller.clone()),

@@ -80,9 +80,9 @@ impl ApiContext {
     }
 
     /// The leader and its address.
-    pub(super) fn leader(&self) -> Option<(NodeId, &str)> {
+    pub(super) fn leader(&self) -> Option<(NodeId, String)> {
         let leader = self.group.leader()?;
-        Some((leader, self.options.nodes.get(&leader).map_or("", String::as_str)))
+        Some((leader, self.peers.routes.address(leader)))
     }
 
     /// Why this node cannot serve clients now. None if it can, itself or through the leader.
@@ -117,14 +117,16 @@ impl ApiContext {
             // A node that waits for its data sends messages, but replicates nothing.
             // A node that is alone gets no replies.
             let has_replies = || self.replica.since_quorum_reply().is_none_or(|since| since <= CONTACT_TIMEOUT);
-            self.options.nodes.len() == 1 || self.reaches_majority() && has_replies()
+            self.clocks.voter_count() == 1 || self.reaches_majority() && has_replies()
         } else {
             self.clocks.silent_for(leader).is_some_and(|silent| silent <= CONTACT_TIMEOUT)
         }
     }
 
     fn reaches_majority(&self) -> bool {
-        (self.clocks.heard_within(CONTACT_TIMEOUT) + 1) * 2 > self.options.nodes.len()
+        let mut up = self.clocks.heard_within(CONTACT_TIMEOUT);
+        up.insert(self.options.node);
+        self.peers.roster.is_majority(&up)
     }
 
     fn describe_lost_contact(&self, leader: NodeId) -> String {
@@ -133,7 +135,7 @@ impl ApiContext {
              `verdict cluster status` name the reason"
                 .to_owned()
         } else if leader == self.options.node {
-            let (up, nodes) = (self.clocks.heard_within(CONTACT_TIMEOUT) + 1, self.options.nodes.len());
+            let (up, nodes) = (self.clocks.heard_within(CONTACT_TIMEOUT).len() + 1, self.clocks.voter_count());
             format!(
                 "this node was the leader and has lost the majority: {up} of {nodes} nodes are up, start the others"
             )

@@ -114,8 +114,8 @@ impl ApiError {
     }
 
     /// Converts the error to a gRPC status that names the leader if it is known.
-    pub(crate) fn into_status(self, leader: Option<(NodeId, &str)>) -> Status {
-        let text = match (&self, leader) {
+    pub(crate) fn into_status(self, leader: Option<(NodeId, String)>) -> Status {
+        let text = match (&self, &leader) {
             (Self::NoLeader, Some((node, address))) => {
                 format!("only the leader can answer, which is node {node} at {address}: call it, or call again")
             }
@@ -141,13 +141,8 @@ impl ApiError {
             Self::TooManyStreams { .. } => (Code::ResourceExhausted, Detail::Overloaded, OVERLOAD_MS),
             Self::Forwarded(status) => return status,
         };
-        let (leader, leader_address) = leader.unwrap_or((NodeId(0), ""));
-        let detail = ErrorDetail {
-            code: detail.into(),
-            leader: leader.0,
-            leader_address: leader_address.to_owned(),
-            retry_after_ms,
-        };
+        let (leader, leader_address) = leader.unwrap_or_default();
+        let detail = ErrorDetail { code: detail.into(), leader: leader.0, leader_address, retry_after_ms };
         wire::status(code, text, &detail)
     }
 }

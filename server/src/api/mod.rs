@@ -12,6 +12,7 @@ mod call;
 mod context;
 mod databases;
 mod error;
+mod members;
 mod operator;
 mod peer;
 mod readiness;
@@ -85,6 +86,11 @@ impl Services {
     #[must_use]
     pub fn settings(&self) -> Arc<Settings> {
         self.0.settings()
+    }
+
+    /// Replaces [`Membership::join`](crate::Membership::join). The node's next start must have the addresses too.
+    pub fn set_join(&self, addresses: Vec<String>) {
+        *self.0.peers.join.lock() = addresses;
     }
 
     pub(crate) fn coordinator_stats(&self) -> CoordinatorStats {

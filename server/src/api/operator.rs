@@ -272,14 +272,19 @@ impl ApiContext {
         let status = self.replica.status();
         let nodes = status.members.iter().map(|member| NodeStatus {
             node: member.node.0,
-            address: member.address.clone(),
+            address: self.peers.routes.address(member.node),
             voter: member.voter,
             matched_index: member.matched.unwrap_or(0),
         });
-        // A node that has not joined yet knows only the members in its configuration.
-        let configured = self.options.nodes.iter().filter(|_| status.members.is_empty()).map(|(node, address)| {
-            NodeStatus { node: node.0, address: address.clone(), voter: true, matched_index: 0 }
-        });
+        // Raft has no status before the node has joined.
+        let voters = self.peers.roster.voters();
+        let configured =
+            self.peers.roster.members().into_keys().filter(|_| status.members.is_empty()).map(|node| NodeStatus {
+                node: node.0,
+                address: self.peers.routes.address(node),
+                voter: voters.contains(&node),
+                matched_index: 0,
+            });
         let not_serving = self.not_serving().unwrap_or_default();
         let log_time_ms = self.group.now().as_millis();
         self.group.read(|ledger, _| ClusterStatusResponse {

@@ -10,10 +10,10 @@ use verdict_client::{Caller, Role};
 use verdict_proto::{
     peer::v1::{self as peer, ForwardReply, Frame, Message, Reached, forward_reply, frame::Body, peer_server::Peer},
     v1::{
-        BeginRequest, ChangeSettingsRequest, CommitRequest, EnlistRequest, ForgetRequest, GetLimitsRequest, GetRequest,
-        GetSettingsRequest, InquireRequest, ListAuditRequest, ListRequest, ListResourcesRequest, OpenSessionRequest,
-        ReportSettledRequest, ResolveRequest, ResolveUnchangedRequest, RetryRequest, RollbackRequest, RunSagaRequest,
-        TransferLeaderRequest, UpgradeRequest, VoteRequest,
+        BeginRequest, ChangeMembersRequest, ChangeSettingsRequest, CommitRequest, EnlistRequest, ForgetRequest,
+        GetLimitsRequest, GetRequest, GetSettingsRequest, InquireRequest, ListAuditRequest, ListRequest,
+        ListResourcesRequest, OpenSessionRequest, ReportSettledRequest, ResolveRequest, ResolveUnchangedRequest,
+        RetryRequest, RollbackRequest, RunSagaRequest, TransferLeaderRequest, UpgradeRequest, VoteRequest,
     },
 };
 use verdict_raft_log::{MessageKind, NodeId};
@@ -23,7 +23,7 @@ use super::{
     context::ApiContext,
     routing::LeaderCall,
 };
-use crate::cluster::{REACHED, VERSION};
+use crate::cluster::{ANY_NODE, MEMBER_STATE, REACHED, VERSION};
 
 /// Frames of one stream that are processed at a time.
 const MAX_CONCURRENT_FRAMES: usize = 64;
@@ -118,7 +118,7 @@ impl Peer for Service {
             None => None,
         };
         let caller = caller.as_ref();
-        if caller.is_none() && node.is_certified() && kind != REACHED {
+        if caller.is_none() && node.is_certified() && kind != REACHED && kind != MEMBER_STATE {
             return Err(Status::permission_denied("a forwarded call must name its caller"));
         }
         let api = &self.0;
@@ -145,6 +145,8 @@ impl Peer for Service {
             ListAuditRequest::KIND => api.answer_forwarded::<ListAuditRequest>(body, caller).await,
             ListResourcesRequest::KIND => api.answer_forwarded::<ListResourcesRequest>(body, caller).await,
             UpgradeRequest::KIND => api.answer_forwarded::<UpgradeRequest>(body, caller).await,
+            ChangeMembersRequest::KIND => api.answer_forwarded::<ChangeMembersRequest>(body, caller).await,
+            MEMBER_STATE => api.reply_to_node(&api.member_state()),
             REACHED => api.answer_reached().await,
             VERSION => api.reply_to_node(&api.node_version()),
             other => {
@@ -199,8 +201,13 @@ impl ApiContext {
             let other = String::from_utf8_lossy(&message.cluster);
             return Err(format!("node {node} is of cluster {own:?}, the message came from {other:?}: check [nodes]"));
         }
-        if message.to != node.0 {
+        if message.to != node.0 && (message.to, message.kind) != (ANY_NODE.0, MEMBER_STATE) {
             return Err(format!("this is node {node}, the message was for node {}: check [nodes]", message.to));
+        }
+        self.peers.admit_sender(message)?;
+        if message.from == node.0 {
+            // `join` may name this node. Its clock must not count twice.
+            return Ok(());
         }
         self.group.check_program(&self.replica, message.from, message.highest_version)?;
         self.peers.versions.record(NodeId(message.from), message.highest_version);

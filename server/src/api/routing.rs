@@ -187,5 +187,10 @@ impl ApiContext {
         if let Ok(address) = address.parse() {
             metadata.insert(LEADER_ADDRESS, address);
         }
+        let voters: Vec<String> =
+            self.peers.roster.voters().into_iter().map(|node| self.peers.routes.address(node)).collect();
+        if let Ok(voters) = voters.join(",").parse() {
+            metadata.insert(wire::MEMBERS, voters);
+        }
     }
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 use verdict_proto::v1::{
-    GetVersionRequest, NodeVersion, ResolveUnchangedRequest, TransactionStatus, UpgradeRequest, UpgradeResponse,
-    cluster_server::Cluster,
+    ChangeMembersRequest, ChangeMembersResponse, GetVersionRequest, NodeVersion, ResolveUnchangedRequest,
+    TransactionStatus, UpgradeRequest, UpgradeResponse, cluster_server::Cluster,
 };
 use verdict_protocol::ClusterVersion;
 use verdict_raft_log::NodeId;
@@ -31,6 +31,13 @@ impl Cluster for Service {
         self.0.route(request).await
     }
 
+    async fn change_members(
+        &self,
+        request: Request<ChangeMembersRequest>,
+    ) -> Result<Response<ChangeMembersResponse>, Status> {
+        self.0.route(request).await
+    }
+
     async fn upgrade(&self, request: Request<UpgradeRequest>) -> Result<Response<UpgradeResponse>, Status> {
         self.0.route(request).await
     }
@@ -44,7 +51,7 @@ impl LeaderCall for UpgradeRequest {
     /// A deposed leader cannot append the entry. A node whose program is replaced after it replied stops at the entry.
     async fn serve(self, api: &Call<'_>) -> Result<UpgradeResponse, ApiError> {
         let note = api.note(self.note)?;
-        if let Some(node) = self.without.iter().find(|node| !api.options.nodes.contains_key(&NodeId(**node))) {
+        if let Some(node) = self.without.iter().find(|node| !api.peers.roster.members().contains_key(&NodeId(**node))) {
             return Err(ApiError::Invalid(format!("without: the cluster has no node {node}")));
         }
         let previous = api.group.version();

@@ -1,11 +1,15 @@
 //! The wall clocks of all nodes. Every message between nodes carries the sender's.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use verdict_client::Clock;
-use verdict_raft_log::NodeId;
+use verdict_raft_log::{NodeId, Roster};
 
 use crate::millis;
 
@@ -13,13 +17,14 @@ use crate::millis;
 #[derive(Debug)]
 pub(crate) struct PeerClocks {
     own: Arc<dyn Clock>,
+    roster: Roster,
     /// The latest reading of each peer, and when it was received.
     peers: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
 }
 
 impl PeerClocks {
-    pub(crate) fn new(own: Arc<dyn Clock>) -> Self {
-        Self { own, peers: Mutex::default() }
+    pub(crate) fn new(own: Arc<dyn Clock>, roster: Roster) -> Self {
+        Self { own, roster, peers: Mutex::default() }
     }
 
     /// This node's wall clock, in milliseconds since the epoch.
@@ -39,15 +44,24 @@ impl PeerClocks {
         self.peers.lock().get(&peer).map(|(_, at)| at.elapsed())
     }
 
-    /// The number of peers that have sent a message within `span`.
-    pub(crate) fn heard_within(&self, span: Duration) -> usize {
-        self.peers.lock().values().filter(|(_, at)| at.elapsed() <= span).count()
+    /// The other voters that have sent a message within `span`.
+    pub(crate) fn heard_within(&self, span: Duration) -> BTreeSet<NodeId> {
+        let mut voters = self.roster.voters();
+        voters.retain(|voter| self.silent_for(*voter).is_some_and(|silent| silent <= span));
+        voters
     }
 
-    /// The present reading of each known clock, in milliseconds since the epoch.
+    /// The number of clocks that count.
+    pub(crate) fn voter_count(&self) -> usize {
+        self.roster.voters().len()
+    }
+
+    /// The present reading of this node's clock and of each voter's that is known, in milliseconds since the epoch.
     pub(crate) fn readings(&self) -> Vec<u64> {
+        let voters = self.roster.voters();
         let peers = self.peers.lock();
-        let readings = peers.values().map(|(wall_ms, at)| wall_ms.saturating_add(millis(at.elapsed())));
+        let known = voters.iter().filter_map(|voter| peers.get(voter));
+        let readings = known.map(|(wall_ms, at)| wall_ms.saturating_add(millis(at.elapsed())));
         readings.chain([self.own_ms()]).collect()
     }
 }

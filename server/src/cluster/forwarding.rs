@@ -6,12 +6,12 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message as _;
 use tokio::time::timeout;
-use tonic::Status;
+use tonic::{Code, Status};
 use verdict_client::Caller;
 use verdict_proto::peer::v1::{self, ForwardReply, Message, Reached, forward_reply};
 use verdict_raft_log::NodeId;
 
-use super::GrpcPeers;
+use super::{GrpcPeers, routes::CallState};
 
 /// The kind of a forwarded call that asks a node which participants it reaches. The reply is [`Reached`].
 pub(crate) const REACHED: u32 = 100;
@@ -33,7 +33,16 @@ impl GrpcPeers {
     ) -> Result<ForwardReply, Status> {
         let connections = self.connections(to).map_err(|error| Status::unavailable(error.to_string()))?;
         let caller = caller.map(|caller| v1::Caller { role: caller.role.name().to_owned(), name: caller.name.clone() });
-        connections.bulk.forward(Message { caller, settings_version, ..self.message(to, kind, body) }).await
+        let reply =
+            connections.bulk.forward(Message { caller, settings_version, ..self.message(to, kind, body) }).await;
+        // A call may take long, so only an error counts against the address.
+        let has_failed = reply.as_ref().is_err_and(|status| status.code() != Code::Unimplemented);
+        self.routes.record(
+            to,
+            &connections.address,
+            if has_failed { CallState::Unreachable } else { CallState::Answered },
+        );
+        reply
     }
 
     /// Asks the other nodes which participants they reach. Nodes that do not reply are left out.

@@ -2,8 +2,16 @@
 
 mod clocks;
 mod forwarding;
+mod members;
 mod peers;
+mod routes;
 mod versions;
 
 pub use self::peers::MAX_MESSAGE_BYTES;
-pub(crate) use self::{clocks::PeerClocks, forwarding::REACHED, peers::GrpcPeers, versions::VERSION};
+pub(crate) use self::{
+    clocks::PeerClocks,
+    forwarding::REACHED,
+    members::{ANY_NODE, MEMBER_STATE},
+    peers::GrpcPeers,
+    versions::VERSION,
+};

@@ -33,11 +33,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming, transport::Channel};
 use verdict_proto::peer::v1::{ForwardReply, Frame, Message, frame::Body, peer_client::PeerClient};
 use verdict_protocol::ClusterVersion;
-use verdict_raft_log::{LinkError, MessageKind, NodeId, PeerLink};
+use verdict_raft_log::{LinkError, MessageKind, NodeId, PeerLink, Roster};
 
-use super::{PeerClocks, versions::PeerVersions};
-use crate::tasks::Tasks;
+use super::{
+    ANY_NODE, PeerClocks,
+    routes::{CallState, PeerRoutes},
+    versions::PeerVersions,
+};
+use crate::{Options, Transport, tasks::Tasks};
 
+/// The time to connect to another node.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Frames that wait to be sent to one peer: more than the log has in flight to it.
 const MAX_QUEUED_FRAMES: usize = 256;
 /// The largest append that shares the stream with heartbeats, in bytes.
@@ -51,7 +57,13 @@ pub(crate) struct GrpcPeers {
     cluster: Bytes,
     pub(super) own: NodeId,
     pub(crate) versions: Arc<PeerVersions>,
-    peers: BTreeMap<NodeId, Connections>,
+    pub(crate) roster: Roster,
+    pub(crate) routes: PeerRoutes,
+    /// The addresses in `join`.
+    pub(crate) join: Mutex<Vec<String>>,
+    transport: Arc<dyn Transport>,
+    /// By node and address. Opened on first use.
+    peers: Mutex<BTreeMap<(NodeId, String), Arc<Connections>>>,
     clocks: Arc<PeerClocks>,
     tasks: Tasks,
 }
@@ -59,6 +71,7 @@ pub(crate) struct GrpcPeers {
 /// The connections to one peer.
 #[derive(Debug)]
 pub(super) struct Connections {
+    pub(super) address: String,
     /// Heartbeats and elections.
     urgent: Arc<Connection>,
     /// Large appends.
@@ -88,46 +101,80 @@ struct Stream {
 type WaitingCalls = BTreeMap<u64, oneshot::Sender<Result<Bytes, LinkError>>>;
 
 impl GrpcPeers {
-    /// `nodes` are the numbers of the nodes, each with a function that opens a connection.
     pub(crate) fn new(
-        cluster: &str,
-        own: NodeId,
-        nodes: impl IntoIterator<Item = (NodeId, impl Fn() -> Channel)>,
+        options: &Options,
+        roster: Roster,
+        transport: Arc<dyn Transport>,
         clocks: Arc<PeerClocks>,
         tasks: Tasks,
     ) -> Self {
-        let versions = Arc::<PeerVersions>::default();
-        let peers = nodes
-            .into_iter()
-            .filter(|(node, _)| *node != own)
-            .map(|(node, connect)| {
-                let connection = || {
-                    let client = PeerClient::new(connect()).max_decoding_message_size(MAX_MESSAGE_BYTES);
-                    let (stream, last_id, clocks) = (Mutex::default(), AtomicU64::new(0), Arc::clone(&clocks));
-                    Arc::new(Connection { node, client, stream, last_id, clocks, versions: Arc::clone(&versions) })
-                };
-                (node, Connections { urgent: connection(), entries: connection(), bulk: connection() })
-            })
-            .collect();
-        Self { cluster: Bytes::copy_from_slice(cluster.as_bytes()), own, versions, peers, clocks, tasks }
+        Self {
+            cluster: Bytes::copy_from_slice(options.cluster.as_bytes()),
+            own: options.node,
+            versions: Arc::default(),
+            routes: PeerRoutes::new(options.node, options.nodes.clone(), roster.clone()),
+            roster,
+            join: Mutex::default(),
+            transport,
+            peers: Mutex::default(),
+            clocks,
+            tasks,
+        }
     }
 
-    pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.peers.keys().copied()
+    /// The other members.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
+        let mut members = self.roster.members();
+        members.remove(&self.own);
+        members.into_keys()
     }
 
-    pub(super) fn connections(&self, node: NodeId) -> Result<&Connections, LinkError> {
-        self.peers.get(&node).ok_or_else(|| {
-            LinkError::Unreachable(format!(
-                "node {node} has no address in this node's configuration: add it to [nodes]"
-            ))
-        })
+    pub(super) fn connections(&self, node: NodeId) -> Result<Arc<Connections>, LinkError> {
+        let unknown = || LinkError::Unreachable(format!("the address of node {node} is unknown: add it to [nodes]"));
+        self.connections_at(node, &self.routes.pick(node).ok_or_else(unknown)?)
+    }
+
+    pub(super) fn connections_at(&self, node: NodeId, address: &str) -> Result<Arc<Connections>, LinkError> {
+        let key = (node, address.to_owned());
+        let mut peers = self.peers.lock();
+        if let Some(connections) = peers.get(&key) {
+            return Ok(Arc::clone(connections));
+        }
+        let endpoint = verdict_client::endpoint(address, CONNECT_TIMEOUT)
+            .ok_or_else(|| LinkError::Unreachable(format!("{address:?} is no address: write host:port")))?;
+        let connection = || {
+            let client =
+                PeerClient::new(self.transport.connect(node, &endpoint)).max_decoding_message_size(MAX_MESSAGE_BYTES);
+            let (stream, last_id, clocks) = (Mutex::default(), AtomicU64::new(0), Arc::clone(&self.clocks));
+            Arc::new(Connection { node, client, stream, last_id, clocks, versions: Arc::clone(&self.versions) })
+        };
+        let connections = Connections {
+            address: address.to_owned(),
+            urgent: connection(),
+            entries: connection(),
+            bulk: connection(),
+        };
+        peers.retain(|(node, address), _| *node == ANY_NODE || self.routes.candidates(*node).contains(address));
+        Ok(Arc::clone(peers.entry(key).or_insert(Arc::new(connections))))
     }
 
     pub(crate) fn message(&self, to: NodeId, kind: u32, body: Bytes) -> Message {
         let (cluster, wall_ms) = (self.cluster.clone(), self.clocks.own_ms());
         let highest_version = ClusterVersion::HIGHEST.number();
-        Message { cluster, from: self.own.0, to: to.0, kind, body, wall_ms, highest_version, ..Message::default() }
+        let identity = self.roster.identity();
+        Message {
+            cluster,
+            from: self.own.0,
+            to: to.0,
+            kind,
+            body,
+            wall_ms,
+            highest_version,
+            cluster_id: identity.map(|identity| Bytes::copy_from_slice(&identity.cluster)).unwrap_or_default(),
+            incarnation: identity.map_or(0, |identity| identity.incarnation),
+            address: self.routes.address(self.own),
+            ..Message::default()
+        }
     }
 }
 
@@ -157,7 +204,16 @@ impl PeerLink for GrpcPeers {
                     }
                 }
             };
-            timeout(within, reply).await.map_err(|_| LinkError::TimedOut)?
+            // Recorded first, because the caller may drop this future.
+            self.routes.record(to, &peer.address, CallState::Unanswered);
+            let reply = timeout(within, reply).await.map_err(|_| LinkError::TimedOut)?;
+            match &reply {
+                Ok(_) => self.routes.record(to, &peer.address, CallState::Answered),
+                Err(LinkError::Unreachable(_)) => self.routes.record(to, &peer.address, CallState::Unreachable),
+                // The refusal may come from another node at this address.
+                Err(LinkError::Refused(_) | LinkError::TimedOut) => {}
+            }
+            reply
         })
     }
 }
@@ -283,7 +339,7 @@ mod tests {
     use tokio::time::{Instant, sleep};
     use tonic::{
         Request, Response,
-        transport::{Endpoint, Server, server::TcpIncoming},
+        transport::{Server, server::TcpIncoming},
     };
     use verdict_client::SystemClock;
     use verdict_proto::peer::v1::peer_server::{self, PeerServer};
@@ -329,9 +385,15 @@ mod tests {
         let address = incoming.local_addr().unwrap();
         let service = PeerServer::new(SlowPeer).max_decoding_message_size(MAX_MESSAGE_BYTES);
         tokio::spawn(Server::builder().add_service(service).serve_with_incoming(incoming));
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
-        let clocks = Arc::new(PeerClocks::new(Arc::new(SystemClock)));
-        let peers = GrpcPeers::new("test", NodeId(1), [(NodeId(2), || endpoint.connect_lazy())], clocks, Tasks::new());
+        let options = Options::new("test", NodeId(1), [(NodeId(2), address.to_string())].into());
+        let clocks = Arc::new(PeerClocks::new(Arc::new(SystemClock), Roster::default()));
+        let peers = GrpcPeers::new(
+            &options,
+            Roster::default(),
+            Arc::new(crate::GrpcTransport::default()),
+            clocks,
+            Tasks::new(),
+        );
 
         let append = |bytes| peers.call(NodeId(2), MessageKind::Append, vec![0; bytes].into(), Duration::from_secs(20));
         append(0).await.unwrap();

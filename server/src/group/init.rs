@@ -23,7 +23,6 @@ const READ_SETTINGS_EVERY: Duration = Duration::from_millis(250);
 /// clock that is wrong could set log time: if two clocks differ, nothing tells which one is right.
 pub(crate) async fn init_cluster(
     group: Arc<Group>,
-    nodes: usize,
     cluster: ClusterId,
     secret: Secret,
     settings: Settings,
@@ -34,6 +33,7 @@ pub(crate) async fn init_cluster(
     while !group.is_initialized() {
         if group.leads() {
             let readings = group.clocks.readings();
+            let nodes = group.clocks.voter_count();
             let majority_agrees = majority_agrees(&readings, nodes, settings.rules.max_skew_ms);
             if readings.len() >= nodes || (waited >= WAIT_FOR_CLOCKS && majority_agrees) {
                 group.propose_init(cluster, secret, &settings, common_version());

@@ -24,11 +24,12 @@ pub(crate) async fn run_timer(group: Arc<Group>) {
 }
 
 /// Steers log time towards the clocks of the majority, and records in the log when these were set. Never returns.
-pub(crate) async fn follow_clocks(group: Arc<Group>, nodes: usize) {
+pub(crate) async fn follow_clocks(group: Arc<Group>) {
     loop {
         sleep(STEER_EVERY).await;
         group.steer_clock();
         let max_difference_ms = group.read(|ledger, _| ledger.rules().max_skew_ms) / 2;
+        let nodes = group.clocks.voter_count();
         if let Some(time) = majority_time(&mut group.clocks.readings(), nodes, max_difference_ms) {
             group.record_clock_offset(time, max_difference_ms);
         }

@@ -18,6 +18,7 @@ pub(crate) mod digests;
 mod effects;
 mod event_buffer;
 pub(crate) mod init;
+pub(crate) mod joining;
 pub(crate) mod leadership;
 pub(crate) mod log_time;
 mod long_results;

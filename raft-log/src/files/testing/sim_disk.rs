@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng, RngExt};
 
 use super::sim_state::{DiskEvent, DiskStats, State};
-use crate::files::disk::{Disk, DiskFile};
+use crate::files::disk::{Disk, DiskFile, FileId};
 
 /// A simulated disk. Clones share the same disk.
 #[derive(Debug, Clone, Default)]
@@ -171,6 +171,10 @@ impl Disk for Mount {
 
     fn list(&self) -> io::Result<Vec<String>> {
         self.with(|state| Ok(state.sizes().into_iter().map(|(name, _)| name).collect()))
+    }
+
+    fn file_id(&self, name: &str) -> io::Result<Option<FileId>> {
+        self.with(|state| Ok(Some(FileId::new(state.lookup(name)?, None))))
     }
 
     fn sync_dir(&self) -> io::Result<()> {

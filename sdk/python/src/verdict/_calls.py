@@ -229,6 +229,17 @@ class Router:
             nodes = nodes.split(",")
         self.nodes = list(nodes or os.environ.get("VERDICT_NODES", "127.0.0.1:7401").split(","))
         self.preferred = random.choice(self.nodes)
+        self.members: list[str] = []
+        self._left_at: dict[str, float] = {}
+
+    def learn(self, members: str | None) -> None:
+        """Records the voters that a reply names. The configured nodes always stay, so an outdated list does no harm."""
+        if members:
+            self.members = [address for address in members.split(",") if address]
+
+    def known(self) -> list[str]:
+        """The configured nodes, then the other members."""
+        return self.nodes + [member for member in self.members if member not in self.nodes]
 
     def prefer(self, address: str | None) -> bool:
         """Returns whether another node is preferred now."""
@@ -254,8 +265,10 @@ class Router:
     def leave(self, node: str) -> None:
         """Selects another node, if this one is still preferred."""
         if self.preferred == node:
-            others = [other for other in self.nodes if other != node]
-            self.preferred = random.choice(others or self.nodes)
+            # A configured node follows a learnt one: this client may be unable to reach the members' network.
+            known = self.known() if node in self.nodes else self.nodes
+            self._left_at = {other: self._left_at.get(other, 0.0) for other in self.known()} | {node: time.monotonic()}
+            self.preferred = min(known, key=lambda other: (other == node, self._left_at.get(other, 0.0), random.random()))
 
 
 class Calls:
@@ -276,6 +289,7 @@ class Calls:
             try:
                 timeout = min(attempt_timeout, left)
                 reply, metadata = yield self.channels.send(node, service, name, request, timeout)
+                self.router.learn(metadata.get("verdict-members"))
                 self.router.prefer(metadata.get("verdict-leader-address"))
                 if not needs_outcome or reply.outcome:
                     return reply

@@ -9,10 +9,13 @@ use std::{
 
 use tokio::{
     signal::unix::{SignalKind, signal},
+    sync::watch,
     time::{Instant, sleep},
 };
 use toml::Table;
 use verdict_client::tls::{Tls, TlsError};
+
+use super::config::Config;
 
 /// How often a node looks at its certificate files.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -21,7 +24,7 @@ const WARN_BEFORE: Duration = Duration::from_secs(30 * 24 * 3_600);
 const WARN_EVERY: Duration = Duration::from_secs(24 * 3_600);
 
 /// Follows the files of a node. Never returns.
-pub(crate) async fn follow_files(config: PathBuf, tls: Option<Tls>) {
+pub(crate) async fn follow_files(config: PathBuf, tls: Option<Tls>, join: watch::Sender<Vec<String>>) {
     let mut hangup = match signal(SignalKind::hangup()) {
         Ok(hangup) => hangup,
         Err(error) => return tracing::warn!(%error, "cannot receive SIGHUP, and reads no files again"),
@@ -40,7 +43,10 @@ pub(crate) async fn follow_files(config: PathBuf, tls: Option<Tls>) {
         }
         tokio::select! {
             () = sleep(LOOK_EVERY) => {}
-            _ = hangup.recv() => log_changes(&config, &first),
+            _ = hangup.recv() => {
+                log_changes(&config, &first);
+                reload_join(&config, &join);
+            }
         }
     }
 }
@@ -64,6 +70,18 @@ fn reload(tls: &Tls, known: Option<String>) -> Option<String> {
     }
 }
 
+/// Only a configuration that the node could start with counts.
+fn reload_join(config: &Path, join: &watch::Sender<Vec<String>>) {
+    match Config::load(config) {
+        Ok(Config { membership, .. }) => {
+            if join.send_replace(membership.join.clone()) != membership.join {
+                tracing::info!(join = membership.join.join(", "), "read new addresses in `join`");
+            }
+        }
+        Err(error) => tracing::warn!("kept the addresses in `join`, because the configuration is invalid: {error}"),
+    }
+}
+
 /// Logs which keys of the configuration have changed since the start. They need a restart.
 fn log_changes(config: &Path, first: &Table) {
     let now = match read(config) {
@@ -71,13 +89,15 @@ fn log_changes(config: &Path, first: &Table) {
         Err(problem) => return tracing::warn!("{}: {problem}; nothing has changed", config.display()),
     };
     let keys: BTreeSet<&String> = first.keys().chain(now.keys()).collect();
-    let changed: Vec<&str> =
+    let mut changed: Vec<&str> =
         keys.into_iter().filter(|key| first.get(*key) != now.get(*key)).map(String::as_str).collect();
     if changed.is_empty() {
         tracing::info!(
             "read the configuration again: nothing has changed in it; each new connection reads its dsn_file"
         );
-    } else {
+    }
+    changed.retain(|key| *key != "join");
+    if !changed.is_empty() {
         tracing::warn!(changed = changed.join(", "), "read the configuration again: these keys need a restart");
     }
 }

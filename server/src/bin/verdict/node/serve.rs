@@ -61,6 +61,10 @@ pub(crate) struct Serve {
     config: PathBuf,
     #[command(flatten)]
     logging: Logging,
+    /// Accept the data folder although it is a copy, or restart is "strict". Use it for one start, and only if the node has
+    /// not run since the copy was made: otherwise commits can be lost.
+    #[arg(long)]
+    trust_folder: bool,
     /// Exit when standard input closes.
     #[arg(long, hide = true)]
     exit_with_parent: bool,
@@ -93,6 +97,8 @@ pub(crate) enum ServeError {
          the cause, then start the node again with the same data folder"
     )]
     Stopped { reason: String },
+    #[error("{0}")]
+    LostCommits(String),
 }
 
 enum StopCause {
@@ -119,6 +125,7 @@ impl Serve {
             history,
             tls,
             compatibility,
+            mut membership,
             warnings,
         } = Config::load(&self.config)?;
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -139,7 +146,9 @@ impl Serve {
         let traces = Traces::from_environment(number.0).map_err(ServeError::Traces)?;
         let sampling = traces.as_ref().map(Traces::sampling).unwrap_or_default();
         environment.transport = Arc::new(GrpcTransport { connector: tls.clone().into(), traces: sampling });
-        tokio::spawn(follow_files(self.config.clone(), tls.clone()));
+        membership.trust_folder = self.trust_folder;
+        let (join_sender, mut join) = watch::channel(membership.join.clone());
+        tokio::spawn(follow_files(self.config.clone(), tls.clone(), join_sender));
         if let Some(tls) = &tls {
             tracing::info!(identity = %tls.identity(), "every caller needs a certificate or a token");
         }
@@ -147,8 +156,9 @@ impl Serve {
         let history = history.map(Arc::new).map_err(unusable)?;
         environment.history = Some(Arc::clone(&history) as _);
         let metrics = Metrics::new(traces.clone());
-        let node =
-            Node::start_with(options, compatibility, metrics.wrap(environment)).await.map_err(ServeError::Start)?;
+        let node = Node::start_member(options, compatibility, membership, metrics.wrap(environment))
+            .await
+            .map_err(ServeError::Start)?;
 
         let (health, health_service) = tonic_health::server::health_reporter();
         let reflection = || Reflection::configure().register_encoded_file_descriptor_set(verdict_proto::DESCRIPTORS);
@@ -209,6 +219,7 @@ impl Serve {
                 biased;
                 signal = stop.received() => break StopCause::Signal(signal),
                 result = &mut server => break StopCause::Server(result),
+                Ok(()) = join.changed() => services.set_join(join.borrow_and_update().clone()),
                 next = node.status_changed(&status) => status = next,
                 () = sleep(HEALTH_INTERVAL) => {}
             }
@@ -247,8 +258,18 @@ impl Serve {
                 Ok(ExitCode::SUCCESS)
             }
             StopCause::Stopped(reason) => {
+                let roster = node.roster().clone();
                 node.stop().await;
-                Err(ServeError::Stopped { reason })
+                if roster.is_retired(number) {
+                    history.stop().await;
+                    tracing::warn!("stopped: {reason}");
+                    return Ok(ExitCode::SUCCESS);
+                }
+                Err(if roster.has_lost_commits() {
+                    ServeError::LostCommits(reason)
+                } else {
+                    ServeError::Stopped { reason }
+                })
             }
             StopCause::Server(result) => {
                 node.stop().await;

@@ -1,6 +1,7 @@
 //! `verdict cluster`: shows the cluster's status, transfers its leadership, raises its version.
 
 mod limits;
+mod members;
 
 use std::process::ExitCode;
 
@@ -8,7 +9,7 @@ use clap::Subcommand;
 use serde::Serialize;
 use verdict_client::ClusterUpgrade;
 
-use self::limits::Limits;
+use self::{limits::Limits, members::Members};
 use super::{client::ClientArgs, settings::NoteArgs};
 use crate::{
     admin::{
@@ -37,6 +38,8 @@ pub(crate) enum Cluster {
         #[command(flatten)]
         client: ClientArgs,
     },
+    #[command(flatten)]
+    Members(Members),
     /// Show or change the limits of the cluster.
     Limits(Limits),
     /// Raise the cluster version, after every node was restarted with a new program.
@@ -78,6 +81,7 @@ impl Cluster {
                 let leader = client.connect()?.transfer_leader(to).await?;
                 print(client.output, &TransferView { leader }, |view| format!("node {} leads", view.leader))?;
             }
+            Self::Members(members) => members.run().await?,
             Self::Limits(limits) => limits.run().await?,
             Self::Upgrade { without, note, client } => {
                 let ClusterUpgrade { previous_version, cluster_version, .. } =

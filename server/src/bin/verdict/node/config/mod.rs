@@ -22,7 +22,7 @@ use verdict_participant::xa::XaDatabase;
 use verdict_protocol::{Limit, ResourceName};
 use verdict_raft_log::NodeId;
 use verdict_server::{
-    Compatibility, Options, ParticipantAddress,
+    Compatibility, Membership, Options, ParticipantAddress,
     address::{is_loopback, parse_address, parse_endpoint},
 };
 
@@ -46,6 +46,7 @@ pub(crate) struct Config {
     /// The node's certificate. Without it, everybody who reaches the node may do everything.
     pub(crate) tls: Option<Tls>,
     pub(crate) compatibility: Compatibility,
+    pub(crate) membership: Membership,
     /// What should be changed, although the node can start.
     pub(crate) warnings: Vec<String>,
 }
@@ -75,6 +76,8 @@ struct Settings {
     open_metrics: bool,
     insecure: bool,
     bare_error_details: bool,
+    join: Vec<String>,
+    restart: Restart,
     tls: Option<TlsFiles>,
     nodes: BTreeMap<String, String>,
     resources: BTreeMap<String, String>,
@@ -84,6 +87,14 @@ struct Settings {
     log: Log,
     history: History,
     retention: Retention,
+}
+
+#[derive(Default, Deserialize, PartialEq)]
+#[serde(rename_all = "lowercase")]
+enum Restart {
+    #[default]
+    Normal,
+    Strict,
 }
 
 #[derive(Debug, Deserialize)]
@@ -196,7 +207,7 @@ impl Settings {
             let host = host.map_err(|problem| sources.error(key, problem))?;
             if self.insecure
                 || is_loopback(host)
-                || (tls.is_some() && (["listen", "http"].contains(&key) || key.starts_with("nodes.")))
+                || (tls.is_some() && (["listen", "http", "join"].contains(&key) || key.starts_with("nodes.")))
             {
                 return Ok(());
             }
@@ -213,6 +224,11 @@ impl Settings {
             check_host(&key, parse_address(address))?;
             nodes.insert(NodeId(number), address.clone());
         }
+        for address in &self.join {
+            check_host("join", parse_address(address))?;
+        }
+        let mut membership = Membership::default();
+        (membership.join, membership.strict_restart) = (self.join.clone(), self.restart == Restart::Strict);
         let mut options = Options::new(cluster, NodeId(node), nodes);
         let mut databases = BTreeMap::new();
         for (name, text) in &self.resources {
@@ -268,6 +284,7 @@ impl Settings {
             history,
             tls,
             compatibility,
+            membership,
             warnings: sources.warnings.clone(),
         })
     }

@@ -93,6 +93,10 @@ impl Disk for MeasuredDisk {
         self.inner.list()
     }
 
+    fn file_id(&self, name: &str) -> io::Result<Option<verdict_raft_log::files::FileId>> {
+        self.inner.file_id(name)
+    }
+
     fn sync_dir(&self) -> io::Result<()> {
         self.inner.sync_dir()
     }
