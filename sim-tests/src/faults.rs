@@ -30,7 +30,8 @@ impl Faults {
             let random = stream(plan.seed, &fault.stream_name());
             tokio::spawn(inject_repeatedly(Arc::clone(world), *fault, *gap, random))
         };
-        let mut tasks: Vec<_> = plan.faults.iter().map(start).collect();
+        let mut tasks: Vec<_> =
+            plan.faults.iter().filter(|(fault, _)| **fault != Fault::ChangeMembers).map(start).collect();
         tasks.push(tokio::spawn(restart_exited(Arc::clone(world))));
         tasks.push(tokio::spawn(kill_on_request(Arc::clone(world), stream(plan.seed, "doom"))));
         Self(tasks)
@@ -192,6 +193,7 @@ async fn inject(world: &World, fault: Fault, random: &mut StdRng) {
             world.record_fault(Host::Node(node), "has disk space again");
             world.shared.disks[&node].set_room(None);
         }
+        Fault::ChangeMembers => unreachable!("it has a cluster of its own"),
         Fault::BitFlip => flip(world, random).await,
         Fault::RemoveFolder => folders::remove(world, random).await,
         Fault::PutBackFolder => folders::put_back(world, random).await,

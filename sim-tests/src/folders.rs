@@ -5,6 +5,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
+use verdict_raft_log::files::testing::SimDisk;
 
 use crate::{faults::draw_pause, history::EventKind, plan::Host, world::World};
 
@@ -103,7 +104,10 @@ pub(crate) async fn put_back(world: &World, random: &mut StdRng) {
 
 /// Replaces the files of a node that is down.
 fn replace(world: &World, node: u64, files: Vec<(String, Vec<u8>)>) {
-    let disk = &world.shared.disks[&node];
+    replace_files(&world.shared.disks[&node], files);
+}
+
+pub(crate) fn replace_files(disk: &SimDisk, files: Vec<(String, Vec<u8>)>) {
     for (name, _) in disk.sizes() {
         disk.lose_file(&name);
     }

@@ -26,6 +26,7 @@ pub mod histogram;
 pub mod history;
 pub mod invariants;
 pub mod logs;
+mod members;
 pub mod network;
 pub mod oracle;
 pub mod overrides;

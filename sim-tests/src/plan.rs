@@ -67,10 +67,12 @@ pub enum Fault {
     PutBackFolder,
     /// The wall clocks of all machines jump together, as after a suspend or a correction of their time server.
     AllClocksJump,
+    /// Nodes are added, removed and replaced, in a cluster of its own after the rest of the run.
+    ChangeMembers,
 }
 
 impl Fault {
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::KillNode,
         Self::PowerLoss,
         Self::PowerLossEverywhere,
@@ -92,6 +94,7 @@ impl Fault {
         Self::RemoveFolder,
         Self::PutBackFolder,
         Self::AllClocksJump,
+        Self::ChangeMembers,
     ];
 
     /// The name of the kind's random stream.
@@ -121,6 +124,7 @@ impl Fault {
             | Self::FailSync
             | Self::FullDisk
             | Self::BitFlip
+            | Self::ChangeMembers
             | Self::RemoveFolder
             | Self::PutBackFolder => (4_000, 15_000),
         }
@@ -244,6 +248,8 @@ impl Plan {
             // plan.
             let added_later = matches!(fault, Fault::RemoveFolder | Fault::PutBackFolder | Fault::AllClocksJump);
             let random = if added_later { &mut *folders } else { &mut *random };
+            let members = &mut stream(seed, "changes of members");
+            let (random, share) = if fault == Fault::ChangeMembers { (members, 0.15) } else { (random, share) };
             let (drawn, gap) = (random.random_bool(share), random.random_range(least..=most));
             if drawn && !fault_free {
                 faults.insert(fault, Duration::from_millis(gap));

@@ -22,10 +22,10 @@ use crate::{
     faults::{Faults, heal_all},
     history::{Answer, Event, EventKind, History, now},
     invariants::{self, Evidence, blocked},
-    logs,
+    logs, members,
     oracle::Oracle,
     participant::Tables,
-    plan::{Host, Plan},
+    plan::{Fault, Host, Plan},
     report::{Report, Violation},
     shared::Shared,
     workload::look_up,
@@ -46,6 +46,7 @@ struct Finished {
     final_answers: BTreeMap<Xid, Answer>,
     /// Wrong answers of participants about branches that they do not know.
     wrong_answers: Vec<String>,
+    member_error: Option<String>,
     shared: Arc<Shared>,
     simulated: Duration,
 }
@@ -99,7 +100,9 @@ async fn scenario(plan: Plan, history: History) -> Finished {
     let wrong_answers = world.shared.probe_unknown_branches().await;
     let simulated = now();
     world.end().await;
-    Finished { wrong_answers, recovered, final_answers, shared: Arc::clone(&world.shared), simulated }
+    let changes_members = world.shared.plan.faults.contains_key(&Fault::ChangeMembers);
+    let member_error = if changes_members { members::run(&world.shared).await.err() } else { None };
+    Finished { member_error, wrong_answers, recovered, final_answers, shared: Arc::clone(&world.shared), simulated }
 }
 
 /// Waits until everything is decided and settled, and the cluster keeps nothing for it. Otherwise returns what is
@@ -223,7 +226,8 @@ fn check(plan: Plan, history: &History, finished: &Finished) -> Report {
         watched: shared.watch_log.segments(),
         touched: shared.databases.values().flat_map(SimDatabase::touched).collect(),
     };
-    let violations = invariants::check(&evidence);
+    let mut violations = invariants::check(&evidence);
+    violations.extend(finished.member_error.clone().map(|what| Violation { invariant: "members", what }));
     let (counters, in_doubt) = coverage::count(&evidence);
     let (blocked, late) = (blocked::in_doubt(&evidence), blocked::undecided(&evidence));
     let steps = blocked::saga_steps(&evidence);

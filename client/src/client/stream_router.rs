@@ -49,6 +49,11 @@ impl StreamRouter {
         self.caller.request(message)
     }
 
+    /// Records the members that the response to a stream's request names.
+    pub fn learn_members<T>(&self, response: &tonic::Response<T>) {
+        self.caller.learn_members(response.metadata());
+    }
+
     /// Records that a node accepted a stream: it is the leader.
     pub fn stream_opened(&self, node: &str) {
         self.caller.state().routes.record_answer(node, None, Instant::now());

@@ -201,6 +201,7 @@ impl Watch {
         let answer =
             timeout(self.verdict.caller.attempt_timeout(), client.watch(self.verdict.caller.request(request))).await;
         let response = answer.map_err(|_| Status::deadline_exceeded("the node did not answer"))??;
+        self.verdict.caller.learn_members(response.metadata());
         self.stream = Some(response.into_inner());
         Ok(())
     }

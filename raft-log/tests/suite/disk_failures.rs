@@ -49,7 +49,8 @@ async fn stops_and_says_why(fail: fn(&SimDisk), heal: fn(&SimDisk), why: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_sync_stops_the_replica() {
-    stops_and_says_why(|disk| disk.fail_syncs(0, 1), |_| {}, "syncing log-").await;
+    // The next sync is that of the log or of the identity file.
+    stops_and_says_why(|disk| disk.fail_syncs(0, 1), |_| {}, "syncing ").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -25,6 +25,8 @@ mod harness;
 mod resource_limits;
 #[cfg(madsim)]
 mod simulated;
+#[cfg(madsim)]
+mod simulated_members;
 #[cfg(not(madsim))]
 mod small_log;
 mod support;

@@ -89,7 +89,13 @@ impl ApiContext {
             highest_version: ClusterVersion::HIGHEST.number(),
             cluster_version: self.group.read(|ledger, _| ledger.cluster().map_or(0, |_| ledger.version().number())),
             digests: self.group.digests.latest(),
-            differs_from: self.group.digests.differs_from(),
+            differs_from: self
+                .group
+                .digests
+                .differs_from()
+                .into_iter()
+                .filter(|node| !self.peers.roster.is_retired(NodeId(*node)))
+                .collect(),
             insecure: self.options.allow_plaintext,
             certificate_ends_ms: self.readiness.certificate_ends_ms(),
             wall_ms: self.clocks.own_ms(),

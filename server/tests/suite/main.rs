@@ -28,6 +28,7 @@ mod limits;
 mod lost_replies;
 mod many_clients;
 mod mariadb;
+mod member_changes;
 mod membership;
 mod operators;
 mod outbox;

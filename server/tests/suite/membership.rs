@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, time::Duration};
 
-use crate::support::{Cluster, RESOURCES, commit, free_addresses};
+use crate::support::{Cluster, MAX_WAIT, RESOURCES, commit, free_addresses};
 use verdict_client::Outcome;
 
 fn copy(from: &Path, to: &Path) {
@@ -101,4 +101,66 @@ async fn a_node_that_is_no_member_and_a_node_of_another_cluster_are_refused() {
     let other_cluster = "node 1 is of cluster \"test\", the message came from \"tset\"";
     cluster.wait_for_log(3, other_cluster).await;
     cluster.wait_for_log(1, other_cluster).await;
+}
+
+/// s138: no running node knows that the copy is older.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_older_copy_waits_for_the_only_node_with_the_commits() {
+    let mut cluster = Cluster::start().await;
+    let folder = cluster.data_folder(3);
+    cluster.kill(3);
+    copy(&folder, &folder.with_extension("copy"));
+    cluster.start_node(3);
+    cluster.kill(2);
+    let client = cluster.client().with_deadline(MAX_WAIT);
+    let decision = commit(client.transaction(), &RESOURCES[..1], "work").await;
+    cluster.kill(1);
+    cluster.kill(3);
+    fs::remove_dir_all(&folder).unwrap();
+    fs::rename(folder.with_extension("copy"), &folder).unwrap();
+    cluster.start_node(2);
+    cluster.start_node(3);
+    cluster.wait_for_log(3, "the data folder of this node is a copy").await;
+    cluster.start_node(1);
+    assert_eq!(client.get(decision.xid).await.unwrap().decision, Some(decision));
+    cluster.wait_for_log(3, "joined the cluster").await;
+}
+
+/// s136: both clusters have the same name.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_folder_of_another_cluster_is_refused() {
+    let mut other = Cluster::start().await;
+    other.stop(3).await;
+    other.kill(1);
+    other.kill(2);
+    let mut cluster = Cluster::start().await;
+    cluster.kill(3);
+    fs::remove_dir_all(cluster.data_folder(3)).unwrap();
+    fs::rename(other.data_folder(3), cluster.data_folder(3)).unwrap();
+    cluster.start_node(3);
+    for node in [1, 3] {
+        cluster.wait_for_log(node, "the data folder of node 3 belongs to another cluster").await;
+    }
+    let transaction = cluster.client().with_deadline(MAX_WAIT).transaction();
+    assert_eq!(commit(transaction, &RESOURCES[..1], "work").await.outcome, Outcome::Committed);
+}
+
+/// s137: no node is at its recorded address.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_addresses_change_at_once() {
+    let mut cluster = Cluster::start().await;
+    cluster.kill_nodes();
+    for (node, new) in (1..).zip(free_addresses(3)) {
+        let old = cluster.nodes.insert(node, new.clone()).unwrap();
+        for config in (1..=3).map(|node| cluster.config(node)) {
+            let text = fs::read_to_string(&config).unwrap().replace(&format!("{old:?}"), &format!("{new:?}"));
+            fs::write(config, text).unwrap();
+        }
+    }
+    cluster.start_nodes();
+    let client = cluster.client().with_deadline(MAX_WAIT);
+    assert_eq!(commit(client.transaction(), &RESOURCES[..1], "work").await.outcome, Outcome::Committed);
+    let is_shown =
+        async || client.cluster_status().await.unwrap().nodes.iter().all(|it| it.address == cluster.nodes[&it.node]);
+    cluster.wait_until("the status has the new addresses", is_shown).await;
 }

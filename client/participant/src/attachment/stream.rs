@@ -87,7 +87,9 @@ impl ParticipantStream {
         let hello = v1::Up { hello: Some(v1::Hello { resources }), credit: granted, ..v1::Up::default() };
         let opening = async {
             let frames = stream::once(async { hello }).chain(into_stream(frames));
-            let mut down = BranchesClient::new(channel).attach(router.request(frames)).await?.into_inner();
+            let response = BranchesClient::new(channel).attach(router.request(frames)).await?;
+            router.learn_members(&response);
+            let mut down = response.into_inner();
             match down.message().await? {
                 Some(v1::Down { welcome: Some(welcome), asks, credit }) if asks.is_empty() => {
                     Ok((down, welcome, credit))

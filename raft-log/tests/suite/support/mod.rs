@@ -103,7 +103,7 @@ pub type TaskSpawner = Arc<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>;
 /// The network of a cluster.
 #[derive(Default)]
 pub struct TestNetwork {
-    replicas: Mutex<BTreeMap<NodeId, Replica>>,
+    pub replicas: Mutex<BTreeMap<NodeId, Replica>>,
     cut: Mutex<BTreeSet<(NodeId, NodeId)>>,
     /// The number of sent messages, by sender, receiver and kind.
     pub sent: Mutex<BTreeMap<(NodeId, NodeId, u32), u64>>,

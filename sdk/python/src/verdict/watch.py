@@ -123,7 +123,8 @@ class BaseWatch:
     def _open(self) -> Any:
         path, request, reply = _api.method("Transactions", "Watch")
         channels = self._calls.channels
-        stub = channels.get(self._calls.router.nodes[self._node]).unary_stream(
+        nodes = self._calls.router.known()
+        stub = channels.get(nodes[self._node % len(nodes)]).unary_stream(
             path, request_serializer=request.SerializeToString, response_deserializer=reply.FromString
         )
         return stub(request(filter=self._filter, after_index=self._index), metadata=channels.metadata)
@@ -137,8 +138,8 @@ class BaseWatch:
             last = error.details() or str(error)
         if isinstance(retry, str):
             raise Refused(retry, last)
-        nodes = self._calls.router.nodes
-        last = f"{nodes[self._node]}: {last}"
+        nodes = self._calls.router.known()
+        last = f"{nodes[self._node % len(nodes)]}: {last}"
         self._node = (self._node + 1) % len(nodes)
         pause = min(0.01 * 2 ** min(self._failures, 16), 1) * random.uniform(0.5, 1)
         self._failures += 1

@@ -94,7 +94,7 @@ impl Failure {
             ) => {
                 return 2;
             }
-            Some(ClientError::Call(CallError::Unknown { .. })) => return 3,
+            Some(ClientError::Call(CallError::Unknown { .. }) | ClientError::Incomplete(_)) => return 3,
             Some(ClientError::Call(CallError::Refused { .. }) | ClientError::Output(_)) | None => {}
         }
         match self {

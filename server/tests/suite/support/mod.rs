@@ -173,7 +173,7 @@ impl Cluster {
         cluster
     }
 
-    /// Node 1 stands for election as soon as all nodes have joined. On a busy machine it may depose a first leader.
+    /// On a busy machine, two first candidates may follow each other.
     async fn wait_for_lasting_leader(&self) {
         const LONGEST_ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
         let view = async |node| {

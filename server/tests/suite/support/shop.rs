@@ -25,13 +25,16 @@ pub(crate) struct Shop {
 impl Shop {
     /// Runs the commands of README, and starts the nodes.
     pub(crate) async fn open() -> Self {
+        Self::open_at(free_addresses(3)).await
+    }
+
+    pub(crate) async fn open_at(nodes: Vec<String>) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let nodes = free_addresses(3);
         let mut shop = Self { folder, nodes, processes: Vec::new() };
         let init = ["init", "--cluster", "shop", "--nodes", &shop.nodes.join(","), "--out"].map(str::to_owned);
         let made = verdict(init).arg(shop.path("")).output().unwrap();
         assert!(made.status.success(), "{}", stderr(&made));
-        for node in 1..=3 {
+        for node in 1..=shop.nodes.len() {
             let config = shop.path(&format!("node-{node}/node.toml"));
             let resources =
                 fs::read_to_string(&config).unwrap() + "[resources]\nseats = \"stream\"\nwallet = \"stream\"\n";
@@ -43,7 +46,7 @@ impl Shop {
 
     /// Starts all nodes, and waits until they serve.
     pub(crate) async fn start(&mut self) {
-        for node in 1..=3 {
+        for node in 1..=self.nodes.len() {
             let log = fs::File::create(self.path(&format!("node-{node}.log"))).unwrap();
             let mut serve = verdict(["serve", "--config"]);
             serve.arg(self.path(&format!("node-{node}/node.toml")));

@@ -29,6 +29,8 @@ pub(crate) enum ClientError {
     PlainToken,
     #[error("{0}")]
     Settings(String),
+    #[error("the change is not complete: {0}. Repeat the command to continue, or remove a new node to give it up")]
+    Incomplete(String),
     #[error(transparent)]
     Call(#[from] CallError),
     #[error(transparent)]

@@ -111,9 +111,7 @@ impl ChangeArgs {
             };
             let waiting = waiting.replace(char::is_control, " ");
             if started.elapsed() >= self.wait {
-                return Err(ClientError::Settings(format!(
-                    "the change is not complete: {waiting}. Repeat the command to continue, or remove a new node to give it up"
-                )));
+                return Err(ClientError::Incomplete(waiting));
             }
             if waiting != shown && matches!(self.client.output, Format::Text) {
                 writeln!(io::stderr(), "waiting: {waiting}")?;

@@ -1,0 +1,154 @@
+//! `verdict cluster add`, `remove`, `replace` and `move`, with TLS and a DNS name.
+
+use std::{
+    fs,
+    process::Stdio,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::time::{Instant, sleep};
+use verdict_client::Outcome;
+
+use crate::support::{MAX_WAIT, Shop, commit, free_addresses, stderr, stdout, verdict};
+
+fn new_address() -> String {
+    free_addresses(1)[0].replace("127.0.0.1", "localhost")
+}
+
+async fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
+    let by = Instant::now() + MAX_WAIT;
+    while !condition() {
+        assert!(Instant::now() < by, "not within {MAX_WAIT:?}: {what}");
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Starts the next node, or a killed one again, at a new address, which it returns.
+fn start_node(shop: &mut Shop, node: usize) -> String {
+    fs::create_dir_all(shop.path(&format!("node-{node}"))).unwrap();
+    let made = verdict(["certs", "create", "node", &node.to_string(), "--folder"]).arg(shop.path("")).output().unwrap();
+    assert!(made.status.success(), "{}", stderr(&made));
+    let (address, config) = (new_address(), shop.path(&format!("node-{node}/node.toml")));
+    let tls = "[tls]\nca = '../ca.pem'\ncert = 'node.pem'\nkey = 'node.key'";
+    let text = format!(
+        "cluster = 'shop'\nnode = {node}\ndata = 'data'\njoin = {:?}\n{tls}\n[nodes]\n{node} = '{address}'\n",
+        shop.nodes
+    );
+    fs::write(&config, text).unwrap();
+    let log = fs::File::create(shop.path(&format!("node-{node}.log"))).unwrap();
+    shop.processes.push(verdict(["serve", "--config"]).arg(config).stdout(Stdio::null()).stderr(log).spawn().unwrap());
+    shop.nodes.push(address.clone());
+    address
+}
+
+fn kill_node(shop: &mut Shop, node: usize) {
+    shop.processes[node - 1].kill().unwrap();
+    shop.processes[node - 1].wait().unwrap();
+}
+
+async fn set_join(shop: &Shop, node: usize) {
+    let (config, log) = (shop.path(&format!("node-{node}/node.toml")), shop.path(&format!("node-{node}.log")));
+    let has_logged = |text: &str| fs::read_to_string(&log).unwrap().contains(text);
+    wait_for("the node serves", || has_logged("started serving")).await;
+    fs::write(&config, format!("join = {:?}\n{}", shop.nodes, fs::read_to_string(&config).unwrap())).unwrap();
+    kill_process(Pid::from_child(&shop.processes[node - 1]), Signal::HUP).unwrap();
+    wait_for("`join` is read", || has_logged("read new addresses")).await;
+}
+
+/// Runs `verdict cluster`, and returns its output or its error.
+fn run(shop: &Shop, line: &str) -> Result<String, String> {
+    let output = shop.as_admin(&format!("cluster {line} --timeout 20s").split(' ').collect::<Vec<_>>());
+    if output.status.success() { Ok(stdout(&output)) } else { Err(stderr(&output)) }
+}
+
+/// s133. The client and the participant are configured with the founder only, which is removed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_grows_and_shrinks_under_load_without_a_failed_call() {
+    let mut shop = Shop::open_at(vec![new_address()]).await;
+    let _participants = shop.attach(&["seats"]).await;
+    let client = shop.connect(shop.create("client", "checkout"));
+    let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let load = tokio::spawn({
+        let (client, stop, count) = (client.clone(), Arc::clone(&stop), Arc::clone(&count));
+        async move {
+            let mut decisions = Vec::new();
+            while !stop.load(Ordering::Relaxed) {
+                decisions.push(commit(client.transaction(), &["seats"], "work").await);
+                count.fetch_add(1, Ordering::Relaxed);
+            }
+            decisions
+        }
+    });
+    let more_commits = async || {
+        let enough = count.load(Ordering::Relaxed) + 20;
+        wait_for("more commits", || count.load(Ordering::Relaxed) >= enough).await;
+    };
+
+    let add = format!("add 2 {} 3 {} --wait 1m", start_node(&mut shop, 2), start_node(&mut shop, 3));
+    assert!(run(&shop, &add).unwrap_err().contains("node 1 would form a second cluster"));
+    set_join(&shop, 1).await;
+    assert!(run(&shop, &add).unwrap().contains("2 of these 3 nodes"));
+    more_commits().await;
+    let add = format!("add 4 {} 5 {} --wait 1m", start_node(&mut shop, 4), start_node(&mut shop, 5));
+    assert!(run(&shop, &add).unwrap().contains("3 of these 5 nodes"));
+    more_commits().await;
+    for _ in 0..2 {
+        assert!(run(&shop, "remove 1 2 --wait 1m").unwrap().contains("2 of these 3 nodes"));
+    }
+    for removed in &mut shop.processes[..2] {
+        wait_for("a removed node exits", || removed.try_wait().unwrap().is_some_and(|exit| exit.success())).await;
+    }
+    let leader = client.cluster_status().await.unwrap().leader.unwrap_or(3);
+    kill_node(&mut shop, usize::try_from(leader).unwrap());
+    more_commits().await;
+
+    stop.store(true, Ordering::Relaxed);
+    for decision in load.await.unwrap() {
+        assert_eq!(decision.outcome, Outcome::Committed);
+        assert_eq!(client.get(decision.xid).await.unwrap().decision, Some(decision));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_node_is_replaced_and_another_one_moves() {
+    let mut shop = Shop::open_at(vec![new_address(), new_address(), new_address()]).await;
+    for node in 1..=3 {
+        set_join(&shop, node).await;
+    }
+    kill_node(&mut shop, 3);
+    let replace = format!("replace 3 4 {} --wait 1m", start_node(&mut shop, 4));
+    run(&shop, &replace).unwrap();
+    let unused = new_address();
+    for (line, problem) in [
+        (format!("add 3 {unused}"), "is retired"),
+        (format!("add 4 {unused}"), "is a member at"),
+        (format!("add 5 {}", shop.nodes[0]), "would both have the address"),
+        (format!("add 5 {unused} --wait 1s"), "node 5 does not reply"),
+        (format!("move 2 {unused} --wait 1s"), "node 2 does not reply"),
+        (format!("replace 4 4 {unused}"), "named twice"),
+        ("add 5".to_owned(), "is not a number and an address"),
+        ("add 5 localhost".to_owned(), "not a valid address"),
+        ("remove 9".to_owned(), "has no node 9"),
+        ("remove 1 2 4".to_owned(), "at least one member"),
+    ] {
+        let error = run(&shop, &line).unwrap_err();
+        assert!(error.contains(problem), "{line}: {error}");
+    }
+    let error = shop.connect(shop.load(&shop.path("node-3/node"))).cluster_status().await.unwrap_err();
+    assert!(error.to_string().contains("it was removed"), "{error}");
+
+    kill_node(&mut shop, 2);
+    let moved = start_node(&mut shop, 2);
+    run(&shop, &format!("move 2 {moved} --wait 1m")).unwrap();
+    kill_node(&mut shop, 1);
+    let client = shop.connect(shop.create("client", "checkout")).with_deadline(MAX_WAIT);
+    client.transaction().rollback("nodes 2 and 4 are a majority").await.unwrap();
+    let nodes = client.cluster_status().await.unwrap().nodes;
+    assert_eq!(nodes.iter().map(|node| node.node).collect::<Vec<_>>(), [1, 2, 4]);
+    assert_eq!(nodes[1].address, moved);
+}
