@@ -12,6 +12,7 @@
 //! Nothing here awaits, reads a clock, draws a random number or does I/O, and there are no floating-point numbers and
 //! no hash maps. Two ledgers that applied the same entries are equal to the byte.
 
+mod backup;
 mod codec;
 mod command;
 mod coordinator;
@@ -23,6 +24,7 @@ mod saga;
 mod secret;
 mod version;
 
+pub use backup::{Backup, BackupError};
 pub use codec::VersionedEntry;
 pub use command::{
     Answer, ClientVote, Command, DecodeError, Entry, ListedBranch, NewBranch, Refusal, SettledItem, decode_answers,
@@ -41,7 +43,9 @@ pub use ledger::{
     Step, Tenant, Timeouts, Token, Transition,
     digest::Digester,
     fingerprint::Fingerprint,
+    restore::{RestoreError, RestorePlan, RestoreStage},
     snapshot::{DecodedSnapshot, LedgerSnapshot, SectionBody, SnapshotError},
+    thaw::{Evidence, FoundBranches, Thaw},
 };
 pub use log_clock::LogClock;
 pub use operation::Operation;

@@ -12,6 +12,7 @@
 pub(crate) mod backoff;
 mod callers;
 mod delegation;
+mod frozen;
 mod message;
 mod outcomes;
 mod progress;
@@ -55,6 +56,8 @@ pub struct Coordinator {
     /// Callers that disconnected before their proposal was answered.
     disconnected: BTreeSet<CallToken>,
     last_proposal: u64,
+    /// When each frozen branch inquired last.
+    frozen_inquiries: BTreeMap<BranchId, LogTime>,
 }
 
 impl Coordinator {
@@ -135,6 +138,9 @@ impl Coordinator {
     fn become_leader(&mut self, now: LogTime, ledger: &Ledger, effects: &mut Vec<Effect>) {
         self.leads = true;
         for (xid, transaction) in ledger.open() {
+            if ledger.is_held(xid) {
+                continue;
+            }
             match &transaction.phase {
                 Phase::Active { expires_at } => self.set_timer(xid, *expires_at),
                 Phase::Voting { deadline, .. } => {
@@ -174,6 +180,9 @@ impl Coordinator {
         ledger: &Ledger,
         effects: &mut Vec<Effect>,
     ) {
+        if let Some(reply) = self.answer_frozen(now, &request, ledger) {
+            return effects.push(Effect::Reply { token, reply });
+        }
         match request {
             Request::Begin { xid, timeout_ms, key, session, tenant } => {
                 let command = Command::Begin { xid, timeout_ms, key, session, tenant };

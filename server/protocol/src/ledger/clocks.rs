@@ -30,6 +30,9 @@ impl Ledger {
     /// An unknown xid that was created before this time can never commit.
     #[must_use]
     pub fn horizon(&self) -> LogTime {
+        if let Some(held) = self.held_horizon() {
+            return held;
+        }
         let now = self.at.min(self.majority_time());
         now.minus(self.settings.rules.retention_ms).minus(self.settings.rules.max_lifetime_ms).max(self.clocks.horizon)
     }
@@ -57,7 +60,7 @@ impl Ledger {
         self.clocks.horizon = if has_forgotten_outcomes { horizon } else { horizon.min(self.majority_time()) };
     }
 
-    fn majority_time(&self) -> LogTime {
+    pub(super) fn majority_time(&self) -> LogTime {
         LogTime::from_millis(self.at.as_millis().saturating_add_signed(self.clocks.offset_ms))
     }
 }

@@ -17,6 +17,7 @@ mod keys;
 mod outcomes;
 mod query;
 mod recorded;
+pub(crate) mod restore;
 mod rules;
 mod saga;
 mod sessions;
@@ -25,6 +26,7 @@ mod settling;
 pub(crate) mod snapshot;
 mod steps;
 mod tenants;
+pub(crate) mod thaw;
 mod transaction;
 mod transition;
 mod upgrade;
@@ -78,6 +80,8 @@ pub struct Ledger {
     outcomes: Outcomes,
     keys: Keys,
     sessions: Sessions,
+    /// None unless the cluster was restored from a backup.
+    restored: Option<Arc<restore::Restore>>,
     /// Transactions whose list of branches is not closed: any resource may still join them.
     active: BTreeSet<Xid>,
     usage: Usage,
@@ -153,7 +157,9 @@ impl Ledger {
 
     fn end_entry(&mut self, mut applied: Applied) -> Applied {
         self.outcomes.forget_before(self.horizon(), &self.settings.rules);
-        self.keys.forget_before(self.at.minus(self.settings.rules.key_retention_ms), &self.settings.rules);
+        if self.held_horizon().is_none() {
+            self.keys.forget_before(self.at.minus(self.settings.rules.key_retention_ms), &self.settings.rules);
+        }
         applied.transitions = std::mem::take(&mut self.transitions);
         applied.ended = std::mem::take(&mut self.ended);
         applied.actions = std::mem::take(&mut self.actions);
@@ -164,6 +170,7 @@ impl Ledger {
         if self.cluster.is_none() && !matches!(command, Command::InitCluster { .. }) {
             return Err(Refusal::NotInitialized);
         }
+        self.check_not_frozen(command)?;
         match command {
             Command::InitCluster { cluster, secret, settings } => self.init_cluster(*cluster, *secret, settings),
             Command::Begin { xid, timeout_ms, key, session, tenant } => {
@@ -386,6 +393,9 @@ impl Ledger {
                 Phase::Delegated { .. } => TxnState::Delegated,
                 Phase::Decided { outcome, .. } => TxnState::Decided(*outcome),
             };
+        }
+        if let Some(thawed) = self.thawed_outcome(xid) {
+            return TxnState::Ended(thawed.value());
         }
         match self.outcomes.get(xid, &self.settings.rules) {
             Some(record) => TxnState::Ended(record.outcome),

@@ -170,7 +170,9 @@ impl Ledger {
             Some(Phase::Decided { outcome, index, .. }) => Some(Recorded::new(*outcome, *index)),
             Some(Phase::Active { .. } | Phase::Voting { .. } | Phase::Delegated { .. }) => None,
             None => {
-                let record = self.outcomes.get(xid, &self.settings.rules)?;
+                let Some(record) = self.outcomes.get(xid, &self.settings.rules) else {
+                    return self.thawed_outcome(xid);
+                };
                 Some(Recorded::new(record.outcome, record.index))
             }
         }
@@ -187,6 +189,7 @@ impl Ledger {
             TxnState::Decided(_) => State::Decided,
             TxnState::Ended(_) => State::Ended,
         };
+        let state = self.frozen_state(xid).unwrap_or(state);
         let transaction = self.transaction(xid);
         let reason = match transaction.map(|transaction| &transaction.phase) {
             Some(Phase::Decided { reason, .. }) => reason.as_ref(),
@@ -199,6 +202,9 @@ impl Ledger {
     /// What a branch has to do. COMMIT requires that the transaction is COMMITTED and that this branch voted PREPARED.
     #[must_use]
     pub fn instruction(&self, branch: BranchId) -> Instruction {
+        if let Some(instruction) = self.instruction_after_restore(branch) {
+            return instruction;
+        }
         if let Some(recorded) = self.outcome(branch.xid) {
             return match recorded.value() {
                 Outcome::Committed if self.voted_prepared(branch) => Instruction::Commit(recorded),
@@ -252,6 +258,7 @@ impl Ledger {
     ) -> bool {
         let list = self.match_prepare(xid, branches, delegate);
         self.cluster.is_some()
+            && !self.is_held(xid)
             && self.check_tenant(xid, tenant, branches.iter().map(|listed| &listed.branch)).is_ok()
             && self.is_current_session(session)
             && next_action(self.txn_state(xid), Input::Prepare(list)) == Action::CloseList

@@ -43,7 +43,8 @@ impl Ledger {
             let of_tenant = || self.sessions.keys().filter(|other| other.tenant() == name.tenant()).count() as u64;
             self.check_quota(tenant, Limit::Sessions, of_tenant)?;
         }
-        let new = || Session { epoch: 1, instance, past: Vec::new(), touched: at, undecided: BTreeSet::new() };
+        let epoch = self.incarnation();
+        let new = || Session { epoch, instance, past: Vec::new(), touched: at, undecided: BTreeSet::new() };
         let session = self.sessions.entry(name.clone()).or_insert_with(new);
         if session.instance != instance {
             if session.past.contains(&instance) {
@@ -59,12 +60,20 @@ impl Ledger {
         let undecided: Vec<Xid> = session.undecided.iter().copied().collect();
         for xid in undecided {
             let active = self.transaction(xid).is_some_and(|open| matches!(open.phase, Phase::Active { .. }));
-            if active && self.belongs_to_predecessor(xid) {
+            if active && self.belongs_to_predecessor(xid) && !self.is_frozen(xid) {
                 let reason = Reason::new(ReasonCode::Fenced, format!("another instance has opened session {name}"));
                 self.decide(xid, Outcome::Aborted, Some(reason), changes);
             }
         }
         Ok(())
+    }
+
+    /// Takes every session from its instance, which a lost cluster may have replaced.
+    pub(super) fn fence_sessions(&mut self, epoch: u64) {
+        for session in self.sessions.values_mut() {
+            session.past.push(std::mem::replace(&mut session.instance, Instance([0; 16])));
+            session.epoch = epoch;
+        }
     }
 
     /// Checks that the session is current, and marks it as used.

@@ -215,7 +215,7 @@ impl Ledger {
     }
 
     /// Records an operator's change of a transaction, with the transaction and in the audit.
-    fn record_intervention(&mut self, xid: Xid, note: &OperatorNote, action: String) {
+    pub(super) fn record_intervention(&mut self, xid: Xid, note: &OperatorNote, action: String) {
         self.record_action(note, action);
         let at = self.at;
         if let Some(open) = self.open.get_mut(&xid)

@@ -9,6 +9,7 @@
 //!   "keys-N", "keys-N-at-INDEX"   the same buckets for the keys of committed transactions
 //!   "settings-VERSION"    the settings: written and sent once for each change
 //!   "audit-INDEX"         what operators and admins have done, up to this index
+//!   "restore-at-INDEX"    the frozen window and the thawed transactions, if the cluster was restored
 //! ```
 //!
 //! The store never writes a known name again, so names end with the cluster version (".v5"). Those that the releases of
@@ -34,6 +35,7 @@ const AHEAD: &str = "ahead-at-";
 const KEYS: &str = "keys-";
 const SETTINGS: &str = "settings-";
 const AUDIT: &str = "audit-";
+const RESTORE: &str = "restore-at-";
 
 /// Encodes a section when its bytes are needed. A section that the store or the peer has already is never encoded.
 pub type SectionBody = Box<dyn FnOnce() -> Bytes + Send>;
@@ -144,6 +146,9 @@ impl LedgerSnapshot {
             format!("{SETTINGS}{version}"),
             Box::new(move || codec::encode(format, &(version, settings.as_ref()))),
         ));
+        if let Some(restore) = ledger.restored {
+            sections.push((format!("{RESTORE}{index}"), Box::new(move || codec::encode(format, restore.as_ref()))));
+        }
         let audit = ledger.audit;
         if let Some(last) = audit.back() {
             sections.push((format!("{AUDIT}{}", last.index), Box::new(move || codec::encode(format, audit.as_ref()))));
@@ -214,6 +219,8 @@ impl Ledger {
         } else if name.starts_with(SETTINGS) {
             let (version, settings): (u64, Settings) = decode_whole(body)?;
             (self.settings_version, self.settings) = (version, Arc::new(settings));
+        } else if name.starts_with(RESTORE) {
+            self.restored = Some(Arc::new(decode_whole(body)?));
         } else if name.starts_with(AUDIT) {
             self.audit = Arc::new(decode_whole(body)?);
         } else if let Some(number) = number_of(name, KEYS) {

@@ -38,6 +38,9 @@ impl Ledger {
             return Err(Refusal::NotInitialized);
         }
         match operation {
+            Operation::AdvanceRestore { stage, note, summary } => self.advance_restore(*stage, note, summary, changes),
+            Operation::Thaw(thaw) => self.thaw(thaw, changes),
+            Operation::Resolve { xid, .. } if self.is_held(*xid) => Err(Refusal::FROZEN),
             Operation::Resolve { xid, resolution, note, force, seen } => {
                 if self.fingerprint(*xid) == *seen {
                     self.resolve(*xid, *resolution, note, *force, changes)

@@ -18,6 +18,7 @@ mod operators;
 mod oracle;
 mod properties;
 mod releases;
+mod restore;
 mod saga_model;
 mod sessions;
 mod snapshots;

@@ -28,6 +28,7 @@ mod heal;
 mod nodes;
 mod one_transaction;
 mod participants;
+mod restore;
 mod scenario;
 mod step;
 mod two_transactions;

@@ -1,0 +1,238 @@
+//! Thawing: an admin gives a frozen transaction its outcome, and the ledger compares that with the evidence.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{Change, Instruction, Ledger, Phase, Recorded};
+use crate::{
+    Answer, BranchId, BranchNumber, Key, NewBranch, OperatorNote, Outcome, Reason, ReasonCode, Refusal, ResourceName,
+    RestoreError, RestoreStage, Settlement, StepKind, TenantName, Vote, Xid,
+};
+
+/// What a resource shows of a branch. The log stores the position of the variants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Evidence {
+    Unknown,
+    Prepared,
+    Committed,
+    RolledBack,
+}
+
+/// The branches that were found of one transaction.
+pub type FoundBranches = BTreeMap<(BranchNumber, ResourceName), Evidence>;
+
+/// An admin's decision about a frozen transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Thaw {
+    pub xid: Xid,
+    pub outcome: Outcome,
+    pub branches: FoundBranches,
+    /// Branches that people have finished. They are not called.
+    pub finished: BTreeSet<BranchNumber>,
+    /// The idempotency key and the tenant, if the backup does not know the transaction.
+    pub key: Option<Key>,
+    pub tenant: Option<TenantName>,
+    pub force: bool,
+    pub note: OperatorNote,
+}
+
+impl Thaw {
+    #[must_use]
+    pub fn new(xid: Xid, outcome: Outcome, branches: FoundBranches, note: OperatorNote) -> Self {
+        Self { xid, outcome, branches, finished: BTreeSet::new(), key: None, tenant: None, force: false, note }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Thawed {
+    outcome: Outcome,
+    index: u64,
+    /// The branches that commit if the outcome is COMMITTED.
+    prepared: BTreeSet<BranchNumber>,
+    /// The backup had the closed list, so no other branch belongs to the transaction.
+    has_list: bool,
+}
+
+impl Ledger {
+    fn thawed(&self, xid: Xid) -> Option<&Thawed> {
+        self.restored.as_ref()?.thawed.get(&xid)
+    }
+
+    pub(super) fn thawed_outcome(&self, xid: Xid) -> Option<Recorded<Outcome>> {
+        self.thawed(xid).map(|thawed| Recorded::new(thawed.outcome, thawed.index))
+    }
+
+    /// Whether the branch waits for a thaw. So does one that is found after its transaction was thawed as COMMITTED,
+    /// because it may or may not have been in the lost list.
+    #[must_use]
+    pub fn is_frozen_branch(&self, branch: BranchId) -> bool {
+        let is_late = |thawed: &Thawed| {
+            thawed.outcome == Outcome::Committed && !thawed.has_list && !thawed.prepared.contains(&branch.number)
+        };
+        self.is_frozen(branch.xid) || self.thawed(branch.xid).is_some_and(is_late)
+    }
+
+    /// The instruction, if a restore determines it.
+    pub(super) fn instruction_after_restore(&self, branch: BranchId) -> Option<Instruction> {
+        if self.awaits_stage(RestoreStage::Resumed) || self.is_frozen_branch(branch) {
+            return Some(Instruction::Wait);
+        }
+        let thawed = self.thawed(branch.xid)?;
+        let commits = thawed.outcome == Outcome::Committed && thawed.prepared.contains(&branch.number);
+        commits.then(|| Instruction::Commit(Recorded::new(thawed.outcome, thawed.index)))
+    }
+
+    /// Whether the backup has the closed list of this frozen or thawed transaction.
+    #[must_use]
+    pub fn has_branch_list(&self, xid: Xid) -> bool {
+        self.thawed(xid).map_or_else(|| self.closed_list_digest(xid).is_some(), |thawed| thawed.has_list)
+    }
+
+    /// The outcomes that the ledger or the evidence proves. Both mean that somebody ended a branch by hand.
+    ///
+    /// A rollback proves something only if the branch's promise counted: others are rolled back after a commit too.
+    #[must_use]
+    pub fn proven_outcomes(&self, xid: Xid, found: &FoundBranches) -> BTreeSet<Outcome> {
+        if let Some(recorded) = self.outcome(xid) {
+            return [recorded.value()].into();
+        }
+        let proven = found.iter().filter_map(|((number, resource), evidence)| {
+            let known = self.transaction(xid).and_then(|open| open.branches.get(number));
+            let has_promised = known.is_some_and(|it| it.resource == *resource && it.vote == Some(Vote::Prepared));
+            match evidence {
+                Evidence::Committed => Some(Outcome::Committed),
+                Evidence::RolledBack => has_promised.then_some(Outcome::Aborted),
+                Evidence::Prepared | Evidence::Unknown => None,
+            }
+        });
+        proven.collect()
+    }
+
+    /// Checks a thaw. Returns false if it repeats an earlier one, and changes nothing.
+    ///
+    /// # Errors
+    /// A [`RestoreError`] that says why it would be refused.
+    pub fn check_thaw(&self, thaw: &Thaw) -> Result<bool, RestoreError> {
+        let xid = thaw.xid;
+        if self.restore_stage().ok_or(RestoreError::NotRestored)? == RestoreStage::Paused {
+            return Err(RestoreError::Paused);
+        }
+        if !self.is_frozen(xid) && self.thawed(xid).is_none() {
+            return Err(RestoreError::NotFrozen);
+        }
+        let proven = self.proven_outcomes(xid, &thaw.branches);
+        if let Some(other) = proven.first().filter(|_| !proven.contains(&thaw.outcome)) {
+            return Err(RestoreError::OtherOutcome(*other));
+        }
+        self.check_thaw_key(thaw)?;
+        let mut numbers = thaw.branches.keys().map(|(number, _)| *number);
+        if !self.is_frozen(xid) && !numbers.any(|number| self.is_frozen_branch(BranchId { xid, number })) {
+            return Ok(false);
+        }
+        self.check_thaw_branches(thaw)?;
+        let risk = match proven.len() {
+            0 => "nothing proves this outcome, and the lost cluster may have decided the other one",
+            2 => "one branch has committed and another was rolled back, so the data needs a repair",
+            _ if thaw.outcome == Outcome::Committed && !self.has_branch_list(xid) => {
+                "the list of branches is lost, so a prepared branch may not have been part of the commit"
+            }
+            _ if !thaw.finished.is_empty() => "the finished branches would never receive the outcome",
+            _ => return Ok(true),
+        };
+        if thaw.force { Ok(true) } else { Err(RestoreError::NeedsForce(risk)) }
+    }
+
+    fn check_thaw_key(&self, Thaw { xid, key, .. }: &Thaw) -> Result<(), RestoreError> {
+        let Some(key) = key else { return Ok(()) };
+        let is_own = self.keys.holder(key).is_some_and(|(holder, _)| holder == *xid);
+        let has_none = self.outcome(*xid).is_none() && self.transaction(*xid).is_none_or(|open| open.key.is_none());
+        if is_own || (has_none && self.check_key(key, *xid).is_ok()) { Ok(()) } else { Err(RestoreError::Key) }
+    }
+
+    fn check_thaw_branches(&self, thaw: &Thaw) -> Result<(), RestoreError> {
+        let known = self.transaction(thaw.xid).into_iter().flat_map(|open| &open.branches);
+        let mut resources: BTreeMap<_, _> = known.map(|(number, branch)| (*number, &branch.resource)).collect();
+        for (number, resource) in thaw.branches.keys() {
+            // Instructions name a branch by its number, so both branches of a number would commit.
+            if *resources.entry(*number).or_insert(resource) != resource && thaw.outcome == Outcome::Committed {
+                return Err(RestoreError::Branch(*number));
+            }
+        }
+        let unknown = thaw.finished.iter().find(|number| !resources.contains_key(*number));
+        unknown.map_or(Ok(()), |number| Err(RestoreError::Branch(*number)))
+    }
+
+    pub(super) fn thaw(&mut self, thaw: &Thaw, changes: &mut Vec<Change>) -> Answer {
+        if !self.check_thaw(thaw).map_err(|_| Refusal::Closed)? {
+            return Ok(());
+        }
+        let (xid, outcome, at) = (thaw.xid, thaw.outcome, self.at);
+        let (decided, has_list) = (self.outcome(xid), self.has_branch_list(xid));
+        let index = decided.map_or(self.index, |decided| decided.index());
+        let is_known = decided.is_some() || self.open.contains_key(&xid);
+        let tenant = if is_known { self.tenant(xid).cloned() } else { thaw.tenant.clone() };
+        let transaction = self.open_transaction(xid, at, tenant.as_ref());
+        match transaction.phase {
+            // It had ended, and is opened again for branches that were found later.
+            Phase::Active { .. } if decided.is_some() => {
+                transaction.phase = Phase::Decided { outcome, reason: None, at, index, list: 0 };
+            }
+            // The lost cluster may have called the delegate. It receives the outcome, and its answer shows what it did.
+            Phase::Voting { deadline, list, delegate: Some(delegate) } => {
+                transaction.phase = Phase::Delegated { deadline, list, delegate };
+            }
+            Phase::Active { .. } | Phase::Voting { .. } | Phase::Delegated { .. } | Phase::Decided { .. } => {}
+        }
+        if let Some(key) = thaw.key.as_ref().filter(|_| decided.is_none()) {
+            transaction.key = Some(key.clone());
+            self.keys.hold(key.clone(), xid);
+        }
+        let prepared = self.adopt_branches(thaw, has_list);
+        let how = if thaw.force { " by force" } else { "" };
+        self.record_intervention(xid, &thaw.note, format!("thawed {xid}{how}: {outcome}"));
+
+        let restore = Arc::make_mut(self.restored.as_mut().expect("only a restored ledger passes the check"));
+        restore.sagas.remove(&xid);
+        let first = Thawed { outcome, index, prepared: BTreeSet::new(), has_list };
+        restore.thawed.entry(xid).or_insert(first).prepared.extend(prepared);
+        if let Some(outcome) = decided {
+            changes.push(Change::Decided { xid, outcome });
+            self.end_if_settled(xid, changes);
+        } else {
+            self.decide(xid, outcome, Some(Reason::new(ReasonCode::Operator, thaw.note.to_string())), changes);
+        }
+        Ok(())
+    }
+
+    /// Registers the branches that were found, and records the votes that a commit implies. Returns the prepared ones.
+    fn adopt_branches(&mut self, thaw: &Thaw, has_list: bool) -> Vec<BranchNumber> {
+        let xid = thaw.xid;
+        let transaction = Arc::make_mut(self.open.get_mut(&xid).expect("the thaw has opened it"));
+        let was_in_doubt = transaction.is_in_doubt();
+        for (number, resource) in thaw.branches.keys().filter(|_| !has_list) {
+            let branch = NewBranch { number: *number, resource: resource.clone(), payload: Bytes::new() };
+            transaction.register(xid, &branch, &mut self.usage);
+        }
+        let mut prepared = Vec::new();
+        for (number, branch) in &mut transaction.branches {
+            let votes = transaction.saga.as_ref().is_none_or(|saga| saga.kind(*number) != StepKind::Retriable);
+            if votes && thaw.outcome == Outcome::Committed {
+                branch.vote.get_or_insert(Vote::Prepared);
+            }
+            if thaw.finished.contains(number) {
+                branch.settlement.get_or_insert(Settlement::Done);
+            }
+            prepared.extend((branch.vote == Some(Vote::Prepared)).then_some(*number));
+        }
+        self.update_in_doubt_count(xid, was_in_doubt);
+        thaw.finished.iter().for_each(|number| self.release_if_settled(BranchId { xid, number: *number }));
+        prepared
+    }
+}
