@@ -31,6 +31,16 @@ groups:
         for: 0m
         annotations:
           summary: "A branch ended against the decision of its transaction. `verdict tx list --heuristic` shows it."
+      - alert: VerdictFrozen
+        expr: "max(verdict_frozen_transactions) > 0"
+        for: 0m
+        annotations:
+          summary: "Transactions are frozen after a restore, and may hold locks. `verdict tx thaw` lists them."
+      - alert: VerdictRestoreOpen
+        expr: "max(verdict_restore_open) > 0"
+        for: 30m
+        annotations:
+          summary: "A restore is not closed, so memory grows. `verdict restore status` shows the next step."
       - alert: VerdictLedgersDiffer
         expr: "max(verdict_differing_ledgers) > 0"
         for: 0m

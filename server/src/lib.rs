@@ -18,6 +18,7 @@
 
 pub mod address;
 mod api;
+pub mod backup;
 mod cluster;
 mod congestion;
 mod deprecated;

@@ -137,7 +137,7 @@ impl Node {
         tasks.spawn(init::init_cluster(Arc::clone(&group), cluster, secret, settings.clone(), version));
         tasks.spawn(init::compare_settings(Arc::clone(&group), replica.clone(), settings, limits));
         tasks.spawn(propose::run(Arc::clone(&group), replica.clone()));
-        let sweep_results = agents.start_sweeps(&group, &replica, &mut random, &tasks);
+        let sweep_results = agents.clone().start_sweeps(&group, &replica, &mut random, &tasks);
 
         let services = Services::new(ApiContext {
             calls: Semaphore::new(options.max_calls),
@@ -155,6 +155,7 @@ impl Node {
             readiness: Readiness::default(),
             refused_nodes: RefusedNodes::default(),
             sweep_results,
+            agents,
         });
         Ok(Self { replica, services, tasks })
     }

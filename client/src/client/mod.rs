@@ -5,6 +5,7 @@
 //! ```
 
 mod answers;
+mod backups;
 mod call;
 mod error;
 mod handle;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use tonic::Request;
-use verdict_protocol::{Caller, Role, Settings};
+use verdict_protocol::{Caller, RestoreStage, Role, Settings};
 
 use super::{context::ApiContext, error::ApiError};
 
@@ -32,6 +32,8 @@ fn is_allowed(role: Role, method: &str) -> bool {
         "Operator/Resolve" | "Operator/Forget" | "Operator/Retry" | "Operator/TransferLeader" => &[Operator, Admin],
         "Operator/ChangeSettings" | "Cluster/Upgrade" => &[Admin],
         "Cluster/ChangeMembers" => &[Admin],
+        "Backups/GetRestore" => &[Reader, Operator, Admin],
+        "Backups/Backup" | "Backups/AdvanceRestore" | "Backups/ListFrozen" | "Backups/Thaw" => &[Admin],
         _ => &[],
     };
     allowed.contains(&role)
@@ -119,6 +121,10 @@ impl ApiContext {
             "call this cluster: its settings block it".to_owned()
         } else if !is_allowed(caller.role, method) {
             format!("call {method}")
+        } else if caller.role != Role::Admin && self.group.read(|ledger, _| ledger.awaits_stage(RestoreStage::Resumed))
+        {
+            // The caller may have been blocked after the backup.
+            return Err(ApiError::Frozen);
         } else {
             return Ok(());
         };
@@ -218,6 +224,7 @@ mod tests {
             "GetVersion",
             "GetLimits",
             "GetSettings",
+            "GetRestore",
             "ListAudit",
         ];
         for method in methods() {

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::sync::Semaphore;
-use verdict_protocol::{Reply, Request};
+use verdict_protocol::{Refusal, Reply, Request};
 use verdict_raft_log::{NodeId, Replica};
 
 use super::{call::TenantCalls, error::ApiError, peer::RefusedNodes, readiness::Readiness};
@@ -11,7 +11,7 @@ use crate::{
     Compatibility, History, Options,
     cluster::{GrpcPeers, PeerClocks},
     group::{Busy, EventBuffer, Group},
-    participants::{Streams, SweepResults},
+    participants::{Agents, Streams, SweepResults},
 };
 
 /// A node without contact to the others for this long may be the only one that does not go on. Elections are faster.
@@ -37,6 +37,7 @@ pub(crate) struct ApiContext {
     pub(crate) readiness: Readiness,
     pub(crate) refused_nodes: RefusedNodes,
     pub(crate) sweep_results: Arc<SweepResults>,
+    pub(crate) agents: Agents,
 }
 
 impl ApiContext {
@@ -48,6 +49,9 @@ impl ApiContext {
             Busy::Participant(resource) => ApiError::Congested(format!("participant {resource}")),
         };
         match self.group.request(request).await.map_err(refuse)? {
+            Reply::Refused(Refusal::FROZEN) if self.group.read(|ledger, _| ledger.restore_stage().is_some()) => {
+                Err(ApiError::Frozen)
+            }
             Reply::Refused(refusal) => Err(ApiError::Refused(refusal)),
             Reply::Interrupted => Err(self.stopped().unwrap_or(ApiError::Interrupted)),
             Reply::NotLeader => Err(self.no_leader()),

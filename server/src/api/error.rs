@@ -19,6 +19,10 @@ pub(crate) enum ApiError {
     NoLeader,
     #[error("the leader was lost during this call, which may or may not have taken effect: call again")]
     Interrupted,
+    #[error(
+        "FROZEN: the cluster was restored from a backup, and this work waits for an admin: see `verdict restore status`"
+    )]
+    Frozen,
     #[error("{0}")]
     Invalid(String),
     #[error(transparent)]
@@ -108,6 +112,7 @@ impl ApiError {
             | Self::NoSuchResource(_)
             | Self::NoHello
             | Self::OutdatedPreview
+            | Self::Frozen
             | Self::NotAllowed { .. }
             | Self::TooManyStreams { .. } => false,
         }
@@ -125,6 +130,8 @@ impl ApiError {
             Self::NoLeader => (Code::Unavailable, Detail::NotLeader, ELECTION_MS),
             Self::Interrupted => (Code::Unavailable, Detail::Interrupted, 0),
             Self::SessionWaits { .. } => (Code::FailedPrecondition, Detail::Interrupted, OVERLOAD_MS),
+            // Clients must assume that the call may have taken effect: in the lost cluster.
+            Self::Frozen => (Code::Unavailable, Detail::Interrupted, OVERLOAD_MS),
             Self::Invalid(_) => (Code::InvalidArgument, Detail::Invalid, 0),
             Self::Refused(refusal) => refused(&refusal),
             Self::Congested(_)

@@ -7,6 +7,7 @@
 
 mod access;
 mod attach;
+mod backups;
 mod branches;
 mod call;
 mod context;
@@ -21,6 +22,7 @@ mod sagas;
 mod sessions;
 mod settings;
 mod stats;
+mod thaw;
 mod transactions;
 mod versions;
 mod watch;

@@ -30,7 +30,7 @@ use super::{
     routing::LeaderCall,
     wire,
 };
-use crate::{group::INCARNATION, millis, participants::SweepResult, settings::is_database};
+use crate::{millis, participants::SweepResult, settings::is_database};
 
 /// The state of a participant whose certificate is not accepted any more.
 const BLOCKED: &str = "the settings block this participant: see `blocked` in `verdict settings show`";
@@ -292,7 +292,7 @@ impl ApiContext {
             leader: status.leader.map_or(0, |leader| leader.0),
             term: status.term,
             cluster: ledger.cluster().map(|cluster| cluster.to_wire()).unwrap_or_default(),
-            incarnation: INCARNATION,
+            incarnation: ledger.incarnation(),
             nodes: nodes.chain(configured).collect(),
             last_index: status.last_index.unwrap_or(0),
             applied_index: status.applied.map_or(0, |applied| applied.index),

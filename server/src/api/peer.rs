@@ -10,10 +10,11 @@ use verdict_client::{Caller, Role};
 use verdict_proto::{
     peer::v1::{self as peer, ForwardReply, Frame, Message, Reached, forward_reply, frame::Body, peer_server::Peer},
     v1::{
-        BeginRequest, ChangeMembersRequest, ChangeSettingsRequest, CommitRequest, EnlistRequest, ForgetRequest,
-        GetLimitsRequest, GetRequest, GetSettingsRequest, InquireRequest, ListAuditRequest, ListRequest,
-        ListResourcesRequest, OpenSessionRequest, ReportSettledRequest, ResolveRequest, ResolveUnchangedRequest,
-        RetryRequest, RollbackRequest, RunSagaRequest, TransferLeaderRequest, UpgradeRequest, VoteRequest,
+        AdvanceRestoreRequest, BeginRequest, ChangeMembersRequest, ChangeSettingsRequest, CommitRequest, EnlistRequest,
+        ForgetRequest, GetLimitsRequest, GetRequest, GetRestoreRequest, GetSettingsRequest, InquireRequest,
+        ListAuditRequest, ListFrozenRequest, ListRequest, ListResourcesRequest, OpenSessionRequest,
+        ReportSettledRequest, ResolveRequest, ResolveUnchangedRequest, RetryRequest, RollbackRequest, RunSagaRequest,
+        ThawRequest, TransferLeaderRequest, UpgradeRequest, VoteRequest,
     },
 };
 use verdict_raft_log::{MessageKind, NodeId};
@@ -147,6 +148,10 @@ impl Peer for Service {
             UpgradeRequest::KIND => api.answer_forwarded::<UpgradeRequest>(body, caller).await,
             ChangeMembersRequest::KIND => api.answer_forwarded::<ChangeMembersRequest>(body, caller).await,
             MEMBER_STATE => api.reply_to_node(&api.member_state()),
+            GetRestoreRequest::KIND => api.answer_forwarded::<GetRestoreRequest>(body, caller).await,
+            AdvanceRestoreRequest::KIND => api.answer_forwarded::<AdvanceRestoreRequest>(body, caller).await,
+            ListFrozenRequest::KIND => api.answer_forwarded::<ListFrozenRequest>(body, caller).await,
+            ThawRequest::KIND => api.answer_forwarded::<ThawRequest>(body, caller).await,
             REACHED => api.answer_reached().await,
             VERSION => api.reply_to_node(&api.node_version()),
             other => {

@@ -119,12 +119,27 @@ pub(crate) fn transaction_status(
             .collect(),
         log_index: status.outcome.map_or(0, |outcome| outcome.index()),
         age_ms: status.transaction.map_or(0, |open| age_ms(open, now)),
-        words: status.transaction.into_iter().flat_map(|open| &open.notes).map(operator_note_status).collect(),
+        words: status
+            .transaction
+            .into_iter()
+            .flat_map(|open| &open.notes)
+            .map(operator_note_status)
+            .chain(frozen_note(ledger, xid))
+            .collect(),
         credentials: Vec::new(),
         results: ledger.results(xid).into_iter().map(result).collect(),
         saga: saga.is_some(),
         results_dropped: ledger.has_dropped_results(xid),
     }
+}
+
+/// Marks a frozen transaction in a way that every client and page shows.
+fn frozen_note(ledger: &Ledger, xid: Xid) -> Option<v1::OperatorNote> {
+    ledger.is_frozen(xid).then(|| v1::OperatorNote {
+        who: "restore".to_owned(),
+        why: "FROZEN until `verdict tx thaw` decides it".to_owned(),
+        at_ms: ledger.incarnation() / 1_000,
+    })
 }
 
 fn operator_note_status((at, note): &(LogTime, OperatorNote)) -> v1::OperatorNote {

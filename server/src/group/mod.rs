@@ -36,8 +36,8 @@ use tokio::{
 };
 use verdict_client::Stamp;
 use verdict_protocol::{
-    BranchId, CallToken, ClusterVersion, Coordinator, Ledger, LogClock, LogTime, Reply, ResourceName, Settlement,
-    StepResult, Xid,
+    BranchId, CallToken, ClusterVersion, Coordinator, Ledger, LogClock, LogTime, Reply, ResourceName, RestoreStage,
+    Settlement, StepResult, Xid,
 };
 use verdict_raft_log::NodeId;
 
@@ -49,9 +49,6 @@ pub(crate) use self::{
     event_buffer::{BufferRead, EntryEvents, EventBuffer},
     request::Busy,
 };
-
-/// A restore from a backup would increase it. There is no restore yet.
-pub(crate) const INCARNATION: u64 = 1;
 
 /// A replicated ledger and its coordinator.
 #[derive(Debug)]
@@ -146,6 +143,11 @@ impl Group {
         self.lock().ledger.cluster().is_some()
     }
 
+    /// Whether a restore is not closed, so that databases must keep their records of ended branches.
+    pub(crate) fn keeps_evidence(&self) -> bool {
+        self.lock().ledger.awaits_stage(RestoreStage::Closed)
+    }
+
     /// The results of a recently decided saga, if they are too long for the ledger to keep.
     pub(crate) fn long_results(&self, xid: Xid) -> Option<Vec<StepResult>> {
         self.lock().long_results.get(xid)
@@ -167,6 +169,6 @@ impl GroupState {
         let horizon = resource.map_or(LogTime::default(), |resource| self.ledger.settled_horizon(resource));
         // Rounded down to a bucket: participants clean up each time it moves.
         let horizon = horizon.minus(horizon.as_millis() % self.ledger.rules().bucket_ms);
-        Some(Stamp { cluster, incarnation: INCARNATION, term: self.term, horizon })
+        Some(Stamp { cluster, incarnation: self.ledger.incarnation(), term: self.term, horizon })
     }
 }

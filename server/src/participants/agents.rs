@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// Branches that one sweep of a database handles. The oldest come first, the others when these are settled.
-const MAX_BRANCHES: usize = 10_000;
+pub(super) const MAX_BRANCHES: usize = 10_000;
 /// Branches of one database that are looked up and settled at a time.
 const MAX_CONCURRENT: usize = 16;
 /// When a branch without an outcome is looked up again.
@@ -45,7 +45,7 @@ const PROBE_EVERY: Duration = Duration::from_secs(10);
 const MAX_LISTED: usize = 100;
 
 /// The agents of one node.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Agents(BTreeMap<ResourceName, (Arc<Agent<dyn XaDatabase>>, DatabaseOptions)>);
 
 impl Agents {
@@ -66,6 +66,10 @@ impl Agents {
             agents.insert(name.clone(), (Arc::new(agent), options.clone()));
         }
         Ok(Self(agents))
+    }
+
+    pub(super) fn get(&self, name: &ResourceName) -> Option<&Agent<dyn XaDatabase>> {
+        self.0.get(name).map(|(agent, _)| &**agent)
     }
 
     pub(crate) fn participants(&self) -> Participants {
@@ -161,6 +165,7 @@ async fn run_sweeps(
             if let Err(error) = agent.bind_to_cluster(cluster) {
                 error!(resource = %name, %error, "the database's agent belongs to another cluster");
             }
+            agent.database().keep_evidence(group.keeps_evidence());
             let failed_before = sweep.error().is_some();
             sweep.once(&inquirer).await;
             results.record(&name, &sweep, agent.unconfirmed_identity().map(|found| found.to_string()));

@@ -15,6 +15,7 @@ mod directory;
 mod dispatcher;
 mod message;
 mod streams;
+mod survey;
 
 pub use self::call::STILL_RUNNING;
 pub(crate) use self::{
@@ -23,4 +24,5 @@ pub(crate) use self::{
     dispatcher::Dispatcher,
     message::Message,
     streams::{AttachError, AttachedStream, HEARTBEAT, MAX_SILENCE, MAX_STREAMS, NextStep, Streams, Violation},
+    survey::Survey,
 };

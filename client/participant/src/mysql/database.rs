@@ -17,7 +17,7 @@ use mysql_async::{Conn, Error, Pool, prelude::Queryable};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use verdict_client::{NotAnswered, with_causes};
-use verdict_types::{BranchId, ClusterId, Outcome, ResourceName};
+use verdict_types::{BranchId, BranchNumber, ClusterId, Outcome, ResourceName, Xid};
 
 use super::{
     super::{
@@ -46,6 +46,7 @@ struct SweepTimes {
     /// Since then every scan has succeeded.
     reachable_since: Option<Instant>,
     last: Option<Instant>,
+    is_paused: bool,
 }
 
 /// Time limit of one call, including the wait for a connection.
@@ -218,6 +219,7 @@ impl Database {
         self.sweeps(|sweeps| {
             let reachable_for = now.duration_since(*sweeps.reachable_since.get_or_insert(now));
             let due = reachable_for >= SWEEP_DELAY
+                && !sweeps.is_paused
                 && sweeps.last.is_none_or(|last| now.duration_since(last) >= SWEEP_INTERVAL);
             if due {
                 sweeps.last = Some(now);
@@ -355,6 +357,20 @@ impl XaDatabase for Database {
             self.sweeps(|sweeps| sweeps.reachable_since = None);
         }
         listed
+    }
+
+    async fn committed_branches(&self, cluster: ClusterId, xid: Xid) -> Result<Vec<BranchNumber>, NotAnswered> {
+        with_timeout(async {
+            let (mut connection, table) = self.working_connection().await?;
+            let name = XaName::new(&self.resource, BranchName { cluster, branch: BranchId { xid, number: 0 } });
+            let numbers = table.committed(&mut connection, &name).await;
+            numbers.map_err(|error| unavailable("can't read verdict_branches", error))
+        })
+        .await
+    }
+
+    fn keep_evidence(&self, keep: bool) {
+        self.sweeps(|sweeps| sweeps.is_paused = keep);
     }
 
     async fn is_prepared(&self, name: BranchName) -> Result<bool, NotAnswered> {

@@ -106,6 +106,18 @@ impl EvidenceTable {
         })
     }
 
+    /// The numbers of the committed branches that have the transaction and the resource of this name.
+    pub(super) async fn committed(&self, connection: &mut Conn, XaName { gtrid, bqual }: &XaName) -> Result<Vec<u32>> {
+        let Self(table) = self;
+        let query = format!(
+            "SELECT bqual FROM {table} WHERE gtrid = X'{gtrid}' AND SUBSTRING(bqual, 5) = SUBSTRING(X'{bqual}', 5)"
+        );
+        // The server's default level might show the rows of prepared branches.
+        connection.query_drop("SET TRANSACTION ISOLATION LEVEL READ COMMITTED").await?;
+        let rows: Vec<Vec<u8>> = connection.query(query).await?;
+        Ok(rows.iter().filter_map(|bqual| bqual.first_chunk().copied()).map(u32::from_be_bytes).collect())
+    }
+
     /// `None` if the branch has no row. The row of a prepared branch is visible only to uncommitted reads.
     pub(super) async fn holder(
         &self,

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use verdict_types::{BranchId, ClusterId, Conclusion, Outcome, Reason};
+use verdict_types::{BranchId, BranchNumber, ClusterId, Conclusion, Outcome, Reason, Xid};
 
 use super::{BranchName, Finished, Identity, XaDatabase, XaOutcome, settlement_after_finish, settlement_from_evidence};
 use crate::{Fence, NotAnswered, OnePhase, Prepare, Purpose, ResourceManager, Settle, Settled, Stamp, Voted};
@@ -102,6 +102,26 @@ impl<D: XaDatabase + ?Sized> Agent<D> {
         let found = self.database.probe().await?;
         self.record_identity(found);
         Ok(())
+    }
+
+    /// Reads how the branches of a transaction have ended, and changes nothing. `known` are branches with their payloads.
+    ///
+    /// # Errors
+    /// [`NotAnswered`] if the database is unreachable.
+    pub async fn inspect(
+        &self,
+        cluster: ClusterId,
+        xid: Xid,
+        known: &[(BranchNumber, Bytes)],
+    ) -> Result<BTreeMap<BranchNumber, XaOutcome>, NotAnswered> {
+        let mut ended = BTreeMap::new();
+        for (number, payload) in known {
+            let name = BranchName { cluster, branch: BranchId { xid, number: *number } };
+            ended.insert(*number, self.how_it_ended(name, [&Bytes::new(), payload]).await?);
+        }
+        let committed = self.database.committed_branches(cluster, xid).await?;
+        ended.extend(committed.into_iter().map(|number| (number, XaOutcome::Committed)));
+        Ok(ended)
     }
 
     fn admit(&self, stamp: &Stamp, branch: BranchId, purpose: Purpose) -> Result<BranchName, NotAnswered> {

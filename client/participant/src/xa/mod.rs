@@ -19,7 +19,7 @@ use std::fmt;
 use bytes::Bytes;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
 use verdict_types::ResourceName;
-use verdict_types::{BranchId, ClusterId, Outcome};
+use verdict_types::{BranchId, BranchNumber, ClusterId, Outcome, Xid};
 
 pub use self::agent::Agent;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
@@ -174,6 +174,17 @@ pub trait XaDatabase: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// [`NotAnswered`] if that can't be read now.
     async fn xa_outcome(&self, name: BranchName, evidence: &[u8]) -> Result<XaOutcome, NotAnswered>;
+
+    /// The branches of a transaction that are recorded as committed, if the database keeps such records.
+    ///
+    /// # Errors
+    /// [`NotAnswered`] if they can't be read now.
+    async fn committed_branches(&self, _cluster: ClusterId, _xid: Xid) -> Result<Vec<BranchNumber>, NotAnswered> {
+        Ok(Vec::new())
+    }
+
+    /// While this is set, old records of ended branches are not deleted: a restored cluster needs them.
+    fn keep_evidence(&self, _keep: bool) {}
 
     /// Whether this evidence may match a transaction of another database. The agent then uses it only at the expected one.
     fn is_ambiguous_evidence(&self, _evidence: &[u8]) -> bool {

@@ -54,8 +54,8 @@ impl Thaw {
 pub(super) struct Thawed {
     outcome: Outcome,
     index: u64,
-    /// The branches that commit if the outcome is COMMITTED.
-    prepared: BTreeSet<BranchNumber>,
+    /// The branches that are sent the outcome. Of a commit, only those that count as prepared.
+    branches: BTreeSet<BranchNumber>,
     /// The backup had the closed list, so no other branch belongs to the transaction.
     has_list: bool,
 }
@@ -74,7 +74,7 @@ impl Ledger {
     #[must_use]
     pub fn is_frozen_branch(&self, branch: BranchId) -> bool {
         let is_late = |thawed: &Thawed| {
-            thawed.outcome == Outcome::Committed && !thawed.has_list && !thawed.prepared.contains(&branch.number)
+            thawed.outcome == Outcome::Committed && !thawed.has_list && !thawed.branches.contains(&branch.number)
         };
         self.is_frozen(branch.xid) || self.thawed(branch.xid).is_some_and(is_late)
     }
@@ -85,7 +85,7 @@ impl Ledger {
             return Some(Instruction::Wait);
         }
         let thawed = self.thawed(branch.xid)?;
-        let commits = thawed.outcome == Outcome::Committed && thawed.prepared.contains(&branch.number);
+        let commits = thawed.outcome == Outcome::Committed && thawed.branches.contains(&branch.number);
         commits.then(|| Instruction::Commit(Recorded::new(thawed.outcome, thawed.index)))
     }
 
@@ -133,7 +133,8 @@ impl Ledger {
         }
         self.check_thaw_key(thaw)?;
         let mut numbers = thaw.branches.keys().map(|(number, _)| *number);
-        if !self.is_frozen(xid) && !numbers.any(|number| self.is_frozen_branch(BranchId { xid, number })) {
+        let is_new = |number| self.thawed(xid).is_some_and(|it| !it.has_list && !it.branches.contains(&number));
+        if !self.is_frozen(xid) && !numbers.any(is_new) {
             return Ok(false);
         }
         self.check_thaw_branches(thaw)?;
@@ -149,8 +150,10 @@ impl Ledger {
         if thaw.force { Ok(true) } else { Err(RestoreError::NeedsForce(risk)) }
     }
 
-    fn check_thaw_key(&self, Thaw { xid, key, .. }: &Thaw) -> Result<(), RestoreError> {
-        let Some(key) = key else { return Ok(()) };
+    fn check_thaw_key(&self, Thaw { xid, key, outcome, .. }: &Thaw) -> Result<(), RestoreError> {
+        // An abort has freed its key when the call is repeated.
+        let is_freed = *outcome == Outcome::Aborted && self.thawed(*xid).is_some();
+        let Some(key) = key.as_ref().filter(|_| !is_freed) else { return Ok(()) };
         let is_own = self.keys.holder(key).is_some_and(|(holder, _)| holder == *xid);
         let has_none = self.outcome(*xid).is_none() && self.transaction(*xid).is_none_or(|open| open.key.is_none());
         if is_own || (has_none && self.check_key(key, *xid).is_ok()) { Ok(()) } else { Err(RestoreError::Key) }
@@ -194,14 +197,14 @@ impl Ledger {
             transaction.key = Some(key.clone());
             self.keys.hold(key.clone(), xid);
         }
-        let prepared = self.adopt_branches(thaw, has_list);
+        let adopted = self.adopt_branches(thaw, has_list);
         let how = if thaw.force { " by force" } else { "" };
         self.record_intervention(xid, &thaw.note, format!("thawed {xid}{how}: {outcome}"));
 
         let restore = Arc::make_mut(self.restored.as_mut().expect("only a restored ledger passes the check"));
         restore.sagas.remove(&xid);
-        let first = Thawed { outcome, index, prepared: BTreeSet::new(), has_list };
-        restore.thawed.entry(xid).or_insert(first).prepared.extend(prepared);
+        let first = Thawed { outcome, index, branches: BTreeSet::new(), has_list };
+        restore.thawed.entry(xid).or_insert(first).branches.extend(adopted);
         if let Some(outcome) = decided {
             changes.push(Change::Decided { xid, outcome });
             self.end_if_settled(xid, changes);
@@ -211,7 +214,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Registers the branches that were found, and records the votes that a commit implies. Returns the prepared ones.
+    /// Registers the branches that were found, and records the votes that a commit implies. Returns those that
+    /// the outcome applies to.
     fn adopt_branches(&mut self, thaw: &Thaw, has_list: bool) -> Vec<BranchNumber> {
         let xid = thaw.xid;
         let transaction = Arc::make_mut(self.open.get_mut(&xid).expect("the thaw has opened it"));
@@ -220,7 +224,7 @@ impl Ledger {
             let branch = NewBranch { number: *number, resource: resource.clone(), payload: Bytes::new() };
             transaction.register(xid, &branch, &mut self.usage);
         }
-        let mut prepared = Vec::new();
+        let mut adopted = Vec::new();
         for (number, branch) in &mut transaction.branches {
             let votes = transaction.saga.as_ref().is_none_or(|saga| saga.kind(*number) != StepKind::Retriable);
             if votes && thaw.outcome == Outcome::Committed {
@@ -229,10 +233,11 @@ impl Ledger {
             if thaw.finished.contains(number) {
                 branch.settlement.get_or_insert(Settlement::Done);
             }
-            prepared.extend((branch.vote == Some(Vote::Prepared)).then_some(*number));
+            adopted
+                .extend((thaw.outcome == Outcome::Aborted || branch.vote == Some(Vote::Prepared)).then_some(*number));
         }
         self.update_in_doubt_count(xid, was_in_doubt);
         thaw.finished.iter().for_each(|number| self.release_if_settled(BranchId { xid, number: *number }));
-        prepared
+        adopted
     }
 }

@@ -8,7 +8,7 @@ use verdict_client::{CallError, with_causes};
 use crate::demo::{DemoError, FolderError, services::ParticipantError};
 use crate::{
     admin::{connect::ClientError, outbox::OutboxError},
-    cli::{certificates::CertificateError, resource::ResourceError},
+    cli::{backup::BackupFailure, certificates::CertificateError, resource::ResourceError},
     node::serve::ServeError,
     support::escape::{one_line, printable},
 };
@@ -21,6 +21,8 @@ pub(crate) enum Failure {
     Serve(#[from] ServeError),
     #[error(transparent)]
     Client(#[from] ClientError),
+    #[error(transparent)]
+    Backup(#[from] BackupFailure),
     #[error(transparent)]
     Certificates(#[from] CertificateError),
     #[error(transparent)]
@@ -66,7 +68,9 @@ impl Failure {
 
     fn client_error(&self) -> Option<&ClientError> {
         match self {
-            Self::Client(error) | Self::Resource(ResourceError::Client(error)) => Some(error),
+            Self::Client(error)
+            | Self::Backup(BackupFailure::Client(error))
+            | Self::Resource(ResourceError::Client(error)) => Some(error),
             _ => None,
         }
     }
@@ -116,6 +120,7 @@ impl Failure {
             Self::Runtime(_)
             | Self::Serve(_)
             | Self::Client(_)
+            | Self::Backup(_)
             | Self::Certificates(_)
             | Self::Resource(_)
             | Self::Outbox(_) => 1,

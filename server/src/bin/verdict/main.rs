@@ -7,6 +7,7 @@
 //!   console       the same in a browser            verdict_client
 //!   node, doctor  look for problems                verdict_client
 //!   apply, settings, token, audit    show and change the settings of a cluster
+//!   backup, restore                  write a backup, create a node from one
 //!   resource      lists resources, checks them     verdict_client, verdict_participant
 //!   outbox, relay publish the events of a database verdict_outbox, without a cluster
 //!   inbox         messages that consumers set aside verdict_outbox, without a cluster
@@ -81,6 +82,8 @@ enum Command {
     /// Show the cluster's status, transfer its leadership, change its limits, upgrade it.
     #[command(subcommand)]
     Cluster(cli::cluster::Cluster),
+    Backup(cli::backup::TakeBackup),
+    Restore(cli::restore::Restore),
     Apply(cli::settings::Apply),
     /// Show the settings of the cluster.
     #[command(subcommand)]
@@ -173,6 +176,8 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
                 Ok(ExitCode::SUCCESS)
             }
             Command::Cluster(cluster) => cluster.run().await.map_err(Failure::from),
+            Command::Backup(backup) => backup.run().await.map_err(Failure::from),
+            Command::Restore(restore) => restore.run().await.map_err(Failure::from),
             Command::Apply(apply) => apply.run().await.map_err(Failure::from),
             Command::Settings(settings) => settings.run().await.map_err(Failure::from),
             Command::Token(token) => token.run().await.map_err(Failure::from),

@@ -1,6 +1,6 @@
 //! Restores: a backup is taken in every state, and the cluster is lost in every later one.
 //!
-//! I30: a restored cluster gives no outcome but that of the lost one, unless an admin forces it.
+//! I32: a restored cluster gives no outcome but that of the lost one, unless an admin forces it.
 
 use std::{collections::HashSet, rc::Rc};
 
@@ -47,7 +47,7 @@ fn check_loss(lost: &World, backup: &Ledger) -> Vec<Outcome> {
     // A delegate decides before the log has its answer.
     let truth = lost.outcome(0).or(lost.branches.contains(&BranchState::Committed).then_some(Outcome::Committed));
     if backup.outcome(xid(0)).is_some() {
-        assert_eq!(log.outcome(xid(0)), truth, "I30");
+        assert_eq!(log.outcome(xid(0)), truth, "I32");
         return Vec::new();
     }
     assert_frozen(&log, xid(0));
@@ -57,7 +57,7 @@ fn check_loss(lost: &World, backup: &Ledger) -> Vec<Outcome> {
             let mut leader = Leader::elected(log.clone()).0;
             let mut thaw = Thaw::new(xid(0), outcome, evidence(lost, visible), operator_note());
             if leader.thaw(&thaw).is_ok() {
-                assert_eq!(Some(outcome), truth, "I30: {thaw:?} of {backup:?}");
+                assert_eq!(Some(outcome), truth, "I32: {thaw:?} of {backup:?}");
                 proven.push(outcome);
             } else if Some(outcome) == truth {
                 thaw.force = true;
@@ -68,9 +68,9 @@ fn check_loss(lost: &World, backup: &Ledger) -> Vec<Outcome> {
             for index in (0..BRANCHES).filter(|index| lost.branches[*index] == BranchState::Prepared) {
                 match leader.log.ledger.instruction(lost.branch_id(index)) {
                     Instruction::Wait => assert_eq!(visible & (1 << index), 0, "I5: {thaw:?}"),
-                    Instruction::Commit(_) => assert_eq!(outcome, Outcome::Committed, "I30: {thaw:?}"),
+                    Instruction::Commit(_) => assert_eq!(outcome, Outcome::Committed, "I32: {thaw:?}"),
                     Instruction::Rollback(_) | Instruction::RollbackUnlisted => {
-                        assert_eq!(outcome, Outcome::Aborted, "I30: {thaw:?}");
+                        assert_eq!(outcome, Outcome::Aborted, "I32: {thaw:?}");
                     }
                 }
             }

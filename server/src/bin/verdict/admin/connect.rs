@@ -60,6 +60,11 @@ impl Target {
         self.client(&self.nodes, self.timeout, Options::new(&self.nodes).attempt_timeout)
     }
 
+    /// A client for calls during which the leader waits for others: each of two attempts may take the whole timeout.
+    pub(crate) fn connect_patiently(&self) -> Result<Verdict, ClientError> {
+        self.client(&self.nodes, self.timeout.saturating_mul(2), self.timeout)
+    }
+
     /// A client that calls this node only.
     pub(crate) fn connect_to(&self, node: &str) -> Result<Verdict, ClientError> {
         let timeout = self.timeout.min(REPLY_TIMEOUT);

@@ -12,6 +12,7 @@ use verdict_client::{Caller, Clock as _, Role, SystemClock, Verdict};
 
 use super::{
     connect::{ClientError, Target},
+    restore::RestoreView,
     views::{
         cluster::{self, StatusView},
         limits::{self, LimitsView},
@@ -36,6 +37,8 @@ pub(crate) struct Summary {
     pub(crate) resources: Vec<ResourceView>,
     /// None without a leader, which alone knows more than the status.
     pub(crate) limits: Option<LimitsView>,
+    /// None unless the cluster was restored from a backup.
+    restore: Option<RestoreView>,
 }
 
 /// Something that needs a person.
@@ -54,11 +57,12 @@ impl Summary {
         let status = cluster::status(target).await?;
         // Nodes of version 1 know only the call for the status.
         if !status.serving || status.cluster_version == Some(1) {
-            return Ok(Self { status, resources: Vec::new(), limits: None });
+            return Ok(Self { status, resources: Vec::new(), limits: None, restore: None });
         }
         let (resources, limits) = tokio::join!(cluster.list_resources(), cluster.limits());
         let resources = resources?.into_iter().map(resource_view).collect();
-        Ok(Self { status, resources, limits: Some(limits::view(limits?)) })
+        let restore = if status.incarnation > 1 { Some(cluster.restore_status().await?.into()) } else { None };
+        Ok(Self { status, resources, limits: Some(limits::view(limits?)), restore })
     }
 
     /// Resources that transactions have waited for, longer than a commit takes.
@@ -81,6 +85,7 @@ impl Summary {
     /// The most urgent first.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let (status, mut findings) = (&self.status, Vec::new());
+        findings.extend(self.restore.as_ref().and_then(RestoreView::finding));
         let mut add = |is_urgent, page: &str, what: String, advice: &str| {
             findings.push(Finding { is_urgent, what, advice: advice.to_owned(), page: page.to_owned() });
         };

@@ -1,6 +1,7 @@
 //! The commands: their flags, and what they print.
 
 mod access;
+pub(crate) mod backup;
 pub(crate) mod can_stop;
 pub(crate) mod certificates;
 mod client;
@@ -12,6 +13,7 @@ pub(crate) mod metrics;
 pub(crate) mod outbox;
 pub(crate) mod participant_check;
 pub(crate) mod resource;
+pub(crate) mod restore;
 pub(crate) mod settings;
 pub(crate) mod settings_history;
 pub(crate) mod tx;

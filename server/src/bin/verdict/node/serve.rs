@@ -15,8 +15,8 @@ use verdict_client::{Connector, tls::Tls};
 use verdict_proto::{
     peer::v1::peer_server::PeerServer,
     v1::{
-        branches_server::BranchesServer, cluster_server::ClusterServer, operator_server::OperatorServer,
-        sessions_server::SessionsServer, transactions_server::TransactionsServer,
+        backups_server::BackupsServer, branches_server::BranchesServer, cluster_server::ClusterServer,
+        operator_server::OperatorServer, sessions_server::SessionsServer, transactions_server::TransactionsServer,
     },
 };
 use verdict_server::{Environment, GrpcTransport, MAX_MESSAGE_BYTES, Node, PROGRAM, Services, StartError};
@@ -181,6 +181,7 @@ impl Serve {
             .add_service(calls.count(BranchesServer::new(services.branches())))
             .add_service(calls.count(OperatorServer::new(services.operator())))
             .add_service(calls.count(ClusterServer::new(services.cluster())))
+            .add_service(calls.count(BackupsServer::new(services.backups())))
             .add_service(PeerServer::new(services.peer()).max_decoding_message_size(MAX_MESSAGE_BYTES));
         let (close, closed) = oneshot::channel::<()>();
         let mut server = pin!(router.serve_with_incoming_shutdown(incoming, async move {

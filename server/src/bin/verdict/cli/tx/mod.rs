@@ -4,6 +4,7 @@ mod commit;
 mod history;
 mod saga;
 mod text;
+mod thaw;
 mod watch;
 
 use std::{process::ExitCode, time::Duration};
@@ -100,6 +101,7 @@ pub(crate) enum Tx {
     /// List ended transactions, latest first, from the history of the node that answers.
     History(History),
     Watch(Watch),
+    Thaw(thaw::Thaw),
     /// Resolve a transaction or a branch by hand when its participant cannot.
     ///
     /// An undecided transaction can be aborted. If the decision was delegated to a branch whose database is lost, this
@@ -198,6 +200,7 @@ impl Tx {
             Self::Commit(commit) => commit.run().await,
             Self::Saga(saga) => saga.run().await,
             Self::History(history) => history.run().await,
+            Self::Thaw(thaw) => thaw.run().await,
             Self::Watch(watch) => watch.run().await,
             Self::Resolve { xid, outcome, branch, ended, dry_run, state, operator, client } => {
                 let resolution = match (outcome, branch, ended) {

@@ -57,6 +57,8 @@ pub(crate) const METRICS: &[Metric] = &[
     counter("leader_changes", &[], "How often this node has followed or become a new leader"),
     gauge("cluster_version", &[], "Cluster version in force, as far as this node has applied the log"),
     gauge("differing_ledgers", &[], "Nodes whose ledger differed from this node's at the latest comparison"),
+    gauge("frozen_transactions", &[], "Transactions that are known to wait for a thaw after a restore"),
+    gauge("restore_open", &[], "1 from a restore until it is closed"),
     gauge("certificate_ends_soon", &[], "1 if the certificate of this node expires within 14 days"),
 ];
 
@@ -106,6 +108,18 @@ pub(crate) const ALERTS: &[Alert] = &[
         expression: "max(verdict_heuristic_transactions) > 0",
         lasts: "0m",
         summary: "A branch ended against the decision of its transaction. `verdict tx list --heuristic` shows it.",
+    },
+    Alert {
+        name: "VerdictFrozen",
+        expression: "max(verdict_frozen_transactions) > 0",
+        lasts: "0m",
+        summary: "Transactions are frozen after a restore, and may hold locks. `verdict tx thaw` lists them.",
+    },
+    Alert {
+        name: "VerdictRestoreOpen",
+        expression: "max(verdict_restore_open) > 0",
+        lasts: "30m",
+        summary: "A restore is not closed, so memory grows. `verdict restore status` shows the next step.",
     },
     Alert {
         name: "VerdictLedgersDiffer",

@@ -29,6 +29,7 @@ use prometheus_client::{
 };
 use tokio::time::sleep;
 use verdict_client::{Clock as _, EndedTransaction, SystemClock, tls::Tls};
+use verdict_proto::v1::restore_status::Stage;
 use verdict_server::{AppendObserver, Environment, Services};
 
 use self::samples::Samples;
@@ -85,6 +86,8 @@ struct Gauges {
     has_leader: Number,
     cluster_version: Number,
     differing_ledgers: Number,
+    frozen_transactions: Number,
+    restore_open: Number,
     certificate_ends_soon: Number,
 }
 
@@ -140,6 +143,8 @@ impl Metrics {
         register(all, "has_leader", &gauges.has_leader);
         register(all, "cluster_version", &gauges.cluster_version);
         register(all, "differing_ledgers", &gauges.differing_ledgers);
+        register(all, "frozen_transactions", &gauges.frozen_transactions);
+        register(all, "restore_open", &gauges.restore_open);
         register(all, "certificate_ends_soon", &gauges.certificate_ends_soon);
         Self(Arc::new(Inner {
             registry,
@@ -223,6 +228,9 @@ impl Metrics {
         let version = services.version();
         gauges.cluster_version.set(version.cluster_version.into());
         gauges.differing_ledgers.set(version.differs_from.len() as f64);
+        let restore = services.restore_status();
+        gauges.frozen_transactions.set(restore.frozen as f64);
+        gauges.restore_open.set(f64::from(u8::from(!matches!(restore.stage(), Stage::Unspecified | Stage::Closed))));
         let ends_soon = tls.is_some_and(|tls| tls.problem_in(CERTIFICATE_WARNING).is_some());
         gauges.certificate_ends_soon.set(f64::from(u8::from(ends_soon)));
         // A resource may have been removed.

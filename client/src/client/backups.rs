@@ -1,0 +1,82 @@
+//! Backups, and the steps after a restore. These calls for admins take and return the messages of the service `Backups`.
+
+use tokio::time::{Instant, timeout};
+use tonic::{Code, Status};
+use verdict_proto::v1::{self, backups_client::BackupsClient};
+
+use super::{CallError, Verdict};
+use crate::wire;
+
+impl Verdict {
+    /// Reads the file of a backup, with all that was acknowledged before. The deadline applies to each piece of it.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed or broke off.
+    pub async fn backup(&self) -> Result<Vec<u8>, CallError> {
+        let send = |channel, request| async move { BackupsClient::new(channel).backup(request).await.map_err(explain) };
+        let mut chunks = self.caller.call(self.deadline, v1::BackupRequest {}, send, Ok).await?;
+        let (mut file, start) = (Vec::new(), Instant::now());
+        let last = loop {
+            match timeout(self.deadline, chunks.message()).await {
+                Ok(Ok(Some(chunk))) => file.extend_from_slice(&chunk.data),
+                Ok(Ok(None)) => return Ok(file),
+                Ok(Err(status)) => break status,
+                Err(_) => break Status::deadline_exceeded("the backup stalled: a large one needs a longer timeout"),
+            }
+        };
+        let node = "the node that sent the backup".to_owned();
+        Err(CallError::Unknown { waited: start.elapsed(), attempts: 1, node, last: Box::new(last) })
+    }
+
+    /// Reads how far a restore has come.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed.
+    pub async fn restore_status(&self) -> Result<v1::RestoreStatus, CallError> {
+        let send =
+            |channel, request| async move { BackupsClient::new(channel).get_restore(request).await.map_err(explain) };
+        self.caller.call(self.deadline, v1::GetRestoreRequest {}, send, Ok).await
+    }
+
+    /// Takes a restore to its next stage.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed, or another step has to come first.
+    pub async fn advance_restore(&self, request: v1::AdvanceRestoreRequest) -> Result<v1::RestoreStatus, CallError> {
+        let send = |channel, request| async move {
+            BackupsClient::new(channel).advance_restore(request).await.map_err(explain)
+        };
+        self.caller.call(self.deadline, request, send, Ok).await
+    }
+
+    /// Lists frozen transactions, with what the resources show of them.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed, or the cluster has not resumed after a restore.
+    pub async fn list_frozen(&self, request: v1::ListFrozenRequest) -> Result<v1::ListFrozenResponse, CallError> {
+        let send =
+            |channel, request| async move { BackupsClient::new(channel).list_frozen(request).await.map_err(explain) };
+        self.caller.call(self.deadline, request, send, Ok).await
+    }
+
+    /// Gives a frozen transaction its outcome.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed, contradicts the evidence, or needs `force`.
+    pub async fn thaw(&self, request: v1::ThawRequest) -> Result<v1::RestoreStatus, CallError> {
+        let send = |channel, request| async move { BackupsClient::new(channel).thaw(request).await.map_err(explain) };
+        self.caller.call(self.deadline, request, send, Ok).await
+    }
+}
+
+fn explain(status: Status) -> Status {
+    if status.code() != Code::Unimplemented {
+        return status;
+    }
+    let detail = v1::ErrorDetail { code: v1::error_detail::Code::Invalid.into(), ..Default::default() };
+    wire::status(
+        Code::FailedPrecondition,
+        "the node runs a program without backups: restart it with the new one",
+        &detail,
+    )
+}

@@ -1,0 +1,211 @@
+//! The service for backups, and for the stages of a restore.
+
+use std::{pin::Pin, sync::Arc};
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _, stream};
+use tonic::{Request, Response, Status};
+use verdict_client::Stamp;
+use verdict_proto::v1::{
+    AdvanceRestoreRequest, BackupChunk, BackupRequest, GetRestoreRequest, ListFrozenRequest, ListFrozenResponse,
+    ResourceError, RestoreStatus, ThawRequest, backups_server::Backups, restore_status::Stage,
+};
+use verdict_protocol::{Backup, Ledger, Operation, Refusal, RestoreError, RestoreStage};
+use verdict_raft_log::spawn_blocking;
+
+use super::{Services, access::Credentials, call::Call, context::ApiContext, error::ApiError, routing::LeaderCall};
+use crate::participants::Survey;
+
+/// Well below the 4 MiB that gRPC clients accept by default.
+const CHUNK_BYTES: usize = 1 << 20;
+
+type Chunks = Pin<Box<dyn Stream<Item = Result<BackupChunk, Status>> + Send>>;
+
+#[derive(Debug)]
+struct Service(Arc<ApiContext>);
+
+impl Services {
+    /// For admins: backups, and the steps after a restore.
+    #[must_use]
+    pub fn backups(&self) -> impl Backups + use<> {
+        Service(Arc::clone(&self.0))
+    }
+
+    /// How far a restore has come, as far as this node has applied the log.
+    #[must_use]
+    pub fn restore_status(&self) -> RestoreStatus {
+        self.0.restore_status()
+    }
+}
+
+#[tonic::async_trait]
+impl Backups for Service {
+    type BackupStream = Chunks;
+
+    async fn backup(&self, request: Request<BackupRequest>) -> Result<Response<Chunks>, Status> {
+        self.0.respond(self.0.backup(Credentials::of(&request)).await)
+    }
+
+    async fn get_restore(&self, request: Request<GetRestoreRequest>) -> Result<Response<RestoreStatus>, Status> {
+        self.0.route(request).await
+    }
+
+    async fn advance_restore(
+        &self,
+        request: Request<AdvanceRestoreRequest>,
+    ) -> Result<Response<RestoreStatus>, Status> {
+        self.0.route(request).await
+    }
+
+    async fn list_frozen(&self, request: Request<ListFrozenRequest>) -> Result<Response<ListFrozenResponse>, Status> {
+        self.0.route(request).await
+    }
+
+    async fn thaw(&self, request: Request<ThawRequest>) -> Result<Response<RestoreStatus>, Status> {
+        self.0.route(request).await
+    }
+}
+
+impl LeaderCall for GetRestoreRequest {
+    const KIND: u32 = 120;
+    const METHOD: &'static str = "Backups/GetRestore";
+    type Reply = RestoreStatus;
+
+    async fn serve(self, api: &Call<'_>) -> Result<RestoreStatus, ApiError> {
+        api.read_barrier().await?;
+        Ok(api.restore_status())
+    }
+}
+
+impl LeaderCall for AdvanceRestoreRequest {
+    const KIND: u32 = 121;
+    const METHOD: &'static str = "Backups/AdvanceRestore";
+    type Reply = RestoreStatus;
+
+    /// A repeated or late call finds its stage reached, and changes nothing.
+    async fn serve(self, api: &Call<'_>) -> Result<RestoreStatus, ApiError> {
+        let (stage, summary) = match self.stage() {
+            Stage::Resumed => (RestoreStage::Resumed, "resumed the restored cluster"),
+            Stage::Released => (RestoreStage::Released, "released keys and sessions"),
+            Stage::Closed => (RestoreStage::Closed, "closed the restore"),
+            Stage::Unspecified | Stage::Paused => {
+                return Err(ApiError::Invalid("stage: choose RESUMED, RELEASED or CLOSED".to_owned()));
+            }
+        };
+        let (note, settings) = (api.note(self.note)?, api.settings());
+        if let Some(name) = self.write_off.iter().find(|name| !settings.resources.contains_key(name.as_str())) {
+            return Err(ApiError::Invalid(format!("write_off: there is no resource {name:?}")));
+        }
+        api.read_barrier().await?;
+        api.group.read(|ledger, _| ledger.check_stage(stage))?;
+        if api.group.read(|ledger, _| ledger.awaits_stage(stage)) {
+            let mut summary = summary.to_owned();
+            if stage == RestoreStage::Released && !self.force {
+                let risk = "keys that committed after the backup are lost, so a retry may do its work a second time";
+                return Err(RestoreError::NeedsForce(risk).into());
+            }
+            if stage == RestoreStage::Closed {
+                for resource in api.check_close(&self.write_off).await?.errors.keys() {
+                    summary += &format!(", wrote off {resource}");
+                }
+            }
+            api.operate(Operation::AdvanceRestore { stage, note, summary }, |ledger| ledger.check_stage(stage)).await?;
+        }
+        let unread = if stage == RestoreStage::Resumed { unread(api.survey().await?.0) } else { Vec::new() };
+        Ok(RestoreStatus { unread, ..api.restore_status() })
+    }
+}
+
+impl From<RestoreError> for ApiError {
+    fn from(error: RestoreError) -> Self {
+        match error {
+            RestoreError::NeedsForce(what) => Refusal::NeedsForce { what: what.to_owned() }.into(),
+            other => Self::Invalid(other.to_string()),
+        }
+    }
+}
+
+pub(super) fn unread(survey: Survey) -> Vec<ResourceError> {
+    survey.errors.into_iter().map(|(resource, error)| ResourceError { resource: resource.into(), error }).collect()
+}
+
+impl ApiContext {
+    /// Streams are not forwarded: the error of a follower names the leader.
+    async fn backup(&self, credentials: Credentials) -> Result<Chunks, ApiError> {
+        const METHOD: &str = "Backups/Backup";
+        let caller = self.admit_caller(&credentials, METHOD).await?;
+        if !self.group.leads() || !self.group.is_initialized() {
+            return Err(self.no_leader());
+        }
+        self.read_barrier().await?;
+        Call::admit(self, caller.as_ref(), METHOD)?.record_action("took a backup".to_owned()).await;
+        let nodes =
+            self.replica.status().members.iter().map(|member| (member.node.0, member.address.clone())).collect();
+        let retired = self.replica.roster().retired().iter().map(|node| node.0).collect();
+        let backup = Backup::new(self.group.read(|ledger, _| ledger.clone()), nodes, retired);
+        let chunks = async move {
+            let Ok(file) = spawn_blocking(move || Bytes::from(backup.encode())).await else {
+                return vec![Err(Status::unavailable("the node stopped during the backup"))];
+            };
+            file.chunks(CHUNK_BYTES).map(|chunk| BackupChunk { data: file.slice_ref(chunk) }).map(Ok).collect()
+        };
+        Ok(Box::pin(stream::once(chunks).flat_map(stream::iter)))
+    }
+
+    pub(super) fn restore_status(&self) -> RestoreStatus {
+        let now = self.group.now();
+        self.group.read(|ledger, coordinator| {
+            let stage = match ledger.restore_stage() {
+                None => Stage::Unspecified,
+                Some(RestoreStage::Paused) => Stage::Paused,
+                Some(RestoreStage::Resumed) => Stage::Resumed,
+                Some(RestoreStage::Released) => Stage::Released,
+                Some(_) => Stage::Closed,
+            };
+            RestoreStatus {
+                stage: stage.into(),
+                incarnation: ledger.incarnation(),
+                window_left_ms: ledger.frozen_before().since(now),
+                frozen: coordinator.frozen_count(now, ledger),
+                unread: Vec::new(),
+            }
+        })
+    }
+
+    /// Fences and reads all resources. Fails unless the cluster has resumed after a restore.
+    pub(super) async fn survey(&self) -> Result<(Survey, Stamp), ApiError> {
+        self.read_barrier().await?;
+        self.group.read(|ledger, _| ledger.check_stage(RestoreStage::Released))?;
+        let stamp = self.group.stamp().ok_or(Refusal::NotInitialized)?;
+        Ok((Survey::take(&self.group, &self.agents, stamp).await, stamp))
+    }
+
+    /// The ledger's refusals have no text for a restore, so `check` explains them.
+    pub(super) async fn operate(
+        &self,
+        operation: Operation,
+        check: impl Fn(&Ledger) -> Result<(), RestoreError>,
+    ) -> Result<(), ApiError> {
+        self.group.read(|ledger, _| check(ledger))?;
+        if self.group.propose_operation(&self.replica, operation).await == Some(Ok(())) {
+            return Ok(());
+        }
+        self.group.read(|ledger, _| check(ledger))?;
+        Err(ApiError::Interrupted)
+    }
+
+    /// Closing lets evidence expire. A branch that is missed here still waits for a thaw.
+    async fn check_close(&self, written_off: &[String]) -> Result<Survey, ApiError> {
+        let (survey, _) = self.survey().await?;
+        if let Some(xid) = survey.frozen.keys().next() {
+            return Err(RestoreError::StillFrozen(*xid).into());
+        }
+        for (name, error) in &survey.errors {
+            if !written_off.iter().any(|other| other == name.as_str()) {
+                let text = format!("{name} cannot be fenced and read ({error}): repair it, or add --write-off {name}");
+                return Err(ApiError::Invalid(text));
+            }
+        }
+        Ok(survey)
+    }
+}

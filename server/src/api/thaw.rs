@@ -1,0 +1,110 @@
+//! Lists frozen transactions and thaws them. Evidence comes from the resources, never from the caller.
+
+use verdict_client::wire::{FromWire as _, ToWire as _};
+use verdict_proto::v1::{
+    FrozenBranch, FrozenTransaction, ListFrozenRequest, ListFrozenResponse, RestoreStatus, ThawRequest, frozen_branch,
+};
+use verdict_protocol::{Evidence, FoundBranches, Ledger, Operation, Outcome, ResourceName, RestoreError, Thaw, Xid};
+
+use super::{backups::unread, call::Call, error::ApiError, routing::LeaderCall, wire};
+
+/// Transactions in one reply. Each costs queries in every database.
+const PAGE: usize = 50;
+
+impl LeaderCall for ListFrozenRequest {
+    const KIND: u32 = 122;
+    const METHOD: &'static str = "Backups/ListFrozen";
+    type Reply = ListFrozenResponse;
+
+    async fn serve(self, api: &Call<'_>) -> Result<ListFrozenResponse, ApiError> {
+        let (only, after) = (optional_xid(&self.xid)?, optional_xid(&self.after_xid)?);
+        let (mut survey, stamp) = api.survey().await?;
+        let xids: Vec<Xid> = match only {
+            Some(xid) if survey.frozen.contains_key(&xid) || api.group.read(|ledger, _| ledger.is_frozen(xid)) => {
+                vec![xid]
+            }
+            Some(_) => return Err(RestoreError::NotFrozen.into()),
+            None => survey.frozen.keys().copied().filter(|xid| Some(*xid) > after).collect(),
+        };
+        let (more, mut transactions) = (xids.len() > PAGE, Vec::new());
+        for xid in xids.into_iter().take(PAGE) {
+            let found = survey.inspect(&api.group, &api.agents, stamp, xid).await;
+            transactions.push(api.group.read(|ledger, _| describe(ledger, xid, found)));
+        }
+        Ok(ListFrozenResponse { transactions, more, unread: unread(survey) })
+    }
+}
+
+impl LeaderCall for ThawRequest {
+    const KIND: u32 = 123;
+    const METHOD: &'static str = "Backups/Thaw";
+    type Reply = RestoreStatus;
+
+    /// Of two thaws the first in the log decides. The other one adds its branches, or is refused.
+    async fn serve(self, api: &Call<'_>) -> Result<RestoreStatus, ApiError> {
+        let xid = wire::xid(&self.xid).map_err(ApiError::Invalid)?;
+        let outcome = Outcome::from_wire(self.outcome).map_err(|error| ApiError::Invalid(error.to_string()))?;
+        let mut thaw = Thaw::new(xid, outcome, FoundBranches::new(), api.note(self.note)?);
+        let (has_list, known_tenant) =
+            api.group.read(|ledger, _| (ledger.has_branch_list(xid), ledger.tenant(xid).cloned()));
+        thaw.tenant = known_tenant;
+        if !self.tenant.is_empty() {
+            let named = api.settings().tenants.get_key_value(self.tenant.as_str()).map(|(name, _)| name.clone());
+            if named.is_none() || (thaw.tenant.is_some() && thaw.tenant != named) {
+                return Err(ApiError::Invalid(format!(
+                    "tenant: {:?} is unknown, or not that of the transaction",
+                    self.tenant
+                )));
+            }
+            thaw.tenant = named;
+        }
+        thaw.key = wire::key(self.key).map_err(ApiError::Invalid)?.map(|key| match &thaw.tenant {
+            Some(tenant) => key.of_tenant(tenant),
+            None => key,
+        });
+        (thaw.finished, thaw.force) = (self.finished.into_iter().collect(), self.force);
+        let (mut survey, stamp) = api.survey().await?;
+        thaw.branches = survey.inspect(&api.group, &api.agents, stamp, xid).await;
+        for FrozenBranch { number, resource, .. } in self.branches {
+            if has_list {
+                return Err(ApiError::Invalid(
+                    "branches: the backup has the whole list, so none can be added".to_owned(),
+                ));
+            }
+            let resource = ResourceName::try_from(resource).map_err(|error| ApiError::Invalid(error.to_string()))?;
+            api.check_use(xid, &resource).map_err(ApiError::Invalid)?;
+            thaw.branches.entry((number, resource)).or_insert(Evidence::Unknown);
+        }
+        // The proof of the other outcome may be in the resource that does not reply.
+        let is_proven = api.group.read(|ledger, _| !ledger.proven_outcomes(xid, &thaw.branches).is_empty());
+        for (name, error) in &survey.errors {
+            if !is_proven && !self.write_off.iter().any(|other| other == name.as_str()) {
+                let text = format!(
+                    "{name} may hold evidence, and cannot be read ({error}): repair it, or add --write-off {name}"
+                );
+                return Err(ApiError::Invalid(text));
+            }
+        }
+        api.operate(Operation::Thaw(thaw.clone()), |ledger| ledger.check_thaw(&thaw).map(drop)).await?;
+        Ok(RestoreStatus { unread: unread(survey), ..api.restore_status() })
+    }
+}
+
+fn optional_xid(bytes: &[u8]) -> Result<Option<Xid>, ApiError> {
+    (!bytes.is_empty()).then(|| wire::xid(bytes)).transpose().map_err(ApiError::Invalid)
+}
+
+fn describe(ledger: &Ledger, xid: Xid, found: FoundBranches) -> FrozenTransaction {
+    let proven = ledger.proven_outcomes(xid, &found).into_iter().map(|outcome| outcome.to_wire().into()).collect();
+    let branches = found.into_iter().map(|((number, resource), evidence)| {
+        let evidence = match evidence {
+            Evidence::Prepared => frozen_branch::Evidence::Prepared,
+            Evidence::Committed => frozen_branch::Evidence::Committed,
+            Evidence::RolledBack => frozen_branch::Evidence::RolledBack,
+            _ => frozen_branch::Evidence::Unknown,
+        };
+        FrozenBranch { number, resource: resource.into(), evidence: evidence.into() }
+    });
+    let (saga, has_list) = (ledger.is_saga(xid), ledger.has_branch_list(xid));
+    FrozenTransaction { xid: xid.to_wire(), saga, has_list, branches: branches.collect(), proven }
+}

@@ -1,0 +1,81 @@
+//! How far a restore has come, and what to do next.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use serde::Serialize;
+use verdict_proto::v1::{RestoreStatus, restore_status::Stage};
+
+use super::summary::Finding;
+use crate::support::format::{format_count, format_duration};
+
+#[derive(Debug, Serialize)]
+pub(crate) struct RestoreView {
+    /// Null if the cluster was never restored.
+    stage: Option<&'static str>,
+    incarnation: u64,
+    window_left_ms: u64,
+    frozen: u64,
+    /// Resources that could not be fenced and read, each with its error.
+    unread: BTreeMap<String, String>,
+    state: &'static str,
+    next: &'static str,
+}
+
+impl From<RestoreStatus> for RestoreView {
+    fn from(status: RestoreStatus) -> Self {
+        let stage = status.stage();
+        let (state, next) = match stage {
+            Stage::Unspecified => ("the cluster was never restored", "take backups with `verdict backup FILE`"),
+            Stage::Paused => (
+                "the cluster was restored and is paused",
+                "add nodes with `verdict cluster add`, check `verdict settings show`, then run `verdict restore resume`",
+            ),
+            Stage::Resumed => (
+                "the cluster was restored, and new keys and sessions are frozen",
+                "decide all that `verdict tx thaw` lists, then run `verdict restore release --force`",
+            ),
+            Stage::Released => (
+                "the cluster was restored, and forgets nothing until the restore is closed",
+                "decide all that `verdict tx thaw` lists, then run `verdict restore close`",
+            ),
+            Stage::Closed if status.frozen > 0 => ("the restore is closed", "decide all that `verdict tx thaw` lists"),
+            Stage::Closed => ("the restore is closed", "take a new backup with `verdict backup FILE`"),
+        };
+        let RestoreStatus { incarnation, window_left_ms, frozen, unread, .. } = status;
+        let unread = unread.into_iter().map(|it| (it.resource, it.error)).collect();
+        let stage = (stage != Stage::Unspecified).then(|| stage.as_str_name());
+        Self { stage, incarnation, window_left_ms, frozen, unread, state, next }
+    }
+}
+
+impl RestoreView {
+    fn describe(&self) -> String {
+        let mut text = self.state.to_owned();
+        if self.frozen > 0 {
+            text += &format!("; at least {} frozen", format_count(self.frozen, "transaction is", "transactions are"));
+        }
+        if self.window_left_ms > 0 {
+            let left = format_duration(Duration::from_millis(self.window_left_ms));
+            text += &format!("; new transactions are frozen too for another {left}, so keep applications stopped");
+        }
+        text
+    }
+
+    pub(crate) fn text(&self) -> String {
+        format!("{}\n{}Next: {}", self.describe(), describe_unread(&self.unread), self.next)
+    }
+
+    pub(super) fn finding(&self) -> Option<Finding> {
+        let is_open = self.stage? != Stage::Closed.as_str_name();
+        (is_open || self.frozen > 0 || self.window_left_ms > 0).then(|| Finding {
+            is_urgent: true,
+            what: self.describe(),
+            advice: format!("{}: see docs/backup.md", self.next),
+            page: "/transactions".to_owned(),
+        })
+    }
+}
+
+pub(crate) fn describe_unread(unread: &BTreeMap<String, String>) -> String {
+    unread.iter().map(|(name, error)| format!("{name} could not be fenced and read: {error:?}\n")).collect()
+}

@@ -1,0 +1,174 @@
+//! `verdict backup`: writes the state of a cluster, or of its last node, into a file.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, File},
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+    process::ExitCode,
+    sync::Arc,
+};
+
+use clap::Args;
+use serde::Serialize;
+use tempfile::NamedTempFile;
+use thiserror::Error;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use verdict_protocol::{Backup, Command, LogTime};
+use verdict_raft_log::{
+    NodeId,
+    files::{Disk, RealDisk},
+};
+use verdict_server::backup::read_survivor;
+
+use super::client::ClientArgs;
+use crate::{admin::connect::ClientError, support::output::print};
+
+/// Write a backup of the cluster into a new file.
+///
+/// The file contains payloads and the cluster's secret, so only its owner can read it. See docs/backup.md.
+#[derive(Debug, Args)]
+pub(crate) struct TakeBackup {
+    file: PathBuf,
+    /// Read the data folder of a stopped node, because the cluster has lost its majority.
+    #[arg(long, value_name = "FOLDER", requires = "number")]
+    data: Option<PathBuf>,
+    /// Number of the node that the data folder belongs to.
+    #[arg(long, value_name = "NODE", requires = "data")]
+    number: Option<u64>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// Why `verdict backup` or `verdict restore` failed.
+#[derive(Debug, Error)]
+pub(crate) enum BackupFailure {
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    #[error("cannot {action} {}", path.display())]
+    File { action: &'static str, path: PathBuf, source: io::Error },
+    #[error("{0}")]
+    Refused(String),
+}
+
+pub(super) fn cannot(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> BackupFailure {
+    move |source| BackupFailure::File { action, path: path.to_owned(), source }
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct BackupView {
+    cluster: String,
+    incarnation: u64,
+    cluster_version: u32,
+    log_index: u64,
+    last_entry_at: String,
+    nodes: BTreeMap<u64, String>,
+    retired: BTreeSet<u64>,
+    open_transactions: usize,
+    /// A survivor's commands that a majority may not have stored. They are not in the backup.
+    tail: Vec<String>,
+}
+
+impl BackupView {
+    pub(super) fn of(backup: &Backup) -> Self {
+        let ledger = &backup.ledger;
+        Self {
+            cluster: ledger.cluster().map(|cluster| hex::encode(cluster.0)).unwrap_or_default(),
+            incarnation: ledger.incarnation(),
+            cluster_version: ledger.version().number(),
+            log_index: ledger.index(),
+            last_entry_at: format_time(ledger.at()),
+            nodes: backup.nodes.clone(),
+            retired: backup.retired.clone(),
+            open_transactions: ledger.open_count(),
+            tail: Vec::new(),
+        }
+    }
+
+    pub(super) fn text(&self) -> String {
+        let Self { cluster, incarnation, cluster_version, log_index, last_entry_at, open_transactions, .. } = self;
+        let numbers: Vec<String> = self.nodes.keys().chain(&self.retired).map(u64::to_string).collect();
+        let mut text = format!(
+            "cluster       {cluster}, incarnation {incarnation}, version {cluster_version}\n\
+             log           index {log_index}, at {last_entry_at}\n\
+             transactions  {open_transactions} open\n\
+             node numbers  {}\n",
+            numbers.join(", ")
+        );
+        if !self.tail.is_empty() {
+            text += &format!("\nLeft out, because a majority may have replaced them:\n{}\n", self.tail.join("\n"));
+        }
+        text
+    }
+}
+
+impl TakeBackup {
+    pub(crate) async fn run(self) -> Result<ExitCode, BackupFailure> {
+        if self.file.symlink_metadata().is_ok() {
+            return Err(BackupFailure::Refused(format!("{} exists already: choose a new name", self.file.display())));
+        }
+        let (bytes, tail) = match self.data.as_deref().zip(self.number) {
+            Some((data, number)) => from_folder(data, NodeId(number)).map_err(cannot("read the data folder", data))?,
+            None => (self.client.target()?.connect_patiently()?.backup().await.map_err(ClientError::from)?, Vec::new()),
+        };
+        let backup = Backup::decode(&bytes).map_err(io::Error::other).map_err(cannot("verify", &self.file))?;
+        write_new(&self.file, &bytes).map_err(cannot("write", &self.file))?;
+        let file = self.file.display();
+        let text = |view: &BackupView| {
+            format!(
+                "wrote {file}\n{}\nNext: copy it to another machine, and run `verdict restore --check {file}` there",
+                view.text()
+            )
+        };
+        print(self.client.output, &BackupView { tail, ..BackupView::of(&backup) }, text).map_err(ClientError::from)?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+fn from_folder(data: &Path, node: NodeId) -> io::Result<(Vec<u8>, Vec<String>)> {
+    // Opening the disk would create a missing folder.
+    fs::metadata(data)?;
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(data)?);
+    let (backup, tail) = read_survivor(&disk, node)?;
+    let lines = tail.iter().flat_map(|(index, stored)| {
+        stored.entry.commands.iter().filter_map(describe).map(move |text| format!("{index}: {text}"))
+    });
+    Ok((backup.encode(), lines.collect()))
+}
+
+/// What helps an admin to thaw or to correct the settings, without payloads.
+fn describe(command: &Command) -> Option<String> {
+    Some(match command {
+        Command::Begin { xid, key: Some(key), .. } => format!("{xid} began with key {key}"),
+        Command::Prepare { xid, branches, .. } => {
+            let list: Vec<_> =
+                branches.iter().map(|it| format!("{}={}", it.branch.number, it.branch.resource)).collect();
+            format!("{xid} was asked to commit {}", list.join(", "))
+        }
+        Command::Submit { xid, .. } => format!("{xid} began as a saga"),
+        Command::Vote { branch, vote, .. } => format!("{branch} voted {vote:?}"),
+        Command::Conclude { branch, conclusion } => format!("{branch} decided {}", conclusion.outcome()),
+        Command::Abort { xid, .. } | Command::PresumeAbort { xid } => format!("{xid} was asked to abort"),
+        Command::Resolve { xid, resolution, .. } => format!("{xid} was resolved: {resolution:?}"),
+        Command::ChangeSettings { summary, .. } => format!("settings: {summary:?}"),
+        _ => return None,
+    })
+}
+
+/// The file gets its name only when it is complete and durable.
+fn write_new(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = NamedTempFile::new_in(parent(path))?;
+    file.write_all(bytes)?;
+    file.as_file().sync_all()?;
+    file.persist_noclobber(path)?;
+    File::open(parent(path))?.sync_all()
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+pub(super) fn format_time(time: LogTime) -> String {
+    let date = OffsetDateTime::from_unix_timestamp_nanos(i128::from(time.as_millis()) * 1_000_000).ok();
+    date.and_then(|date| date.format(&Rfc3339).ok()).unwrap_or_else(|| format!("{} ms", time.as_millis()))
+}
