@@ -35,6 +35,7 @@ pub mod plan;
 pub mod randomness;
 pub mod report;
 pub mod report_page;
+mod restore;
 pub mod rotation;
 pub mod run;
 pub mod runner;

@@ -79,6 +79,9 @@ pub fn run(plan: Plan, full_trace: bool) -> Report {
     if full_trace || !report.passed() {
         report.trace = events.iter().map(Event::to_string).collect();
     }
+    if report.passed() {
+        report.violations.extend(crate::restore::check(seed));
+    }
     report
 }
 

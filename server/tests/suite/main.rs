@@ -1,6 +1,7 @@
 //! Integration tests of the `verdict` binary with real processes, sockets and databases. One program, so that they link once.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod backup;
 mod certificate_expiry;
 mod cli;
 mod client_votes;

@@ -172,7 +172,7 @@ impl Ledger {
         unknown.map_or(Ok(()), |number| Err(RestoreError::Branch(*number)))
     }
 
-    pub(super) fn thaw(&mut self, thaw: &Thaw, changes: &mut Vec<Change>) -> Answer {
+    pub(super) fn apply_thaw(&mut self, thaw: &Thaw, changes: &mut Vec<Change>) -> Answer {
         if !self.check_thaw(thaw).map_err(|_| Refusal::Closed)? {
             return Ok(());
         }

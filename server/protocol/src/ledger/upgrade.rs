@@ -39,7 +39,7 @@ impl Ledger {
         }
         match operation {
             Operation::AdvanceRestore { stage, note, summary } => self.advance_restore(*stage, note, summary, changes),
-            Operation::Thaw(thaw) => self.thaw(thaw, changes),
+            Operation::Thaw(thaw) => self.apply_thaw(thaw, changes),
             Operation::Resolve { xid, .. } if self.is_held(*xid) => Err(Refusal::FROZEN),
             Operation::Resolve { xid, resolution, note, force, seen } => {
                 if self.fingerprint(*xid) == *seen {

@@ -1,0 +1,160 @@
+//! Backups and restores of real nodes, with the commands of docs/backup.md.
+
+mod drill;
+
+use std::{fs, os::unix::fs::PermissionsExt as _, process::Output, time::Duration};
+
+use verdict_client::{CallError, Instruction, Outcome, State, WatchEvent, WatchQuery};
+
+use crate::support::{Cluster, MAX_WAIT, http, name, stderr, stdout, verdict};
+
+/// The number of the restored node.
+const NEW: u64 = 4;
+
+fn succeeded(output: &Output) -> String {
+    assert!(output.status.success(), "{output:?}");
+    stdout(output)
+}
+
+fn assert_refused(output: &Output, text: &str) {
+    assert!(!output.status.success() && stderr(output).contains(text), "{text}: {output:?}");
+}
+
+impl Cluster {
+    fn backup_file(&self) -> String {
+        self.config(1).with_file_name("backup").display().to_string()
+    }
+
+    /// Runs a command whose arguments contain no spaces.
+    fn admin_command(&self, command: &str) -> Output {
+        let nodes: Vec<&str> = self.nodes.values().map(String::as_str).collect();
+        verdict(command.split(' ')).args(["--node", &nodes.join(","), "--timeout", "20s"]).output().unwrap()
+    }
+
+    /// Restores as this node, at the addresses of the first one.
+    fn restore_as(&self, node: u64) -> Output {
+        let old = fs::read_to_string(self.config(1)).unwrap();
+        let resources = &old[old.find("[resources]").unwrap()..];
+        let (address, http, data) = (self.nodes.values().next().unwrap(), &self.http[&1], self.data_folder(NEW));
+        let config = format!(
+            "cluster = \"test\"\nnode = {node}\ndata = {data:?}\nhttp = {http:?}\njoin = [{address:?}]\n\
+             [nodes]\n{node} = {address:?}\n{resources}"
+        );
+        fs::write(self.config(NEW), config).unwrap();
+        verdict(["restore", &self.backup_file(), "--config"]).arg(self.config(NEW)).output().unwrap()
+    }
+
+    async fn start_restored(&mut self) {
+        assert!(succeeded(&self.restore_as(NEW)).contains("Next: run `verdict serve"));
+        self.nodes = [(NEW, self.nodes.pop_first().unwrap().1)].into();
+        self.start_node(NEW);
+        self.leader().await;
+        assert!(succeeded(&self.admin_command("restore status")).contains("verdict restore resume"));
+        assert_refused(&self.admin_command("tx thaw"), "paused");
+        succeeded(&self.admin_command("restore resume"));
+    }
+}
+
+/// s140
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_branch_of_a_commit_after_the_backup_waits_and_is_shown() {
+    let mut cluster = Cluster::start().await;
+    succeeded(&cluster.admin_command(&format!("backup {}", cluster.backup_file())));
+    cluster.control("wallet").fail_commits(true);
+    let mut booking = cluster.client().transaction();
+    let [seats, wallet] = ["seats", "wallet"].map(|resource| booking.add(name(resource), "1".into()).unwrap());
+    assert_eq!(booking.commit().await.unwrap().outcome, Outcome::Committed);
+    cluster.wait_until_confirmed(&[("seats", seats)]).await;
+    cluster.kill_nodes();
+    cluster.start_restored().await;
+    cluster.control("wallet").fail_commits(false);
+
+    let (client, xid) = (cluster.client().with_deadline(MAX_WAIT), booking.xid());
+    assert!(matches!(client.inquire(wallet, Duration::from_secs(86_400)).await, Ok(Instruction::Wait { .. })));
+    let rollback = client.with_deadline(Duration::from_secs(1)).resume(xid).rollback("gave up").await;
+    assert!(matches!(rollback, Err(CallError::Unknown { .. })), "{rollback:?}");
+    assert_eq!(client.get(xid).await.unwrap().state, State::Voting);
+    let (page, frozen) = (|request| http(&cluster.http[&1], request, &[], "").body, "1 transaction is frozen");
+    cluster.wait_for("the doctor", |it| stdout(&it.admin_command("doctor")).contains(frozen)).await;
+    cluster.wait_for("the console", |_| page("GET /").contains(frozen)).await;
+    assert!(page("GET /metrics").contains("verdict_frozen_transactions 1"));
+
+    assert_refused(&cluster.admin_command("restore release"), "--force");
+    succeeded(&cluster.admin_command("restore release --force"));
+    assert_refused(&cluster.admin_command("restore close"), "still frozen");
+    assert_refused(&cluster.admin_command(&format!("tx thaw {xid} --outcome committed")), "--force");
+    succeeded(&cluster.admin_command(&format!("tx thaw {xid} --outcome committed --force")));
+    cluster.wait_until_confirmed(&[("wallet", wallet)]).await;
+    cluster.check_confirmed_once(&[("seats", seats), ("wallet", wallet)]);
+    cluster.control("tickets").set_down(true);
+    assert_refused(&cluster.admin_command("restore close"), "--write-off tickets");
+    succeeded(&cluster.admin_command("restore close --write-off tickets"));
+}
+
+/// s139
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_vote_that_only_the_survivor_has_decides_nothing() {
+    let mut cluster = Cluster::start().await;
+    let survivor = cluster.leader().await;
+    let client = cluster.client_of(survivor);
+    cluster.control("seats").prepare.close();
+    let mut booking = client.transaction();
+    let xid = booking.add(name("seats"), "1".into()).unwrap().xid;
+    let commit = tokio::spawn(async move { booking.commit().await });
+    cluster.wait_for_state(xid, State::Voting).await;
+    let before = cluster.last_index().await;
+    cluster.all_but(survivor).into_iter().for_each(|node| cluster.kill(node));
+    cluster.control("seats").prepare.open();
+    cluster
+        .wait_until("the vote is appended", async || {
+            client.cluster_status().await.is_ok_and(|it| it.last_index > before)
+        })
+        .await;
+    commit.abort();
+    cluster.stop(survivor).await;
+
+    let (file, data) = (cluster.backup_file(), cluster.data_folder(survivor));
+    let report =
+        succeeded(&cluster.admin_command(&format!("backup {file} --data {} --number {survivor}", data.display())));
+    assert!(report.contains(&format!("{xid}:1 voted Prepared")), "{report}");
+    cluster.start_restored().await;
+    assert_eq!(cluster.client().get(xid).await.unwrap().state, State::Voting);
+    succeeded(&cluster.admin_command(&format!("tx thaw {xid} --outcome aborted --force")));
+    cluster.wait_for("the rollback", |it| it.runs("seats", xid, 1) == (1, 1)).await;
+}
+
+/// s144, s146
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_overwrites_nothing_and_each_one_is_a_new_incarnation() {
+    let mut cluster = Cluster::start().await;
+    let token = succeeded(&cluster.admin_command("token create till --role client"));
+    let file = cluster.backup_file();
+    succeeded(&cluster.admin_command(&format!("backup {file}")));
+    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o077, 0);
+    assert_refused(&cluster.admin_command(&format!("backup {file}")), "exists already");
+    assert_refused(&cluster.admin_command("restore resume"), "never restored");
+    assert_refused(&cluster.restore_as(NEW), "still runs");
+    let mut last_index = cluster.last_index().await;
+    cluster.kill_nodes();
+
+    let whole = fs::read(&file).unwrap();
+    fs::write(&file, &whole[..whole.len() - 1]).unwrap();
+    assert_refused(&cluster.admin_command(&format!("restore --check {file}")), "damaged or incomplete");
+    assert_refused(&cluster.restore_as(NEW), "damaged or incomplete");
+    assert!(!cluster.data_folder(NEW).exists());
+    fs::write(&file, whole).unwrap();
+    succeeded(&cluster.admin_command(&format!("restore --check {file}")));
+    assert_refused(&cluster.restore_as(2), "retired");
+
+    for _ in 0..2 {
+        cluster.start_restored().await;
+        assert!(cluster.client().cluster_status().await.unwrap().incarnation > last_index);
+        assert_refused(&cluster.admin_command(&format!("cluster status --token {}", token.trim())), "not valid");
+        let mut watch = cluster.client().watch(WatchQuery { after: Some(last_index), ..WatchQuery::default() });
+        assert!(matches!(watch.next().await, Ok(WatchEvent::Gap { .. })));
+        last_index = cluster.last_index().await;
+        cluster.kill(NEW);
+        assert_refused(&cluster.restore_as(NEW), "not empty");
+        fs::remove_dir_all(cluster.data_folder(NEW)).unwrap();
+    }
+}

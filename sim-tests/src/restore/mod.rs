@@ -1,0 +1,214 @@
+//! The loss of all nodes as a fault. It has a run of its own, because the oracle of the others needs one unbroken log.
+//!
+//! ```text
+//!   work ─▶ backup ─▶ work, a participant fails ─▶ all nodes die ─▶ restore ─▶ nothing may move ─▶ thaw ─▶ all must agree
+//! ```
+
+mod machines;
+
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+    time::Duration,
+};
+
+use madsim::runtime::{Handle, Runtime};
+use rand::{RngExt as _, rngs::StdRng};
+use tokio::time::sleep;
+use verdict_client::{
+    Clock as _, Instruction, Stamp, Verdict,
+    wire::{FromWire as _, ToWire as _},
+};
+use verdict_participant::{ResourceManager as _, Settle, memory::Memory};
+use verdict_proto::v1::{AdvanceRestoreRequest, ListFrozenRequest, ThawRequest, restore_status::Stage};
+use verdict_protocol::{Backup, BranchId, Digester, Ledger, LogTime, OperatorNote, Outcome, RestorePlan, Secret, Xid};
+use verdict_raft_log::{
+    NodeId,
+    files::{Disk, testing::SimDisk},
+};
+use verdict_server::backup::{read_survivor, restore_node};
+
+use self::machines::{AheadClock, Answers, Bookings, GRACE_MS, RESTORED, SKEW_MS, book, connect, node_address};
+use crate::{addresses::resource_name, randomness::stream, report::Violation, run::SETTLES_WITHIN};
+
+const INVARIANT: &str = "I32 a restored cluster contradicts no outcome of the lost one";
+/// One seed in this many has a restore.
+const EVERY: u64 = 4;
+
+/// Runs the restore of this seed, if it has one.
+pub(crate) fn check(seed: u64) -> Option<Violation> {
+    if !seed.is_multiple_of(EVERY) {
+        return None;
+    }
+    let mut runtime = Runtime::with_seed_and_config(seed, madsim::Config::default());
+    runtime.set_time_limit(Duration::from_secs(600));
+    let admin = runtime.create_node().ip([10, 3, 3, 1].into()).build();
+    let run = async { admin.spawn(scenario(stream(seed, "restore"))).await.expect("the admin's machine stays up") };
+    let panic = catch_unwind(AssertUnwindSafe(|| runtime.block_on(run))).err()?;
+    // The tasks of a runtime that panicked cannot be dropped safely.
+    std::mem::forget(runtime);
+    let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
+    Some(Violation { invariant: INVARIANT, what: text.unwrap_or("a panic without a message").to_owned() })
+}
+
+/// What outlives the cluster.
+struct Witnesses {
+    memories: [Memory<Bookings>; 2],
+    answers: Answers,
+}
+
+impl Witnesses {
+    fn xids(&self) -> Vec<Xid> {
+        self.answers.lock().keys().copied().collect()
+    }
+
+    /// At each participant: none if it reserved nothing, or else how that ended.
+    fn branches(&self, xid: Xid) -> [Option<Option<Outcome>>; 2] {
+        self.memories.each_ref().map(|memory| memory.service().0.get(&xid).copied())
+    }
+
+    /// What a careful admin concludes from the client's and the participants' data.
+    fn outcome(&self, xid: Xid) -> Outcome {
+        let answer = self.answers.lock()[&xid];
+        answer.or_else(|| self.branches(xid).into_iter().find_map(Option::flatten)).unwrap_or(Outcome::Aborted)
+    }
+}
+
+fn note() -> OperatorNote {
+    OperatorNote { who: "admin".to_owned(), why: "all nodes are lost".to_owned() }
+}
+
+async fn pause(random: &mut StdRng, most_ms: u64) {
+    sleep(Duration::from_millis(random.random_range(0..most_ms))).await;
+}
+
+async fn scenario(mut random: StdRng) {
+    let memories = [(); 2].map(|()| Memory::new(Bookings::default()));
+    let witnesses = Witnesses { memories, answers: Answers::default() };
+    let file = lose_cluster(&witnesses, &mut random).await;
+    let mut damaged = file.clone();
+    damaged[random.random_range(0..file.len())] ^= 1;
+    assert!(Backup::decode(&damaged).is_err(), "s146: a damaged backup was accepted");
+    let backup = Backup::decode(&file).expect("the backup is whole");
+    let (old, disk) = (backup.ledger.clone(), SimDisk::new());
+    let plan = RestorePlan::new(AheadClock(0).now().as_millis() * 1_000, Secret(random.random()), note());
+    interrupt_restore(backup.clone(), &plan, &mut random);
+    let mount: Arc<dyn Disk> = Arc::new(disk.mount());
+    let new = restore_node(&mount, NodeId(RESTORED), &node_address(RESTORED).to_string(), backup, &plan)
+        .expect("the disk is empty");
+    disk.crash(&mut random);
+    let unseen = BranchId { xid: Xid::new(old.at(), 0, 1), number: 1 };
+    assert_eq!(new.horizon(), old.horizon(), "s140: evidence expires");
+    assert_ne!(new.credential(unseen), old.credential(unseen), "s144: old credentials are valid");
+
+    let node = machines::start_node(RESTORED, &disk);
+    let admin = connect(RESTORED..=RESTORED, random.random(), 0).with_deadline(SETTLES_WITHIN);
+    resume(&admin, &old, &witnesses).await;
+    Handle::current().kill(node.id());
+    disk.crash(&mut random);
+    Handle::current().restart(node.id());
+    thaw_all(&admin, &witnesses).await;
+    advance(&admin, Stage::Released).await;
+    advance(&admin, Stage::Closed).await;
+    let instruction = admin.inquire(unseen, Duration::from_secs(86_400)).await;
+    assert!(matches!(instruction, Ok(Instruction::Wait { .. })), "s145: a late branch got {instruction:?}");
+    let outcome = book(admin, true, "yes", Arc::clone(&witnesses.answers)).await;
+    assert!(matches!(outcome, Ok(Outcome::Committed)), "new work got {outcome:?}");
+
+    sleep(SETTLES_WITHIN).await;
+    for xid in witnesses.xids() {
+        let (outcome, branches) = (witnesses.outcome(xid), witnesses.branches(xid));
+        let agree = branches.iter().all(|branch| branch.unwrap_or(Some(Outcome::Aborted)) == Some(outcome));
+        assert!(agree, "{xid} is {outcome}, and its branches are {branches:?}");
+    }
+    let cluster = old.cluster().expect("a backup has a cluster");
+    let stamp = Stamp { cluster, incarnation: old.incarnation(), term: 1_000, horizon: LogTime::default() };
+    let late = Settle { stamp, branch: unseen, resource: resource_name(0), payload: bytes::Bytes::new() };
+    assert!(witnesses.memories[0].open().rollback(late).await.is_err(), "s144: the lost cluster is not fenced");
+}
+
+/// Returns a backup of the running cluster, or of one node after the loss.
+async fn lose_cluster(witnesses: &Witnesses, random: &mut StdRng) -> Vec<u8> {
+    let disks = [1, 2, 3].map(|node| (node, SimDisk::new()));
+    let nodes = disks.each_ref().map(|(node, disk)| machines::start_node(*node, disk));
+    let participants = [0, 1].map(|number| machines::start_participant(number, &witnesses.memories[number]));
+    let admin = connect(1..=3, random.random(), 0).with_deadline(SETTLES_WITHIN);
+    admin.limits().await.expect("the cluster forms");
+    let clients = Handle::current().create_node().ip([10, 3, 2, 1].into()).build();
+    for _ in 0..3 {
+        drop(clients.spawn(machines::run_client(stream(random.random(), "client"), Arc::clone(&witnesses.answers))));
+    }
+    pause(random, 1_500).await;
+    let live = admin.backup().await.expect("the cluster runs");
+    pause(random, 1_500).await;
+    let failed = participants[random.random_range(0..2)].id();
+    for machine in [failed].into_iter().chain(nodes.iter().map(|node| node.id())) {
+        Handle::current().kill(machine);
+        pause(random, if machine == failed { 2_500 } else { 500 }).await;
+    }
+    Handle::current().kill(clients.id());
+    Handle::current().restart(failed);
+    // The last messages of the nodes arrive.
+    sleep(Duration::from_millis(500)).await;
+    if random.random_bool(0.5) {
+        return live;
+    }
+    let (node, disk) = &disks[random.random_range(0..3)];
+    disk.crash(random);
+    let mount: Arc<dyn Disk> = Arc::new(disk.mount());
+    read_survivor(&mount, NodeId(*node)).expect("the survivor is readable").0.encode()
+}
+
+/// A restore that loses power leaves a folder that is refused, or a whole one.
+fn interrupt_restore(backup: Backup, plan: &RestorePlan, random: &mut StdRng) {
+    let (disk, node) = (SimDisk::new(), NodeId(RESTORED));
+    let mount = || Arc::new(disk.mount()) as Arc<dyn Disk>;
+    let whole = backup.ledger.clone().into_restored(plan).expect("the plan fits");
+    disk.die_after(Some(random.random_range(0..80)));
+    drop(restore_node(&mount(), node, &node_address(RESTORED).to_string(), backup, plan));
+    disk.crash(random);
+    disk.die_after(None);
+    if let Ok((left, _)) = read_survivor(&mount(), node) {
+        let digest = |ledger: &Ledger| Digester::default().digest(ledger.snapshot());
+        assert_eq!(digest(&left.ledger), digest(&whole), "s146: half a restore is readable");
+    }
+}
+
+async fn advance(admin: &Verdict, stage: Stage) {
+    let request =
+        AdvanceRestoreRequest { stage: stage.into(), force: true, write_off: Vec::new(), note: Some(note().to_wire()) };
+    admin.advance_restore(request).await.expect("the next stage is open");
+}
+
+/// Resumes the cluster. No timer, inquiry or rollback may move what the backup has not decided, or an open saga.
+async fn resume(admin: &Verdict, backup: &Ledger, witnesses: &Witnesses) {
+    let frozen = witnesses.xids().into_iter().filter(|xid| backup.outcome(*xid).is_none() || backup.is_saga(*xid));
+    let frozen: Vec<_> = frozen.map(|xid| (xid, witnesses.branches(xid))).collect();
+    advance(admin, Stage::Resumed).await;
+    sleep(Duration::from_millis(SKEW_MS + GRACE_MS)).await;
+    let hasty = admin.with_deadline(Duration::from_millis(100));
+    for (xid, before) in frozen {
+        assert_eq!(witnesses.branches(xid), before, "the branches of {xid} moved without a thaw");
+        let reply = hasty.resume(xid).rollback("the client gave up").await;
+        assert!(reply.is_err(), "the rollback of {xid} got {reply:?}");
+    }
+    assert!(hasty.begin_once("lost", Duration::from_secs(1)).await.is_err(), "s143: an unknown key was admitted");
+}
+
+async fn thaw_all(admin: &Verdict, witnesses: &Witnesses) {
+    loop {
+        let page = admin.list_frozen(ListFrozenRequest::default()).await.expect("the cluster has resumed");
+        for frozen in page.transactions {
+            let xid = Xid::from_slice(&frozen.xid).expect("the xid is valid");
+            let proven = frozen.proven.first().and_then(|outcome| Outcome::from_wire(*outcome).ok());
+            let outcome = proven.unwrap_or_else(|| witnesses.outcome(xid)).to_wire().into();
+            let request =
+                ThawRequest { xid: frozen.xid, outcome, note: Some(note().to_wire()), ..ThawRequest::default() };
+            assert_eq!(admin.thaw(request.clone()).await.is_ok(), proven.is_some(), "s142: {xid} without force");
+            admin.thaw(ThawRequest { force: true, ..request }).await.expect("the true outcome can be forced");
+        }
+        if !page.more && page.unread.is_empty() {
+            return;
+        }
+    }
+}
