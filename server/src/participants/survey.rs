@@ -32,7 +32,7 @@ impl Survey {
         let invented = BranchId { xid: Xid::new(born, Xid::MAX_GROUP, stamp.incarnation), number: 1 };
         let calls = group.dispatcher.directory.all().into_iter().map(|(resource, participant)| async move {
             let listed = within_time(async {
-                let manager = participant.manager.clone().map_err(NotAnswered::unavailable)?;
+                let manager = group.dispatcher.directory.manager(&participant).map_err(NotAnswered::unavailable)?;
                 if let Some(agent) = agents.get(&resource) {
                     agent.database().keep_evidence(group.keeps_evidence());
                     agent.bind_to_cluster(stamp.cluster)?;

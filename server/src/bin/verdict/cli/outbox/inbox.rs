@@ -180,7 +180,7 @@ impl Inbox {
                 _ => format!("the consumer will apply {events} messages"),
             })?,
             Report::Skipped(skipped) => print(self.output, skipped, |skipped| match skipped {
-                Skipped::Refused(id) => format!("deleted message {}: the consumer goes on without it", one_line(&id)),
+                Skipped::Refused(id) => format!("deleted message {}: the consumer goes on without it", one_line(id)),
                 Skipped::MissingUpTo(version) => format!("the consumer goes on without versions up to {version}"),
                 Skipped::Nothing => "nothing holds back this key any more: the consumer is about to go on".to_owned(),
             })?,
