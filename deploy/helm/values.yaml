@@ -6,6 +6,9 @@ imagePullSecrets: []
 cluster: ""
 # Number of nodes that form the cluster. It cannot be changed later. The pod RELEASE-1 is node 1.
 founders: 3
+# The numbers of the nodes that run, such as { first: 1, last: 5 }: see docs/install.md. Set it only after the cluster has
+# formed, and keep it from then on. Default: the founders.
+members: {}
 
 # Secret with ca.pem, and node-N.pem and node-N.key for each node.
 tlsSecret: ""

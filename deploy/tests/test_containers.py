@@ -84,6 +84,7 @@ class Chart(unittest.TestCase):
             ({"insecure": False}, "set tlsSecret"),
             ({"image": ""}, "set image"),
             ({"founders": 2}, "founders"),
+            ({"members": {"first": 4}}, "members.first"),
             ({"tlsSecrets": "x"}, "tlsSecrets"),
         ]:
             self.assertIn(error, run_helm("template", "shop", fails=True, **{"insecure": True, **values}))
@@ -134,11 +135,37 @@ class Nodes(unittest.TestCase):
             update.wait_until_ready(pods)
         self.assertIn("wallet", pods[3].run("settings", "show", *admin))
 
-    def test_the_chart_with_one_node_and_no_tls(self):
+    def test_the_chart_grows_from_one_node_and_drops_it(self):
         release = Release({}, insecure=True, founders=1)
         pod = self.add_machine(release.host(1))
         release.start(1, pod)
-        release.wait_until_ready({1: pod})
+        pods = {1: pod}
+        release.wait_until_ready(pods)
+        pod.run("resource", "add", "wallet", "stream", "--timeout=60s")
+
+        steps = [{"last": 1}, {"last": 4}, {"first": 2, "last": 4}]
+        joining, grown, shrunk = (Release({}, insecure=True, founders=1, members=members) for members in steps)
+        self.assertNotEqual(joining.set["template"], release.set["template"])
+        self.assertTrue(joining.set["template"] == grown.set["template"] == shrunk.set["template"], "no restarts")
+        self.assertEqual(list(shrunk.ordinals), [2, 3, 4])
+        pod.stop()
+        joining.start(1, pod)
+        joining.wait_until_ready(pods)
+        added = []
+        for ordinal in grown.ordinals[1:]:
+            pods[ordinal] = self.add_machine(grown.host(ordinal))
+            grown.start(ordinal, pods[ordinal])
+            added += [str(ordinal), f"{grown.host(ordinal)}:7401"]
+        publish_names(pods.values())
+        pod.run("cluster", "add", *added, "--timeout=60s")
+        grown.wait_until_ready(pods)
+
+        pods[2].run("cluster", "remove", "1", "--timeout=60s")
+        self.assertEqual(pods.pop(1).process.wait(timeout=60), 0)
+        pods[4].stop()
+        shrunk.start(4, pods[4])
+        shrunk.wait_until_ready(pods)
+        self.assertIn("wallet", pods[4].run("settings", "show", "--timeout=60s"))
 
     def test_the_compose_file_forms_a_cluster(self):
         services = json.loads(run(COMPOSE, "-f", ROOT / "deploy/compose.yaml", "config", "--format=json"))["services"]

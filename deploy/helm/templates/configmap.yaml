@@ -1,9 +1,13 @@
 {{- if not (or .Values.tlsSecret .Values.insecure) }}
 {{- fail "set tlsSecret to a Secret with the certificates (docs/install.md), or insecure=true" }}
 {{- end }}
-{{- with lookup "v1" "ConfigMap" .Release.Namespace .Release.Name | dig "data" "founders" "" }}
+{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace .Release.Name }}
+{{- if and (dig "data" "members" "" $installed) (not .Values.members) }}
+{{- fail (printf "members must stay set: the nodes are %s" $installed.data.members) }}
+{{- end }}
+{{- with dig "data" "founders" "" $installed }}
 {{- if ne . (toString $.Values.founders) }}
-{{- fail (printf "founders must stay %s, the number that this cluster was formed with" .) }}
+{{- fail (printf "founders must stay %s, the number that this cluster was formed with: set members" .) }}
 {{- end }}
 {{- end }}
 apiVersion: v1
@@ -13,7 +17,10 @@ metadata:
   labels: {{ include "verdict.labels" . }}
 data:
   founders: {{ quote .Values.founders }}
-  {{- range until (int .Values.founders) }}
-  node-{{ add1 . }}.toml: |
-    {{- include "verdict.config" (list $ (add1 .)) | nindent 4 }}
+  {{- if .Values.members }}
+  members: {{ include "verdict.nodes" . | quote }}
+  {{- end }}
+  {{- range include "verdict.nodes" . | fromJsonArray }}
+  node-{{ . }}.toml: |
+    {{- include "verdict.config" (list $ .) | nindent 4 }}
   {{- end }}

@@ -1,4 +1,5 @@
 {{- $scheme := ternary "HTTP" "HTTPS" (empty .Values.tlsSecret) -}}
+{{- $nodes := include "verdict.nodes" . | fromJsonArray -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -6,8 +7,8 @@ metadata:
   labels: {{ include "verdict.labels" . }}
 spec:
   serviceName: {{ .Release.Name }}-nodes
-  replicas: {{ .Values.founders }}
-  ordinals: { start: 1 }
+  replicas: {{ len $nodes }}
+  ordinals: { start: {{ first $nodes }} }
   # The first pod cannot become ready alone. Updates still take one pod at a time.
   podManagementPolicy: Parallel
   minReadySeconds: 10
@@ -17,7 +18,8 @@ spec:
     metadata:
       labels: {{ include "verdict.labels" . }}
       annotations:
-        checksum/config: {{ include "verdict.config" (list . 1) | sha256sum | quote }}
+        # Without the addresses in `join`, so that new members restart no pod.
+        checksum/config: {{ regexReplaceAll "(?m)^join = .*" (include "verdict.config" (list . 1)) "join" | sha256sum | quote }}
         {{- range $key, $value := .Values.podAnnotations }}
         {{ quote $key }}: {{ quote $value }}
         {{- end }}
