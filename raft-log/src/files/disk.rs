@@ -62,10 +62,22 @@ impl FileId {
         Self { inode, created }
     }
 
-    /// Whether a creation time is reported also depends on the kernel, so a missing one is no difference.
-    pub(crate) fn matches(self, other: Self) -> bool {
-        self.inode == other.inode && self.created.zip(other.created).is_none_or(|(one, other)| one == other)
+    /// Some volumes number their inodes anew at each mount, so these count only without creation times.
+    pub(crate) fn compare(self, other: Self) -> Origin {
+        match self.created.zip(other.created) {
+            Some((one, other)) if one != other => Origin::Copy,
+            None if self.inode != other.inode => Origin::PossibleCopy,
+            Some(_) | None => Origin::Original,
+        }
     }
+}
+
+/// Whether a file is the one that was recorded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Original,
+    PossibleCopy,
+    Copy,
 }
 
 /// An open file. It stays readable after it was removed or renamed.
@@ -93,5 +105,23 @@ pub trait DiskFile: Debug + Send {
             at += step;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_another_creation_time_proves_a_copy() {
+        let id = |inode, created: Option<u64>| FileId::new(inode, created.map(Duration::from_secs));
+        for (found, origin) in [
+            (id(2, Some(5)), Origin::Original),
+            (id(1, None), Origin::Original),
+            (id(2, None), Origin::PossibleCopy),
+            (id(1, Some(6)), Origin::Copy),
+        ] {
+            assert_eq!(id(1, Some(5)).compare(found), origin, "{found:?}");
+        }
     }
 }

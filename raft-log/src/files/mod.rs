@@ -32,6 +32,7 @@ pub mod testing;
 mod writer;
 
 pub use batch::{MAX_BATCH, MAX_BODY, Record};
+pub(crate) use disk::Origin;
 pub use disk::{Disk, DiskFile, FileId, SECTOR};
 pub use log::{Log, LogOptions, Recovery, Staged, Synced, Written};
 pub use log_files::LogFiles;

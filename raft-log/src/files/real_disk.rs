@@ -125,7 +125,7 @@ impl Disk for RealDisk {
     fn file_id(&self, name: &str) -> io::Result<Option<FileId>> {
         let metadata = fs::metadata(self.root.join(name))?;
         let created = metadata.created().ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
-        Ok(Some(FileId::new(metadata.ino(), created)))
+        Ok(Some(FileId::new(metadata.ino(), created.filter(|since| !since.is_zero()))))
     }
 }
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::log_storage::{decode, encode};
 use super::types::LogId;
-use crate::files::{Disk, FileId, SlotFile, StorageError};
+use crate::files::{Disk, FileId, Origin, SlotFile, StorageError};
 use crate::runtime;
 
 const FILE: &str = "identity.slots";
@@ -104,9 +104,17 @@ impl IdentityFile {
         *self.record.lock()
     }
 
+    /// Whether the folder is or may be a copy.
     pub(crate) fn is_copy(&self) -> bool {
-        let record = self.record();
-        record.was_damaged || record.file.zip(self.id).is_some_and(|(recorded, found)| !recorded.matches(found))
+        self.record().was_damaged || self.origin() != Origin::Original
+    }
+
+    pub(crate) fn is_proven_copy(&self) -> bool {
+        self.origin() == Origin::Copy
+    }
+
+    fn origin(&self) -> Origin {
+        self.record().file.zip(self.id).map_or(Origin::Original, |(recorded, found)| recorded.compare(found))
     }
 
     /// Records that the folder lacks nothing, so that it no longer counts as a copy.

@@ -36,7 +36,7 @@
 //!   entry is on a majority, so on a node that is no copy, and the longest log contains it.
 //!
 //! Not detected without a strict start: a disk snapshot, or files that were overwritten in place, while the nodes with the
-//! missing entries are down.
+//! missing entries are down. Nor is the older copy of a sole member refused.
 //!
 //! The vote is stored last. So after a crash in the middle the node still has none, and starts again from the
 //! beginning.
@@ -181,6 +181,15 @@ fn check_suspect(parts: &StartParts, replies: &Replies) -> Result<(), String> {
         replies.iter().filter(|(_, reply)| reply.as_ref().is_ok_and(|it| it.view.is_copy || it.vote.is_none()));
     let doubtful: BTreeSet<NodeId> = doubtful.map(|(peer, _)| *peer).chain([options.node]).collect();
     if folder.is_copy() && roster.current().get_joint_config().iter().any(|voters| is_majority_of(voters, &doubtful)) {
+        // A single node is often moved, and a volume may only have been mounted again.
+        if !parts.strict && (!folder.is_proven_copy() || roster.other_members(options.node).is_empty()) {
+            tracing::warn!(
+                node = %options.node,
+                "accepted a data folder that seems to be a copy: no other node can show whether it is the latest. If it \
+                 is older, commits are lost: stop the node, and see docs/backup.md"
+            );
+            return Ok(());
+        }
         return Err(
             "the data folders of a majority are copies or empty, so commits may be missing. If the nodes have not \
                     run since they were copied, start each once with `verdict serve --trust-folder`. Otherwise use \

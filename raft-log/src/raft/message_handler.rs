@@ -35,7 +35,7 @@ pub(crate) async fn handle<M: StateMachine>(
             let hello = wire::decode(&body).map_err(unreadable)?;
             let reply =
                 hello::reply(&replica.options, &replica.store, &replica.roster, &replica.peer_logs, from, &hello);
-            wire::encode(&(reply.map_err(MessageError::NotNow)?, replica.roster.view(replica.folder.is_copy())))
+            wire::encode(&(reply.map_err(MessageError::NotNow)?, replica.roster.view(replica.folder.is_proven_copy())))
         }
         (MessageKind::Fetch, None) if matches!(wire::decode(&body), Ok(Fetch::Extent)) => {
             let store = &replica.store;

@@ -12,7 +12,7 @@ use tokio::sync::{Mutex, Notify};
 use super::applier::{Applier, Progress};
 use super::errors::with_causes;
 use super::hello::{self, PeerLogs};
-use super::identity::IdentityFile;
+use super::identity::{FolderRecord, IdentityFile};
 use super::join::{JoinOutcome, join_cluster, wait_until_caught_up};
 use super::lifecycle::{JoinReporter, Lifecycle, VoteGuard, first_status};
 use super::log_storage::LogStorage;
@@ -51,9 +51,12 @@ pub(crate) async fn start<M: StateMachine>(
     options.check()?;
     let storage = |source: io::Error| StartError::Storage { node: options.node, source };
     let StartOptions { roster, strict, trust_folder } = start;
+    // First, because the other files of an interrupted restore may look damaged.
+    let unopened = Arc::clone(&disk);
+    let checking = runtime::spawn_blocking(move || FolderRecord::read(&unopened)?.0.check_complete());
+    checking.await.map_err(storage)?.map_err(storage)?;
     let mut opened = open(&options, Arc::clone(&disk)).await?;
     let folder = runtime::spawn_blocking(move || IdentityFile::open(&disk)).await.map_err(storage)?.map_err(storage)?;
-    folder.record().check_complete().map_err(storage)?;
     if trust_folder {
         tracing::warn!(node = %options.node, "trusted the data folder as requested; do not request it at the next start");
         folder.trust().await.map_err(storage)?;

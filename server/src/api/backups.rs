@@ -139,8 +139,9 @@ impl ApiContext {
         }
         self.read_barrier().await?;
         Call::admit(self, caller.as_ref(), METHOD)?.record_action("took a backup".to_owned()).await;
-        let nodes =
-            self.replica.status().members.iter().map(|member| (member.node.0, member.address.clone())).collect();
+        // A restore looks for running nodes at these addresses, and the recorded ones may be out of date.
+        let members = self.replica.roster().members().into_keys();
+        let nodes = members.map(|node| (node.0, self.peers.routes.address(node))).collect();
         let retired = self.replica.roster().retired().iter().map(|node| node.0).collect();
         let backup = Backup::new(self.group.read(|ledger, _| ledger.clone()), nodes, retired);
         let chunks = async move {

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    process::Stdio,
+    process::{Command, Stdio},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -30,6 +30,12 @@ async fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
 
 /// Starts the next node, or a killed one again, at a new address, which it returns.
 fn start_node(shop: &mut Shop, node: usize) -> String {
+    let address = configure_node(shop, node);
+    serve(shop, node);
+    address
+}
+
+fn configure_node(shop: &mut Shop, node: usize) -> String {
     fs::create_dir_all(shop.path(&format!("node-{node}"))).unwrap();
     let made = verdict(["certs", "create", "node", &node.to_string(), "--folder"]).arg(shop.path("")).output().unwrap();
     assert!(made.status.success(), "{}", stderr(&made));
@@ -40,10 +46,18 @@ fn start_node(shop: &mut Shop, node: usize) -> String {
         shop.nodes
     );
     fs::write(&config, text).unwrap();
-    let log = fs::File::create(shop.path(&format!("node-{node}.log"))).unwrap();
-    shop.processes.push(verdict(["serve", "--config"]).arg(config).stdout(Stdio::null()).stderr(log).spawn().unwrap());
     shop.nodes.push(address.clone());
     address
+}
+
+fn serve(shop: &mut Shop, node: usize) {
+    let config = shop.path(&format!("node-{node}/node.toml"));
+    let log = fs::File::create(shop.path(&format!("node-{node}.log"))).unwrap();
+    shop.processes.push(verdict(["serve", "--config"]).arg(config).stdout(Stdio::null()).stderr(log).spawn().unwrap());
+}
+
+async fn wait_for_log(shop: &Shop, node: usize, text: &str) {
+    wait_for(text, || fs::read_to_string(shop.path(&format!("node-{node}.log"))).unwrap().contains(text)).await;
 }
 
 fn kill_node(shop: &mut Shop, node: usize) {
@@ -52,17 +66,20 @@ fn kill_node(shop: &mut Shop, node: usize) {
 }
 
 async fn set_join(shop: &Shop, node: usize) {
-    let (config, log) = (shop.path(&format!("node-{node}/node.toml")), shop.path(&format!("node-{node}.log")));
-    let has_logged = |text: &str| fs::read_to_string(&log).unwrap().contains(text);
-    wait_for("the node serves", || has_logged("started serving")).await;
+    let config = shop.path(&format!("node-{node}/node.toml"));
+    wait_for_log(shop, node, "started serving").await;
     fs::write(&config, format!("join = {:?}\n{}", shop.nodes, fs::read_to_string(&config).unwrap())).unwrap();
     kill_process(Pid::from_child(&shop.processes[node - 1]), Signal::HUP).unwrap();
-    wait_for("`join` is read", || has_logged("read new addresses")).await;
+    wait_for_log(shop, node, "read new addresses").await;
 }
 
 /// Runs `verdict cluster`, and returns its output or its error.
 fn run(shop: &Shop, line: &str) -> Result<String, String> {
-    let output = shop.as_admin(&format!("cluster {line} --timeout 20s").split(' ').collect::<Vec<_>>());
+    run_command(shop, &format!("cluster {line}"))
+}
+
+fn run_command(shop: &Shop, line: &str) -> Result<String, String> {
+    let output = shop.as_admin(&format!("{line} --timeout 20s").split(' ').collect::<Vec<_>>());
     if output.status.success() { Ok(stdout(&output)) } else { Err(stderr(&output)) }
 }
 
@@ -151,4 +168,66 @@ async fn a_dead_node_is_replaced_and_another_one_moves() {
     let nodes = client.cluster_status().await.unwrap().nodes;
     assert_eq!(nodes.iter().map(|node| node.node).collect::<Vec<_>>(), [1, 2, 4]);
     assert_eq!(nodes[1].address, moved);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_copied_folder_of_a_single_node_starts_unless_the_restart_is_strict() {
+    let mut shop = Shop::open_at(vec![new_address()]).await;
+    let client = shop.connect(shop.create("client", "checkout")).with_deadline(MAX_WAIT);
+    let _participants = shop.attach(&["seats"]).await;
+    let decision = commit(client.transaction(), &["seats"], "work").await;
+    shop.kill();
+    fs::rename(shop.path("node-1"), shop.path("old")).unwrap();
+    assert!(Command::new("cp").arg("-a").args([shop.path("old"), shop.path("node-1")]).status().unwrap().success());
+    let config = shop.path("node-1/node.toml");
+    let text = fs::read_to_string(&config).unwrap();
+    fs::write(&config, format!("restart = 'strict'\n{text}")).unwrap();
+    serve(&mut shop, 1);
+    wait_for_log(&shop, 1, "--trust-folder").await;
+    shop.kill();
+
+    fs::write(&config, text).unwrap();
+    shop.start().await;
+    wait_for_log(&shop, 1, "seems to be a copy").await;
+    assert_eq!(client.get(decision.xid).await.unwrap().decision, Some(decision));
+}
+
+/// s144
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_node_grows_before_it_resumes_and_refuses_an_old_node() {
+    let mut shop = Shop::open().await;
+    let (tls, _participants) = (shop.create("client", "checkout"), shop.attach(&["seats"]).await);
+    let client = shop.connect(tls.clone()).with_deadline(MAX_WAIT);
+    let known = commit(client.transaction(), &["seats"], "work").await;
+    let file = shop.path("backup").display().to_string();
+    run_command(&shop, &format!("backup {file}")).unwrap();
+    let lost = commit(client.transaction(), &["seats"], "work").await.xid;
+    let address = configure_node(&mut shop, 4);
+    let restore = ["restore", &file, "--config", &shop.path("node-4/node.toml").display().to_string()];
+    let refused = shop.as_admin(&restore);
+    assert!(stderr(&refused).contains("still runs"), "{refused:?}");
+    (1..=3).for_each(|node| kill_node(&mut shop, node));
+    let restored = shop.as_admin(&restore);
+    assert!(restored.status.success(), "{restored:?}");
+    shop.nodes = vec![address];
+    serve(&mut shop, 4);
+
+    let add = format!("add 5 {} 6 {} --wait 1m", start_node(&mut shop, 5), start_node(&mut shop, 6));
+    assert!(run(&shop, &add).unwrap().contains("2 of these 3 nodes"));
+    let client = shop.connect(tls).with_deadline(MAX_WAIT);
+    let paused = client.with_deadline(Duration::from_secs(2)).get(known.xid).await.unwrap_err();
+    assert!(paused.to_string().contains("FROZEN"), "{paused}");
+    serve(&mut shop, 1);
+    set_join(&shop, 1).await;
+    wait_for_log(&shop, 5, "the data folder of node 1 belongs to another cluster").await;
+    assert!(run(&shop, &format!("add 1 {}", new_address())).unwrap_err().contains("is retired"));
+
+    kill_node(&mut shop, 4);
+    run_command(&shop, "restore resume").unwrap();
+    assert_eq!(client.get(known.xid).await.unwrap().decision, Some(known));
+    assert_eq!(client.get(lost).await.unwrap().decision, None);
+    run_command(&shop, &format!("tx thaw {lost} --outcome committed --force --write-off seats,wallet")).unwrap();
+    shop.kill();
+    (4..=6).for_each(|node| serve(&mut shop, node));
+    assert_eq!(client.get(lost).await.unwrap().decision.unwrap().outcome, Outcome::Committed);
 }

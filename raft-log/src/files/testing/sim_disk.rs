@@ -174,7 +174,8 @@ impl Disk for Mount {
     }
 
     fn file_id(&self, name: &str) -> io::Result<Option<FileId>> {
-        self.with(|state| Ok(Some(FileId::new(state.lookup(name)?, None))))
+        let inode = self.with(|state| state.lookup(name))?;
+        Ok(Some(FileId::new(inode, Some(std::time::Duration::from_secs(inode)))))
     }
 
     fn sync_dir(&self) -> io::Result<()> {

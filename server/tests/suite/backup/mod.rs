@@ -2,7 +2,12 @@
 
 mod drill;
 
-use std::{fs, os::unix::fs::PermissionsExt as _, process::Output, time::Duration};
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    process::{Command, Output},
+    time::Duration,
+};
 
 use verdict_client::{CallError, Instruction, Outcome, State, WatchEvent, WatchQuery};
 
@@ -145,6 +150,16 @@ async fn a_restore_overwrites_nothing_and_each_one_is_a_new_incarnation() {
     fs::write(&file, whole).unwrap();
     succeeded(&cluster.admin_command(&format!("restore --check {file}")));
     assert_refused(&cluster.restore_as(2), "retired");
+
+    // The limit kills the restore at its first large file.
+    succeeded(&cluster.restore_as(NEW));
+    fs::remove_dir_all(cluster.data_folder(NEW)).unwrap();
+    let limited = ["-c", "ulimit -c 0; ulimit -f 32; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_verdict")];
+    let killed =
+        Command::new("sh").args(limited).args(["restore", &file, "--config"]).arg(cluster.config(NEW)).output();
+    assert!(!killed.unwrap().status.success());
+    assert_refused(&verdict(["serve", "--config"]).arg(cluster.config(NEW)).output().unwrap(), "was interrupted");
+    fs::remove_dir_all(cluster.data_folder(NEW)).unwrap();
 
     for _ in 0..2 {
         cluster.start_restored().await;
