@@ -65,10 +65,14 @@ fn kill_node(shop: &mut Shop, node: usize) {
     shop.processes[node - 1].wait().unwrap();
 }
 
-async fn set_join(shop: &Shop, node: usize) {
+fn write_join(shop: &Shop, node: usize) {
     let config = shop.path(&format!("node-{node}/node.toml"));
-    wait_for_log(shop, node, "started serving").await;
     fs::write(&config, format!("join = {:?}\n{}", shop.nodes, fs::read_to_string(&config).unwrap())).unwrap();
+}
+
+async fn set_join(shop: &Shop, node: usize) {
+    wait_for_log(shop, node, "started serving").await;
+    write_join(shop, node);
     kill_process(Pid::from_child(&shop.processes[node - 1]), Signal::HUP).unwrap();
     wait_for_log(shop, node, "read new addresses").await;
 }
@@ -217,9 +221,9 @@ async fn a_restored_node_grows_before_it_resumes_and_refuses_an_old_node() {
     let client = shop.connect(tls).with_deadline(MAX_WAIT);
     let paused = client.with_deadline(Duration::from_secs(2)).get(known.xid).await.unwrap_err();
     assert!(paused.to_string().contains("FROZEN"), "{paused}");
+    write_join(&shop, 1);
     serve(&mut shop, 1);
-    set_join(&shop, 1).await;
-    wait_for_log(&shop, 5, "the data folder of node 1 belongs to another cluster").await;
+    wait_for_log(&shop, 1, "the data folder of node 1 belongs to another cluster").await;
     assert!(run(&shop, &format!("add 1 {}", new_address())).unwrap_err().contains("is retired"));
 
     kill_node(&mut shop, 4);

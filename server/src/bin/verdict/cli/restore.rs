@@ -196,7 +196,7 @@ fn created_text(CreatedView { incarnation, clock, frozen_before }: &CreatedView,
     format!(
         "restored the cluster as incarnation {incarnation}; its tokens are deleted\n\
          transactions without an outcome are frozen if they began before {frozen_before}\n\
-         this machine's clock shows {clock}: if that is wrong, correct it, empty the data folder and restore again\n\
+         this machine's clock shows {clock}: if that is wrong, correct it and restore again into a new folder\n\
          Next: run `verdict serve --config {}`, then `verdict restore status`",
         config.display()
     )

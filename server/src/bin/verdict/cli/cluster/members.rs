@@ -25,7 +25,7 @@ const ASK_EVERY: Duration = Duration::from_millis(250);
 pub(crate) enum Members {
     /// Add nodes to the cluster.
     ///
-    /// Start each first, with an empty data folder and `join` in its configuration. It votes once it has copied the log.
+    /// Start each first, with a new data folder and `join` in its configuration. It votes once it has copied the log.
     Add {
         /// Number and address of each new node, such as: 4 host4:7401 5 host5:7401.
         #[arg(required = true, value_name = "NUMBER ADDRESS")]
