@@ -3,6 +3,7 @@
 
 use std::{
     collections::BTreeMap,
+    error::Error as _,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -14,6 +15,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
+use tonic::Status;
 use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
 use verdict_protocol::{BranchId, Conclusion, ResourceName, Vote};
 use verdict_raft_log::{LinkError, MessageKind, NodeId, PeerLink};
@@ -209,7 +211,17 @@ impl FaultyParticipant {
             sleep(LOST_CALL_TIMEOUT).await;
             return Err(lost());
         }
-        answer
+        answer.map_err(mark_network_error)
+    }
+}
+
+/// A node tells an error of the network from a reply by the source of its status. The simulated tonic sets none, so
+/// a dead participant would count as alive.
+fn mark_network_error(error: NotAnswered) -> NotAnswered {
+    const TEXTS: [&str; 4] = ["transport error", "connection refused", "connection reset", "request timeout"];
+    match error.source().and_then(|source| source.downcast_ref::<Status>()).map(Status::message) {
+        Some(text) if TEXTS.iter().any(|start| text.starts_with(start)) => NotAnswered::unavailable(text),
+        _ => error,
     }
 }
 
