@@ -83,7 +83,13 @@ impl Caller {
     /// The same caller for calls that take at least this long.
     pub(super) fn with_attempt_timeout(&self, at_least: Duration) -> Self {
         let (authorization, state) = (self.authorization.clone(), Arc::clone(&self.state));
-        Self { attempt_timeout: self.attempt_timeout.max(at_least), backoff: self.backoff, authorization, state }
+        Self {
+            attempt_timeout: self.attempt_timeout.max(at_least),
+            backoff: self.backoff,
+            authorization,
+            windows: Windows::default(),
+            state,
+        }
     }
 
     /// Records the members that a reply names.
