@@ -78,7 +78,7 @@ impl fmt::Display for Situation {
 
 /// The number of runs of which the fastest counts. Messages that arrive at the same instant are processed in random
 /// order, and an entry that just misses an append waits for the next one.
-const RUNS: u64 = 8;
+const RUNS: u64 = 32;
 
 fn simulate<F: Future + Send + 'static>(seed: u64, scenario: F) -> F::Output
 where
