@@ -67,18 +67,20 @@ async fn each_tls_mode_checks_what_it_does_in_psql() {
     fs::write(&other, format!("\u{feff}{}", fs::read_to_string(&ca).unwrap())).unwrap();
     assert_eq!(connect(&server, "127.0.0.1", &verify(&other)).await, "encrypted");
 
+    require_login(&mut server, "hostnossl all app all trust").await;
+    assert_eq!(connect(&server, "localhost", "").await, "plain");
+    assert!(connect(&server, "localhost", "sslmode=require").await.contains("pg_hba.conf"));
+
     // Without extensions, OpenSSL before 3.2 makes version 1.
     let sign = r#"openssl req -new -subj /CN=127.0.0.1 -key "$0" | openssl x509 -req -signkey "$0" -text -out "$1""#;
     let signed = Command::new("sh").args(["-c", sign, &server.file("server.key"), &server.file("server.pem")]).output();
     assert!(signed.unwrap().status.success());
-    require_login(&mut server, "hostssl all app all trust").await;
+    fs::write(server.file("hba.conf"), "hostssl all app all trust\n").unwrap();
+    server.superuser("postgres").await.batch_execute("SELECT pg_reload_conf()").await.unwrap();
+    while connect(&server, "localhost", "sslmode=disable").await == "plain" {}
     assert_eq!(connect(&server, "localhost", "sslmode=require").await, "encrypted");
     let is_version1 = fs::read_to_string(server.file("server.pem")).unwrap().contains("Version: 1");
     assert_eq!(connect(&server, "127.0.0.1", &verify(&ca)).await.contains("sign it again"), is_version1);
-
-    require_login(&mut server, "hostnossl all app all trust").await;
-    assert_eq!(connect(&server, "localhost", "").await, "plain");
-    assert!(connect(&server, "localhost", "sslmode=require").await.contains("pg_hba.conf"));
 }
 
 #[tokio::test]

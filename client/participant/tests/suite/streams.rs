@@ -253,13 +253,11 @@ async fn a_participant_attaches_to_the_named_leader_and_to_its_successor() {
     attempt.fail(Code::Unavailable, Detail::NotLeader, Some(first.address)).await;
     let (mut attempt, _) = first.welcome(8).await;
     attempt.send_requests(0..1).await;
-    attached.wait_until_started(1).await;
-    attached.gate.add_permits(2);
+    let joined = attempt.frame().await.unwrap();
+    assert_eq!((joined.replies.len(), joined.credit), (0, 1), "the repeat joins the request, and holds no credit");
+    attached.gate.add_permits(1);
     let frame = attempt.frame().await.unwrap();
-    assert!(matches!(frame.replies[0].body, Some(reply::Body::Prepare(_))), "{frame:?}");
-    while attached.gate.available_permits() > 0 {
-        tokio::task::yield_now().await;
-    }
+    assert!(matches!(frame.replies[0].body, Some(reply::Body::Prepare(_))) && frame.credit == 0, "{frame:?}");
     assert_eq!(attached.memory.service().reserved, 1, "once");
 }
 
