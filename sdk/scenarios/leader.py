@@ -36,6 +36,7 @@ class Leader:
         self.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
         self.changed, self.replies, self.calls = threading.Condition(), [], []
         self.credit = self.first_credit = 0
+        self.unanswered = {}
         self.channel = stack.enter_context(grpc.insecure_channel(endpoint, [("grpc.enable_http_proxy", 0)]))
         server.start()
         stack.callback(server.stop, None)
@@ -45,6 +46,10 @@ class Leader:
             asks = self.asks = queue.Queue()
             self.context = context
             self.credit = self.first_credit = next(frames).credit
+            # Like a node, it repeats the requests of a stream that broke by itself.
+            for ask in list(self.unanswered.values()):
+                self.credit -= 1
+                asks.put(ask)
             self.changed.notify_all()
         threading.Thread(target=self.receive, args=[frames, context], daemon=True).start()
         yield self.down(welcome={"heartbeat_ms": PATIENCE * 1000}, credit=10**6)
@@ -59,6 +64,8 @@ class Leader:
                     self.credit += frame.credit if context is self.context else 0
                     self.changed.notify_all()
                 for reply in frame.replies:
+                    if self.unanswered.pop(reply.id, None) is None:
+                        continue
                     if reply.HasField("not_answered"):
                         self.replies[reply.id].set_exception(NotAnswered(reply.not_answered.text))
                     else:
@@ -68,13 +75,16 @@ class Leader:
         with self.changed:
             self.context.cancel()
             self.context, self.credit = None, 0
+            self.unanswered.clear()
 
     def ask(self, kind, fields):
         with self.changed:
-            assert self.changed.wait_for(lambda: self.credit, PATIENCE), "the stream gives no credit"
+            assert self.changed.wait_for(lambda: self.credit > 0, PATIENCE), "the stream gives no credit"
             self.credit -= 1
             self.replies.append(Future())
-            self.asks.put({"id": len(self.replies) - 1, kind: fields})
+            number = len(self.replies) - 1
+            ask = self.unanswered[number] = {"id": number, kind: fields}
+            self.asks.put(ask)
             return self.replies[-1]
 
     def call(self, kind, fields):
