@@ -118,10 +118,11 @@ impl Connect for PoolConnector {
 }
 
 /// The pool needs an error of the driver, which has no public constructor. So the driver reads from a stream that fails
-/// with the text. The error of a single host stays as it is, with its SQLSTATE.
+/// with the text. The error of a single host stays as it is, with its SQLSTATE. One of TLS keeps its advice.
 async fn to_driver_error(error: ConnectError, hosts: usize) -> tokio_postgres::Error {
     let stream = tokio::io::join(FailingReader(with_causes(&error)), tokio::io::sink());
     if let (ConnectError::Unreachable { source, .. }, ..=1) = (error, hosts)
+        && !source.to_string().contains("TLS handshake")
         && let Ok(error) = source.downcast()
     {
         return *error;
