@@ -30,12 +30,20 @@ pub(crate) struct Row {
     pub(crate) reason: Option<Reason>,
     /// What a step of a saga has returned.
     pub(crate) result: Vec<u8>,
+    /// Whether it is a step of a saga, which its outcome does not show. Only the tables that limit a call's time store it.
+    pub(crate) is_step: bool,
 }
 
 impl Row {
     /// Without a payload or a reason.
     pub(crate) fn bare(record: Record) -> Self {
-        Self { record, payload: Bytes::new(), reason: None, result: Vec::new() }
+        Self { record, payload: Bytes::new(), reason: None, result: Vec::new(), is_step: false }
+    }
+
+    /// The value of the column `result`. NULL shows that the branch is no step.
+    #[cfg(any(feature = "mysql", feature = "postgres"))]
+    pub(crate) fn stored_result(&self) -> Option<&[u8]> {
+        (self.is_step || !self.result.is_empty()).then_some(self.result.as_slice())
     }
 
     fn output(&self) -> StepOutput {
@@ -51,6 +59,12 @@ pub(crate) trait Call: Send + Sync {
     fn branch(&self) -> BranchId;
 
     fn stamp(&self) -> &Stamp;
+
+    /// Whether it runs a step of a saga.
+    #[cfg(any(feature = "mysql", feature = "postgres"))]
+    fn is_step(&self) -> bool {
+        false
+    }
 
     /// When the branch may be refused because of an error of the database.
     fn refusable(&self) -> Refusable {
@@ -131,6 +145,11 @@ impl Call for Prepare {
         &self.stamp
     }
 
+    #[cfg(any(feature = "mysql", feature = "postgres"))]
+    fn is_step(&self) -> bool {
+        self.step.is_some()
+    }
+
     fn refusable(&self) -> Refusable {
         if self.step.is_some() { Refusable::WhenFinal } else { Refusable::OnAnyError }
     }
@@ -161,6 +180,7 @@ impl Call for Prepare {
 fn step_done(payload: Bytes, reservation: Reservation) -> Result<ReserveResult<Voted>, NotAnswered> {
     let is_final = matches!(&reservation, Reservation::Done(output) if output.no_confirm);
     let mut after = prepared(payload, reservation)?;
+    after.row.is_step = true;
     if is_final {
         after.row.record = Record::Done;
         after.answer.output = after.row.output();
@@ -232,6 +252,11 @@ impl Call for OnePhase {
 
     fn stamp(&self) -> &Stamp {
         &self.stamp
+    }
+
+    #[cfg(any(feature = "mysql", feature = "postgres"))]
+    fn is_step(&self) -> bool {
+        self.step.is_some()
     }
 
     fn refusable(&self) -> Refusable {

@@ -7,7 +7,7 @@ use std::{
 
 use axum::{Router, routing::post};
 use tokio::time::sleep;
-use verdict_client::{SagaStep, State};
+use verdict_client::{SagaOutcome, SagaStep, State};
 
 use crate::support::{Cluster, stdout};
 
@@ -64,4 +64,32 @@ async fn slow_steps_and_their_slow_undos_finish() {
     assert!(format!("{status:?}").contains("refused by the test"), "{status:?}");
     assert!(FINISHED.load(SeqCst) >= 2 && BEGUN.load(SeqCst) <= 14, "{FINISHED:?} of {BEGUN:?} requests");
     assert!(!cluster.logs().contains("lost participant w"), "{}", cluster.logs());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_pivot_and_a_slow_retriable_step_finish() {
+    let cluster = Cluster::start_by_stream(&["seats"], &[]).await;
+    let gates = ["seats", "wallet"].map(|resource| &cluster.control(resource).commit_one_phase);
+    gates.iter().for_each(|gate| gate.close());
+    // Each kind is slow over a stream in one saga, and over gRPC in another.
+    let mut sagas = Vec::new();
+    for [pivot, retriable] in [["seats", "tickets"], ["wallet", "tickets"], ["tickets", "seats"], ["tickets", "wallet"]]
+    {
+        let mut saga = cluster.client().saga("").time_limit(Duration::from_secs(900));
+        saga.step(SagaStep::raw("tickets", "step".into())).unwrap();
+        saga.pivot(SagaStep::raw(pivot, "step".into())).unwrap();
+        saga.retriable(SagaStep::raw(retriable, "step".into())).unwrap();
+        saga.submit().await.unwrap();
+        sagas.push(saga);
+    }
+    for gate in gates {
+        gate.wait_for_calls(2).await;
+    }
+    sleep(slow()).await;
+    assert_eq!(gates.map(|gate| gate.calls()), [2, 2], "a repeat joins the running call");
+    gates.iter().for_each(|gate| gate.open());
+    for saga in sagas {
+        cluster.wait_for_state(saga.xid(), State::Ended).await;
+        assert!(matches!(saga.run_to_end().await.unwrap(), SagaOutcome::Committed(_)));
+    }
 }

@@ -143,14 +143,14 @@ fn read_branch(row: &SqlRow<'_>) -> rusqlite::Result<Row> {
     let state = row.get(0)?;
     let record = record_of_state(state).ok_or(rusqlite::Error::IntegralValueOutOfRange(0, state))?;
     let result = row.get::<_, Option<_>>(5)?.unwrap_or_default();
-    Ok(Row { record, payload: row.get::<_, Vec<u8>>(1)?.into(), reason, result })
+    Ok(Row { record, payload: row.get::<_, Vec<u8>>(1)?.into(), reason, result, is_step: false })
 }
 
 /// Writes the row of a branch.
 pub(super) fn save(
     database: &Connection,
     branch: BranchId,
-    Row { record, payload, reason, result }: &Row,
+    Row { record, payload, reason, result, .. }: &Row,
     horizon: LogTime,
 ) -> rusqlite::Result<()> {
     let mut statement =

@@ -10,6 +10,10 @@ mod open;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
 mod runner;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
+mod time_limit;
+#[cfg(any(feature = "mysql", feature = "postgres"))]
+mod turns;
+#[cfg(any(feature = "mysql", feature = "postgres"))]
 mod txn;
 
 pub(super) use self::columns::{committed_row, record_of_state, signed, state_code, unsigned};
@@ -22,7 +26,7 @@ pub(super) use self::open::reject_unknown_format;
 pub(super) use self::{
     columns::IN_PROGRESS,
     handlers::define_handlers,
-    open::{StampRow, cluster_to_save, reject_unsafe_settings},
+    open::{StampRow, cluster_to_save, is_up_to_date, reject_unsafe_settings},
     runner::{CallRunner, Store},
     txn::{Attempt, TableTxn, TxnError, TxnResult, run_call, should_commit},
 };

@@ -85,6 +85,12 @@ pub(crate) fn cluster_to_save(found: StampRow, wanted: Option<ClusterId>) -> Res
     }
 }
 
+/// Whether `open` has nothing to write. Then it does not lock the stamp: that would wait for the slow steps of other
+/// processes, and all their new calls would wait behind it.
+pub(crate) fn is_up_to_date(found: StampRow, wanted: Option<ClusterId>) -> Result<bool, OpenError> {
+    Ok(cluster_to_save(found, wanted)?.is_none() && found.format == FORMAT)
+}
+
 /// Fails if one of the settings in `required` has an error: with it a commit is not durable.
 pub(crate) fn reject_unsafe_settings(findings: Vec<CheckResult>, required: &[&str]) -> Result<(), OpenError> {
     let wrong =

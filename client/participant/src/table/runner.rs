@@ -13,11 +13,11 @@
 use std::{fmt, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use verdict_client::with_causes;
 use verdict_types::{BranchId, Conclusion, LogTime, Outcome};
 
-use super::{Attempt, PURGE_BATCH, PURGE_INTERVAL_MS, TxnError, TxnResult};
+use super::{Attempt, PURGE_BATCH, PURGE_INTERVAL_MS, TxnError, TxnResult, time_limit::TimeLimit, turns::Turns};
 use crate::{
     Fence, NotAnswered, OnePhase, Prepare, Reservation, Settle, Settled, Stamp, Voted,
     call::{Call, SettleCall},
@@ -46,6 +46,7 @@ pub(crate) trait Store: Send + Sync + 'static {
 pub(crate) struct CallRunner<S> {
     store: S,
     call_timeout: Duration,
+    turns: Turns,
     memory: Mutex<Memory>,
 }
 
@@ -58,7 +59,7 @@ struct Memory {
 
 impl<S: Store> CallRunner<S> {
     pub(crate) fn new(store: S, call_timeout: Duration) -> Self {
-        Self { store, call_timeout, memory: Mutex::default() }
+        Self { store, call_timeout, turns: Turns::default(), memory: Mutex::default() }
     }
 
     pub(crate) async fn prepare(&self, request: Prepare) -> Result<Voted, NotAnswered> {
@@ -81,20 +82,25 @@ impl<S: Store> CallRunner<S> {
 
     /// After `vote_deadline` nothing needs to be reserved any more.
     async fn run<C: Call>(&self, call: &C, vote_deadline: Option<Instant>) -> Result<C::Answer, NotAnswered> {
-        let (answer, fence) = self.with_timeout(self.run_with_retries(call, vote_deadline)).await?;
+        // The wait for its turn needs no limit: the calls before it have theirs.
+        let in_turn = async {
+            let limit = TimeLimit::start(self.call_timeout);
+            limit.enforce(self.run_with_retries(call, vote_deadline, &limit)).await
+        };
+        let (answer, fence) = self.turns.run(call.branch(), in_turn).await?;
         self.record_fence(&fence).await;
         Ok(answer)
     }
 
     async fn with_timeout<T>(&self, call: impl Future<Output = Result<T, NotAnswered>>) -> Result<T, NotAnswered> {
-        let late = || format!("the database and the service's code took longer than {:?}", self.call_timeout);
-        timeout(self.call_timeout, call).await.unwrap_or_else(|_| Err(NotAnswered::unavailable(late())))
+        TimeLimit::start(self.call_timeout).enforce(call).await
     }
 
     async fn run_with_retries<C: Call>(
         &self,
         call: &C,
         vote_deadline: Option<Instant>,
+        limit: &TimeLimit,
     ) -> Result<(C::Answer, Fence), NotAnswered> {
         let (mut reservation, mut retries) = (None, 0);
         loop {
@@ -102,7 +108,7 @@ impl<S: Store> CallRunner<S> {
             // A message that is known to be stale doesn't reach the database.
             let mut fence = seen;
             fence.admit(call.stamp(), C::PURPOSE)?;
-            let attempt = Attempt { seen, reservation: reservation.clone(), vote_deadline };
+            let attempt = Attempt { seen, reservation: reservation.clone(), vote_deadline, limit: limit.clone() };
             let error = match self.store.attempt(call, attempt).await {
                 Ok((TxnResult::Commit(answer) | TxnResult::Unchanged(answer), fence)) => return Ok((answer, fence)),
                 Ok((TxnResult::Undo(undone), _)) => {

@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use tokio::time::Instant;
 use verdict_types::{BranchId, LogTime, Reason, StepResult};
 
-use super::VOTE_TOO_LATE;
+use super::{VOTE_TOO_LATE, time_limit::TimeLimit};
 use crate::{
     Fence, NotAnswered, Reservation,
     call::{Call, Finish, Plan, ReserveResult, Row},
@@ -120,6 +120,7 @@ pub(crate) struct Attempt {
     pub(crate) reservation: Option<Reservation>,
     /// After this nothing needs to be reserved any more.
     pub(crate) vote_deadline: Option<Instant>,
+    pub(crate) limit: TimeLimit,
 }
 
 /// Runs a call in an open transaction. The returned fence includes the call's own stamp.
@@ -128,7 +129,7 @@ pub(crate) async fn run_call<C: Call>(
     call: &C,
     attempt: Attempt,
 ) -> Result<(TxnResult<C::Answer>, Fence), TxnError> {
-    let branch = call.branch();
+    let (branch, limit) = (call.branch(), &attempt.limit);
     let (mut fence, known) = txn.lock(branch).await.map_err(TxnError::rejected_as_unavailable)?;
     fence.recall(&attempt.seen);
     if fence.admit(call.stamp(), C::PURPOSE)? {
@@ -137,8 +138,8 @@ pub(crate) async fn run_call<C: Call>(
     let (row, answer) = match call.plan(known, fence.expired(branch.xid)) {
         Plan::Answer(answer) => return Ok((TxnResult::Unchanged(answer), fence)),
         Plan::Finish { run, row, answer } => {
-            if let Some((finish, Row { payload, result, .. })) = run {
-                catch_panic(txn.finish(finish, branch, &payload, &result)).await?;
+            if let Some((finish, Row { payload, result, is_step, .. })) = run {
+                limit.run_code(is_step, catch_panic(txn.finish(finish, branch, &payload, &result))).await?;
             }
             (row, answer)
         }
@@ -149,14 +150,15 @@ pub(crate) async fn run_call<C: Call>(
             let was_undone = attempt.reservation.is_some();
             let reservation = match attempt.reservation {
                 Some(reservation) => reservation,
-                None => catch_panic(txn.reserve(branch, &payload, &results)).await?,
+                None => limit.run_code(call.is_step(), catch_panic(txn.reserve(branch, &payload, &results))).await?,
             };
             let ReserveResult { undo, confirm, row, answer } = then(payload.clone(), reservation.clone())?;
             if undo && !was_undone {
                 return Ok((TxnResult::Undo(reservation), fence));
             }
             if confirm {
-                catch_panic(txn.finish(Finish::Confirm, branch, &payload, &row.result)).await?;
+                let confirmed = catch_panic(txn.finish(Finish::Confirm, branch, &payload, &row.result));
+                limit.run_code(call.is_step(), confirmed).await?;
             }
             (row, answer)
         }

@@ -4,16 +4,16 @@
 
 use std::time::Duration;
 
-use verdict_client::{Settlement, Vote};
+use verdict_client::{Conclusion, Settlement, StepContext, Vote};
 use verdict_participant::{
-    NotAnswered, Prepare, Settle, Settled, Stamp,
+    NotAnswered, OnePhase, Prepare, Settle, Settled, Stamp,
     conformance::{self, Effects},
 };
 
 use crate::common::{
     seats_service::{Isolation, OpenOptions, Server, Service},
     tables::{
-        NOW, STAMP, assert_conflicting_calls_agree, assert_purge_behind_the_horizon, branch, hex, prepare,
+        NOW, STAMP, assert_conflicting_calls_agree, assert_purge_behind_the_horizon, branch, hex, one_phase, prepare,
         prepare_concurrently, refused, settle, unanswered, vote,
     },
 };
@@ -282,6 +282,63 @@ async fn a_call_that_times_out_is_not_answered_and_can_be_repeated() {
             assert_eq!(vote(hasty, n, "one seat").await, Vote::Prepared);
         }
         assert_eq!(service.seats().await, Effects { reserved: 10, confirmed: 0 });
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn only_steps_and_their_undos_may_take_longer_than_a_call() {
+    in_each_database(async |service| {
+        let options = OpenOptions { call_timeout: Duration::from_secs(1), ..service.options };
+        let table = &*service.open_again(options).await;
+        let step = |n, payload| Prepare { step: Some(StepContext::default()), ..prepare(n, payload) };
+        let last = |n, retriable| OnePhase {
+            step: Some(StepContext { retriable, ..StepContext::default() }),
+            ..one_phase(n, "one seat", false)
+        };
+        assert_eq!(vote(table, 1, "one seat").await, Vote::Prepared);
+        service.set_pause_ms(1500);
+        let (done, rejected, pivot, retriable, reserved) = tokio::join!(
+            table.prepare(step(2, "one seat")),
+            table.prepare(step(3, "run: UPDATE seats SET confirmed = -1")),
+            table.commit_one_phase(last(4, false)),
+            table.commit_one_phase(last(5, true)),
+            table.prepare(prepare(6, "one seat")),
+        );
+        assert_eq!([done.unwrap().vote, rejected.unwrap().vote], [Vote::Prepared, Vote::Refused]);
+        assert_eq!([pivot.unwrap(), retriable.unwrap()], [Conclusion::COMMITTED; 2]);
+        assert!(unanswered(reserved).contains("took longer than 1s"));
+
+        // Another process knows from the row which branch is a step.
+        let table = &*service.open_again(options).await;
+        let (cancelled, undone) = tokio::join!(table.rollback(settle(1)), table.rollback(settle(2)));
+        assert!(unanswered(cancelled).contains("took longer than 1s"));
+        assert_eq!(undone.unwrap(), Settled::DONE);
+        assert_eq!(service.seats().await, Effects { reserved: 1, confirmed: 2 });
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_running_step_delays_only_its_undo_which_waits_without_a_connection() {
+    in_each_database(async |service| {
+        let table = &*service.open_again(OpenOptions { connections: 2, ..service.options }).await;
+        assert_eq!(vote(table, 1, "is there a seat?").await, Vote::ReadOnly);
+        let mut holder = service.connect().await;
+        holder.run("BEGIN; UPDATE seats SET reserved = 9").await;
+        let step = table.prepare(Prepare { step: Some(StepContext::default()), ..prepare(2, "one seat") });
+        let (done, (undone, ())) = tokio::join!(step, async {
+            service.wait_for_lock_waiters(1).await;
+            tokio::join!(biased; table.rollback(settle(2)), async {
+                // This needs the second connection.
+                assert_eq!(table.rollback(settle(3)).await.unwrap(), Settled::DONE);
+                let opened = tokio::time::timeout(Duration::from_secs(20), service.open_again(service.options)).await;
+                assert!(opened.is_ok(), "another process starts meanwhile");
+                holder.run("ROLLBACK").await;
+            })
+        });
+        assert_eq!((done.unwrap().vote, undone.unwrap()), (Vote::Prepared, Settled::DONE));
+        assert_eq!(service.seats().await, Effects::default());
     })
     .await;
 }

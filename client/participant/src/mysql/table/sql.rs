@@ -107,10 +107,11 @@ impl Tables {
         &self,
         transaction: &mut Transaction<'_>,
         branch: BranchId,
-        Row { record, payload, reason, result }: &Row,
+        row: &Row,
         keep_until: LogTime,
     ) -> Result<bool> {
-        let (Self(database), key) = (self, key(branch));
+        let (Self(database), key, Row { record, payload, reason, .. }) = (self, key(branch), row);
+        let result = row.stored_result().map_or_else(|| "NULL".to_owned(), |result| format!("X'{}'", hex(result)));
         let text = |text: fn(&Reason) -> &str| match reason {
             Some(reason) => format!("CONVERT(X'{}' USING utf8mb4)", hex(text(reason))),
             None => "NULL".to_owned(),
@@ -120,11 +121,10 @@ impl Tables {
         let statements = format!(
             "RELEASE SAVEPOINT {SAVEPOINT}; \
              UPDATE {database}.verdict_branch SET state = {}, payload = X'{}', reason = {reason}, \
-             source_code = {source_code}, retryable = {retryable}, keep_until_ms = {}, result = X'{}' WHERE {key}",
+             source_code = {source_code}, retryable = {retryable}, keep_until_ms = {}, result = {result} WHERE {key}",
             state_code(*record),
             hex(payload),
             signed(keep_until.as_millis()),
-            hex(result),
         );
         transaction.query_drop(statements).await?;
         Ok(transaction.affected_rows() == 1)
@@ -132,8 +132,17 @@ impl Tables {
 
     /// Waits for all transactions that have read the stamp, and keeps others from reading it.
     pub(super) async fn lock_stamp(&self, transaction: &mut Transaction<'_>) -> Result<Option<StampRow>> {
+        self.select_stamp(transaction, "FOR UPDATE").await
+    }
+
+    /// Waits for no call.
+    pub(super) async fn read_stamp(&self, transaction: &mut Transaction<'_>) -> Result<Option<StampRow>> {
+        self.select_stamp(transaction, "").await
+    }
+
+    async fn select_stamp(&self, transaction: &mut Transaction<'_>, lock: &str) -> Result<Option<StampRow>> {
         let Self(database) = self;
-        let look = format!("SELECT cluster, incarnation, format FROM {database}.verdict_stamp WHERE id = 1 FOR UPDATE");
+        let look = format!("SELECT cluster, incarnation, format FROM {database}.verdict_stamp WHERE id = 1 {lock}");
         let row: Option<SqlRow> = transaction.query_first(look).await?;
         Ok(row.and_then(|row| Some(StampRow { fence: read_fence(&row)?, format: get(&row, 2)? })))
     }
@@ -210,8 +219,15 @@ fn read(stamp: &[SqlRow], row: &[SqlRow], horizon: &[SqlRow]) -> Option<Locked> 
     let source_code: Option<String> = get(row, 3)?;
     let retryable: Option<bool> = get(row, 4)?;
     let reason = text.map(|text| Reason::refused(text, source_code.unwrap_or_default(), retryable.unwrap_or_default()));
-    let result = get::<Option<Vec<u8>>>(row, 5)?.unwrap_or_default();
-    let row = Row { record: record_of_state(state.into())?, payload: get::<Vec<u8>>(row, 1)?.into(), reason, result };
+    let result: Option<Vec<u8>> = get(row, 5)?;
+    let (is_step, result) = (result.is_some(), result.unwrap_or_default());
+    let row = Row {
+        record: record_of_state(state.into())?,
+        payload: get::<Vec<u8>>(row, 1)?.into(),
+        reason,
+        result,
+        is_step,
+    };
     Some(Locked { fence, row: Some(row) })
 }
 

@@ -17,8 +17,8 @@ use crate::{
     Fence, Purpose, Reservation, Stamp,
     call::{Call, Finish, Row},
     table::{
-        Attempt, FIRST_FORMAT, Store, TableTxn, TxnError, TxnResult, cluster_to_save, reject_unknown_format,
-        reject_unsafe_settings, run_call, should_commit,
+        Attempt, FIRST_FORMAT, Store, TableTxn, TxnError, TxnResult, cluster_to_save, is_up_to_date,
+        reject_unknown_format, reject_unsafe_settings, run_call, should_commit,
     },
 };
 
@@ -51,6 +51,14 @@ impl MysqlStore {
                 lease.connection().query_drop(tables.create()).await.map_err(OpenError::schema)?;
             }
             found => found.map_err(OpenError::schema)?,
+        }
+        // In a transaction of its own: at SERIALIZABLE it takes a shared lock, with which two processes would deadlock below.
+        let mut transaction = lease.begin().await.map_err(OpenError::connect)?;
+        let found = tables.read_stamp(&mut transaction).await.map_err(OpenError::schema)?;
+        let committed = transaction.commit().await;
+        lease.record_result(committed).map_err(OpenError::schema)?;
+        if found.map(|found| is_up_to_date(found, cluster)).transpose()? == Some(true) {
+            return Ok(Self { pool, handler, isolation, tables });
         }
         let mut transaction = lease.begin().await.map_err(OpenError::connect)?;
         let found = tables.lock_stamp(&mut transaction).await.map_err(OpenError::schema)?;

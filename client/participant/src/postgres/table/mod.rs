@@ -86,6 +86,8 @@ pub struct TableOptions {
     pub isolation: IsolationLevel,
     /// Time limit of a call, including the wait for a connection and all retries. It must be longer than the longest
     /// wait for a lock, which the role's `lock_timeout` limits.
+    ///
+    /// The code of a saga's step, its undo and its confirm are exempt: each may take an hour, or this time if it is longer.
     pub call_timeout: Duration,
 }
 

@@ -27,8 +27,8 @@ use crate::{
     call::{Call, Finish, Row},
     table::{
         Attempt, FIRST_FORMAT, IN_PROGRESS, PURGE_BATCH, StampRow, Store, TRANSACTION_ENDED, TableTxn, TxnError,
-        TxnResult, cluster_to_save, migration, record_of_state, reject_unsafe_settings, run_call, should_commit,
-        signed, state_code, unsigned,
+        TxnResult, cluster_to_save, is_up_to_date, migration, record_of_state, reject_unsafe_settings, run_call,
+        should_commit, signed, state_code, unsigned,
     },
 };
 
@@ -139,7 +139,10 @@ impl PostgresStore {
         let transaction = lease.begin(IsolationLevel::ReadCommitted).await.map_err(OpenError::connect)?;
         let schema = create(&transaction).await.map_err(OpenError::schema)?;
         let sql = Statements::of(&schema);
-        let found = lock_stamp(&transaction, &sql).await.map_err(OpenError::schema)?;
+        let mut found = read_stamp(&transaction, &sql).await.map_err(OpenError::schema)?;
+        if !is_up_to_date(found, cluster)? {
+            found = lock_stamp(&transaction, &sql).await.map_err(OpenError::schema)?;
+        }
         if let Some(cluster) = cluster_to_save(found, cluster)? {
             let claimed = Fence { cluster: Some(cluster), ..found.fence };
             save_stamp(&transaction, &sql, &claimed).await.map_err(OpenError::schema)?;
@@ -183,6 +186,10 @@ async fn migrate(transaction: &Transaction<'_>, schema: &str) -> Result<(), Open
 /// Waits for all transactions that have read the stamp, and keeps others from reading it.
 async fn lock_stamp(transaction: &Transaction<'_>, sql: &Statements) -> Result<StampRow, Error> {
     transaction.batch_execute(&sql.lock_stamp).await?;
+    read_stamp(transaction, sql).await
+}
+
+async fn read_stamp(transaction: &Transaction<'_>, sql: &Statements) -> Result<StampRow, Error> {
     let row = transaction.query_one(&sql.stamp, &[]).await?;
     Ok(StampRow { format: row.get(0), fence: read_fence(&row)? })
 }
@@ -338,7 +345,7 @@ impl TableTxn for PostgresTxn<'_> {
         let source_code = row.reason.as_ref().map(|reason| without_nul(&reason.source_code));
         let retryable = row.reason.as_ref().map(|reason| reason.retryable);
         let (state, keep_until) = (state_code(row.record), signed(keep_until.as_millis()));
-        let (payload, result) = (&*row.payload, &*row.result);
+        let (payload, result) = (&*row.payload, row.stored_result());
         let values: [&(dyn ToSql + Sync); 10] =
             [&xid, &number, &state, &payload, &text, &source_code, &retryable, &keep_until, &self.txn_id, &result];
         let saved = self.database.execute(&self.prepared.save, &values).await;
@@ -361,7 +368,7 @@ fn read_row(row: &SqlRow) -> Result<Option<Row>, TxnError> {
     let retryable: Option<bool> = row.try_get(4).map_err(txn_error)?;
     let reason = text.map(|text| Reason::refused(text, source_code.unwrap_or_default(), retryable.unwrap_or_default()));
     let result: Option<Vec<u8>> = row.try_get(6).map_err(txn_error)?;
-    Ok(Some(Row { record, payload, reason, result: result.unwrap_or_default() }))
+    Ok(Some(Row { record, payload, reason, is_step: result.is_some(), result: result.unwrap_or_default() }))
 }
 
 /// PostgreSQL's text type can't hold this character.

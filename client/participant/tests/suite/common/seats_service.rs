@@ -88,15 +88,24 @@ pub(crate) struct SeatsCode {
     conflicts: Arc<AtomicU32>,
     /// How many of two transactions have taken their first lock.
     holders: Arc<AtomicU32>,
+    /// How long reserve and cancel wait before their work.
+    pause_ms: Arc<AtomicU32>,
 }
 
 impl SeatsCode {
+    async fn pause(&self) {
+        if let pause @ 1.. = self.pause_ms.load(Ordering::Relaxed) {
+            tokio::time::sleep(Duration::from_millis(pause.into())).await;
+        }
+    }
+
     /// After "run: ", the payload is the statements to run.
     pub(super) async fn reserve_seat<D: LocalTxn>(
         &self,
         database: &mut D,
         payload: &[u8],
     ) -> Result<Reservation, D::Error> {
+        self.pause().await;
         // If the work is refused or read-only, this must be undone.
         database.run("UPDATE seats SET reserved = reserved + 1").await?;
         match std::str::from_utf8(payload).unwrap() {
@@ -135,6 +144,7 @@ impl SeatsCode {
 
     pub(super) async fn cancel_seat<D: LocalTxn>(&self, database: &mut D, payload: &[u8]) -> Result<(), D::Error> {
         assert_eq!(payload, b"one seat", "the payload of the reservation");
+        self.pause().await;
         database.run("UPDATE seats SET reserved = reserved - 1").await
     }
 }
@@ -173,6 +183,10 @@ impl<'a> Service<'a> {
 
     pub(crate) fn set_conflicts(&self, conflicts: u32) {
         self.code.conflicts.store(conflicts, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_pause_ms(&self, pause: u32) {
+        self.code.pause_ms.store(pause, Ordering::Relaxed);
     }
 
     pub(crate) async fn connect(&self) -> Box<dyn Session> {
