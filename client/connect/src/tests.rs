@@ -4,7 +4,7 @@
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use proptest::{prelude::*, test_runner::RngSeed};
 
-use crate::{mysql, parameters::Parameters, postgres};
+use crate::{Secret, mysql, parameters::Parameters, postgres};
 
 /// The unprotected host, or the error.
 fn parse(text: &str) -> Result<Option<String>, String> {
@@ -25,6 +25,7 @@ fn a_remote_host_is_unprotected_unless_tls_is_required() {
         ("mariadb://u@localhost,db.invalid/d?charset=utf8mb4", Some("db.invalid")),
         ("mysql://u@db.invalid/d?ssl-mode=required&reset_connection=false", None),
         ("mysql://u@db.invalid/d?require_ssl=true&verify_ca=false", None),
+        ("mysql://u@db.invalid/d?require_ssl=true&verify_ca=false&verify_identity=false", None),
         ("mysql://u@db.invalid/d?socket=/run/db", None),
     ] {
         assert_eq!(parse(text), Ok(host.map(str::to_owned)), "{text}");
@@ -44,10 +45,27 @@ fn what_is_not_supported_is_refused_by_name() {
         ("mysql://a/d?charset=latin1", "charset"),
         ("mysql://a/d?ssl-crl=x", "ssl-crl"),
         ("mysql://a/d?ssl-mode=VERIFY_CA", "ssl-ca"),
+        ("mysql://a/d?verify_identity=true", "verify_identity"),
+        ("mysql://a/d?verify_ca=true", "verify_ca"),
+        ("mysql://a/d?require_ssl=false&verify_ca=true", "verify_ca"),
+        ("mysql://a/d?ssl-mode=REQUIRED&verify_identity=true", "verify_identity"),
+        ("mysql://a/d?require_ssl=true&verify_ca=false&verify_identity=true", "verify_identity"),
         ("mysql://a/d?ssl-mode=DISABLED&require_ssl=true", "ssl-mode"),
     ] {
         assert!(parse(text).unwrap_err().contains(name), "{text}");
     }
+}
+
+#[test]
+fn a_byte_order_mark_in_a_file_changes_nothing() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let secret = |text: &str| {
+        std::fs::write(&file, format!("\u{feff}{text}\r\n")).unwrap();
+        Secret::File(file.path().into())
+    };
+    assert_eq!(postgres::Connector::new(secret("host=a")).unwrap().hosts(), ["a"]);
+    assert_eq!(postgres::Connector::new(secret("postgres://a/d")).unwrap().hosts(), ["a"]);
+    assert_eq!(mysql::Connector::new(secret("mysql://a/d")).unwrap().hosts(), ["a"]);
 }
 
 proptest! {

@@ -59,14 +59,18 @@ impl Connector {
 
     /// Connects. Of several hosts, it uses the first that is not read-only.
     pub async fn connect(&self) -> Result<Conn, ConnectError> {
-        let plan = match &self.secret {
-            Some(secret) => Arc::new(Plan::parse(&secret.read()?)?),
-            None => Arc::clone(&self.first),
-        };
+        let plan = self.read_plan()?;
         if let Some(host) = plan.unprotected_host().filter(|_| self.refuses_unprotected) {
             return Err(ConnectError::parameter("ssl-mode", format!("must require TLS for {host}")));
         }
         self.dialer.first_of(plan.hosts.clone(), plan.timeout, |host| connect_to(&plan, host)).await
+    }
+
+    fn read_plan(&self) -> Result<Arc<Plan>, ConnectError> {
+        Ok(match &self.secret {
+            Some(secret) => Arc::new(Plan::parse(&secret.read()?)?),
+            None => Arc::clone(&self.first),
+        })
     }
 
     /// Creates a pool of the driver. Unlike a [`Pool`], it has one host and one password for ever, and uses TLS only if
@@ -103,11 +107,13 @@ async fn connect_to(plan: &Plan, host: Host) -> Result<Conn, Failure> {
         }
         result => result?,
     };
-    if plan.hosts.len() > 1 {
-        let read_only: Option<String> = connection.query_first("SELECT @@read_only").await?;
-        if !matches!(read_only.as_deref(), Some("0" | "OFF")) {
-            return Err("the server is read_only".into());
-        }
+    if plan.hosts.len() > 1 && !is_writable(&mut connection).await? {
+        return Err("the server is read_only".into());
     }
     Ok(connection)
+}
+
+async fn is_writable(connection: &mut Conn) -> Result<bool, Error> {
+    let read_only: Option<String> = connection.query_first("SELECT @@read_only").await?;
+    Ok(matches!(read_only.as_deref(), Some("0" | "OFF")))
 }

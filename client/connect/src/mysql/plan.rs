@@ -116,7 +116,8 @@ impl Plan {
 
 fn take_mode(all: &mut Parameters) -> Result<Option<Mode>, ConnectError> {
     let mut flag = |name| all.choice(name, FLAG);
-    let of_driver = match (flag("require_ssl")?, flag("verify_ca")?, flag("verify_identity")?) {
+    let (verify_ca, verify_identity) = (flag("verify_ca")?, flag("verify_identity")?);
+    let of_driver = match (flag("require_ssl")?, verify_ca, verify_identity) {
         (None, ..) => None,
         (Some(false), ..) => Some(Mode::Disabled),
         (Some(true), Some(false), _) => Some(Mode::Required),
@@ -131,6 +132,16 @@ fn take_mode(all: &mut Parameters) -> Result<Option<Mode>, ConnectError> {
     let mode = modes.next();
     if modes.any(|other| Some(other) != mode) {
         return Err(ConnectError::parameter("ssl-mode", "must agree with require_ssl and ssl: keep one of them"));
+    }
+    for (name, flag, least) in
+        [("verify_ca", verify_ca, Mode::VerifyCa), ("verify_identity", verify_identity, Mode::VerifyIdentity)]
+    {
+        if flag.is_some_and(|verifies| verifies != (mode >= Some(least))) {
+            return Err(ConnectError::parameter(
+                name,
+                "would have no effect: set require_ssl=true, or use only ssl-mode",
+            ));
+        }
     }
     Ok(mode)
 }

@@ -7,11 +7,13 @@ use mysql_async::{Conn, Error, Opts, OptsBuilder, PoolConstraints};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::{Connector, plan::Host};
+use super::{Connector, is_writable, plan::Host};
 use crate::{ConnectError, Secret};
 
 /// After this wait for a connection, the pool checks whether its host is still the right one.
 const CHECK_AFTER: Duration = Duration::from_secs(2);
+/// How often a pool with several hosts checks that its own still takes writes.
+const WRITABLE_FOR: Duration = Duration::from_secs(1);
 
 /// Clones share the connections.
 #[derive(Clone)]
@@ -36,6 +38,8 @@ struct Current {
     pool: mysql_async::Pool,
     host: String,
     url: Option<String>,
+    /// When the last check of `read_only` began. `None` if there is no other host.
+    checked: Option<Instant>,
 }
 
 impl Pool {
@@ -71,9 +75,9 @@ impl Following {
             if is_outdated {
                 *self.current.lock() = None;
             } else {
-                match timeout(CHECK_AFTER, pool.get_conn()).await {
-                    Ok(Ok(connection)) => return Ok(connection),
-                    Ok(Err(_)) => *self.current.lock() = None,
+                match timeout(CHECK_AFTER, self.take_writable(&pool)).await {
+                    Ok(Ok(Some(connection))) => return Ok(connection),
+                    Ok(Ok(None) | Err(_)) => *self.current.lock() = None,
                     // All connections are in use, or the host is silent.
                     Err(_) => {}
                 }
@@ -82,19 +86,35 @@ impl Following {
         self.search(began).await.map_err(|error| Error::Other(error.into()))?.get_conn().await
     }
 
+    /// `None` if a check finds the server read-only.
+    async fn take_writable(&self, pool: &mysql_async::Pool) -> Result<Option<Conn>, Error> {
+        let mut connection = pool.get_conn().await?;
+        let is_usable = !self.begin_check_if_due() || is_writable(&mut connection).await?;
+        Ok(is_usable.then_some(connection))
+    }
+
+    fn begin_check_if_due(&self) -> bool {
+        let mut current = self.current.lock();
+        let checked = current.as_mut().and_then(|current| current.checked.as_mut());
+        let Some(checked) = checked.filter(|checked| checked.elapsed() >= WRITABLE_FOR) else { return false };
+        *checked = Instant::now();
+        true
+    }
+
     async fn search(&self, unless_since: Instant) -> Result<mysql_async::Pool, ConnectError> {
         let mut searched = self.searched.lock().await;
         if let Some(current) = self.current().filter(|_| *searched > unless_since) {
             return Ok(current.pool);
         }
         let url = self.read_url()?;
+        let checked = (self.connector.read_plan()?.hosts.len() > 1).then(Instant::now);
         let options = self.connector.connect().await?.opts().clone();
         let host = Host(options.clone()).to_string();
         *searched = Instant::now();
         let mut current = self.current.lock();
         current.take_if(|current| current.host != host);
         Ok(current
-            .get_or_insert_with(|| Current { pool: with_size(options, self.connections), host, url })
+            .get_or_insert_with(|| Current { pool: with_size(options, self.connections), host, url, checked })
             .pool
             .clone())
     }

@@ -73,6 +73,21 @@ impl Connector {
         config.get_user().is_none().then_some("user").or(config.get_dbname().is_none().then_some("dbname"))
     }
 
+    /// Whether `target_session_attrs` requires one kind of server among several hosts.
+    #[must_use]
+    pub fn chooses_host(&self) -> bool {
+        self.first.hosts.len() > 1 && !matches!(self.first.target, Target::Any | Target::PreferStandby)
+    }
+
+    /// Asks an open connection whether its server is still one that this connector [chooses](Self::chooses_host). Always
+    /// takes one round trip.
+    pub async fn is_suitable(&self, client: &Client) -> Result<bool, tokio_postgres::Error> {
+        match self.first.target.check().filter(|_| self.chooses_host()) {
+            Some((query, expected, _)) => Ok(has_value(&client.simple_query(query).await?, expected)),
+            None => client.simple_query("").await.map(|_| true),
+        }
+    }
+
     /// Connects. A task does the client's I/O, and ends with it.
     pub async fn connect(&self) -> Result<Client, ConnectError> {
         let (client, connection) = self.connect_raw().await?;
@@ -158,12 +173,15 @@ async fn connect_to(
             reply = client.simple_query(query) => reply?,
             _ = &mut connection => return Err("the server closed the connection".into()),
         };
-        if !reply.iter().any(|message| matches!(message, SimpleQueryMessage::Row(row) if row.get(0) == Some(expected)))
-        {
+        if !has_value(&reply, expected) {
             return Err(format!("target_session_attrs: {otherwise}").into());
         }
     }
     Ok((client, connection))
+}
+
+fn has_value(reply: &[SimpleQueryMessage], expected: &str) -> bool {
+    reply.iter().any(|message| matches!(message, SimpleQueryMessage::Row(row) if row.get(0) == Some(expected)))
 }
 
 /// Whether `pg_hba.conf` refused the connection, or the handshake failed.

@@ -14,7 +14,7 @@ pub(super) fn read(path: &Path) -> Result<String, ConnectError> {
 
 /// The password of the first line that matches host, port, database and user.
 pub(super) fn find(text: &str, wanted: [&str; 4]) -> Option<String> {
-    text.lines().filter(|line| !line.starts_with('#')).find_map(|mut line| {
+    text.trim_start_matches('\u{feff}').lines().filter(|line| !line.starts_with('#')).find_map(|mut line| {
         let matches = wanted.iter().all(|wanted| {
             let is_any = line.starts_with("*:");
             take_field(&mut line) == *wanted || is_any

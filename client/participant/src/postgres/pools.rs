@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use deadpool::managed::HookResult;
+use deadpool::managed::{HookResult, Metrics};
 use deadpool_postgres::{Connect, Hook, HookError, Manager, ManagerConfig, Pool, RecyclingMethod, Runtime};
 use futures_util::future::BoxFuture;
 use thiserror::Error;
@@ -29,8 +29,10 @@ const ASSUMED_ALIVE: Duration = Duration::from_secs(1);
 /// parameter or file is logged; [`Connector::new`] returns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum DsnError {
+    /// Also a parameter or value that is not supported, and a password file that cannot be used.
     #[error(
-        "is no connection string of PostgreSQL: write host=… user=… dbname=… or postgres://user:password@host:port/database"
+        "is no connection string of PostgreSQL, or has a parameter that cannot be used: postgres::Connector::new returns its \
+         name, which is also logged. Write host=… user=… dbname=… or postgres://user:password@host:port/database"
     )]
     Syntax,
     #[error("names no {0}")]
@@ -84,23 +86,30 @@ pub fn pool_with(connector: Connector, connections: usize) -> Result<Pool, DsnEr
         return Err(DsnError::NoConnections);
     }
     let manager = ManagerConfig { recycling_method: RecyclingMethod::Fast };
-    Pool::builder(Manager::from_connect(Config::new(), PoolConnector(connector), manager))
+    Pool::builder(Manager::from_connect(Config::new(), PoolConnector(connector.clone()), manager))
         .max_size(connections)
-        .pre_recycle(Hook::async_fn(|client, metrics| Box::pin(check_alive(client, metrics.last_used()))))
+        .pre_recycle(Hook::async_fn(move |client, metrics| Box::pin(check(client, *metrics, connector.clone()))))
         .runtime(Runtime::Tokio1)
         .wait_timeout(Some(CALL_TIMEOUT))
         .build()
         .map_err(|_| DsnError::NoConnections)
 }
 
-/// Takes a round trip, so a connection that was just used is not checked.
-async fn check_alive(client: &Client, idle: Duration) -> HookResult<tokio_postgres::Error> {
-    if idle < ASSUMED_ALIVE {
+/// Takes a round trip, so a connection that was just used is not checked. If the connector chooses among hosts, a busy one
+/// is checked too, once in each second of its age: its server may have become read-only.
+async fn check(client: &Client, metrics: Metrics, connector: Connector) -> HookResult<tokio_postgres::Error> {
+    let age_at_last_use = metrics.recycled.map_or(Duration::ZERO, |used| used.duration_since(metrics.created));
+    let is_due = connector.chooses_host() && metrics.age().as_secs() > age_at_last_use.as_secs();
+    if metrics.last_used() < ASSUMED_ALIVE && !is_due {
         return Ok(());
     }
-    let answered = timeout(CALL_TIMEOUT / 5, client.simple_query("")).await;
+    let answered = timeout(CALL_TIMEOUT / 5, connector.is_suitable(client)).await;
     let answered = answered.map_err(|_| HookError::message("an idle connection did not answer"))?;
-    answered.map(drop).map_err(HookError::Backend)
+    if answered.map_err(HookError::Backend)? {
+        Ok(())
+    } else {
+        Err(HookError::message("the server no longer matches target_session_attrs"))
+    }
 }
 
 struct PoolConnector(Connector);

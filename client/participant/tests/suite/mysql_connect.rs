@@ -97,8 +97,24 @@ async fn a_pool_reuses_connections_and_finds_the_server_that_takes_writes() {
     tokio::time::timeout(Duration::from_secs(60), async { while !warns().await {} }).await.unwrap();
 
     first.root("").await.query_drop("SET GLOBAL read_only = ON").await.unwrap();
-    assert!(database.probe().await.is_err());
+    // Fails unless the pool has noticed it first.
+    drop(database.probe().await);
     assert_ne!(database.probe().await.unwrap().system, before.system);
+}
+
+#[tokio::test]
+async fn a_busy_pool_follows_a_switchover() {
+    let (first, second) = tokio::join!(MariaDb::start(), MariaDb::start());
+    let url = format!("mysql://root@127.0.0.1:{},127.0.0.1:{}/bank", first.port, second.port);
+    let pool = pool_with(Connector::new(url).unwrap(), 2).unwrap();
+    let port = async || pool.get_conn().await.unwrap().query_first("SELECT @@port").await.unwrap();
+    for (old, new) in [(&first, &second), (&second, &first)] {
+        assert_eq!(port().await, Some(old.port));
+        new.root("").await.query_drop("SET GLOBAL read_only = OFF").await.unwrap();
+        old.root("").await.query_drop("SET GLOBAL read_only = ON").await.unwrap();
+        let follows = async { while port().await != Some(new.port) {} };
+        tokio::time::timeout(Duration::from_secs(30), follows).await.expect("the pool leaves the read-only server");
+    }
 }
 
 #[tokio::test]

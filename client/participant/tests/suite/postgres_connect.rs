@@ -88,13 +88,16 @@ async fn a_pool_follows_a_changed_password() {
     let mut server = PostgresServer::start_with_tls(&[]).await;
     require_login(&mut server, "hostssl all app all scram-sha-256").await;
     let (file, passfile, dsn) = (server.file("dsn"), server.file("pgpass"), server.dsn("app", "postgres"));
+    let marked = server.file("pgpass-with-mark");
     let write = |password: &str| {
-        fs::write(&file, format!("{dsn} channel_binding=require password={password}\n")).unwrap();
+        fs::write(&file, format!("\u{feff}{dsn} channel_binding=require password={password}\n")).unwrap();
         let lines = format!("*:1:*:app:wrong\n127.0.0.1:*:postgres:app:{}\n", password.replace(':', r"\:"));
+        write_private_file(marked.as_ref(), &format!("\u{feff}{}", lines.lines().last().unwrap())).unwrap();
         write_private_file(passfile.as_ref(), &lines).unwrap();
     };
     write("hunter:1");
-    let secrets = [Secret::File(file.clone().into()), format!("{dsn} passfile={passfile}").into()];
+    let with_passfile = |path| format!("{dsn} passfile={path}").into();
+    let secrets = [Secret::File(file.clone().into()), with_passfile(&passfile), with_passfile(&marked)];
     let pools = secrets.map(|secret| pool_with(Connector::new(secret).unwrap(), 1).unwrap());
     server.superuser("postgres").await.batch_execute("ALTER ROLE app PASSWORD 'hunter:2'").await.unwrap();
     for pool in &pools {
@@ -124,4 +127,25 @@ async fn a_host_that_hangs_does_not_hide_the_next() {
     let patient = Connector::new(format!("{url}?connect_timeout=0")).unwrap();
     assert!(tokio::time::timeout(Duration::from_secs(2), patient.connect()).await.is_err());
     tokio::time::timeout(Duration::from_secs(60), patient.connect()).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_busy_pool_leaves_a_postgres_that_became_read_only() {
+    let (first, second) = tokio::join!(PostgresServer::start(&[]), PostgresServer::start(&[]));
+    let hosts = format!("127.0.0.1:{},127.0.0.1:{}", first.port, second.port);
+    let pool = pool(&format!("postgres://app@{hosts}/postgres?target_session_attrs=read-write"), 1).unwrap();
+    let port = async || texts(&pool.get().await.unwrap(), "SHOW port").await.remove(0).unwrap();
+    assert_eq!(port().await, first.port.to_string());
+    let admin = first.superuser("postgres").await;
+    admin.batch_execute("ALTER SYSTEM SET default_transaction_read_only = on").await.unwrap();
+    admin.batch_execute("SELECT pg_reload_conf()").await.unwrap();
+    let follows = async { while port().await != second.port.to_string() {} };
+    tokio::time::timeout(Duration::from_secs(30), follows).await.expect("the pool leaves the read-only server");
+}
+
+#[test]
+fn the_error_of_a_pool_leads_to_the_name_of_a_refused_parameter() {
+    let dsn = "host=127.0.0.1 user=app dbname=bank sslcrl=revoked.pem";
+    assert!(pool(dsn, 1).unwrap_err().to_string().contains("Connector::new returns its name"));
+    assert!(Connector::new(dsn).unwrap_err().to_string().contains("sslcrl"));
 }
