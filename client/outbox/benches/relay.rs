@@ -29,6 +29,9 @@ use verdict_testkit::{
     postgres::PostgresServer,
 };
 
+/// The benchmark fails if the relay needs more memory for the large backlog.
+const MAX_MEGABYTES: f64 = 200.0;
+
 #[derive(Parser)]
 struct Sizes {
     /// Events in each round of the comparison with simpler loops.
@@ -58,10 +61,12 @@ async fn main() {
     if let [dsn, url] = &sizes.relay[..] {
         let rate = drain(dsn, &Nats::new(url, "shop"), sizes.events).await;
         let (megabytes, micros) = (peak_megabytes(), processor_micros() / sizes.events as f64);
-        return println!(
+        println!(
             "  backlog of {}: {rate:.0}/s, peak memory {megabytes:.0} MB, relay {micros:.1} µs an event",
             sizes.events
         );
+        assert!(megabytes <= MAX_MEGABYTES, "the relay needs more than {MAX_MEGABYTES} MB");
+        return;
     }
     let nats = BrokerServer::start(Broker::Nats).await;
     println!("PostgreSQL");

@@ -139,8 +139,14 @@ impl NatsBroker {
         if let Some(denial) = self.errors.borrow().iter().find(|error| error.contains(&denied)) {
             return PublishError::permanent(confirmed, denial);
         }
-        let code = error.source().and_then(|source| source.downcast_ref()).map(jetstream::Error::error_code);
-        match (error.kind(), code) {
+        let reply = error.source().and_then(|source| source.downcast_ref::<jetstream::Error>());
+        // Only messages that expire make room in a full subject. The code is the same as that of a full stream or disk.
+        if let Some(full) = reply.filter(|reply| reply.to_string().contains("maximum messages per subject"))
+            && self.stream.cached_info().config.max_age.is_zero()
+        {
+            return PublishError::permanent(confirmed, full);
+        }
+        match (error.kind(), reply.map(jetstream::Error::error_code)) {
             (PublishErrorKind::MaxPayloadExceeded, _)
             | (_, Some(ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM | ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM)) => {
                 PublishError::permanent(confirmed, error)
@@ -184,6 +190,12 @@ impl NatsBroker {
 impl Broker for NatsBroker {
     fn check(&self, event: &Event) -> Result<(), String> {
         check_headers(event)?;
+        if event.key.trim() != event.key {
+            return Err(format!(
+                "the key {:?} begins or ends with white space, which clients of NATS remove",
+                event.key
+            ));
+        }
         if let Some(name) = event.headers.keys().find(|name| name.to_ascii_lowercase().starts_with("nats-")) {
             return Err(format!("the header {name:?} is an instruction to NATS"));
         }

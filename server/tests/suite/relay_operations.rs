@@ -1,9 +1,11 @@
 //! What operators of a relay see and do.
 
 use serde_json::Value;
-use verdict_outbox::Event;
+use verdict_outbox::{Event, mysql::mysql_async::prelude::Queryable as _};
 use verdict_testkit::{
     broker_server::{Broker, BrokerServer},
+    database_server::{DatabaseServer, Product},
+    mariadb::MariaDb,
     postgres::PostgresServer,
 };
 
@@ -95,6 +97,61 @@ async fn a_relay_reads_the_login_of_its_database_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_commands_and_the_relay_work_with_databases_that_accept_only_tls() {
+    let (nats, postgres) = (BrokerServer::start(Broker::Nats).await, PostgresServer::start_with_tls(&[]).await);
+    postgres.database("shop").await;
+    let mysql = MariaDb::start_as(Product::Mysql, &[], DatabaseServer::require_tls).await;
+    for (kind, dsn, host) in
+        [("postgres", postgres.dsn("app", "shop"), "host="), ("mysql", mysql.url("root", "bank"), "@")]
+    {
+        let mut relay = RelayProcess::prepare("nats", &nats.url(), "");
+        let config = std::fs::read_to_string(relay.path("relay.toml")).unwrap();
+        relay
+            .write("relay.toml", &config.replace("'sqlite'\npath = 'shop.db'", &format!("'{kind}'\ndsn_file = 'dsn'")));
+        relay.write("dsn", &dsn.replace(&format!("{host}127.0.0.1"), &format!("{host}localhost")));
+        let refused = stderr(&relay.run(&["outbox", "init"]));
+        assert!(refused.contains("not valid for name"), "{kind}: {refused}");
+
+        relay.write("dsn", &format!("\u{feff}{dsn}\n"));
+        let init = relay.run(&["outbox", "init"]);
+        assert!(init.status.success(), "{kind}: {}", stderr(&init));
+        let insert = |key| format!("INSERT INTO verdict_outbox (topic, {key}, payload) VALUES ('a', 'k', '')");
+        if kind == "postgres" {
+            postgres.client("shop").await.batch_execute(&insert("key")).await.unwrap();
+        } else {
+            mysql.root("bank").await.query_drop(insert("`key`")).await.unwrap();
+        }
+        let has_events = |relay: &RelayProcess, count: u32| {
+            let status: Value = serde_json::from_str(&stdout(&relay.run(&["outbox", "status", "-o", "json"]))).unwrap();
+            status[0]["events"] == count
+        };
+        assert!(has_events(&relay, 1), "{kind}");
+        relay.start(&["relay"]).await;
+        relay.wait_for(kind, || relay.of_lane("published_total") == Some(1.0) && has_events(&relay, 0)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_event_for_rabbitmq_is_named_while_it_waits_and_redriven_after_its_limit_is_raised() {
+    let rabbitmq = BrokerServer::start(Broker::RabbitMq).await;
+    let mut relay = RelayProcess::prepare("rabbitmq", &rabbitmq.url(), "max_message_bytes = 10");
+    let unroutable = Event::new("a", "trip 7", "");
+    relay.add(&Event::new("a", "large", vec![0; 11]));
+    relay.add(&unroutable);
+    relay.start(&["relay"]).await;
+    let words = ["cannot publish, will retry", &unroutable.id.to_string(), "trip 7"];
+    let is_named = |line: &str| words.iter().all(|word| line.contains(word));
+    relay.wait_for("the warning names the event", || relay.warnings().lines().any(is_named)).await;
+    assert_eq!(relay.count("verdict_parked WHERE key = 'large'"), 1);
+
+    let config = std::fs::read_to_string(relay.path("relay.toml")).unwrap();
+    relay.write("relay.toml", &config.replace("= 10", "= 11\ndrop_unroutable = true"));
+    relay.start(&["relay"]).await;
+    assert!(relay.run(&["outbox", "redrive", "--key", "large"]).status.success());
+    relay.wait_for("both are published", || relay.of_lane("published_total") == Some(2.0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn events_wait_for_a_cluster_with_tls() {
     let (nats, shop) = (BrokerServer::start(Broker::Nats).await, Shop::open().await);
     let _seats = shop.attach(&["seats"]).await;
@@ -126,6 +183,7 @@ fn settings_that_would_be_ignored_are_refused() {
     for (kind, url, keys, problem) in [
         ("nats", "nats://127.0.0.1:1?tls=true", "", "\"tls\" is not supported"),
         ("nats", "127.0.0.1:1", "ca = 'missing.pem'", "missing.pem"),
+        ("nats", "127.0.0.1:1", "max_message_bytes = 1", "only RabbitMQ"),
         ("nats", "127.0.0.1:1", "partitioner = 'java'", "only Kafka"),
         ("nats", "127.0.0.1:1", "credentials_file = 'broker.url'", "credentials file"),
         ("nats", "127.0.0.1:1", "[wait_for_end]\nnodes = ['127.0.0.1:1']\nca = 'ca.pem'", "TLS needs"),

@@ -71,7 +71,11 @@ fn is_permanent(error: &KafkaError) -> bool {
         Some(
             Code::MessageSizeTooLarge
                 | Code::MessageBatchTooLarge
+                | Code::InvalidMessageSize
                 | Code::InvalidRecord
+                | Code::InvalidTimestamp
+                | Code::PolicyViolation
+                | Code::UnsupportedForMessageFormat
                 | Code::InvalidTopic
                 | Code::UnknownTopic
                 | Code::UnknownTopicOrPartition

@@ -17,6 +17,7 @@
 mod inbox;
 mod operator;
 mod store;
+mod text;
 
 /// The driver, in the version whose types are used here.
 pub use tokio_postgres;

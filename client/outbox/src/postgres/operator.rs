@@ -1,7 +1,10 @@
 use tokio_postgres::Client;
 use uuid::Uuid;
 
-use super::{Outbox, open_error};
+use super::{
+    Outbox, open_error,
+    text::{lossy, select_bytes},
+};
 use crate::{Error, LaneStatus, OpenError, Operator, ParkedStatus};
 
 impl Operator for Client {
@@ -35,13 +38,16 @@ impl Operator for Client {
     }
 
     async fn parked(&mut self, limit: u32) -> Result<Vec<ParkedStatus>, Error> {
-        let parked = "SELECT id, topic, key, version, reason, extract(epoch FROM now() - parked_at)::float8, redrive \
-                      FROM verdict_parked ORDER BY seq LIMIT $1";
-        let rows = self.query(parked, &[&i64::from(limit)]).await?;
+        let parked = format!(
+            "SELECT id, {}, version, reason, extract(epoch FROM now() - parked_at)::float8, redrive \
+             FROM verdict_parked ORDER BY seq LIMIT $1",
+            select_bytes(&["topic", "key"])
+        );
+        let rows = self.query(&parked, &[&i64::from(limit)]).await?;
         let event = |row: &tokio_postgres::Row| ParkedStatus {
             id: row.get(0),
-            topic: row.get(1),
-            key: row.get(2),
+            topic: lossy(row, "topic"),
+            key: lossy(row, "key"),
             version: row.get(3),
             reason: row.get(4),
             parked_seconds: row.get(5),

@@ -1,13 +1,18 @@
 //! [`PostgresStore`]: a lane of an outbox in PostgreSQL.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use futures_util::future::{try_join, try_join3};
 use tokio_postgres::{Client, Error as PostgresError, Row, Statement, types::ToSql};
+use uuid::Uuid;
 use verdict_types::Xid;
 
+use super::text::{bytes_of, exact, lossy, select_bytes};
 use crate::{
     Error, Event,
     relay::{
         Advance, BEHIND, LaneState, MAX_BATCH_BYTES, ParkedKey, Store, StoredEvent, WAITING, format_batch, parse_batch,
+        refusal::stand_in,
     },
 };
 
@@ -40,8 +45,8 @@ const ADVANCE: &str = "
 /// The first two parts find events that became visible after the relay had read beyond their numbers: those of
 /// transactions that were in progress at the last read, and of newer ones. Both are needed, in this form, to use the
 /// indexes: `seq + 0` keeps them from that on the number.
-const READ: &str = "
-    SELECT pg_current_snapshot()::text, event.* FROM (SELECT 1) AS one LEFT JOIN (
+const NEXT_EVENTS: &str = "
+    (SELECT 1) AS one LEFT JOIN (
         SELECT * FROM (
             SELECT *, sum(bytes) OVER (ORDER BY seq) - bytes AS bytes_before FROM (
                 SELECT *, octet_length(payload) + octet_length(headers) + octet_length(key) + octet_length(topic) AS bytes
@@ -58,17 +63,23 @@ const READ: &str = "
         ) AS sized WHERE bytes_before < $7
     ) AS event ON true ORDER BY seq";
 
-const READ_BATCH: &str = "SELECT * FROM verdict_outbox WHERE lane = $1 AND seq = ANY ($2) ORDER BY seq";
+const BATCH_EVENTS: &str = "verdict_outbox WHERE lane = $1 AND seq = ANY ($2) ORDER BY seq";
 
-const PARKED_KEYS: &str = "
-    SELECT key, bool_or(redrive), bool_or(reason NOT IN ($2, $3)), min(encode(xid, 'hex')) FILTER (WHERE reason = $3)
-    FROM verdict_parked WHERE lane = $1 GROUP BY key";
+/// What [`stored_event`] reads.
+fn event_columns() -> String {
+    format!("seq, id, version, payload, xid, at, {}", select_bytes(&["topic", "key", "headers"]))
+}
 
-const REDRIVE: &str = "
-    WITH returned AS (DELETE FROM verdict_parked WHERE lane = $1 AND key = ANY ($2) RETURNING *)
+fn redrive_statement() -> String {
+    format!(
+        "
+    WITH returned AS (DELETE FROM verdict_parked WHERE lane = $1 AND {} = ANY ($2) RETURNING *)
     INSERT INTO verdict_outbox (lane, seq, id, topic, key, version, payload, headers, xid, at)
     OVERRIDING SYSTEM VALUE
-    SELECT lane, seq, id, topic, key, version, payload, headers, xid, at FROM returned";
+    SELECT lane, seq, id, topic, key, version, payload, headers, xid, at FROM returned",
+        bytes_of("key")
+    )
+}
 
 /// A lane of an outbox in PostgreSQL.
 #[derive(Debug)]
@@ -100,8 +111,9 @@ impl Cursor {
 
 impl PostgresStore {
     pub(super) async fn open(client: Client, lane: u16) -> Result<Self, PostgresError> {
+        let read = format!("SELECT pg_current_snapshot()::text, {} FROM {NEXT_EVENTS}", event_columns());
         let (state, advance, read) =
-            (client.prepare(STATE).await?, client.prepare(ADVANCE).await?, client.prepare(READ).await?);
+            (client.prepare(STATE).await?, client.prepare(ADVANCE).await?, client.prepare(&read).await?);
         Ok(Self { client, lane: lane.cast_signed(), state, advance, read, cursor: Cursor::start() })
     }
 
@@ -111,6 +123,16 @@ impl PostgresStore {
         Ok(try_join3(client.batch_execute(BEGIN), client.query(statement, values), client.batch_execute("COMMIT"))
             .await?
             .1)
+    }
+
+    /// A row for each key with parked events.
+    async fn read_parked(&self) -> Result<Vec<Row>, PostgresError> {
+        let keys = format!(
+            "SELECT {}, bool_or(redrive), bool_or(reason NOT IN ($2, $3)), \
+             min(encode(xid, 'hex')) FILTER (WHERE reason = $3) FROM verdict_parked WHERE lane = $1 GROUP BY 1",
+            select_bytes(&["key"])
+        );
+        self.client.query(&keys, &[&self.lane, &BEHIND, &WAITING]).await
     }
 }
 
@@ -136,12 +158,16 @@ impl Store for PostgresStore {
         if change.redrive.is_empty() {
             return Ok(!self.query(&self.advance, &values).await?.is_empty());
         }
-        let client = &self.client;
+        // The relay knows a key that is no UTF-8 only by its lossy form.
+        let (client, parked) = (&self.client, self.read_parked().await?);
+        let wanted: BTreeSet<_> = change.redrive.iter().collect();
+        let keys: Vec<&[u8]> =
+            parked.iter().filter(|row| wanted.contains(&lossy(row, "key"))).map(|row| row.get("key")).collect();
         if try_join(client.batch_execute(BEGIN), client.query(&self.advance, &values)).await?.1.is_empty() {
             client.batch_execute("ROLLBACK").await?;
             return Ok(false);
         }
-        client.execute(REDRIVE, &[&self.lane, &change.redrive]).await?;
+        client.execute(&redrive_statement(), &[&self.lane, &keys]).await?;
         client.batch_execute("COMMIT").await?;
         self.cursor = Cursor::start();
         Ok(true)
@@ -154,7 +180,7 @@ impl Store for PostgresStore {
         let rows = self.query(&self.read, &values).await?;
         let snapshot: &str = rows.first().ok_or("PostgreSQL returned no snapshot")?.get(0);
         let events = rows.iter().filter(|row| row.get::<_, Option<i64>>("seq").is_some()).map(stored_event);
-        let events = events.collect::<Result<Vec<_>, _>>()?;
+        let events = events.collect::<Vec<_>>();
         let last = events.last().map_or(*head, |last| last.seq);
         // If all of them were late, there may be more: the next read looks for them with the same snapshot.
         if events.is_empty() || last > *head {
@@ -164,19 +190,22 @@ impl Store for PostgresStore {
     }
 
     async fn read_batch(&mut self, numbers: &[i64]) -> Result<Vec<StoredEvent>, Error> {
-        let read = self.client.prepare(READ_BATCH).await?;
-        self.query(&read, &[&self.lane, &numbers]).await?.iter().map(stored_event).collect()
+        let read = self.client.prepare(&format!("SELECT {} FROM {BATCH_EVENTS}", event_columns())).await?;
+        Ok(self.query(&read, &[&self.lane, &numbers]).await?.iter().map(stored_event).collect())
     }
 
     async fn parked_keys(&mut self) -> Result<Vec<ParkedKey>, Error> {
-        let rows = self.client.query(PARKED_KEYS, &[&self.lane, &BEHIND, &WAITING]).await?;
-        let key = |row: &Row| ParkedKey {
-            key: row.get(0),
-            redrive: row.get(1),
-            refused: row.get(2),
-            waits_for: row.get::<_, Option<&str>>(3).and_then(|xid| Xid::parse(xid).ok()),
-        };
-        Ok(rows.iter().map(key).collect())
+        // Keys that are no UTF-8 may have the same lossy form.
+        let mut keys = BTreeMap::new();
+        for row in self.read_parked().await? {
+            let key = lossy(&row, "key");
+            let parked =
+                keys.entry(key.clone()).or_insert(ParkedKey { key, redrive: false, refused: false, waits_for: None });
+            parked.redrive |= row.get::<_, bool>(1);
+            parked.refused |= row.get::<_, bool>(2);
+            parked.waits_for = parked.waits_for.or(row.get::<_, Option<&str>>(3).and_then(|xid| Xid::parse(xid).ok()));
+        }
+        Ok(keys.into_values().collect())
     }
 }
 
@@ -190,16 +219,23 @@ impl Cursor {
     }
 }
 
-fn stored_event(row: &Row) -> Result<StoredEvent, Error> {
+fn stored_event(row: &Row) -> StoredEvent {
+    let seq = row.get("seq");
+    match read_event(row) {
+        Ok(event) => StoredEvent { seq, written_at: row.get("at"), event },
+        Err(cause) => stand_in(seq, &row.get::<_, Uuid>("id").to_string(), lossy(row, "key"), &cause),
+    }
+}
+
+fn read_event(row: &Row) -> Result<Event, Error> {
     let xid: Option<&[u8]> = row.get("xid");
-    let event = Event {
+    Ok(Event {
         id: row.get("id"),
-        topic: row.get("topic"),
-        key: row.get("key"),
+        topic: exact(row, "topic")?.to_owned(),
+        key: exact(row, "key")?.to_owned(),
         version: row.get("version"),
         payload: row.get::<_, Vec<u8>>("payload").into(),
-        headers: Event::read_headers(row.get("headers")),
+        headers: Event::read_headers(exact(row, "headers")?),
         xid: xid.and_then(|xid| Xid::from_slice(xid).ok()),
-    };
-    Ok(StoredEvent { seq: row.get("seq"), written_at: row.get("at"), event })
+    })
 }

@@ -29,6 +29,7 @@ impl Redis {
                 _ => ("localhost".to_owned(), 0, &["protocol", "db", "user", "pass"]),
             };
             parameters(url, known)?;
+            let login = complete_login(url, login);
             let tls = self.endpoint.tls_if(matches!(login.addr(), ConnectionAddr::TcpTls { .. }), "rediss")?;
             Ok(Server { host, port, tls, timeout: CONNECT_TIMEOUT, login })
         };
@@ -72,6 +73,19 @@ impl Redis {
         }
         Ok(connection)
     }
+}
+
+/// Reads a login as redis-cli does: `secret@host` is the default user's password, and `user:@host` has an empty one. The
+/// driver would not log in with either.
+fn complete_login(url: &str, login: ConnectionInfo) -> ConnectionInfo {
+    let settings = login.redis_settings();
+    let before_host = url.rsplit_once('@').map(|(before, _)| before).filter(|before| !before.contains('?'));
+    let (Some(name), None, Some(before_host)) = (settings.username(), settings.password(), before_host) else {
+        return login;
+    };
+    let (user, password) = if before_host.ends_with(':') { (name, "") } else { ("default", name) };
+    let settings = settings.clone().set_username(user).set_password(password);
+    login.set_redis_settings(settings)
 }
 
 async fn connect(server: &Server<ConnectionInfo>) -> Result<MultiplexedConnection, Error> {

@@ -285,7 +285,9 @@ impl<S: Store, B: Broker> Lane<'_, S, B> {
                     error.confirmed()
                 }
                 Err(error) => {
-                    warn!(error = &error as &dyn std::error::Error, "cannot publish, will retry");
+                    let first = messages.get(error.confirmed()).map(|message| &message.event);
+                    let (event, key) = first.map(|first| (tracing::field::display(first.id), &first.key)).unzip();
+                    warn!(event, key, error = &error as &dyn std::error::Error, "cannot publish, will retry");
                     self.report(Activity::Ready(false));
                     if self.shared.is_stopped() {
                         self.lease.release().await?;

@@ -9,7 +9,7 @@ const UNREADABLE: &str = "verdict-unreadable";
 const MAX_REASON: usize = 500;
 
 /// What a store returns in the place of a row that it cannot read. The relay parks the row.
-#[cfg(any(feature = "mysql", feature = "sqlite"))]
+#[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
 pub(crate) fn stand_in(seq: i64, id: &str, key: String, cause: &crate::Error) -> super::StoredEvent {
     let reason = format!("the row with seq {seq} and id {id:?} is unreadable: {cause}");
     let event = Event { id: shown_id(seq, id), ..Event::new("", key, "").header(UNREADABLE, reason) };
@@ -17,7 +17,7 @@ pub(crate) fn stand_in(seq: i64, id: &str, key: String, cause: &crate::Error) ->
 }
 
 /// The id by which operators name a row. It is made from the row's number if its own is no UUID.
-#[cfg(any(feature = "mysql", feature = "sqlite"))]
+#[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
 pub(crate) fn shown_id(seq: i64, id: &str) -> uuid::Uuid {
     id.parse().unwrap_or_else(|_| uuid::Uuid::from_u64_pair(0, seq.cast_unsigned()))
 }

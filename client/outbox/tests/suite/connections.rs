@@ -123,6 +123,24 @@ fn run(server: &BrokerServer, command: &str) {
 }
 
 #[tokio::test]
+async fn a_login_of_redis_means_what_it_does_in_redis_cli() {
+    let server = BrokerServer::start(Broker::Redis).await;
+    let user = async |login: &str| {
+        let redis = Redis::new(&server.url().replace("//", &format!("//{login}@")), "shop").unwrap();
+        let mut client = redis.client().await.ok()?;
+        Some(redis::cmd("ACL").arg("WHOAMI").query_async::<String>(&mut client).await.unwrap())
+    };
+    assert_eq!(user("unneeded").await.as_deref(), Some("default"));
+    run(&server, "ACL SETUSER app on nopass +@all");
+    run(&server, "CONFIG SET requirepass quince:");
+    for (login, expected) in
+        [("quince%3A", Some("default")), (":quince%3A", Some("default")), ("app:", Some("app")), ("app", None)]
+    {
+        assert_eq!(user(login).await.as_deref(), expected, "{login}");
+    }
+}
+
+#[tokio::test]
 async fn redis_may_be_slow_and_listed_behind_its_replica() {
     let primary = BrokerServer::start(Broker::Redis).await;
     let replica =

@@ -8,6 +8,7 @@ mod consumer;
 mod databases;
 mod inbox;
 mod lanes;
+mod newest_servers;
 mod order;
 mod parking;
 mod refusals;

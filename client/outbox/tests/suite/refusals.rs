@@ -65,6 +65,67 @@ async fn refusals_of_nats_are_parked() {
     assert_has_only(&nats.messages().await, &accepted);
 }
 
+/// Runs a relay until the events are published or parked. Returns the keys of the parked ones, with their reasons.
+async fn parked_of(broker: impl Connect<Connection: relay::Broker>, events: &[Event]) -> Vec<(String, String)> {
+    let outbox = MemoryOutbox::default();
+    events.iter().for_each(|event| outbox.add(event.clone()));
+    let relay = Relay::start("test", [0], outbox.clone(), broker);
+    eventually("the lane is empty", Duration::from_secs(60), async || outbox.events().is_empty()).await;
+    relay.stop().await;
+    outbox.parked().into_iter().map(|parked| (parked.stored.event.key, parked.reason)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_that_clients_of_nats_would_trim_are_parked() {
+    let nats = TestNats(BrokerServer::start(Broker::Nats).await);
+    let events = ["k ", " k", "k\t", "k\u{a0}", "k", "k k", ""].map(|key| Event::new(TOPIC, key, ""));
+    let parked = parked_of(Nats::new(nats.0.url(), "shop"), &events).await;
+    assert!(parked.len() == 4 && parked.iter().all(|(_, reason)| reason.contains("white space")), "{parked:?}");
+    assert_eq!(nats.messages().await.iter().map(|message| &message.event.key).collect::<Vec<_>>(), ["k", "k k", ""]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_subject_of_nats_parks_its_events_unless_messages_expire() {
+    use verdict_outbox::nats::async_nats::jetstream::{self, stream};
+
+    let server = BrokerServer::start(Broker::Nats).await;
+    for (name, max_age, expected) in [("kept", 0, &["second"][..]), ("expiring", 1, &[])] {
+        let nats = Nats::new(server.url(), name);
+        let config = stream::Config {
+            name: format!("{name}-0"),
+            subjects: vec![format!("{name}.0.>")],
+            max_messages_per_subject: 1,
+            discard: stream::DiscardPolicy::New,
+            discard_new_per_subject: true,
+            max_age: Duration::from_secs(max_age),
+            ..stream::Config::default()
+        };
+        jetstream::new(nats.client().await.unwrap()).create_stream(config).await.unwrap();
+        let events = [("a", "first"), ("a", "second"), ("b", "third")].map(|(topic, key)| Event::new(topic, key, ""));
+        let parked = parked_of(nats, &events).await;
+        assert_eq!(parked.iter().map(|(key, _)| key).collect::<Vec<_>>(), expected, "{parked:?}");
+    }
+}
+
+/// With the mock cluster of Kafka's client library: a real broker needs a plugin or an old log format for most of these.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_the_rules_of_a_kafka_topic_forbid_is_parked() {
+    use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr as Reply};
+
+    for (reply, text) in [
+        (Reply::RD_KAFKA_RESP_ERR_INVALID_TIMESTAMP, "InvalidTimestamp"),
+        (Reply::RD_KAFKA_RESP_ERR_POLICY_VIOLATION, "PolicyViolation"),
+        (Reply::RD_KAFKA_RESP_ERR_INVALID_MSG_SIZE, "InvalidMessageSize"),
+        (Reply::RD_KAFKA_RESP_ERR_UNSUPPORTED_FOR_MESSAGE_FORMAT, "UnsupportedForMessageFormat"),
+    ] {
+        let cluster = rdkafka::mocking::MockCluster::new(1).unwrap();
+        cluster.create_topic("shop.entity.changed", 1, 1).unwrap();
+        cluster.request_errors(RDKafkaApiKey::Produce, &[reply]);
+        let parked = parked_of(Kafka::new(cluster.bootstrap_servers(), "shop"), &[event(TOPIC, 1)]).await;
+        assert!(parked.len() == 1 && parked[0].1.contains(text), "{text}: {parked:?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refusals_of_redis_are_parked() {
     let settings = "proto-max-bulk-len 1mb\nuser relay on >a ~shop:0:entity.* %R~shop:0:readable +@all";

@@ -8,9 +8,10 @@ use verdict_outbox::{
     Event, Inbox, Operator, Window,
     connect::mysql::Connector,
     mysql::{self, mysql_async::prelude::Queryable as _},
+    postgres,
     relay::{Advance, BEHIND, Connect, MAX_BATCH_BYTES, Relay, Store, memory::MemoryBroker},
 };
-use verdict_testkit::{database_server::Product, mariadb::MariaDb};
+use verdict_testkit::{database_server::Product, mariadb::MariaDb, postgres::PostgresServer};
 
 use crate::common::{Entities as _, eventually, postgres::PostgresEntities, sqlite::SqliteEntities};
 
@@ -93,6 +94,47 @@ async fn unusual_rows_in_postgresql() {
         shop.outbox.add(&client, &event).await.unwrap();
     }
     assert_batch_is_bounded(shop.relay()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn text_that_is_no_utf8_is_parked_in_postgresql() {
+    let server = PostgresServer::start(&[]).await;
+    let create = async |name: &str| {
+        let create = format!("CREATE DATABASE {name} OWNER app TEMPLATE template0 LOCALE 'C' ENCODING '{name}'");
+        server.superuser("postgres").await.batch_execute(&create).await.unwrap();
+        let mut client = server.client(name).await;
+        let outbox = postgres::Outbox::init(&mut client, 1).await.unwrap();
+        (client, outbox, postgres::Database::new(server.dsn("app", name).parse().unwrap()))
+    };
+    let (mut client, outbox, database) = create("sql_ascii").await;
+    for column in ["topic", "headers"] {
+        let events = three_events();
+        for event in &events {
+            outbox.add(&client, event).await.unwrap();
+        }
+        let damage = format!(r"UPDATE verdict_outbox SET {column} = convert_from('\xe9', 'SQL_ASCII') WHERE id = $1");
+        client.execute(&damage, &[&events[0].id]).await.unwrap();
+        assert_parks_the_first(database.clone(), &mut client, &format!("{column} is no UTF-8")).await;
+    }
+
+    // The relay parks the key again after a redrive, and publishes it once it is repaired.
+    let insert =
+        r"INSERT INTO verdict_outbox (topic, key, payload) VALUES ('a', convert_from('\xe9', 'SQL_ASCII'), '')";
+    client.batch_execute(insert).await.unwrap();
+    for redrives in [0, 1] {
+        assert_eq!(client.redrive(None).await.unwrap(), redrives);
+        outbox.add(&client, &Event::new("a", "other", "")).await.unwrap();
+        assert_publishes(database.clone(), &["other"]).await;
+        let parked = client.parked(10).await.unwrap().remove(0);
+        assert!(parked.reason.contains("key is no UTF-8") && !parked.redrive, "{parked:?}");
+    }
+    client.batch_execute("UPDATE verdict_parked SET key = 'é'").await.unwrap();
+    assert_eq!(client.redrive(Some("é")).await.unwrap(), 1);
+    assert_publishes(database, &["é"]).await;
+
+    let (client, outbox, database) = create("latin1").await;
+    outbox.add(&client, &Event::new("a", "é", "")).await.unwrap();
+    assert_publishes(database, &["é"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,6 +1,9 @@
 //! The table `[broker]` of a relay's configuration.
 
-use std::path::{Path, PathBuf};
+use std::{
+    num::NonZeroUsize,
+    path::{Path, PathBuf},
+};
 
 use serde::Deserialize;
 use verdict_connect::{Secret, tls::Tls};
@@ -21,6 +24,7 @@ pub(crate) struct BrokerTable {
     credentials_file: Option<PathBuf>,
     #[serde(default)]
     drop_unroutable: bool,
+    max_message_bytes: Option<NonZeroUsize>,
     properties_file: Option<PathBuf>,
     partitioner: Option<Partitioner>,
 }
@@ -57,6 +61,7 @@ impl BrokerTable {
         for (key, is_set, kind, owner) in [
             ("credentials_file", self.credentials_file.is_some(), Kind::Nats, "NATS"),
             ("drop_unroutable", self.drop_unroutable, Kind::RabbitMq, "RabbitMQ"),
+            ("max_message_bytes", self.max_message_bytes.is_some(), Kind::RabbitMq, "RabbitMQ"),
             ("properties_file", self.properties_file.is_some(), Kind::Kafka, "Kafka"),
             ("partitioner", self.partitioner.is_some(), Kind::Kafka, "Kafka"),
         ] {
@@ -85,7 +90,10 @@ impl BrokerTable {
                 (nats.validate()?, Broker::Nats(nats))
             }
             Kind::RabbitMq => {
-                let rabbitmq = RabbitMq::at(endpoint, &self.name);
+                let mut rabbitmq = RabbitMq::at(endpoint, &self.name);
+                if let Some(bytes) = self.max_message_bytes {
+                    rabbitmq = rabbitmq.max_message_bytes(bytes.get());
+                }
                 let rabbitmq = if self.drop_unroutable { rabbitmq.drop_unroutable() } else { rabbitmq };
                 (rabbitmq.validate()?, Broker::RabbitMq(rabbitmq))
             }

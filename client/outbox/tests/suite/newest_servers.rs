@@ -1,0 +1,34 @@
+//! Runs tests of this program again, with the newest PostgreSQL and with MySQL. Only with `VERDICT_TEST_FULL=1`.
+#![cfg(all(feature = "postgres", feature = "mysql"))]
+
+use std::{env, process::Command};
+
+use verdict_testkit::database_server::NEWEST_SERVERS;
+
+fn run_again(names: &[&str]) {
+    if env::var("VERDICT_TEST_FULL").is_ok_and(|full| full == "1") {
+        let mut tests = Command::new(env::current_exe().unwrap());
+        let output = tests.args(["--exact", "--test-threads=1"]).args(names).env(NEWEST_SERVERS, "1").output().unwrap();
+        let report = String::from_utf8_lossy(&output.stdout);
+        // A test that was renamed would not run.
+        assert!(report.contains(&format!("test result: ok. {} passed", names.len())), "{report}");
+    }
+}
+
+#[test]
+fn events_keep_their_order_with_the_newest_postgresql() {
+    run_again(&[
+        "order::events_from_postgresql_keep_their_order",
+        "databases::a_branch_in_doubt_in_postgresql_holds_back_its_own_event",
+        "databases::a_late_event_of_the_youngest_transaction_is_read",
+        "rows::text_that_is_no_utf8_is_parked_in_postgresql",
+    ]);
+}
+
+#[test]
+fn events_keep_their_order_with_mysql() {
+    run_again(&[
+        "order::events_from_mariadb_keep_their_order",
+        "databases::a_branch_in_doubt_in_mariadb_holds_back_its_own_event",
+    ]);
+}
