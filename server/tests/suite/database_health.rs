@@ -4,14 +4,22 @@ use std::{
     collections::BTreeSet,
     fs,
     sync::atomic::{AtomicBool, Ordering},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use verdict_client::{Outcome, Verdict};
-use verdict_participant::postgres::{Postgres, pool};
-use verdict_testkit::postgres::{APP, PostgresServer, texts};
+use verdict_participant::{
+    mysql::{self, mysql_async::prelude::Queryable as _},
+    postgres::{Postgres, pool},
+    xa::XaDatabase as _,
+};
+use verdict_testkit::{
+    database_server::Product,
+    mariadb::MariaDb,
+    postgres::{APP, PostgresServer, texts},
+};
 
 use crate::support::{Cluster, database_tables, http, name, stderr, stdout};
 
@@ -19,7 +27,11 @@ async fn start_cluster(server: &PostgresServer, dsn: &str) -> Cluster {
     server.database("bank").await;
     server.client("bank").await.batch_execute("CREATE TABLE moved (xid text)").await.unwrap();
     fs::write(server.file("dsn"), dsn).unwrap();
-    let tables = database_tables(&[("bank", "postgres", server.file("dsn").into())], "");
+    start_cluster_with("postgres", &server.file("dsn")).await
+}
+
+async fn start_cluster_with(kind: &str, dsn_file: &str) -> Cluster {
+    let tables = database_tables(&[("bank", kind, dsn_file.into())], "");
     Cluster::start_with_config(&format!("{tables}[timeouts]\nvote = \"4s\"\nmax_vote = \"4s\"\ngrace = \"5s\"\n")).await
 }
 
@@ -53,6 +65,13 @@ fn metric(cluster: &Cluster, name: &str, resource: &str) -> f64 {
     all.lines().filter_map(|line| line.strip_prefix(&series)?.parse().ok()).reduce(f64::max).unwrap()
 }
 
+/// An operator learns of a new identity within 15 seconds of the promotion, in all three places.
+async fn assert_reported_in_time(cluster: &Cluster, identity: &str, promoted: Instant) {
+    cluster.wait_for("the metric shows it", |_| metric(cluster, "identity_unconfirmed", "bank") > 0.0).await;
+    wait_for_finding(cluster, &format!("verdict resource confirm bank {identity}")).await;
+    assert!(promoted.elapsed() < Duration::from_secs(15), "reported after {:?}", promoted.elapsed());
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_failover_under_load_decided_branches_end_and_one_command_frees_the_rest() {
     let mut primary = PostgresServer::start(&["max_prepared_transactions=60", "track_commit_timestamp=on"]).await;
@@ -68,6 +87,8 @@ async fn after_a_failover_under_load_decided_branches_end_and_one_command_frees_
     }
     let verdict = cluster.client();
     let bank = Postgres::open(&verdict, name("bank"), pool(&dsn, 16).unwrap()).await.unwrap();
+    let client = standby.client("bank").await;
+    let identity = texts(&client, "SELECT system_identifier || '/2' FROM pg_control_system()").await.remove(0).unwrap();
     let (committed, stop) = (Mutex::new(BTreeSet::new()), AtomicBool::new(false));
     let work = async |_| {
         while !stop.load(Ordering::Relaxed) {
@@ -77,14 +98,17 @@ async fn after_a_failover_under_load_decided_branches_end_and_one_command_frees_
             }
         }
     };
-    tokio::join!(join_all((0..6).map(work)), async {
+    let (_, promoted) = tokio::join!(join_all((0..6).map(work)), async {
         cluster.wait_for("transfers commit", |_| committed.lock().len() > 50).await;
         primary.kill();
         standby.promote().await;
+        let promoted = Instant::now();
         let before = committed.lock().len();
         cluster.wait_for("transfers commit again", |_| committed.lock().len() > before + 50).await;
         stop.store(true, Ordering::Relaxed);
+        promoted
     });
+    assert_reported_in_time(&cluster, &identity, promoted).await;
     let orphan = prepare_orphan(&cluster, &standby).await;
     cluster
         .wait_for("all transactions end without an operator", |_| {
@@ -93,11 +117,7 @@ async fn after_a_failover_under_load_decided_branches_end_and_one_command_frees_
         })
         .await;
 
-    let client = standby.client("bank").await;
-    let identity = texts(&client, "SELECT system_identifier || '/2' FROM pg_control_system()").await.remove(0).unwrap();
-    wait_for_finding(&cluster, &format!("verdict resource confirm bank {identity}")).await;
     wait_for_finding(&cluster, "a branch has held its locks").await;
-    assert!(metric(&cluster, "identity_unconfirmed", "bank") > 0.0);
     assert!(metric(&cluster, "prepared_oldest_seconds", "bank") > 0.0);
     assert!(stderr(&cluster.run(1, &["resource", "confirm", "bank", "4711/2"])).contains(&identity));
     assert!(!cluster.run(1, &["resource", "confirm", "wallet", &identity]).status.success());
@@ -118,6 +138,49 @@ async fn after_a_failover_under_load_decided_branches_end_and_one_command_frees_
         cluster.wait_until("the node answers", async || cluster.client_of(node).list_resources().await.is_ok()).await;
     }
     wait_for_finding(&cluster, &format!("unconfirmed identity {}", identity.replace("/2", "/1"))).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_switchover_of_mariadb_one_command_frees_an_orphan() {
+    confirm_after_switchover(Product::Mariadb).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_switchover_of_mysql_one_command_frees_an_orphan() {
+    confirm_after_switchover(Product::Mysql).await;
+}
+
+async fn confirm_after_switchover(product: Product) {
+    let (old, new) = tokio::join!(MariaDb::start_as(product, &[], |_| {}), MariaDb::start_as(product, &[], |_| {}));
+    fs::write(old.file("dsn"), format!("mysql://root@127.0.0.1:{},127.0.0.1:{}/bank", old.port, new.port)).unwrap();
+    let cluster = start_cluster_with("mariadb", &old.file("dsn")).await;
+    for node in 1..=3 {
+        cluster.wait_for_log(node, "connected to the expected database").await;
+    }
+    let status = cluster.client_of(cluster.leader().await).cluster_status().await.unwrap();
+    let gtrid = hex::encode(status.cluster.unwrap().0) + &hex::encode(cluster.client().new_xid().as_bytes());
+    let xa = format!("X'{gtrid}', X'00000001{}', 1448232020", hex::encode("bank"));
+    let mut session = new.root("bank").await;
+    session
+        .query_drop(format!("XA START {xa}; UPDATE accounts SET balance = 0; XA END {xa}; XA PREPARE {xa}"))
+        .await
+        .unwrap();
+    let id = session.id();
+    session.disconnect().await.unwrap();
+    new.wait_for_disconnect(id).await;
+    let database = mysql::Database::at(name("bank"), &new.url("root", "bank"), 1).unwrap();
+    let identity = database.probe().await.unwrap().to_string();
+
+    old.root("").await.query_drop("SET GLOBAL read_only = ON").await.unwrap();
+    assert_reported_in_time(&cluster, &identity, Instant::now()).await;
+    wait_for_finding(&cluster, "a branch has held its locks").await;
+    assert!(stderr(&cluster.run(1, &["resource", "confirm", "bank", "4711/2"])).contains(&identity));
+    assert_eq!(new.prepared().await, 1);
+    let confirmed = cluster.run(1, &["resource", "confirm", "bank", &identity]);
+    assert!(confirmed.status.success(), "{}", stderr(&confirmed));
+    cluster.wait_until("the orphan is rolled back", async || new.prepared().await == 0).await;
+    assert_eq!(new.balances().await, [100, 100]);
+    cluster.wait_for("doctor finds nothing", |_| cluster.run(1, &["doctor"]).status.success()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

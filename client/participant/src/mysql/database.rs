@@ -411,3 +411,20 @@ impl XaDatabase for Database {
         .await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_evidence_is_deleted_while_a_restore_needs_it() {
+        let resource = "bank".try_into().expect("the name is valid");
+        let database = Database::at(resource, "mysql://app@127.0.0.1:1/bank", 1).expect("the URL is valid");
+        let reached = Instant::now();
+        assert!(!database.sweep_is_due(reached));
+        database.keep_evidence(true);
+        assert!(!database.sweep_is_due(reached + SWEEP_DELAY));
+        database.keep_evidence(false);
+        assert!(database.sweep_is_due(reached + SWEEP_DELAY));
+    }
+}

@@ -49,3 +49,17 @@ async fn a_replicated_commit_is_known_and_a_lost_one_whose_number_was_reused_is_
         }
     }
 }
+
+#[tokio::test]
+async fn commits_that_do_not_wait_for_a_standby_are_a_warning() {
+    let primary = PostgresServer::start(&[]).await;
+    let severity = async |value: &str| {
+        let dsn = format!("{} options='-c synchronous_commit={value}'", primary.dsn("app", "postgres"));
+        let findings = Database::at("bank".try_into().unwrap(), &dsn, 1).unwrap().check().await.unwrap();
+        findings.iter().find(|it| it.setting == "synchronous_commit").unwrap().severity
+    };
+    assert_eq!(severity("local").await, Severity::Fine);
+    let _standby = primary.start_standby().await;
+    primary.replicate_synchronously().await;
+    assert_eq!([severity("local").await, severity("on").await], [Severity::Warning, Severity::Fine]);
+}
