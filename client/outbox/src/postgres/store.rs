@@ -158,15 +158,16 @@ impl Store for PostgresStore {
         if change.redrive.is_empty() {
             return Ok(!self.query(&self.advance, &values).await?.is_empty());
         }
-        // The relay knows a key that is no UTF-8 only by its lossy form.
-        let (client, parked) = (&self.client, self.read_parked().await?);
-        let wanted: BTreeSet<_> = change.redrive.iter().collect();
-        let keys: Vec<&[u8]> =
-            parked.iter().filter(|row| wanted.contains(&lossy(row, "key"))).map(|row| row.get("key")).collect();
+        let client = &self.client;
         if try_join(client.batch_execute(BEGIN), client.query(&self.advance, &values)).await?.1.is_empty() {
             client.batch_execute("ROLLBACK").await?;
             return Ok(false);
         }
+        // The relay knows a key that is no UTF-8 only by its lossy form.
+        let parked = self.read_parked().await?;
+        let wanted: BTreeSet<_> = change.redrive.iter().collect();
+        let keys: Vec<&[u8]> =
+            parked.iter().filter(|row| wanted.contains(&lossy(row, "key"))).map(|row| row.get("key")).collect();
         client.execute(&redrive_statement(), &[&self.lane, &keys]).await?;
         client.batch_execute("COMMIT").await?;
         self.cursor = Cursor::start();
