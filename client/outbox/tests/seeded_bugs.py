@@ -99,7 +99,7 @@ BUGS = {
     "M125": Bug(
         "events are deleted with a list, which waits for branches in doubt",
         "a_branch_in_doubt_in_mariadb",
-        r"not within \w+: \d+1 events|in_doubt\.is_finished",
+        r"not within \w+: \d+1 events",
         "mysql/store.rs",
         [
             (

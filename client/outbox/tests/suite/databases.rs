@@ -1,6 +1,6 @@
 //! What is special about the relay's reads and writes in PostgreSQL and MariaDB.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use verdict_outbox::relay::{Relay, memory::MemoryBroker};
@@ -13,21 +13,21 @@ async fn publishes(broker: &MemoryBroker, events: usize, within: Duration) {
 
 /// s87, s121: a branch in doubt holds back only its own event.
 async fn a_branch_in_doubt_holds_back_its_own_event(entities: impl Entities) {
-    let (entities, broker) = (Arc::new(entities), MemoryBroker::default());
+    let broker = MemoryBroker::default();
     let relay = Relay::start("test", [0], entities.relay(), broker.clone());
     entities.change(1, Duration::ZERO, Ending::Commit).await;
     publishes(&broker, 1, Duration::from_secs(10)).await;
 
-    let in_doubt = Arc::clone(&entities);
     let prepare = Ending::Prepare { settle_after: Duration::from_secs(4), commit: true };
-    let in_doubt = tokio::spawn(async move { in_doubt.change(0, Duration::ZERO, prepare).await });
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // The branch stays in doubt while its future is not polled, however long the other writers take.
+    let mut in_doubt = Box::pin(entities.change(0, Duration::ZERO, prepare));
+    assert!(tokio::time::timeout(Duration::from_secs(3), &mut in_doubt).await.is_err());
     for batch in 1..=10 {
         join_all((1..=20).map(|entity| entities.change(entity, Duration::ZERO, Ending::Commit))).await;
         publishes(&broker, 1 + batch * 20, Duration::from_secs(2)).await;
     }
-    assert!(!in_doubt.is_finished());
-    in_doubt.await.unwrap();
+    assert_eq!(broker.messages().len(), 201);
+    in_doubt.await;
     publishes(&broker, 202, Duration::from_secs(2)).await;
     relay.stop().await;
 }
