@@ -219,17 +219,23 @@ export class Caller {
     if (members.length > 0) this.#members = members;
   }
 
+  /** A refusal lists the members too. The end of a stream names at most the leader. */
+  learnFromError(error: grpc.ServiceError): void {
+    // An error of this client has no metadata.
+    if (error.metadata) this.learnMembers(error.metadata);
+    const leader = errorDetail(error)?.leaderAddress;
+    if (leader && !this.#known().includes(leader)) this.#members.push(leader);
+  }
+
   #known(): string[] {
     return [...new Set([...this.#nodes, ...this.#members])];
   }
 
-  /**
-   * The configured nodes in turn, and the other members too if a configured address is not a member's. `number` grows by one to
-   * get the next one.
-   */
-  node(number: number): string {
-    const nodes = this.#nodes.every((node) => this.#members.includes(node)) ? this.#nodes : this.#known();
-    return nodes[number % nodes.length]!;
+  /** The configured nodes and the other members in turn. The first one is any of the configured nodes. */
+  nodeAfter(node: string | undefined): string {
+    if (node === undefined) return this.#nodes[Math.floor(Math.random() * this.#nodes.length)]!;
+    const nodes = this.#known();
+    return nodes[(nodes.indexOf(node) + 1) % nodes.length]!;
   }
 
   /** A connection to a node. Does not wait longer than a second for an address that does not answer. */
@@ -254,6 +260,7 @@ export class Caller {
 
   /** Classifies the error of an attempt, and selects the node for the next one. */
   recordFailure(node: string, error: grpc.ServiceError): Failure {
+    this.learnFromError(error);
     const detail = errorDetail(error);
     const text = error.details || error.message;
     const next = classify(error.code, detail?.code ?? 0);

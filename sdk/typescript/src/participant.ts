@@ -300,6 +300,7 @@ export class Participants {
     await new Promise<void>((resolve, reject) => {
       timer = setInterval(beat, heartbeatMs);
       signal.addEventListener("abort", leave);
+      stream.on("metadata", (headers: grpc.Metadata) => this.client.caller.learnMembers(headers));
       stream.on("data", (frame: Down) => {
         lastReceived = performance.now();
         if (frame.welcome) {

@@ -94,7 +94,7 @@ export class Watch implements AsyncIterable<WatchEvent> {
   #index: number | undefined;
   /** and of the next index, all transitions up to this number. */
   #number = 0;
-  #node = Math.floor(Math.random() * 1000);
+  #node: string;
   /** Failures since the last new event. */
   #failures = 0;
   /** When the first attempt failed since a node last sent anything. */
@@ -103,6 +103,7 @@ export class Watch implements AsyncIterable<WatchEvent> {
   /** @internal */
   constructor(caller: Caller, { after, xid, resource, outcome }: WatchQuery) {
     this.#caller = caller;
+    this.#node = caller.nodeAfter(undefined);
     this.#index = after;
     this.#filter = { xid: xid && xidBytes(xid), resource, outcome };
   }
@@ -136,7 +137,7 @@ export class Watch implements AsyncIterable<WatchEvent> {
   }
 
   async #open(): Promise<grpc.ClientReadableStream<Message>> {
-    const connection = await this.#caller.connection(this.#caller.node(this.#node));
+    const connection = await this.#caller.connection(this.#node);
     const { path, requestSerialize, responseDeserialize } = method<Message>("Transactions/Watch");
     const request = { filter: this.#filter, afterIndex: this.#index };
     const metadata = this.#caller.metadata();
@@ -151,7 +152,9 @@ export class Watch implements AsyncIterable<WatchEvent> {
     const next = classify(error.code, errorDetail(error)?.code ?? 0);
     const text = error.details || error.message;
     if (!isRetry(next)) throw new Refused(next, text);
-    const node = this.#caller.node(this.#node++);
+    const node = this.#node;
+    this.#caller.learnFromError(error);
+    this.#node = this.#caller.nodeAfter(node);
     const pause = pauseMs(this.#failures++, 0);
     this.#failingSince ??= performance.now();
     const waited = performance.now() - this.#failingSince;

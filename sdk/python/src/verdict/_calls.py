@@ -237,6 +237,13 @@ class Router:
         if members:
             self.members = [address for address in members.split(",") if address]
 
+    def learn_from_error(self, error: grpc.RpcError) -> None:
+        """A refusal lists the members too. The end of a stream names at most the leader."""
+        self.learn(dict(error.trailing_metadata() or ()).get("verdict-members"))
+        _, detail = read_error(error)
+        if detail and detail.leader_address and detail.leader_address not in self.known():
+            self.members = [*self.members, detail.leader_address]
+
     def known(self) -> list[str]:
         """The configured nodes, then the other members."""
         return self.nodes + [member for member in self.members if member not in self.nodes]
@@ -253,6 +260,7 @@ class Router:
 
         Raises `Refused` if the error is final.
         """
+        self.learn_from_error(error)
         retry, detail = read_error(error)
         if isinstance(retry, str):
             raise Refused(retry, error.details() or "") from None

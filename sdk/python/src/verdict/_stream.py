@@ -91,6 +91,7 @@ class Attachment:
             for frame in call:
                 frames.receive(frame)
                 if frame.HasField("welcome"):
+                    self._calls.router.learn(dict(call.initial_metadata()).get("verdict-members"))
                     _log.info("attached to the cluster at %s", node)
                 for ask in frame.asks:
                     self._accept(frames, ask)

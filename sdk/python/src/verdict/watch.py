@@ -83,6 +83,8 @@ class BaseWatch:
         """All events up to this index were delivered, and of the next index, all transitions up to this number."""
         self._stream: Any = None
         self._node = random.randrange(len(calls.router.nodes))
+        self._address = ""
+        """Of the node that was called last."""
         self._failures = 0
         """Since the last new event."""
         self._failing_since: float | None = None
@@ -104,10 +106,13 @@ class BaseWatch:
         while True:
             error = None
             try:
-                if self._stream is None:
+                if is_new := self._stream is None:
                     self._stream = self._stream_type(self._open())
+                call = self._stream.call
                 message = yield self._stream.read()
                 if message is not None:
+                    if is_new:
+                        self._calls.router.learn(dict((yield call.initial_metadata())).get("verdict-members"))
                     if event := self._accept(message):
                         return event
                     continue
@@ -124,7 +129,8 @@ class BaseWatch:
         path, request, reply = _api.method("Transactions", "Watch")
         channels = self._calls.channels
         nodes = self._calls.router.known()
-        stub = channels.get(nodes[self._node % len(nodes)]).unary_stream(
+        self._address = nodes[self._node % len(nodes)]
+        stub = channels.get(self._address).unary_stream(
             path, request_serializer=request.SerializeToString, response_deserializer=reply.FromString
         )
         return stub(request(filter=self._filter, after_index=self._index), metadata=channels.metadata)
@@ -134,13 +140,13 @@ class BaseWatch:
         retry: Retry | str = Retry.ANYWHERE
         last = f"the stream ended, or nothing arrived for {_EVENT_TIMEOUT:.0f} s"
         if error is not None:
+            self._calls.router.learn_from_error(error)
             retry, _ = read_error(error)
             last = error.details() or str(error)
         if isinstance(retry, str):
             raise Refused(retry, last)
-        nodes = self._calls.router.known()
-        last = f"{nodes[self._node % len(nodes)]}: {last}"
-        self._node = (self._node + 1) % len(nodes)
+        last = f"{self._address}: {last}"
+        self._node = (self._node + 1) % len(self._calls.router.known())
         pause = min(0.01 * 2 ** min(self._failures, 16), 1) * random.uniform(0.5, 1)
         self._failures += 1
         now = time.monotonic()
