@@ -4,6 +4,7 @@ import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import * as grpc from "@grpc/grpc-js";
 import { type Message, type TransactionStatus, errorDetail, method } from "./api.js";
+import { Pacer, type Turn, type Work } from "./pacing.js";
 
 /**
  * No node has answered in time. It is unknown whether the call took effect: the transaction may have committed. Repeat the
@@ -123,6 +124,7 @@ export class Caller {
   /** Attempts without an answer, since the last answer. */
   readonly #unanswered = new Map<string, number>();
   readonly #suspectedUntil = new Map<string, number>();
+  readonly #pacer = new Pacer();
   /** The voters in the latest reply. The configured nodes always stay, so an outdated list does no harm. */
   #members: string[] = [];
   #preferred: string;
@@ -149,15 +151,32 @@ export class Caller {
     };
   }
 
+  /** Like `call`, for Begin, Commit and RunSaga. Under overload, work that has not begun waits for its turn. */
+  async start<Reply>(
+    work: Work, resources: string[], path: string, request: Message, withinMs = 0, isAnswer?: (reply: Reply) => boolean,
+  ): Promise<Reply> {
+    if (work.hasBegun) return this.call(path, request, withinMs, isAnswer);
+    const turn = await this.#pacer.enter(resources, this.deadlineMs / 4);
+    if (!turn) throw new Refused("OVERLOADED", "the call was not sent: this client starts more work than the cluster takes now");
+    work.hasBegun = true;
+    let reply: Reply | undefined;
+    try {
+      reply = await this.call(path, request, withinMs, isAnswer, turn);
+      return reply;
+    } finally {
+      this.#pacer.leave(turn, reply !== undefined);
+    }
+  }
+
   /**
    * Sends a call that can be repeated until a node answers it. `withinMs` is how long the answer itself may take. `isAnswer`
    * returns whether a reply is the answer, and not only the present state.
    */
   async call<Reply>(
-    path: string, request: Message, withinMs = 0, isAnswer: (reply: Reply) => boolean = () => true,
+    path: string, request: Message, withinMs = 0, isAnswer: (reply: Reply) => boolean = () => true, turn?: Turn,
   ): Promise<Reply> {
     const data = method(path).requestSerialize(request);
-    const by = performance.now() + this.deadlineMs + withinMs;
+    const by = (turn?.askedAt ?? performance.now()) + this.deadlineMs + withinMs;
     let [attemptMs, onlyOverloaded, wasRedirected] = [ATTEMPT_MS + withinMs, true, false];
     for (let failures = 0; ; failures++) {
       const node = this.#preferred;
@@ -170,6 +189,7 @@ export class Caller {
       if ("reply" in failure) return failure.reply;
       if (failure.refusal) throw failure.refusal;
       if (failure.timedOut) attemptMs *= 2;
+      if (turn && failure.overloaded) this.#pacer.recordOverload(turn);
       onlyOverloaded &&= failure.overloaded;
       // Not twice in a row: two nodes may name each other.
       wasRedirected = failure.redirected && !wasRedirected;

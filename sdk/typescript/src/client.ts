@@ -103,7 +103,7 @@ export class Client {
     const transaction = this.transaction(options);
     const { timeoutMs, session } = options;
     const request = { xid: xidBytes(transaction.xid), key: checkText("the key", String(key ?? "")), timeoutMs, session };
-    const status = readStatus(await this.caller.call("Transactions/Begin", request));
+    const status = readStatus(await this.caller.start(transaction.work, [], "Transactions/Begin", request));
     if (status.xid !== transaction.xid) throw new Existing(status);
     return transaction;
   }

@@ -4,6 +4,7 @@ import { Aborted, warnIfUnread } from "./aborted.js";
 import { type Message, type Status, jsonBytes, readStatus, xidBytes } from "./api.js";
 import { Unknown, hasOutcome } from "./call.js";
 import type { Client } from "./client.js";
+import type { Work } from "./pacing.js";
 
 /** Options of a saga. */
 export interface SagaOptions {
@@ -32,6 +33,7 @@ type StepKind = "STEP" | "PIVOT" | "RETRIABLE";
 /** A saga. Add its steps in their order, then run it. Payloads that are not bytes are sent as JSON. */
 export class Saga {
   readonly #steps: Message[] = [];
+  readonly #work: Work = { hasBegun: false };
 
   /** @internal */
   constructor(
@@ -74,8 +76,10 @@ export class Saga {
     const request = {
       xid: xidBytes(this.xid), steps: this.#steps, key: this.key, timeLimitMs, undoAtOnce,
     };
+    const { caller } = this.client;
+    const resources = this.#steps.map(({ resource }) => resource as string);
     const call = async (replyWhen: string, withinMs: number): Promise<Status> =>
-      readStatus(await this.client.caller.call("Transactions/RunSaga", { ...request, replyWhen }, withinMs, hasOutcome));
+      readStatus(await caller.start(this.#work, resources, "Transactions/RunSaga", { ...request, replyWhen }, withinMs, hasOutcome));
     const status = await call("END", timeLimitMs).catch((error: unknown) => {
       if (!(error instanceof Unknown)) throw error;
       return call("DECISION", 0);

@@ -7,6 +7,7 @@ import {
 import { Refused, hasOutcome, within } from "./call.js";
 import type { Client, Session } from "./client.js";
 import { MAX_STEP, TransactionContext, type TransactionScope } from "./context.js";
+import type { Work } from "./pacing.js";
 
 /** Options of a transaction. */
 export interface TransactionOptions {
@@ -63,6 +64,8 @@ const DEFAULT_VOTE_TIMEOUT_MS = 10_000;
 export class Transaction implements TransactionScope {
   /** The outcome, once a commit or a rollback has returned it. */
   decision?: Decision;
+  /** @internal */
+  readonly work: Work = { hasBegun: false };
   readonly #branches: Branch[] = [];
   readonly #beginning = new Map<number, string>();
   #lastNumber = 0;
@@ -93,6 +96,7 @@ export class Transaction implements TransactionScope {
   async enlist(resource: string, payload: Uint8Array | string): Promise<number> {
     const number = this.add(resource, payload);
     const branch = this.#branch(number);
+    this.work.hasBegun = true;
     branch.credential = await this.client.enlist(this.xid, { number, resource, payload: branch.payload });
     return number;
   }
@@ -100,6 +104,7 @@ export class Transaction implements TransactionScope {
   /** Lets the client drive a branch: `commit` prepares it, sends its vote, and settles it. Add the branch first. */
   driveLocally(number: number, local: LocalBranch): void {
     this.#branch(number).local = local;
+    this.work.hasBegun = true;
   }
 
   /**
@@ -121,6 +126,7 @@ export class Transaction implements TransactionScope {
       throw new Error(`${resource}: commit or rollback was requested, so the transaction accepts no more branches`);
     }
     this.#branches.push({ number, resource, payload: Buffer.alloc(0), local });
+    this.work.hasBegun = true;
     this.#branches.sort((first, second) => first.number - second.number);
     return local;
   }
@@ -138,6 +144,7 @@ export class Transaction implements TransactionScope {
    * its own. A repeated call must use the same one again.
    */
   callContext(): TransactionContext {
+    this.work.hasBegun = true;
     return new TransactionContext(this.xid, this.#nextNumber());
   }
 
@@ -162,8 +169,10 @@ export class Transaction implements TransactionScope {
       delegate: this.#lastResource,
       session: this.options.session,
     };
+    const resources = this.#branches.map(({ resource }) => resource);
     try {
-      const reply = await this.client.caller.call("Transactions/Commit", request, this.#voteTimeoutMs, hasOutcome);
+      const { caller } = this.client;
+      const reply = await caller.start(this.work, resources, "Transactions/Commit", request, this.#voteTimeoutMs, hasOutcome);
       this.#saveCredentials(reply);
       this.decision = readDecision(reply);
     } catch (error) {
@@ -185,6 +194,7 @@ export class Transaction implements TransactionScope {
   async rollback(reason = ""): Promise<Decision> {
     this.#isEnding = true;
     this.#rollbackReason = reason;
+    this.work.hasBegun = true;
     const untouched = this.#branches.filter((branch) => branch.local && !branch.vote);
     // They were never prepared, so they need no decision.
     const abandoned = untouched.map(async (branch) => {

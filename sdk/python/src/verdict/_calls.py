@@ -25,6 +25,7 @@ import grpc.aio
 
 from . import _api
 from ._logs import log as _log
+from ._pacing import Pacer, Turn, Work
 from .types import Refused, Tls, Unknown
 
 T = TypeVar("T")
@@ -285,10 +286,25 @@ class Calls:
     def __init__(self, channels: Channels, router: Router, deadline: float):
         self.channels, self.router, self.deadline = channels, router, deadline
         self._cluster: bytes = b""
+        self._pacer = Pacer(is_async=channels._is_async)
 
-    def call(self, service: str, name: str, request: Any, *, within: float = 0, needs_outcome: bool = False) -> Steps[Any]:
+    def start(self, work: Work, resources: Iterable[str], name: str, request: Any, **options: Any) -> Steps[Any]:
+        """Like `call`, for Begin, Commit and RunSaga. Under overload, work that has not begun waits for its turn."""
+        if work.has_begun:
+            return (yield from self.call("Transactions", name, request, **options))
+        turn = yield from self._pacer.enter(resources, self.deadline / 4)
+        work.has_begun, reply = True, None
+        try:
+            reply = yield from self.call("Transactions", name, request, turn=turn, **options)
+            return reply
+        finally:
+            self._pacer.leave(turn, has_succeeded=reply is not None)
+
+    def call(
+        self, service: str, name: str, request: Any, *, within: float = 0, needs_outcome: bool = False, turn: Turn | None = None
+    ) -> Steps[Any]:
         """`within` is how long the work itself may take, in seconds. With `needs_outcome`, no other reply is an answer."""
-        by = time.monotonic() + self.deadline + within
+        by = (turn.asked_at if turn else time.monotonic()) + self.deadline + within
         attempt_timeout, pause, last = 0.5 + within, 0.01, "no attempt was made"
         retries: set[Retry] = set()
         was_redirected = False
@@ -316,6 +332,8 @@ class Calls:
                 self.router.leave(node)
                 retry, at_least, last = Retry.ANYWHERE, 0.0, f"{node}: {error}"
             retries.add(retry)
+            if turn and retry is Retry.LATER:
+                self._pacer.record_overload(turn)
             # Not twice in a row: two nodes may name each other.
             was_redirected = retry is Retry.AT_LEADER and not was_redirected
             if was_redirected:

@@ -15,6 +15,7 @@ from . import _api, _sessions
 from ._calls import Calls, Steps, millis
 from ._databases import DatabaseBranch, PostgresBranch
 from ._drivers import type_name
+from ._pacing import Work
 from ._values import decode_result, describe, encode
 from ._xa import XaBranch
 from .context import OutgoingCalls, TransactionContext, current
@@ -35,6 +36,7 @@ class BaseTransaction:
         self._last_number = 0
         self._branches: list[Any] = []
         self._databases: list[DatabaseBranch] = []
+        self._work = Work()
         self._is_commit_sent = False
         self._rollback_reason: str | None = None
         self._blocks: list[OutgoingCalls] = []
@@ -72,6 +74,7 @@ class BaseTransaction:
 
     def call(self) -> TransactionContext:
         """Makes the context for one call to a service that enlists itself. A repeated call needs the same one again."""
+        self._work.has_begun = True
         return TransactionContext(self.xid, self._next_number())
 
     def _next_number(self) -> int:
@@ -97,10 +100,11 @@ class BaseTransaction:
         branch = kind(self._next_number(), resource, opened)
         yield from branch.enlist(cluster, self.xid)
         self._databases.append(branch)
+        self._work.has_begun = True
 
     def _begin_steps(self, key: str, timeout: float) -> Steps[None]:
         request = _api.message("BeginRequest")(xid=self.xid.bytes, key=key, timeout_ms=millis(timeout), session=self._session)
-        found = status((yield from self._calls.call("Transactions", "Begin", request)))
+        found = status((yield from self._calls.start(self._work, (), "Begin", request)))
         if found.xid != self.xid:
             raise Existing(found)
 
@@ -130,9 +134,10 @@ class BaseTransaction:
             xid=self.xid.bytes, branches=branches, vote_timeout_ms=millis(timeout), session=self._session
         )
         self._is_commit_sent = True
+        resources = [branch.resource for branch in branches]
         try:
             # The participants' own time, ten seconds by default.
-            reply = yield from self._calls.call("Transactions", "Commit", request, within=timeout or 10, needs_outcome=True)
+            reply = yield from self._calls.start(self._work, resources, "Commit", request, within=timeout or 10, needs_outcome=True)
         except Refused as refused:
             # The transaction is not aborted yet. That has to be recorded before a prepared branch rolls back.
             if self._databases:
@@ -145,6 +150,7 @@ class BaseTransaction:
 
     def _rollback_steps(self, reason: str) -> Steps[Decision]:
         self._rollback_reason = reason or ""
+        self._work.has_begun = True
         for database in self._databases:
             yield from database.abandon()
         try:
@@ -205,6 +211,7 @@ class BaseSaga:
         self.xid: uuid.UUID = new_xid()
         self._calls, self._key, self._time_limit = calls, key, time_limit
         self._steps: list[Any] = []
+        self._work = Work()
 
     def step(self, resource: str, payload: object, *, after: Sequence[int] | None = None) -> int:
         """A step that can be undone. Returns its number.
@@ -238,9 +245,9 @@ class BaseSaga:
             time_limit_ms=millis(self._time_limit),
             reply_when=_api.value("ReplyWhen", "END"),
         )
-        within = self._time_limit or 60
+        within, resources = self._time_limit or 60, [step.resource for step in self._steps]
         try:
-            reply = yield from self._calls.call("Transactions", "RunSaga", request, within=within, needs_outcome=True)
+            reply = yield from self._calls.start(self._work, resources, "RunSaga", request, within=within, needs_outcome=True)
         except Unknown:
             # The outcome may be recorded while an undo or a retriable step still runs.
             request.reply_when = _api.value("ReplyWhen", "DECISION")
