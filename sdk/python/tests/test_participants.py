@@ -255,6 +255,11 @@ class WithTls(unittest.TestCase):
         def connect(role, name, server_name="nodes.shop"):
             subprocess.run([BINARY, "certs", "create", role, name, "--folder", folder], **quiet)
             files = [str(folder / file) for file in ("ca.pem", f"{name}.pem", f"{name}.key")]
+            if role == "participant":
+                # As an editor on Windows saves them.
+                texts, files = [Path(file).read_text() for file in files], [f"{file}.bom" for file in files]
+                for file, text in zip(files, texts):
+                    Path(file).write_text(text, encoding="utf-8-sig")
             client = verdict.Client(nodes, tls=verdict.Tls(*files, server_name), deadline=30)
             self.addCleanup(client.close)
             return client

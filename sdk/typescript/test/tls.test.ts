@@ -1,7 +1,7 @@
 /** A client and a participant with certificates. */
 
 import assert from "node:assert/strict";
-import { readFileSync } from "node:fs";
+import { readFileSync, writeFileSync } from "node:fs";
 import { after, test } from "node:test";
 import * as grpc from "@grpc/grpc-js";
 import { loadFileDescriptorSetFromBuffer } from "@grpc/proto-loader";
@@ -23,7 +23,12 @@ const careless: Participant = {
 test("a client and a participant with certificates are served", async (context) => {
   const port = await freePort();
   const { folder, nodes } = await servers.startTlsCluster(port);
-  const files = (name: string) => ({ ca: `${folder}/ca.pem`, cert: `${folder}/${name}.pem`, key: `${folder}/${name}.key` });
+  // With a byte-order mark, as an editor on Windows saves them.
+  const marked = (file: string) => {
+    writeFileSync(`${folder}/${file}.bom`, `\uFEFF${readFileSync(`${folder}/${file}`, "utf8")}`);
+    return `${folder}/${file}.bom`;
+  };
+  const files = (name: string) => ({ ca: marked("ca.pem"), cert: marked(`${name}.pem`), key: marked(`${name}.key`) });
   const client = new Client({ nodes, tls: { ...files("checkout"), serverName: "nodes.shop" }, deadlineMs: 30_000 });
   const participants = new Participants(client, { rooms: careless });
   context.after(async () => {

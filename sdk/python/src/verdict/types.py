@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 import time
 import uuid
@@ -46,7 +47,9 @@ class Tls:
 
     def read(self) -> list[bytes | None]:
         """The contents of the files: the CA, the key and the certificate. None for one that is not set."""
-        return [Path(path).read_bytes() if path else None for path in (self.ca, self.key, self.cert)]
+        # gRPC refuses a byte-order mark. A file that was joined from several can have more than one.
+        paths = (self.ca, self.key, self.cert)
+        return [Path(path).read_bytes().replace(codecs.BOM_UTF8, b"") if path else None for path in paths]
 
 
 @dataclass(frozen=True)
