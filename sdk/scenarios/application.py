@@ -2,9 +2,10 @@
 
 | request | the program | reply |
 |---|---|---|
-| `serve` | attaches `resources`, with a branch table in `database` that writes its outcomes into `calls` | |
+| `serve` | attaches `resource`, with a branch table in `database` that writes its outcomes into `calls` | |
 | `make` | makes a `kind` of work: "new", "begun", "calling" (it has handed out a context) or "saga" | `xid` |
 | `commit`, `rollback` | ends the work `xid` | decision |
+| `members` | looks at the nodes that its client knows | `knows_others` |
 | `watch` | starts a watch | |
 | `decided` | reads the watch until `xid` is decided | decision |
 

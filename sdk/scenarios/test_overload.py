@@ -79,7 +79,9 @@ class Blocking(unittest.TestCase):
         wait_for("the first calls are repeated", lambda: all(leader.seen[xid] > 1 for xid in first), LIMIT)
         started = time.monotonic()
         replies |= commit(crowd[:600] + unpaced + crowd[600:])
-        wait_for("each call is sent or refused", lambda: all(leader.seen[x] or replies[x].done() for x in replies), LIMIT)
+        wait_for(
+            "each call is sent or refused", lambda: all(leader.seen[x] or replies[x].done() for x in replies), LIMIT
+        )
         sent = [xid for xid in crowd if leader.seen[xid]]
         self.assertLessEqual(len(sent), MIN_SLOTS * (1 + (time.monotonic() - started) / SLOT_SECONDS))
         self.assertEqual([xid for xid in unpaced if not leader.seen[xid]], [])

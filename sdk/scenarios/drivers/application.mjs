@@ -15,10 +15,10 @@ const recorder = (call) => async (db, branch) => {
 };
 
 const requests = {
-  async serve({ database, resources }) {
+  async serve({ database, resource }) {
     const pool = new (require("pg").Pool)({ connectionString: database });
     const table = await BranchTable.open(pool, { async reserve() {}, confirm: recorder("confirm"), cancel: recorder("cancel") });
-    await new Participants(client, Object.fromEntries(resources.map((resource) => [resource, table]))).attach();
+    await new Participants(client, { [resource]: table }).attach();
   },
   async make({ kind, resources, seconds }) {
     let work;
@@ -35,6 +35,7 @@ const requests = {
     return work.run ? (await work.run()).decision : work.commit();
   },
   rollback: ({ xid }) => made.get(xid).rollback(),
+  members: async () => ({ knows_others: client.caller.nodeAfter(nodes[0]) !== nodes[0] }),
   async watch() {
     this.events = client.watch()[Symbol.asyncIterator]();
     await this.events.next();

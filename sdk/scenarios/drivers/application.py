@@ -25,15 +25,14 @@ def recorder(call):
 
 
 class Requests:
-    async def serve(self, database, resources):
+    async def serve(self, database, resource):
         async def reserve_async(*_):
             pass
 
         functions = reserve_async if is_async else lambda *_: None, recorder("confirm"), recorder("cancel")
         table = (verdict.AsyncBranchTable if is_async else verdict.BranchTable)(database, *functions)
         serve = verdict.AsyncParticipants if is_async else verdict.Participants
-        self.participants = serve(client, dict.fromkeys(resources, table))
-        self.participants.attach()
+        serve(client, {resource: table}).attach()
 
     async def make(self, kind, resources, seconds):
         if kind == "begun":
@@ -53,6 +52,9 @@ class Requests:
 
     async def rollback(self, xid):
         return vars(await run(made[xid].rollback))
+
+    async def members(self):
+        return {"knows_others": len(client._calls.router.known()) > 1}
 
     async def watch(self):
         self.events = client.watch()

@@ -106,6 +106,8 @@ const NO_ANSWER: Failure = { ...NO_FLAGS, text: "there is no outcome yet", pause
 
 const ATTEMPT_MS = 500;
 const CONNECT_MS = 1000;
+const MEMBERS_MAX_AGE_MS = 5000;
+const REFRESH_TIMEOUT_MS = 1000;
 const FIRST_PAUSE_MS = 10;
 const MAX_PAUSE_MS = 1000;
 /** How long a node that did not answer is not preferred. An election takes about as long. */
@@ -127,6 +129,7 @@ export class Caller {
   readonly #pacer = new Pacer();
   /** The voters in the latest reply. The configured nodes always stay, so an outdated list does no harm. */
   #members: string[] = [];
+  #refreshAt = performance.now() + MEMBERS_MAX_AGE_MS;
   #preferred: string;
 
   constructor(options: ConnectionOptions) {
@@ -236,7 +239,17 @@ export class Caller {
   /** Records the members that a reply names. */
   learnMembers(headers: grpc.Metadata): void {
     const members = headers.get("verdict-members").join(",").split(",").filter(Boolean);
-    if (members.length > 0) this.#members = members;
+    if (members.length === 0) return;
+    this.#members = members;
+    this.#refreshAt = performance.now() + MEMBERS_MAX_AGE_MS;
+  }
+
+  /** Asks the node of an open stream, unless a reply has listed the members lately. A stream does so only at its start. */
+  refreshMembers(node: string): void {
+    if (performance.now() < this.#refreshAt) return;
+    this.#refreshAt = performance.now() + MEMBERS_MAX_AGE_MS;
+    // The stream reports the loss of the node.
+    this.#attempt(node, "Operator/ClusterStatus", Buffer.alloc(0), REFRESH_TIMEOUT_MS).catch(() => undefined);
   }
 
   /** A refusal lists the members too. The end of a stream names at most the leader. */

@@ -232,7 +232,7 @@ export class Participants {
     while (!signal.aborted) {
       const node = caller.preferred;
       try {
-        await this.#serveStream(await caller.connection(node), () => {
+        await this.#serveStream(node, await caller.connection(node), () => {
           [failures, wasOpen] = [0, true];
           opened();
         });
@@ -249,7 +249,7 @@ export class Participants {
   }
 
   /** Answers the requests of a stream until the participant stops. Throws if the stream breaks. */
-  async #serveStream(connection: grpc.Client, opened: () => void): Promise<void> {
+  async #serveStream(node: string, connection: grpc.Client, opened: () => void): Promise<void> {
     if (this.#stopping.signal.aborted) return;
     const { path, requestSerialize, responseDeserialize } = method<Down>("Branches/Attach");
     const metadata = this.client.caller.metadata();
@@ -303,6 +303,7 @@ export class Participants {
       stream.on("metadata", (headers: grpc.Metadata) => this.client.caller.learnMembers(headers));
       stream.on("data", (frame: Down) => {
         lastReceived = performance.now();
+        this.client.caller.refreshMembers(node);
         if (frame.welcome) {
           heartbeatMs = frame.welcome.heartbeatMs || heartbeatMs;
           clearInterval(timer);

@@ -125,6 +125,7 @@ export class Watch implements AsyncIterable<WatchEvent> {
         for (;;) {
           const { value, done } = await within(EVENT_TIMEOUT_MS, messages.next(), late);
           if (done) throw new Error("the node ended the stream");
+          this.#caller.refreshMembers(this.#node);
           const event = this.#accept(value);
           if (event) yield event;
         }

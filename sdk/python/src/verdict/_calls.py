@@ -31,6 +31,8 @@ from .types import Refused, Tls, Unknown
 T = TypeVar("T")
 Steps = Generator[Any, Any, T]
 
+_MEMBERS_MAX_AGE = 5.0
+
 _CODES: dict[int, str] = {
     value.number: value.name for value in _api.message("ErrorDetail").DESCRIPTOR.enum_types_by_name["Code"].values
 }
@@ -231,12 +233,14 @@ class Router:
         self.nodes = list(nodes or os.environ.get("VERDICT_NODES", "127.0.0.1:7401").split(","))
         self.preferred = random.choice(self.nodes)
         self.members: list[str] = []
+        self.refresh_at = time.monotonic() + _MEMBERS_MAX_AGE
         self._left_at: dict[str, float] = {}
 
     def learn(self, members: str | None) -> None:
         """Records the voters that a reply names. The configured nodes always stay, so an outdated list does no harm."""
         if members:
             self.members = [address for address in members.split(",") if address]
+            self.refresh_at = time.monotonic() + _MEMBERS_MAX_AGE
 
     def learn_from_error(self, error: grpc.RpcError) -> None:
         """A refusal lists the members too. The end of a stream names at most the leader."""
@@ -351,6 +355,18 @@ class Calls:
             yield self.channels.send(self.router.preferred, service, name, request, 1)
         except grpc.RpcError as error:
             _log.debug("could not send %s: %s", name, error.details())
+
+    def refresh_members(self, node: str) -> Steps[None]:
+        """Asks the node of an open stream, unless a reply has listed the members lately. A stream does so only at its start."""
+        if time.monotonic() < self.router.refresh_at:
+            return
+        self.router.refresh_at = time.monotonic() + _MEMBERS_MAX_AGE
+        try:
+            _, metadata = yield self.channels.send(node, "Operator", "ClusterStatus", _api.message("ClusterStatusRequest")(), 1)
+            self.router.learn(metadata.get("verdict-members"))
+        # ValueError: the client was closed meanwhile.
+        except (grpc.RpcError, OSError, ValueError) as error:
+            _log.debug("could not ask %s for the members: %r", node, error)
 
     def cluster(self) -> Steps[bytes]:
         """The id of the cluster. A node that was just started does not know it yet."""

@@ -22,7 +22,7 @@ from typing import Any
 import grpc
 
 from . import _api
-from ._calls import Calls
+from ._calls import Calls, run
 from ._values import describe
 from .types import Refused
 
@@ -42,8 +42,10 @@ class Attachment:
         self._calls, self._resources, self._submit = calls, resources, submit
         self._stopping = threading.Event()
         self._frames: _Frames | None = None
+        self._attached_at: str | None = None
         self._thread = threading.Thread(target=self._run, name="verdict-stream", daemon=True)
         self._thread.start()
+        threading.Thread(target=self._refresh_members, name="verdict-members", daemon=True).start()
 
     def stop(self) -> None:
         """Announces the end, and waits until all replies are sent."""
@@ -51,6 +53,12 @@ class Attachment:
         if self._frames is not None:
             self._frames.leave()
         self._thread.join(timeout=10)
+
+    def _refresh_members(self) -> None:
+        """Not in the stream's thread, where it would delay requests."""
+        while not self._stopping.wait(1):
+            if node := self._attached_at:
+                run(self._calls.refresh_members(node))
 
     def _run(self) -> None:
         pause = 0.01
@@ -92,10 +100,12 @@ class Attachment:
                 frames.receive(frame)
                 if frame.HasField("welcome"):
                     self._calls.router.learn(dict(call.initial_metadata()).get("verdict-members"))
+                    self._attached_at = node
                     _log.info("attached to the cluster at %s", node)
                 for ask in frame.asks:
                     self._accept(frames, ask)
         finally:
+            self._attached_at = None
             frames.end()
 
     def _accept(self, frames: _Frames, ask: Any) -> None:

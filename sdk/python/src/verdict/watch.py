@@ -108,11 +108,13 @@ class BaseWatch:
             try:
                 if is_new := self._stream is None:
                     self._stream = self._stream_type(self._open())
-                call = self._stream.call
-                message = yield self._stream.read()
+                stream = self._stream
+                if not is_new:
+                    yield from self._calls.refresh_members(self._address)
+                message = yield stream.read()
                 if message is not None:
                     if is_new:
-                        self._calls.router.learn(dict((yield call.initial_metadata())).get("verdict-members"))
+                        self._calls.router.learn(dict((yield stream.call.initial_metadata())).get("verdict-members"))
                     if event := self._accept(message):
                         return event
                     continue
