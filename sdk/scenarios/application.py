@@ -5,6 +5,7 @@
 | `serve` | attaches `resource`, with a branch table in `database` that writes its outcomes into `calls` | |
 | `make` | makes a `kind` of work: "new", "begun", "calling" (it has handed out a context) or "saga" | `xid` |
 | `commit`, `rollback` | ends the work `xid` | decision |
+| `start_threads` | starts `count` threads for later requests, if its client blocks | |
 | `members` | looks at the nodes that its client knows | `knows_others` |
 | `watch` | starts a watch | |
 | `decided` | reads the watch until `xid` is decided | decision |

@@ -73,6 +73,8 @@ class Blocking(unittest.TestCase):
         first, crowd = make(100, "seats", "new"), make(400, "seats", "new", "saga")
         leader.errors = dict.fromkeys(first + crowd, "OVERLOADED")
         leader.seen.clear()
+        # On a busy machine, threads start more slowly than the window admits calls.
+        application.ask("start_threads", count=1000)
 
         # These refusals shrink the window to its minimum.
         replies = commit(first)
@@ -84,7 +86,9 @@ class Blocking(unittest.TestCase):
         )
         sent = [xid for xid in crowd if leader.seen[xid]]
         self.assertLessEqual(len(sent), MIN_SLOTS * (1 + (time.monotonic() - started) / SLOT_SECONDS))
-        self.assertEqual([xid for xid in unpaced if not leader.seen[xid]], [])
+        self.assertEqual({outcome(replies[xid]) for xid in unpaced if xid not in unknown}, {"COMMITTED"})
+        # The leader refuses none of the repeats, but their short deadline can pass in its queue.
+        self.assertLessEqual({outcome(replies[xid]) for xid in unknown}, {"COMMITTED", "UNKNOWN"})
 
         leader.errors = {}
         self.assertEqual({outcome(replies[xid]) for xid in first + sent}, {"COMMITTED"})

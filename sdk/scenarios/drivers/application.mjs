@@ -35,6 +35,7 @@ const requests = {
     return work.run ? (await work.run()).decision : work.commit();
   },
   rollback: ({ xid }) => made.get(xid).rollback(),
+  async start_threads() {},
   members: async () => ({ knows_others: client.caller.nodeAfter(nodes[0]) !== nodes[0] }),
   async watch() {
     this.events = client.watch()[Symbol.asyncIterator]();

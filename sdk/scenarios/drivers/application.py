@@ -7,6 +7,7 @@ import asyncio
 import json
 import os
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import verdict
@@ -52,6 +53,11 @@ class Requests:
 
     async def rollback(self, xid):
         return vars(await run(made[xid].rollback))
+
+    async def start_threads(self, count):
+        if not is_async:
+            all_run = threading.Barrier(count)
+            await asyncio.gather(*[run(all_run.wait) for _ in range(count)])
 
     async def members(self):
         return {"knows_others": len(client._calls.router.known()) > 1}
