@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use openraft_rt::watch::{WatchReceiver, WatchSender};
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::{Mutex, Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -50,6 +50,8 @@ pub(crate) struct Lifecycle<M: StateMachine> {
     pub(crate) running: Arc<OnceLock<Running<M>>>,
     /// Active while a node with a longer log is reachable.
     pub(crate) vote_guard: VoteGuard,
+    /// Peers whose connection has ended, and when.
+    pub(crate) disconnects: mpsc::Sender<(NodeId, Instant)>,
     /// Cancels the task that joins the cluster and starts Raft.
     pub(crate) give_up: Arc<Notify>,
     /// The task that joins the cluster and starts Raft. `stop` takes it to wait for its end.
@@ -146,6 +148,10 @@ impl<M: StateMachine> DynReplica for Lifecycle<M> {
 
     fn status(&self) -> Status {
         self.status.borrow_watched().clone()
+    }
+
+    fn report_disconnect(&self, peer: NodeId) {
+        self.disconnects.try_send((peer, Instant::now())).ok();
     }
 
     fn since_quorum_reply(&self) -> Option<Duration> {

@@ -14,6 +14,7 @@
 
 mod applier;
 mod compaction;
+mod early_election;
 mod entry_codec;
 pub(crate) mod errors;
 mod fetch;

@@ -37,6 +37,7 @@ pub(crate) trait DynReplica: Send + Sync {
     fn status(&self) -> Status;
     fn status_changed(&self, seen: u64) -> BoxFuture<'_, Status>;
     fn since_quorum_reply(&self) -> Option<Duration>;
+    fn report_disconnect(&self, peer: NodeId);
     fn transfer_leadership(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<(), TransferError>>;
     fn handle_message(
         &self,
@@ -121,6 +122,12 @@ impl Replica {
     #[must_use]
     pub fn since_quorum_reply(&self) -> Option<Duration> {
         self.inner.since_quorum_reply()
+    }
+
+    /// Reports that the connection over which a peer sends its heartbeats has ended. If that is the leader and it stays
+    /// silent, the election begins after [`Options::election_max`] alone.
+    pub fn report_disconnect(&self, peer: NodeId) {
+        self.inner.report_disconnect(peer);
     }
 
     /// Transfers the leadership to `to`, or to the follower with the longest log, and waits until another node leads,

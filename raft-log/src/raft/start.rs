@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 use openraft_rt::watch::{WatchReceiver, WatchSender};
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::{Mutex, Notify, mpsc};
+use tokio::time::Instant;
 
 use super::applier::{Applier, Progress};
 use super::errors::with_causes;
@@ -24,11 +25,11 @@ use super::running::{Raft, Running, publish_status};
 use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_storage::SnapshotStorage;
 use super::state_machine::StateMachine;
-use super::{compaction, retired, upkeep};
+use super::{compaction, early_election, retired, upkeep};
 use crate::files::{Damage, Disk, LogFiles, LogOptions, SnapshotStore, Spawn, StorageError};
 use crate::runtime;
 use crate::runtime::watch::{self, OrderedReceiver, OrderedSender};
-use crate::{DecodeError, PeerLink, Roster, StartError, Status};
+use crate::{DecodeError, NodeId, PeerLink, Roster, StartError, Status};
 
 /// The opened files of a node.
 pub(crate) struct OpenedFiles {
@@ -83,9 +84,17 @@ pub(crate) async fn start<M: StateMachine>(
         status_sender,
     };
     let peer_logs = parts.peer_logs.clone();
-    let starting =
-        tokio::spawn(join_and_run(parts, machine, Arc::clone(&running), vote_guard.clone(), Arc::clone(&give_up)));
+    let (disconnects, reported) = mpsc::channel(early_election::MAX_REPORTS);
+    let starting = tokio::spawn(join_and_run(
+        parts,
+        machine,
+        Arc::clone(&running),
+        vote_guard.clone(),
+        Arc::clone(&give_up),
+        reported,
+    ));
     Ok(Arc::new(Lifecycle {
+        disconnects,
         roster,
         folder,
         options,
@@ -121,6 +130,7 @@ async fn join_and_run<M: StateMachine>(
     running: Arc<OnceLock<Running<M>>>,
     vote_guard: VoteGuard,
     give_up: Arc<Notify>,
+    disconnects: mpsc::Receiver<(NodeId, Instant)>,
 ) {
     let status_sender = parts.status_sender.clone();
     let mut reporter = JoinReporter::new(parts.options.node, status_sender.clone());
@@ -172,6 +182,7 @@ async fn join_and_run<M: StateMachine>(
         {
             started.halt(with_causes(&error)).await;
         }
+        early_election::run(started, disconnects).await;
     };
     tokio::select! {
         biased;

@@ -1,6 +1,10 @@
 //! The service for the other nodes: messages of the replicated log, and forwarded calls.
 
-use std::{collections::BTreeMap, pin::Pin, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    pin::Pin,
+    sync::{Arc, OnceLock},
+};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
@@ -61,6 +65,21 @@ impl Service {
     }
 }
 
+/// Reports the end of a peer's stream when it is dropped.
+struct Link {
+    api: Arc<ApiContext>,
+    /// Known after its first accepted message.
+    peer: OnceLock<NodeId>,
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        if let Some(peer) = self.peer.get() {
+            self.api.replica.report_disconnect(*peer);
+        }
+    }
+}
+
 /// The caller of a forwarded call. None if its role is unknown.
 fn original_caller(caller: peer::Caller) -> Option<Caller> {
     Some(Caller { role: Role::from_name(&caller.role)?, name: caller.name })
@@ -73,22 +92,25 @@ impl Peer for Service {
     /// Passes frames to the replicated log in the order of their arrival, and replies to each when it is processed. If
     /// the peer disconnects, unfinished frames are dropped, which does the log no harm.
     async fn link(&self, request: Request<Streaming<Frame>>) -> Result<Response<Self::LinkStream>, Status> {
-        let api = Arc::clone(&self.0);
+        let link = Arc::new(Link { api: Arc::clone(&self.0), peer: OnceLock::new() });
         let node = self.check_node(&request)?;
         let frames = stream::unfold(request.into_inner(), |mut frames| async move {
             frames.message().await.transpose().map(|frame| (frame, frames))
         });
         let answers = frames
             .map(move |frame| {
-                let (api, node) = (Arc::clone(&api), node.clone());
+                let (link, node) = (Arc::clone(&link), node.clone());
                 async move {
                     let Frame { id, body } = frame?;
                     let answer = match body {
-                        Some(Body::Message(message)) => api.answer_message(message, &node).await,
+                        Some(Body::Message(message)) => link.api.answer_message(message, &node).await,
                         Some(Body::Error(_)) | None => Err("a frame without a message".to_owned()),
                     };
                     let body = match answer {
-                        Ok(message) => Body::Message(message),
+                        Ok(message) => {
+                            link.peer.get_or_init(|| NodeId(message.to));
+                            Body::Message(message)
+                        }
                         Err(error) => Body::Error(error),
                     };
                     Ok(Frame { id, body: Some(body) })

@@ -6,7 +6,7 @@
 //!        ◀── frame id 8, frame id 7: replies come in any order
 //! ```
 //!
-//! Small appends, which are mostly heartbeats, share a stream; everything else is a call of its own. Each peer has
+//! Heartbeats and small appends share a stream; everything else is a call of its own. Each peer has
 //! three connections, so that a small message never waits behind a large one: one for heartbeats and elections, one for
 //! large appends, and one for snapshots and clients' calls. If a large append is given up, the rest of it is not sent.
 //!
@@ -46,8 +46,8 @@ use crate::{Options, Transport, tasks::Tasks};
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Frames that wait to be sent to one peer: more than the log has in flight to it.
 const MAX_QUEUED_FRAMES: usize = 256;
-/// The largest append that shares the stream with heartbeats, in bytes.
-const MAX_FRAMED_APPEND: usize = 1024;
+/// The largest append that shares the stream with heartbeats, in bytes. At 100 Mbit/s it delays one by 3 ms.
+const MAX_FRAMED_APPEND: usize = 32 << 10;
 /// The largest message between nodes, in bytes: the largest entry of the log, with room for its frame.
 pub const MAX_MESSAGE_BYTES: usize = 8 << 20;
 
