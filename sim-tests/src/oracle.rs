@@ -107,6 +107,10 @@ impl Oracle {
             let entry =
                 Entry::decode(command).map_err(|error| format!("the entry at {index} cannot be decoded: {error}"))?;
             oracle.time.advance(entry.at.as_millis());
+            // The first byte is the format. An entry in the new one begins or upgrades the cluster.
+            if command[0] >= 5 {
+                oracle.time.upgrade();
+            }
             oracle.position = (*index, applied.term);
             for command in &entry.commands {
                 oracle.apply(command);
@@ -136,6 +140,15 @@ impl Oracle {
         }
         let Some(rules) = self.rules else { return };
         let index = self.position.0;
+        if let Command::Prepare { xid, .. }
+        | Command::Submit { xid, .. }
+        | Command::Abort { xid, .. }
+        | Command::PresumeAbort { xid }
+        | Command::Vote { branch: BranchId { xid, .. }, .. } = command
+            && !self.transactions.contains_key(xid)
+        {
+            self.time.report(xid.created_at().as_millis());
+        }
         match command {
             Command::InitCluster { .. } | Command::Forget { .. } => {}
             Command::RecordClockOffset { offset_ms } => self.time.set_offset(*offset_ms),

@@ -130,7 +130,9 @@ const LEAST: u64 = 10;
 const LEAST_IN: u64 = 400;
 
 /// Situations that a batch must reach: the dangerous ones.
-pub const REQUIRED_SITUATIONS: [&str; 52] = [
+pub const REQUIRED_SITUATIONS: [&str; 54] = [
+    "! a cluster was restored from a backup",
+    "! the members of a cluster were changed",
     "! a leader died while branches were in doubt",
     "! the leader died between the last vote and its append",
     "! a participant died between vote and outcome",

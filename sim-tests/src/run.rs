@@ -46,6 +46,7 @@ struct Finished {
     final_answers: BTreeMap<Xid, Answer>,
     /// Wrong answers of participants about branches that they do not know.
     wrong_answers: Vec<String>,
+    has_changed_members: bool,
     member_error: Option<String>,
     shared: Arc<Shared>,
     simulated: Duration,
@@ -79,8 +80,9 @@ pub fn run(plan: Plan, full_trace: bool) -> Report {
     if full_trace || !report.passed() {
         report.trace = events.iter().map(Event::to_string).collect();
     }
-    if report.passed() {
+    if report.passed() && crate::restore::is_due(seed) {
         report.violations.extend(crate::restore::check(seed));
+        report.counters.insert("! a cluster was restored from a backup", 1);
     }
     report
 }
@@ -105,7 +107,15 @@ async fn scenario(plan: Plan, history: History) -> Finished {
     world.end().await;
     let changes_members = world.shared.plan.faults.contains_key(&Fault::ChangeMembers);
     let member_error = if changes_members { members::run(&world.shared).await.err() } else { None };
-    Finished { member_error, wrong_answers, recovered, final_answers, shared: Arc::clone(&world.shared), simulated }
+    Finished {
+        has_changed_members: changes_members,
+        member_error,
+        wrong_answers,
+        recovered,
+        final_answers,
+        shared: Arc::clone(&world.shared),
+        simulated,
+    }
 }
 
 /// Waits until everything is decided and settled, and the cluster keeps nothing for it. Otherwise returns what is
@@ -231,7 +241,8 @@ fn check(plan: Plan, history: &History, finished: &Finished) -> Report {
     };
     let mut violations = invariants::check(&evidence);
     violations.extend(finished.member_error.clone().map(|what| Violation { invariant: "members", what }));
-    let (counters, in_doubt) = coverage::count(&evidence);
+    let (mut counters, in_doubt) = coverage::count(&evidence);
+    counters.insert("! the members of a cluster were changed", finished.has_changed_members.into());
     let (blocked, late) = (blocked::in_doubt(&evidence), blocked::undecided(&evidence));
     let steps = blocked::saga_steps(&evidence);
     let longest = blocked.iter().chain(&late).chain(&steps).max_by_key(|one| one.duration);

@@ -1,7 +1,7 @@
 //! Identifiers and names of transactions, branches, resources, sessions and clusters. They are validated when they are
 //! created.
 
-use std::{borrow::Borrow, fmt};
+use std::{borrow::Borrow, cmp::Ordering, fmt, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -13,8 +13,23 @@ use crate::LogTime;
 ///
 /// It consists of the creation time in milliseconds since the epoch (48 bits), a group number (12 bits), and random
 /// bits (62).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Xid(Uuid);
+
+/// The order of the bytes, without a call of `memcmp`: xids are the keys of all large maps.
+impl Ord for Xid {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.0.as_u128().cmp(&other.0.as_u128())
+    }
+}
+
+impl PartialOrd for Xid {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl Xid {
     /// The largest group number.
@@ -102,9 +117,15 @@ impl fmt::Display for BranchId {
 macro_rules! short_names {
     ($($(#[$doc:meta])* $name:ident, $error:ident;)+) => {$(
         $(#[$doc])*
-        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-        #[serde(try_from = "String", into = "String")]
-        pub struct $name(String);
+        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+        #[serde(try_from = "String")]
+        pub struct $name(Arc<str>);
+
+        impl Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.serialize_str(&self.0)
+            }
+        }
 
         impl $name {
             /// The maximum length, in bytes.
@@ -122,7 +143,7 @@ macro_rules! short_names {
             fn try_from(name: String) -> Result<Self, IdError> {
                 let fits = (1..=Self::MAX_LEN).contains(&name.len())
                     && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b));
-                if fits { Ok(Self(name)) } else { Err(IdError::$error(name)) }
+                if fits { Ok(Self(name.into())) } else { Err(IdError::$error(name)) }
             }
         }
 
@@ -136,7 +157,7 @@ macro_rules! short_names {
 
         impl From<$name> for String {
             fn from(name: $name) -> Self {
-                name.0
+                name.as_str().to_owned()
             }
         }
 

@@ -13,7 +13,7 @@ impl ClusterVersion {
     pub const V1: Self = Self(1);
     /// Release 487a5e0.
     pub const V4: Self = Self(4);
-    /// The outcome of a saga records that its results were dropped.
+    /// The outcome of a saga records that its results were dropped, and an expiry holds if the clocks are set back.
     pub const V5: Self = Self(5);
     /// The highest version that this program supports.
     pub const HIGHEST: Self = Self::V5;

@@ -7,6 +7,7 @@ mod machines;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    future::pending,
     mem,
     sync::Arc,
     time::Duration,
@@ -173,7 +174,13 @@ impl Cluster {
         for attempt in 0..ATTEMPTS {
             let strikes = attempt < 12 && self.random.random_bool(0.4);
             let within = if strikes { Duration::from_millis(self.random.random_range(1..120)) } else { A_WHILE * 10 };
-            let is_done = timeout(within, self.step(&change)).await.unwrap_or(Ok(false))?;
+            // A joint membership lasts a few milliseconds, which a strike at a random moment rarely hits.
+            let aim = self.random.random_bool(0.3).then(|| Duration::from_millis(self.random.random_range(0..6)));
+            let (strikes, is_done) = tokio::select! {
+                biased;
+                () = self.wait_for_new_voters(aim) => (true, false),
+                is_done = timeout(within, self.step(&change)) => (strikes, is_done.unwrap_or(Ok(false))?),
+            };
             if let Some(leader) = self.leader().filter(|_| strikes) {
                 self.kill(&[leader]);
                 self.start(&[leader]).await;
@@ -186,6 +193,16 @@ impl Cluster {
             sleep(PAUSE).await;
         }
         Err(format!("the change does not end: {change:?}"))
+    }
+
+    /// Returns `delay` after the leader's voters have changed. Without a delay or a leader, it never returns.
+    async fn wait_for_new_voters(&self, delay: Option<Duration>) {
+        let Some((delay, leader)) = delay.zip(self.leader()) else { return pending().await };
+        let before = self.node(leader).roster().voters();
+        while self.node(leader).roster().voters() == before {
+            sleep(Duration::from_millis(1)).await;
+        }
+        sleep(delay).await;
     }
 
     /// Returns whether the change is complete.

@@ -35,11 +35,12 @@ const INVARIANT: &str = "I32 a restored cluster contradicts no outcome of the lo
 /// One seed in this many has a restore.
 const EVERY: u64 = 4;
 
-/// Runs the restore of this seed, if it has one.
+pub(crate) fn is_due(seed: u64) -> bool {
+    seed.is_multiple_of(EVERY)
+}
+
+/// Runs the restore of this seed.
 pub(crate) fn check(seed: u64) -> Option<Violation> {
-    if !seed.is_multiple_of(EVERY) {
-        return None;
-    }
     let mut runtime = Runtime::with_seed_and_config(seed, madsim::Config::default());
     runtime.set_time_limit(Duration::from_secs(600));
     let admin = runtime.create_node().ip([10, 3, 3, 1].into()).build();

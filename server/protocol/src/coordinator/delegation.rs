@@ -21,7 +21,7 @@ impl Coordinator {
             self.set_timer(xid, deadline);
             return;
         }
-        let call = progress.prepare_calls.entry(delegate).or_default();
+        let call = progress.prepare_calls.get_or_default(delegate);
         let branch = BranchId { xid, number: delegate };
         if call.due.is_none() && call.start(now, branch, &record.resource, &mut self.timers) {
             effects.push(Effect::RequestDecision {

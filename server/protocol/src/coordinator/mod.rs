@@ -10,6 +10,7 @@
 //! ```
 
 pub(crate) mod backoff;
+mod branch_map;
 mod callers;
 mod delegation;
 mod frozen;
@@ -46,7 +47,8 @@ pub const KEEP_EARLY_VOTES_MS: u64 = 1_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Coordinator {
     leads: bool,
-    progress: BTreeMap<Xid, TxnProgress>,
+    /// Boxed, because a map moves its values and leaves half of its room unused.
+    progress: BTreeMap<Xid, Box<TxnProgress>>,
     timers: Timers,
     /// The time of the last [`Effect::WakeAt`].
     wake_at: Option<LogTime>,
@@ -144,9 +146,11 @@ impl Coordinator {
             match &transaction.phase {
                 Phase::Active { expires_at } => self.set_timer(xid, *expires_at),
                 Phase::Voting { deadline, .. } => {
+                    let least_ms = ledger.settings().timeouts.least_vote_ms;
+                    // If the log went on that long after the deadline, earlier leaders have given the time already.
+                    let was_given = ledger.at() > deadline.plus(least_ms);
                     // The time limit of a saga holds whichever node leads.
-                    let least_ms =
-                        if transaction.saga.is_some() { 0 } else { ledger.settings().timeouts.least_vote_ms };
+                    let least_ms = if transaction.saga.is_some() || was_given { 0 } else { least_ms };
                     let deadline = (*deadline).max(now.plus(least_ms));
                     self.handle_list_closed(now, xid, deadline, ledger, effects);
                     // The previous leader did not finish the vote, and this one may not either: its votes go to the log
@@ -261,7 +265,9 @@ impl Coordinator {
             Request::Inquire { branch, held_ms } => {
                 let instruction = ledger.instruction(branch);
                 let unknown = ledger.status(branch.xid).state == State::Unknown;
-                if instruction == Instruction::Wait && unknown && held_ms >= ledger.settings().timeouts.grace_ms {
+                if instruction == Instruction::Wait && unknown && held_ms >= ledger.settings().timeouts.grace_ms
+                    || ledger.has_unrecorded_expiry(branch.xid)
+                {
                     let command = Command::PresumeAbort { xid: branch.xid };
                     self.propose(Pending::Instruction { token, branch }, vec![command], effects);
                 } else {

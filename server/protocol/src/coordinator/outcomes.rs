@@ -72,7 +72,7 @@ impl Coordinator {
         for (number, record) in transaction.unsettled() {
             let branch = BranchId { xid, number };
             if record.client_settles && now < client_settles_until {
-                let call = self.progress.entry(xid).or_default().outcome_calls.entry(number).or_default();
+                let call = self.progress.entry(xid).or_default().outcome_calls.get_or_default(number);
                 call.wait_until(branch, client_settles_until, &mut self.timers);
             } else {
                 self.send_outcome(now, branch, ledger, effects);
@@ -92,7 +92,7 @@ impl Coordinator {
         if outcome.value() == Outcome::Committed && record.vote != Some(Vote::Prepared) {
             return;
         }
-        let call = self.progress.entry(branch.xid).or_default().outcome_calls.entry(branch.number).or_default();
+        let call = self.progress.entry(branch.xid).or_default().outcome_calls.get_or_default(branch.number);
         call.holds_locks = true;
         if call.start(now, branch, &record.resource, &mut self.timers) {
             let (resource, payload) = (record.resource.clone(), record.payload.clone());

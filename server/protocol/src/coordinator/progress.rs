@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::{
     backoff::Backoff,
+    branch_map::BranchMap,
     message::{CallToken, Effect},
     scheduler::Place,
     timers::Timers,
@@ -25,13 +26,13 @@ pub(super) struct TxnProgress {
     /// When the transaction's own timer fires.
     pub(super) timer: Option<LogTime>,
     /// Calls that ask a branch to prepare, or the delegate to decide.
-    pub(super) prepare_calls: BTreeMap<BranchNumber, ParticipantCall>,
+    pub(super) prepare_calls: BranchMap<ParticipantCall>,
     /// Calls that send a branch its outcome.
-    pub(super) outcome_calls: BTreeMap<BranchNumber, ParticipantCall>,
+    pub(super) outcome_calls: BranchMap<ParticipantCall>,
     /// Branches that were asked to prepare before their list was in the log.
-    pub(super) early_prepares: BTreeMap<BranchNumber, (ResourceName, Bytes)>,
+    pub(super) early_prepares: BranchMap<(ResourceName, Bytes)>,
     /// Answers to prepare that are not in the log yet.
-    pub(super) votes: BTreeMap<BranchNumber, BranchVote>,
+    pub(super) votes: BranchMap<BranchVote>,
     /// What the delegate has decided.
     pub(super) conclusion: Option<Conclusion>,
     pub(super) votes_proposed: bool,
@@ -131,7 +132,7 @@ impl TxnProgress {
         effects: &mut Vec<Effect>,
     ) {
         // Retries that came due before the list was closed were skipped. They have no timer any more, and follow here.
-        if self.prepare_calls.entry(branch.number).or_default().due.is_none() {
+        if self.prepare_calls.get_or_default(branch.number).due.is_none() {
             self.resend_prepare(now, branch, resource, payload, timers, effects);
         }
     }

@@ -63,7 +63,7 @@ impl Coordinator {
             let Some(branch) = open.branches.get(&number) else { continue };
             let since = saga.ready_since(number, open.began_at).unwrap_or(now);
             progress.saga.ready_since.entry(number).or_insert(since);
-            progress.prepare_calls.entry(number).or_insert_with(|| {
+            progress.prepare_calls.get_or_insert_with(number, || {
                 let results = saga.before(number).into_iter().filter_map(|number| {
                     let unrecorded = || progress.votes.get(&number).map(|answer| &answer.output);
                     let value = saga.output(number).or_else(unrecorded)?.result.clone();
@@ -139,7 +139,7 @@ impl Coordinator {
                 let branch = BranchId { xid, number };
                 effects.push(Effect::ProposeLater { item: SettledItem { branch, settlement: Settlement::Done } });
                 progress.saga.acknowledged.insert(number);
-                let call = progress.outcome_calls.entry(number).or_default();
+                let call = progress.outcome_calls.get_or_default(number);
                 call.wait_until(branch, now.plus(RESEND_OUTCOME_MS), &mut self.timers);
             }
         }
@@ -177,7 +177,7 @@ impl Coordinator {
         let is_retriable = saga.kind(branch.number) == StepKind::Retriable;
         let retry = if is_retriable { saga.order(branch.number).retry } else { RetryPolicy::default() };
         let new_call = || ParticipantCall { retry, ..ParticipantCall::default() };
-        let call = progress.outcome_calls.entry(branch.number).or_insert_with(new_call);
+        let call = progress.outcome_calls.get_or_insert_with(branch.number, new_call);
         if !call.start(now, branch, &record.resource, &mut self.timers) {
             return;
         }

@@ -247,7 +247,7 @@ impl Coordinator {
 
 /// The resource of a branch that was called. The branch may have been called before its list was in the log.
 fn resource_of<'a>(
-    progress: &'a BTreeMap<Xid, TxnProgress>,
+    progress: &'a BTreeMap<Xid, Box<TxnProgress>>,
     branch: BranchId,
     ledger: &'a Ledger,
 ) -> Option<&'a ResourceName> {

@@ -48,7 +48,7 @@ impl Coordinator {
     #[must_use]
     pub fn is_called(&self, branch: BranchId) -> bool {
         let settles = |progress: &TxnProgress| progress.outcome_calls.contains_key(&branch.number);
-        self.awaits_vote(branch) || self.progress.get(&branch.xid).is_some_and(settles)
+        self.awaits_vote(branch) || self.progress.get(&branch.xid).map(Box::as_ref).is_some_and(settles)
     }
 
     /// Whether the branch was asked to vote or to decide, and its reply is still needed.

@@ -6,8 +6,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Ledger;
-use crate::{LogTime, Xid};
+use super::{
+    Ledger,
+    transition::{Admission, TxnState},
+};
+use crate::{ClusterVersion, Command, LogTime, Xid};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Clocks {
@@ -37,6 +40,14 @@ impl Ledger {
         now.minus(self.settings.rules.retention_ms).minus(self.settings.rules.max_lifetime_ms).max(self.clocks.horizon)
     }
 
+    /// From version 5, a new cluster has no lower bound for its horizon: it has reported no xid as expired.
+    pub(super) fn start_clocks(&mut self) {
+        self.clocks.initialized_at = self.at;
+        if self.version >= ClusterVersion::V5 {
+            self.clocks.horizon = LogTime::default();
+        }
+    }
+
     /// How far the clocks of the majority are ahead of log time, as the leader recorded it last.
     #[must_use]
     pub fn clock_offset_ms(&self) -> i64 {
@@ -53,11 +64,40 @@ impl Ledger {
     }
 
     /// While nothing has been dropped, the horizon may move back together with the clocks, because no transaction since
-    /// then has been decided and forgotten. Later it stands still until the clocks reach it again.
+    /// then has been decided and forgotten. Later it stands still until the clocks reach it again. From version 5 it never
+    /// passes an xid that was [reported as expired](Self::record_expiry).
     pub(super) fn record_clock_offset(&mut self, offset_ms: i64) {
         let (horizon, has_forgotten_outcomes) = (self.horizon(), self.has_forgotten_outcomes());
         self.clocks.offset_ms = offset_ms;
-        self.clocks.horizon = if has_forgotten_outcomes { horizon } else { horizon.min(self.majority_time()) };
+        if has_forgotten_outcomes {
+            self.clocks.horizon = horizon;
+        } else if self.version < ClusterVersion::V5 {
+            self.clocks.horizon = horizon.min(self.majority_time());
+        }
+    }
+
+    /// Whether the xid is expired, but would be valid again if the clocks were set back. Nobody may be told that it is
+    /// expired before a command for it is applied.
+    #[must_use]
+    pub fn has_unrecorded_expiry(&self, xid: Xid) -> bool {
+        self.version >= ClusterVersion::V5
+            && (self.clocks.horizon..self.horizon()).contains(&xid.created_at())
+            && !self.has_forgotten_outcomes()
+            && !self.is_held(xid)
+            && matches!(self.txn_state(xid), TxnState::Unknown(Admission::Expired))
+    }
+
+    /// Keeps the xid of a command expired, if its refusal lets a branch roll back or a client give up.
+    pub(super) fn record_expiry(&mut self, command: &Command) {
+        if let Command::Prepare { xid, .. }
+        | Command::Submit { xid, .. }
+        | Command::Abort { xid, .. }
+        | Command::PresumeAbort { xid }
+        | Command::Vote { branch: crate::BranchId { xid, .. }, .. } = command
+            && self.has_unrecorded_expiry(*xid)
+        {
+            self.clocks.keep_horizon(xid.created_at().plus(1));
+        }
     }
 
     pub(super) fn majority_time(&self) -> LogTime {

@@ -171,6 +171,7 @@ impl Ledger {
             return Err(Refusal::NotInitialized);
         }
         self.check_not_frozen(command)?;
+        self.record_expiry(command);
         match command {
             Command::InitCluster { cluster, secret, settings } => self.init_cluster(*cluster, *secret, settings),
             Command::Begin { xid, timeout_ms, key, session, tenant } => {
@@ -346,7 +347,7 @@ impl Ledger {
             let settings = Settings { rules, ..settings.clone() };
             if self.version.dates_settings() {
                 self.replace_settings(settings);
-                self.clocks.initialized_at = self.at;
+                self.start_clocks();
             } else {
                 self.settings = Arc::new(settings);
             }

@@ -8,7 +8,7 @@ use super::{
     transition::{Action, Admission, Input, TxnState, next_action},
 };
 use crate::{
-    BranchId, BranchNumber, ClusterId, Credential, Key, ListedBranch, LogTime, Outcome, Reason, ResourceName,
+    BranchId, BranchNumber, ClusterId, Credential, Key, ListedBranch, LogTime, Outcome, Reason, Refusal, ResourceName,
     SessionRef, State, TenantName, Vote, Xid,
 };
 
@@ -262,6 +262,31 @@ impl Ledger {
             && self.check_tenant(xid, tenant, branches.iter().map(|listed| &listed.branch)).is_ok()
             && self.is_current_session(session)
             && next_action(self.txn_state(xid), Input::Prepare(list)) == Action::CloseList
+    }
+
+    /// The limit or fence for which a Prepare of an unknown transaction would be refused now. The leader can then record
+    /// ABORTED without the list.
+    #[must_use]
+    pub fn refusal_of_new(
+        &self,
+        xid: Xid,
+        branches: &[ListedBranch],
+        session: Option<&SessionRef>,
+        tenant: Option<&TenantName>,
+    ) -> Option<Refusal> {
+        let state = self.txn_state(xid);
+        if !matches!(state, TxnState::Unknown(_)) || self.is_held(xid) {
+            return None;
+        }
+        let new = branches.iter().map(|listed| &listed.branch);
+        match next_action(state, Input::Prepare(self.match_branches(xid, new.clone()))) {
+            Action::AbortAndRefuse(refusal @ Refusal::Limit { .. }) => Some(refusal),
+            Action::CloseList => {
+                let fenced = || (!self.is_current_session(session)).then_some(Refusal::Fenced);
+                self.check_tenant(xid, tenant, new).err().or_else(fenced)
+            }
+            _ => None,
+        }
     }
 
     /// Whether this same list is closed already, or the transaction aborted, so that a Prepare would change nothing.

@@ -89,12 +89,17 @@ pub enum RestoreError {
     NotFrozen,
     #[error("the transaction is {0}, and an outcome never changes")]
     OtherOutcome(Outcome),
-    #[error("branch {0} does not fit the transaction: `verdict tx thaw XID` shows its branches")]
+    #[error(
+        "branch {0} does not fit the transaction: `verdict tx thaw XID` shows its branches. If resources that share a branch \
+         table list it, name its own with --branch"
+    )]
     Branch(BranchNumber),
     #[error(
         "the key cannot be recorded: the transaction is decided or has another one, or the key is taken or above a limit"
     )]
     Key,
+    #[error("the transaction is thawed, and branch {0} is being called: settle it with `verdict tx resolve --branch`")]
+    Called(BranchNumber),
     #[error("{0}")]
     NeedsForce(&'static str),
 }

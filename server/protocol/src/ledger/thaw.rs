@@ -135,7 +135,9 @@ impl Ledger {
         let mut numbers = thaw.branches.keys().map(|(number, _)| *number);
         let is_new = |number| self.thawed(xid).is_some_and(|it| !it.has_list && !it.branches.contains(&number));
         if !self.is_frozen(xid) && !numbers.any(is_new) {
-            return Ok(false);
+            let mut unsettled = self.transaction(xid).into_iter().flat_map(|open| open.unsettled());
+            let called = unsettled.find(|(number, _)| thaw.finished.contains(number));
+            return called.map_or(Ok(false), |(number, _)| Err(RestoreError::Called(number)));
         }
         self.check_thaw_branches(thaw)?;
         let risk = match proven.len() {

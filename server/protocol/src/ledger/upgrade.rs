@@ -57,6 +57,9 @@ impl Ledger {
             let (resources, timeouts) = configured.clone().unwrap_or_default();
             self.convert_from_format1(resources, timeouts);
         }
+        // Earlier versions do not record which xids they report as expired.
+        let horizon = self.horizon();
+        self.clocks.keep_horizon(horizon);
         self.record_action(note, format!("raised the cluster version from {previous} to {version}"));
     }
 }

@@ -230,6 +230,21 @@ fn a_new_leader_sends_prepare_again_with_the_remaining_time_or_the_minimum() {
 }
 
 #[test]
+fn leaders_in_quick_succession_do_not_put_off_the_deadline_for_ever() {
+    let mut log = Log::new();
+    log.apply_ok(prepare(xid(1), listed(&[1])));
+    let mut after_outage = log.clone();
+    after_outage.now = at(60_000);
+    assert_eq!(actions(Leader::elected(after_outage).1), [send_prepare(xid(1), 1, 500)]);
+    log.advance_to(2_500);
+    assert_eq!(wake_at(&Leader::elected(log.clone()).1), Some(at(2_500 + COLLECT_VOTES_AFTER_FAILOVER_MS)));
+    log.advance_to(2_501);
+    let (mut leader, effects) = Leader::elected(log);
+    let effects = [effects, leader.wake(2_501)].concat();
+    assert!(actions(effects.clone()).iter().any(|effect| matches!(effect, Effect::Propose { .. })), "{effects:?}");
+}
+
+#[test]
 fn if_voting_is_slow_received_votes_are_replicated_and_outlast_their_leader() {
     let (mut leader, x) = (Leader::new(), xid(1));
     leader.replicate_commit(7, x, listed(&[1, 2, 3, 4]));

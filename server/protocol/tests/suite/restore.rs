@@ -194,6 +194,9 @@ fn a_decided_saga_waits_and_skips_the_steps_that_people_finished() {
     let mut thaw = forced(Outcome::Aborted, &[]);
     thaw.finished.insert(2);
     assert_eq!(leader.thaw(&thaw), Ok(vec![send_outcome(xid(1), 1, leader.outcome(xid(1)))]));
+    assert_eq!(leader.log.ledger.check_thaw(&thaw), Ok(false), "a repeat");
+    thaw.finished.insert(1);
+    assert_eq!(leader.log.ledger.check_thaw(&thaw), Err(RestoreError::Called(1)));
 }
 
 /// s143

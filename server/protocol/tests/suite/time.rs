@@ -1,8 +1,9 @@
 //! Log time: deadlines, expiry of transactions (the horizon), and clocks that are wrong.
 
 use verdict_protocol::{
-    Change, Command, Event, Instruction, ListedBranch, LogClock, LogTime, NewBranch, Outcome, Phase, ReasonCode,
-    Refusal, SettledItem, Settlement, State, Xid,
+    Change, ClusterId, ClusterVersion, Command, Entry, Event, Instruction, Ledger, ListedBranch, LogClock, LogTime,
+    NewBranch, Outcome, Phase, ReasonCode, Refusal, Reply, Request, Secret, SettledItem, Settlement, State,
+    VersionedEntry, Xid,
 };
 
 use crate::support::*;
@@ -336,4 +337,40 @@ fn setting_the_clocks_back_does_not_revive_forgotten_transactions() {
     assert_eq!(log.ledger.horizon(), horizon, "the clocks have not reached the horizon");
     log.advance_to(120_000);
     assert_eq!(log.ledger.horizon(), at(50_000));
+}
+
+/// Its branches may have rolled back, so a late Commit with their votes must not commit it.
+#[test]
+fn an_xid_that_was_reported_as_expired_stays_expired_when_the_clocks_of_a_young_cluster_are_set_back() {
+    let born = |ms: i64| Xid::new(LogTime::from_millis(START_MS.saturating_add_signed(ms - 3_600_000)), 1, 1);
+    let (x, reason) = (born(500), verdict_protocol::Reason::new(ReasonCode::Rollback, ""));
+    let branches = with_votes(&[(1, PREPARED)]);
+    let commit = Request::Commit {
+        xid: x,
+        branches: branches.clone(),
+        vote_timeout_ms: 1_000,
+        delegate: None,
+        session: None,
+        tenant: None,
+    };
+    for request in [commit, Request::Rollback { xid: x, reason }, Request::Inquire { branch: branch(x, 1), held_ms: 0 }]
+    {
+        let mut log = Log { ledger: Ledger::new(), index: 1, now: at(0) };
+        let commands = vec![Command::InitCluster {
+            cluster: ClusterId([7; 16]),
+            secret: Secret([9; 32]),
+            settings: settings(RULES),
+        }];
+        log.ledger.apply_versioned(1, &VersionedEntry::new(ClusterVersion::V5, Entry { at: log.now, commands }));
+        let (mut leader, _) = Leader::elected(log);
+        let told = actions(leader.replicate_request(1, request));
+        let rollback = Reply::Instruction { branch: branch(x, 1), order: Instruction::RollbackUnlisted };
+        assert!(told == [reply(1, Reply::Refused(Refusal::Expired))] || told == [reply(1, rollback)], "{told:?}");
+
+        let log = &mut leader.log;
+        log.ledger = restore(log.sections());
+        log.apply_ok(Command::RecordClockOffset { offset_ms: -3_600_000 });
+        assert_eq!(log.apply(prepare(x, branches.clone())), Err(Refusal::Expired));
+        log.apply_ok(prepare(born(501), branches.clone()));
+    }
 }
