@@ -2,6 +2,7 @@
 
 #![allow(clippy::all, missing_docs, reason = "generated code")]
 
+pub mod bounded;
 #[cfg(not(madsim))]
 pub mod codec;
 mod deprecated;

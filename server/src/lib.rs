@@ -32,7 +32,9 @@ mod tasks;
 
 use verdict_client::wire::millis;
 
-pub use api::{AppendObserver, ConnectionOwner, DatabaseProblem, DatabaseStats, NodeStats, Services};
+pub use api::{
+    AppendObserver, ConnectionOwner, DatabaseProblem, DatabaseStats, MultiplexedCaller, NodeStats, Services,
+};
 pub use cluster::MAX_MESSAGE_BYTES;
 pub use deprecated::*;
 pub use environment::{Databases, Environment, GrpcTransport, History, Participants, Transport};

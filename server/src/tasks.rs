@@ -17,7 +17,8 @@ impl Tasks {
 
     /// Runs `work` until it is done or the node stops.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let stopped = Arc::clone(&self.stopped);
+        // Boxed, or the task would have room for it twice, and copy it several times.
+        let (stopped, work) = (Arc::clone(&self.stopped), Box::pin(work));
         drop(tokio::spawn(async move {
             tokio::select! {
                 biased;

@@ -1,7 +1,16 @@
 //! Calls with retries: a call is sent to one node after another until there is an answer or the deadline has passed.
 
-use std::{future::Future, pin::pin, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
+use futures_util::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng, rngs::StdRng};
 use tokio::time::{Instant, sleep, timeout};
@@ -13,6 +22,7 @@ use tonic::{
 
 use super::{
     error::{CallError, ErrorClass, RefusalCode, classify},
+    multiplexer::{Multiplexed, Multiplexer},
     options::{Backoff, Options, OptionsError},
     routes::Routes,
     window::{Slot, Windows},
@@ -32,6 +42,7 @@ pub(crate) struct Caller {
     authorization: Option<MetadataValue<Ascii>>,
     state: Arc<Mutex<CallerState>>,
     windows: Windows,
+    multiplexer: Multiplexer,
 }
 
 #[derive(Debug)]
@@ -65,7 +76,14 @@ impl Caller {
         let Options { attempt_timeout, backoff, .. } = *options;
         let authorization = options.token.as_deref().map(authorization).transpose()?;
         let state = Arc::new(Mutex::new(CallerState { routes, random }));
-        Ok(Self { attempt_timeout, backoff, authorization, state, windows: Windows::default() })
+        Ok(Self {
+            attempt_timeout,
+            backoff,
+            authorization,
+            state,
+            windows: Windows::default(),
+            multiplexer: Multiplexer::default(),
+        })
     }
 
     /// The same caller with another token.
@@ -77,6 +95,7 @@ impl Caller {
             authorization,
             state,
             windows: Windows::default(),
+            multiplexer: Multiplexer::default(),
         })
     }
 
@@ -88,6 +107,7 @@ impl Caller {
             backoff: self.backoff,
             authorization,
             windows: Windows::default(),
+            multiplexer: Multiplexer::default(),
             state,
         }
     }
@@ -117,8 +137,8 @@ impl Caller {
     }
 
     /// The configured nodes in turn: `number` grows by one to get the next node.
-    pub(super) fn node(&self, number: u64) -> (String, Channel) {
-        self.state().routes.nth(number)
+    pub(super) fn node(&self, number: u64, failures: u32) -> (String, Channel) {
+        self.state().routes.nth(number, failures)
     }
 
     /// The pause after `failures` failures in a row.
@@ -142,8 +162,21 @@ impl Caller {
         M: Clone + 'static,
         F: Future<Output = Result<Response<R>, Status>>,
     {
+        let attempt = |_: &str, channel, max_wait| send(channel, self.timed_request(message.clone(), max_wait));
+        self.retry(Instant::now(), deadline, None, attempt, read).await
+    }
+
+    /// As [`Self::call`], for the calls of which a client makes many. A call that starts work is [paced](super::window),
+    /// unless `is_sent` shows that the cluster may know its transaction: then only the cluster may refuse it.
+    pub(super) async fn call_multiplexed<M: Multiplexed, T>(
+        &self,
+        deadline: Duration,
+        message: M,
+        is_sent: &AtomicBool,
+        read: impl Fn(M::Reply) -> Result<T, NoAnswer>,
+    ) -> Result<T, CallError> {
         let start = Instant::now();
-        let window = self.windows.of(&message);
+        let window = if is_sent.load(Relaxed) { None } else { self.windows.of(&message) };
         let slot = match window {
             Some(window) => Some(window.enter(deadline / 4).await.ok_or_else(|| CallError::Refused {
                 code: RefusalCode::Overloaded,
@@ -151,6 +184,56 @@ impl Caller {
             })?),
             None => None,
         };
+        is_sent.store(true, Relaxed);
+        let attempt = |node: &str, channel: Channel, max_wait| match self.multiplexer.start(node, &message) {
+            Some(call) => call.reply().left_future(),
+            None => {
+                self.send_single(node.to_owned(), channel, self.timed_request(message.clone(), max_wait)).right_future()
+            }
+        };
+        self.retry(start, deadline, slot, attempt, read).await
+    }
+
+    /// Makes a gRPC call, and opens a stream for the next ones if this client is busy.
+    async fn send_single<M: Multiplexed>(
+        &self,
+        node: String,
+        channel: Channel,
+        request: Request<M>,
+    ) -> Result<Response<M::Reply>, Status> {
+        let reply = M::send_single(channel.clone(), request).await?;
+        if reply.metadata().contains_key(wire::MULTIPLEXER)
+            && let Some(stream) = self.multiplexer.record_offer(&node)
+        {
+            let state = Arc::clone(&self.state);
+            drop(tokio::spawn(stream.run(channel, self.request(()), move |frame| {
+                let routes = &mut state.lock().routes;
+                routes.set_members(&frame.members);
+                // A node that only refuses or forwards in vain is judged by its replies to each call.
+                if frame.replies.iter().any(|reply| reply.code == 0) {
+                    let leader = Some(frame.leader_address.as_str()).filter(|address| !address.is_empty());
+                    routes.record_answer(&node, leader, Instant::now());
+                }
+            })));
+        }
+        Ok(reply)
+    }
+
+    fn timed_request<M>(&self, message: M, max_wait: Duration) -> Request<M> {
+        let mut request = self.request(message);
+        request.set_timeout(max_wait);
+        request
+    }
+
+    /// `attempt` sends the call to a node, and is given the longest time that it can wait for the reply.
+    async fn retry<R, T, F: Future<Output = Result<Response<R>, Status>>>(
+        &self,
+        start: Instant,
+        deadline: Duration,
+        slot: Option<Slot>,
+        attempt: impl Fn(&str, Channel, Duration) -> F,
+        read: impl Fn(R) -> Result<T, NoAnswer>,
+    ) -> Result<T, CallError> {
         let mut attempts = 0;
         let node_count = self.state().routes.configured();
         // Attempts that failed at once do not count: they do not show how long an answer takes.
@@ -166,9 +249,7 @@ impl Caller {
             let attempt_timeout = self.attempt_timeout.saturating_mul(1 << (timed_out / node_count).min(8)).min(left);
             let max_wait = attempt_timeout.saturating_mul(MAX_ATTEMPT_TIMEOUTS).min(left);
             attempts += 1;
-            let mut request = self.request(message.clone());
-            request.set_timeout(max_wait);
-            let reply = self.wait_for_reply(&node, attempt_timeout, max_wait, send(channel, request)).await;
+            let reply = self.wait_for_reply(&node, attempt_timeout, max_wait, attempt(&node, channel, max_wait)).await;
             // The node applies the same timeout, and may report it just before ours fires.
             let is_late = matches!(&reply, Some(Err(status)) if status.code() == Code::DeadlineExceeded);
             timed_out += u32::from(is_late || reply.is_none() || now.elapsed() >= max_wait);

@@ -1,6 +1,10 @@
 //! [`Verdict`], the client's handle to a cluster.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use verdict_proto::v1::{
     self, branches_client::BranchesClient, sessions_client::SessionsClient, transactions_client::TransactionsClient,
@@ -10,8 +14,8 @@ use verdict_types::{
 };
 
 use super::{
-    BeginOnce, CallError, Clock, Decision, Enlisted, Instruction, ListQuery, Options, OptionsError, RefusalCode,
-    Session, Transaction, TransactionPage, TransactionStatus, Voted,
+    BeginOnce, Branch, CallError, Clock, Decision, Enlisted, Instruction, ListQuery, Options, OptionsError,
+    RefusalCode, Session, Transaction, TransactionPage, TransactionStatus, Voted,
     call::{Caller, NoAnswer},
 };
 use crate::wire::{FromWire, ToWire, WireError, millis};
@@ -63,14 +67,14 @@ impl Verdict {
     /// enlisted. This is the fastest way, and sufficient unless the transaction lives long (see [`Verdict::begin`]).
     #[must_use]
     pub fn transaction(&self) -> Transaction {
-        self.resume(self.new_xid())
+        Transaction::new(self.clone(), self.new_xid(), false)
     }
 
     /// A handle to a transaction that was started before, for example to repeat its commit or to roll it back after the
     /// client has restarted. It has no branches until they are added again.
     #[must_use]
     pub fn resume(&self, xid: Xid) -> Transaction {
-        Transaction::new(self.clone(), xid)
+        Transaction::new(self.clone(), xid, true)
     }
 
     /// Starts a transaction and registers it with the cluster, which aborts it if no commit is requested within
@@ -83,7 +87,7 @@ impl Verdict {
     /// [`CallError`] if the call failed.
     pub async fn begin(&self, timeout: Duration) -> Result<Transaction, CallError> {
         let transaction = self.transaction();
-        self.register(transaction.xid(), timeout, None, None).await?;
+        self.register(&transaction, timeout, None, None).await?;
         Ok(transaction)
     }
 
@@ -97,19 +101,19 @@ impl Verdict {
     /// [`CallError`] if the call failed; [`RefusalCode::Invalid`] if the key is empty or too long.
     pub async fn begin_once(&self, key: impl Into<String>, timeout: Duration) -> Result<BeginOnce, CallError> {
         let transaction = self.transaction();
-        let existing = self.register(transaction.xid(), timeout, Some(parse_key(key.into())?), None).await?;
+        let existing = self.register(&transaction, timeout, Some(parse_key(key.into())?), None).await?;
         Ok(existing.map_or(BeginOnce::Started(transaction), BeginOnce::Existing))
     }
 
     /// Registers a transaction. Returns the status of another one if that has the key.
     pub(super) async fn register(
         &self,
-        xid: Xid,
+        transaction: &Transaction,
         timeout: Duration,
         key: Option<Key>,
         session: Option<&SessionRef>,
     ) -> Result<Option<TransactionStatus>, CallError> {
-        let has_key = key.is_some();
+        let (xid, has_key) = (transaction.xid(), key.is_some());
         let request = v1::BeginRequest {
             xid: xid.to_wire(),
             timeout_ms: millis(timeout),
@@ -124,14 +128,7 @@ impl Verdict {
                 other => Err(NoAnswer::Retry(format!("asked to begin {xid}, got the status of {other}"))),
             }
         };
-        self.caller
-            .call(
-                self.deadline,
-                request,
-                |channel, request| async move { TransactionsClient::new(channel).begin(request).await },
-                read,
-            )
-            .await
+        self.caller.call_multiplexed(self.deadline, request, &transaction.is_sent, read).await
     }
 
     /// Opens a session, of which only the newest instance can work: all earlier instances are fenced.
@@ -159,39 +156,34 @@ impl Verdict {
         Ok(Session::new(self.clone(), SessionRef { name, epoch }))
     }
 
-    pub(super) async fn enlist(&self, branch: BranchId, branches: Vec<v1::Branch>) -> Result<Credential, CallError> {
-        let request = v1::EnlistRequest { xid: branch.xid.to_wire(), branches };
-        self.caller
-            .call(
-                self.deadline,
-                request,
-                |channel, request| async move { TransactionsClient::new(channel).enlist(request).await },
-                |reply| {
-                    check_acknowledged(&reply)?;
-                    let mut credentials = credentials(&reply)?.into_iter();
-                    let own = credentials.find(|(number, _)| *number == branch.number);
-                    own.map(|(_, credential)| credential).ok_or(WireError::Missing { field: "credentials" }.into())
-                },
-            )
-            .await
+    /// Returns a credential for each branch.
+    pub(super) async fn enlist(
+        &self,
+        transaction: &Transaction,
+        branches: Vec<Branch>,
+    ) -> Result<BTreeMap<BranchNumber, Credential>, CallError> {
+        let numbers: Vec<_> = branches.iter().map(|branch| branch.number).collect();
+        let branches = branches.into_iter().map(ToWire::to_wire).collect();
+        let request = v1::EnlistRequest { xid: transaction.xid().to_wire(), branches };
+        let read = |reply| {
+            check_acknowledged(&reply)?;
+            let credentials = BTreeMap::from_iter(credentials(&reply)?);
+            let is_complete = numbers.iter().all(|number| credentials.contains_key(number));
+            if is_complete { Ok(credentials) } else { Err(WireError::Missing { field: "credentials" }.into()) }
+        };
+        self.caller.call_multiplexed(self.deadline, request, &transaction.is_sent, read).await
     }
 
     pub(super) async fn commit(
         &self,
-        xid: Xid,
+        transaction: &Transaction,
         request: v1::CommitRequest,
-        within: Duration,
     ) -> Result<(Decision, Vec<(BranchNumber, Credential)>), CallError> {
         self.caller
-            .call(
-                within,
-                request,
-                |channel, request| async move { TransactionsClient::new(channel).commit(request).await },
-                |reply| {
-                    let credentials = credentials(&reply)?;
-                    Ok((decision(xid, reply)?, credentials))
-                },
-            )
+            .call_multiplexed(transaction.commit_deadline(), request, &transaction.is_sent, |reply| {
+                let credentials = credentials(&reply)?;
+                Ok((decision(transaction.xid(), reply)?, credentials))
+            })
             .await
     }
 
@@ -289,14 +281,7 @@ impl Verdict {
             credential: credential.to_wire(),
         });
         let request = v1::ReportSettledRequest { xid: xid.to_wire(), branches: branches.collect() };
-        self.caller
-            .call(
-                self.deadline,
-                request,
-                |channel, request| async move { BranchesClient::new(channel).report_settled(request).await },
-                |_| Ok(()),
-            )
-            .await
+        self.caller.call_multiplexed(self.deadline, request, &AtomicBool::new(true), |_| Ok(())).await
     }
 
     /// Asks the cluster what to do with a branch in doubt, which has been prepared for `held` without an outcome.

@@ -13,6 +13,7 @@ mod history;
 mod limits;
 mod local;
 mod members;
+mod multiplexer;
 mod operator;
 mod options;
 mod resources;

@@ -89,11 +89,12 @@ impl Routes {
         self.preferred = self.index(&preferred).unwrap_or(0);
     }
 
-    /// The configured nodes in turn, and the learnt ones too if a configured address is not a member's.
-    pub(super) fn nth(&self, number: u64) -> (String, Channel) {
+    /// The configured nodes in turn, and the learnt ones too if a configured address is not a member's, or after each
+    /// has failed.
+    pub(super) fn nth(&self, number: u64, failures: u32) -> (String, Channel) {
         let is_member = |node: &Node| self.members.split(',').any(|address| address == node.address);
         let is_current = self.members.is_empty() || self.nodes[..self.configured].iter().all(is_member);
-        let count = if is_current { self.configured } else { self.nodes.len() };
+        let count = if is_current && failures < self.configured() { self.configured } else { self.nodes.len() };
         let place = number.checked_rem(count as u64).unwrap_or(0);
         let node = &self.nodes[usize::try_from(place).unwrap_or(0)];
         (node.address.clone(), node.channel.clone())

@@ -1,6 +1,9 @@
 //! [`Saga`]: steps that take effect at once, in an order. If one fails, those before it are undone.
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
@@ -30,6 +33,8 @@ pub struct Saga {
     time_limit: Duration,
     undo_at_once: bool,
     sender_commits: bool,
+    /// Whether the cluster may know the xid, which clones share.
+    is_sent: Arc<AtomicBool>,
 }
 
 /// A step of a [`Saga`].
@@ -138,6 +143,7 @@ impl Verdict {
             time_limit: DEFAULT_TIME_LIMIT,
             undo_at_once: false,
             sender_commits: false,
+            is_sent: Arc::default(),
         }
     }
 
@@ -293,7 +299,8 @@ impl Saga {
     /// # Errors
     /// - [`CallError::Unknown`]: there was no reply in time. Call this again.
     /// - [`CallError::Refused`]: no step has run. [`RefusalCode::Invalid`] if the order of the steps is impossible,
-    ///   [`RefusalCode::Mismatch`] if a saga with other steps has the key.
+    ///   [`RefusalCode::Mismatch`] if a saga with other steps has the key. After [`RefusalCode::Overloaded`], an earlier
+    ///   call with the same key may have run it.
     pub async fn run(&self) -> Result<SagaOutcome, CallError> {
         self.call(v1::ReplyWhen::Decision).await.and_then(outcome)
     }
@@ -333,17 +340,12 @@ impl Saga {
         let deadline = self.verdict.deadline().saturating_add(self.time_limit);
         self.verdict
             .caller
-            .call(
-                deadline,
-                request,
-                |channel, request| async move { TransactionsClient::new(channel).run_saga(request).await },
-                |reply| match read_reply(reply)? {
-                    (status, results) if is_complete(&status) => Ok((status, results)),
-                    (status, _) => {
-                        Err(NoAnswer::Retry(format!("the saga has no outcome yet, its state is {:?}", status.state)))
-                    }
-                },
-            )
+            .call_multiplexed(deadline, request, &self.is_sent, |reply| match read_reply(reply)? {
+                (status, results) if is_complete(&status) => Ok((status, results)),
+                (status, _) => {
+                    Err(NoAnswer::Retry(format!("the saga has no outcome yet, its state is {:?}", status.state)))
+                }
+            })
             .await
     }
 }

@@ -39,7 +39,7 @@ impl Session {
     /// Those of [`Verdict::begin`].
     pub async fn begin(&self, timeout: Duration) -> Result<Transaction, CallError> {
         let transaction = self.transaction();
-        self.verdict.register(transaction.xid(), timeout, None, Some(&self.reference)).await?;
+        self.verdict.register(&transaction, timeout, None, Some(&self.reference)).await?;
         Ok(transaction)
     }
 
@@ -49,7 +49,7 @@ impl Session {
     /// Those of [`Verdict::begin_once`].
     pub async fn begin_once(&self, key: impl Into<String>, timeout: Duration) -> Result<BeginOnce, CallError> {
         let (transaction, key) = (self.transaction(), super::handle::parse_key(key.into())?);
-        let existing = self.verdict.register(transaction.xid(), timeout, Some(key), Some(&self.reference)).await?;
+        let existing = self.verdict.register(&transaction, timeout, Some(key), Some(&self.reference)).await?;
         Ok(existing.map_or(BeginOnce::Started(transaction), BeginOnce::Existing))
     }
 }

@@ -2,14 +2,18 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tonic::{Request, Status, transport::Channel};
+use verdict_proto::v1::{ClusterStatusRequest, operator_client::OperatorClient};
 
 use super::{
     RefusalCode, Verdict,
     call::Caller,
     error::{ErrorClass, classify},
 };
+
+/// How often the owner of a stream asks for the members, which a stream names only at its start.
+pub(super) const ASK_MEMBERS_EVERY: Duration = Duration::from_secs(5);
 
 /// When to open a stream again that was not opened, or has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +56,20 @@ impl StreamRouter {
     /// Records the members that the response to a stream's request names.
     pub fn learn_members<T>(&self, response: &tonic::Response<T>) {
         self.caller.learn_members(response.metadata());
+    }
+
+    /// Keeps the list of members up to date for a program that makes no other calls. Never returns.
+    pub async fn follow_members(&self) -> std::convert::Infallible {
+        loop {
+            sleep(ASK_MEMBERS_EVERY).await;
+            self.ask_members().await;
+        }
+    }
+
+    /// Any reply names them. Without one, the known members stay.
+    pub(super) async fn ask_members(&self) {
+        let send = |channel, request| async move { OperatorClient::new(channel).cluster_status(request).await };
+        drop(self.caller.call(self.caller.attempt_timeout(), ClusterStatusRequest {}, send, |_| Ok(())).await);
     }
 
     /// Records that a node accepted a stream: it is the leader.

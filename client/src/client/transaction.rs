@@ -1,6 +1,10 @@
 //! [`Transaction`], a client's handle to one transaction.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -21,6 +25,8 @@ use crate::{
 pub struct Transaction {
     pub(super) verdict: Verdict,
     pub(super) xid: Xid,
+    /// Whether the cluster may know the transaction.
+    pub(super) is_sent: AtomicBool,
     branches: BTreeMap<BranchNumber, Branch>,
     /// Branches that this client prepares and settles itself.
     pub(super) driven: BTreeMap<BranchNumber, DrivenBranch>,
@@ -36,10 +42,11 @@ impl Transaction {
     /// The maximum size of a branch's payload, in bytes.
     pub const MAX_PAYLOAD: usize = 4096;
 
-    pub(super) fn new(verdict: Verdict, xid: Xid) -> Self {
+    pub(super) fn new(verdict: Verdict, xid: Xid, is_sent: bool) -> Self {
         Self {
             verdict,
             xid,
+            is_sent: AtomicBool::new(is_sent),
             branches: BTreeMap::new(),
             driven: BTreeMap::new(),
             credentials: Mutex::default(),
@@ -189,9 +196,22 @@ impl Transaction {
         self.register(branch).await
     }
 
+    /// Registers all branches that were added, in one call: the cluster takes all of them or none.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed.
+    pub async fn enlist_added(&self) -> Result<(), CallError> {
+        if self.branches.is_empty() {
+            return Ok(());
+        }
+        let credentials = self.verdict.enlist(self, self.branches.values().cloned().collect()).await?;
+        self.credentials.lock().extend(credentials);
+        Ok(())
+    }
+
     async fn register(&self, branch: BranchId) -> Result<Enlisted, CallError> {
-        let branches = self.branches.get(&branch.number).cloned().map(ToWire::to_wire).into_iter().collect();
-        let credential = self.verdict.enlist(branch, branches).await?;
+        let branches = self.branches.get(&branch.number).cloned().into_iter().collect();
+        let credential = self.verdict.enlist(self, branches).await?[&branch.number];
         self.credentials.lock().insert(branch.number, credential);
         Ok(Enlisted { branch, credential })
     }
@@ -207,8 +227,9 @@ impl Transaction {
     /// - [`CallError::Unknown`]: the outcome is unknown. Call this again, or look the transaction up with
     ///   [`Verdict::get`].
     /// - [`CallError::Refused`]: this commit was not accepted. Branches that this client drives are rolled back as soon
-    ///   as the cluster has recorded that the transaction is aborted. After [`RefusalCode::Mismatch`] and
-    ///   [`RefusalCode::Expired`], an earlier commit of the same transaction may have succeeded.
+    ///   as the cluster has recorded that the transaction is aborted. After [`RefusalCode::Mismatch`],
+    ///   [`RefusalCode::Expired`] and [`RefusalCode::Overloaded`], an earlier commit of the same transaction may have
+    ///   succeeded.
     /// - [`RefusalCode::Invalid`], without any effect, while the application still uses the connection of a branch that
     ///   this client drives.
     pub async fn commit(&self) -> Result<Decision, CallError> {
@@ -236,7 +257,7 @@ impl Transaction {
             delegate: self.last_resource,
             session: self.session.clone().map(ToWire::to_wire),
         };
-        let (decision, credentials) = self.verdict.commit(self.xid, request, self.commit_deadline()).await?;
+        let (decision, credentials) = self.verdict.commit(self, request).await?;
         self.credentials.lock().extend(credentials);
         Ok(decision)
     }

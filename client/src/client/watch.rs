@@ -93,6 +93,7 @@ pub struct Watch {
     failures: u32,
     /// When the first attempt failed since a node last sent anything.
     failing_since: Option<Instant>,
+    asked_members_at: Instant,
     /// Whether to end after the events that a node has now.
     only_past: bool,
 }
@@ -124,6 +125,7 @@ impl Verdict {
             node: self.caller.random(),
             failures: 0,
             failing_since: None,
+            asked_members_at: Instant::now(),
             only_past: false,
         }
     }
@@ -159,6 +161,11 @@ impl Watch {
     /// - Another [`CallError::Refused`] if the query is invalid.
     pub async fn next(&mut self) -> Result<WatchEvent, CallError> {
         loop {
+            if self.asked_members_at.elapsed() >= super::stream_router::ASK_MEMBERS_EVERY {
+                self.asked_members_at = Instant::now();
+                let router = self.verdict.stream_router();
+                drop(tokio::spawn(async move { router.ask_members().await }));
+            }
             let received = match &mut self.stream {
                 None => self.connect().await,
                 Some(stream) => match timeout(EVENT_TIMEOUT, stream.message()).await {
@@ -194,7 +201,7 @@ impl Watch {
     }
 
     async fn connect(&mut self) -> Result<(), Status> {
-        let (_, channel) = self.verdict.caller.node(self.node);
+        let (_, channel) = self.verdict.caller.node(self.node, self.failures);
         let after_index = self.last_index();
         let request = v1::WatchRequest { filter: Some(self.filter.clone()), after_index, only_past: self.only_past };
         let mut client = TransactionsClient::new(channel);
@@ -212,7 +219,7 @@ impl Watch {
         if let ErrorClass::Refused(code) = classify(&status) {
             return Err(CallError::Refused { code, text: status.message().to_owned() });
         }
-        let (node, _) = self.verdict.caller.node(self.node);
+        let (node, _) = self.verdict.caller.node(self.node, self.failures);
         self.node = self.node.wrapping_add(1);
         self.failures = self.failures.saturating_add(1);
         let pause = self.verdict.caller.pause(self.failures);

@@ -30,6 +30,8 @@ pub const LEADER: &str = "verdict-leader";
 pub const LEADER_ADDRESS: &str = "verdict-leader-address";
 /// Reply metadata key of the addresses of all voters, separated by commas.
 pub const MEMBERS: &str = "verdict-members";
+/// Reply metadata key that is present if the node has the service `Multiplexer`.
+pub const MULTIPLEXER: &str = "verdict-multiplexer";
 
 /// Why a message is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -314,3 +314,24 @@ async fn xids_depend_on_the_seed() {
     let distinct: std::collections::BTreeSet<_> = xids(1).into_iter().collect();
     assert_eq!(distinct.len(), 100);
 }
+
+/// The first call may have committed, so "not sent" would be a wrong answer to its repeat.
+#[tokio::test]
+async fn a_full_window_refuses_new_transactions_but_no_repeat() {
+    let node = Node::start(|_| Answer::Hangs);
+    let verdict = Verdict::new(options(&[node.address])).unwrap();
+    let hasty = verdict.with_deadline(Duration::from_millis(40));
+    let sent = transaction(&hasty);
+    assert!(matches!(sent.commit().await, Err(CallError::Unknown { .. })));
+    let waiting: Vec<_> = (0..2_000).map(|_| transaction(&verdict)).collect();
+    let filling = futures_util::future::join_all(waiting.iter().map(Transaction::commit));
+    let probing = async {
+        assert_eq!(transaction(&hasty).commit().await.unwrap_err().code(), Some(RefusalCode::Overloaded));
+        assert!(matches!(sent.commit().await, Err(CallError::Unknown { .. })));
+    };
+    tokio::select! {
+        biased;
+        _ = tokio::task::unconstrained(filling) => panic!("the node has answered"),
+        () = probing => {}
+    }
+}

@@ -16,7 +16,7 @@ fn is_allowed(role: Role, method: &str) -> bool {
     use Role::{Admin, Client, Operator, Participant, Reader};
     let allowed: &[Role] = match method {
         "Transactions/Begin" | "Transactions/Commit" | "Transactions/RunSaga" | "Sessions/Open" => &[Client, Admin],
-        "Transactions/Enlist" => &[Client, Participant, Admin],
+        "Transactions/Enlist" | "Multiplexer/Exchange" => &[Client, Participant, Admin],
         "Transactions/Rollback" => &[Client, Operator, Admin],
         "Transactions/Get" => &[Client, Participant, Reader, Operator, Admin],
         "Transactions/List" | "Transactions/Watch" => &[Client, Reader, Operator, Admin],

@@ -14,6 +14,7 @@ mod context;
 mod databases;
 mod error;
 mod members;
+mod multiplexed;
 mod operator;
 mod peer;
 mod readiness;
@@ -42,6 +43,7 @@ use verdict_protocol::{CoordinatorStats, Settings};
 pub use self::{
     access::ConnectionOwner,
     databases::{DatabaseProblem, DatabaseStats},
+    multiplexed::MultiplexedCaller,
     stats::{AppendObserver, NodeStats},
 };
 pub(crate) use self::{call::TenantCalls, context::ApiContext, peer::RefusedNodes, readiness::Readiness};

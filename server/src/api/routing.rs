@@ -35,11 +35,17 @@ pub(super) trait LeaderCall: Message + Clone + Default + 'static {
 impl ApiContext {
     /// Answers a client's call, here or through the leader.
     pub(super) async fn route<C: LeaderCall>(&self, request: Request<C>) -> Result<Response<C::Reply>, Status> {
-        let result = match self.admit_caller(&Credentials::of(&request), C::METHOD).await {
-            Ok(caller) => self.answer(request.into_inner(), caller.as_ref()).await,
-            Err(error) => Err(error),
-        };
-        self.respond(result)
+        let credentials = Credentials::of(&request);
+        self.respond(self.admit_and_answer(request.into_inner(), &credentials).await)
+    }
+
+    pub(super) async fn admit_and_answer<C: LeaderCall>(
+        &self,
+        call: C,
+        credentials: &Credentials,
+    ) -> Result<C::Reply, ApiError> {
+        let caller = self.admit_caller(credentials, C::METHOD).await?;
+        self.answer(call, caller.as_ref()).await
     }
 
     /// Turns a result into a gRPC response with the leader's id and address.
@@ -87,7 +93,8 @@ impl ApiContext {
             return self.serve(call, caller).await;
         }
         match self.group.leader() {
-            Some(leader) if leader != self.options.node => self.forward(leader, call, caller).await,
+            // Boxed, or the future of each call at the leader would have room for it.
+            Some(leader) if leader != self.options.node => Box::pin(self.forward(leader, call, caller)).await,
             // This node may be elected, but not have applied all earlier entries yet.
             Some(_) | None => Err(self.no_leader()),
         }
@@ -187,10 +194,14 @@ impl ApiContext {
         if let Ok(address) = address.parse() {
             metadata.insert(LEADER_ADDRESS, address);
         }
-        let voters: Vec<String> =
-            self.peers.roster.voters().into_iter().map(|node| self.peers.routes.address(node)).collect();
-        if let Ok(voters) = voters.join(",").parse() {
+        if let Ok(voters) = self.voter_addresses().parse() {
             metadata.insert(wire::MEMBERS, voters);
         }
+    }
+
+    /// Separated by commas.
+    pub(super) fn voter_addresses(&self) -> String {
+        let voters = self.peers.roster.voters().into_iter().map(|node| self.peers.routes.address(node));
+        voters.collect::<Vec<_>>().join(",")
     }
 }

@@ -7,6 +7,7 @@ use verdict_proto::v1::{
 use verdict_protocol::{Evidence, FoundBranches, Ledger, Operation, Outcome, ResourceName, RestoreError, Thaw, Xid};
 
 use super::{backups::unread, call::Call, error::ApiError, routing::LeaderCall, wire};
+use crate::participants::keep_only_at;
 
 /// Transactions in one reply. Each costs queries in every database.
 const PAGE: usize = 50;
@@ -73,6 +74,7 @@ impl LeaderCall for ThawRequest {
             }
             let resource = ResourceName::try_from(resource).map_err(|error| ApiError::Invalid(error.to_string()))?;
             api.check_use(xid, &resource).map_err(ApiError::Invalid)?;
+            keep_only_at(&mut thaw.branches, number, &resource);
             thaw.branches.entry((number, resource)).or_insert(Evidence::Unknown);
         }
         // The proof of the other outcome may be in the resource that does not reply.

@@ -136,6 +136,16 @@ impl LeaderCall for CommitRequest {
         {
             return Err(api.abort_refused(xid, refusal).await);
         }
+        let find_refusal =
+            |ledger: &Ledger, _: &_| ledger.refusal_of_new(xid, &branches, session.as_ref(), tenant.as_ref());
+        if let Some(refusal) = api.group.read(find_refusal) {
+            let error = api.abort_refused(xid, refusal.clone()).await;
+            let is_recorded = matches!(&error, ApiError::Refused(recorded) if *recorded == refusal);
+            // An earlier copy of this call may have reached the log first.
+            if is_recorded || !api.group.read(|ledger, _| ledger.has_closed(xid, &branches, delegate)) {
+                return Err(error);
+            }
+        }
         let commit = protocol::Request::Commit { xid, branches, vote_timeout_ms, delegate, session, tenant };
         let status = api.change(xid, commit).await?;
         Ok(api.with_credentials(status, xid, with_vote))
@@ -165,6 +175,9 @@ impl LeaderCall for GetRequest {
     async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
         let xid = wire::xid(&self.xid).map_err(ApiError::Invalid)?;
         api.read_barrier().await?;
+        if api.group.read(|ledger, _| ledger.has_unrecorded_expiry(xid)) {
+            api.request(protocol::Request::Inquire { branch: BranchId { xid, number: 0 }, held_ms: 0 }).await?;
+        }
         if api.is_foreign(xid) {
             let state = wire::state(protocol::State::Unknown).into();
             return Ok(TransactionStatus { xid: xid.to_wire(), state, ..TransactionStatus::default() });
@@ -267,7 +280,8 @@ impl Call<'_> {
         if !self.group.read(|ledger, _| matches!(ledger.status(xid).state, Unknown | Active | Expired)) {
             return Refusal::Mismatch.into();
         }
-        let reason = Reason::new(ReasonCode::Limit, refusal.to_string());
+        let code = if refusal == Refusal::Fenced { ReasonCode::Fenced } else { ReasonCode::Limit };
+        let reason = Reason::new(code, refusal.to_string());
         self.request(protocol::Request::Rollback { xid, reason }).await.err().unwrap_or(refusal.into())
     }
 }

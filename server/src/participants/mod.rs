@@ -24,5 +24,5 @@ pub(crate) use self::{
     dispatcher::Dispatcher,
     message::Message,
     streams::{AttachError, AttachedStream, HEARTBEAT, MAX_SILENCE, MAX_STREAMS, NextStep, Streams, Violation},
-    survey::Survey,
+    survey::{Survey, keep_only_at},
 };

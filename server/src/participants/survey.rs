@@ -66,6 +66,7 @@ impl Survey {
         let known =
             group.read(|ledger, _| ledger.transaction(xid).map(|open| open.branches.clone())).unwrap_or_default();
         for (number, branch) in &known {
+            keep_only_at(&mut found, *number, &branch.resource);
             found.entry((*number, branch.resource.clone())).or_insert(Evidence::Unknown);
         }
         for (resource, _) in group.dispatcher.directory.all() {
@@ -87,6 +88,14 @@ impl Survey {
             self.errors.extend(ended.err().map(|error| (resource, error)));
         }
         found
+    }
+}
+
+/// Resources that share a branch table all list its prepared branches. If the branch's own resource is among them, the
+/// others are dropped.
+pub(crate) fn keep_only_at(found: &mut FoundBranches, number: u32, resource: &ResourceName) {
+    if found.contains_key(&(number, resource.clone())) {
+        found.retain(|(other, at), evidence| *other != number || at == resource || *evidence != Evidence::Prepared);
     }
 }
 

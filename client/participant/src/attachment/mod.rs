@@ -114,7 +114,12 @@ impl AttachmentTask {
                     router.stream_opened(&node);
                     tracing::info!(node = number, address = node, "attached to the cluster");
                     self.set_status(StreamStatus::Attached { node: number });
-                    match stream.run(&self.shutdown).await {
+                    let end = tokio::select! {
+                        biased;
+                        end = stream.run(&self.shutdown) => end,
+                        never = router.follow_members() => match never {},
+                    };
+                    match end {
                         StreamEnd::Shutdown => return,
                         StreamEnd::Broken(error) => error,
                     }

@@ -72,6 +72,8 @@ pub struct Postgres {
     resource: ResourceName,
     cluster: ClusterId,
     pool: Pool,
+    /// The server on which the last branch was prepared.
+    server: std::sync::Arc<parking_lot::Mutex<Option<session::Server>>>,
 }
 
 /// Why a database can't be used now.
@@ -119,7 +121,7 @@ impl Postgres {
     pub async fn open(verdict: &Verdict, resource: ResourceName, pool: Pool) -> Result<Self, PostgresError> {
         let cluster = cluster_for(verdict, &resource).await;
         let cluster = cluster.map_err(|source| PostgresError::Cluster { resource: resource.clone(), source })?;
-        let postgres = Self { resource, cluster, pool };
+        let postgres = Self { resource, cluster, pool, server: Default::default() };
         let client = postgres.connect(Lease::take).await?;
         let findings = client.record_result(check(&client).await).map_err(|source| postgres.refused(source))?;
         drop(client);

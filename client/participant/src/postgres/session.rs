@@ -25,7 +25,10 @@ use verdict_types::{BranchId, Outcome, Reason};
 
 use super::{
     Postgres, PostgresError,
-    database::{CALL_TIMEOUT, SYSTEM, TIMELINE, finish_failed, finish_prepared, query_rows, read_outcome, unavailable},
+    database::{
+        CALL_TIMEOUT, SYSTEM, TIMELINE, finish_failed, finish_prepared, query_rows, read_outcome, read_status,
+        unavailable,
+    },
     evidence::Evidence,
     gid::Gid,
     lease::{Lease, is_lost},
@@ -71,6 +74,16 @@ const BEGIN: &str = "BEGIN; SET LOCAL verdict.branch = 'open'";
 /// Only the role that prepares a transaction can end it. So the session returns to its login role, which the agents
 /// also use. Deferred constraints and triggers run before that, as the role that did the work.
 const OWN_ROLE: &str = "SET CONSTRAINTS ALL IMMEDIATE; RESET SESSION AUTHORIZATION; RESET ROLE";
+/// When the server process started, in microseconds.
+const STARTED: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::int8";
+
+/// A server process that accepts writes. Its system and timeline never change, and cost more to read than its start.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Server {
+    started: i64,
+    system: i64,
+    timeline: u32,
+}
 
 impl XaSession {
     pub(super) async fn begin(database: &Postgres, transaction: &mut Transaction) -> Result<Self, PostgresError> {
@@ -157,6 +170,19 @@ impl SessionBranch {
         self.refused(&text, code, retryable)
     }
 
+    /// The server of this connection, which started at `started`. None if the reply cannot be read.
+    async fn identify(&self, connection: &Client, started: i64) -> Result<Option<Server>, tokio_postgres::Error> {
+        if let Some(known) = self.database.server.lock().filter(|known| known.started == started) {
+            return Ok(Some(known));
+        }
+        let rows = query_rows(connection, &format!("SELECT {SYSTEM}, {TIMELINE}")).await?;
+        let server = rows.first().and_then(|row| {
+            Some(Server { started, system: row.get(0)?.parse().ok()?, timeline: row.get(1)?.parse().ok()? })
+        });
+        *self.database.server.lock() = server;
+        Ok(server)
+    }
+
     /// The branch has written nothing, so it needs no second phase.
     async fn end_read_only(&self, state: &mut BranchState) -> Voted {
         match state.connection.batch_execute("COMMIT").await {
@@ -204,7 +230,7 @@ impl LocalBranch for SessionBranch {
         state.set_stage(BranchStage::Unknown);
         let query = format!(
             "{OWN_ROLE}; \
-             SELECT current_setting('verdict.branch', true) = 'open', pg_current_xact_id_if_assigned(), {SYSTEM}, {TIMELINE}"
+             SELECT current_setting('verdict.branch', true) = 'open', pg_current_xact_id_if_assigned(), {STARTED}"
         );
         // Fails in a block in which a statement has failed.
         let reply = match query_rows(&state.connection, &query).await {
@@ -221,15 +247,23 @@ impl LocalBranch for SessionBranch {
             ));
         }
         let Some(xid8) = column(1) else { return Ok(self.end_read_only(state).await) };
-        let [system, timeline] = [2, 3].map(|at| column(at).unwrap_or_default());
-        let Some(evidence) = Evidence::parse(format!("{xid8}@{system}/{timeline}").as_bytes()) else {
+        let server = match column(2).and_then(|started| started.parse().ok()) {
+            Some(started) => match self.identify(&state.connection, started).await {
+                Ok(server) => server,
+                Err(error) => return Ok(self.refuse(state, error).await),
+            },
+            None => None,
+        };
+        let (Ok(xid8), Some(Server { started, system, timeline })) = (xid8.parse(), server) else {
             state.roll_back().await;
             return Ok(self.refused("can't read its transaction number", "", false));
         };
-        let evidence = *self.evidence.get_or_init(|| evidence);
+        self.evidence.get_or_init(|| Evidence { xid8, system: Some(system), timeline });
 
         let prepare = format!("PREPARE TRANSACTION '{}'", self.gid);
-        match join(state.connection.batch_execute(&prepare), read_outcome(&state.connection, evidence)).await {
+        // Through a pooler, this statement may reach another server.
+        let status = format!("SELECT pg_xact_status('{xid8}'::xid8) WHERE {STARTED} = {started}");
+        match join(state.connection.batch_execute(&prepare), read_status(&state.connection, &status)).await {
             (Ok(()), Ok(ended)) => {
                 state.set_stage(BranchStage::Detached);
                 match ended {

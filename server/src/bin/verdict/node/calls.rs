@@ -4,12 +4,16 @@
 //!   themselves,
 //! - measures commits, and counts rejected calls,
 //! - answers a call at its own deadline with DEADLINE_EXCEEDED,
-//! - refuses a message that is too large with RESOURCE_EXHAUSTED, like any other limit.
+//! - refuses a message that is too large with RESOURCE_EXHAUSTED, like any other limit,
+//! - tells clients that this node has the service `Multiplexer`.
 
 use std::{
     convert::Infallible,
     pin::Pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::{Context, Poll},
     time::Duration,
 };
@@ -35,6 +39,7 @@ const COMMIT: &str = "Transactions/Commit";
 #[derive(Clone, Debug)]
 pub(crate) struct Calls {
     in_progress: Arc<watch::Sender<usize>>,
+    is_stopping: Arc<AtomicBool>,
     metrics: Metrics,
 }
 
@@ -44,23 +49,43 @@ pub(crate) struct Counted<S> {
     calls: Calls,
 }
 
-struct CallGuard(Calls);
+pub(super) struct CallGuard(Calls);
 
 impl Calls {
     pub(crate) fn new(metrics: Metrics) -> Self {
-        Self { in_progress: Arc::new(watch::Sender::new(0)), metrics }
+        Self { in_progress: Arc::new(watch::Sender::new(0)), is_stopping: Arc::default(), metrics }
     }
 
     pub(crate) fn count<S>(&self, service: S) -> Counted<S> {
         Counted { service, calls: self.clone() }
     }
 
-    pub(crate) async fn wait_until_idle(&self) {
+    /// Lets streams refuse new calls, and waits for the calls in progress.
+    pub(crate) async fn drain(&self) {
+        self.is_stopping.store(true, Relaxed);
         // Cannot fail: `self` holds the sender.
         let _ = self.in_progress.subscribe().wait_for(|calls| *calls == 0).await;
     }
 
-    fn begin(&self) -> CallGuard {
+    pub(super) fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Relaxed)
+    }
+
+    /// Records a call that has ended.
+    pub(super) fn record(&self, method: &str, time: Duration, code: Code) {
+        if method == COMMIT {
+            self.metrics.record_commit(time);
+        }
+        // A caller may invent names of methods.
+        if code != Code::Unimplemented {
+            self.metrics.record_call(method.to_owned());
+        }
+        if code != Code::Ok {
+            self.metrics.record_rejected(format!("{code:?}"));
+        }
+    }
+
+    pub(super) fn begin(&self) -> CallGuard {
         self.in_progress.send_modify(|calls| *calls += 1);
         CallGuard(self.clone())
     }
@@ -90,7 +115,7 @@ where
         let guard = self.calls.begin();
         let deadline = deadline(request.headers());
         let method = request.uri().path().trim_start_matches("/verdict.v1.").to_owned();
-        let (metrics, began) = (self.calls.metrics.clone(), Instant::now());
+        let began = Instant::now();
         let response = self.service.call(request);
         Box::pin(async move {
             let response = match deadline {
@@ -99,20 +124,13 @@ where
                 }
                 None => response.await,
             };
-            drop(guard);
-            if method == COMMIT {
-                metrics.record_commit(began.elapsed());
-            }
-            response.map(|response| {
-                let response = message_too_large(&response).map_or(response, Status::into_http);
-                let code = Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code());
-                // A caller may invent names of methods.
-                if code != Code::Unimplemented {
-                    metrics.record_call(method);
+            response.map(|mut response| {
+                let mut status = Status::from_header_map(response.headers());
+                if let Some(replaced) = status.as_ref().and_then(message_too_large) {
+                    (response, status) = (replaced.clone().into_http(), Some(replaced));
                 }
-                if code != Code::Ok {
-                    metrics.record_rejected(format!("{code:?}"));
-                }
+                guard.0.record(&method, began.elapsed(), status.map_or(Code::Ok, |status| status.code()));
+                response.headers_mut().insert(wire::MULTIPLEXER, http::HeaderValue::from_static("1"));
                 response
             })
         })
@@ -145,8 +163,7 @@ fn deadline_exceeded() -> Status {
 
 /// The status that replaces tonic's for a message above the size limit. tonic sends OUT_OF_RANGE without details, which
 /// has another meaning here.
-fn message_too_large(response: &http::Response<Body>) -> Option<Status> {
-    let status = Status::from_header_map(response.headers())?;
+pub(super) fn message_too_large(status: &Status) -> Option<Status> {
     if status.code() != Code::OutOfRange || !status.details().is_empty() {
         return None;
     }

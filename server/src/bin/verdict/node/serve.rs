@@ -16,7 +16,8 @@ use verdict_proto::{
     peer::v1::peer_server::PeerServer,
     v1::{
         backups_server::BackupsServer, branches_server::BranchesServer, cluster_server::ClusterServer,
-        operator_server::OperatorServer, sessions_server::SessionsServer, transactions_server::TransactionsServer,
+        multiplexer_server::MultiplexerServer, operator_server::OperatorServer, sessions_server::SessionsServer,
+        transactions_server::TransactionsServer,
     },
 };
 use verdict_server::{Environment, GrpcTransport, MAX_MESSAGE_BYTES, Node, PROGRAM, Services, StartError};
@@ -26,6 +27,7 @@ use super::{
     config::{Config, ConfigError, HttpPort},
     data_version::DataVersion,
     history::SledHistory,
+    multiplexer,
     reload::follow_files,
 };
 use crate::{
@@ -177,6 +179,10 @@ impl Serve {
             .add_service(reflection().build_v1()?)
             .add_service(reflection().build_v1alpha()?)
             .add_service(calls.count(TransactionsServer::new(services.transactions())))
+            .add_service(MultiplexerServer::new(multiplexer::Service {
+                services: services.clone(),
+                calls: calls.clone(),
+            }))
             .add_service(calls.count(SessionsServer::new(services.sessions())))
             .add_service(calls.count(BranchesServer::new(services.branches())))
             .add_service(calls.count(OperatorServer::new(services.operator())))
@@ -198,8 +204,9 @@ impl Serve {
         let (mut status, mut health) = (node.status(), Health::new(health).await);
         let mut leader = None;
         let cause = loop {
-            verdict_proto::codec::allow_entries(services.settings().rules.max_branches);
+            verdict_proto::bounded::allow_entries(services.settings().rules.max_branches);
             data_version.record(services.cluster_version());
+            history.follow_version(services.cluster_version());
             metrics.set_leads(status.leads());
             if status.leader.is_some() && mem::replace(&mut leader, status.leader) != status.leader {
                 metrics.record_leader_change();
@@ -242,7 +249,7 @@ impl Serve {
                 // The receiver is gone if the server has ended.
                 let _ = close.send(());
                 let drain = async {
-                    calls.wait_until_idle().await;
+                    calls.drain().await;
                     // Sends the last replies and closes client connections. Connections from other nodes stay open, so
                     // the server does not end by itself.
                     let _ = timeout(FLUSH_TIMEOUT, &mut server).await;
