@@ -8,13 +8,17 @@
 //! The node never waits for its history, and no decision depends on it. sled acknowledges a write before it is on disk,
 //! so a crash can lose the last records. The replicated log then delivers them again, or the history records a gap.
 
+mod packs;
 mod queue;
 mod store;
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -23,9 +27,11 @@ use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
 use verdict_client::{AuditPage, AuditRecord, EndedTransaction, HistoryPage, HistoryQuery, LogTime};
+use verdict_protocol::ClusterVersion;
 use verdict_server::History;
 
 use self::{
+    packs::PACK_ROWS,
     queue::Queue,
     store::{Rows, Store},
 };
@@ -57,6 +63,7 @@ pub(crate) struct SledHistory {
 struct Shared {
     queue: Queue,
     state: Mutex<State>,
+    may_pack: AtomicBool,
     /// Allows one search at a time, because a search may read the whole database.
     search: Arc<Semaphore>,
 }
@@ -74,6 +81,7 @@ impl SledHistory {
         let shared = Arc::new(Shared {
             queue: Queue::new(),
             state: Mutex::new(State::Opening),
+            may_pack: AtomicBool::new(false),
             search: Arc::new(Semaphore::new(1)),
         });
         let in_writer = Arc::clone(&shared);
@@ -97,6 +105,11 @@ impl SledHistory {
         Ok(Self { shared, writer: Mutex::new(Some(writer)) })
     }
 
+    /// Rows are packed only when the node cannot go back to release 487a5e0, which would miss most of them.
+    pub(crate) fn follow_version(&self, cluster_version: u32) {
+        self.shared.may_pack.store(cluster_version >= ClusterVersion::V5.number(), Relaxed);
+    }
+
     /// Writes the queue and closes the database.
     pub(crate) async fn stop(&self) {
         self.shared.queue.close();
@@ -112,6 +125,7 @@ impl Shared {
         let mut store = Store::open_or_recreate(folder, limits)?;
         *self.state() = State::Open(store.rows());
         while let Some(batch) = self.queue.take() {
+            store.pack_rows = if self.may_pack.load(Relaxed) { PACK_ROWS } else { 1 };
             store.write(batch)?;
         }
         store.flush()

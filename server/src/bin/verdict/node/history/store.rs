@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   tree       key                   value
-//!   rows       ended_ms · xid        the transaction as a protobuf message
+//!   rows       ended_ms · xid        the transaction as a protobuf message, and those before it: see `packs`
 //!   gaps       first_ms · last_ms    empty
 //!   audit      log index · place     what an operator or admin has done, as a protobuf message
 //!   (default)  "progress"            log index · log time: up to there each ended transaction is recorded or in a gap
@@ -12,7 +12,6 @@
 use std::{
     fs::{self, File, TryLockError},
     io,
-    ops::Bound,
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
     thread,
@@ -29,6 +28,7 @@ use verdict_proto::v1;
 
 use super::{
     HistoryLimits,
+    packs::{Packs, RowKey},
     queue::{Batch, Progress},
 };
 
@@ -48,6 +48,8 @@ pub(super) struct Store {
     db: Db,
     rows: Rows,
     limits: HistoryLimits,
+    /// The most rows in a new pack.
+    pub(super) pack_rows: usize,
     count: u64,
     progress: Progress,
 }
@@ -55,7 +57,7 @@ pub(super) struct Store {
 /// The searchable part of the database.
 #[derive(Clone, Debug)]
 pub(super) struct Rows {
-    ended: Tree,
+    ended: Packs,
     gaps: Tree,
     audit: Tree,
 }
@@ -91,13 +93,10 @@ impl Store {
         let is_new = !folder.join("db").exists();
         let config = Config::new().path(folder).mode(Mode::LowSpace).cache_capacity(CACHE_BYTES);
         let db = config.flush_every_ms(Some(FLUSH_INTERVAL_MS)).open()?;
-        let rows = Rows { ended: db.open_tree("rows")?, gaps: db.open_tree("gaps")?, audit: db.open_tree("audit")? };
+        let rows =
+            Rows { ended: Packs(db.open_tree("rows")?), gaps: db.open_tree("gaps")?, audit: db.open_tree("audit")? };
         // Reading every row also detects damage.
-        let mut count = 0;
-        for row in &rows.ended {
-            row?;
-            count += 1;
-        }
+        let count = rows.ended.count_rows()?;
         let (index, at) = match db.get(PROGRESS)? {
             Some(value) => pair(&value),
             None if is_new => {
@@ -109,7 +108,7 @@ impl Store {
             None => return Err(io::Error::new(io::ErrorKind::InvalidData, "the database has lost its records").into()),
         };
         let progress = Progress { index, at: LogTime::from_millis(at) };
-        Ok(Self { db, rows, limits, count, progress })
+        Ok(Self { db, rows, limits, pack_rows: 1, count, progress })
     }
 
     pub(super) fn rows(&self) -> Rows {
@@ -125,12 +124,9 @@ impl Store {
         if let Some((first, last)) = gap {
             self.add_gap(first, last)?;
         }
-        for transaction in ended {
-            let key = key(transaction.ended_at, Some(transaction.xid));
-            if self.rows.ended.insert(key, transaction.to_wire().encode_to_vec())?.is_none() {
-                self.count += 1;
-            }
-        }
+        let row =
+            |ended: EndedTransaction| (key(ended.ended_at, Some(ended.xid)), ended.to_wire().encode_to_vec().into());
+        self.count += self.rows.ended.insert(ended.into_iter().map(row).collect(), self.pack_rows)?;
         let mut last = (0, 0);
         for record in actions {
             last = (record.index, if record.index == last.0 { last.1 + 1 } else { 0 });
@@ -164,16 +160,10 @@ impl Store {
     }
 
     fn remove_old(&mut self, now: LogTime) -> Result<(), Error> {
-        let oldest = now.minus(millis(self.limits.keep)).as_millis();
-        while let Some((key, _)) = self.rows.ended.first()? {
-            if pair(&key).0 >= oldest && self.count <= self.limits.rows {
-                break;
-            }
-            self.rows.ended.remove(key)?;
-            self.count -= 1;
-        }
+        let oldest = now.minus(millis(self.limits.keep));
+        self.count -= self.rows.ended.remove_first(self.count.saturating_sub(self.limits.rows), &key(oldest, None))?;
         while let Some((key, _)) = self.rows.gaps.first()? {
-            if pair(&key).1 >= oldest {
+            if pair(&key).1 >= oldest.as_millis() {
                 break;
             }
             self.rows.gaps.remove(key)?;
@@ -209,7 +199,7 @@ fn wait_until_unlocked(file: &Path) -> io::Result<()> {
 impl Rows {
     /// Makes all trees durable.
     pub(super) fn flush(&self) -> Result<(), Error> {
-        self.ended.flush().map(drop)
+        self.ended.0.flush().map(drop)
     }
 
     pub(super) fn search(&self, query: &HistoryQuery) -> Result<HistoryPage, Error> {
@@ -223,9 +213,8 @@ impl Rows {
         if end.as_ref().is_some_and(|end| *end <= start) {
             return Ok(page);
         }
-        let range = (Bound::Included(start), end.clone().map_or(Bound::Unbounded, Bound::Excluded));
-        for row in self.ended.range(range).rev() {
-            let Some(transaction) = decode(&row?.1).filter(|transaction| matches(query, transaction)) else { continue };
+        for row in self.ended.read_back(start, end)? {
+            let Some(transaction) = decode(&row?).filter(|transaction| matches(query, transaction)) else { continue };
             if page.transactions.len() == limit {
                 page.more = true;
                 break;
@@ -257,8 +246,8 @@ fn decode_action(row: &IVec) -> Option<AuditRecord> {
 }
 
 /// None for a row that another version of this program has written and this one cannot decode.
-fn decode(row: &IVec) -> Option<EndedTransaction> {
-    EndedTransaction::from_wire(v1::EndedTransaction::decode(&**row).ok()?).ok()
+fn decode(row: &[u8]) -> Option<EndedTransaction> {
+    EndedTransaction::from_wire(v1::EndedTransaction::decode(row).ok()?).ok()
 }
 
 fn matches(query: &HistoryQuery, transaction: &EndedTransaction) -> bool {
@@ -278,9 +267,10 @@ fn contains(transaction: &EndedTransaction, text: &str) -> bool {
         || key.into_iter().chain(reason).any(|part| part.to_lowercase().contains(text))
 }
 
-fn key(at: LogTime, xid: Option<Xid>) -> Vec<u8> {
-    let mut key = at.as_millis().to_be_bytes().to_vec();
-    key.extend(xid.iter().flat_map(|xid| xid.as_bytes()));
+fn key(at: LogTime, xid: Option<Xid>) -> RowKey {
+    let mut key = RowKey::default();
+    key[..8].copy_from_slice(&at.as_millis().to_be_bytes());
+    key[8..].copy_from_slice(&xid.map_or([0; 16], |xid| *xid.as_bytes()));
     key
 }
 
