@@ -5,6 +5,8 @@
 //! `cargo bench -p verdict-server --bench transfers -- [SECONDS]` prints, for 1, 16 and 64 clients, transfers per second and
 //! p50 of both, and their ratio: medians of five rounds in which both take turns. Then it prints the time of one append to the
 //! log of an idle cluster. Each client has an account of its own, so that no client waits for another's locks.
+//!
+//! With `-- json SECONDS CLIENTS ROUNDS` it prints only the two median rates, as JSON.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark")]
 
@@ -43,15 +45,19 @@ const MAX_CLIENTS: usize = 64;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() {
-    let seconds = std::env::args().skip(1).find_map(|arg| arg.parse().ok()).unwrap_or(2);
-    let each = Duration::from_secs(seconds);
+    let numbers: Vec<usize> = std::env::args().skip(1).filter_map(|arg| arg.parse().ok()).collect();
+    let each = Duration::from_secs(numbers.first().map_or(2, |seconds| *seconds as u64));
+    let is_json = std::env::args().any(|arg| arg == "json");
+    let (all_clients, round_count) = if is_json { (vec![numbers[1]], numbers[2]) } else { (CLIENTS.to_vec(), ROUNDS) };
     let bench = Bench::start().await;
     bench.run(Mode::Verdict, 16, Duration::from_secs(1)).await;
     bench.run(Mode::Plain, 16, Duration::from_secs(1)).await;
-    println!("clients   plain/s  p50 ms  verdict/s  p50 ms  ratio");
-    for clients in CLIENTS {
+    if !is_json {
+        println!("clients   plain/s  p50 ms  verdict/s  p50 ms  ratio");
+    }
+    for clients in all_clients {
         let mut rounds = Vec::new();
-        for round in 0..ROUNDS {
+        for round in 0..round_count {
             // The first of a round may be slowed by what the databases still do for the second of the round before.
             let (first, second) =
                 if round % 2 == 0 { (Mode::Plain, Mode::Verdict) } else { (Mode::Verdict, Mode::Plain) };
@@ -61,8 +67,12 @@ async fn main() {
         let median = |of: &dyn Fn(&(Round, Round)) -> f64| {
             let mut all: Vec<f64> = rounds.iter().map(of).collect();
             all.sort_by(f64::total_cmp);
-            all[ROUNDS / 2]
+            all[round_count / 2]
         };
+        if is_json {
+            let (plain, verdict) = (median(&|(plain, _)| plain.rate), median(&|(_, verdict)| verdict.rate));
+            return println!("{}", serde_json::json!({ "plain": plain, "verdict": verdict }));
+        }
         println!(
             "{clients:>7}  {:>8.0}  {:>6.2}  {:>9.0}  {:>6.2}  {:>5.2}",
             median(&|(plain, _)| plain.rate),
@@ -89,6 +99,7 @@ struct Round {
 
 struct Bench {
     cluster: Cluster,
+    verdict: Verdict,
     postgres: PostgresServer,
     mariadb: MariaDb,
     accounts: Postgres,
@@ -112,10 +123,9 @@ impl Bench {
         let verdict = cluster.client();
         let pool = verdict_participant::postgres::pool(&dsn, MAX_CLIENTS).unwrap();
         let accounts = Postgres::open(&verdict, "accounts".try_into().unwrap(), pool).await.unwrap();
-        // The plain client keeps its connections and their prepared statements as well.
-        let pool = mysql::pool(&format!("{url}?reset_connection=false"), MAX_CLIENTS).unwrap();
+        let pool = mysql::pool(&url, MAX_CLIENTS).unwrap();
         let ledger = Mysql::open(&verdict, "ledger".try_into().unwrap(), pool).await.unwrap();
-        Self { cluster, postgres, mariadb, accounts, ledger }
+        Self { cluster, verdict, postgres, mariadb, accounts, ledger }
     }
 
     /// Lets all clients make transfers without a pause.
@@ -131,7 +141,7 @@ impl Bench {
                 }
                 Mode::Verdict => {
                     let (accounts, ledger) = (self.accounts.clone(), self.ledger.clone());
-                    tokio::spawn(with_verdict(self.cluster.client(), accounts, ledger, id, stop))
+                    tokio::spawn(with_verdict(self.verdict.clone(), accounts, ledger, id, stop))
                 }
             });
         }

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod backup;
+mod bench;
 mod certificate_expiry;
 mod cli;
 mod client_votes;
@@ -9,6 +10,7 @@ mod clocks;
 mod commit_costs;
 mod commits;
 mod config;
+mod cost_guard;
 mod database_health;
 mod demo;
 mod dev;
@@ -31,6 +33,7 @@ mod many_clients;
 mod mariadb;
 mod member_changes;
 mod membership;
+mod multiplexer;
 mod operators;
 mod outbox;
 mod oversized;

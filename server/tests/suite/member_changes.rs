@@ -12,7 +12,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
-use verdict_client::Outcome;
+use verdict_client::{Outcome, WatchEvent, WatchQuery};
 
 use crate::support::{MAX_WAIT, Shop, commit, free_addresses, stderr, stdout, verdict};
 
@@ -142,8 +142,9 @@ async fn a_dead_node_is_replaced_and_another_one_moves() {
         set_join(&shop, node).await;
     }
     kill_node(&mut shop, 3);
-    let replace = format!("replace 3 4 {} --wait 1m", start_node(&mut shop, 4));
-    run(&shop, &replace).unwrap();
+    let new = start_node(&mut shop, 4);
+    let replaced = shop.as_admin(&["cluster", "replace", "3", "4", &new, "--wait", "1m", "--timeout", "20s"]);
+    assert!(replaced.status.success() && stderr(&replaced).starts_with("waiting: "), "{replaced:?}");
     let unused = new_address();
     for (line, problem) in [
         (format!("add 3 {unused}"), "is retired"),
@@ -190,9 +191,17 @@ async fn the_copied_folder_of_a_single_node_starts_unless_the_restart_is_strict(
     wait_for_log(&shop, 1, "--trust-folder").await;
     shop.kill();
 
-    fs::write(&config, text).unwrap();
+    fs::write(&config, &text).unwrap();
     shop.start().await;
     wait_for_log(&shop, 1, "seems to be a copy").await;
+    assert_eq!(client.get(decision.xid).await.unwrap().decision, Some(decision.clone()));
+
+    shop.kill();
+    fs::remove_dir_all(shop.path("node-1")).unwrap();
+    assert!(Command::new("cp").arg("-a").args([shop.path("old"), shop.path("node-1")]).status().unwrap().success());
+    fs::write(&config, format!("restart = 'strict'\n{text}")).unwrap();
+    shop.processes
+        .push(verdict(["serve", "--trust-folder", "--config"]).arg(config).stderr(Stdio::null()).spawn().unwrap());
     assert_eq!(client.get(decision.xid).await.unwrap().decision, Some(decision));
 }
 
@@ -234,4 +243,24 @@ async fn a_restored_node_grows_before_it_resumes_and_refuses_an_old_node() {
     shop.kill();
     (4..=6).for_each(|node| serve(&mut shop, node));
     assert_eq!(client.get(lost).await.unwrap().decision.unwrap().outcome, Outcome::Committed);
+}
+
+/// Neither makes another call, and their streams began before the cluster grew.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_participant_and_a_watch_outlive_the_only_node_that_they_knew() {
+    let mut shop = Shop::open_at(vec![new_address()]).await;
+    let _participants = shop.attach(&["seats"]).await;
+    let mut watch = shop.connect(shop.create("reader", "screen")).with_deadline(MAX_WAIT).watch(WatchQuery::default());
+    watch.next().await.unwrap();
+    let watching =
+        tokio::spawn(async move { while !matches!(watch.next().await.unwrap(), WatchEvent::Transition(_)) {} });
+    set_join(&shop, 1).await;
+    let add = format!("add 2 {} 3 {} --wait 1m", start_node(&mut shop, 2), start_node(&mut shop, 3));
+    run(&shop, &add).unwrap();
+    // They ask for the members every five seconds, a watch at its next event.
+    sleep(Duration::from_secs(7)).await;
+    kill_node(&mut shop, 1);
+    let client = shop.connect(shop.create("client", "checkout")).with_deadline(MAX_WAIT);
+    assert_eq!(commit(client.transaction(), &["seats"], "work").await.outcome, Outcome::Committed);
+    tokio::time::timeout(MAX_WAIT, watching).await.unwrap().unwrap();
 }

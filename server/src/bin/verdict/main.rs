@@ -6,6 +6,7 @@
 //!   tx, cluster   query and change a cluster       verdict_client
 //!   console       the same in a browser            verdict_client
 //!   node, doctor  look for problems                verdict_client
+//!   bench         measures a cluster               verdict_client, verdict_participant
 //!   apply, settings, token, audit    show and change the settings of a cluster
 //!   backup, restore                  write a backup, create a node from one
 //!   resource      lists resources, checks them     verdict_client, verdict_participant
@@ -79,6 +80,8 @@ enum Command {
     #[command(subcommand)]
     Node(cli::can_stop::Node),
     Doctor(cli::doctor::Doctor),
+    #[cfg(feature = "demo")]
+    Bench(cli::bench::Bench),
     /// Show the cluster's status, transfer its leadership, change its limits, upgrade it.
     #[command(subcommand)]
     Cluster(cli::cluster::Cluster),
@@ -171,6 +174,8 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             Command::Context(context) => context.run().map_err(Failure::from),
             Command::Node(node) => node.run().await.map_err(Failure::from),
             Command::Doctor(doctor) => doctor.run().await.map_err(Failure::from),
+            #[cfg(feature = "demo")]
+            Command::Bench(bench) => bench.run().await.map_err(Failure::from),
             Command::Completion { shell } => {
                 clap_complete::generate(shell, &mut Cli::command(), "verdict", &mut std::io::stdout());
                 Ok(ExitCode::SUCCESS)

@@ -6,12 +6,14 @@ use std::{
     fs,
     os::unix::fs::PermissionsExt as _,
     process::{Command, Output},
+    sync::Arc,
     time::Duration,
 };
 
-use verdict_client::{CallError, Instruction, Outcome, State, WatchEvent, WatchQuery};
+use verdict_client::{BranchId, CallError, Instruction, Outcome, State, WatchEvent, WatchQuery};
+use verdict_participant::{Participants, ResourceManager};
 
-use crate::support::{Cluster, MAX_WAIT, http, name, stderr, stdout, verdict};
+use crate::support::{Cluster, MAX_WAIT, commit, http, name, stderr, stdout, verdict};
 
 /// The number of the restored node.
 const NEW: u64 = 4;
@@ -84,6 +86,9 @@ async fn a_branch_of_a_commit_after_the_backup_waits_and_is_shown() {
     cluster.wait_for("the console", |_| page("GET /").contains(frozen)).await;
     assert!(page("GET /metrics").contains("verdict_frozen_transactions 1"));
 
+    let new_work = verdict(["tx", "commit", "seats=1", "--timeout", "1s", "--node", &cluster.nodes[&NEW]]).output();
+    assert_refused(&new_work.unwrap(), "FROZEN");
+
     assert_refused(&cluster.admin_command("restore release"), "--force");
     succeeded(&cluster.admin_command("restore release --force"));
     assert_refused(&cluster.admin_command("restore close"), "still frozen");
@@ -150,6 +155,19 @@ async fn a_restore_overwrites_nothing_and_each_one_is_a_new_incarnation() {
     fs::write(&file, whole).unwrap();
     succeeded(&cluster.admin_command(&format!("restore --check {file}")));
     assert_refused(&cluster.restore_as(2), "retired");
+    let config =
+        fs::read_to_string(cluster.config(NEW)).unwrap().replace("node = 2", "node = 4").replace("\n2 = ", "\n4 = ");
+    for (config, flags, problem) in [
+        (config.replace("join =", "# join ="), &[][..], "join"),
+        (config.clone(), &["--stopped-at", "2020-01-01T00:00:00Z"], "before the backup"),
+        (config.clone(), &["--stopped-at", "2999-01-01T00:00:00Z"], "in the future"),
+    ] {
+        fs::write(cluster.config(NEW), config).unwrap();
+        assert_refused(
+            &verdict(["restore", &file, "--config"]).arg(cluster.config(NEW)).args(flags).output().unwrap(),
+            problem,
+        );
+    }
 
     // The limit kills the restore at its first large file.
     succeeded(&cluster.restore_as(NEW));
@@ -172,4 +190,26 @@ async fn a_restore_overwrites_nothing_and_each_one_is_a_new_incarnation() {
         assert_refused(&cluster.restore_as(NEW), "not empty");
         fs::remove_dir_all(cluster.data_folder(NEW)).unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_branch_that_two_resources_with_one_table_list_is_thawed_at_the_named_one() {
+    let mut cluster = Cluster::start_by_stream(&["seats"], &["wallet"]).await;
+    let shared: Arc<dyn ResourceManager> = Arc::new(cluster.participants["seats"].open());
+    let mut wallet = Participants::start([(name("wallet"), shared)], cluster.client(), Default::default());
+    wallet.attach();
+    succeeded(&cluster.admin_command(&format!("backup {}", cluster.backup_file())));
+    cluster.control("seats").fail_commits(true);
+    let xid = commit(cluster.client().transaction(), &["seats"], "1").await.xid;
+    cluster.kill_nodes();
+    cluster.start_restored().await;
+    cluster.control("seats").fail_commits(false);
+    let both_list_it = |it: &Cluster| {
+        let thawed = it.admin_command(&format!("tx thaw {xid} --outcome committed --force"));
+        assert!(!thawed.status.success(), "{thawed:?}");
+        stderr(&thawed).contains("name its own with --branch")
+    };
+    cluster.wait_for("both are attached", both_list_it).await;
+    succeeded(&cluster.admin_command(&format!("tx thaw {xid} --outcome committed --force --branch 1=seats")));
+    cluster.wait_until_confirmed(&[("seats", BranchId { xid, number: 1 })]).await;
 }

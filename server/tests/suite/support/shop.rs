@@ -125,6 +125,13 @@ impl Shop {
 
 impl Drop for Shop {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            for (node, log) in (1..10)
+                .filter_map(|node| Some((node, fs::read_to_string(self.path(&format!("node-{node}.log"))).ok()?)))
+            {
+                eprintln!("node {node}:\n{log}");
+            }
+        }
         self.kill();
     }
 }

@@ -6,7 +6,8 @@ use verdict_client::{CallError, Decision, State, Transaction, TransactionStatus,
 pub(crate) async fn commit_and_wait(cluster: &Verdict, transaction: &Transaction) -> Result<Decision, CallError> {
     loop {
         let result = transaction.commit().await;
-        if !matches!(result, Err(CallError::Unknown { .. })) {
+        // A frozen transaction shows as VOTING until an admin thaws it.
+        if !matches!(&result, Err(CallError::Unknown { last, .. }) if !last.message().contains("FROZEN")) {
             return result;
         }
         match cluster.get(transaction.xid()).await {

@@ -73,6 +73,6 @@ pub(crate) async fn set_resources(
     Ok(())
 }
 
-fn command_note(command: &str) -> OperatorNote {
+pub(crate) fn command_note(command: &str) -> OperatorNote {
     OperatorNote { who: std::env::var("USER").unwrap_or_else(|_| "unknown".to_owned()), why: command.to_owned() }
 }

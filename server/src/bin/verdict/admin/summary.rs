@@ -102,7 +102,9 @@ impl Summary {
         if status.heuristic > 0 {
             let count = format_count(status.heuristic, "transaction has", "transactions have");
             let what = format!("{count} a branch that ended against the decision");
-            add(true, "/transactions?heuristic=true", what, "compare the data, then remove them from this list");
+            let advice =
+                "compare the data of those that `verdict tx list --heuristic` shows, then run `verdict tx forget`";
+            add(true, "/transactions?heuristic=true", what, advice);
         }
         for resource in self.blocked() {
             let what = format!(

@@ -28,7 +28,7 @@ const MIN_FREE_BYTES: u64 = 2 << 30;
 /// Look for problems, and say what to do about each.
 ///
 /// It checks the nodes with their versions, certificates and clocks, the participants and the limits. On a node, --config also checks its
-/// configuration, its disk and its certificate.
+/// configuration, its disk and its certificate. `verdict resource check` tries a new login at each database.
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
     /// Configuration file of a node on this machine.

@@ -2,6 +2,8 @@
 
 mod access;
 pub(crate) mod backup;
+#[cfg(feature = "demo")]
+pub(crate) mod bench;
 pub(crate) mod can_stop;
 pub(crate) mod certificates;
 mod client;

@@ -183,7 +183,7 @@ pub(crate) fn identify(
                     Some(Identified::Tls { stream: Box::new(stream), owner, until_blocked: Box::pin(until_blocked) })
                 }
                 Ok(Err(error)) => {
-                    tracing::info!(?address, %error, "refused a connection with an invalid certificate");
+                    tracing::info!(?address, %error, "a TLS handshake failed");
                     None
                 }
                 Err(_) => None,

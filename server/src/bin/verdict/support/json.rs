@@ -3,9 +3,16 @@
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
+/// Enough for 4,096 branches. A value can take a hundred times as much memory as text.
+const MAX_VALUES: usize = 20_000;
+
 /// Parses an object, which may follow a byte-order mark. An empty text is an empty object. An error names the field.
 pub(crate) fn parse_object<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
+    let values = count_values(bytes);
+    if values > MAX_VALUES {
+        return Err(format!("the JSON has about {values} values, at most {MAX_VALUES} are taken: split the list"));
+    }
     // A list would be taken for the values of the keys in their order.
     let object: Map<String, Value> =
         if bytes.is_empty() { Map::new() } else { serde_json::from_slice(bytes).map_err(|error| error.to_string())? };
@@ -18,6 +25,21 @@ pub(crate) fn parse_object<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Strin
     })
 }
 
+/// Counts the commas and opening brackets outside of strings: each value but the first follows one.
+fn count_values(bytes: &[u8]) -> usize {
+    let (mut in_string, mut is_escaped, mut count) = (false, false, 0);
+    for byte in bytes {
+        match byte {
+            _ if std::mem::take(&mut is_escaped) => {}
+            b'\\' => is_escaped = true,
+            b'"' => in_string = !in_string,
+            b',' | b'[' | b'{' if !in_string => count += 1,
+            _ => {}
+        }
+    }
+    count
+}
+
 /// Errors in flattened structs have no path. Their field is the one that has the same problem by itself.
 fn find_field<T: DeserializeOwned>(object: &Value, problem: &str) -> Option<String> {
     let has_problem = |fields: Map<String, Value>| {
@@ -28,4 +50,22 @@ fn find_field<T: DeserializeOwned>(object: &Value, problem: &str) -> Option<Stri
     }
     let mut fields = object.as_object()?.iter();
     fields.find_map(|(key, value)| has_problem(Map::from_iter([(key.clone(), value.clone())])).then(|| key.clone()))
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+
+    use super::*;
+
+    #[test]
+    fn no_text_hides_a_value_or_counts_as_one() {
+        let mut random = StdRng::seed_from_u64(1);
+        for length in 1..200 {
+            let mut text =
+                || (0..6).map(|_| ['"', '\\', ',', '[', '{', 'é'][random.random_range(0..6)]).collect::<String>();
+            let list = Value::from_iter((0..length).map(|_| text()));
+            assert_eq!(count_values(list.to_string().as_bytes()), length, "{list}");
+        }
+    }
 }

@@ -87,6 +87,8 @@ async fn list(request: Request, query: input::List) -> Reply<ListView> {
 
 async fn begin(request: Request, input: input::Begin) -> Reply<TransactionView> {
     let (cluster, timeout) = (&request.visitor.cluster, input.timeout.0);
+    let branches = (1..).zip(input.branches).map(|(place, input)| branch(input, Some(place)));
+    let (branches, has_key) = (branches.collect::<Reply<Vec<_>>>()?, request.key.is_some());
     let mut transaction = match request.key {
         Some(key) => match cluster.begin_once(key, timeout).await? {
             BeginOnce::Started(transaction) => transaction,
@@ -99,14 +101,19 @@ async fn begin(request: Request, input: input::Begin) -> Reply<TransactionView> 
     };
     let xid = transaction.xid();
     let about = |error: CallError| Problem::from(error).about(xid);
-    for (place, input_branch) in (1..).zip(input.branches) {
-        let branch = branch(input_branch, Some(place))?;
-        if input.commit {
-            transaction.add_branch(branch)?;
-        } else {
-            transaction.enlist_as(branch.number, branch.resource, branch.payload).await.map_err(about)?;
+    let mut added = branches.into_iter().try_for_each(|branch| transaction.add_branch(branch).map(drop));
+    if !input.commit {
+        if added.is_ok() {
+            added = transaction.enlist_added().await;
+        }
+        // Without a key, the caller cannot find the transaction again.
+        if let Err(refused @ CallError::Refused { .. }) = &added
+            && !has_key
+        {
+            drop(transaction.rollback(format!("its branches were refused: {refused}")).await);
         }
     }
+    added.map_err(about)?;
     if input.commit {
         commit_and_wait(cluster, &transaction).await.map_err(about)?;
     }

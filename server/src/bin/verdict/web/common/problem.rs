@@ -8,8 +8,12 @@ use axum::{
 use schemars::JsonSchema;
 use serde::Serialize;
 use verdict_client::{CallError, RefusalCode, Xid};
+use verdict_protocol::shorten;
 
 use crate::admin::connect::ClientError;
+
+/// A detail may quote the request.
+const MAX_DETAIL_BYTES: usize = 2_000;
 
 /// Why a request failed.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -30,7 +34,8 @@ pub(crate) struct Problem {
 impl Problem {
     pub(crate) fn new(status: StatusCode, code: impl Into<String>, detail: impl Into<String>) -> Self {
         let title = status.canonical_reason().unwrap_or_default().to_owned();
-        Self { status: status.as_u16(), title, code: code.into(), detail: detail.into(), outcome: None, ask: None }
+        let detail = shorten(&detail.into(), MAX_DETAIL_BYTES).into_owned();
+        Self { status: status.as_u16(), title, code: code.into(), detail, outcome: None, ask: None }
     }
 
     pub(crate) fn invalid(detail: impl Into<String>) -> Self {

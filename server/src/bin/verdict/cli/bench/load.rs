@@ -1,0 +1,116 @@
+//! Closed and open load.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep_until},
+};
+
+use super::{
+    report::Recorder,
+    work::{Failure, Workload},
+};
+
+/// An open load begins no transaction while this many wait, so that its own memory is bounded.
+const MAX_WAITING: usize = 100_000;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Load {
+    Closed { clients: u32 },
+    Open { rate: u32 },
+}
+
+/// When a measurement stops to begin transactions.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Length {
+    Time(Duration),
+    Count(u64),
+}
+
+struct Run {
+    workload: Workload,
+    length: Length,
+    /// The end of the warm-up.
+    start: Instant,
+    begun: AtomicU64,
+    recorder: Mutex<Recorder>,
+}
+
+impl Run {
+    /// Whether a transaction begins at this time.
+    fn admits(&self, at: Instant) -> bool {
+        match self.length {
+            _ if at < self.start => true,
+            Length::Time(time) => at - self.start < time,
+            Length::Count(count) => self.begun.fetch_add(1, Relaxed) < count,
+        }
+    }
+
+    async fn run_one(&self, began: Instant) {
+        let result = self.workload.run_one().await;
+        self.recorder.lock().record(began, result);
+    }
+
+    async fn run_client(self: Arc<Self>) {
+        while let Some(now) = Some(Instant::now()).filter(|now| self.admits(*now)) {
+            self.run_one(now).await;
+        }
+    }
+
+    /// A latency counts from when the transaction was due, so a stall of this process or of the cluster is not hidden.
+    async fn run_open(self: &Arc<Self>, rate: u32, tasks: &mut JoinSet<()>) {
+        let origin = Instant::now();
+        let times = (0..).flat_map(|second| (0..rate).map(move |number| (second, number)));
+        let times = times
+            .map(|(second, number)| origin + Duration::from_secs(second) + Duration::from_secs(number.into()) / rate);
+        for due in times.take_while(|due| self.admits(*due)) {
+            if due > Instant::now() {
+                sleep_until(due).await;
+            }
+            tokio::task::consume_budget().await;
+            while tasks.try_join_next().is_some() {}
+            if tasks.len() < MAX_WAITING {
+                let run = Arc::clone(self);
+                tasks.spawn(async move { run.run_one(due).await });
+            } else {
+                let text = format!("{MAX_WAITING} transactions were waiting already");
+                self.recorder.lock().record(due, Err(Failure { cause: "NOT_SENT".to_owned(), text }));
+            }
+        }
+    }
+}
+
+impl Load {
+    /// Returns when all transactions that it began have ended. Dropping the future abandons them.
+    pub(super) async fn run(self, workload: &Workload, length: Length, recorder: Recorder) -> Recorder {
+        let (start, recorder) = (recorder.start(), Mutex::new(recorder));
+        let run = Arc::new(Run { workload: workload.clone(), length, start, begun: AtomicU64::new(0), recorder });
+        let mut tasks = JoinSet::new();
+        let loading = async {
+            match self {
+                Self::Closed { clients } => (0..clients).for_each(|_| drop(tasks.spawn(Arc::clone(&run).run_client()))),
+                Self::Open { rate } => run.run_open(rate, &mut tasks).await,
+            }
+            tasks.join_all().await;
+        };
+        let ticking = async {
+            for second in 1.. {
+                sleep_until(start + Duration::from_secs(second)).await;
+                run.recorder.lock().end_second();
+            }
+        };
+        tokio::select! {
+            () = loading => {}
+            () = ticking => {}
+        }
+        run.recorder.lock().clone()
+    }
+}

@@ -1,0 +1,66 @@
+//! `verdict bench` against real nodes. No figure is compared with a time.
+
+use std::process::Stdio;
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+use crate::support::{Cluster, Shop, http, stderr, stdout, verdict};
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn has_bench_resources(cluster: &Cluster) -> bool {
+    stdout(&cluster.run(1, &["settings", "show"])).contains("bench-")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_kind_of_work_commits_what_it_reports_and_leaves_nothing_behind() {
+    let cluster = Cluster::start().await;
+    for (runs, work) in (1..).zip(["votes", "streams", "endpoints", "sagas"]) {
+        let output =
+            cluster.run(2, &words(&format!("bench --work {work} --clients 8 --warm-up 0s --count 200 -o json")));
+        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!((&report["committed"], &report["failed"]), (&200.into(), &0.into()), "{report}");
+        let buckets = report["histogram"].as_array().unwrap().iter();
+        assert_eq!(buckets.map(|bucket| bucket["count"].as_u64().unwrap()).sum::<u64>(), 200);
+        assert!(!has_bench_resources(&cluster));
+        // Each run begins with one more transaction.
+        let ended = || http(&cluster.http[&1], "GET /v1/history?limit=1000", &[], "").ok()["transactions"].clone();
+        cluster.wait_for("the history has them", |_| ended().as_array().unwrap().len() == runs * 201).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_load_begins_its_rate_and_shows_progress_with_tls() {
+    let shop = Shop::open().await;
+    let output = shop.as_admin(&words("bench --rate 50 --warm-up 500ms --duration 2s"));
+    let row = stdout(&output).lines().find(|line| line.starts_with("committed")).map(str::to_owned);
+    assert_eq!(row.unwrap_or_default().split_whitespace().nth(1), Some("100"), "{output:?}");
+    assert!(stderr(&output).contains("1 s ") && stdout(&output).contains('#'), "{output:?}");
+    shop.create("client", "till");
+    assert!(stderr(&shop.run("till", &["bench"])).contains("may not"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failures_are_counted_and_an_interrupted_run_cleans_up() {
+    let cluster = Cluster::start().await;
+    for (line, problem) in
+        [("--payload 5000", "at most 4096"), ("--duration 0s", "above 0"), ("--rate 1 --clients 1", "cannot be used")]
+    {
+        let refused = cluster.run(1, &words(&format!("bench {line}")));
+        assert!(refused.status.code() == Some(2) && stderr(&refused).contains(problem), "{refused:?}");
+    }
+    let mut endless = verdict(words("bench --clients 4 --duration 1h --node"));
+    let endless = endless.arg(&cluster.nodes[&1]).stderr(Stdio::piped()).spawn().unwrap();
+    cluster.wait_for("it runs", has_bench_resources).await;
+    kill_process(Pid::from_child(&endless), Signal::INT).unwrap();
+    assert_eq!(endless.wait_with_output().unwrap().status.code(), Some(130));
+    assert!(!has_bench_resources(&cluster));
+
+    assert!(cluster.run(1, &words("cluster limits set open=1")).status.success());
+    let output = cluster.run(1, &words("bench --warm-up 0s --count 64"));
+    assert!(output.status.code() == Some(1) && stdout(&output).contains("limited to 1"), "{output:?}");
+}
