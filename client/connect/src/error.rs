@@ -33,8 +33,4 @@ impl ConnectError {
     pub(crate) fn parameter(name: &str, problem: impl Into<String>) -> Self {
         Self::Parameter { name: name.to_owned(), problem: problem.into() }
     }
-
-    pub(crate) fn unsupported(name: &str) -> Self {
-        Self::parameter(name, "or its value is not supported: see docs/connections.md")
-    }
 }

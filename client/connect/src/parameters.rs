@@ -8,13 +8,20 @@ use crate::ConnectError;
 
 /// A parameter is removed when it is read, so that those remain that nothing has handled.
 #[derive(Default)]
-pub(crate) struct Parameters(pub(crate) BTreeMap<String, String>);
+pub(crate) struct Parameters(pub(crate) BTreeMap<String, String>, Unsure);
+
+/// Names that may be part of a password which lacks its quotes or escapes.
+type Unsure = Vec<String>;
+
+/// How the names of libpq's and MySQL's parameters begin. Errors always show these.
+const KNOWN: [&str; 11] =
+    ["ssl", "gss", "krb", "require", "service", "replication", "oauth", "target_", "channel_", "keepalives", "load_"];
 
 impl Parameters {
     /// Parses `key=value key='a value'`.
     #[cfg(feature = "postgres")]
     pub(crate) fn from_pairs(mut text: &str) -> Option<Self> {
-        let mut all = Self::default();
+        let (mut all, mut is_unsure) = (Self::default(), false);
         while !text.trim().is_empty() {
             let (name, rest) = text.split_once('=')?;
             let quoted = rest.trim_start().strip_prefix('\'');
@@ -29,6 +36,8 @@ impl Parameters {
                 }
             }
             all.insert(name.trim(), value)?;
+            all.1.extend(is_unsure.then(|| name.trim().to_owned()));
+            is_unsure |= name.trim() == "password" && quoted.is_none();
             text = chars.as_str();
         }
         Some(all)
@@ -54,6 +63,7 @@ impl Parameters {
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=')?;
             all.insert(&decode(name)?, decode(value)?)?;
+            all.1.extend(decode(name).filter(|_| query.contains('@')));
         }
         Some(all)
     }
@@ -67,6 +77,16 @@ impl Parameters {
             return Some(());
         }
         is_name.then(|| drop(self.0.insert(name.to_owned(), value)))
+    }
+
+    pub(crate) fn unsupported(&self, name: &str) -> ConnectError {
+        if self.1.iter().any(|unsure| unsure == name) && !KNOWN.iter().any(|known| name.starts_with(known)) {
+            return ConnectError::parameter(
+                "after the password",
+                "is not supported, or the password lacks quotes or escapes",
+            );
+        }
+        ConnectError::parameter(name, "or its value is not supported: see docs/connections.md")
     }
 
     /// An empty value means the default.

@@ -57,6 +57,16 @@ fn what_is_not_supported_is_refused_by_name() {
 }
 
 #[test]
+fn a_name_that_may_be_part_of_a_password_is_not_shown() {
+    for text in ["host=a password=my quince=b", "postgres://u:p@b/c?quince=1@a/d", "mysql://u:p@b/c?quince=1@a/d"] {
+        let error = parse(text).unwrap_err();
+        assert!(!error.contains("quince") && error.contains("quotes or escapes"), "{error}");
+    }
+    assert!(parse("host=a password=my sslcrl=b").unwrap_err().contains("sslcrl"));
+    assert!(parse("host=a password='my' dbnme=b").unwrap_err().contains("dbnme"));
+}
+
+#[test]
 fn a_byte_order_mark_in_a_file_changes_nothing() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let secret = |text: &str| {

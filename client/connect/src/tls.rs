@@ -97,7 +97,10 @@ fn has_only_common_name(certificate: &CertificateDer<'_>, host: &ServerName<'_>)
 
 /// What to do about an error that TLS libraries only name. Empty for others.
 pub(crate) fn advise(error: &dyn std::fmt::Debug) -> &'static str {
-    if format!("{error:?}").contains("UnsupportedCertVersion") {
+    let error = format!("{error:?}");
+    if error.contains("UnknownIssuer") {
+        " (no trusted CA signed the server's certificate: name its CA, for example with sslrootcert or ssl-ca)"
+    } else if error.contains("UnsupportedCertVersion") {
         " (the certificate has X.509 version 1: sign it again with a subjectAltName, as docs/connections.md shows)"
     } else {
         ""

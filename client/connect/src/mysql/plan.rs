@@ -182,7 +182,7 @@ fn driver_options(mut all: Parameters) -> Result<OptsBuilder, ConnectError> {
     let options = Opts::from_url(&url).map_err(|error| match error {
         UrlError::UnknownParameter { param }
         | UrlError::InvalidParamValue { param, .. }
-        | UrlError::FeatureRequired { param, .. } => ConnectError::unsupported(&param),
+        | UrlError::FeatureRequired { param, .. } => all.unsupported(&param),
         UrlError::InvalidPoolConstraints { .. } => ConnectError::parameter("pool_min", "must not exceed pool_max"),
         UrlError::Invalid | UrlError::Parse(_) | UrlError::UnsupportedScheme { .. } => ConnectError::Syntax(SYNTAX),
     })?;

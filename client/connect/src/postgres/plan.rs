@@ -215,7 +215,7 @@ fn driver_config(mut all: Parameters) -> Result<Config, ConnectError> {
     let (mut text, mut config) = (String::new(), Config::new());
     for (name, value) in all.0.iter().filter(|(_, value)| !value.is_empty()) {
         text += &format!("{name}='{}' ", value.replace('\\', r"\\").replace('\'', r"\'"));
-        config = text.parse().map_err(|_| ConnectError::unsupported(name))?;
+        config = text.parse().map_err(|_| all.unsupported(name))?;
     }
     config.application_name(application.as_deref().unwrap_or("verdict"));
     if let Some(retries) = retries.filter(|retries| *retries > 0) {
