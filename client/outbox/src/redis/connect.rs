@@ -21,7 +21,9 @@ use crate::{
 impl Redis {
     pub(super) fn servers(&self) -> Result<Vec<Server<ConnectionInfo>>, Error> {
         let server = |url: &str| {
-            let login = url.into_connection_info().map_err(|error| format!("is no URL of Redis: {error}"))?;
+            let login = url
+                .into_connection_info()
+                .map_err(|error| format!("is no URL of Redis, or its password lacks percent-encoding: {error}"))?;
             let (host, port, known): (_, _, &[&str]) = match login.addr() {
                 ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
                     (host.clone(), *port, &["protocol"])

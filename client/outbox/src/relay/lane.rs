@@ -175,9 +175,10 @@ impl<S: Store, B: Broker> Lane<'_, S, B> {
             let refreshed = self.lease.renew_during(timeout(MAX_FAILING, self.broker.refresh_limits())).await?;
             refreshed.map_err(|_| End::from("the broker does not answer"))??;
         }
-        info!(keys = redrive.len(), "returned parked events to the outbox");
         let redrive: Vec<String> = redrive.into_iter().map(|parked| parked.key).collect();
-        self.record(Vec::new(), Moves { redrive: &redrive, ..Moves::default() }).await
+        self.record(Vec::new(), Moves { redrive: &redrive, ..Moves::default() }).await?;
+        info!(keys = redrive.len(), "returned parked events to the outbox");
+        Ok(())
     }
 
     /// Separates the events that can't be published: those that the broker refuses or whose transaction is open, and later

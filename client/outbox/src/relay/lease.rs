@@ -58,7 +58,10 @@ pub(super) async fn wait_until_free<S: Store>(store: &mut S, stands_by: impl Fn(
         if state.holder.is_empty() || changed.elapsed() >= EXPIRY {
             return Ok(state);
         }
-        stands_by();
+        // A lane that does not move may be this relay's own, from before an error.
+        if last.is_some_and(|last| last != state.n) {
+            stands_by();
+        }
         last = Some(state.n);
         sleep(WATCH_INTERVAL).await;
     }

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use verdict_outbox::{
     Error, Event, Message, Uuid,
     relay::{
-        Broker, Connect, PublishError, Relay, RelayOptions, Transactions,
+        Activity, Broker, Connect, Observer, PublishError, Relay, RelayOptions, Settings, Transactions,
         memory::{MemoryBroker, MemoryOutbox},
     },
 };
@@ -359,4 +359,30 @@ async fn events_that_wait_for_an_unreachable_cluster_delay_no_others() {
     outbox.add(event("a", 1));
     eventually("the other event is published", Duration::from_secs(1), async || published(&broker).len() == 1).await;
     relay.stop().await;
+}
+
+#[derive(Debug, Default)]
+struct Readiness(AtomicBool);
+
+impl Observer for Readiness {
+    fn observe(&self, _: u16, activity: Activity) {
+        if let Activity::Ready(is_ready) = activity {
+            self.0.store(is_ready, Relaxed);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_relay_that_stands_by_is_ready_only_while_the_lane_moves() {
+    for is_holder_alive in [true, false] {
+        let (outbox, broker) = (MemoryOutbox::default(), MemoryBroker::default());
+        let holder = start(&outbox, &broker);
+        sleep(Duration::from_secs(1)).await;
+        let _holder = is_holder_alive.then_some(holder);
+        let (readiness, mut settings) = (Arc::new(Readiness::default()), Settings::new("test"));
+        settings.observer = Some(readiness.clone());
+        let second = Relay::start_with(settings, [0], outbox, broker);
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!((second.stats().takeovers, readiness.0.load(Relaxed)), (0, is_holder_alive));
+    }
 }
