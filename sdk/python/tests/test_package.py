@@ -3,6 +3,7 @@
 Usage: python test_package.py PATH_OF_THE_VERDICT_BINARY
 """
 
+import gc
 import os
 import re
 import socket
@@ -10,10 +11,12 @@ import subprocess
 import sys
 import tempfile
 import unittest
+import weakref
 from pathlib import Path
 from unittest import mock
 
 from servers import BINARY, ROOT
+from verdict import _api
 from verdict.testing import Node
 
 OLDEST = """
@@ -36,6 +39,11 @@ class Package(unittest.TestCase):
             command = [sys.executable, "-m", "pytest", "-q", f"--basetemp={folder}/tmp"]
             ran = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True)
         self.assertEqual(ran.returncode, 0, ran.stdout + ran.stderr)
+
+    def test_the_classes_of_messages_are_never_collected(self):
+        kind = weakref.ref(_api.message("ListFrozenRequest"))
+        gc.collect()
+        self.assertIsNotNone(kind())
 
     def test_the_fixtures_ignore_the_developers_own_cluster(self):
         self.run_pytest(VERDICT_CA="missing.pem", VERDICT_SERVER_NAME="nodes.shop", VERDICT_NODE="7")

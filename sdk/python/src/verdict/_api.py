@@ -1,7 +1,9 @@
 """The messages of Verdict's gRPC API, from the descriptors in verdict.binpb."""
 
 import contextlib
+from collections.abc import Iterable, Iterator
 from importlib import resources
+from typing import Any
 
 from google.protobuf import any_pb2, descriptor_pb2, descriptor_pool, empty_pb2, message_factory
 from google.protobuf.message import DecodeError
@@ -13,6 +15,18 @@ _files = descriptor_pb2.FileDescriptorSet.FromString(resources.files(__package__
 for _file in _files.file:
     _pool.AddSerializedFile(_file.SerializeToString())
 
+
+def _make_classes(kinds: Iterable[Any]) -> Iterator[tuple[str, Any]]:
+    for kind in kinds:
+        yield kind.full_name, message_factory.GetMessageClass(kind)
+        yield from _make_classes(kind.nested_types)
+
+
+# Made once and kept: protobuf can crash the process if threads make a class at the same time, or while it is collected.
+_classes = dict(
+    _make_classes(kind for file in _files.file for kind in _pool.FindFileByName(file.name).message_types_by_name.values())
+)
+
 _DETAIL = "verdict.v1.ErrorDetail"
 # Codes that a node sends with the gRPC status of the same number: FORBIDDEN with UNAUTHENTICATED.
 _SAME_AS_STATUS = (16,)
@@ -20,7 +34,7 @@ _SAME_AS_STATUS = (16,)
 
 def message(name):
     """The class of a message, such as CommitRequest."""
-    return message_factory.GetMessageClass(_pool.FindMessageTypeByName(f"verdict.v1.{name}"))
+    return _classes[f"verdict.v1.{name}"]
 
 
 def enum(name):
@@ -36,7 +50,7 @@ def value(enum_name, name):
 def method(service, name):
     """The path of a method, and the classes of its request and reply."""
     found = _pool.FindServiceByName(f"verdict.v1.{service}").methods_by_name[name]
-    classes = [message_factory.GetMessageClass(kind) for kind in (found.input_type, found.output_type)]
+    classes = [_classes[kind.full_name] for kind in (found.input_type, found.output_type)]
     return f"/verdict.v1.{service}/{name}", *classes
 
 
