@@ -54,7 +54,12 @@ def write(path: Path, text: str, mode: int = 0o644) -> None:
 
 def build() -> Path:
     flags = "--locked --profile dist -p verdict-server --bin verdict --features kafka,traces".split()
-    messages = map(json.loads, run("cargo", "build", *flags, "--message-format=json-render-diagnostics").splitlines())
+    flags.append("--message-format=json-render-diagnostics")
+    libc, version = platform.libc_ver()
+    if libc == "glibc" and tuple(map(int, version.split("."))) >= (2, 36):
+        # Saves 1 MB. An older glibc cannot load it.
+        flags += ["--", "-Clink-arg=-Wl,-z,pack-relative-relocs"]
+    messages = map(json.loads, run("cargo", "rustc", *flags).splitlines())
     (binary,) = [message["executable"] for message in messages if message.get("executable")]
     return Path(binary)
 
