@@ -1,6 +1,10 @@
-"""Runs ruff, mypy and ESLint on all files except those in unlinted.txt. `.ci/setup linters` installs them."""
+"""Runs ruff, mypy and ESLint on all files except those in unlinted.txt. `.ci/setup linters` installs them.
+
+The drivers of the benchmark beside other systems are also checked with tsc, and with gofmt if Go is present.
+"""
 
 import argparse
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -10,14 +14,28 @@ from files import ROOT, linted, listed
 RUFF = ["target/python/bin/ruff", "--config", ".ci/ruff.toml"]
 MYPY = ["target/python/bin/mypy", "--config-file", ".ci/mypy.ini"]
 ESLINT = [".ci/node_modules/.bin/eslint", "--config", ".ci/eslint.config.js", "--max-warnings", "0"]
+NODE_DRIVERS = "server/benches/peers/node"
+TSC = [f"{NODE_DRIVERS}/node_modules/.bin/tsc", "--project"]
 
 
 def passes(command: list[str], files: list[str]) -> bool:
     if not files:
         return True
     if not (ROOT / command[0]).exists():
-        sys.exit(f"{command[0]} is missing: run .ci/setup linters")
+        sys.exit(f"{command[0]} is missing: run .ci/setup linters node")
     return subprocess.run(command + files, cwd=ROOT).returncode == 0
+
+
+def is_go_formatted(files: list[str]) -> bool:
+    if not files:
+        return True
+    if not shutil.which("gofmt"):
+        print("lint: gofmt is missing, so Go files are not checked")
+        return True
+    # Older versions exit with 0 although they print differences.
+    result = subprocess.run(["gofmt", "-d", *files], cwd=ROOT, stdout=subprocess.PIPE, text=True)
+    print(result.stdout, end="")
+    return result.returncode == 0 and not result.stdout
 
 
 def main() -> int:
@@ -37,6 +55,8 @@ def main() -> int:
         passes([*RUFF, "check", *fix], python),
         passes([*RUFF, "format", *([] if fix else ["--diff"])], python),
         passes(ESLINT + fix, scripts),
+        passes(TSC, [NODE_DRIVERS] if any(name.startswith(NODE_DRIVERS) for name in scripts) else []),
+        is_go_formatted([name for name in files if name.endswith(".go")]),
     ]
     # One run for each folder: mypy refuses two scripts with the same name.
     for folder in sorted({Path(name).parent for name in typed}):

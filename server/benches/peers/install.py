@@ -1,0 +1,114 @@
+"""Installs the peers and builds the drivers. A stamp in each folder records what it contains."""
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from processes import Command, Failure, progress
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[2]
+PEERS = ROOT / "target/peers"
+SDK = ROOT / "sdk/typescript"
+DRIVERS = HERE / "node"
+
+VERSIONS = {"etcd": "3.4.23", "Restate": "1.8.1", "DTM": "1.19.0", "Node": "22.22.3"}
+
+NODE = PEERS / "node/bin/node"
+ETCD = PEERS / "etcd/usr/bin/etcd"
+ETCD_LOAD = PEERS / "etcd-load"
+DTM = PEERS / "dtm/dtm"
+DTM_SCHEMA = PEERS / "dtm/dtmsvr.storage.postgres.sql"
+
+# Restate's package has an install script that reports to its makers.
+NPM_OPTIONS = ["--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error"]
+
+
+def restate_server() -> Path:
+    """The program itself: the package's command would keep a Node process beside it."""
+    for program in PEERS.glob("restate/node_modules/@restatedev/restate-server-*/bin/restate-server"):
+        return program
+    raise Failure(f"npm installed no Restate server for this platform: remove {PEERS / 'restate'} and try again")
+
+
+def run(command: Command, folder: Path, **env: str) -> None:
+    if subprocess.run(command, cwd=folder, env={**os.environ, **env}, stdout=sys.stderr).returncode != 0:
+        raise Failure(f"`{' '.join(map(str, command))}` failed")
+
+
+def npm(folder: Path, *arguments: str) -> None:
+    run(["npm", *arguments], folder, PATH=f"{NODE.parent}:{os.environ['PATH']}")
+
+
+def is_installed(folder: Path, version: str) -> bool:
+    stamp = folder / ".peers"
+    return stamp.exists() and stamp.read_text() == version
+
+
+@contextmanager
+def installing(folder: Path, version: str) -> Iterator[Path]:
+    progress(f"installing {folder.relative_to(ROOT)}")
+    if folder.exists():
+        shutil.rmtree(folder)
+    folder.mkdir(parents=True)
+    yield folder
+    (folder / ".peers").write_text(version)
+
+
+def install_node() -> None:
+    # Conda's programs cannot be moved.
+    version = f"{VERSIONS['Node']} in {PEERS}"
+    if is_installed(PEERS / "node", version):
+        return
+    conda = next(filter(shutil.which, ["micromamba", "mamba", "conda"]), None)
+    if not conda:
+        raise Failure("Node 22 comes from conda-forge: install micromamba, mamba or conda")
+    with installing(PEERS / "node", version) as folder:
+        folder.rmdir()
+        channel = ["--override-channels", "-c", "conda-forge"]
+        run([conda, "create", "-qy", *channel, "-p", folder, f"nodejs={VERSIONS['Node']}"], PEERS)
+
+
+def install_node_drivers() -> None:
+    install_node()
+    lock = (DRIVERS / "package-lock.json").read_text()
+    if not is_installed(DRIVERS / "node_modules", lock):
+        with installing(DRIVERS / "node_modules", lock) as folder:
+            npm(DRIVERS, "ci", *NPM_OPTIONS)
+            # Not a dependency: the lock file would have to follow each change of the SDK's package.json.
+            (folder / "verdict-client").symlink_to(os.path.relpath(SDK, folder))
+    if not (SDK / "node_modules").exists():
+        npm(SDK, "ci", *NPM_OPTIONS)
+    npm(SDK, "run", "--silent", "build")
+
+
+def install_etcd() -> None:
+    version = VERSIONS["etcd"]
+    if not is_installed(PEERS / "etcd", version):
+        # Unpacked only: installing the package would start a service.
+        with installing(PEERS / "etcd", version) as folder:
+            run(["apt-get", "download", "-qq", f"etcd-server={version}-*"], folder)
+            run(["dpkg-deb", "--extract", *folder.glob("*.deb"), "."], folder)
+    run(["go", "build", "-o", ETCD_LOAD, "."], HERE / "etcd")
+
+
+def install_restate() -> None:
+    version = VERSIONS["Restate"]
+    if not is_installed(PEERS / "restate", version):
+        install_node()
+        with installing(PEERS / "restate", version) as folder:
+            npm(folder, "install", "--prefix", ".", *NPM_OPTIONS, f"@restatedev/restate-server@{version}")
+
+
+def check_dtm() -> None:
+    if not (DTM.exists() and DTM_SCHEMA.exists()):
+        raise Failure(
+            f"put the program {DTM.name} of release {VERSIONS['DTM']} and its {DTM_SCHEMA.name} into {DTM.parent}"
+        )
+
+
+INSTALLERS = {"etcd": install_etcd, "Restate": install_restate, "DTM": check_dtm}

@@ -1,0 +1,145 @@
+"""Starts each system with empty data, and waits until it serves. Ports are fixed: the namespace has no other users."""
+
+import json
+import os
+import pwd
+import shutil
+import signal
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+
+import install
+from processes import Failure, Process, Processes, fetch, replies
+
+NODES = (1, 2, 3)
+POSTGRES_URL = "postgres://postgres@127.0.0.1:5432/postgres"
+RESTATE_PARTITIONS = 24
+
+
+class Verdict:
+    """Three nodes. Each of `streams` is a resource whose participant connects to the cluster."""
+
+    def __init__(self, processes: Processes, binary: Path, streams: Sequence[str] = ()) -> None:
+        self._processes = processes
+        self._binary = binary
+        self._nodes: dict[int, Process] = {}
+        self.addresses = ",".join(f"127.0.0.1:740{node}" for node in NODES)
+        for node in NODES:
+            lines = ['cluster = "peers"', f"node = {node}", f'data = "verdict-{node}"', f'http = "127.0.0.1:748{node}"']
+            lines += ["[nodes]", *(f'{other} = "127.0.0.1:740{other}"' for other in NODES)]
+            lines += ["[resources]", *(f'{name} = "stream"' for name in streams)]
+            (processes.folder / f"verdict-{node}.toml").write_text("\n".join(lines))
+            self.start(node)
+        self.wait_until_ready()
+
+    def start(self, node: int) -> None:
+        name = f"verdict-{node}"
+        self._nodes[node] = self._processes.start(name, [self._binary, "serve", "--config", f"{name}.toml"])
+
+    def kill(self, node: int) -> None:
+        self._processes.kill(self._nodes.pop(node))
+
+    def wait_until_ready(self) -> None:
+        urls = [f"http://127.0.0.1:748{node}/readyz" for node in NODES]
+        self._processes.wait_until("Verdict is ready", lambda: all(map(replies, urls)))
+
+    def leader(self) -> int:
+        leader: int | None = json.loads(fetch("http://127.0.0.1:7481/v1/cluster"))["leader"]
+        if leader is None:
+            raise Failure("Verdict has no leader, although all nodes run")
+        return leader
+
+
+def start_etcd(processes: Processes) -> str:
+    """Returns the addresses for clients."""
+    cluster = ",".join(f"etcd-{node}=http://127.0.0.1:238{node}" for node in NODES)
+    for node in NODES:
+        name, clients, peers = f"etcd-{node}", f"http://127.0.0.1:237{node}", f"http://127.0.0.1:238{node}"
+        options = [f"--name={name}", f"--data-dir={name}", f"--initial-cluster={cluster}"]
+        options += [f"--listen-client-urls={clients}", f"--advertise-client-urls={clients}"]
+        options += [f"--listen-peer-urls={peers}", f"--initial-advertise-peer-urls={peers}"]
+        processes.start(name, [install.ETCD, *options])
+    addresses = [f"127.0.0.1:237{node}" for node in NODES]
+    processes.wait_until("etcd is healthy", lambda: all(replies(f"http://{node}/health") for node in addresses))
+    return ",".join(addresses)
+
+
+def start_restate(processes: Processes) -> str:
+    """Returns the addresses of the ingresses."""
+    fabric = [f"http://127.0.0.1:512{node}" for node in NODES]
+    for node, address in zip(NODES, fabric, strict=True):
+        name = f"restate-{node}"
+        (processes.folder / f"{name}.toml").write_text(f"""
+            node-name = "{name}"
+            listen-mode = "tcp"
+            bind-ip = "127.0.0.1"
+            bind-port = 512{node}
+            advertised-host = "127.0.0.1"
+            advertised-address = "{address}"
+            auto-provision = {str(node == 1).lower()}
+            default-replication = 2
+            disable-telemetry = true
+            log-filter = "warn"
+            log-disable-ansi-codes = true
+            metadata-client.addresses = {fabric}
+            admin.bind-port = 907{node}
+            ingress.bind-port = 808{node}
+        """)
+        processes.start(name, [install.restate_server(), "--no-logo", "--config-file", f"{name}.toml"])
+    processes.wait_until("Restate's partitions have their leaders and followers", restate_has_settled)
+    return ",".join(f"127.0.0.1:808{node}" for node in NODES)
+
+
+def restate_has_settled() -> bool:
+    metrics = [fetch(f"http://127.0.0.1:512{node}/metrics") for node in NODES]
+    leaders = [read_gauge(page, "restate_num_active_partition_leaders") for page in metrics]
+    replicas = [read_gauge(page, "restate_num_active_partitions") for page in metrics]
+    return all(leaders) and (sum(leaders), sum(replicas)) == (RESTATE_PARTITIONS, 2 * RESTATE_PARTITIONS)
+
+
+def read_gauge(metrics: str, name: str) -> float:
+    return sum(float(line.split()[-1]) for line in metrics.splitlines() if line.startswith(name + "{"))
+
+
+def postgres_program(name: str) -> Path:
+    """Debian keeps the server's programs out of PATH."""
+    installed = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"), key=lambda path: float(path.parts[-3]))
+    initdb = shutil.which("initdb") or (installed[-1] if installed else None)
+    if not initdb:
+        raise Failure("PostgreSQL is missing: install Debian's package postgresql, or add initdb to PATH")
+    return Path(initdb).resolve().with_name(name)
+
+
+def start_postgres(processes: Processes) -> None:
+    data = processes.folder / "postgres"
+    data.mkdir()
+    nobody = pwd.getpwnam("nobody")
+    user = (nobody.pw_uid, nobody.pw_gid) if os.geteuid() == 0 else None
+    if user:
+        os.chown(data, *user)
+    # --no-sync applies only to initdb's own files.
+    options = ["--no-sync", "--auth=trust", "--username=postgres", "--locale=C", "--encoding=UTF8"]
+    processes.run("initdb", [postgres_program("initdb"), *options, data], 60, user)
+    # DTM opens a connection for each saga that is under way.
+    settings = ["--listen_addresses=127.0.0.1", "--unix_socket_directories=", "--max_connections=300"]
+    # After SIGKILL the server's children would stay.
+    processes.start("postgres", [postgres_program("postgres"), "-D", data, *settings], user=user, stop=signal.SIGQUIT)
+    is_ready: list[str | Path] = [postgres_program("pg_isready"), "--quiet", "--dbname", POSTGRES_URL]
+    processes.wait_until("PostgreSQL is ready", lambda: subprocess.run(is_ready).returncode == 0)
+
+
+def start_dtm(processes: Processes) -> str:
+    """Needs PostgreSQL. Returns the address of the HTTP API."""
+    options = ["--no-psqlrc", "--set=ON_ERROR_STOP=1", f"--file={install.DTM_SCHEMA}", POSTGRES_URL]
+    processes.run("psql", [postgres_program("psql"), *options], 60)
+    (processes.folder / "dtm.yml").write_text(
+        "LogLevel: warn\n"
+        "HttpPort: 6789\n"
+        "GrpcPort: 6790\n"
+        "JsonRpcPort: 6791\n"
+        "Store: {Driver: postgres, Host: 127.0.0.1, Port: 5432, User: postgres, Password: unused, Db: postgres}\n"
+    )
+    processes.start("dtm", [install.DTM, "-c", "dtm.yml"])
+    processes.wait_until("DTM is ready", lambda: replies("http://127.0.0.1:6789/api/dtmsvr/newGid"))
+    return "127.0.0.1:6789"
