@@ -152,6 +152,14 @@ async fn after_a_switchover_of_mysql_one_command_frees_an_orphan() {
 
 async fn confirm_after_switchover(product: Product) {
     let (old, new) = tokio::join!(MariaDb::start_as(product, &[], |_| {}), MariaDb::start_as(product, &[], |_| {}));
+    let server_of = async |server: &MariaDb| {
+        let database = mysql::Database::at(name("bank"), &server.url("root", "bank"), 1).unwrap();
+        database.probe().await.unwrap()
+    };
+    // Both tables are created in the same second or so: only the servers' own ids tell them apart.
+    let (former, identity) = (server_of(&old).await, server_of(&new).await);
+    assert_ne!(former.system, identity.system);
+    let identity = identity.to_string();
     fs::write(old.file("dsn"), format!("mysql://root@127.0.0.1:{},127.0.0.1:{}/bank", old.port, new.port)).unwrap();
     let cluster = start_cluster_with("mariadb", &old.file("dsn")).await;
     for node in 1..=3 {
@@ -168,8 +176,6 @@ async fn confirm_after_switchover(product: Product) {
     let id = session.id();
     session.disconnect().await.unwrap();
     new.wait_for_disconnect(id).await;
-    let database = mysql::Database::at(name("bank"), &new.url("root", "bank"), 1).unwrap();
-    let identity = database.probe().await.unwrap().to_string();
 
     old.root("").await.query_drop("SET GLOBAL read_only = ON").await.unwrap();
     assert_reported_in_time(&cluster, &identity, Instant::now()).await;

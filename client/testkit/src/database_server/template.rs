@@ -47,7 +47,9 @@ impl DatabaseServer {
 
     async fn run_tar(&self, mode: &str, archive: &Path) {
         let mut tar = Command::new("tar");
-        let output = tar.arg(mode).arg(archive).arg("-C").arg(&self.folder).arg("data").output().await.unwrap();
+        // `auto.cnf` has MySQL's `server_uuid`. Without the file, each copy makes its own.
+        tar.arg(mode).arg(archive).arg("--exclude=auto.cnf");
+        let output = tar.arg("-C").arg(&self.folder).arg("data").output().await.unwrap();
         assert!(output.status.success(), "tar {mode} {}: {output:?}", archive.display());
     }
 }
