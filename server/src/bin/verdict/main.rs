@@ -34,7 +34,7 @@ use clap_complete::Shell;
 
 use self::{
     failure::Failure,
-    support::{escape::printable_json, output::Format},
+    support::{escape::printable_json, output::Format, runtime},
 };
 
 const EXIT_CODES: &str = "\
@@ -160,14 +160,20 @@ fn has_json_output(arguments: &ArgMatches) -> bool {
 }
 
 fn run(command: Command) -> Result<ExitCode, Failure> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(Failure::Runtime)?;
+    let workers = match command {
+        Command::Serve(_) => runtime::few_workers(),
+        #[cfg(feature = "demo")]
+        Command::Bench(_) => runtime::few_workers(),
+        _ => None,
+    };
+    let runtime = runtime::build(workers).map_err(Failure::Runtime)?;
     let result = runtime.block_on(async {
         match command {
             #[cfg(feature = "demo")]
             Command::Dev(dev) => dev.run().await.map_err(Failure::from),
             Command::Init(init) => init.run().map_err(Failure::from),
             Command::Certs(certs) => certs.run().map_err(Failure::from),
-            Command::Serve(serve) => serve.run().await.map_err(Failure::from),
+            Command::Serve(serve) => runtime::on_worker(serve.run()).await.map_err(Failure::from),
             Command::Console(console) => console.run().await.map_err(Failure::from),
             Command::Tx(tx) => tx.run().await.map_err(Failure::from),
             Command::Metrics(metrics) => metrics.run().map_err(Failure::from),

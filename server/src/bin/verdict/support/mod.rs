@@ -8,4 +8,5 @@ pub(crate) mod json;
 pub(crate) mod listener;
 pub(crate) mod output;
 pub(crate) mod private_file;
+pub(crate) mod runtime;
 pub(crate) mod shutdown;
