@@ -54,11 +54,26 @@ function renameFields(value: unknown, rename: (name: string) => string): unknown
   if (typeof value === "string") return wellFormed(value);
   if (Array.isArray(value)) return value.map((item) => renameFields(item, rename));
   if (typeof value !== "object" || value === null || value instanceof Uint8Array) return value;
-  return Object.fromEntries(Object.entries(value).map(([name, field]) => [rename(name), renameFields(field, rename)]));
+  const renamed: Message = {};
+  for (const name of Object.keys(value)) renamed[rename(name)] = renameFields((value as Message)[name], rename);
+  return renamed;
 }
 
-const camelCase = (name: string) => name.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase());
-const snakeCase = (name: string) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
+/** The names of fields are few. A participant's reply may have others, so the cache has a limit. */
+function cached(rename: (name: string) => string): (name: string) => string {
+  const known = new Map<string, string>();
+  return (name) => {
+    let renamed = known.get(name);
+    if (renamed === undefined) {
+      renamed = rename(name);
+      if (known.size < 1000) known.set(name, renamed);
+    }
+    return renamed;
+  };
+}
+
+const camelCase = cached((name) => name.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase()));
+const snakeCase = cached((name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`));
 
 /** Why a transaction was aborted, or why a branch refused. */
 export interface Reason {

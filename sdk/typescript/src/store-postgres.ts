@@ -48,15 +48,16 @@ export class PostgresStore implements Store {
     const key = `xid = ${id} AND number = ${branch}`;
     // One message for all statements. The stamp can't change until the transaction ends. The horizon is read after the branch
     // is locked: a process that deletes rows raises the horizon first, so a missing row is recognized as deleted.
+    // The update changes nothing: it locks and returns a row that exists.
     const lock = `BEGIN ISOLATION LEVEL READ COMMITTED; LOCK TABLE ${this.schema}.verdict_stamp IN ROW SHARE MODE;
-      SELECT cluster, incarnation::text FROM ${this.schema}.verdict_stamp WHERE id = 1;
-      INSERT INTO ${this.schema}.verdict_branch (xid, number, state, payload, keep_until_ms)
-        VALUES (${id}, ${branch}, ${IN_PROGRESS}, '', 0) ON CONFLICT DO NOTHING;
-      SELECT *, pg_current_xact_id()::text AS transaction FROM ${this.schema}.verdict_branch WHERE ${key} FOR UPDATE;
-      SELECT horizon_ms::text FROM ${this.schema}.verdict_horizon WHERE id = 1`;
+      INSERT INTO ${this.schema}.verdict_branch AS branch (xid, number, state, payload, keep_until_ms)
+        VALUES (${id}, ${branch}, ${IN_PROGRESS}, '', 0) ON CONFLICT (xid, number) DO UPDATE SET state = branch.state
+        RETURNING state, payload, reason, source_code, retryable, result, pg_current_xact_id()::text AS transaction;
+      SELECT cluster, incarnation::text, (SELECT horizon_ms::text FROM ${this.schema}.verdict_horizon WHERE id = 1)
+        FROM ${this.schema}.verdict_stamp WHERE id = 1`;
     return inTransaction(this.pool, lock, (db, results) => {
-      const [stamp, , found, horizon] = results.slice(2).map((result) => result.rows[0]);
-      if (!found) throw new Error("the branch's row was deleted at this moment");
+      const [found, stamp] = results.slice(2).map((result) => result.rows[0]);
+      if (!stamp?.horizon_ms) throw new Error("the row of verdict_stamp or verdict_horizon is missing: restore it");
       const guard = new Guard(db, "the branch table");
       const save = async (row: Row, keepUntilMs: number) => {
         const fault = await guard.finish();
@@ -72,7 +73,7 @@ export class PostgresStore implements Store {
         ...(stamp.cluster && { cluster: stamp.cluster as Buffer }),
         incarnation: Number(stamp.incarnation),
         term: 0,
-        horizonMs: Number(horizon.horizon_ms),
+        horizonMs: Number(stamp.horizon_ms),
       };
       const row = found.state === IN_PROGRESS ? undefined : readRow(found);
       return runAsync(work({ db: guard.connection, fence, row, save })).finally(() => guard.close());

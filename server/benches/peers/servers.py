@@ -6,7 +6,7 @@ import pwd
 import shutil
 import signal
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import install
@@ -20,7 +20,13 @@ RESTATE_PARTITIONS = 24
 class Verdict:
     """Three nodes. Each of `streams` is a resource whose participant connects to the cluster."""
 
-    def __init__(self, processes: Processes, binary: Path, streams: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        processes: Processes,
+        binary: Path,
+        streams: Sequence[str] = (),
+        retention: Mapping[str, str] | None = None,
+    ) -> None:
         self._processes = processes
         self._binary = binary
         self._nodes: dict[int, Process] = {}
@@ -29,6 +35,7 @@ class Verdict:
             lines = ['cluster = "peers"', f"node = {node}", f'data = "verdict-{node}"', f'http = "127.0.0.1:748{node}"']
             lines += ["[nodes]", *(f'{other} = "127.0.0.1:740{other}"' for other in NODES)]
             lines += ["[resources]", *(f'{name} = "stream"' for name in streams)]
+            lines += ["[retention]", *(f'{key} = "{time}"' for key, time in (retention or {}).items())]
             (processes.folder / f"verdict-{node}.toml").write_text("\n".join(lines))
             self.start(node)
         self.wait_until_ready()
@@ -49,6 +56,19 @@ class Verdict:
         if leader is None:
             raise Failure("Verdict has no leader, although all nodes run")
         return leader
+
+    def term(self) -> int:
+        return int(json.loads(fetch("http://127.0.0.1:7481/v1/cluster"))["term"])
+
+    def memory(self, node: int) -> int:
+        """Resident bytes, without the pages of files."""
+        status = Path(f"/proc/{self._nodes[node].child.pid}/status").read_text()
+        return 1024 * int(status.partition("RssAnon:")[2].split()[0])
+
+    def disk(self, node: int) -> int:
+        # It fails if a file is deleted meanwhile, and prints the sum all the same.
+        usage = subprocess.run(["du", "-sk", self._processes.folder / f"verdict-{node}"], capture_output=True)
+        return 1024 * int(usage.stdout.split()[0])
 
 
 def start_etcd(processes: Processes) -> str:
