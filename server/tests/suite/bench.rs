@@ -1,6 +1,9 @@
 //! `verdict bench` against real nodes. No figure is compared with a time.
 
-use std::process::Stdio;
+use std::{
+    io::{BufRead as _, BufReader},
+    process::Stdio,
+};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -26,6 +29,8 @@ async fn each_kind_of_work_commits_what_it_reports_and_leaves_nothing_behind() {
         assert_eq!((&report["committed"], &report["failed"]), (&200.into(), &0.into()), "{report}");
         let buckets = report["histogram"].as_array().unwrap().iter();
         assert_eq!(buckets.map(|bucket| bucket["count"].as_u64().unwrap()).sum::<u64>(), 200);
+        let seconds = report["each_second"].as_array().unwrap().iter();
+        assert_eq!(seconds.map(|second| second["committed"].as_u64().unwrap()).sum::<u64>(), 200);
         assert!(!has_bench_resources(&cluster));
         // Each run begins with one more transaction.
         let ended = || http(&cluster.http[&1], "GET /v1/history?limit=1000", &[], "").ok()["transactions"].clone();
@@ -47,18 +52,30 @@ async fn open_load_begins_its_rate_and_shows_progress_with_tls() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failures_are_counted_and_an_interrupted_run_cleans_up() {
     let cluster = Cluster::start().await;
-    for (line, problem) in
-        [("--payload 5000", "at most 4096"), ("--duration 0s", "above 0"), ("--rate 1 --clients 1", "cannot be used")]
-    {
+    for (line, problem) in [
+        ("--payload 5000", "at most 4096"),
+        ("--duration 0s", "above 0"),
+        ("--rate 1 --clients 1", "cannot be used"),
+        ("--listen 127.0.0.1:0", "only for --work endpoints"),
+    ] {
         let refused = cluster.run(1, &words(&format!("bench {line}")));
         assert!(refused.status.code() == Some(2) && stderr(&refused).contains(problem), "{refused:?}");
     }
-    let mut endless = verdict(words("bench --clients 4 --duration 1h --node"));
-    let endless = endless.arg(&cluster.nodes[&1]).stderr(Stdio::piped()).spawn().unwrap();
-    cluster.wait_for("it runs", has_bench_resources).await;
-    kill_process(Pid::from_child(&endless), Signal::INT).unwrap();
-    assert_eq!(endless.wait_with_output().unwrap().status.code(), Some(130));
-    assert!(!has_bench_resources(&cluster));
+    for signal in [Signal::INT, Signal::HUP, Signal::KILL] {
+        let mut endless = verdict(words("bench --work sagas --clients 4 --warm-up 0s --duration 1h --node"));
+        let mut endless = endless.arg(&cluster.nodes[&1]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        // Its first line of progress.
+        BufReader::new(endless.stderr.take().unwrap()).read_line(&mut String::new()).unwrap();
+        kill_process(Pid::from_child(&endless), signal).unwrap();
+        let output = endless.wait_with_output().unwrap();
+        if signal == Signal::KILL {
+            assert!(has_bench_resources(&cluster));
+            assert_eq!(stdout(&cluster.run(1, &words("bench --clean"))), "resources removed: 3\n");
+        } else {
+            assert!(output.status.code() == Some(130) && stdout(&output).contains("commits a second"), "{output:?}");
+        }
+        assert!(!has_bench_resources(&cluster));
+    }
 
     assert!(cluster.run(1, &words("cluster limits set open=1")).status.success());
     let output = cluster.run(1, &words("bench --warm-up 0s --count 64"));

@@ -35,16 +35,28 @@ pub(super) enum Length {
     Count(u64),
 }
 
-struct Run {
+/// A measurement.
+pub(super) struct Run {
     workload: Workload,
     length: Length,
     /// The end of the warm-up.
     start: Instant,
     begun: AtomicU64,
+    waiting: AtomicU64,
     recorder: Mutex<Recorder>,
 }
 
 impl Run {
+    pub(super) fn new(workload: Workload, length: Length, recorder: Recorder) -> Arc<Self> {
+        let (start, recorder) = (recorder.start(), Mutex::new(recorder));
+        Arc::new(Self { workload, length, start, begun: AtomicU64::new(0), waiting: AtomicU64::new(0), recorder })
+    }
+
+    /// What was measured so far.
+    pub(super) fn recorded(&self) -> Recorder {
+        self.recorder.lock().clone()
+    }
+
     /// Whether a transaction begins at this time.
     fn admits(&self, at: Instant) -> bool {
         match self.length {
@@ -55,7 +67,9 @@ impl Run {
     }
 
     async fn run_one(&self, began: Instant) {
+        self.waiting.fetch_add(1, Relaxed);
         let result = self.workload.run_one().await;
+        self.waiting.fetch_sub(1, Relaxed);
         self.recorder.lock().record(began, result);
     }
 
@@ -67,7 +81,7 @@ impl Run {
 
     /// A latency counts from when the transaction was due, so a stall of this process or of the cluster is not hidden.
     async fn run_open(self: &Arc<Self>, rate: u32, tasks: &mut JoinSet<()>) {
-        let origin = Instant::now();
+        let origin = self.recorder.lock().origin();
         let times = (0..).flat_map(|second| (0..rate).map(move |number| (second, number)));
         let times = times
             .map(|(second, number)| origin + Duration::from_secs(second) + Duration::from_secs(number.into()) / rate);
@@ -90,27 +104,24 @@ impl Run {
 
 impl Load {
     /// Returns when all transactions that it began have ended. Dropping the future abandons them.
-    pub(super) async fn run(self, workload: &Workload, length: Length, recorder: Recorder) -> Recorder {
-        let (start, recorder) = (recorder.start(), Mutex::new(recorder));
-        let run = Arc::new(Run { workload: workload.clone(), length, start, begun: AtomicU64::new(0), recorder });
+    pub(super) async fn run(self, run: &Arc<Run>) {
         let mut tasks = JoinSet::new();
         let loading = async {
             match self {
-                Self::Closed { clients } => (0..clients).for_each(|_| drop(tasks.spawn(Arc::clone(&run).run_client()))),
+                Self::Closed { clients } => (0..clients).for_each(|_| drop(tasks.spawn(Arc::clone(run).run_client()))),
                 Self::Open { rate } => run.run_open(rate, &mut tasks).await,
             }
             tasks.join_all().await;
         };
         let ticking = async {
             for second in 1.. {
-                sleep_until(start + Duration::from_secs(second)).await;
-                run.recorder.lock().end_second();
+                sleep_until(run.start + Duration::from_secs(second)).await;
+                run.recorder.lock().end_second(run.waiting.load(Relaxed));
             }
         };
         tokio::select! {
             () = loading => {}
             () = ticking => {}
         }
-        run.recorder.lock().clone()
     }
 }

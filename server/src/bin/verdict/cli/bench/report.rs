@@ -8,17 +8,27 @@ use tokio::time::Instant;
 
 use super::{
     load::Load,
-    work::{Failure, Work},
+    work::{Failure, Shape},
 };
-use crate::support::{format::format_number, output::new_table};
+use crate::support::{
+    format::{format_duration, format_number},
+    output::new_table,
+};
 
 const BAR_WIDTH: u64 = 40;
+/// A cluster that commits less than this share of an open load does not keep up.
+const KEEPS_UP: f64 = 0.9;
 
 /// Counts the transactions that begin after the warm-up. Its histograms are in microseconds.
 #[derive(Clone, Debug)]
 pub(super) struct Recorder {
+    origin: Instant,
     start: Instant,
+    /// None if the measurement ends after a number of transactions.
+    end: Option<Instant>,
     last_end: Instant,
+    /// Commits between start and end, whenever they began.
+    commits_in_time: u64,
     shows_progress: bool,
     committed: Histogram<u64>,
     failed: Histogram<u64>,
@@ -29,19 +39,20 @@ pub(super) struct Recorder {
 
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
-    work: Work,
-    branches: u32,
+    #[serde(flatten)]
+    shape: Shape,
     /// With closed load.
     clients: Option<u32>,
     /// With open load.
     offered_rate: Option<u32>,
-    /// From the end of the warm-up to the last outcome.
+    /// The duration. With a count, from the end of the warm-up to the last outcome.
     seconds: f64,
-    /// Commits a second.
+    /// The commits within `seconds`, for each second.
     rate: f64,
+    /// Of the transactions that began within `seconds`, whenever they ended.
     committed: u64,
     pub(super) failed: u64,
-    /// Terms that began during the run. None if the cluster did not answer afterwards.
+    /// Terms that began during the run. None if the cluster had no leader afterwards.
     pub(super) elections: Option<u64>,
     latency_ms: Latencies,
     failure_latency_ms: Latencies,
@@ -73,11 +84,11 @@ struct Bucket {
     count: u64,
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, Serialize)]
 struct Second {
     committed: u64,
     failed: u64,
-    p99_ms: f64,
+    p99_ms: Option<f64>,
 }
 
 fn millis(micros: u64) -> f64 {
@@ -92,12 +103,16 @@ impl From<&Histogram<u64>> for Latencies {
 }
 
 impl Recorder {
-    pub(super) fn new(warm_up: Duration, shows_progress: bool) -> Self {
+    pub(super) fn new(warm_up: Duration, duration: Option<Duration>, shows_progress: bool) -> Self {
         let empty = Histogram::new_with_max(3_600_000_000, 3).expect("an hour and three digits are valid bounds");
-        let start = Instant::now() + warm_up;
+        let origin = Instant::now();
+        let start = origin + warm_up;
         let recorder = Self {
+            origin,
             start,
+            end: duration.map(|duration| start + duration),
             last_end: start,
+            commits_in_time: 0,
             shows_progress,
             committed: empty.clone(),
             failed: empty.clone(),
@@ -105,8 +120,15 @@ impl Recorder {
             this_second: (empty, 0),
             seconds: Vec::new(),
         };
-        recorder.show(format_args!("warming up for {warm_up:?}"));
+        if !warm_up.is_zero() {
+            recorder.show(format_args!("warming up for {}", format_duration(warm_up)));
+        }
         recorder
+    }
+
+    /// The start of the warm-up.
+    pub(super) fn origin(&self) -> Instant {
+        self.origin
     }
 
     /// The end of the warm-up.
@@ -115,10 +137,13 @@ impl Recorder {
     }
 
     pub(super) fn record(&mut self, began: Instant, result: Result<(), Failure>) {
+        let now = Instant::now();
+        let is_in_time = self.end.map_or(began >= self.start, |end| (self.start..end).contains(&now));
+        self.commits_in_time += u64::from(is_in_time && result.is_ok());
         if began < self.start {
             return;
         }
-        self.last_end = Instant::now();
+        self.last_end = now;
         let micros = u64::try_from((self.last_end - began).as_micros()).unwrap_or(u64::MAX);
         match result {
             Ok(()) => {
@@ -133,14 +158,25 @@ impl Recorder {
         }
     }
 
-    pub(super) fn end_second(&mut self) {
+    /// `waiting` is the number of transactions without an outcome.
+    pub(super) fn end_second(&mut self, waiting: u64) {
+        let Second { committed, failed, p99_ms } = self.take_second();
+        let (second, committed, waiting) = (self.seconds.len(), format_number(committed), format_number(waiting));
+        let p99 = p99_ms.map_or_else(|| "-".to_owned(), |time| format!("{time:.1} ms"));
+        let is_over = self.end.is_some_and(|end| self.start + Duration::from_secs(second as u64) > end);
+        let note = if is_over { ", which began before the end" } else { "" };
+        self.show(format_args!(
+            "{second:>4} s  {committed:>7} committed  p99 {p99}  {failed} failed  {waiting} waiting{note}"
+        ));
+    }
+
+    fn take_second(&mut self) -> Second {
         let (latencies, failed) = &mut self.this_second;
-        let (committed, p99_ms) = (latencies.len(), millis(latencies.value_at_quantile(0.99)));
-        let failed = std::mem::take(failed);
+        let p99_ms = (!latencies.is_empty()).then(|| millis(latencies.value_at_quantile(0.99)));
+        let second = Second { committed: latencies.len(), failed: std::mem::take(failed), p99_ms };
         latencies.reset();
-        self.seconds.push(Second { committed, failed, p99_ms });
-        let (second, committed) = (self.seconds.len(), format_number(committed));
-        self.show(format_args!("{second:>4} s  {committed:>7} committed  p99 {p99_ms:.1} ms  {failed} failed"));
+        self.seconds.push(second);
+        second
     }
 
     fn show(&self, line: std::fmt::Arguments<'_>) {
@@ -150,8 +186,12 @@ impl Recorder {
         }
     }
 
-    pub(super) fn into_report(self, work: Work, branches: u32, load: Load) -> Report {
-        let (seconds, committed) = ((self.last_end - self.start).as_secs_f64(), self.committed.len());
+    pub(super) fn into_report(mut self, shape: Shape, load: Load) -> Report {
+        if !self.this_second.0.is_empty() || self.this_second.1 > 0 {
+            self.take_second();
+        }
+        let end = self.end.map_or(self.last_end, |end| end.min(Instant::now()));
+        let (seconds, committed) = (end.saturating_duration_since(self.start).as_secs_f64(), self.committed.len());
         let buckets = self.committed.iter_log(128, 2.0).map(|bucket| Bucket {
             below_ms: millis(bucket.value_iterated_to() + 1),
             count: bucket.count_since_last_iteration(),
@@ -161,12 +201,11 @@ impl Recorder {
             Load::Open { rate } => (None, Some(rate)),
         };
         Report {
-            work,
-            branches,
+            shape,
             clients,
             offered_rate,
             seconds,
-            rate: if committed == 0 { 0.0 } else { committed as f64 / seconds },
+            rate: if seconds > 0.0 { self.commits_in_time as f64 / seconds } else { 0.0 },
             committed,
             failed: self.failed.len(),
             elections: None,
@@ -180,11 +219,11 @@ impl Recorder {
 }
 
 pub(super) fn text(report: &Report) -> String {
-    let mut figures = new_table(&["", "COUNT", "PER SECOND", "P50 MS", "P90 MS", "P99 MS", "P99.9 MS", "MAX MS"]);
+    let mut figures = new_table(&["", "COUNT", "P50 MS", "P90 MS", "P99 MS", "P99.9 MS", "MAX MS"]);
     let rows =
         [("committed", report.committed, &report.latency_ms), ("failed", report.failed, &report.failure_latency_ms)];
     for (name, count, Latencies { p50, p90, p99, p999, max }) in rows.into_iter().filter(|row| row.1 > 0) {
-        let head = [name.to_owned(), format_number(count), format!("{:.0}", count as f64 / report.seconds)];
+        let head = [name.to_owned(), format_number(count)];
         figures.add_row(head.into_iter().chain([p50, p90, p99, p999, max].map(|time| format!("{time:.2}"))));
     }
     let mut histogram = new_table(&["BELOW MS", "COMMITS", ""]);
@@ -193,11 +232,49 @@ pub(super) fn text(report: &Report) -> String {
         histogram.add_row([format!("{below_ms:.2}"), format_number(*count), bar]);
     }
     let elections = report.elections.map_or_else(|| "unknown".to_owned(), |count| count.to_string());
-    let mut text = format!("{figures}\n\n{histogram}\n\nElections: {elections}\n");
+    let mut text = format!("{}\n\n{figures}\n\n{histogram}\n\nElections: {elections}\n", headline(report));
     for (cause, Failures { count, first }) in &report.failures {
         let first = crate::support::escape::one_line(first);
         // Writing to a string does not fail.
         let _ = writeln!(text, "{cause}: {} times; the first: {first}", format_number(*count));
     }
     text
+}
+
+fn headline(report: &Report) -> String {
+    let (rate, seconds) = (report.rate, report.seconds);
+    let load = match (report.offered_rate, report.clients) {
+        (Some(offered), _) => format!("{} offered a second", format_number(offered.into())),
+        (None, clients) => format!("{} at a time", format_number(clients.unwrap_or_default().into())),
+    };
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rate is small and not negative")]
+    let whole = format_number(rate.round() as u64);
+    let lags = report.offered_rate.is_some_and(|offered| rate < KEEPS_UP * f64::from(offered));
+    let verdict = if lags { "\nThe cluster did not keep up with this load." } else { "" };
+    format!("{}; {load}\n{whole} commits a second for {seconds:.1} s{verdict}", report.shape)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::work::Work, *};
+
+    const SHAPE: Shape = Shape { work: Work::Votes, branches: 2, payload: 16 };
+
+    /// Each of the transactions that began at these times commits now.
+    fn commit(recorder: &mut Recorder, began: impl IntoIterator<Item = Instant>) {
+        began.into_iter().for_each(|began| recorder.record(began, Ok(())));
+    }
+
+    #[test]
+    fn commits_after_the_end_have_a_latency_and_add_nothing_to_the_rate() {
+        let mut recorder = Recorder::new(Duration::ZERO, Some(Duration::from_secs(3_600)), false);
+        let start = recorder.start();
+        commit(&mut recorder, [start; 4]);
+        (recorder.start, recorder.end) = (start - Duration::from_secs(2), Some(start));
+        commit(&mut recorder, [start - Duration::from_secs(1); 16]);
+        let report = recorder.into_report(SHAPE, Load::Open { rate: 10 });
+        assert_eq!((report.committed, report.each_second[0].committed), (20, 20));
+        assert!(text(&report).contains("2 commits a second for 2.0 s\nThe cluster did not keep up"), "{report:?}");
+        assert!(!text(&Report { offered_rate: Some(2), ..report }).contains("keep up"));
+    }
 }

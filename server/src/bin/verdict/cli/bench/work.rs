@@ -1,6 +1,11 @@
 //! The transactions of a benchmark, and the participants that answer them at once.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    fmt,
+    io::{Write as _, stderr},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use clap::ValueEnum;
@@ -11,7 +16,7 @@ use tokio::{
 };
 use toml::Table;
 use verdict_client::{
-    BranchId, CallError, Conclusion, LocalBranch, Outcome, Reason, ResourceName, SagaOutcome, SagaStep, Verdict,
+    BranchId, CallError, Conclusion, LocalBranch, Outcome, Reason, RefusalCode, ResourceName, SagaOutcome, SagaStep, Verdict,
 };
 use verdict_participant::{
     NotAnswered, OnePhase, ParticipantOptions, Participants, Prepare, ResourceManager, Settle, Settled, StepOutput,
@@ -22,7 +27,7 @@ use verdict_proto::v1::participant_server::ParticipantServer;
 use crate::{
     admin::{
         connect::ClientError,
-        settings::{change_table, command_note, set_resources},
+        settings::{change_table, command_note, read_table, set_resources},
     },
     support::listener,
 };
@@ -43,6 +48,22 @@ pub(super) enum Work {
     Endpoints,
     /// Sagas whose steps run one after the other, at participants on streams.
     Sagas,
+}
+
+/// What each transaction looks like.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(super) struct Shape {
+    pub(super) work: Work,
+    pub(super) branches: u32,
+    /// In bytes.
+    pub(super) payload: usize,
+}
+
+impl fmt::Display for Shape {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (work, parts) = (format!("{:?}", self.work), if self.work == Work::Sagas { "steps" } else { "branches" });
+        write!(f, "{work}; {parts}: {}; payload: {} bytes", self.branches, self.payload)
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -69,35 +90,15 @@ pub(super) struct Services {
 }
 
 impl Workload {
-    pub(super) async fn start(
-        verdict: &Verdict,
-        work: Work,
-        branches: u32,
-        payload: usize,
-        listen: &str,
-    ) -> Result<(Self, Services), ClientError> {
+    pub(super) async fn start(verdict: &Verdict, shape: Shape, listen: &str) -> Result<(Self, Services), ClientError> {
+        let Shape { work, branches, payload } = shape;
         // Several benchmarks may run at once.
         let run = hex::encode(&verdict.new_xid().as_bytes()[12..]);
         let resources: Arc<[ResourceName]> =
             (1..=branches).map(|number| format!("bench-{run}-{number}").try_into()).collect::<Result<_, _>>()?;
-        let managers = resources.iter().map(|name| (name.clone(), Arc::new(NoWork) as Arc<dyn ResourceManager>));
-        let mut participants = Participants::start(managers, verdict.clone(), ParticipantOptions::default());
-        let (mut server, mut address) = (JoinSet::new(), "stream".to_owned());
-        if work == Work::Endpoints {
-            let listening = listener::listen(listen, None).await;
-            let (incoming, local) = listening.map_err(|error| ClientError::Settings(format!("--listen: {error}")))?;
-            let router = listener::server().add_service(ParticipantServer::new(participants.handlers()));
-            server.spawn(router.serve_with_incoming(incoming));
-            address = format!("http://{local}");
-        }
-        let entries = resources.iter().map(|name| (name.to_string(), address.clone())).collect();
-        set_resources(verdict, COMMAND, entries).await?;
-        if work != Work::Endpoints {
-            participants.attach();
-        }
-        let workload = Self { verdict: verdict.clone(), work, resources, payload: vec![b'.'; payload].into() };
-        let services = Services { participants, resources: Arc::clone(&workload.resources), _server: server };
-        Ok((workload, services))
+        let listen = (work == Work::Endpoints).then_some(listen);
+        let services = Services::start(verdict, Arc::clone(&resources), listen).await?;
+        Ok((Self { verdict: verdict.clone(), work, resources, payload: vec![b'.'; payload].into() }, services))
     }
 
     /// Runs one transaction until it has an outcome.
@@ -139,7 +140,55 @@ impl Workload {
     }
 }
 
+/// Whether a name is that of a benchmark's resource, such as `bench-0a1b2c3d-1`.
+fn is_of_benchmark(name: &str) -> bool {
+    let parts = name.strip_prefix("bench-").and_then(|rest| rest.split_once('-'));
+    parts.is_some_and(|(run, number)| run.len() == 8 && hex::decode(run).is_ok() && number.parse::<u8>().is_ok())
+}
+
+/// Stands in for the participants of all earlier benchmarks until their transactions have ended, and removes their
+/// resources. Returns how many there were.
+pub(super) async fn clean(verdict: &Verdict) -> Result<usize, ClientError> {
+    let names = read_table(&verdict.settings().await?.toml, "resources")?.into_iter().map(|(name, _)| name);
+    let left: Vec<ResourceName> =
+        names.filter(|name| is_of_benchmark(name)).map(TryInto::try_into).collect::<Result<_, _>>()?;
+    // A stream serves at most 64 resources.
+    for resources in left.chunks(64) {
+        Services::start(verdict, resources.into(), None).await?.stop(verdict).await?;
+    }
+    Ok(left.len())
+}
+
 impl Services {
+    /// Without an address to listen at, the participants open a stream.
+    async fn start(
+        verdict: &Verdict,
+        resources: Arc<[ResourceName]>,
+        listen: Option<&str>,
+    ) -> Result<Self, ClientError> {
+        let managers = resources.iter().map(|name| (name.clone(), Arc::new(NoWork) as Arc<dyn ResourceManager>));
+        let mut participants = Participants::start(managers, verdict.clone(), ParticipantOptions::default());
+        let (mut server, mut address) = (JoinSet::new(), "stream".to_owned());
+        if let Some(listen) = listen {
+            let listening = listener::listen(listen, None).await;
+            let (incoming, local) = listening.map_err(|error| ClientError::Settings(format!("--listen: {error}")))?;
+            let router = listener::server().add_service(ParticipantServer::new(participants.handlers()));
+            server.spawn(router.serve_with_incoming(incoming));
+            address = format!("http://{local}");
+        }
+        let entries = resources.iter().map(|name| (name.to_string(), address.clone())).collect();
+        set_resources(verdict, COMMAND, entries).await.map_err(|error| match error {
+            ClientError::Call(CallError::Refused { code: code @ RefusalCode::Forbidden, text }) => {
+                CallError::Refused { code, text: format!("{text}: a benchmark needs an admin") }.into()
+            }
+            error => error,
+        })?;
+        if listen.is_none() {
+            participants.attach();
+        }
+        Ok(Self { participants, resources, _server: server })
+    }
+
     /// Fails unless a first transaction commits.
     pub(super) async fn wait_until_reached(&self, workload: &Workload) -> Result<(), ClientError> {
         let by = Instant::now() + MAX_WAIT;
@@ -162,10 +211,11 @@ impl Services {
         };
         let by = Instant::now() + MAX_WAIT;
         while let Err(error) = change_table(verdict, "resources", command_note(COMMAND), remove).await {
-            if Instant::now() >= by {
-                let names = self.resources.iter().map(ResourceName::as_str).collect::<Vec<_>>().join(", ");
-                let advice = "`verdict resource remove` removes them";
-                return Err(ClientError::Settings(format!("the resources {names} are left, {advice}: {error}")));
+            let is_unreachable = matches!(error, ClientError::Call(CallError::Unknown { .. }));
+            if is_unreachable || Instant::now() >= by {
+                // Nobody may be reading any more.
+                drop(writeln!(stderr(), "verdict: the benchmark's resources are left: run `verdict bench --clean`"));
+                return Err(error);
             }
             sleep(ASK_EVERY).await;
         }
