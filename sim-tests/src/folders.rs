@@ -4,7 +4,7 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use rand::{RngExt as _, rngs::StdRng};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use verdict_raft_log::files::testing::SimDisk;
 
 use crate::{faults::draw_pause, history::EventKind, plan::Host, world::World};
@@ -62,7 +62,8 @@ pub(crate) async fn remove(world: &World, random: &mut StdRng) {
 
 /// Replaces a node's data folder with an older copy of it.
 ///
-/// No other fault strikes until the node has detected it: it can do so only from the nodes that have what it lacks.
+/// This disk has no file ids. So it is like a disk snapshot: the node learns of it only from those that have what it lacks.
+/// No other fault strikes until it has detected the copy, or has got the missing entries.
 pub(crate) async fn put_back(world: &World, random: &mut StdRng) {
     let shared = &world.shared;
     let Some(leader) = shared.leader() else { return };
@@ -94,11 +95,22 @@ pub(crate) async fn put_back(world: &World, random: &mut StdRng) {
             }
         }
     };
-    if timeout(DETECTED_WITHIN, detected).await == Ok(true) {
+    let is_detected = timeout(DETECTED_WITHIN, detected).await == Ok(true);
+    if is_detected {
         shared.history.record(Host::Node(node), EventKind::OlderCopyDetected);
     }
     for other in &down {
         world.restart(Host::Node(*other));
+    }
+    let statuses = shared.statuses();
+    let longest = statuses.values().filter_map(|status| status.last_index).max();
+    if !is_detected && statuses.get(&node).is_some_and(|status| status.last_index < longest) {
+        // It looks like a node that crashed before its last write, which must not wait for a node that is down.
+        let applied = || shared.statuses().get(&node).and_then(|status| status.applied).map(|at| at.index);
+        let by = Instant::now() + DETECTED_WITHIN;
+        while applied() < longest && Instant::now() < by {
+            sleep(Duration::from_millis(10)).await;
+        }
     }
 }
 

@@ -36,7 +36,7 @@
 //!   entry is on a majority, so on a node that is no copy, and the longest log contains it.
 //!
 //! Not detected without a strict start: a disk snapshot, or files that were overwritten in place, while the nodes with the
-//! missing entries are down. Nor is the older copy of a sole member refused.
+//! missing entries are down, or fail before this one has caught up. Nor is the older copy of a sole member refused.
 //!
 //! The vote is stored last. So after a crash in the middle the node still has none, and starts again from the
 //! beginning.
