@@ -16,7 +16,7 @@ RESOURCES = ("first", "second")
 CLIENTS = 32
 # Each is the work before the first and before the second reading. By the first, buffers and caches are full.
 OPEN = (16_000, 32_000)
-OUTCOMES = (1_000_000, 2_000_000)
+OUTCOMES = (500_000, 1_500_000)
 
 
 def begin_transactions(node: int, count: int) -> None:
