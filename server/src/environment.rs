@@ -48,6 +48,12 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     /// Returns a participant that connects to the leader. `plain` calls it without faults.
     fn stream(&self, resource: &ResourceName, plain: Arc<dyn ResourceManager>) -> Arc<dyn ResourceManager>;
 
+    /// Returns the service of a resource whose address is `web`. None if this transport has no web services.
+    fn web_service(&self, resource: &ResourceName) -> Option<Arc<dyn crate::WebService>> {
+        let _ = resource;
+        None
+    }
+
     /// Opens a connection to another node.
     fn connect(&self, node: NodeId, endpoint: &Endpoint) -> Channel {
         let _ = node;

@@ -42,7 +42,7 @@ pub use node::{Node, StartError};
 pub use options::{
     Compatibility, DatabaseOptions, LogOptions, Membership, Options, OptionsError, ParticipantAddress, WatchOptions,
 };
-pub use participants::STILL_RUNNING;
+pub use participants::{STILL_RUNNING, WebReply, WebService, WebStep};
 
 /// The release and the commit of this program.
 pub const PROGRAM: &str = concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("BUILT_FROM_COMMIT"), ")");

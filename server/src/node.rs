@@ -99,6 +99,7 @@ impl Node {
         let dispatcher = Dispatcher::new(directory, tasks.clone());
 
         let group = Arc::new(Group::new(dispatcher, Arc::clone(&clocks), options.max_calls));
+        group.dispatcher.directory.set_group(&group);
 
         let peers =
             GrpcPeers::new(&options, roster.clone(), Arc::clone(&transport), Arc::clone(&clocks), tasks.clone());

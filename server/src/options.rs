@@ -83,7 +83,7 @@ impl WatchOptions {
 /// How this node reaches a participant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParticipantAddress {
-    /// At `http://host:port`.
+    /// At `http://host:port`. Or the name of a [built-in](verdict_protocol::BuiltIn) kind.
     Endpoint(String),
     /// Over streams that it opens to the leader.
     Stream,

@@ -19,14 +19,14 @@
 //! sha256 = "…"
 //! ```
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
-use verdict_protocol::{Caller, Limit, ResourceName, Role, Rules, Settings, Tenant, TenantName, Timeouts, Token};
+pub use verdict_protocol::parse_duration;
+use verdict_protocol::{
+    BuiltIn, Caller, Limit, ResourceName, Role, Rules, Settings, Tenant, TenantName, Timeouts, Token, format_duration,
+};
 
 use crate::address::{is_loopback, parse_endpoint};
 
@@ -229,13 +229,13 @@ fn check_tenants(settings: &Settings) -> Result<(), String> {
 
 /// Checks the address of a participant. Traffic beyond this machine has to be encrypted, unless plaintext is allowed.
 pub(crate) fn check_address(address: &str, has_tls: bool, allow_plaintext: bool) -> Result<(), String> {
-    if address == STREAM || is_database(address) {
+    if address == STREAM || is_database(address) || BuiltIn::parse(address).is_some() {
         return Ok(());
     }
     let host = parse_endpoint(address).map_err(|_| {
         format!(
             "{address:?} is no address: write http://host:port for gRPC, http+json://host:port/path for JSON (https with TLS), \
-             stream if the participant connects to the cluster, or database"
+             stream if the participant connects to the cluster, database, web, signal or timer"
         )
     })?;
     match address.starts_with("https") {
@@ -310,32 +310,11 @@ impl TokenTable {
     }
 }
 
-/// Units of time with their length in milliseconds, the longest first.
-const UNITS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
-
-/// Parses `500ms`, `5s`, `2m`, `1h` or `7d`.
-///
-/// # Errors
-/// A hint for people.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let (number, unit) = text.split_at(text.find(|char: char| !char.is_ascii_digit()).unwrap_or(text.len()));
-    let unit = UNITS.into_iter().find(|(name, _)| *name == unit);
-    match (number.parse::<u64>(), unit) {
-        (Ok(number), Some((_, millis))) => Ok(Duration::from_millis(number.saturating_mul(millis))),
-        _ => Err("write a number and its unit: 500ms, 5s, 2m, 1h or 7d".to_owned()),
-    }
-}
-
-/// Writes a time so that [`parse_duration`] reads it, in the longest unit that fits.
-fn format_duration(millis: u64) -> String {
-    let fits = |(_, length): &(&str, u64)| millis.is_multiple_of(*length) && millis >= *length;
-    let (unit, length) = UNITS.into_iter().find(fits).unwrap_or(("ms", 1));
-    format!("{}{unit}", millis / length)
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "a test")]
+
+    use std::time::Duration;
 
     use super::*;
 

@@ -130,7 +130,8 @@ const LEAST: u64 = 10;
 const LEAST_IN: u64 = 400;
 
 /// Situations that a batch must reach: the dangerous ones.
-pub const REQUIRED_SITUATIONS: [&str; 54] = [
+pub const REQUIRED_SITUATIONS: [&str; 55] = [
+    "! sagas ran at web services, with signals and timers",
     "! a cluster was restored from a backup",
     "! the members of a cluster were changed",
     "! a leader died while branches were in doubt",

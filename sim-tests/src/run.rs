@@ -84,6 +84,10 @@ pub fn run(plan: Plan, full_trace: bool) -> Report {
         report.violations.extend(crate::restore::check(seed));
         report.counters.insert("! a cluster was restored from a backup", 1);
     }
+    if report.passed() && crate::web::is_due(seed) {
+        report.violations.extend(crate::web::check(seed));
+        report.counters.insert("! sagas ran at web services, with signals and timers", 1);
+    }
     report
 }
 

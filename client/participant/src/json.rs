@@ -7,11 +7,12 @@
 //!   POST URL/recover           ─▶ {"prepared": [{"xid": "…", "branch": 1}]}
 //! ```
 //!
-//! Any other status than 200 is no answer, and the request is repeated.
+//! Any other status than 200 is no answer, and the request is repeated, not before its `Retry-After`.
 
 use std::{
     io,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -39,7 +40,8 @@ use verdict_proto::v1;
 use verdict_types::{BranchId, Conclusion, ResourceName, StepContext, Xid};
 
 use super::{
-    ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Stamp, TraceSampling, Voted,
+    ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, RetryAfter, Settle, Settled, Stamp, TraceSampling,
+    Voted,
 };
 
 /// The largest reply that is read: enough for a list of 50,000 prepared branches.
@@ -53,6 +55,7 @@ pub struct JsonParticipant {
     client: Client<Connect, Full<Bytes>>,
     timeout: Duration,
     traces: TraceSampling,
+    pauses: Arc<RetryAfter>,
 }
 
 /// A request. Each key is always there, with null if it has no meaning for the request.
@@ -201,7 +204,8 @@ impl JsonParticipant {
     pub fn new(resource: ResourceName, url: &str, connector: Connector, timeout: Duration) -> Self {
         let connect = Connect { connector, resource: resource.to_string() };
         let client = Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(connect);
-        Self { resource, url: url.trim_end_matches('/').to_owned(), client, timeout, traces: TraceSampling::default() }
+        let url = url.trim_end_matches('/').to_owned();
+        Self { resource, url, client, timeout, traces: TraceSampling::default(), pauses: Arc::default() }
     }
 
     /// Sends the header `traceparent` with the calls of these transactions.
@@ -216,6 +220,8 @@ impl JsonParticipant {
             what: format!("{}/{name} {what}", self.url),
             source: Some(source),
         };
+        let key = format!("{name} {}/{}", request.xid, request.branch);
+        self.pauses.check(&key)?;
         let body = serde_json::to_vec(&request).map_err(|source| error("cannot be called", source.into()))?;
         let trace = request.transaction.and_then(|xid| self.traces.header(xid));
         let request = Request::post(format!("{}/{name}", self.url)).header(header::CONTENT_TYPE, "application/json");
@@ -224,6 +230,7 @@ impl JsonParticipant {
         let reply = async {
             let reply = self.client.request(request).await.map_err(|source| error("did not answer", source.into()))?;
             if reply.status() != StatusCode::OK {
+                self.pauses.record(&key, reply.status(), reply.headers());
                 let what = format!("{}/{name} answered with status {}", self.url, reply.status().as_u16());
                 return Err(ErrorReply::wrap(what, ""));
             }

@@ -42,6 +42,8 @@ pub mod mysql;
 pub mod postgres;
 mod remote;
 mod reservation;
+#[cfg(not(madsim))]
+mod retry_after;
 pub mod rules;
 mod running;
 mod server;
@@ -74,7 +76,7 @@ pub use self::{
 };
 
 #[cfg(not(madsim))]
-pub use self::json::JsonParticipant;
+pub use self::{json::JsonParticipant, retry_after::RetryAfter};
 
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
 pub use self::step::{Done, StepCall, StepError};

@@ -1,11 +1,10 @@
 //! Backups, and the steps after a restore. These calls for admins take and return the messages of the service `Backups`.
 
 use tokio::time::{Instant, timeout};
-use tonic::{Code, Status};
+use tonic::Status;
 use verdict_proto::v1::{self, backups_client::BackupsClient};
 
-use super::{CallError, Verdict};
-use crate::wire;
+use super::{CallError, Verdict, error::explain_unimplemented};
 
 impl Verdict {
     /// Reads the file of a backup, with all that was acknowledged before. The deadline applies to each piece of it.
@@ -70,13 +69,5 @@ impl Verdict {
 }
 
 fn explain(status: Status) -> Status {
-    if status.code() != Code::Unimplemented {
-        return status;
-    }
-    let detail = v1::ErrorDetail { code: v1::error_detail::Code::Invalid.into(), ..Default::default() };
-    wire::status(
-        Code::FailedPrecondition,
-        "the node runs a program without backups: restart it with the new one",
-        &detail,
-    )
+    explain_unimplemented(status, "backups")
 }

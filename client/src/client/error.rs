@@ -154,6 +154,17 @@ pub(super) fn classify(status: &Status) -> ErrorClass {
     }
 }
 
+/// Turns the reply of a node that is too old for a call into a refusal.
+pub(super) fn explain_unimplemented(status: tonic::Status, missing: &str) -> tonic::Status {
+    use verdict_proto::v1::{ErrorDetail, error_detail::Code};
+    if status.code() != tonic::Code::Unimplemented {
+        return status;
+    }
+    let text = format!("the node runs a program without {missing}: restart it with the new one");
+    let detail = ErrorDetail { code: Code::Invalid.into(), ..Default::default() };
+    crate::wire::status(tonic::Code::FailedPrecondition, &text, &detail)
+}
+
 #[cfg(test)]
 mod tests {
     use serde::Deserialize;

@@ -21,6 +21,7 @@ mod routes;
 mod saga;
 mod session;
 mod settings;
+mod started_saga;
 mod status;
 mod stream_router;
 mod transaction;
@@ -42,6 +43,7 @@ pub use self::{
     saga::{Message, ResultError, Saga, SagaOutcome, SagaResults, SagaStep},
     session::Session,
     settings::{AuditPage, ClusterSettings, SettingsChange},
+    started_saga::{SagaStatus, Signal, StartedSaga},
     status::{
         BeginOnce, Branch, BranchStatus, ClusterStatus, Decision, Enlisted, Instruction, ListQuery, NodeStatus,
         TransactionPage, TransactionStatus,

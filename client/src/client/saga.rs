@@ -11,7 +11,7 @@ use thiserror::Error;
 use verdict_proto::v1::{self, transactions_client::TransactionsClient};
 use verdict_types::{BranchId, BranchNumber, Outcome, Reason, ResourceName, RetryPolicy, State, StepKind, Xid};
 
-use super::{CallError, RefusalCode, TransactionStatus, Verdict, call::NoAnswer, handle::expired};
+use super::{CallError, RefusalCode, StartedSaga, TransactionStatus, Verdict, call::NoAnswer, handle::expired};
 use crate::wire::{FromWire, ToWire, millis};
 
 /// The time limit of a saga that sets none.
@@ -248,6 +248,10 @@ impl Saga {
         self.xid
     }
 
+    pub(super) fn key(&self) -> &str {
+        &self.key
+    }
+
     /// Adds a step. Returns its number, with which later steps and [`SagaResults`] refer to it.
     ///
     /// # Errors
@@ -320,6 +324,18 @@ impl Saga {
     /// Those of [`Saga::run`].
     pub async fn submit(&self) -> Result<TransactionStatus, CallError> {
         self.call(v1::ReplyWhen::Submitted).await.map(|(status, _)| status)
+    }
+
+    /// As [`Saga::submit`], and returns a handle.
+    ///
+    /// # Errors
+    /// Those of [`Saga::run`].
+    pub async fn start(&self) -> Result<StartedSaga, CallError> {
+        let TransactionStatus { xid, state, .. } = self.submit().await?;
+        // While the holder of the key is open it may be aborted, and this saga must not run then. Once it has ended, only
+        // the key is sure to find it.
+        let waiting = if state == State::Ended { self.clone() } else { Self { xid, ..self.clone() } };
+        Ok(StartedSaga { verdict: self.verdict.clone(), xid, waiting })
     }
 
     async fn call(&self, reply_when: v1::ReplyWhen) -> Result<(TransactionStatus, SagaResults), CallError> {

@@ -13,10 +13,12 @@
 //! no hash maps. Two ledgers that applied the same entries are equal to the byte.
 
 mod backup;
+mod built_in;
 mod codec;
 mod command;
 mod coordinator;
 mod deprecated;
+mod duration;
 mod ledger;
 mod log_clock;
 mod operation;
@@ -25,6 +27,7 @@ mod secret;
 mod version;
 
 pub use backup::{Backup, BackupError};
+pub use built_in::BuiltIn;
 pub use codec::VersionedEntry;
 pub use command::{
     Answer, ClientVote, Command, DecodeError, Entry, ListedBranch, NewBranch, Refusal, SettledItem, decode_answers,
@@ -38,6 +41,7 @@ pub use coordinator::{
     voting::{COLLECT_VOTES_AFTER_FAILOVER_MS, COLLECT_VOTES_MS},
 };
 pub use deprecated::*;
+pub use duration::{format_duration, parse_duration};
 pub use ledger::{
     Applied, Branch, Change, Instruction, Ledger, Limit, OpenTransaction, Phase, Recorded, Rules, Settings, Status,
     Step, Tenant, Timeouts, Token, Transition,

@@ -166,6 +166,11 @@ impl Saga {
         times.chain([Some(began_at)]).collect::<Option<Vec<_>>>()?.into_iter().max()
     }
 
+    /// When the last of the steps before this one, direct or not, was recorded. None unless all of them are.
+    pub(crate) fn recorded_since(&self, number: BranchNumber, began_at: LogTime) -> Option<LogTime> {
+        self.before(number).iter().try_fold(began_at, |last, number| Some(last.max(self.outputs.get(number)?.0)))
+    }
+
     /// The steps of this kind that can run now: all steps before them, direct or not, are done, and they are not.
     pub(crate) fn runnable(&self, kind: StepKind, is_done: impl Fn(BranchNumber) -> bool) -> Vec<BranchNumber> {
         let (mut complete, mut runnable) = (BTreeSet::new(), Vec::new());

@@ -13,7 +13,8 @@ impl ClusterVersion {
     pub const V1: Self = Self(1);
     /// Release 487a5e0.
     pub const V4: Self = Self(4);
-    /// The outcome of a saga records that its results were dropped, and an expiry holds if the clocks are set back.
+    /// The outcome of a saga records that its results were dropped, an expiry holds if the clocks are set back, and a
+    /// saga may take `retention.longest_lifetime`.
     pub const V5: Self = Self(5);
     /// The highest version that this program supports.
     pub const HIGHEST: Self = Self::V5;

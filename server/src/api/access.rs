@@ -17,9 +17,9 @@ fn is_allowed(role: Role, method: &str) -> bool {
     let allowed: &[Role] = match method {
         "Transactions/Begin" | "Transactions/Commit" | "Transactions/RunSaga" | "Sessions/Open" => &[Client, Admin],
         "Transactions/Enlist" | "Multiplexer/Exchange" => &[Client, Participant, Admin],
-        "Transactions/Rollback" => &[Client, Operator, Admin],
+        "Transactions/Rollback" | "Sagas/Signal" => &[Client, Operator, Admin],
         "Transactions/Get" => &[Client, Participant, Reader, Operator, Admin],
-        "Transactions/List" | "Transactions/Watch" => &[Client, Reader, Operator, Admin],
+        "Transactions/List" | "Transactions/Watch" | "Sagas/Find" => &[Client, Reader, Operator, Admin],
         "Branches/Vote" | "Branches/ReportSettled" => &[Client, Participant, Admin],
         "Branches/Inquire" | "Branches/Attach" => &[Participant, Admin],
         "Operator/ClusterStatus" | "Cluster/GetVersion" => &[Client, Participant, Reader, Operator, Admin],

@@ -22,6 +22,7 @@ mod routing;
 mod sagas;
 mod sessions;
 mod settings;
+mod started_sagas;
 mod stats;
 mod thaw;
 mod transactions;

@@ -217,6 +217,11 @@ impl LeaderCall for ListResourcesRequest {
     async fn serve(self, api: &Call<'_>) -> Result<ListResourcesResponse, ApiError> {
         let settings = api.settings();
         let status = |(name, address): (&ResourceName, &String)| {
+            // Sagas may wait there for days, and nothing is wrong.
+            if settings.built_in(name).is_some_and(protocol::BuiltIn::waits) {
+                let unsettled = api.group.read(|ledger, _| ledger.unsettled_at(name));
+                return ResourceStatus { unsettled, ..resource_status(name, Some(Ok(()))) };
+            }
             let status = match is_database(address) {
                 true => api.database_status(name),
                 false => resource_status(name, api.group.dispatcher.contact_status(name)),
@@ -242,12 +247,10 @@ impl ApiContext {
     fn with_backlog(&self, name: &ResourceName, mut status: ResourceStatus) -> ResourceStatus {
         let now = self.group.now();
         self.group.read(|ledger, coordinator| {
-            let Some(oldest) = ledger.oldest_unsettled(name) else { return };
             status.unsettled = ledger.unsettled_at(name);
-            // Otherwise it has voted, and waits itself.
-            if coordinator.is_called(oldest) {
-                status.oldest_ms = ledger.transaction(oldest.xid).map_or(0, |open| wire::age_ms(open, now));
-            }
+            // The others wait themselves, in a saga maybe for days.
+            let Some(oldest) = ledger.unsettled_branches(name).find(|it| coordinator.is_called(*it)) else { return };
+            status.oldest_ms = ledger.transaction(oldest.xid).map_or(0, |open| wire::age_ms(open, now));
             let Some(blocker) = coordinator.blocker(oldest) else { return };
             status.next_attempt_ms = blocker.next_attempt_at.map_or(0, |at| at.since(now));
             if status.error.is_empty() {

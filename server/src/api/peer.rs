@@ -15,10 +15,10 @@ use verdict_proto::{
     peer::v1::{self as peer, ForwardReply, Frame, Message, Reached, forward_reply, frame::Body, peer_server::Peer},
     v1::{
         AdvanceRestoreRequest, BeginRequest, ChangeMembersRequest, ChangeSettingsRequest, CommitRequest, EnlistRequest,
-        ForgetRequest, GetLimitsRequest, GetRequest, GetRestoreRequest, GetSettingsRequest, InquireRequest,
-        ListAuditRequest, ListFrozenRequest, ListRequest, ListResourcesRequest, OpenSessionRequest,
+        FindSagaRequest, ForgetRequest, GetLimitsRequest, GetRequest, GetRestoreRequest, GetSettingsRequest,
+        InquireRequest, ListAuditRequest, ListFrozenRequest, ListRequest, ListResourcesRequest, OpenSessionRequest,
         ReportSettledRequest, ResolveRequest, ResolveUnchangedRequest, RetryRequest, RollbackRequest, RunSagaRequest,
-        ThawRequest, TransferLeaderRequest, UpgradeRequest, VoteRequest,
+        SignalRequest, ThawRequest, TransferLeaderRequest, UpgradeRequest, VoteRequest,
     },
 };
 use verdict_raft_log::{MessageKind, NodeId};
@@ -150,6 +150,8 @@ impl Peer for Service {
             EnlistRequest::KIND => api.answer_forwarded::<EnlistRequest>(body, caller).await,
             CommitRequest::KIND => api.answer_forwarded::<CommitRequest>(body, caller).await,
             RunSagaRequest::KIND => api.answer_forwarded::<RunSagaRequest>(body, caller).await,
+            FindSagaRequest::KIND => api.answer_forwarded::<FindSagaRequest>(body, caller).await,
+            SignalRequest::KIND => api.answer_forwarded::<SignalRequest>(body, caller).await,
             RollbackRequest::KIND => api.answer_forwarded::<RollbackRequest>(body, caller).await,
             GetRequest::KIND => api.answer_forwarded::<GetRequest>(body, caller).await,
             ListRequest::KIND => api.answer_forwarded::<ListRequest>(body, caller).await,

@@ -1,10 +1,12 @@
 //! Running a saga.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use verdict_client::wire::{FromWire as _, ToWire};
 use verdict_proto::v1::{self, RunSagaRequest, TransactionStatus};
 use verdict_protocol::{
-    self as protocol, NewBranch, PlannedStep, Refusal, ReplyWhen, ResourceName, RetryPolicy, SagaPlan, StepKind,
-    StepOrder, Xid,
+    self as protocol, BuiltIn, NewBranch, PlannedStep, Refusal, ReplyWhen, ResourceName, RetryPolicy, SagaPlan,
+    Settings, StepKind, StepOrder, Xid, format_duration,
 };
 
 use super::{call::Call, error::ApiError, routing::LeaderCall, wire};
@@ -45,16 +47,19 @@ impl LeaderCall for RunSagaRequest {
 }
 
 /// Adds the results that the ledger has dropped, for a caller that has waited for them.
-fn with_long_results(api: &Call<'_>, xid: Xid, status: TransactionStatus) -> TransactionStatus {
+pub(super) fn with_long_results(api: &Call<'_>, xid: Xid, status: TransactionStatus) -> TransactionStatus {
     let Some(results) = api.group.long_results(xid) else { return status };
     TransactionStatus { results: results.into_iter().map(ToWire::to_wire).collect(), results_dropped: false, ..status }
 }
 
 fn plan(api: &Call<'_>, xid: Xid, wire: RunSagaRequest) -> Result<SagaPlan, wire::Invalid> {
-    let longest = api.group.read(|ledger, _| ledger.rules().max_lifetime_ms);
+    let longest = api.group.read(|ledger, _| ledger.longest_saga_ms());
     let time_limit_ms = if wire.time_limit_ms == 0 { DEFAULT_TIME_LIMIT_MS.min(longest) } else { wire.time_limit_ms };
     if time_limit_ms > longest {
-        return Err(format!("time_limit_ms: {time_limit_ms} is above the {longest} allowed: see retention.lifetime"));
+        return Err(format!(
+            "time_limit_ms: {time_limit_ms} is above the {longest} allowed: see retention.longest_lifetime, or before \
+             cluster version 5 retention.lifetime"
+        ));
     }
     if wire.steps.is_empty() {
         return Err("steps: a saga needs at least one step".to_owned());
@@ -63,13 +68,76 @@ fn plan(api: &Call<'_>, xid: Xid, wire: RunSagaRequest) -> Result<SagaPlan, wire
         let number = step.number;
         planned_step(api, xid, step).map_err(|error| format!("step {number}: {error}"))
     });
-    Ok(SagaPlan {
+    let plan = SagaPlan {
         steps: steps.collect::<Result<_, _>>()?,
         time_limit_ms,
         key: api.key(wire.key)?,
         undo_at_once: wire.undo_at_once,
         sender_commits: wire.sender_commits,
-    })
+    };
+    let settings = api.settings();
+    if plan.steps.iter().any(|step| settings.built_in(&step.branch.resource).is_some()) {
+        check_built_ins(&plan, &settings)?;
+        check_web_payloads(api, &plan, &settings)?;
+    }
+    Ok(plan)
+}
+
+fn check_web_payloads(api: &Call<'_>, plan: &SagaPlan, settings: &Settings) -> Result<(), wire::Invalid> {
+    for PlannedStep { branch: NewBranch { number, resource, payload }, order } in &plan.steps {
+        let is_web = settings.built_in(resource) == Some(BuiltIn::Web);
+        let Some(service) = is_web.then(|| api.group.dispatcher.directory.web_service(resource)).flatten() else {
+            continue;
+        };
+        let mut lower: Vec<_> = plan.steps.iter().filter(|step| step.branch.number < *number).collect();
+        lower.sort_by_key(|step| step.branch.number);
+        let (mut followed, mut earlier) = (order.after.iter().collect::<BTreeSet<_>>(), BTreeSet::new());
+        for step in lower.into_iter().rev().filter(|step| step.order.kind != StepKind::Retriable) {
+            if order.kind != StepKind::Step || followed.contains(&step.branch.number) {
+                followed.extend(&step.order.after);
+                earlier.insert(step.branch.number);
+            }
+        }
+        service.check(payload, &earlier).map_err(|problem| format!("step {number} ({resource}): {problem}"))?;
+    }
+    Ok(())
+}
+
+/// Refuses steps that a built-in resource cannot carry out, and timers that cannot pass in time.
+fn check_built_ins(plan: &SagaPlan, settings: &Settings) -> Result<(), wire::Invalid> {
+    let mut steps: Vec<&PlannedStep> = plan.steps.iter().collect();
+    steps.sort_by_key(|step| step.branch.number);
+    let mut earliest_ends = BTreeMap::new();
+    for PlannedStep { branch: NewBranch { number, resource, payload }, order } in steps {
+        let invalid = |problem: &str| format!("step {number} ({resource}): {problem}");
+        let delay_ms = match (settings.built_in(resource), order.kind) {
+            (Some(BuiltIn::Timer), StepKind::Step) => BuiltIn::delay_ms(payload).map_err(|hint| invalid(&hint))?,
+            (Some(kind), StepKind::Pivot | StepKind::Retriable) if kind.waits() => {
+                return Err(invalid(&format!("a {} can be neither the pivot nor retriable", kind.name())));
+            }
+            (Some(BuiltIn::Signal), _) if order.retry.give_up_after_ms > plan.time_limit_ms => {
+                let limit = format_duration(plan.time_limit_ms);
+                return Err(invalid(&format!(
+                    "give_up_after would have no effect: raise the saga's time limit of {limit}"
+                )));
+            }
+            (Some(_), StepKind::Pivot) if plan.sender_commits => return Err(invalid("a web service sends no message")),
+            _ => 0,
+        };
+        let start: u64 = order.after.iter().filter_map(|before| earliest_ends.get(before).copied()).max().unwrap_or(0);
+        let end = start.saturating_add(delay_ms);
+        if delay_ms > 0 && end >= plan.time_limit_ms {
+            let (end, limit) = (format_duration(end), format_duration(plan.time_limit_ms));
+            return Err(invalid(&format!(
+                "it ends after {end} at the earliest: raise the saga's time limit of {limit}"
+            )));
+        }
+        if (1..=delay_ms).contains(&order.retry.give_up_after_ms) {
+            return Err(invalid("give_up_after must be longer than the timer"));
+        }
+        earliest_ends.insert(*number, end);
+    }
+    Ok(())
 }
 
 fn planned_step(api: &Call<'_>, xid: Xid, wire: v1::SagaStep) -> Result<PlannedStep, wire::Invalid> {

@@ -47,6 +47,11 @@ impl LeaderCall for ChangeSettingsRequest {
                     "resources.{name}: run `verdict cluster upgrade` first, or set `identity` in each node's configuration"
                 )));
             }
+            if protocol::BuiltIn::parse(address).is_some()
+                && api.group.read(|ledger, _| ledger.version()) < protocol::ClusterVersion::V5
+            {
+                return Err(ApiError::Invalid(format!("resources.{name}: run `verdict cluster upgrade` first")));
+            }
             settings::check_address(address, api.options.has_tls, api.options.allow_plaintext)
                 .map_err(|problem| ApiError::Invalid(format!("resources.{name}: {problem}")))?;
         }

@@ -56,6 +56,12 @@ pub(super) fn listed_branches(api: &Call<'_>, xid: Xid, wire: Vec<v1::Branch>) -
                 return Err(format!("branch {number}: the payload has {len} bytes, at most {max} are taken"));
             }
             api.check_use(xid, &branch.resource).map_err(|problem| format!("branch {number}: {problem}"))?;
+            if let Some(kind) = api.settings().built_in(&branch.resource).map(verdict_protocol::BuiltIn::name) {
+                return Err(format!(
+                    "branch {number}: {} is a {kind} resource, which only sagas can use",
+                    branch.resource
+                ));
+            }
             let vote = branch.vote.map(|voted| {
                 let proven = is_credential(&api.group, BranchId { xid, number }, &credential);
                 ClientVote { vote: voted.vote, reason: voted.reason, proven, may_be_prepared }

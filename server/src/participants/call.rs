@@ -122,7 +122,7 @@ impl Call {
         let (mut wake, mut error) = (start, None);
         while wake < end {
             // The scheduler has a budget for attempts. Further copies would make a busy participant slower.
-            if self.next_copy <= wake && (wake == start || !self.participant.contact.is_busy()) {
+            if self.next_copy <= wake && self.may_send() && (wake == start || !self.participant.contact.is_busy()) {
                 self.send(
                     self.group.dispatcher.directory.manager(&self.participant).map_err(Failure::Unreached)?,
                     wake,
@@ -154,6 +154,11 @@ impl Call {
             )));
         }
         Err(error.unwrap_or_else(|| self.participant.contact.record_timeout(self.message.expected(), waited)))
+    }
+
+    /// A web service gets no copy of an open request. The request has a timeout of its own.
+    fn may_send(&self) -> bool {
+        self.open.is_empty() || self.participant.built_in().is_none()
     }
 
     fn send(&mut self, manager: Arc<dyn ResourceManager>, at: Instant) {

@@ -1,15 +1,24 @@
 //! The participants in the cluster's settings, each with its connection.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock, Weak},
+    time::Duration,
+};
 
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use verdict_participant::ResourceManager;
-use verdict_protocol::ResourceName;
+use verdict_protocol::{BuiltIn, ResourceName};
 
-use super::{contacts::Contact, streams::Streams};
+use super::{
+    contacts::Contact,
+    streams::Streams,
+    web::{WebParticipant, WebService},
+};
 use crate::{
     environment::{Participants, Transport},
+    group::Group,
     settings::{STREAM, is_database},
 };
 
@@ -25,6 +34,7 @@ pub(crate) struct Directory {
     streams: Streams,
     /// The databases that this node has a connection string for.
     databases: Participants,
+    group: OnceLock<Weak<Group>>,
     participants: RwLock<BTreeMap<ResourceName, Arc<Participant>>>,
 }
 
@@ -39,13 +49,26 @@ pub(super) struct Participant {
 impl Participant {
     /// Whether this node connects to it.
     pub(super) fn has_endpoint(&self) -> bool {
-        self.address != STREAM && !is_database(&self.address)
+        self.address != STREAM && !is_database(&self.address) && self.built_in().is_none()
+    }
+
+    pub(super) fn built_in(&self) -> Option<BuiltIn> {
+        BuiltIn::parse(&self.address)
     }
 }
 
 impl Directory {
     pub(crate) fn new(transport: Arc<dyn Transport>, streams: Streams, databases: Participants) -> Self {
-        Self { transport, streams, databases, participants: RwLock::default() }
+        Self { transport, streams, databases, group: OnceLock::new(), participants: RwLock::default() }
+    }
+
+    /// Call it before the first update.
+    pub(crate) fn set_group(&self, group: &Arc<Group>) {
+        self.group.get_or_init(|| Arc::downgrade(group));
+    }
+
+    pub(crate) fn web_service(&self, name: &ResourceName) -> Option<Arc<dyn WebService>> {
+        self.transport.web_service(name)
     }
 
     /// Uses these participants from now on. Those that had the same address before keep their connection.
@@ -84,6 +107,12 @@ impl Directory {
             _ if is_database(address) => self.databases.get(name).cloned().ok_or_else(|| {
                 format!("{name} is a database, and this node has no connection string for it: add it to [databases]")
             }),
+            _ if BuiltIn::parse(address) == Some(BuiltIn::Web) => {
+                let service = self.transport.web_service(name).ok_or("this node cannot call web services")?;
+                let group = self.group.get().cloned().unwrap_or_default();
+                Ok(self.transport.stream(name, Arc::new(WebParticipant { service, group })))
+            }
+            _ if BuiltIn::parse(address).is_some() => Err(format!("{name} is a {address}, and cannot be called")),
             _ => {
                 let one = BTreeMap::from([(name.clone(), address.to_owned())]);
                 let connected = self.transport.participants(&one)?.remove(name);

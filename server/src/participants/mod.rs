@@ -4,6 +4,7 @@
 //!   coordinator's effects ──▶ Dispatcher ──▶ Directory ──▶ endpoints   this node connects to them over gRPC
 //!                                                      ──▶ streams     the participants connect to the leader
 //!                                                      ──▶ agents      databases, each with an agent in this node
+//!                                                      ──▶ web         HTTP services that know nothing of Verdict
 //! ```
 //!
 //! The coordinator's scheduler decides when an attempt starts, and `call.rs` what it sends.
@@ -16,8 +17,8 @@ mod dispatcher;
 mod message;
 mod streams;
 mod survey;
+mod web;
 
-pub use self::call::STILL_RUNNING;
 pub(crate) use self::{
     agents::{Agents, SweepResult, SweepResults},
     directory::Directory,
@@ -25,4 +26,8 @@ pub(crate) use self::{
     message::Message,
     streams::{AttachError, AttachedStream, HEARTBEAT, MAX_SILENCE, MAX_STREAMS, NextStep, Streams, Violation},
     survey::{Survey, keep_only_at},
+};
+pub use self::{
+    call::STILL_RUNNING,
+    web::{WebReply, WebService, WebStep},
 };

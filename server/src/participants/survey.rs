@@ -30,7 +30,9 @@ impl Survey {
         // Participants ignore the stamp of Recover, and store that of a rollback. No client has this xid.
         let born = group.read(|ledger, _| ledger.frozen_before().minus(1));
         let invented = BranchId { xid: Xid::new(born, Xid::MAX_GROUP, stamp.incarnation), number: 1 };
-        let calls = group.dispatcher.directory.all().into_iter().map(|(resource, participant)| async move {
+        // Built-in resources can neither be fenced nor read.
+        let participants = group.dispatcher.directory.all().into_iter().filter(|(_, it)| it.built_in().is_none());
+        let calls = participants.map(|(resource, participant)| async move {
             let listed = within_time(async {
                 let manager = group.dispatcher.directory.manager(&participant).map_err(NotAnswered::unavailable)?;
                 if let Some(agent) = agents.get(&resource) {

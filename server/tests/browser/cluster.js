@@ -78,7 +78,7 @@ export class Cluster {
 
   async start() {
     const port = await firstFreePort(9);
-    const flags = ["--port", String(port), "--resource", `museum=${await this.museum.start()}`];
+    const flags = ["--port", String(port), "--resource", `museum=${await this.museum.start()}`, "--resource", "approval=signal"];
     this.#dev = spawn(VERDICT, ["dev", ...flags], { stdio: ["ignore", "pipe", "inherit"] });
     this.#dev.stdout.resume();
     this.console = `http://127.0.0.1:${port + 6}`;
@@ -86,8 +86,8 @@ export class Cluster {
     return this;
   }
 
-  async ask(path, body) {
-    const request = body && { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) };
+  async ask(path, body, headers = {}) {
+    const request = body && { method: "POST", headers: { "content-type": "application/json", ...headers }, body: JSON.stringify(body) };
     const reply = await fetch(this.console + path, request);
     const answer = await reply.json();
     if (!reply.ok) throw new Error(`${path}: ${JSON.stringify(answer)}`);

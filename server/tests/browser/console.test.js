@@ -8,7 +8,12 @@ const AXE = readFileSync(createRequire(import.meta.url).resolve("axe-core/axe.mi
 const WIDE = { width: 1280, height: 900 };
 const PHONE = { width: 390, height: 844 };
 
-let cluster, browser, booked, refused, inDoubt;
+let cluster, browser, booked, refused, inDoubt, waiting;
+
+const startSaga = (key) => {
+  const steps = [{ resource: "approval", payload: { note: `<b>${"long".repeat(40)}</b>` } }];
+  return cluster.ask("/v1/sagas", { steps, time_limit: "3d", wait: "0s" }, { "idempotency-key": key });
+};
 
 before(async () => {
   [cluster, browser] = await Promise.all([new Cluster().start(), openBrowser()]);
@@ -17,6 +22,7 @@ before(async () => {
   cluster.museum.isLost = true;
   inDoubt = await cluster.commit({ seats: "bus 42, seat 8", museum: "two tickets" });
   assert.equal(inDoubt.outcome, "COMMITTED");
+  waiting = await startSaga("order 1");
 });
 
 after(async () => {
@@ -27,7 +33,7 @@ after(async () => {
 const addresses = () => [
   "/", "/in-doubt", "/in-doubt/museum", "/live", "/transactions", "/sagas", "/history", "/outbox", "/resources", "/cluster", "/settings",
   "/audit", "/login", `/transactions/${booked.xid}`, `/transactions/${refused.xid}`, `/transactions/${inDoubt.xid}`,
-  `/transactions/${inDoubt.xid}/resolve`,
+  `/transactions/${inDoubt.xid}/resolve`, `/transactions/${waiting.xid}`,
   `/transactions/${inDoubt.xid}/resolve?branch=2&ended=ROLLED_BACK`,
 ];
 
@@ -126,6 +132,33 @@ test("a decision against the outcome needs a typed piece of the id, and a double
   await tab.getByText("the disk burnt").waitFor();
   const { operator_notes: notes } = await cluster.ask(`/v1/transactions/${inDoubt.xid}`);
   assert.deepEqual(notes.map((note) => note.why), ["the disk burnt"]);
+  assert.deepEqual(errors, []);
+  await context.close();
+});
+
+test("an operator finds a saga by its key, sees its input, and approves or rejects it", async () => {
+  const { tab, errors, context } = await openTab({ viewport: WIDE });
+  for (const [button, outcome] of [["Approve", "COMMITTED"], ["Reject", "ABORTED"]]) {
+    const key = `order & ${button}`;
+    const { xid } = await startSaga(key);
+    const find = async () => {
+      await tab.goto("/sagas");
+      await tab.getByLabel("Idempotency key").fill(key);
+      await tab.getByRole("button", { name: "Find" }).click();
+    };
+    await find();
+    await tab.getByText('{"note":"<b>long').waitFor();
+    await tab.getByLabel("result or reason").fill("by phone");
+    await tab.getByLabel("result or reason").press("Enter");
+    assert.equal((await cluster.ask(`/v1/sagas/${xid}`)).outcome, null);
+    await tab.getByRole("button", { name: button }).click();
+    await waitFor("the history has it", async () => (await cluster.ask(`/v1/history?text=${xid}`)).transactions.length > 0);
+    const saga = await cluster.ask(`/v1/sagas/${xid}`);
+    assert.equal(saga.outcome, outcome);
+    assert.match(saga.results[1] ?? saga.reason.text, /by phone/);
+    await find();
+    await tab.getByRole("heading", { name: xid }).waitFor();
+  }
   assert.deepEqual(errors, []);
   await context.close();
 });

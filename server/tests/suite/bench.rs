@@ -63,7 +63,8 @@ async fn failures_are_counted_and_an_interrupted_run_cleans_up() {
     }
     for signal in [Signal::INT, Signal::HUP, Signal::KILL] {
         let mut endless = verdict(words("bench --work sagas --clients 4 --warm-up 0s --duration 1h --node"));
-        let mut endless = endless.arg(&cluster.nodes[&1]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut endless =
+            endless.arg(&cluster.nodes[&1]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         // Its first line of progress.
         BufReader::new(endless.stderr.take().unwrap()).read_line(&mut String::new()).unwrap();
         kill_process(Pid::from_child(&endless), signal).unwrap();

@@ -235,9 +235,13 @@ async fn a_thousand_transactions_that_wait_for_a_lost_database_need_one_decision
         // The application has prepared it itself.
         let vote = Some(Voted::PREPARED);
         booking.add_branch(Branch { number: 2, resource: name("wallet"), payload: "".into(), vote }).unwrap();
-        commits.spawn(async move { booking.commit().await.unwrap().outcome });
+        commits.spawn(async move { assert_eq!(booking.commit().await.unwrap().outcome, Outcome::Committed) });
+        // All at once would overload a busy machine, and the client would refuse some.
+        if commits.len() == 100 {
+            commits.join_next().await.unwrap().unwrap();
+        }
     }
-    assert!(commits.join_all().await.iter().all(|outcome| *outcome == Outcome::Committed));
+    commits.join_all().await;
 
     let backlog = || get(&cluster, 1, "/v1/backlog?resource=wallet").ok();
     cluster
@@ -264,7 +268,9 @@ async fn a_thousand_transactions_that_wait_for_a_lost_database_need_one_decision
 /// What each changing operation needs, so that only the role can be the reason for a refusal.
 fn body_for(path: &str) -> Value {
     match path.rsplit('/').next().unwrap() {
-        "transactions" | "commit" | "rollback" | "retry" => json!({}),
+        "transactions" | "commit" | "rollback" | "retry" | "cancel" => json!({}),
+        "sagas" => json!({"steps": [{"resource": "seats"}]}),
+        "signal" => json!({"approve": true}),
         "branches" => json!({"number": 1, "resource": "seats"}),
         "resolve" => json!({"outcome": "ABORTED", "reason": "test"}),
         "inquire" => json!({"branch": 1}),

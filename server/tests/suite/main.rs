@@ -59,4 +59,6 @@ mod traces;
 mod unavailable_participants;
 mod user_input;
 mod versions;
+mod waiting_sagas;
 mod watch;
+mod web_steps;

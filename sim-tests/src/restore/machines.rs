@@ -7,26 +7,20 @@ use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
 use tonic::transport::Server;
-use verdict_client::{CallError, Clock, LogTime, SagaOutcome, SagaStep, Verdict, wire::millis};
+use verdict_client::{CallError, SagaOutcome, SagaStep, Verdict};
 use verdict_participant::{
     InquiryOptions, ParticipantOptions, Participants, Reservation, ResourceManager,
     memory::{Memory, MemoryService},
 };
-use verdict_proto::{
-    peer::v1::peer_server::PeerServer,
-    v1::{
-        backups_server::BackupsServer, branches_server::BranchesServer, operator_server::OperatorServer,
-        participant_server::ParticipantServer, transactions_server::TransactionsServer,
-    },
-};
+use verdict_proto::v1::participant_server::ParticipantServer;
 use verdict_protocol::{BranchId, Outcome, Reason, Xid};
-use verdict_raft_log::{
-    NodeId,
-    files::{Spawn, testing::SimDisk},
-};
-use verdict_server::{Databases, Environment, GrpcTransport, Node, Options, ParticipantAddress};
+use verdict_raft_log::{NodeId, files::testing::SimDisk};
+use verdict_server::{GrpcTransport, Options, ParticipantAddress};
 
-use crate::{addresses::resource_name, history::now};
+use crate::{
+    addresses::resource_name,
+    side_run::{connect, node_address, serve_node},
+};
 
 pub(super) const RESTORED: u64 = 4;
 pub(super) const SKEW_MS: u64 = 4_000;
@@ -58,29 +52,8 @@ impl MemoryService for Bookings {
     }
 }
 
-/// Simulated time, this many milliseconds ahead.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct AheadClock(pub(super) u64);
-
-impl Clock for AheadClock {
-    fn now(&self) -> LogTime {
-        LogTime::from_millis(1_900_000_000_000 + millis(now()) + self.0)
-    }
-}
-
-pub(super) fn node_address(node: u64) -> SocketAddr {
-    ([10, 3, 0, u8::try_from(node).expect("there are four")], 7100).into()
-}
-
 fn participant_address(number: usize) -> SocketAddr {
     ([10, 3, 1, u8::try_from(number + 1).expect("there are two")], 7200).into()
-}
-
-pub(super) fn connect(nodes: impl Iterator<Item = u64>, seed: u64, ahead_ms: u64) -> Verdict {
-    let mut options = verdict_client::Options::new(nodes.map(|node| node_address(node).to_string()));
-    options.clock = Arc::new(AheadClock(ahead_ms));
-    options.seed = Some(seed);
-    Verdict::new(options).expect("the addresses are right")
 }
 
 pub(super) fn start_node(node: u64, disk: &SimDisk) -> NodeHandle {
@@ -96,27 +69,7 @@ async fn run_node(node: u64, disk: SimDisk) {
     options.resources = (0..PARTICIPANTS).map(|number| (resource_name(number), endpoint(number))).collect();
     options.rules.max_skew_ms = SKEW_MS;
     (options.timeouts.vote_ms, options.timeouts.max_vote_ms, options.timeouts.grace_ms) = (2_000, 2_000, GRACE_MS);
-    (options.log.snapshot_every, options.log.segment_bytes) = (50, 1 << 20);
-    let environment = Environment {
-        disk: Arc::new(disk.mount()),
-        log_driver: Spawn::Task { write: Duration::ZERO, sync: Duration::from_millis(2) },
-        clock: Arc::new(AheadClock(0)),
-        seed: node,
-        transport: Arc::new(GrpcTransport::default()),
-        databases: Databases::new(),
-        history: None,
-    };
-    let started = Node::start(options, environment).await.expect("nothing is wrong with its disk");
-    let services = started.services();
-    let served = Server::builder()
-        .add_service(TransactionsServer::new(services.transactions()))
-        .add_service(BranchesServer::new(services.branches()))
-        .add_service(OperatorServer::new(services.operator()))
-        .add_service(BackupsServer::new(services.backups()))
-        .add_service(PeerServer::new(services.peer()))
-        .serve(node_address(node))
-        .await;
-    served.expect("a simulated server ends with its machine");
+    serve_node(options, disk, Arc::new(GrpcTransport::default())).await;
 }
 
 pub(super) fn start_participant(number: usize, memory: &Memory<Bookings>) -> NodeHandle {

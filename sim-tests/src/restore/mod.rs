@@ -6,13 +6,9 @@
 
 mod machines;
 
-use std::{
-    panic::{AssertUnwindSafe, catch_unwind},
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use madsim::runtime::{Handle, Runtime};
+use madsim::runtime::Handle;
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
 use verdict_client::{
@@ -28,8 +24,14 @@ use verdict_raft_log::{
 };
 use verdict_server::backup::{read_survivor, restore_node};
 
-use self::machines::{AheadClock, Answers, Bookings, GRACE_MS, RESTORED, SKEW_MS, book, connect, node_address};
-use crate::{addresses::resource_name, randomness::stream, report::Violation, run::SETTLES_WITHIN};
+use self::machines::{Answers, Bookings, GRACE_MS, RESTORED, SKEW_MS, book};
+use crate::{
+    addresses::resource_name,
+    randomness::stream,
+    report::Violation,
+    run::SETTLES_WITHIN,
+    side_run::{self, AheadClock, connect, node_address},
+};
 
 const INVARIANT: &str = "I32 a restored cluster contradicts no outcome of the lost one";
 /// One seed in this many has a restore.
@@ -41,15 +43,7 @@ pub(crate) fn is_due(seed: u64) -> bool {
 
 /// Runs the restore of this seed.
 pub(crate) fn check(seed: u64) -> Option<Violation> {
-    let mut runtime = Runtime::with_seed_and_config(seed, madsim::Config::default());
-    runtime.set_time_limit(Duration::from_secs(600));
-    let admin = runtime.create_node().ip([10, 3, 3, 1].into()).build();
-    let run = async { admin.spawn(scenario(stream(seed, "restore"))).await.expect("the admin's machine stays up") };
-    let panic = catch_unwind(AssertUnwindSafe(|| runtime.block_on(run))).err()?;
-    // The tasks of a runtime that panicked cannot be dropped safely.
-    std::mem::forget(runtime);
-    let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
-    Some(Violation { invariant: INVARIANT, what: text.unwrap_or("a panic without a message").to_owned() })
+    side_run::check(seed, INVARIANT, scenario(stream(seed, "restore")))
 }
 
 /// What outlives the cluster.

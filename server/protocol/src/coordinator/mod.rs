@@ -11,6 +11,7 @@
 
 pub(crate) mod backoff;
 mod branch_map;
+mod built_in;
 mod callers;
 mod delegation;
 mod frozen;

@@ -30,7 +30,7 @@ impl Coordinator {
         &mut self,
         now: LogTime,
         branch: BranchId,
-        settlement: Settlement,
+        mut settlement: Settlement,
         ledger: &Ledger,
         effects: &mut Vec<Effect>,
     ) {
@@ -44,9 +44,12 @@ impl Coordinator {
         let Some(call) = progress.outcome_calls.get_mut(&branch.number) else { return };
         let saga = ledger.transaction(branch.xid).and_then(|open| open.saga.as_ref());
         if !call.by_hand && saga.is_some_and(|saga| saga.is_by_hand(branch.number)) {
-            // The service has finished the step after people had. The next call finds that out.
-            call.in_flight = false;
-            return self.send_outcome(now, branch, ledger, effects);
+            // The service has finished the step after people had. The next call finds that out, if it can be asked.
+            if record.is_none_or(|record| ledger.settings().built_in(&record.resource).is_none()) {
+                call.in_flight = false;
+                return self.send_outcome(now, branch, ledger, effects);
+            }
+            settlement = Settlement::HeuristicMixed;
         }
         if settlement != Settlement::Done {
             effects.push(Effect::Report(Anomaly::Heuristic { branch, settlement }));
@@ -87,7 +90,7 @@ impl Coordinator {
         let Some(open) = ledger.transaction(branch.xid) else { return };
         let Some(record) = open.branches.get(&branch.number) else { return };
         if open.saga.is_some() {
-            return self.settle_step(now, branch, outcome, open, effects);
+            return self.settle_step(now, branch, outcome, ledger, effects);
         }
         if outcome.value() == Outcome::Committed && record.vote != Some(Vote::Prepared) {
             return;

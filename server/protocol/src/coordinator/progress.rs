@@ -62,6 +62,8 @@ pub(super) struct SagaProgress {
     pub(super) cancelled: Option<Reason>,
     /// The client has committed the pivot itself, or never will.
     pub(super) sender_is_done: bool,
+    /// A signal may reach the log without an event.
+    pub(super) looks_for_signals: bool,
     /// Steps whose acknowledgement is not in the log yet.
     pub(super) acknowledged: BTreeSet<BranchNumber>,
 }

@@ -79,7 +79,7 @@ impl Coordinator {
                 self.propose_votes(branch.xid, ledger, effects);
             }
             // If a vote is refused, the transaction was decided and has ended in the meantime.
-            (Pending::Votes { xid }, _) => self.handle_votes_recorded(xid, ledger, effects),
+            (Pending::Votes { xid }, _) => self.handle_votes_recorded(now, xid, ledger, effects),
             (Pending::Abort { xid }, _) => {
                 if let Some(progress) = self.progress.get_mut(&xid) {
                     progress.abort_proposed = false;
@@ -117,10 +117,13 @@ impl Coordinator {
                 }
                 effects.push(Effect::Reply { token, reply: Reply::Interrupted });
             }
+            Some(Pending::Instruction { token, branch }) => {
+                self.expect_lost_signal(now, branch.xid, ledger, effects);
+                effects.push(Effect::Reply { token, reply: Reply::Interrupted });
+            }
             Some(
                 Pending::Change { token, .. }
                 | Pending::Saga { token, .. }
-                | Pending::Instruction { token, .. }
                 | Pending::Session(SessionRequest { token, .. })
                 | Pending::Record { token },
             ) => {

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use super::{CallToken, Coordinator, Effect, Pending, Reply, progress::TxnProgress, scheduler::Scheduler};
 use crate::{
-    BranchId, BranchNumber, Command, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode, ResourceName, Xid,
+    BranchId, BranchNumber, BuiltIn, Command, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode,
+    ResourceName, Xid,
 };
 
 /// How long the coordinator waits for a proposed decision before it proposes again, in milliseconds.
@@ -83,6 +84,9 @@ impl Coordinator {
         match &open.phase {
             Phase::Active { .. } => {}
             Phase::Delegated { .. } => self.ask_delegate(now, branch.xid, ledger, effects),
+            Phase::Voting { .. } if ledger.settings().built_in(&record.resource).is_some_and(BuiltIn::waits) => {
+                self.resume_built_ins(now, branch.xid, ledger, effects);
+            }
             Phase::Voting { .. } => {
                 if record.vote.is_none() {
                     progress.resend_prepare(now, branch, &record.resource, &record.payload, &mut self.timers, effects);
@@ -103,6 +107,7 @@ impl Coordinator {
             self.forget_transaction(xid);
             return;
         };
+        self.resume_built_ins(now, xid, ledger, effects);
         let give_up = self.next_to_give_up(xid, transaction);
         let progress = self.progress.entry(xid).or_default();
         let due = match transaction.phase {

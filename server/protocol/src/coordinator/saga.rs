@@ -8,11 +8,12 @@
 //! ```
 
 use super::{
-    CallToken, Coordinator, Effect, Pending, Reply, ReplyWhen, outcomes::RESEND_OUTCOME_MS, progress::ParticipantCall,
+    CallToken, Coordinator, Effect, Pending, Reply, ReplyWhen, built_in::settlement_without_call,
+    outcomes::RESEND_OUTCOME_MS, progress::ParticipantCall,
 };
 use crate::{
-    BranchId, BranchNumber, Command, Ledger, LogTime, OpenTransaction, Outcome, Phase, Reason, Recorded, RetryPolicy,
-    SagaPlan, SettledItem, Settlement, StepKind, StepResult, TenantName, Vote, Xid,
+    BranchId, BranchNumber, BuiltIn, Command, Ledger, LogTime, OpenTransaction, Outcome, Phase, Reason, Recorded,
+    RetryPolicy, SagaPlan, SettledItem, Settlement, StepKind, StepResult, TenantName, Vote, Xid,
 };
 
 impl Coordinator {
@@ -48,7 +49,7 @@ impl Coordinator {
     }
 
     /// Calls the steps that can run now. The steps before them are done, but that need not be in the log yet: a new
-    /// leader gets the same replies by calling them again.
+    /// leader gets the same replies by calling them again. Only a built-in step waits for the log.
     pub(super) fn run_steps(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
         let Some(open) = ledger.transaction(xid) else { return };
         let (Some(saga), Phase::Voting { .. }) = (&open.saga, &open.phase) else { return };
@@ -57,12 +58,29 @@ impl Coordinator {
             return;
         }
         let is_recorded = |number| open.branches.get(&number).is_some_and(|branch| branch.vote.is_some());
+        let mut has_timer_voted = false;
         for number in
             saga.runnable(StepKind::Step, |number| is_recorded(number) || progress.votes.contains_key(&number))
         {
             let Some(branch) = open.branches.get(&number) else { continue };
-            let since = saga.ready_since(number, open.began_at).unwrap_or(now);
-            progress.saga.ready_since.entry(number).or_insert(since);
+            let (id, built_in) = (BranchId { xid, number }, ledger.settings().built_in(&branch.resource));
+            let since = match built_in {
+                Some(_) => saga.recorded_since(number, open.began_at),
+                None => saga.ready_since(number, open.began_at).or(Some(now)),
+            };
+            let Some(since) = since else {
+                progress.propose_partial = true;
+                continue;
+            };
+            let since = *progress.saga.ready_since.entry(number).or_insert(since);
+            if built_in == Some(BuiltIn::Signal) {
+                progress.await_signal(now, id, &mut self.timers);
+                continue;
+            }
+            if built_in == Some(BuiltIn::Timer) {
+                has_timer_voted |= progress.await_timer((now, since), id, &branch.payload, &mut self.timers);
+                continue;
+            }
             progress.prepare_calls.get_or_insert_with(number, || {
                 let results = saga.before(number).into_iter().filter_map(|number| {
                     let unrecorded = || progress.votes.get(&number).map(|answer| &answer.output);
@@ -73,8 +91,10 @@ impl Coordinator {
                 let retry = saga.order(number).retry;
                 ParticipantCall { results: Some(results.collect()), retry, ..ParticipantCall::default() }
             });
-            let id = BranchId { xid, number };
             progress.prepare(now, id, &branch.resource, &branch.payload, &mut self.timers, effects);
+        }
+        if has_timer_voted {
+            return self.run_steps(now, xid, ledger, effects);
         }
         let timer = progress.timer;
         if let Some((at, _)) = self.next_to_give_up(xid, open).filter(|(at, _)| timer.is_none_or(|timer| *at < timer)) {
@@ -162,14 +182,15 @@ impl Coordinator {
         now: LogTime,
         branch: BranchId,
         outcome: Recorded<Outcome>,
-        open: &OpenTransaction,
+        ledger: &Ledger,
         effects: &mut Vec<Effect>,
     ) {
+        let Some(open) = ledger.transaction(branch.xid) else { return };
         let (Some(saga), Some(record)) = (&open.saga, open.branches.get(&branch.number)) else { return };
         let progress = self.progress.entry(branch.xid).or_default();
         // An acknowledged step gets the outcome again if the acknowledgement was lost on its way to the log.
         let mut acknowledged = progress.saga.acknowledged.clone();
-        acknowledged.remove(&branch.number);
+        let was_acknowledged = acknowledged.remove(&branch.number);
         if !open.due_branches(&acknowledged).contains(&branch.number) {
             return;
         }
@@ -178,6 +199,13 @@ impl Coordinator {
         let retry = if is_retriable { saga.order(branch.number).retry } else { RetryPolicy::default() };
         let new_call = || ParticipantCall { retry, ..ParticipantCall::default() };
         let call = progress.outcome_calls.get_or_insert_with(branch.number, new_call);
+        // If the acknowledgement was that it has never been called, a call would run it.
+        let is_done = was_acknowledged && ledger.settings().built_in(&record.resource).is_some();
+        let settlement = settlement_without_call(branch, outcome.value(), open, ledger);
+        if let Some(settlement) = settlement.or(is_done.then_some(Settlement::Done)).filter(|_| !call.in_flight) {
+            call.by_hand = saga.is_by_hand(branch.number);
+            return self.handle_acknowledgement(now, branch, settlement, ledger, effects);
+        }
         if !call.start(now, branch, &record.resource, &mut self.timers) {
             return;
         }

@@ -150,7 +150,7 @@ impl Coordinator {
 
     /// If the recorded votes did not decide, proposes those that arrived in the meantime, and checks the deadline,
     /// which may have passed.
-    pub(super) fn handle_votes_recorded(&mut self, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
+    pub(super) fn handle_votes_recorded(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
         let Some(progress) = self.progress.get_mut(&xid) else { return };
         progress.votes_proposed = false;
         // The delegate may have answered before this.
@@ -160,6 +160,7 @@ impl Coordinator {
             return;
         };
         let deadline = progress.deadline;
+        self.resume_built_ins(now, xid, ledger, effects);
         self.propose_votes(xid, ledger, effects);
         let give_up = self.next_to_give_up(xid, open);
         self.set_timer(xid, give_up.map_or(deadline, |(at, _)| at.min(deadline)));

@@ -120,7 +120,12 @@ impl Ledger {
     /// The resource's oldest branch that has not voted, or not acknowledged the outcome.
     #[must_use]
     pub fn oldest_unsettled(&self, resource: &ResourceName) -> Option<BranchId> {
-        self.usage.unsettled.get(resource)?.first().copied()
+        self.unsettled_branches(resource).next()
+    }
+
+    /// All such branches, the oldest first.
+    pub fn unsettled_branches(&self, resource: &ResourceName) -> impl Iterator<Item = BranchId> + use<'_> {
+        self.usage.unsettled.get(resource).into_iter().flatten().copied()
     }
 
     /// Whether it is settled, and kept for an operator because a branch ended against the decision.

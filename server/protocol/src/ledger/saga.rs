@@ -46,7 +46,7 @@ impl Ledger {
             })?;
             self.keys.hold(key.clone(), xid);
         }
-        let deadline = self.at.plus(plan.time_limit_ms.min(self.settings.rules.max_lifetime_ms));
+        let deadline = self.at.plus(plan.time_limit_ms.min(self.longest_saga_ms()));
         self.open_transaction(xid, deadline, tenant);
         let transaction = Arc::make_mut(self.open.get_mut(&xid).expect("it was just opened"));
         transaction.key.clone_from(&plan.key);
@@ -60,6 +60,13 @@ impl Ledger {
             self.record_step(xid, Step::Voting);
         }
         Ok(())
+    }
+
+    /// The highest time limit of a saga.
+    #[must_use]
+    pub fn longest_saga_ms(&self) -> u64 {
+        let rules = &self.settings.rules;
+        if self.version >= ClusterVersion::V5 { rules.longest_lifetime_ms } else { rules.max_lifetime_ms }
     }
 
     fn match_plan(&self, xid: Xid, plan: &SagaPlan, list: u64) -> ListMatch {
@@ -163,6 +170,13 @@ impl OpenTransaction {
             let resource = self.branches.get(number)?.resource.clone();
             (!output.result.is_empty()).then(|| StepResult { number: *number, resource, value: output.result.clone() })
         })
+    }
+
+    /// The recorded results that a step receives.
+    #[must_use]
+    pub fn results_before(&self, number: BranchNumber) -> Vec<StepResult> {
+        let before = self.saga.as_ref().map(|saga| saga.before(number)).unwrap_or_default();
+        self.results().filter(|result| before.contains(&result.number)).collect()
     }
 
     /// The branches that may receive the outcome now, and have not acknowledged it.

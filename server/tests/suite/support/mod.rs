@@ -7,6 +7,7 @@ mod local_node;
 mod participant;
 pub(crate) mod relay;
 mod shop;
+mod web_service;
 
 use std::{
     collections::BTreeMap,
@@ -37,6 +38,7 @@ pub(crate) use load::{Load, PendingCommit, commit};
 pub(crate) use local_node::LocalNode;
 pub(crate) use participant::{Control, Effects};
 pub(crate) use shop::Shop;
+pub(crate) use web_service::{Answer, WebService};
 
 pub(crate) const RESOURCES: [&str; 3] = ["seats", "wallet", "tickets"];
 

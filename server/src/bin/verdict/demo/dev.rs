@@ -52,8 +52,8 @@ pub(crate) struct Dev {
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Add a resource of your own, and repeat the flag for others. The address is that of your participant
-    /// (http://host:port for gRPC, http+json://host:port for JSON), "stream" if it connects to the cluster, or a database
-    /// (postgres://… or mysql://…).
+    /// (http://host:port for gRPC, http+json://host:port for JSON), "stream" if it connects to the cluster, a database
+    /// (postgres://… or mysql://…), or "signal" or "timer" for steps of sagas that wait.
     #[arg(long = "resource", value_name = "NAME=ADDRESS", value_parser = ResourceConfig::parse)]
     resources: Vec<ResourceConfig>,
 }

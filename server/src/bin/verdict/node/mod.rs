@@ -7,3 +7,4 @@ mod history;
 mod multiplexer;
 mod reload;
 pub(crate) mod serve;
+mod web_services;

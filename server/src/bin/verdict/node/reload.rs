@@ -15,7 +15,7 @@ use tokio::{
 use toml::Table;
 use verdict_client::tls::{Tls, TlsError};
 
-use super::config::Config;
+use super::{config::Config, web_services::WebServices};
 
 /// How often a node looks at its certificate files.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -24,7 +24,12 @@ const WARN_BEFORE: Duration = Duration::from_secs(30 * 24 * 3_600);
 const WARN_EVERY: Duration = Duration::from_secs(24 * 3_600);
 
 /// Follows the files of a node. Never returns.
-pub(crate) async fn follow_files(config: PathBuf, tls: Option<Tls>, join: watch::Sender<Vec<String>>) {
+pub(crate) async fn follow_files(
+    config: PathBuf,
+    tls: Option<Tls>,
+    join: watch::Sender<Vec<String>>,
+    web: WebServices,
+) {
     let mut hangup = match signal(SignalKind::hangup()) {
         Ok(hangup) => hangup,
         Err(error) => return tracing::warn!(%error, "cannot receive SIGHUP, and reads no files again"),
@@ -45,7 +50,7 @@ pub(crate) async fn follow_files(config: PathBuf, tls: Option<Tls>, join: watch:
             () = sleep(LOOK_EVERY) => {}
             _ = hangup.recv() => {
                 log_changes(&config, &first);
-                reload_join(&config, &join);
+                reload_config(&config, &join, &web);
             }
         }
     }
@@ -71,14 +76,20 @@ fn reload(tls: &Tls, known: Option<String>) -> Option<String> {
 }
 
 /// Only a configuration that the node could start with counts.
-fn reload_join(config: &Path, join: &watch::Sender<Vec<String>>) {
+fn reload_config(config: &Path, join: &watch::Sender<Vec<String>>, services: &WebServices) {
     match Config::load(config) {
-        Ok(Config { membership, .. }) => {
+        Ok(Config { membership, web, .. }) => {
+            if !web.is_empty() {
+                tracing::info!(count = web.len(), "read the web services again");
+            }
+            *services.write() = web;
             if join.send_replace(membership.join.clone()) != membership.join {
                 tracing::info!(join = membership.join.join(", "), "read new addresses in `join`");
             }
         }
-        Err(error) => tracing::warn!("kept the addresses in `join`, because the configuration is invalid: {error}"),
+        Err(error) => tracing::warn!(
+            "kept the addresses in `join` and the web services, because the configuration is invalid: {error}"
+        ),
     }
 }
 
@@ -96,7 +107,7 @@ fn log_changes(config: &Path, first: &Table) {
             "read the configuration again: nothing has changed in it; each new connection reads its dsn_file"
         );
     }
-    changed.retain(|key| *key != "join");
+    changed.retain(|key| !["join", "web"].contains(key));
     if !changed.is_empty() {
         tracing::warn!(changed = changed.join(", "), "read the configuration again: these keys need a restart");
     }

@@ -16,8 +16,8 @@ use verdict_proto::{
     peer::v1::peer_server::PeerServer,
     v1::{
         backups_server::BackupsServer, branches_server::BranchesServer, cluster_server::ClusterServer,
-        multiplexer_server::MultiplexerServer, operator_server::OperatorServer, sessions_server::SessionsServer,
-        transactions_server::TransactionsServer,
+        multiplexer_server::MultiplexerServer, operator_server::OperatorServer, sagas_server::SagasServer,
+        sessions_server::SessionsServer, transactions_server::TransactionsServer,
     },
 };
 use verdict_server::{Environment, GrpcTransport, MAX_MESSAGE_BYTES, Node, PROGRAM, Services, StartError};
@@ -29,6 +29,7 @@ use super::{
     history::SledHistory,
     multiplexer,
     reload::follow_files,
+    web_services::{WebServices, WebTransport},
 };
 use crate::{
     admin::{
@@ -124,6 +125,7 @@ impl Serve {
             max_connection_age,
             http,
             databases,
+            web: endpoints,
             history,
             tls,
             compatibility,
@@ -147,10 +149,12 @@ impl Serve {
         environment.databases = databases;
         let traces = Traces::from_environment(number.0).map_err(ServeError::Traces)?;
         let sampling = traces.as_ref().map(Traces::sampling).unwrap_or_default();
-        environment.transport = Arc::new(GrpcTransport { connector: tls.clone().into(), traces: sampling });
+        let grpc = GrpcTransport { connector: tls.clone().into(), traces: sampling };
+        let web_services = WebServices::new(endpoints.into());
+        environment.transport = Arc::new(WebTransport { grpc, services: Arc::clone(&web_services) });
         membership.trust_folder = self.trust_folder;
         let (join_sender, mut join) = watch::channel(membership.join.clone());
-        tokio::spawn(follow_files(self.config.clone(), tls.clone(), join_sender));
+        tokio::spawn(follow_files(self.config.clone(), tls.clone(), join_sender, web_services));
         if let Some(tls) = &tls {
             tracing::info!(identity = %tls.identity(), "every caller needs a certificate or a token");
         }
@@ -183,6 +187,7 @@ impl Serve {
                 services: services.clone(),
                 calls: calls.clone(),
             }))
+            .add_service(calls.count(SagasServer::new(services.sagas())))
             .add_service(calls.count(SessionsServer::new(services.sessions())))
             .add_service(calls.count(BranchesServer::new(services.branches())))
             .add_service(calls.count(OperatorServer::new(services.operator())))

@@ -6,9 +6,12 @@ use serde_json::{Map, Value};
 /// Enough for 4,096 branches. A value can take a hundred times as much memory as text.
 const MAX_VALUES: usize = 20_000;
 
-/// Parses an object, which may follow a byte-order mark. An empty text is an empty object. An error names the field.
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// Parses an object, which may follow a byte-order mark. An empty text is an empty object, and null means absent. An error
+/// names the field.
 pub(crate) fn parse_object<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
+    let bytes = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
     let values = count_values(bytes);
     if values > MAX_VALUES {
         return Err(format!("the JSON has about {values} values, at most {MAX_VALUES} are taken: split the list"));
@@ -16,13 +19,31 @@ pub(crate) fn parse_object<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Strin
     // A list would be taken for the values of the keys in their order.
     let object: Map<String, Value> =
         if bytes.is_empty() { Map::new() } else { serde_json::from_slice(bytes).map_err(|error| error.to_string())? };
-    let object = Value::Object(object);
+    let mut object = Value::Object(object);
+    remove_nulls(&mut object);
     serde_path_to_error::deserialize(&object).map_err(|error| {
         let problem = error.inner().to_string();
         let has_path = error.path().iter().next().is_some();
         let field = if has_path { Some(error.path().to_string()) } else { find_field::<T>(&object, &problem) };
         field.map_or_else(|| problem.clone(), |field| format!("{field}: {problem}"))
     })
+}
+
+/// As [`parse_object`], and a `RawValue` keeps its text. The optional fields of `T` must be options.
+pub(crate) fn parse_exact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    parse_object::<T>(bytes)?;
+    serde_json::from_slice(bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes)).map_err(|error| error.to_string())
+}
+
+fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+    }
 }
 
 /// Counts the commas and opening brackets outside of strings: each value but the first follows one.

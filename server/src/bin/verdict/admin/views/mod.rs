@@ -6,4 +6,5 @@ pub(crate) mod event;
 pub(crate) mod history;
 pub(crate) mod limits;
 pub(crate) mod resource;
+pub(crate) mod saga;
 pub(crate) mod transaction;

@@ -17,7 +17,7 @@ pub(crate) struct ResourceView {
     pub(crate) prepared: Vec<PreparedView>,
     /// Branches that have not voted, or not acknowledged the outcome.
     pub(crate) unsettled: u64,
-    /// The age of the oldest transaction with such a branch; 0 if that one does not wait for the participant.
+    /// The age of the oldest transaction that waits for the participant; 0 if none does.
     pub(crate) oldest_ms: u64,
     /// After an error: the time until that branch is called again.
     pub(crate) next_attempt_ms: u64,

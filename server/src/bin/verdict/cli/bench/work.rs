@@ -16,7 +16,8 @@ use tokio::{
 };
 use toml::Table;
 use verdict_client::{
-    BranchId, CallError, Conclusion, LocalBranch, Outcome, Reason, RefusalCode, ResourceName, SagaOutcome, SagaStep, Verdict,
+    BranchId, CallError, Conclusion, LocalBranch, Outcome, Reason, RefusalCode, ResourceName, SagaOutcome, SagaStep,
+    Verdict,
 };
 use verdict_participant::{
     NotAnswered, OnePhase, ParticipantOptions, Participants, Prepare, ResourceManager, Settle, Settled, StepOutput,

@@ -35,8 +35,8 @@ pub(crate) enum Resource {
     /// Add a resource to the cluster, or change its address. No node needs a restart.
     Add {
         name: String,
-        /// https://HOST:PORT or http://HOST:PORT of a participant, `stream` if it connects to the cluster itself, or `database`
-        /// if each node has its connection string.
+        /// https://HOST:PORT or http://HOST:PORT of a participant, `stream` if it connects to the cluster itself, `database`
+        /// or `web` if each node has it in its configuration, or `signal` or `timer` for steps of sagas that wait.
         address: String,
         #[command(flatten)]
         note: NoteArgs,

@@ -3,6 +3,7 @@
 mod commit;
 mod history;
 mod saga;
+mod signal;
 mod text;
 mod thaw;
 mod watch;
@@ -41,6 +42,8 @@ const UNKNOWN_TRANSACTION: u8 = 4;
 pub(crate) enum Tx {
     Commit(Commit),
     Saga(RunSaga),
+    Find(signal::Find),
+    Signal(signal::Signal),
     /// List open transactions, oldest first.
     List {
         /// List recently ended transactions instead, like `tx history`.
@@ -199,6 +202,8 @@ impl Tx {
             Self::Retry { xid, client } => show(&client, client.connect()?.retry(Xid::parse(&xid)?).await?).await,
             Self::Commit(commit) => commit.run().await,
             Self::Saga(saga) => saga.run().await,
+            Self::Find(find) => find.run().await,
+            Self::Signal(signal) => signal.run().await,
             Self::History(history) => history.run().await,
             Self::Thaw(thaw) => thaw.run().await,
             Self::Watch(watch) => watch.run().await,

@@ -4,6 +4,7 @@
 mod databases;
 mod sources;
 mod values;
+mod web;
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +20,7 @@ use verdict_client::{
     tls::{Identity, Tls},
 };
 use verdict_participant::xa::XaDatabase;
-use verdict_protocol::{Limit, ResourceName};
+use verdict_protocol::{BuiltIn, Limit, ResourceName};
 use verdict_raft_log::NodeId;
 use verdict_server::{
     Compatibility, Membership, Options, ParticipantAddress,
@@ -27,8 +28,8 @@ use verdict_server::{
 };
 
 pub(crate) use self::sources::ConfigError;
-use self::{databases::Database, sources::Sources, values::Time};
-use super::history::HistoryLimits;
+use self::{databases::Database, sources::Sources, values::Time, web::Web};
+use super::{history::HistoryLimits, web_services::Endpoints};
 
 #[derive(Debug)]
 pub(crate) struct Config {
@@ -42,6 +43,7 @@ pub(crate) struct Config {
     pub(crate) http: Option<HttpPort>,
     /// The databases in `[resources]`.
     pub(crate) databases: BTreeMap<ResourceName, Arc<dyn XaDatabase>>,
+    pub(crate) web: Endpoints,
     pub(crate) history: HistoryLimits,
     /// The node's certificate. Without it, everybody who reaches the node may do everything.
     pub(crate) tls: Option<Tls>,
@@ -82,6 +84,7 @@ struct Settings {
     nodes: BTreeMap<String, String>,
     resources: BTreeMap<String, String>,
     databases: BTreeMap<String, Database>,
+    web: BTreeMap<String, Web>,
     timeouts: Timeouts,
     limits: Limits,
     log: Log,
@@ -201,6 +204,7 @@ impl Settings {
             return Err(missing("nodes", hint));
         }
 
+        let web = self.open_web_services(sources, folder)?;
         let tls = self.tls.take().map(|files| files.load(&cluster, node, folder)).transpose();
         let tls = tls.map_err(|problem| sources.error("tls", problem))?;
         let check_host = |key: &str, host: Result<&str, String>| {
@@ -236,6 +240,10 @@ impl Settings {
             let resource = ResourceName::try_from(name.as_str()).map_err(|error| sources.error(&key, error))?;
             let address = match text.as_str() {
                 "stream" => ParticipantAddress::Stream,
+                "web" if !web.contains_key(&resource) => {
+                    return Err(sources.error(&key, format!("needs the table [web.{name}] with `action` and `undo`")));
+                }
+                _ if BuiltIn::parse(text).is_some() => ParticipantAddress::Endpoint(text.clone()),
                 "postgres" | "mariadb" | "mysql" => {
                     let settings = self.databases.remove(name).unwrap_or_default();
                     let (options, database) = settings.open(&resource, text, sources, folder, self.insecure)?;
@@ -281,12 +289,29 @@ impl Settings {
             max_connection_age: self.max_connection_age.map(Duration::from),
             http: http.transpose()?,
             databases,
+            web,
             history,
             tls,
             compatibility,
             membership,
             warnings: sources.warnings.clone(),
         })
+    }
+
+    /// Each table in `[web]` also declares its resource.
+    fn open_web_services(&mut self, sources: &Sources, folder: &Path) -> Result<Endpoints, ConfigError> {
+        let mut endpoints = Endpoints::new();
+        for (name, table) in std::mem::take(&mut self.web) {
+            let key = format!("web.{name}");
+            let resource = ResourceName::try_from(name.as_str()).map_err(|error| sources.error(&key, error))?;
+            if self.resources.entry(name).or_insert_with(|| BuiltIn::Web.name().to_owned()) != BuiltIn::Web.name() {
+                return Err(sources.error(&key, "has another address in [resources]: remove one of them"));
+            }
+            let endpoint = table.open(folder, self.insecure);
+            let endpoint = endpoint.map_err(|(last, problem)| sources.error(&format!("{key}.{last}"), problem))?;
+            endpoints.insert(resource, Arc::new(endpoint));
+        }
+        Ok(endpoints)
     }
 
     fn apply(&self, options: &mut Options, history: &mut HistoryLimits) {

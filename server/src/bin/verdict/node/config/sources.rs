@@ -66,8 +66,9 @@ pub(super) fn read(
         }
         let key = key.to_ascii_lowercase();
         // A database's name may contain two underscores too.
-        let key = match key.strip_prefix("databases__").and_then(|rest| rest.rsplit_once("__")) {
-            Some((name, key)) => vec!["databases", name, key],
+        let named = key.split_once("__").filter(|(table, _)| ["databases", "web"].contains(table));
+        let key = match named.and_then(|(table, rest)| Some((table, rest.rsplit_once("__")?))) {
+            Some((table, (name, key))) => vec![table, name, key],
             None => key.splitn(2, "__").collect(),
         };
         let parse_alone = |value: &Value| {

@@ -19,7 +19,7 @@ use verdict_raft_log::{
     NodeId, PeerLink,
     files::{Disk, DiskFile},
 };
-use verdict_server::{Environment, History, Participants, Transport};
+use verdict_server::{Environment, History, Participants, Transport, WebService};
 
 use super::Metrics;
 use crate::telemetry::traces::Traces;
@@ -147,6 +147,10 @@ impl Transport for MeasuredTransport {
 
     fn stream(&self, resource: &ResourceName, plain: Arc<dyn ResourceManager>) -> Arc<dyn ResourceManager> {
         self.wrap(resource, self.inner.stream(resource, plain))
+    }
+
+    fn web_service(&self, resource: &ResourceName) -> Option<Arc<dyn WebService>> {
+        self.inner.web_service(resource)
     }
 
     fn connect(&self, node: NodeId, endpoint: &Endpoint) -> Channel {

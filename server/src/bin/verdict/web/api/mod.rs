@@ -2,6 +2,7 @@
 
 mod openapi;
 mod route;
+mod sagas;
 mod watch;
 
 use axum::{Router, routing::get};
@@ -53,7 +54,7 @@ pub(super) fn router() -> Router<Site> {
 }
 
 fn routes() -> Vec<Route> {
-    vec![
+    let mut routes = vec![
         Route::get("/v1/transactions", "List open transactions, oldest first.", list),
         Route::post("/v1/transactions", "Begin a transaction, and commit it if asked to.", begin).with_key(),
         Route::get("/v1/transactions/{xid}", "Show a transaction.", show),
@@ -78,7 +79,9 @@ fn routes() -> Vec<Route> {
         Route::get("/v1/backlog", "Count the transactions that wait for a participant.", backlog),
         Route::post("/v1/backlog", "Settle all branches that wait for a lost participant by hand.", settle_all),
         Route::get("/v1/audit", "List what operators and admins have done, latest first.", audit),
-    ]
+    ];
+    routes.extend(sagas::routes());
+    routes
 }
 
 async fn list(request: Request, query: input::List) -> Reply<ListView> {

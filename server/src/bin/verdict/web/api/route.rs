@@ -16,7 +16,7 @@ use serde_json::Value;
 use verdict_client::Xid;
 
 use crate::{
-    support::json::parse_object,
+    support::json::{parse_exact, parse_object},
     web::common::{
         problem::Problem,
         requests::parse_xid,
@@ -85,8 +85,32 @@ impl Route {
         O: Serialize + JsonSchema + 'static,
         F: Future<Output = Result<O, Problem>> + Send + 'static,
     {
+        Self::post_with(parse_object, path, summary, run)
+    }
+
+    /// As [`Self::post`], for an input that has JSON to pass on.
+    pub(super) fn post_exact<I, O, F>(path: &'static str, summary: &'static str, run: fn(Request, I) -> F) -> Self
+    where
+        I: DeserializeOwned + JsonSchema + Send + 'static,
+        O: Serialize + JsonSchema + 'static,
+        F: Future<Output = Result<O, Problem>> + Send + 'static,
+    {
+        Self::post_with(parse_exact, path, summary, run)
+    }
+
+    fn post_with<I, O, F>(
+        parse: fn(&[u8]) -> Result<I, String>,
+        path: &'static str,
+        summary: &'static str,
+        run: fn(Request, I) -> F,
+    ) -> Self
+    where
+        I: JsonSchema + Send + 'static,
+        O: Serialize + JsonSchema + 'static,
+        F: Future<Output = Result<O, Problem>> + Send + 'static,
+    {
         let handler = move |State(site): State<Site>, uri: Uri, headers: HeaderMap, body: Bytes| async move {
-            answer(&site, &uri, &headers, parse_object::<I>(&body).map_err(Problem::invalid), run).await
+            answer(&site, &uri, &headers, parse(&body).map_err(Problem::invalid), run).await
         };
         let (input, output, handler) = (schema_of::<I> as _, schema_of::<O> as _, post(handler));
         Self { method: "post", path, summary, input, output, has_key: false, is_stream: false, handler }
@@ -127,7 +151,7 @@ where
         // /v1/transactions/{xid}/…
         let xid = uri.path().split('/').nth(3).map(parse_xid).transpose()?;
         let key = headers.get(KEY).map(|key| key.to_str().map(str::to_owned)).transpose();
-        let key = key.map_err(|_| Problem::invalid("the header Idempotency-Key is not plain text"))?;
+        let key = key.map_err(|_| Problem::invalid("the header Idempotency-Key must be printable ASCII"))?;
         run(Request { visitor, xid, key }, input?).await
     };
     match answer.await {

@@ -42,6 +42,11 @@ impl Problem {
         Self::new(StatusCode::BAD_REQUEST, RefusalCode::Invalid.to_string(), detail)
     }
 
+    /// The request may have taken effect.
+    pub(crate) fn unknown(detail: impl Into<String>) -> Self {
+        Self { outcome: Some("unknown"), ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "UNKNOWN", detail) }
+    }
+
     /// Names the transaction whose outcome is unknown.
     pub(crate) fn about(self, xid: Xid) -> Self {
         let ask = self.outcome.map(|_| format!("/v1/transactions/{xid}"));
@@ -57,10 +62,7 @@ impl From<CallError> for Problem {
     fn from(error: CallError) -> Self {
         match error {
             CallError::Refused { code, text } => Self::new(status(code), code.to_string(), text),
-            CallError::Unknown { .. } => {
-                let problem = Self::new(StatusCode::SERVICE_UNAVAILABLE, "UNKNOWN", error.to_string());
-                Self { outcome: Some("unknown"), ..problem }
-            }
+            CallError::Unknown { .. } => Self::unknown(error.to_string()),
         }
     }
 }

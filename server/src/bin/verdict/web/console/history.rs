@@ -86,8 +86,9 @@ pub(super) async fn sagas(page: Page) -> Html {
     let ended =
         page.visitor.cluster.history(HistoryQuery { sagas: true, limit: 20, ..HistoryQuery::default() }).await?;
     let body = html! {
+        h1 { "Sagas" }
+        (super::saga::search_form())
         div data-refresh="5" {
-            h1 { "Sagas" }
             @if open.transactions.is_empty() { p.notice { "No saga is open." } }
             @for saga in open.transactions.into_iter().map(view) { (steps(&saga)) }
             h2 { "Ended lately" }

@@ -14,6 +14,7 @@ mod outbox;
 mod overview;
 mod page;
 mod resolve;
+mod saga;
 mod timeline;
 mod transactions;
 
@@ -39,8 +40,10 @@ pub(crate) fn router() -> Router<Site> {
         .route("/transactions/{xid}/resolve", get(resolve::show).post(resolve::decide))
         .route("/transactions/{xid}/retry", post(resolve::retry))
         .route("/transactions/{xid}/forget", post(resolve::forget))
+        .route("/transactions/{xid}/signal", post(saga::signal))
         .route("/history", get(history::show))
         .route("/sagas", get(history::sagas))
+        .route("/sagas/find", get(saga::find))
         .route("/outbox", get(outbox::show).post(outbox::redrive))
         .route("/resources", get(cluster::resources))
         .route("/cluster", get(cluster::show))

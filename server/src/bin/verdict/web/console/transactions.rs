@@ -9,7 +9,7 @@ use super::{
     layout::{ago, badge, link, nothing, number, show as show_page, span, timestamp},
     page::{Html, Page, Query},
     resolve::forget_all_form,
-    timeline,
+    saga, timeline,
 };
 use crate::{
     admin::views::{
@@ -160,6 +160,8 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
         past_events(&page.visitor, WatchQuery { after: Some(0), xid: Some(xid), ..WatchQuery::default() }).await?;
     let steps: Vec<_> = events.events.iter().filter_map(EventView::transition).collect();
     let transaction = view(status);
+    // Nodes of earlier releases lack this call.
+    let open_saga = if transaction.saga && is_open { page.visitor.cluster.saga_status(xid).await.ok() } else { None };
     let is_saga = transaction.saga || steps.iter().any(|step| step.saga);
     let body = html! {
         div data-refresh=[is_open.then_some("2")] {
@@ -175,12 +177,14 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
             @if !is_open { (recorded(&page, xid).await) }
             (timeline::draw(&transaction, &events.events))
             @if !transaction.branches.is_empty() { (branches(&transaction)) }
+            @if let Some(open) = &open_saga { (saga::inputs(open)) }
             @for note in &transaction.operator_notes {
                 p.notice { strong { (note.who) } ", " (ago(note.at_ms)) ": " (note.why) }
             }
             @if !steps.is_empty() { (steps_table(&steps, transaction.outcome, !is_open)) }
             p { "The same on the command line: " code { (if is_open { "verdict tx show " } else { "verdict tx watch " }) (transaction.xid) } }
         }
+        @if let Some(open) = &open_saga { (saga::signal_forms(&page, open).await?) }
         @if done.called && is_open { p.notice { "The participants that it waits for were called. The page shows their replies." } }
         @if page.summary.may_operate() && is_open && transaction.state != "UNKNOWN" {
             div.actions {

@@ -1,0 +1,145 @@
+//! Sagas that the cluster has accepted: finding them, waiting for them, and signals.
+
+use bytes::Bytes;
+use tonic::Status;
+use verdict_proto::v1::{self, sagas_client::SagasClient};
+use verdict_types::{BranchNumber, Outcome, Xid};
+
+use super::{
+    CallError, Decision, RefusalCode, Saga, SagaOutcome, TransactionStatus, Verdict, call::NoAnswer,
+    error::explain_unimplemented,
+};
+use crate::wire::{FromWire as _, ToWire as _};
+
+/// The handle that [`Saga::start`] returns. The saga goes on if it is dropped.
+#[derive(Clone, Debug)]
+pub struct StartedSaga {
+    pub(super) verdict: Verdict,
+    pub(super) xid: Xid,
+    /// Repeating it waits for the outcome.
+    pub(super) waiting: Saga,
+}
+
+/// The answer to a step whose resource is a signal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Signal {
+    /// With the step's result, which may be empty.
+    Approve(Vec<u8>),
+    /// With the reason. It aborts the saga, also after an approval.
+    Reject(String),
+}
+
+/// A saga with its key and the inputs of its steps.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct SagaStatus {
+    pub transaction: TransactionStatus,
+    /// Known while the saga is open.
+    pub key: Option<String>,
+    /// Known while the saga is open, and not to a reader.
+    pub inputs: Vec<(BranchNumber, Bytes)>,
+    /// The saga has ended, and its results were too long to keep.
+    pub results_dropped: bool,
+}
+
+impl SagaStatus {
+    /// Whether the saga that a signal has returned is as the signal wants it: aborted after a rejection, and otherwise not.
+    #[must_use]
+    pub fn agrees_with(&self, approval: bool) -> bool {
+        self.transaction.decision.as_ref().is_some_and(|decision| decision.outcome == Outcome::Aborted) != approval
+    }
+}
+
+impl StartedSaga {
+    /// If the key was used before, it is that of the earlier saga.
+    #[must_use]
+    pub fn xid(&self) -> Xid {
+        self.xid
+    }
+
+    /// # Errors
+    /// [`CallError`] if the call failed.
+    pub async fn status(&self) -> Result<SagaStatus, CallError> {
+        match self.verdict.saga_status(self.xid).await {
+            // A key is kept longer than an outcome.
+            Err(error) if error.code() == Some(RefusalCode::Expired) && self.waiting.xid() != self.xid => {
+                self.verdict.find_saga(self.waiting.key()).await
+            }
+            status => status,
+        }
+    }
+
+    /// Waits for the outcome.
+    ///
+    /// # Errors
+    /// Those of [`Saga::run`].
+    pub async fn outcome(&self) -> Result<SagaOutcome, CallError> {
+        self.waiting.run().await
+    }
+
+    /// Waits until every step is undone, or every retriable step is done.
+    ///
+    /// # Errors
+    /// Those of [`Saga::run`].
+    pub async fn end(&self) -> Result<SagaOutcome, CallError> {
+        self.waiting.run_to_end().await
+    }
+
+    /// Returns the outcome, which is COMMITTED if it is too late.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed.
+    pub async fn cancel(&self, reason: impl Into<String>) -> Result<Decision, CallError> {
+        self.verdict.rollback(self.xid, reason.into()).await
+    }
+}
+
+impl Verdict {
+    /// # Errors
+    /// [`CallError`] if the call failed, or the saga is unknown or expired.
+    pub async fn saga_status(&self, xid: Xid) -> Result<SagaStatus, CallError> {
+        self.find(v1::FindSagaRequest { xid: xid.to_wire(), key: String::new() }).await
+    }
+
+    /// Finds the saga that is open under this key, or has committed.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed, or there is none.
+    pub async fn find_saga(&self, key: impl Into<String>) -> Result<SagaStatus, CallError> {
+        self.find(v1::FindSagaRequest { xid: Bytes::new(), key: key.into() }).await
+    }
+
+    /// Approves or rejects a signal, also before its turn. `step` may be none if the saga has one signal. Once the pivot
+    /// runs or the saga is decided, this changes nothing: the status shows that.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed, the saga is unknown, or the step is no signal.
+    pub async fn signal(&self, xid: Xid, step: Option<BranchNumber>, signal: Signal) -> Result<SagaStatus, CallError> {
+        let (vote, result, reason) = match signal {
+            Signal::Approve(result) => (v1::Vote::Prepared, result.into(), String::new()),
+            Signal::Reject(reason) => (v1::Vote::Refused, Bytes::new(), reason),
+        };
+        let request = v1::SignalRequest { xid: xid.to_wire(), step, vote: vote.into(), reason, result };
+        let send = |channel, request| async move { SagasClient::new(channel).signal(request).await.map_err(explain) };
+        self.caller.call(self.deadline, request, send, read_status).await
+    }
+
+    async fn find(&self, request: v1::FindSagaRequest) -> Result<SagaStatus, CallError> {
+        let send = |channel, request| async move { SagasClient::new(channel).find(request).await.map_err(explain) };
+        self.caller.call(self.deadline, request, send, read_status).await
+    }
+}
+
+fn read_status(v1::SagaStatus { transaction, key, inputs }: v1::SagaStatus) -> Result<SagaStatus, NoAnswer> {
+    let transaction = transaction.unwrap_or_default();
+    Ok(SagaStatus {
+        results_dropped: transaction.results_dropped,
+        transaction: TransactionStatus::from_wire(transaction)?,
+        key: Some(key).filter(|key| !key.is_empty()),
+        inputs: inputs.into_iter().map(|input| (input.number, input.value)).collect(),
+    })
+}
+
+fn explain(status: Status) -> Status {
+    explain_unimplemented(status, "the service Sagas")
+}

@@ -1,0 +1,94 @@
+//! The steps of [built-in resources](BuiltIn): waiting for signals and timers, and which calls a web service needs.
+
+use super::{
+    Coordinator, Effect,
+    progress::{BranchVote, TxnProgress},
+    timers::Timers,
+};
+use crate::{
+    BranchId, BuiltIn, Ledger, LogTime, OpenTransaction, Outcome, Reason, Settlement, StepKind, StepOutput, Vote, Xid,
+};
+
+/// How often a saga looks for a signal that may reach the log without an event, in milliseconds.
+const LOOK_AGAIN_MS: u64 = 1_000;
+
+impl Coordinator {
+    /// Goes on with the steps that may have waited for the log or for the time.
+    pub(super) fn resume_built_ins(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
+        if has_built_ins(xid, ledger) {
+            self.run_steps(now, xid, ledger, effects);
+            self.propose_votes(xid, ledger, effects);
+        }
+    }
+
+    /// The answer to a vote was lost. It may be a signal, and may be applied at any later time.
+    pub(super) fn expect_lost_signal(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
+        if let Some(progress) = self.progress.get_mut(&xid).filter(|_| has_built_ins(xid, ledger)) {
+            progress.saga.looks_for_signals = true;
+            self.resume_built_ins(now, xid, ledger, effects);
+        }
+    }
+}
+
+fn has_built_ins(xid: Xid, ledger: &Ledger) -> bool {
+    let saga = ledger.transaction(xid).filter(|open| open.saga.is_some());
+    saga.is_some_and(|open| open.branches.values().any(|step| ledger.settings().built_in(&step.resource).is_some()))
+}
+
+impl TxnProgress {
+    pub(super) fn await_signal(&mut self, now: LogTime, step: BranchId, timers: &mut Timers) {
+        let call = self.prepare_calls.get_or_default(step.number);
+        if self.saga.looks_for_signals {
+            call.wait_until(step, now.plus(LOOK_AGAIN_MS), timers);
+        }
+    }
+
+    /// Returns whether the timer has voted. It runs from `since`, whichever node leads.
+    pub(super) fn await_timer(
+        &mut self,
+        (now, since): (LogTime, LogTime),
+        step: BranchId,
+        payload: &[u8],
+        timers: &mut Timers,
+    ) -> bool {
+        let call = self.prepare_calls.get_or_default(step.number);
+        let (vote, reason) = match BuiltIn::delay_ms(payload).map(|delay| since.plus(delay)) {
+            Ok(due) if now < due => {
+                call.wait_until(step, due, timers);
+                return false;
+            }
+            Ok(_) => (Vote::Prepared, None),
+            // The resource became a timer after the saga was submitted.
+            Err(problem) => (Vote::Refused, Some(Reason::refused(problem, "", false))),
+        };
+        call.cancel_retry(step, timers);
+        let output = StepOutput { result: Vec::new(), no_confirm: true };
+        self.votes.insert(step.number, BranchVote { vote, reason, output });
+        true
+    }
+}
+
+/// How a built-in step of a decided saga ends if it needs no call. None for all other steps.
+///
+/// A web service keeps no tombstone. So a step that may have been sent is repeated until it answers, and then undone. A
+/// step that cannot have been sent must not be called: that would run it.
+pub(super) fn settlement_without_call(
+    step: BranchId,
+    outcome: Outcome,
+    open: &OpenTransaction,
+    ledger: &Ledger,
+) -> Option<Settlement> {
+    let (saga, number) = (open.saga.as_ref()?, step.number);
+    if ledger.settings().built_in(&open.branches.get(&number)?.resource)?.waits() || saga.is_by_hand(number) {
+        return Some(Settlement::Done);
+    }
+    match (saga.kind(number), outcome) {
+        (StepKind::Retriable, Outcome::Committed) => None,
+        (StepKind::Step, Outcome::Aborted) if saga.recorded_since(number, open.began_at).is_some() => None,
+        // The lost cluster may have come further than its backup, with results that are unknown here.
+        (StepKind::Step, Outcome::Aborted) if step.xid.created_at() < ledger.frozen_before() => {
+            Some(Settlement::HeuristicHazard)
+        }
+        (StepKind::Step | StepKind::Pivot | StepKind::Retriable, _) => Some(Settlement::Done),
+    }
+}

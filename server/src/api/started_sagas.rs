@@ -1,0 +1,134 @@
+//! The service for sagas that were submitted: finding them, and signals.
+
+use std::sync::Arc;
+
+use tonic::{Request, Response, Status};
+use verdict_client::{Voted, wire::FromWire as _};
+use verdict_proto::v1::{self, FindSagaRequest, PrepareResponse, SagaStatus, SignalRequest, sagas_server::Sagas};
+use verdict_protocol::{
+    self as protocol, BranchId, BranchNumber, BuiltIn, Key, Ledger, Phase, Reason, Refusal, ResourceName, Vote, Xid,
+};
+
+use super::{
+    Services, call::Call, context::ApiContext, error::ApiError, routing::LeaderCall, sagas::with_long_results, wire,
+};
+
+#[derive(Debug)]
+struct Service(Arc<ApiContext>);
+
+impl Services {
+    /// For clients and operators: sagas by their key, and signals.
+    #[must_use]
+    pub fn sagas(&self) -> impl Sagas + use<> {
+        Service(Arc::clone(&self.0))
+    }
+}
+
+#[tonic::async_trait]
+impl Sagas for Service {
+    async fn find(&self, request: Request<FindSagaRequest>) -> Result<Response<SagaStatus>, Status> {
+        self.0.route(request).await
+    }
+
+    async fn signal(&self, request: Request<SignalRequest>) -> Result<Response<SagaStatus>, Status> {
+        self.0.route(request).await
+    }
+}
+
+impl LeaderCall for FindSagaRequest {
+    const KIND: u32 = 130;
+    const METHOD: &'static str = "Sagas/Find";
+    type Reply = SagaStatus;
+
+    async fn serve(self, api: &Call<'_>) -> Result<SagaStatus, ApiError> {
+        let key = api.key(self.key).map_err(ApiError::Invalid)?;
+        if key.is_some() != self.xid.is_empty() {
+            return Err(ApiError::Invalid("name the saga by its xid or by its key".to_owned()));
+        }
+        api.read_barrier().await?;
+        let xid = match &key {
+            Some(key) => api.group.read(|ledger, _| ledger.key_holder(key)).ok_or(Refusal::UnknownTransaction)?.0,
+            None => wire::xid(&self.xid).map_err(ApiError::Invalid)?,
+        };
+        api.saga_status(xid, key.as_ref())
+    }
+}
+
+impl LeaderCall for SignalRequest {
+    const KIND: u32 = 131;
+    const METHOD: &'static str = "Sagas/Signal";
+    type Reply = SagaStatus;
+
+    async fn serve(self, api: &Call<'_>) -> Result<SagaStatus, ApiError> {
+        let xid = wire::xid(&self.xid).map_err(ApiError::Invalid)?;
+        let voted = PrepareResponse { vote: self.vote, reason: None, result: self.result, no_confirm: true };
+        let Voted { vote, output, .. } =
+            Voted::from_wire(voted).map_err(|error| ApiError::Invalid(error.to_string()))?;
+        api.read_barrier().await?;
+        api.check_transaction(xid)?;
+        let step = api.group.read(|ledger, _| find_signal(ledger, xid, self.step)).map_err(ApiError::Invalid)?;
+        let Some((number, resource)) = step else { return api.saga_status(xid, None) };
+        let (verb, request) = match vote {
+            Vote::Prepared => {
+                ("approved", protocol::Request::Vote { branch: BranchId { xid, number }, vote, reason: None, output })
+            }
+            // As a vote it would be reported as a broken promise after an approval.
+            Vote::Refused => {
+                let why = if self.reason.is_empty() { String::new() } else { format!(": {}", self.reason) };
+                let reason =
+                    Reason::refused(format!("step {number} ({resource}) was rejected{why}"), "REJECTED", false);
+                ("rejected", protocol::Request::Rollback { xid, reason })
+            }
+            Vote::ReadOnly => return Err(ApiError::Invalid("vote: must be PREPARED or REFUSED".to_owned())),
+        };
+        api.record_intervention(|| format!("{verb} step {number} of {xid}")).await;
+        api.request(request).await?;
+        api.saga_status(xid, None)
+    }
+}
+
+/// The step that a signal is meant for. None if the saga takes no signals any more.
+fn find_signal(
+    ledger: &Ledger,
+    xid: Xid,
+    wanted: Option<BranchNumber>,
+) -> Result<Option<(BranchNumber, ResourceName)>, wire::Invalid> {
+    let Some(open) = ledger.transaction(xid) else { return Ok(None) };
+    let mut signals = open.branches.iter().filter(|(number, step)| {
+        ledger.settings().built_in(&step.resource) == Some(BuiltIn::Signal) && wanted.is_none_or(|it| it == **number)
+    });
+    match (signals.next(), signals.next(), wanted) {
+        (None, _, None) => Err("the saga has no signal".to_owned()),
+        (None, _, Some(number)) => Err(format!("step: the saga has no signal with the number {number}")),
+        (Some((one, _)), Some((other, _)), _) => Err(format!("step: steps {one} and {other} are signals: name one")),
+        (Some((number, step)), None, _) => {
+            Ok(matches!(open.phase, Phase::Voting { .. }).then(|| (*number, step.resource.clone())))
+        }
+    }
+}
+
+impl Call<'_> {
+    fn saga_status(&self, xid: Xid, key: Option<&Key>) -> Result<SagaStatus, ApiError> {
+        self.check_transaction(xid)?;
+        let mut transaction = with_long_results(self, xid, self.conceal(xid, self.status_of_key(key, xid)));
+        match transaction.state() {
+            v1::State::Expired => return Err(Refusal::Expired.into()),
+            v1::State::Unknown => return Err(Refusal::UnknownTransaction.into()),
+            _ => {}
+        }
+        let (key, mut inputs) = self.group.read(|ledger, _| {
+            let open = ledger.transaction(xid);
+            let inputs = open.into_iter().flat_map(|open| &open.branches).map(|(number, step)| v1::StepResult {
+                number: *number,
+                resource: step.resource.to_string(),
+                value: step.payload.clone(),
+            });
+            (open.and_then(|open| open.key.as_ref()).map(Key::to_string), inputs.collect::<Vec<_>>())
+        });
+        if !self.sees_results() {
+            transaction.results.clear();
+            inputs.clear();
+        }
+        Ok(SagaStatus { transaction: Some(transaction), key: key.unwrap_or_default(), inputs })
+    }
+}

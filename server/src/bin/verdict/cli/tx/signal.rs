@@ -1,0 +1,93 @@
+//! `verdict tx signal` and `verdict tx find`: a saga that was started elsewhere.
+
+use std::{fmt::Write as _, process::ExitCode};
+
+use clap::{ArgGroup, Args};
+use verdict_client::{SagaStatus, Xid};
+
+use super::text::show_text;
+use crate::{
+    admin::{
+        connect::ClientError,
+        views::{
+            saga::{SagaView, find_by_key},
+            transaction::{TransactionView, view},
+        },
+    },
+    cli::client::ClientArgs,
+    support::{escape::one_line, output::print},
+};
+
+/// Approve or reject a step of a saga that is a signal.
+///
+/// Exits with 1 if it came too late: an approval for an aborted saga, or a rejection that has not aborted it.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("answer").args(["approve", "reject"]).required(true)))]
+pub(crate) struct Signal {
+    xid: String,
+    /// Let the saga go on.
+    #[arg(long)]
+    approve: bool,
+    /// Abort the saga, also after an approval.
+    #[arg(long)]
+    reject: bool,
+    /// Needed if the saga has several signals.
+    #[arg(long, value_name = "NUMBER")]
+    step: Option<u32>,
+    /// The result of an approved step, for the steps behind it.
+    #[arg(long, value_name = "TEXT", conflicts_with = "reject")]
+    result: Option<String>,
+    /// Why it is rejected. It is kept with the outcome.
+    #[arg(long, value_name = "TEXT", conflicts_with = "approve")]
+    reason: Option<String>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// Show the latest saga with an idempotency key, open or ended.
+#[derive(Debug, Args)]
+pub(crate) struct Find {
+    #[arg(value_name = "KEY")]
+    idempotency_key: String,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl Signal {
+    pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
+        let signal = if self.approve {
+            verdict_client::Signal::Approve(self.result.unwrap_or_default().into())
+        } else {
+            verdict_client::Signal::Reject(self.reason.unwrap_or_default())
+        };
+        let status = self.client.connect()?.signal(Xid::parse(&self.xid)?, self.step, signal).await?;
+        show(&self.client, &status)?;
+        if status.agrees_with(self.approve) {
+            return Ok(ExitCode::SUCCESS);
+        }
+        eprintln!("verdict: the signal came too late, and has changed nothing");
+        Ok(ExitCode::FAILURE)
+    }
+}
+
+impl Find {
+    pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
+        show(&self.client, &find_by_key(&self.client.connect()?, &self.idempotency_key).await?)?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+fn show(client: &ClientArgs, status: &SagaStatus) -> Result<(), ClientError> {
+    let text = |_: &SagaView| {
+        let mut text = status.key.as_ref().map(|key| format!("key          {}\n", one_line(key))).unwrap_or_default();
+        let transaction =
+            TransactionView { results_dropped: status.results_dropped, ..view(status.transaction.clone()) };
+        text.push_str(&show_text(&transaction));
+        for (number, input) in status.inputs.iter().filter(|(_, input)| !input.is_empty()) {
+            // Writing to a string does not fail.
+            let _ = write!(text, "\ninput of step {number}: {}", one_line(&String::from_utf8_lossy(input)));
+        }
+        text
+    };
+    Ok(print(client.output, &SagaView::from(status.clone()), text)?)
+}

@@ -1,0 +1,94 @@
+//! Calls the HTTP services in `[web]` of the configuration.
+
+mod endpoint;
+mod references;
+mod target;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use parking_lot::RwLock;
+use tonic::transport::Channel;
+use verdict_participant::{NotAnswered, ResourceManager};
+use verdict_protocol::ResourceName;
+use verdict_raft_log::{NodeId, PeerLink};
+use verdict_server::{GrpcTransport, Participants, Transport, WebReply, WebService, WebStep};
+
+pub(crate) use self::{
+    endpoint::{Endpoint, EndpointOptions, UndoBody},
+    target::Target,
+};
+
+pub(crate) type Endpoints = BTreeMap<ResourceName, Arc<Endpoint>>;
+
+/// The web services of the configuration that was read last.
+pub(crate) type WebServices = Arc<RwLock<Endpoints>>;
+
+/// The network of a node, with its web services.
+#[derive(Debug)]
+pub(crate) struct WebTransport {
+    pub(crate) grpc: GrpcTransport,
+    pub(crate) services: WebServices,
+}
+
+impl Transport for WebTransport {
+    fn participants(&self, resources: &BTreeMap<ResourceName, String>) -> Result<Participants, String> {
+        self.grpc.participants(resources)
+    }
+
+    fn stream(&self, resource: &ResourceName, plain: Arc<dyn ResourceManager>) -> Arc<dyn ResourceManager> {
+        self.grpc.stream(resource, plain)
+    }
+
+    fn web_service(&self, resource: &ResourceName) -> Option<Arc<dyn WebService>> {
+        Some(Arc::new(Configured { resource: resource.clone(), services: Arc::clone(&self.services) }))
+    }
+
+    fn connect(&self, node: NodeId, endpoint: &tonic::transport::Endpoint) -> Channel {
+        self.grpc.connect(node, endpoint)
+    }
+
+    fn peers(&self, node: NodeId, plain: Arc<dyn PeerLink>) -> Arc<dyn PeerLink> {
+        self.grpc.peers(node, plain)
+    }
+}
+
+/// Looks its endpoint up for each call.
+#[derive(Debug)]
+struct Configured {
+    resource: ResourceName,
+    services: WebServices,
+}
+
+impl Configured {
+    fn endpoint(&self) -> Result<Arc<Endpoint>, NotAnswered> {
+        self.services.read().get(&self.resource).cloned().ok_or_else(|| {
+            NotAnswered::unavailable(format!(
+                "the leader's configuration has no table [web.{}]: add it at each node, and send them SIGHUP",
+                self.resource
+            ))
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl WebService for Configured {
+    fn check(&self, payload: &Bytes, earlier: &BTreeSet<u32>) -> Result<(), String> {
+        references::check(payload, earlier)
+    }
+
+    async fn act(&self, step: &WebStep) -> Result<WebReply, NotAnswered> {
+        self.endpoint()?.act(step).await
+    }
+
+    async fn undo(&self, step: &WebStep, result: &[u8]) -> Result<(), NotAnswered> {
+        self.endpoint()?.undo(step, result).await
+    }
+
+    async fn probe(&self) -> Result<(), NotAnswered> {
+        self.endpoint()?.probe().await
+    }
+}

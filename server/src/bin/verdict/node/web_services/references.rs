@@ -1,0 +1,163 @@
+//! Values from the results of steps. The JSON is never converted, so numbers keep their digits.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use serde_json::value::RawValue;
+use verdict_protocol::StepResult;
+
+/// The only key of an object that stands for a value in an earlier result.
+const REFERENCE: &str = "$result";
+const MAX_DEPTH: usize = 64;
+/// Each reference may bring a whole result.
+const MAX_BODY: usize = 1 << 20;
+
+type Object<'a> = BTreeMap<String, &'a RawValue>;
+
+/// Returns the JSON that stands for a step and a path.
+type LookUp<'a> = &'a dyn Fn(u32, &str) -> Result<String, String>;
+
+/// Finds the JSON at a path such as `items/0/id`. The empty path is the whole result, as a string if it is other text.
+pub(super) fn select(result: &[u8], path: &str) -> Option<String> {
+    let text = str::from_utf8(result).ok()?.trim_start_matches('\u{feff}');
+    let Ok(whole) = serde_json::from_str(text) else {
+        return path.is_empty().then(|| serde_json::Value::from(text).to_string());
+    };
+    let found = path.split_terminator('/').try_fold(whole, |value: &RawValue, name| {
+        match serde_json::from_str::<Vec<&RawValue>>(value.get()) {
+            Ok(items) => items.get(name.parse::<usize>().ok()?).copied(),
+            Err(_) => serde_json::from_str::<Object<'_>>(value.get()).ok()?.remove(name),
+        }
+    });
+    found.map(|value| value.get().to_owned())
+}
+
+/// Replaces each `{"$result": "STEP/PATH"}` in a payload. A payload without any stays as it is.
+pub(super) fn resolve(payload: &Bytes, results: &[StepResult]) -> Result<Bytes, String> {
+    replace(payload, &|step, path| {
+        let result = results.iter().find(|result| result.number == step);
+        let result = result.ok_or_else(|| format!("step {step} is not before this one, or has returned nothing"))?;
+        select(&result.value, path).ok_or_else(|| format!("the result of step {step} is no JSON with {path:?}"))
+    })
+}
+
+/// Finds the references that fail whatever the `earlier` steps return.
+pub(super) fn check(payload: &Bytes, earlier: &BTreeSet<u32>) -> Result<(), String> {
+    let look_up = |step, _: &str| match earlier.contains(&step) {
+        true => Ok(String::new()),
+        false => Err(format!("its payload refers to step {step}, which is not before it or has no result")),
+    };
+    replace(payload, &look_up).map(drop)
+}
+
+fn replace(payload: &Bytes, results: LookUp<'_>) -> Result<Bytes, String> {
+    let json = str::from_utf8(payload).ok().filter(|text| text.contains(REFERENCE));
+    let Some(json) = json.and_then(|text| serde_json::from_str(text).ok()) else { return Ok(payload.clone()) };
+    let mut body = String::new();
+    write(json, results, MAX_DEPTH, &mut body)?;
+    Ok(body.into())
+}
+
+fn write(json: &RawValue, results: LookUp<'_>, depth: usize, body: &mut String) -> Result<(), String> {
+    let text = json.get();
+    if depth == 0 || body.len() > MAX_BODY {
+        return Err(format!(
+            "with its references the payload is deeper than {MAX_DEPTH} or longer than {MAX_BODY} bytes"
+        ));
+    }
+    let (brackets, members): ([char; 2], Vec<(Option<String>, &RawValue)>) =
+        match (serde_json::from_str::<Object<'_>>(text), serde_json::from_str::<Vec<&RawValue>>(text)) {
+            (Ok(object), _) if object.contains_key(REFERENCE) => {
+                body.push_str(&follow(&object, results)?);
+                return Ok(());
+            }
+            (Ok(object), _) => (['{', '}'], object.into_iter().map(|(key, value)| (Some(key), value)).collect()),
+            (_, Ok(items)) => (['[', ']'], items.into_iter().map(|item| (None, item)).collect()),
+            _ => {
+                body.push_str(text);
+                return Ok(());
+            }
+        };
+    body.push(brackets[0]);
+    for (place, (key, value)) in members.into_iter().enumerate() {
+        body.push_str(if place > 0 { "," } else { "" });
+        body.extend(key.map(|key| format!("{}:", serde_json::Value::from(key))));
+        write(value, results, depth - 1, body)?;
+    }
+    body.push(brackets[1]);
+    Ok(())
+}
+
+fn follow(reference: &Object<'_>, results: LookUp<'_>) -> Result<String, String> {
+    let malformed = || format!("write a reference as {{\"{REFERENCE}\": \"1/id\"}}, without other keys");
+    let text = reference.get(REFERENCE).filter(|_| reference.len() == 1);
+    let text: String = text.and_then(|text| serde_json::from_str(text.get()).ok()).ok_or_else(malformed)?;
+    let (step, path) = text.split_once('/').unwrap_or((&text, ""));
+    results(step.parse().map_err(|_| malformed())?, path)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "a test")]
+
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn resolved(payload: &str, result: &str) -> Result<String, String> {
+        let results = [StepResult { number: 1, resource: "rooms".try_into().unwrap(), value: result.into() }];
+        resolve(&payload.to_owned().into(), &results).map(|body| String::from_utf8(body.into()).unwrap())
+    }
+
+    #[test]
+    fn numbers_keep_their_digits_and_other_payloads_their_bytes() {
+        let result = r#"{"items": [{"id": 123456789012345678901234567890}]}"#;
+        let body = resolved(r#"{"a": 10.10, "b": [{"$result": "1/items/0/id"}]}"#, result);
+        assert_eq!(body.unwrap(), r#"{"a":10.10,"b":[123456789012345678901234567890]}"#);
+        for payload in ["", r#"{ "b": 1e3, "a": "$" }"#, "no JSON with $result", r#""$result""#] {
+            assert_eq!(resolved(payload, result).unwrap(), payload);
+        }
+        assert_eq!(resolved(r#"[{"$result": "1"}]"#, "a \"b\"").unwrap(), r#"["a \"b\""]"#);
+    }
+
+    #[test]
+    fn a_reference_to_nothing_is_an_error() {
+        let deep = format!("{}\"$result\"{}", "[".repeat(70), "]".repeat(70));
+        for (payload, problem) in [
+            (r#"{"$result": "2/id"}"#, "step 2 is not before"),
+            (r#"{"$result": "1/name"}"#, "no JSON with \"name\""),
+            (r#"{"$result": "1/id/0"}"#, "no JSON with"),
+            (r#"{"$result": 1}"#, "write a reference"),
+            (r#"{"$result": "1", "or": 2}"#, "write a reference"),
+            (&deep, "deeper than"),
+        ] {
+            let error = resolved(payload, r#"{"id": 7}"#).unwrap_err();
+            assert!(error.contains(problem), "{payload}: {error}");
+        }
+    }
+
+    /// Returns JSON with references to `result`, and the same with `result` in their places.
+    fn draw(random: &mut StdRng, result: &Value, depth: u32) -> (Value, Value) {
+        let text: String = (0..3).map(|_| ['"', '\\', '/', '{', 'é', '\n'][random.random_range(0..6)]).collect();
+        match random.random_range(0..if depth == 0 { 2 } else { 4 }) {
+            0 => (json!({REFERENCE: "1"}), result.clone()),
+            1 => (json!(text), json!(text)),
+            kind => {
+                let [(one, first), (other, second)] = [(); 2].map(|()| draw(random, result, depth - 1));
+                let join = |one, other| if kind == 2 { json!([one, other]) } else { json!({&text: one, "z": other}) };
+                (join(one, other), join(first, second))
+            }
+        }
+    }
+
+    #[test]
+    fn references_are_replaced_anywhere_and_results_are_not_searched() {
+        let (mut random, result) = (StdRng::seed_from_u64(1), json!([{REFERENCE: "1"}, null]));
+        for _ in 0..500 {
+            let (payload, expected) = draw(&mut random, &result, 4);
+            let body = resolved(&payload.to_string(), &result.to_string()).unwrap();
+            assert_eq!(serde_json::from_str::<Value>(&body).unwrap(), expected, "{payload}");
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! The method and URL of a request, such as `DELETE https://rooms.example.org/bookings/{id}`.
+
+use axum::http::{Method, Uri};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+
+use super::references::select;
+
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+
+/// Errors and debug output never show its URL, whose query may have a secret.
+#[derive(Clone)]
+pub(crate) struct Target {
+    pub(crate) method: Method,
+    pub(crate) is_https: bool,
+    pub(crate) host: String,
+    pub(super) port: u16,
+    /// Texts, each followed by the path of a value in the step's result. The last one has none.
+    parts: Vec<(String, Option<String>)>,
+}
+
+impl Target {
+    /// The method is POST unless the text names another.
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        let (method, url) = text.trim().split_once(' ').unwrap_or(("POST", text.trim()));
+        let method = [Method::POST, Method::PUT, Method::PATCH, Method::DELETE].into_iter().find(|it| it == method);
+        let method = method.ok_or("write a URL, or POST, PUT, PATCH or DELETE and a URL")?;
+        let (mut parts, mut rest) = (Vec::new(), url.trim_start());
+        while let Some((text, placeholder)) = rest.split_once('{') {
+            let path;
+            (path, rest) = placeholder.split_once('}').ok_or("a { has no }")?;
+            parts.push((text.to_owned(), Some(path.to_owned())));
+        }
+        parts.push((rest.to_owned(), None));
+        if parts.len() > 1 && parts[0].0.matches('/').count() < 3 {
+            return Err("only the path and the query can have a {placeholder}".to_owned());
+        }
+        let sample = parts.iter().map(|(text, _)| text.as_str()).collect::<Vec<_>>().join("x");
+        let invalid = || "is no URL such as https://host/path: write other characters as %20".to_owned();
+        let uri: Uri = sample.parse().ok().filter(|_| !sample.contains(['#', '}'])).ok_or_else(invalid)?;
+        let (Some(scheme @ ("http" | "https")), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
+            return Err(invalid());
+        };
+        if authority.as_str().contains('@') {
+            return Err("must not have a login: send it with header_files".to_owned());
+        }
+        let (is_https, has_port) = (scheme == "https", authority.as_str() != authority.host());
+        let port = if has_port {
+            authority.port_u16().ok_or_else(invalid)?
+        } else if is_https {
+            443
+        } else {
+            80
+        };
+        Ok(Self { method, is_https, host: authority.host().trim_matches(['[', ']']).to_owned(), port, parts })
+    }
+
+    pub(crate) fn has_placeholders(&self) -> bool {
+        self.parts.len() > 1
+    }
+
+    /// A value stays within its segment or parameter, whatever it contains.
+    pub(super) fn uri(&self, result: &[u8]) -> Result<Uri, String> {
+        let mut url = String::new();
+        for (text, path) in &self.parts {
+            url.push_str(text);
+            let Some(path) = path else { continue };
+            let json = select(result, path).unwrap_or_default();
+            let value = match serde_json::from_str(&json) {
+                Ok(Value::String(text)) if !["", ".", ".."].contains(&text.as_str()) => text,
+                Ok(Value::Number(_)) => json,
+                _ => return Err(format!("the step's result has no usable text or number at {{{path}}}")),
+            };
+            url.extend(utf8_percent_encode(&value, RESERVED));
+        }
+        url.parse().map_err(|error| format!("the step's result makes no URL: {error}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "a test")]
+
+    use percent_encoding::percent_decode_str;
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_target_is_a_url_with_an_optional_method() {
+        for (text, method, host, port) in [
+            ("https://pay.example.org/charges", Method::POST, "pay.example.org", 443),
+            (" DELETE  http://[::1]:81/a/{b/0}?c={d} ", Method::DELETE, "::1", 81),
+        ] {
+            let target = Target::parse(text).unwrap();
+            assert_eq!((target.method, target.host.as_str(), target.port), (method, host, port));
+        }
+        for text in [
+            "",
+            "/charges",
+            "GET http://a/",
+            "ftp://a/",
+            "http://a:99999/",
+            "http://user:secret@a/",
+            "http://{host}/",
+            "http://a{rest}",
+            "http://a/{id",
+            "http://a/b c",
+            "http://a/#secret",
+        ] {
+            assert!(Target::parse(text).is_err_and(|problem| !problem.contains("secret")), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_result_cannot_change_the_rest_of_the_url() {
+        let (target, mut random) = (Target::parse("http://a/b/{id}/c").unwrap(), StdRng::seed_from_u64(1));
+        for _ in 0..500 {
+            let id: String = (0..3).map(|_| b"/?#%.@ \n\\{a"[random.random_range(0..11)] as char).collect();
+            let uri = target.uri(json!({"id": id}).to_string().as_bytes()).unwrap();
+            let segments: Vec<_> = uri.path().split('/').map(|it| percent_decode_str(it).decode_utf8_lossy()).collect();
+            assert_eq!(segments, ["", "b", &id, "c"]);
+        }
+        assert_eq!(target.uri(br#"{"id": 123456789012345678901}"#).unwrap().path(), "/b/123456789012345678901/c");
+        for result in ["", "{}", r#"{"id": ".."}"#, r#"{"id": ""}"#, r#"{"id": null}"#, r#"{"id": [1]}"#] {
+            assert!(target.uri(result.as_bytes()).is_err(), "{result}");
+        }
+    }
+}

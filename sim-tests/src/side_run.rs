@@ -1,0 +1,87 @@
+//! Scenarios that some seeds run after their main run, each on a small cluster of its own. They check with assertions.
+
+use std::{
+    net::SocketAddr,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+    time::Duration,
+};
+
+use madsim::runtime::Runtime;
+use tonic::transport::Server;
+use verdict_client::{Clock, LogTime, Verdict, wire::millis};
+use verdict_proto::{
+    peer::v1::peer_server::PeerServer,
+    v1::{
+        backups_server::BackupsServer, branches_server::BranchesServer, operator_server::OperatorServer,
+        sagas_server::SagasServer, transactions_server::TransactionsServer,
+    },
+};
+use verdict_raft_log::files::{Spawn, testing::SimDisk};
+use verdict_server::{Databases, Environment, Node, Options, Transport};
+
+use crate::{history::now, report::Violation};
+
+/// Runs a scenario on a machine that stays up. A panic violates the invariant.
+pub(crate) fn check(
+    seed: u64,
+    invariant: &'static str,
+    scenario: impl Future<Output = ()> + Send + 'static,
+) -> Option<Violation> {
+    let mut runtime = Runtime::with_seed_and_config(seed, madsim::Config::default());
+    runtime.set_time_limit(Duration::from_secs(600));
+    let admin = runtime.create_node().ip([10, 3, 3, 1].into()).build();
+    let run = async { admin.spawn(scenario).await.expect("the admin's machine stays up") };
+    let panic = catch_unwind(AssertUnwindSafe(|| runtime.block_on(run))).err()?;
+    // The tasks of a runtime that panicked cannot be dropped safely.
+    std::mem::forget(runtime);
+    let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
+    Some(Violation { invariant, what: text.unwrap_or("a panic without a message").to_owned() })
+}
+
+/// Simulated time, this many milliseconds ahead.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AheadClock(pub(crate) u64);
+
+impl Clock for AheadClock {
+    fn now(&self) -> LogTime {
+        LogTime::from_millis(1_900_000_000_000 + millis(now()) + self.0)
+    }
+}
+
+pub(crate) fn node_address(node: u64) -> SocketAddr {
+    ([10, 3, 0, u8::try_from(node).expect("there are four")], 7100).into()
+}
+
+pub(crate) fn connect(nodes: impl Iterator<Item = u64>, seed: u64, ahead_ms: u64) -> Verdict {
+    let mut options = verdict_client::Options::new(nodes.map(|node| node_address(node).to_string()));
+    options.clock = Arc::new(AheadClock(ahead_ms));
+    options.seed = Some(seed);
+    Verdict::new(options).expect("the addresses are right")
+}
+
+pub(crate) async fn serve_node(mut options: Options, disk: SimDisk, transport: Arc<dyn Transport>) {
+    let node = options.node.0;
+    (options.log.snapshot_every, options.log.segment_bytes) = (50, 1 << 20);
+    let environment = Environment {
+        disk: Arc::new(disk.mount()),
+        log_driver: Spawn::Task { write: Duration::ZERO, sync: Duration::from_millis(2) },
+        clock: Arc::new(AheadClock(0)),
+        seed: node,
+        transport,
+        databases: Databases::new(),
+        history: None,
+    };
+    let started = Node::start(options, environment).await.expect("nothing is wrong with its disk");
+    let services = started.services();
+    let served = Server::builder()
+        .add_service(TransactionsServer::new(services.transactions()))
+        .add_service(SagasServer::new(services.sagas()))
+        .add_service(BranchesServer::new(services.branches()))
+        .add_service(OperatorServer::new(services.operator()))
+        .add_service(BackupsServer::new(services.backups()))
+        .add_service(PeerServer::new(services.peer()))
+        .serve(node_address(node))
+        .await;
+    served.expect("a simulated server ends with its machine");
+}

@@ -1,0 +1,93 @@
+//! What a saga with web steps consists of, and what its client does.
+
+use std::time::Duration;
+
+use rand::{RngExt as _, rngs::StdRng};
+use verdict_client::{CallError, Saga, SagaStep, Verdict};
+
+use crate::{history::now, randomness::pick};
+
+/// Longer than the faults, and than any saga takes after them.
+pub(super) const LONG_LIMIT: Duration = Duration::from_secs(3 * 86_400);
+/// The resources, each with its address.
+pub(super) const RESOURCES: [(&str, &str); 4] =
+    [("charges", "web"), ("table", "http://10.3.1.1:7200"), ("approval", "signal"), ("pause", "timer")];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Web,
+    /// A participant with tombstones.
+    Table,
+    Signal,
+    Timer(Duration),
+    Pivot,
+    Retriable,
+}
+
+impl Kind {
+    pub(super) fn has_effect(self) -> bool {
+        !matches!(self, Self::Signal | Self::Timer(_))
+    }
+}
+
+/// What the client does to a saga besides approving its signals.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Interference {
+    None,
+    Cancel,
+    Reject,
+    /// It approves nothing, and the time limit is short.
+    Leave,
+}
+
+/// Each step follows the one before it.
+#[derive(Clone, Debug)]
+pub(super) struct SagaPlan {
+    pub(super) begins: Duration,
+    pub(super) steps: Vec<Kind>,
+    pub(super) refuses: Option<u32>,
+    pub(super) interference: Interference,
+}
+
+impl SagaPlan {
+    pub(super) fn undisturbed(steps: Vec<Kind>) -> Self {
+        Self { begins: now(), steps, refuses: None, interference: Interference::None }
+    }
+
+    pub(super) fn draw(random: &mut StdRng) -> Self {
+        let timer = Kind::Timer(Duration::from_millis(random.random_range(0..800)));
+        let kinds = [Kind::Web, Kind::Web, Kind::Web, Kind::Table, Kind::Table, Kind::Signal, timer];
+        let mut steps: Vec<Kind> = (0..random.random_range(1..=4)).map(|_| *pick(random, &kinds)).collect();
+        steps.extend([Kind::Pivot, Kind::Retriable].into_iter().filter(|_| random.random_bool(0.4)));
+        let number = random.random_range(1..=12);
+        let may_refuse = matches!(steps.get(number as usize - 1), Some(Kind::Web | Kind::Table | Kind::Pivot));
+        let interference = match random.random_range(0..10) {
+            0..3 => Interference::Cancel,
+            3 if steps.contains(&Kind::Signal) => Interference::Reject,
+            4 => Interference::Leave,
+            _ => Interference::None,
+        };
+        Self { refuses: may_refuse.then_some(number), interference, ..Self::undisturbed(steps) }
+    }
+
+    pub(super) fn must_commit(&self) -> bool {
+        self.refuses.is_none() && self.interference == Interference::None
+    }
+
+    pub(super) fn saga(&self, verdict: &Verdict) -> Result<Saga, CallError> {
+        let limit = if self.interference == Interference::Leave { Duration::from_secs(4) } else { LONG_LIMIT };
+        let mut saga = verdict.saga("").time_limit(limit);
+        let step = |resource: &str| SagaStep::raw(resource, "work".into());
+        for kind in &self.steps {
+            match kind {
+                Kind::Web => saga.step(step("charges")),
+                Kind::Table => saga.step(step("table")),
+                Kind::Signal => saga.step(step("approval")),
+                Kind::Timer(delay) => saga.step(SagaStep::new("pause", &format!("{}ms", delay.as_millis()))),
+                Kind::Pivot => saga.pivot(step("charges")),
+                Kind::Retriable => saga.retriable(step("charges")),
+            }?;
+        }
+        Ok(saga)
+    }
+}

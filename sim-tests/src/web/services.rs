@@ -1,0 +1,198 @@
+//! The services of a run with web steps, and the network on the way to them. They assert the order of their effects.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use madsim::runtime::NodeHandle;
+use parking_lot::Mutex;
+use rand::{RngExt as _, rngs::StdRng};
+use tokio::time::{sleep, timeout};
+use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
+use verdict_protocol::{BranchId, Conclusion, Reason, ResourceName, StepOutput, Xid};
+use verdict_raft_log::{NodeId, PeerLink};
+use verdict_server::{Participants, Transport, WebReply, WebService, WebStep};
+
+use super::plan::{Kind, SagaPlan};
+use crate::history::now;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
+pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(4);
+
+/// What has happened to a step.
+#[derive(Clone, Debug)]
+pub(super) struct Effect {
+    pub(super) at: Duration,
+    pub(super) stands: bool,
+}
+
+pub(super) struct State {
+    pub(super) random: StdRng,
+    pub(super) is_healed: bool,
+    pub(super) plans: BTreeMap<Xid, SagaPlan>,
+    /// Of steps that were done, and of signals that were sent.
+    pub(super) effects: BTreeMap<BranchId, Effect>,
+    /// The first request and reply for each idempotency key.
+    replies: BTreeMap<BranchId, (WebStep, WebReply)>,
+    tombstones: BTreeSet<BranchId>,
+}
+
+impl State {
+    pub(super) fn new(random: StdRng) -> Self {
+        let (plans, effects, replies, tombstones) = Default::default();
+        Self { random, is_healed: false, plans, effects, replies, tombstones }
+    }
+
+    /// When the steps before this one were complete. Panics if they are not.
+    pub(super) fn turn_of(&self, BranchId { xid, number }: BranchId) -> Duration {
+        let plan = &self.plans[&xid];
+        (1..number).zip(&plan.steps).fold(plan.begins, |turn, (before, kind)| match kind {
+            Kind::Timer(delay) => turn + *delay,
+            _ => {
+                let effect = self.effects.get(&BranchId { xid, number: before }).filter(|effect| effect.stands);
+                turn.max(effect.unwrap_or_else(|| panic!("step {number} of {xid} ran without step {before}")).at)
+            }
+        })
+    }
+
+    fn run(&mut self, step: BranchId) -> Result<Vec<u8>, Reason> {
+        // Log time has whole milliseconds.
+        let (turn, at) = (self.turn_of(step), now());
+        assert!(at + Duration::from_millis(5) >= turn, "{step} ran at {at:?}, before its timer ended at {turn:?}");
+        if self.plans[&step.xid].refuses == Some(step.number) {
+            return Err(Reason::refused("sold out", "", false));
+        }
+        self.effects.entry(step).or_insert(Effect { at, stands: true });
+        Ok(step.to_string().into())
+    }
+
+    /// Does nothing for a step that has not run, as a service would that finds no such charge.
+    fn undo(&mut self, step: BranchId) {
+        let Some(effect) = self.effects.get_mut(&step) else { return };
+        effect.stands = false;
+        for (number, _) in (1..).zip(&self.plans[&step.xid].steps).filter(|(_, kind)| kind.has_effect()) {
+            let stands = self.effects.get(&BranchId { number, ..step }).is_some_and(|effect| effect.stands);
+            assert!(number < step.number || !stands, "{step} was undone before step {number}");
+        }
+    }
+
+    fn act(&mut self, step: WebStep) -> WebReply {
+        if let Some((first, reply)) = self.replies.get(&step.branch) {
+            assert_eq!(*first, step, "a key came with another input");
+            return reply.clone();
+        }
+        let reply = self.run(step.branch).map_or_else(WebReply::Refused, |result| WebReply::Done(Some(result)));
+        self.replies.insert(step.branch, (step, reply.clone()));
+        reply
+    }
+
+    /// None if the message is lost.
+    fn draw_delay(&mut self) -> Option<Duration> {
+        match self.random.random_range(0..100) {
+            0..5 if !self.is_healed => None,
+            5..15 if !self.is_healed => Some(self.random.random_range(Duration::ZERO..LONGEST_DELAY)),
+            _ => Some(Duration::from_millis(self.random.random_range(1..40))),
+        }
+    }
+}
+
+/// A web service, and a participant with tombstones. A request arrives even if its sender has died.
+#[derive(Clone)]
+pub(super) struct Services {
+    pub(super) state: Arc<Mutex<State>>,
+    pub(super) machine: NodeHandle,
+}
+
+impl Services {
+    async fn call<T: Send + 'static>(
+        &self,
+        handle: impl FnOnce(&mut State) -> T + Send + 'static,
+    ) -> Result<T, NotAnswered> {
+        let state = Arc::clone(&self.state);
+        let [there, back] = [(); 2].map(|()| state.lock().draw_delay());
+        let reply = self.machine.spawn(async move {
+            sleep(there?).await;
+            let reply = handle(&mut state.lock());
+            sleep(back?).await;
+            Some(reply)
+        });
+        let reply = timeout(REQUEST_TIMEOUT, reply).await.ok().and_then(|joined| joined.ok()?);
+        reply.ok_or_else(|| NotAnswered::unavailable("no reply"))
+    }
+}
+
+#[tonic::async_trait]
+impl WebService for Services {
+    async fn act(&self, step: &WebStep) -> Result<WebReply, NotAnswered> {
+        let step = step.clone();
+        self.call(|state| state.act(step)).await
+    }
+
+    async fn undo(&self, step: &WebStep, result: &[u8]) -> Result<(), NotAnswered> {
+        let (step, has_result) = (step.branch, result == step.branch.to_string().as_bytes());
+        assert!(has_result, "the undo of {step} lacks its result");
+        self.call(move |state| state.undo(step)).await
+    }
+
+    async fn probe(&self) -> Result<(), NotAnswered> {
+        self.call(|_| ()).await
+    }
+}
+
+#[tonic::async_trait]
+impl ResourceManager for Services {
+    async fn prepare(&self, Prepare { branch, .. }: Prepare) -> Result<Voted, NotAnswered> {
+        let run = move |state: &mut State| match state.tombstones.contains(&branch) {
+            true => Err(Reason::refused("undone", "", false)),
+            false => state.run(branch),
+        };
+        let done = |result| Voted { output: StepOutput { result, no_confirm: true }, ..Voted::PREPARED };
+        Ok(self.call(run).await?.map_or_else(Voted::refused, done))
+    }
+
+    async fn commit(&self, _: Settle) -> Result<Settled, NotAnswered> {
+        unreachable!("no step asks to be confirmed")
+    }
+
+    async fn rollback(&self, Settle { branch, .. }: Settle) -> Result<Settled, NotAnswered> {
+        let undo = move |state: &mut State| {
+            state.tombstones.insert(branch);
+            state.undo(branch);
+        };
+        self.call(undo).await.map(|()| Settled::DONE)
+    }
+
+    async fn commit_one_phase(&self, _: OnePhase) -> Result<Conclusion, NotAnswered> {
+        unreachable!("only web services are pivots")
+    }
+
+    async fn recover(&self, _: usize) -> Result<Vec<BranchId>, NotAnswered> {
+        self.call(|_| Vec::new()).await
+    }
+}
+
+impl Transport for Services {
+    fn participants(&self, resources: &BTreeMap<ResourceName, String>) -> Result<Participants, String> {
+        Ok(resources.keys().map(|name| (name.clone(), Arc::new(self.clone()) as _)).collect())
+    }
+
+    fn stream(&self, _: &ResourceName, plain: Arc<dyn ResourceManager>) -> Arc<dyn ResourceManager> {
+        plain
+    }
+
+    fn web_service(&self, _: &ResourceName) -> Option<Arc<dyn WebService>> {
+        Some(Arc::new(self.clone()))
+    }
+
+    fn peers(&self, _: NodeId, plain: Arc<dyn PeerLink>) -> Arc<dyn PeerLink> {
+        plain
+    }
+}
+
+impl std::fmt::Debug for Services {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Services").finish_non_exhaustive()
+    }
+}
