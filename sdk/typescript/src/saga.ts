@@ -30,10 +30,14 @@ export interface StepOptions {
 
 type StepKind = "STEP" | "PIVOT" | "RETRIABLE";
 
+const DEFAULT_TIME_LIMIT_MS = 60_000;
+
 /** A saga. Add its steps in their order, then run it. Payloads that are not bytes are sent as JSON. */
 export class Saga {
   readonly #steps: Message[] = [];
   readonly #work: Work = { hasBegun: false };
+  /** The open saga that `start` has found under the key. It may yet be aborted, and this one must not run then. */
+  #holder?: string;
 
   /** @internal */
   constructor(
@@ -66,23 +70,31 @@ export class Saga {
     return this.#steps.push({ number: last + 1, resource, payload: jsonBytes(payload), kind, after, retry });
   }
 
+  async #send(replyWhen: string, withinMs: number, isAnswer?: typeof hasOutcome): Promise<Status> {
+    const { timeLimitMs = DEFAULT_TIME_LIMIT_MS, undoAtOnce } = this.options;
+    const xid = xidBytes(this.#holder ?? this.xid);
+    const request = { xid, steps: this.#steps, key: this.key, timeLimitMs, undoAtOnce, replyWhen };
+    const resources = this.#steps.map(({ resource }) => resource as string);
+    return readStatus(await this.client.caller.start(this.#work, resources, "Transactions/RunSaga", request, withinMs, isAnswer));
+  }
+
+  /** Returns as soon as the cluster has accepted the saga. `run` then waits for its end. */
+  async start(): Promise<Status> {
+    const status = await this.#send("SUBMITTED", 0);
+    if (status.state !== "ENDED") this.#holder = status.xid;
+    return status;
+  }
+
   /**
    * Runs the saga to its end, and returns its status with the outcome and the results of its steps. The cluster runs it: it
    * goes on if this process dies. Can be repeated after `Unknown`. If an undo or a retriable step outlasts the time limit and
    * the deadline, it returns the outcome in the state DECIDED.
    */
   async run(): Promise<Status> {
-    const { timeLimitMs = 60_000, undoAtOnce } = this.options;
-    const request = {
-      xid: xidBytes(this.xid), steps: this.#steps, key: this.key, timeLimitMs, undoAtOnce,
-    };
-    const { caller } = this.client;
-    const resources = this.#steps.map(({ resource }) => resource as string);
-    const call = async (replyWhen: string, withinMs: number): Promise<Status> =>
-      readStatus(await caller.start(this.#work, resources, "Transactions/RunSaga", { ...request, replyWhen }, withinMs, hasOutcome));
-    const status = await call("END", timeLimitMs).catch((error: unknown) => {
+    const { timeLimitMs = DEFAULT_TIME_LIMIT_MS } = this.options;
+    const status = await this.#send("END", timeLimitMs, hasOutcome).catch((error: unknown) => {
       if (!(error instanceof Unknown)) throw error;
-      return call("DECISION", 0);
+      return this.#send("DECISION", 0, hasOutcome);
     });
     warnIfUnread(status.xid, status.decision!);
     return status;

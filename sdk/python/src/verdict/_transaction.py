@@ -1,4 +1,4 @@
-"""What the transactions, sagas and sessions of both clients share: their state, their requests, and the order of steps."""
+"""What the transactions and sessions of both clients share: their state, their requests, and the order of steps."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import sys
 import uuid
 import warnings
 import weakref
-from collections.abc import Sequence
 from typing import Any
 
 from . import _api, _sessions
@@ -16,10 +15,10 @@ from ._calls import Calls, Steps, millis
 from ._databases import DatabaseBranch, PostgresBranch
 from ._drivers import type_name
 from ._pacing import Work
-from ._values import decode_result, describe, encode
+from ._values import decode_result, describe
 from ._xa import XaBranch
 from .context import OutgoingCalls, TransactionContext, current
-from .types import Aborted, Decision, Existing, Refused, SagaStatus, Status, UncheckedAbortWarning, Unknown, new_xid
+from .types import Aborted, Decision, Existing, Refused, Status, UncheckedAbortWarning, Unknown, new_xid
 
 _STATES, _OUTCOMES = _api.enum("State"), _api.enum("Outcome")
 
@@ -202,57 +201,6 @@ class BaseTransaction:
             outcome = yield from self._finish_steps()
         if not outcome:
             raise Aborted(outcome, self.xid)
-
-
-class BaseSaga:
-    """Steps that take effect at once, each in a participant, and are undone if the saga is aborted."""
-
-    def __init__(self, calls: Calls, key: str, time_limit: float):
-        self.xid: uuid.UUID = new_xid()
-        self._calls, self._key, self._time_limit = calls, key, time_limit
-        self._steps: list[Any] = []
-        self._work = Work()
-
-    def step(self, resource: str, payload: object, *, after: Sequence[int] | None = None) -> int:
-        """A step that can be undone. Returns its number.
-
-        It follows the step that was added before it, or those in `after`. With `after=[]` it runs at once.
-        """
-        return self._add(resource, payload, "STEP", after)
-
-    def pivot(self, resource: str, payload: object) -> int:
-        """The step that can't be undone. It runs after all others and decides the saga."""
-        return self._add(resource, payload, "PIVOT", ())
-
-    def retriable(self, resource: str, payload: object, *, after: Sequence[int] | None = None) -> int:
-        """A step that runs after the saga has committed, and is repeated until it is done."""
-        return self._add(resource, payload, "RETRIABLE", after)
-
-    def _add(self, resource: str, payload: object, kind: str, after: Sequence[int] | None) -> int:
-        number = len(self._steps) + 1
-        if after is None:
-            after = [number - 1] if self._steps else []
-        data = encode(payload)
-        values = {"resource": resource, "payload": data, "kind": _api.value("StepKind", kind), "after": after}
-        self._steps.append(_api.message("SagaStep")(number=number, **values))
-        return number
-
-    def _run_steps(self) -> Steps[SagaStatus]:
-        request = _api.message("RunSagaRequest")(
-            xid=self.xid.bytes,
-            steps=self._steps,
-            key=self._key,
-            time_limit_ms=millis(self._time_limit),
-            reply_when=_api.value("ReplyWhen", "END"),
-        )
-        within, resources = self._time_limit or 60, [step.resource for step in self._steps]
-        try:
-            reply = yield from self._calls.start(self._work, resources, "RunSaga", request, within=within, needs_outcome=True)
-        except Unknown:
-            # The outcome may be recorded while an undo or a retriable step still runs.
-            request.reply_when = _api.value("ReplyWhen", "DECISION")
-            reply = yield from self._calls.call("Transactions", "RunSaga", request, needs_outcome=True)
-        return SagaStatus(**vars(status(reply)))
 
 
 def get(calls: Calls, xid: uuid.UUID) -> Steps[Status]:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
+from . import _saga
 from . import _transaction as steps
 from ._calls import Calls, Channels, Router, Steps, T, run_async
 from .context import TransactionContext
@@ -64,6 +65,18 @@ class AsyncClient:
     def saga(self, key: str = "", *, time_limit: float = 0) -> AsyncSaga:
         """Like `Client.saga`."""
         return AsyncSaga(self._calls, key, time_limit)
+
+    async def find_saga(self, key: str) -> Status:
+        """Like `Client.find_saga`."""
+        return await run_async(_saga.find(self._calls, key))
+
+    async def approve(self, xid: uuid.UUID, result: object = None, *, step: int | None = None) -> Status:
+        """Like `Client.approve`."""
+        return await run_async(_saga.approve(self._calls, xid, step, result))
+
+    async def reject(self, xid: uuid.UUID, reason: str = "", *, step: int | None = None) -> Status:
+        """Like `Client.reject`."""
+        return await run_async(_saga.reject(self._calls, xid, step, reason))
 
     async def enlist(self, resource: str, payload: bytes | str, *, context: TransactionContext | None = None) -> None:
         """Like `Client.enlist`."""
@@ -135,8 +148,12 @@ class AsyncTransaction(steps.BaseTransaction):
         await _run_to_the_end(self._exit_steps(error))
 
 
-class AsyncSaga(steps.BaseSaga):
+class AsyncSaga(_saga.BaseSaga):
     """Steps that take effect at once, each in a participant, and are undone if the saga is aborted."""
+
+    async def start(self) -> Status:
+        """Like `Saga.start`."""
+        return await run_async(self._start_steps())
 
     async def run(self) -> SagaStatus:
         """Runs the saga to its end. The result is false after an abort. It goes on if this process dies, or if this call is cancelled."""

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
+from . import _saga
 from . import _transaction as steps
 from ._calls import Calls, Channels, Router, run
 from .context import TransactionContext
@@ -75,6 +76,18 @@ class Client:
     def saga(self, key: str = "", *, time_limit: float = 0) -> Saga:
         """Makes a saga. With a key it runs once: a repeated call gets the outcome of the first one."""
         return Saga(self._calls, key, time_limit)
+
+    def find_saga(self, key: str) -> Status:
+        """Finds the saga that is open under this key, or has committed. Otherwise raises `Refused` with UNKNOWN_TRANSACTION."""
+        return run(_saga.find(self._calls, key))
+
+    def approve(self, xid: uuid.UUID, result: object = None, *, step: int | None = None) -> Status:
+        """Approves a saga's step at a signal. `step` is needed if it has several. The status shows if the saga was aborted before."""
+        return run(_saga.approve(self._calls, xid, step, result))
+
+    def reject(self, xid: uuid.UUID, reason: str = "", *, step: int | None = None) -> Status:
+        """Rejects a saga's step at a signal, which aborts the saga. The status shows if it is too late for that."""
+        return run(_saga.reject(self._calls, xid, step, reason))
 
     def enlist(self, resource: str, payload: bytes | str, *, context: TransactionContext | None = None) -> None:
         """In a called service: adds a branch to the caller's transaction. The participant gets the payload.
@@ -158,8 +171,12 @@ class Transaction(steps.BaseTransaction):
         run(self._exit_steps(error))
 
 
-class Saga(steps.BaseSaga):
+class Saga(_saga.BaseSaga):
     """Steps that take effect at once, each in a participant, and are undone if the saga is aborted."""
+
+    def start(self) -> Status:
+        """Returns as soon as the cluster has accepted the saga. `run` then waits for its end."""
+        return run(self._start_steps())
 
     def run(self) -> SagaStatus:
         """Runs the saga to its end. The result is false after an abort. It goes on if this process dies."""
