@@ -52,7 +52,9 @@ impl State {
             Kind::Timer(delay) => turn + *delay,
             _ => {
                 let effect = self.effects.get(&BranchId { xid, number: before }).filter(|effect| effect.stands);
-                turn.max(effect.unwrap_or_else(|| panic!("step {number} of {xid} ran without step {before}")).at)
+                turn.max(
+                    effect.unwrap_or_else(|| panic!("step {number} of {xid} ran without step {before}: {plan:?}")).at,
+                )
             }
         })
     }
@@ -146,7 +148,8 @@ impl ResourceManager for Services {
     async fn prepare(&self, Prepare { branch, .. }: Prepare) -> Result<Voted, NotAnswered> {
         let run = move |state: &mut State| match state.tombstones.contains(&branch) {
             true => Err(Reason::refused("undone", "", false)),
-            false => state.run(branch),
+            // A refusal is final.
+            false => state.run(branch).inspect_err(|_| state.tombstones.extend([branch])),
         };
         let done = |result| Voted { output: StepOutput { result, no_confirm: true }, ..Voted::PREPARED };
         Ok(self.call(run).await?.map_or_else(Voted::refused, done))

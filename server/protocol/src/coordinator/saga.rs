@@ -155,7 +155,9 @@ impl Coordinator {
             return;
         }
         for (number, branch) in open.unsettled() {
-            if branch.vote.is_none() && !progress.prepare_calls.contains_key(&number) {
+            // For a web service only the log counts. The next leader would run the step after those before it were undone.
+            let is_built_in = ledger.settings().built_in(&branch.resource).is_some();
+            if branch.vote.is_none() && !progress.prepare_calls.contains_key(&number) && !is_built_in {
                 let branch = BranchId { xid, number };
                 effects.push(Effect::ProposeLater { item: SettledItem { branch, settlement: Settlement::Done } });
                 progress.saga.acknowledged.insert(number);
@@ -190,7 +192,7 @@ impl Coordinator {
         let progress = self.progress.entry(branch.xid).or_default();
         // An acknowledged step gets the outcome again if the acknowledgement was lost on its way to the log.
         let mut acknowledged = progress.saga.acknowledged.clone();
-        let was_acknowledged = acknowledged.remove(&branch.number);
+        acknowledged.remove(&branch.number);
         if !open.due_branches(&acknowledged).contains(&branch.number) {
             return;
         }
@@ -199,10 +201,8 @@ impl Coordinator {
         let retry = if is_retriable { saga.order(branch.number).retry } else { RetryPolicy::default() };
         let new_call = || ParticipantCall { retry, ..ParticipantCall::default() };
         let call = progress.outcome_calls.get_or_insert_with(branch.number, new_call);
-        // If the acknowledgement was that it has never been called, a call would run it.
-        let is_done = was_acknowledged && ledger.settings().built_in(&record.resource).is_some();
         let settlement = settlement_without_call(branch, outcome.value(), open, ledger);
-        if let Some(settlement) = settlement.or(is_done.then_some(Settlement::Done)).filter(|_| !call.in_flight) {
+        if let Some(settlement) = settlement.filter(|_| !call.in_flight) {
             call.by_hand = saga.is_by_hand(branch.number);
             return self.handle_acknowledgement(now, branch, settlement, ledger, effects);
         }

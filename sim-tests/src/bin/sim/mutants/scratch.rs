@@ -188,14 +188,14 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// Lists the files in a folder relative to `root`, except build output.
+/// Lists the files in a folder relative to `root`, except build output and installed packages.
 fn list(root: &Path, folder: &Path, files: &mut BTreeSet<PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(root.join(folder))? {
         let entry = entry?;
         let path = folder.join(entry.file_name());
         if !entry.file_type()?.is_dir() {
             files.insert(path);
-        } else if entry.file_name() != "target" {
+        } else if entry.file_name() != "target" && entry.file_name() != "node_modules" {
             list(root, &path, files)?;
         }
     }
