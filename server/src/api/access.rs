@@ -226,6 +226,7 @@ mod tests {
             "GetSettings",
             "GetRestore",
             "ListAudit",
+            "Find",
         ];
         for method in methods() {
             let name = method.split_once('/').unwrap().1;

@@ -94,7 +94,7 @@ fn an_error_in_the_file_names_the_key_and_what_to_write() {
         ),
         (
             below("[resources]\nseats = \"streams\""),
-            "stream if the participant opens a stream itself, or postgres or mariadb",
+            "stream if the participant opens a stream itself, postgres or mariadb for a database",
         ),
         (below("[resources]\nseats = \"Stream\""), "resources.seats: \"Stream\" is not a valid endpoint"),
         (below("[resources]\nseats = true"), "resources.seats: invalid type: boolean `true`, expected a string"),
