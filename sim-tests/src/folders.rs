@@ -62,7 +62,7 @@ pub(crate) async fn remove(world: &World, random: &mut StdRng) {
 
 /// Replaces a node's data folder with an older copy of it.
 ///
-/// This disk has no file ids. So it is like a disk snapshot: the node learns of it only from those that have what it lacks.
+/// This disk has no file ids. As with a disk snapshot, only nodes with the missing entries can reveal the copy.
 /// No other fault strikes until it has detected the copy, or has got the missing entries.
 pub(crate) async fn put_back(world: &World, random: &mut StdRng) {
     let shared = &world.shared;

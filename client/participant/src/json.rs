@@ -7,7 +7,7 @@
 //!   POST URL/recover           ─▶ {"prepared": [{"xid": "…", "branch": 1}]}
 //! ```
 //!
-//! Any other status than 200 is no answer, and the request is repeated, not before its `Retry-After`.
+//! After any status but 200 the request is repeated, no earlier than `Retry-After` allows.
 
 use std::{
     io,

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::{ErrorReply, NotAnswered};
 
 const MAX_PAUSE: Duration = Duration::from_secs(3_600);
-/// Pauses that are over are removed each time this many have been added.
+/// Expired pauses are removed whenever their number is a multiple of this.
 const CLEAN_EVERY: usize = 1_024;
 
 /// The pauses of one service. With status 429 the header applies to all requests, otherwise to the one that got it.
@@ -20,7 +20,7 @@ const CLEAN_EVERY: usize = 1_024;
 pub struct RetryAfter(Mutex<BTreeMap<Option<String>, Instant>>);
 
 impl RetryAfter {
-    /// `request` is the same for its repeats.
+    /// `request` identifies a request and its retries.
     ///
     /// # Errors
     /// If the request must not be sent yet.
@@ -36,7 +36,7 @@ impl RetryAfter {
         Err(ErrorReply::wrap(what, ""))
     }
 
-    /// Records a reply that is no answer.
+    /// Records the `Retry-After` of an error response.
     pub fn record(&self, request: &str, status: StatusCode, headers: &HeaderMap) {
         let text = headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok());
         let Some(pause) = text.and_then(|text| parse(text, SystemTime::now())) else { return };

@@ -332,8 +332,8 @@ impl Saga {
     /// Those of [`Saga::run`].
     pub async fn start(&self) -> Result<StartedSaga, CallError> {
         let TransactionStatus { xid, state, .. } = self.submit().await?;
-        // While the holder of the key is open it may be aborted, and this saga must not run then. Once it has ended, only
-        // the key is sure to find it.
+        // Follow an open saga by its xid: if it aborts, its key is free, and a repeat would start a new saga. Follow an
+        // ended one by its key, which is kept longer than its outcome.
         let waiting = if state == State::Ended { self.clone() } else { Self { xid, ..self.clone() } };
         Ok(StartedSaga { verdict: self.verdict.clone(), xid, waiting })
     }

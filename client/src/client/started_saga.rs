@@ -16,16 +16,16 @@ use crate::wire::{FromWire as _, ToWire as _};
 pub struct StartedSaga {
     pub(super) verdict: Verdict,
     pub(super) xid: Xid,
-    /// Repeating it waits for the outcome.
+    /// The request that is repeated to wait for the outcome.
     pub(super) waiting: Saga,
 }
 
 /// The answer to a step whose resource is a signal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Signal {
-    /// With the step's result, which may be empty.
+    /// Approves the step. The bytes are its result, and may be empty.
     Approve(Vec<u8>),
-    /// With the reason. It aborts the saga, also after an approval.
+    /// Aborts the saga with this reason, even after an approval.
     Reject(String),
 }
 
@@ -34,16 +34,16 @@ pub enum Signal {
 #[non_exhaustive]
 pub struct SagaStatus {
     pub transaction: TransactionStatus,
-    /// Known while the saga is open.
+    /// Set while the saga is open.
     pub key: Option<String>,
-    /// Known while the saga is open, and not to a reader.
+    /// Empty after the saga has ended, and for callers with the role `reader`.
     pub inputs: Vec<(BranchNumber, Bytes)>,
     /// The saga has ended, and its results were too long to keep.
     pub results_dropped: bool,
 }
 
 impl SagaStatus {
-    /// Whether the saga that a signal has returned is as the signal wants it: aborted after a rejection, and otherwise not.
+    /// Whether this status matches a signal: the saga is aborted after a rejection, and not aborted after an approval.
     #[must_use]
     pub fn agrees_with(&self, approval: bool) -> bool {
         self.transaction.decision.as_ref().is_some_and(|decision| decision.outcome == Outcome::Aborted) != approval
@@ -51,7 +51,7 @@ impl SagaStatus {
 }
 
 impl StartedSaga {
-    /// If the key was used before, it is that of the earlier saga.
+    /// The saga's xid. If an earlier saga holds the key, this is the xid of that saga.
     #[must_use]
     pub fn xid(&self) -> Xid {
         self.xid
@@ -104,16 +104,16 @@ impl Verdict {
     /// Finds the saga that is open under this key, or has committed.
     ///
     /// # Errors
-    /// [`CallError`] if the call failed, or there is none.
+    /// [`CallError`] if the call failed, or no saga holds the key.
     pub async fn find_saga(&self, key: impl Into<String>) -> Result<SagaStatus, CallError> {
         self.find(v1::FindSagaRequest { xid: Bytes::new(), key: key.into() }).await
     }
 
-    /// Approves or rejects a signal, also before its turn. `step` may be none if the saga has one signal. Once the pivot
+    /// Approves or rejects a signal, also before its turn. `step` is optional if the saga has one signal. Once the pivot
     /// runs or the saga is decided, this changes nothing: the status shows that.
     ///
     /// # Errors
-    /// [`CallError`] if the call failed, the saga is unknown, or the step is no signal.
+    /// [`CallError`] if the call failed, the saga is unknown, or the step is not a signal.
     pub async fn signal(&self, xid: Xid, step: Option<BranchNumber>, signal: Signal) -> Result<SagaStatus, CallError> {
         let (vote, result, reason) = match signal {
             Signal::Approve(result) => (v1::Vote::Prepared, result.into(), String::new()),

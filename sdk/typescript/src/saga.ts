@@ -36,7 +36,7 @@ const DEFAULT_TIME_LIMIT_MS = 60_000;
 export class Saga {
   readonly #steps: Message[] = [];
   readonly #work: Work = { hasBegun: false };
-  /** The open saga that `start` has found under the key. It may yet be aborted, and this one must not run then. */
+  /** The xid that `start` returned. If that saga aborts, its key is free, and a repeat by key would start a new saga. */
   #holder?: string;
 
   /** @internal */

@@ -1,6 +1,6 @@
 //! Resources that have no participant. The leader carries out their steps itself.
 //!
-//! None of them remembers anything for a new leader. So such a step begins only when the steps before it are in the log.
+//! They keep no state that a new leader could query. So such a step begins only when the steps before it are in the log.
 //! The log then shows since when a timer runs, and whether a web service may have been called.
 
 use crate::{ResourceName, Settings, parse_duration};
@@ -9,7 +9,7 @@ use crate::{ResourceName, Settings, parse_duration};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BuiltIn {
-    /// An HTTP service that knows only idempotency keys.
+    /// An HTTP service that supports idempotency keys.
     Web,
     /// Done when somebody approves it.
     Signal,

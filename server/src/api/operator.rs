@@ -248,7 +248,7 @@ impl ApiContext {
         let now = self.group.now();
         self.group.read(|ledger, coordinator| {
             status.unsettled = ledger.unsettled_at(name);
-            // The others wait themselves, in a saga maybe for days.
+            // Skip branches that wait for other branches: in a saga, that can take days.
             let Some(oldest) = ledger.unsettled_branches(name).find(|it| coordinator.is_called(*it)) else { return };
             status.oldest_ms = ledger.transaction(oldest.xid).map_or(0, |open| wire::age_ms(open, now));
             let Some(blocker) = coordinator.blocker(oldest) else { return };

@@ -72,7 +72,7 @@ impl LeaderCall for SignalRequest {
             Vote::Prepared => {
                 ("approved", protocol::Request::Vote { branch: BranchId { xid, number }, vote, reason: None, output })
             }
-            // As a vote it would be reported as a broken promise after an approval.
+            // A rollback, because a REFUSED vote after an approval would be reported as a broken promise.
             Vote::Refused => {
                 let why = if self.reason.is_empty() { String::new() } else { format!(": {}", self.reason) };
                 let reason =

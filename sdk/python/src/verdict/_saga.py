@@ -63,7 +63,7 @@ class BaseSaga:
     def _start_steps(self) -> Steps[Status]:
         resources = [step.resource for step in self._steps]
         started = status((yield from self._calls.start(self._work, resources, "RunSaga", self._request("SUBMITTED"))))
-        # The key's holder may yet be aborted, and this saga must not run then. After its end only the key finds it.
+        # Follow an open saga by its xid: if it aborts, its key is free, and a repeat would start a new saga.
         if started.state != "ENDED":
             self.xid = started.xid
         return started

@@ -9,7 +9,7 @@ use crate::{
     BranchId, BuiltIn, Ledger, LogTime, OpenTransaction, Outcome, Reason, Settlement, StepKind, StepOutput, Vote, Xid,
 };
 
-/// How often a saga looks for a signal that may reach the log without an event, in milliseconds.
+/// How often the ledger is polled for a signal whose proposal has an unknown result, in milliseconds.
 const LOOK_AGAIN_MS: u64 = 1_000;
 
 impl Coordinator {
@@ -21,7 +21,7 @@ impl Coordinator {
         }
     }
 
-    /// The answer to a vote was lost. It may be a signal, and may be applied at any later time.
+    /// Starts polling after the result of a proposed vote was lost. The vote may be a signal that is applied later.
     pub(super) fn expect_lost_signal(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
         if let Some(progress) = self.progress.get_mut(&xid).filter(|_| has_built_ins(xid, ledger)) {
             progress.saga.looks_for_signals = true;

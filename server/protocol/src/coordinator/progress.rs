@@ -62,7 +62,7 @@ pub(super) struct SagaProgress {
     pub(super) cancelled: Option<Reason>,
     /// The client has committed the pivot itself, or never will.
     pub(super) sender_is_done: bool,
-    /// A signal may reach the log without an event.
+    /// A proposed signal has an unknown result, so the ledger is polled for it.
     pub(super) looks_for_signals: bool,
     /// Steps whose acknowledgement is not in the log yet.
     pub(super) acknowledged: BTreeSet<BranchNumber>,

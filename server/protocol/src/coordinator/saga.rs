@@ -155,7 +155,7 @@ impl Coordinator {
             return;
         }
         for (number, branch) in open.unsettled() {
-            // For a web service only the log counts. The next leader would run the step after those before it were undone.
+            // Never skip a web step: the next leader could still call it, after the steps before it were undone.
             let is_built_in = ledger.settings().built_in(&branch.resource).is_some();
             if branch.vote.is_none() && !progress.prepare_calls.contains_key(&number) && !is_built_in {
                 let branch = BranchId { xid, number };

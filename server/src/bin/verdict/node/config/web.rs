@@ -86,7 +86,7 @@ impl Web {
         if action.has_placeholders() || action.method == Method::DELETE {
             return Err((
                 "action",
-                "sends the payload as its body: it has no {placeholder}, and is no DELETE".to_owned(),
+                "sends the payload as its body: it cannot have a {placeholder} or use DELETE".to_owned(),
             ));
         }
         let undo = match self.undo.as_deref() {
@@ -121,12 +121,14 @@ impl Web {
 fn parse_header(name: &str) -> Result<HeaderName, String> {
     let own = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING, header::ACCEPT_ENCODING];
     let parsed = HeaderName::try_from(name).ok().filter(|name| !own.contains(name));
-    parsed.ok_or_else(|| format!("{name:?} is no header that can be set"))
+    parsed.ok_or_else(|| format!("{name:?} is invalid, or is a header that Verdict sets"))
 }
 
 fn check_statuses(key: &'static str, statuses: Vec<u16>) -> Result<Vec<u16>, Problem> {
     match statuses.iter().find(|status| !(400..500).contains(*status) || NEVER_FINAL.contains(status)) {
-        Some(status) => Err((key, format!("{status} is no final answer: list statuses 4xx, except {NEVER_FINAL:?}"))),
+        Some(status) => {
+            Err((key, format!("{status} is not a final answer: list statuses 4xx, except {NEVER_FINAL:?}")))
+        }
         None => Ok(statuses),
     }
 }

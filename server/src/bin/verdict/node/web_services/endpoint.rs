@@ -115,14 +115,14 @@ impl Endpoint {
         self.send(Outgoing { name: "undo", target, uri, key, body }, &self.options.undone).await.map(drop)
     }
 
-    /// Sends no request: any might have an effect.
+    /// Only opens a connection, because any request might have an effect.
     pub(super) async fn probe(&self) -> Result<(), NotAnswered> {
         let Target { host, port, .. } = &self.options.action;
         let connected = TcpStream::connect((host.as_str(), *port)).await;
         connected.map(drop).map_err(|error| NotAnswered::unavailable(format!("cannot connect to {host}: {error}")))
     }
 
-    /// Fails unless the status is 2xx or one of `answers`. The body is none if it is too long.
+    /// Fails unless the status is 2xx or one of `answers`. Returns no body if it exceeds `MAX_REPLY`.
     async fn send(&self, request: Outgoing<'_>, answers: &[u16]) -> Result<(StatusCode, Option<Bytes>), NotAnswered> {
         let Outgoing { name, target, uri, key, body } = request;
         let what = |problem: &str| format!("the {name} at {} port {} {problem}", target.host, target.port);
@@ -149,7 +149,7 @@ impl Endpoint {
         timeout(self.options.timeout, exchange).await.map_err(late)?
     }
 
-    /// Reads the files each time, so that a secret can change without a signal.
+    /// Reads the files each time, so that a secret can change without SIGHUP.
     fn add_headers(&self, request: &mut Request<Full<Bytes>>, key: &str) -> Result<(), String> {
         let has_body = request.method() != Method::DELETE;
         let headers = request.headers_mut();

@@ -9,7 +9,7 @@ use verdict_protocol::StepResult;
 /// The only key of an object that stands for a value in an earlier result.
 const REFERENCE: &str = "$result";
 const MAX_DEPTH: usize = 64;
-/// Each reference may bring a whole result.
+/// Limits the expanded payload: each reference can insert a whole result.
 const MAX_BODY: usize = 1 << 20;
 
 type Object<'a> = BTreeMap<String, &'a RawValue>;
@@ -37,7 +37,7 @@ pub(super) fn resolve(payload: &Bytes, results: &[StepResult]) -> Result<Bytes, 
     replace(payload, &|step, path| {
         let result = results.iter().find(|result| result.number == step);
         let result = result.ok_or_else(|| format!("step {step} is not before this one, or has returned nothing"))?;
-        select(&result.value, path).ok_or_else(|| format!("the result of step {step} is no JSON with {path:?}"))
+        select(&result.value, path).ok_or_else(|| format!("the result of step {step} has no JSON value at {path:?}"))
     })
 }
 
@@ -126,8 +126,8 @@ mod tests {
         let deep = format!("{}\"$result\"{}", "[".repeat(70), "]".repeat(70));
         for (payload, problem) in [
             (r#"{"$result": "2/id"}"#, "step 2 is not before"),
-            (r#"{"$result": "1/name"}"#, "no JSON with \"name\""),
-            (r#"{"$result": "1/id/0"}"#, "no JSON with"),
+            (r#"{"$result": "1/name"}"#, "no JSON value at \"name\""),
+            (r#"{"$result": "1/id/0"}"#, "no JSON value at"),
             (r#"{"$result": 1}"#, "write a reference"),
             (r#"{"$result": "1", "or": 2}"#, "write a reference"),
             (&deep, "deeper than"),

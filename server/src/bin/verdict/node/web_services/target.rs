@@ -28,7 +28,7 @@ impl Target {
         let (mut parts, mut rest) = (Vec::new(), url.trim_start());
         while let Some((text, placeholder)) = rest.split_once('{') {
             let path;
-            (path, rest) = placeholder.split_once('}').ok_or("a { has no }")?;
+            (path, rest) = placeholder.split_once('}').ok_or("a placeholder lacks its closing }")?;
             parts.push((text.to_owned(), Some(path.to_owned())));
         }
         parts.push((rest.to_owned(), None));
@@ -36,7 +36,8 @@ impl Target {
             return Err("only the path and the query can have a {placeholder}".to_owned());
         }
         let sample = parts.iter().map(|(text, _)| text.as_str()).collect::<Vec<_>>().join("x");
-        let invalid = || "is no URL such as https://host/path: write other characters as %20".to_owned();
+        let invalid =
+            || "is not a valid URL: write https://host/path, and percent-encode special characters".to_owned();
         let uri: Uri = sample.parse().ok().filter(|_| !sample.contains(['#', '}'])).ok_or_else(invalid)?;
         let (Some(scheme @ ("http" | "https")), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
             return Err(invalid());
@@ -73,7 +74,7 @@ impl Target {
             };
             url.extend(utf8_percent_encode(&value, RESERVED));
         }
-        url.parse().map_err(|error| format!("the step's result makes no URL: {error}"))
+        url.parse().map_err(|error| format!("the step's result gives an invalid URL: {error}"))
     }
 }
 
