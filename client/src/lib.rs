@@ -101,9 +101,9 @@ pub use client::{
     ClusterStatus, ClusterUpgrade, Decision, Enlisted, HistoryPage, HistoryQuery, Instruction, LimitStatus, ListQuery,
     LocalBranch, MemberChange, MemberProgress, Message, NodeStatus, NodeVersion, NotAnswered, Options, OptionsError,
     PreparedBranch, RefusalCode, ResourceStatus, ResultError, Saga, SagaOutcome, SagaResults, SagaStatus, SagaStep,
-    Session, SettingsChange, Settled, Signal, Stamp, StartedSaga, Step, StreamRetry, StreamRouter, SystemClock,
-    Transaction, TransactionPage, TransactionStatus, Transition, Verdict, Voted, Watch, WatchEvent, WatchQuery,
-    endpoint, with_causes,
+    Session, SettingsChange, Settled, Signal, Stamp, StartedSaga, Step, StepAttempts, StepDetails, StreamRetry,
+    StreamRouter, SystemClock, Transaction, TransactionPage, TransactionStatus, Transition, Verdict, Voted, Watch,
+    WatchEvent, WatchQuery, endpoint, with_causes,
 };
 pub use connector::*;
 #[allow(deprecated, reason = "exports the old names")]

@@ -11,7 +11,7 @@ use verdict_client::{
 #[cfg(not(madsim))]
 use verdict_participant::JsonParticipant;
 use verdict_participant::{RemoteParticipant, ResourceManager, TraceSampling, xa::XaDatabase};
-use verdict_protocol::ResourceName;
+use verdict_protocol::{ResourceName, Xid};
 use verdict_raft_log::{
     NodeId, PeerLink,
     files::{Disk, RealDisk, Spawn},
@@ -146,6 +146,12 @@ impl Environment {
     }
 }
 
+/// An ended transaction, and the bytes that were kept with it if it is a saga.
+pub type HistoryEntry = (EndedTransaction, Vec<u8>);
+
+/// Tells whether a [`HistoryEntry`] is the wanted one.
+pub type HistoryFilter = Box<dyn Fn(&EndedTransaction, &[u8]) -> bool + Send>;
+
 /// A node's history of ended transactions and of what operators and admins have done, for people to search. No decision of
 /// the node depends on it.
 pub trait History: fmt::Debug + Send + Sync + 'static {
@@ -155,6 +161,17 @@ pub trait History: fmt::Debug + Send + Sync + 'static {
     /// It is called while entries are applied, so it must not wait: it drops transactions that it has no room for.
     /// After a restart it is called again for entries that it has recorded.
     fn record(&self, index: u64, at: LogTime, ended: Vec<EndedTransaction>, actions: Vec<AuditRecord>);
+
+    /// Keeps these bytes with a saga that the next call of [`Self::record`] has. It must not wait either.
+    fn record_saga(&self, xid: Xid, details: Vec<u8>) {
+        let _ = (xid, details);
+    }
+
+    /// Finds the latest transaction that ended at `since` or later and is `wanted`, with the bytes kept for it.
+    fn find(&self, since: LogTime, wanted: HistoryFilter) -> BoxFuture<'_, Result<Option<HistoryEntry>, String>> {
+        let _ = (since, wanted);
+        Box::pin(async { Ok(None) })
+    }
 
     /// Records that the node's state was replaced by a snapshot up to `index`: the transactions that ended since the
     /// last recorded entry are missing. The snapshot has the latest actions. It must not wait either.

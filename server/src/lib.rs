@@ -27,6 +27,7 @@ mod group;
 mod node;
 mod options;
 mod participants;
+mod saga_details;
 pub mod settings;
 mod tasks;
 
@@ -37,7 +38,9 @@ pub use api::{
 };
 pub use cluster::MAX_MESSAGE_BYTES;
 pub use deprecated::*;
-pub use environment::{Databases, Environment, GrpcTransport, History, Participants, Transport};
+pub use environment::{
+    Databases, Environment, GrpcTransport, History, HistoryEntry, HistoryFilter, Participants, Transport,
+};
 pub use node::{Node, StartError};
 pub use options::{
     Compatibility, DatabaseOptions, LogOptions, Membership, Options, OptionsError, ParticipantAddress, WatchOptions,

@@ -20,7 +20,7 @@ use crate::{
     group::{
         EventBuffer, Group, LedgerStateMachine, digests, init, joining, leadership, log_time, lost_nodes, propose,
     },
-    participants::{Agents, Directory, Dispatcher, Streams},
+    participants::{Agents, Directory, Dispatcher, Streams, XaSweeps},
     tasks::Tasks,
 };
 
@@ -157,6 +157,7 @@ impl Node {
             refused_nodes: RefusedNodes::default(),
             sweep_results,
             agents,
+            xa_sweeps: XaSweeps::default(),
         });
         Ok(Self { replica, services, tasks })
     }

@@ -52,6 +52,23 @@ pub(crate) fn is_database(address: &str) -> bool {
     address == DATABASE || confirmed_identity(address).is_some()
 }
 
+/// The clients that may serve a resource with the address `xa` or `xa:CLIENT,CLIENT`. None for other addresses.
+///
+/// Such a resource is a stream whose prepared branches the leader lists and settles, as it does for a database.
+pub fn xa_clients(address: &str) -> Option<impl Iterator<Item = &str>> {
+    let names = if address == "xa" { "" } else { address.strip_prefix("xa:")? };
+    Some(names.split(',').map(str::trim).filter(|name| !name.is_empty()))
+}
+
+pub(crate) fn is_xa(address: &str) -> bool {
+    xa_clients(address).is_some()
+}
+
+/// Whether its participants connect to the cluster.
+pub(crate) fn is_stream(address: &str) -> bool {
+    address == STREAM || is_xa(address)
+}
+
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Document {
@@ -229,13 +246,13 @@ fn check_tenants(settings: &Settings) -> Result<(), String> {
 
 /// Checks the address of a participant. Traffic beyond this machine has to be encrypted, unless plaintext is allowed.
 pub(crate) fn check_address(address: &str, has_tls: bool, allow_plaintext: bool) -> Result<(), String> {
-    if address == STREAM || is_database(address) || BuiltIn::parse(address).is_some() {
+    if is_stream(address) || is_database(address) || BuiltIn::parse(address).is_some() {
         return Ok(());
     }
     let host = parse_endpoint(address).map_err(|_| {
         format!(
             "{address:?} is no address: write http://host:port for gRPC, http+json://host:port/path for JSON (https with TLS), \
-             stream if the participant connects to the cluster, database, web, signal or timer"
+             stream if the participant connects to the cluster, database, xa, web, signal or timer"
         )
     })?;
     match address.starts_with("https") {

@@ -29,6 +29,8 @@ pub mod conformance;
 mod contract;
 mod deprecated;
 mod error_reply;
+#[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
+mod external_step;
 mod fence;
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
 mod hold;
@@ -79,7 +81,10 @@ pub use self::{
 pub use self::{json::JsonParticipant, retry_after::RetryAfter};
 
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
-pub use self::step::{Done, StepCall, StepError};
+pub use self::{
+    external_step::{ExternalHandler, ExternalStep, Journal, ProviderError},
+    step::{Done, StepCall, StepError},
+};
 
 /// Connections in a row that may turn out to have died in the pool before a call fails. All of a pool die together
 /// when the server restarts, and each fails at once, so this exceeds the size of pools.

@@ -106,6 +106,8 @@ const MAX_VOTE: Duration = Duration::from_secs(10);
 fn derived_xid(step: BranchId) -> Xid {
     let random = step.xid.as_bytes()[8..].iter().fold(0_u64, |value, byte| value << 8 | u64::from(*byte));
     let spread = (u64::from(step.number) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    // The mark of a postdated xid ends before its last five bytes.
+    let spread = if step.xid.is_postdated() { spread >> 24 } else { spread };
     Xid::new(step.xid.created_at(), step.xid.group(), random ^ spread)
 }
 

@@ -23,6 +23,7 @@ mod session;
 mod settings;
 mod started_saga;
 mod status;
+mod step_details;
 mod stream_router;
 mod transaction;
 mod versions;
@@ -48,6 +49,7 @@ pub use self::{
         BeginOnce, Branch, BranchStatus, ClusterStatus, Decision, Enlisted, Instruction, ListQuery, NodeStatus,
         TransactionPage, TransactionStatus,
     },
+    step_details::{StepAttempts, StepDetails},
     stream_router::{StreamRetry, StreamRouter},
     transaction::Transaction,
     versions::{ClusterUpgrade, NodeVersion},

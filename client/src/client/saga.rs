@@ -1,17 +1,23 @@
 //! [`Saga`]: steps that take effect at once, in an order. If one fails, those before it are undone.
 
 use std::{
-    sync::{Arc, atomic::AtomicBool},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
-use verdict_proto::v1::{self, transactions_client::TransactionsClient};
+use verdict_proto::v1::{self, sagas_client::SagasClient, transactions_client::TransactionsClient};
 use verdict_types::{BranchId, BranchNumber, Outcome, Reason, ResourceName, RetryPolicy, State, StepKind, Xid};
 
-use super::{CallError, RefusalCode, StartedSaga, TransactionStatus, Verdict, call::NoAnswer, handle::expired};
+use super::{
+    CallError, RefusalCode, StartedSaga, TransactionStatus, Verdict, call::NoAnswer, handle::expired,
+    started_saga::explain,
+};
 use crate::wire::{FromWire, ToWire, millis};
 
 /// The time limit of a saga that sets none.
@@ -33,6 +39,7 @@ pub struct Saga {
     time_limit: Duration,
     undo_at_once: bool,
     sender_commits: bool,
+    keep_aborted: bool,
     /// Whether the cluster may know the xid, which clones share.
     is_sent: Arc<AtomicBool>,
 }
@@ -133,7 +140,7 @@ impl SagaStep {
 
 impl Verdict {
     /// Makes a saga that runs once for this key: a repeated call, also from another process, gets the outcome of the first
-    /// one. After an abort the key is free again as soon as everything is undone.
+    /// one. After an abort the key is free again as soon as everything is undone, unless [`Saga::keep_aborted`] is set.
     pub fn saga(&self, key: impl Into<String>) -> Saga {
         Saga {
             verdict: self.clone(),
@@ -143,6 +150,7 @@ impl Verdict {
             time_limit: DEFAULT_TIME_LIMIT,
             undo_at_once: false,
             sender_commits: false,
+            keep_aborted: false,
             is_sent: Arc::default(),
         }
     }
@@ -231,9 +239,18 @@ impl Message {
 
 impl Saga {
     /// Aborts the saga if its steps are not done within this time. The default is one minute.
+    ///
+    /// A limit above one hour [postdates](Xid::postdated) the xid, so read [`Saga::xid`] afterwards.
     #[must_use]
     pub fn time_limit(self, time_limit: Duration) -> Self {
-        Self { time_limit, ..self }
+        let xid = if self.is_sent.load(Relaxed) { self.xid } else { self.xid.postdated(millis(time_limit)) };
+        Self { time_limit, xid, ..self }
+    }
+
+    /// Keeps the key taken after an abort too: a repeated call gets that outcome, instead of running the saga again.
+    #[must_use]
+    pub fn keep_aborted(self) -> Self {
+        Self { keep_aborted: true, ..self }
     }
 
     /// Undoes all steps side by side, so that a service that is down does not delay the others.
@@ -354,15 +371,19 @@ impl Saga {
             State::Decided | State::Ended | State::Expired => true,
         };
         let deadline = self.verdict.deadline().saturating_add(self.time_limit);
-        self.verdict
-            .caller
-            .call_multiplexed(deadline, request, &self.is_sent, |reply| match read_reply(reply)? {
-                (status, results) if is_complete(&status) => Ok((status, results)),
-                (status, _) => {
-                    Err(NoAnswer::Retry(format!("the saga has no outcome yet, its state is {:?}", status.state)))
-                }
-            })
-            .await
+        let read = |reply| match read_reply(reply)? {
+            (status, results) if is_complete(&status) => Ok((status, results)),
+            (status, _) => {
+                Err(NoAnswer::Retry(format!("the saga has no outcome yet, its state is {:?}", status.state)))
+            }
+        };
+        if !self.keep_aborted {
+            return self.verdict.caller.call_multiplexed(deadline, request, &self.is_sent, read).await;
+        }
+        self.is_sent.store(true, Relaxed);
+        let send = |channel, request| async move { SagasClient::new(channel).run(request).await.map_err(explain) };
+        let request = v1::SagaRequest { saga: Some(request), keep_aborted: true };
+        Box::pin(self.verdict.caller.call(deadline, request, send, read)).await
     }
 }
 

@@ -6,7 +6,7 @@ use verdict_proto::v1::{self, sagas_client::SagasClient};
 use verdict_types::{BranchNumber, Outcome, Xid};
 
 use super::{
-    CallError, Decision, RefusalCode, Saga, SagaOutcome, TransactionStatus, Verdict, call::NoAnswer,
+    CallError, Decision, RefusalCode, Saga, SagaOutcome, StepDetails, TransactionStatus, Verdict, call::NoAnswer,
     error::explain_unimplemented,
 };
 use crate::wire::{FromWire as _, ToWire as _};
@@ -34,12 +34,14 @@ pub enum Signal {
 #[non_exhaustive]
 pub struct SagaStatus {
     pub transaction: TransactionStatus,
-    /// Set while the saga is open.
+    /// Set while the saga is open, and with details.
     pub key: Option<String>,
     /// Empty after the saga has ended, and for callers with the role `reader`.
     pub inputs: Vec<(BranchNumber, Bytes)>,
     /// The saga has ended, and its results were too long to keep.
     pub results_dropped: bool,
+    /// Only from [`Verdict::saga_details`] and [`Verdict::find_saga_details`]. Empty if the leader's history lacks the saga.
+    pub steps: Vec<StepDetails>,
 }
 
 impl SagaStatus {
@@ -98,7 +100,7 @@ impl Verdict {
     /// # Errors
     /// [`CallError`] if the call failed, or the saga is unknown or expired.
     pub async fn saga_status(&self, xid: Xid) -> Result<SagaStatus, CallError> {
-        self.find(v1::FindSagaRequest { xid: xid.to_wire(), key: String::new() }).await
+        self.find(v1::FindSagaRequest { xid: xid.to_wire(), key: String::new(), details: false }).await
     }
 
     /// Finds the saga that is open under this key, or has committed.
@@ -106,7 +108,23 @@ impl Verdict {
     /// # Errors
     /// [`CallError`] if the call failed, or no saga holds the key.
     pub async fn find_saga(&self, key: impl Into<String>) -> Result<SagaStatus, CallError> {
-        self.find(v1::FindSagaRequest { xid: Bytes::new(), key: key.into() }).await
+        self.find(v1::FindSagaRequest { xid: Bytes::new(), key: key.into(), details: false }).await
+    }
+
+    /// As [`Verdict::saga_status`], with the details of each step. It also finds a saga that only the history still has.
+    ///
+    /// # Errors
+    /// Those of [`Verdict::saga_status`].
+    pub async fn saga_details(&self, xid: Xid) -> Result<SagaStatus, CallError> {
+        self.find(v1::FindSagaRequest { xid: xid.to_wire(), key: String::new(), details: true }).await
+    }
+
+    /// As [`Verdict::saga_details`], for the latest saga with this key, whatever its outcome.
+    ///
+    /// # Errors
+    /// Those of [`Verdict::find_saga`].
+    pub async fn find_saga_details(&self, key: impl Into<String>) -> Result<SagaStatus, CallError> {
+        self.find(v1::FindSagaRequest { xid: Bytes::new(), key: key.into(), details: true }).await
     }
 
     /// Approves or rejects a signal, also before its turn. `step` is optional if the saga has one signal. Once the pivot
@@ -130,16 +148,17 @@ impl Verdict {
     }
 }
 
-fn read_status(v1::SagaStatus { transaction, key, inputs }: v1::SagaStatus) -> Result<SagaStatus, NoAnswer> {
+fn read_status(v1::SagaStatus { transaction, key, inputs, steps }: v1::SagaStatus) -> Result<SagaStatus, NoAnswer> {
     let transaction = transaction.unwrap_or_default();
     Ok(SagaStatus {
         results_dropped: transaction.results_dropped,
         transaction: TransactionStatus::from_wire(transaction)?,
         key: Some(key).filter(|key| !key.is_empty()),
         inputs: inputs.into_iter().map(|input| (input.number, input.value)).collect(),
+        steps: steps.into_iter().map(StepDetails::from_wire).collect::<Result<_, _>>()?,
     })
 }
 
-fn explain(status: Status) -> Status {
+pub(super) fn explain(status: Status) -> Status {
     explain_unimplemented(status, "the service Sagas")
 }

@@ -31,6 +31,10 @@ impl PartialOrd for Xid {
     }
 }
 
+const HOUR_MS: u64 = 3_600_000;
+/// Bytes 6 to 10 of a postdated xid. The low four bits of byte 7 are `n`, and it is postdated by 2^n hours.
+const POSTDATED: [u8; 5] = [0x7F, 0xE0, 0xAD, 0xA7, 0xED];
+
 impl Xid {
     /// The largest group number.
     pub const MAX_GROUP: u16 = 0x0FFF;
@@ -70,11 +74,41 @@ impl Xid {
         self.0.as_bytes()
     }
 
-    /// When the xid was created, by the client's clock.
+    /// The time in the xid: when it was created, by the client's clock, unless it is [postdated](Self::postdated).
     #[must_use]
     pub fn created_at(&self) -> LogTime {
         let bytes = self.as_bytes();
         LogTime::from_millis(bytes[..6].iter().fold(0, |millis, byte| millis << 8 | u64::from(*byte)))
+    }
+
+    /// The xid for a saga with this time limit. Above one hour it is *postdated*: its time lies after the limit.
+    ///
+    /// Participants drop a record when the horizon has passed the time in its xid. So they keep the records of a postdated
+    /// saga while it waits, and the horizon can move on for all other transactions.
+    #[must_use]
+    pub fn postdated(self, time_limit_ms: u64) -> Self {
+        if time_limit_ms <= HOUR_MS {
+            return self;
+        }
+        let exponent = (1..15).find(|exponent| HOUR_MS << exponent >= time_limit_ms).unwrap_or(15_u8);
+        let mut bytes = *self.as_bytes();
+        bytes[..6].copy_from_slice(&self.begun_at().plus(HOUR_MS << exponent).as_millis().to_be_bytes()[2..]);
+        bytes[6..11].copy_from_slice(&POSTDATED);
+        bytes[7] |= exponent;
+        Self(Uuid::from_bytes(bytes))
+    }
+
+    /// Whether it is [postdated](Self::postdated).
+    #[must_use]
+    pub fn is_postdated(&self) -> bool {
+        let bytes = self.as_bytes();
+        [bytes[6], bytes[7] & 0xF0, bytes[8], bytes[9], bytes[10]] == POSTDATED
+    }
+
+    /// As [`Self::created_at`], without the time by which it is [postdated](Self::postdated).
+    #[must_use]
+    pub fn begun_at(&self) -> LogTime {
+        self.created_at().minus(if self.is_postdated() { HOUR_MS << (self.as_bytes()[7] & 0x0F) } else { 0 })
     }
 
     /// The number of its group.

@@ -39,7 +39,7 @@ pub struct StepOutput {
 
 impl StepOutput {
     /// The maximum length of a result, in bytes.
-    pub const MAX_RESULT: usize = 1024;
+    pub const MAX_RESULT: usize = 65_535;
     /// No result, and a confirm if the saga commits.
     pub const NONE: Self = Self { result: Vec::new(), no_confirm: false };
 }

@@ -3,7 +3,7 @@
 //! ```text
 //!   1 · see ledger/format1
 //!   4 · postcard(at, commands)
-//!   5 · postcard(at, commands, optional SetVersion, optional Operation)
+//!   5 · postcard(at, commands, optional SetVersion, optional Operation, remarks)
 //! ```
 //!
 //! Postcard stores fields and variants by position, so a released layout never changes.
@@ -14,7 +14,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
-    ClusterVersion, DecodeError, Entry, LogTime, Operation, OperatorNote, ResourceName, Timeouts, ledger::format1,
+    ClusterVersion, DecodeError, Entry, LogTime, Operation, OperatorNote, Remark, ResourceName, Timeouts, Xid,
+    ledger::format1,
 };
 
 /// An entry together with the format in which the log stores it.
@@ -24,6 +25,7 @@ pub struct VersionedEntry {
     pub entry: Entry,
     pub(crate) set_version: Option<SetVersion>,
     pub(crate) operation: Option<Operation>,
+    pub(crate) remarks: Vec<(Xid, Remark)>,
 }
 
 /// Raises the cluster version to the format of its entry. A program that does not support the version cannot decode the
@@ -39,7 +41,13 @@ impl VersionedEntry {
     /// Commands for a cluster of this version. The entry that initializes a cluster sets its version.
     #[must_use]
     pub fn new(version: ClusterVersion, entry: Entry) -> Self {
-        Self { format: version.max(ClusterVersion::V4), entry, set_version: None, operation: None }
+        Self { format: version.max(ClusterVersion::V4), entry, set_version: None, operation: None, remarks: Vec::new() }
+    }
+
+    /// Adds remarks. An entry for a cluster version before 5 is encoded without them.
+    #[must_use]
+    pub fn with_remarks(self, remarks: Vec<(Xid, Remark)>) -> Self {
+        Self { remarks, ..self }
     }
 
     /// An entry with one operation, which has one answer. Append it only if cluster version 5 is in force.
@@ -57,12 +65,7 @@ impl VersionedEntry {
         configured: Option<(BTreeMap<ResourceName, String>, Timeouts)>,
     ) -> Self {
         let entry = Entry { at, commands: Vec::new() };
-        Self {
-            format: ClusterVersion::HIGHEST,
-            entry,
-            set_version: Some(SetVersion { note, configured }),
-            operation: None,
-        }
+        Self { set_version: Some(SetVersion { note, configured }), ..Self::new(ClusterVersion::HIGHEST, entry) }
     }
 
     /// # Panics
@@ -72,7 +75,7 @@ impl VersionedEntry {
         match self.format {
             ClusterVersion::V1 => panic!("format 1 is only read"),
             ClusterVersion::V4 => self.entry.encode(),
-            format => encode(format, &(&self.entry, &self.set_version, &self.operation)),
+            format => encode(format, &(&self.entry, &self.set_version, &self.operation, &self.remarks)),
         }
     }
 
@@ -82,12 +85,12 @@ impl VersionedEntry {
         let (&found, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
         let unsupported = DecodeError::Version { found, known: ClusterVersion::HIGHEST.byte() };
         let format = ClusterVersion::new(found.into()).ok_or(unsupported)?;
-        let (entry, set_version, operation) = match format {
-            ClusterVersion::V1 => (format1::decode_entry(body)?, None, None),
-            ClusterVersion::V4 => (decode_whole(body)?, None, None),
+        let (entry, set_version, operation, remarks) = match format {
+            ClusterVersion::V1 => (format1::decode_entry(body)?, None, None, Vec::new()),
+            ClusterVersion::V4 => (decode_whole(body)?, None, None, Vec::new()),
             _ => decode_whole(body)?,
         };
-        Ok(Self { format, entry, set_version, operation })
+        Ok(Self { format, entry, set_version, operation, remarks })
     }
 }
 

@@ -13,6 +13,7 @@
 //! no hash maps. Two ledgers that applied the same entries are equal to the byte.
 
 mod backup;
+mod branch_map;
 mod built_in;
 mod codec;
 mod command;
@@ -47,6 +48,7 @@ pub use ledger::{
     Step, Tenant, Timeouts, Token, Transition,
     digest::Digester,
     fingerprint::Fingerprint,
+    remarks::{Remark, SagaRecord, StepCall},
     restore::{RestoreError, RestorePlan, RestoreStage},
     snapshot::{DecodedSnapshot, LedgerSnapshot, SectionBody, SnapshotError},
     thaw::{Evidence, FoundBranches, Thaw},

@@ -9,7 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{BranchNumber, Key, LogTime, NewBranch, Refusal, RetryPolicy, Rules, Settlement, StepKind, StepOutput};
+use crate::{
+    BranchNumber, ClusterVersion, Key, LogTime, NewBranch, Refusal, RetryPolicy, Rules, Settlement, StepKind,
+    StepOutput, branch_map::BranchMap,
+};
 
 /// A saga as its client submits it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,8 +47,10 @@ pub struct StepOrder {
 
 impl SagaPlan {
     pub const MAX_STEPS: usize = 64;
-    /// The maximum length of all payloads together, in bytes.
+    /// The maximum length of all payloads together before cluster version 5, in bytes.
     pub const MAX_PAYLOADS: usize = 128 * 1024;
+    /// From cluster version 5: the maximum length of all payloads together, and that of all results, in bytes.
+    pub const MAX_DATA: usize = 1 << 20;
 
     #[must_use]
     pub fn pivot(&self) -> Option<BranchNumber> {
@@ -57,7 +62,7 @@ impl SagaPlan {
     ///
     /// Steps are numbered in the order steps, pivot, retriable steps. So what follows the pivot can never be undone, and
     /// does not have to be.
-    pub(crate) fn check(&self) -> Result<(), Refusal> {
+    pub(crate) fn check(&self, version: ClusterVersion) -> Result<(), Refusal> {
         let mut before: BTreeMap<BranchNumber, StepKind> = BTreeMap::new();
         let mut steps: Vec<&PlannedStep> = self.steps.iter().collect();
         steps.sort_by_key(|step| step.branch.number);
@@ -97,12 +102,17 @@ impl SagaPlan {
         }
         let payloads = self.steps.iter().map(|step| step.branch.payload.len());
         let limit = |what: &str, limit: usize| Refusal::SagaTooLarge { what: what.to_owned(), limit: limit as u64 };
+        let (each, all) = if version >= ClusterVersion::V5 {
+            (StepOutput::MAX_RESULT, Self::MAX_DATA)
+        } else {
+            (Rules::MAX_PAYLOAD, Self::MAX_PAYLOADS)
+        };
         if self.steps.len() > Self::MAX_STEPS {
             Err(limit("steps", Self::MAX_STEPS))
-        } else if payloads.clone().any(|length| length > Rules::MAX_PAYLOAD) {
-            Err(limit("bytes in a payload", Rules::MAX_PAYLOAD))
-        } else if payloads.sum::<usize>() > Self::MAX_PAYLOADS {
-            Err(limit("bytes in all payloads together", Self::MAX_PAYLOADS))
+        } else if payloads.clone().any(|length| length > each) {
+            Err(limit("bytes in a payload", each))
+        } else if payloads.sum::<usize>() > all {
+            Err(limit("bytes in all payloads together", all))
         } else {
             Ok(())
         }
@@ -112,12 +122,12 @@ impl SagaPlan {
 /// The order of an open saga, and what its steps have returned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Saga {
-    order: BTreeMap<BranchNumber, StepOrder>,
+    order: BranchMap<StepOrder>,
     undo_at_once: bool,
     /// See [`SagaPlan::sender_commits`].
     pub sender_commits: bool,
     /// For each step that is done: when that was recorded, and what it returned.
-    pub(crate) outputs: BTreeMap<BranchNumber, (LogTime, StepOutput)>,
+    pub(crate) outputs: BranchMap<(LogTime, StepOutput)>,
     /// Steps that people did or undid after the decision, and how they ended. Their services still have to learn that they
     /// must not run them any more.
     pub(crate) by_hand: BTreeMap<BranchNumber, Settlement>,
@@ -133,7 +143,8 @@ impl Saga {
             pivot.after.clone_from(&steps);
         }
         let SagaPlan { undo_at_once, sender_commits, .. } = *plan;
-        Self { order, undo_at_once, sender_commits, outputs: BTreeMap::new(), by_hand: BTreeMap::new() }
+        let order = order.into_iter().collect();
+        Self { order, undo_at_once, sender_commits, outputs: BranchMap::default(), by_hand: BTreeMap::new() }
     }
 
     /// The place of a step; the default if there is no such step.
@@ -174,7 +185,7 @@ impl Saga {
     /// The steps of this kind that can run now: all steps before them, direct or not, are done, and they are not.
     pub(crate) fn runnable(&self, kind: StepKind, is_done: impl Fn(BranchNumber) -> bool) -> Vec<BranchNumber> {
         let (mut complete, mut runnable) = (BTreeSet::new(), Vec::new());
-        for (number, step) in &self.order {
+        for (number, step) in self.order.iter() {
             if !step.after.iter().all(|before| complete.contains(before)) {
                 continue;
             }

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use tonic::Request;
 use verdict_protocol::{Caller, RestoreStage, Role, Settings};
 
-use super::{context::ApiContext, error::ApiError};
+use super::{context::ApiContext, error::ApiError, expectations::Expectations};
+use crate::settings::xa_clients;
 
 /// Whether callers with this role may call a method, such as `Transactions/Commit`. Nodes call each other through a service
 /// of their own.
@@ -16,12 +17,14 @@ fn is_allowed(role: Role, method: &str) -> bool {
     use Role::{Admin, Client, Operator, Participant, Reader};
     let allowed: &[Role] = match method {
         "Transactions/Begin" | "Transactions/Commit" | "Transactions/RunSaga" | "Sessions/Open" => &[Client, Admin],
+        "Sagas/Run" => &[Client, Admin],
         "Transactions/Enlist" | "Multiplexer/Exchange" => &[Client, Participant, Admin],
         "Transactions/Rollback" | "Sagas/Signal" => &[Client, Operator, Admin],
         "Transactions/Get" => &[Client, Participant, Reader, Operator, Admin],
         "Transactions/List" | "Transactions/Watch" | "Sagas/Find" => &[Client, Reader, Operator, Admin],
         "Branches/Vote" | "Branches/ReportSettled" => &[Client, Participant, Admin],
-        "Branches/Inquire" | "Branches/Attach" => &[Participant, Admin],
+        "Branches/Inquire" => &[Participant, Admin],
+        "Branches/Attach" => &[Client, Participant, Admin],
         "Operator/ClusterStatus" | "Cluster/GetVersion" => &[Client, Participant, Reader, Operator, Admin],
         "Operator/ListHistory"
         | "Operator/ListResources"
@@ -56,13 +59,18 @@ pub enum ConnectionOwner {
 pub(super) struct Credentials {
     owner: ConnectionOwner,
     token: Option<String>,
+    expectations: Expectations,
 }
 
 impl Credentials {
     pub(super) fn of<T>(request: &Request<T>) -> Self {
         let token = request.metadata().get("authorization").and_then(|value| value.to_str().ok());
         let token = token.map(|value| value.strip_prefix("Bearer ").unwrap_or(value).to_owned());
-        Self { owner: request.extensions().get().cloned().unwrap_or_default(), token }
+        Self {
+            owner: request.extensions().get().cloned().unwrap_or_default(),
+            token,
+            expectations: Expectations::of(request.metadata()),
+        }
     }
 }
 
@@ -76,17 +84,22 @@ impl ApiContext {
     }
 
     /// Like [`Self::authorize`], for a new call. A node that starts or lags may not know a token yet, so it catches up before
-    /// it refuses one. If it cannot, the client tries another node.
+    /// it refuses one. If it cannot, the client tries another node. The same holds for a resource that the caller expects.
     pub(super) async fn admit_caller(
         &self,
         credentials: &Credentials,
         method: &'static str,
     ) -> Result<Option<Caller>, ApiError> {
-        match self.authorize(credentials, method) {
-            Err(ApiError::InvalidToken) => self.read_barrier().await?,
+        let admit = || {
+            let caller = self.authorize(credentials, method)?;
+            self.check_expectations(&credentials.expectations, caller.as_ref())?;
+            Ok(caller)
+        };
+        match admit() {
+            Err(ApiError::InvalidToken | ApiError::NoSuchResource(_)) => self.read_barrier().await?,
             known => return known,
         }
-        self.authorize(credentials, method)
+        admit()
     }
 
     /// Returns the caller if it may call this method. `None` may do everything.
@@ -143,9 +156,22 @@ pub(super) fn check_resource(caller: Option<&Caller>, resource: &str) -> Result<
     }
 }
 
+/// Refuses a caller that may not serve the resource through a stream. A client may serve an `xa` resource that lists it.
+pub(super) fn check_serving(settings: &Settings, caller: Option<&Caller>, resource: &str) -> Result<(), ApiError> {
+    let Some(client) = caller.filter(|caller| caller.role == Role::Client) else {
+        return check_resource(caller, resource);
+    };
+    let is_listed = settings.resources.get_key_value(resource).is_some_and(|(name, address)| {
+        settings.may_use(settings.tenant_of(client), name)
+            && xa_clients(address).is_some_and(|mut names| names.any(|name| name == client.name))
+    });
+    let what = format!("serve {resource}: a client may only serve a resource with the address xa:{}", client.name);
+    if is_listed { Ok(()) } else { Err(ApiError::NotAllowed { caller: client.clone(), what }) }
+}
+
 /// Refuses a message between nodes unless it comes from the node that it names.
 pub(super) fn check_node<T>(request: &Request<T>) -> Result<NodeCheck, ApiError> {
-    let Credentials { owner, token } = Credentials::of(request);
+    let Credentials { owner, token, .. } = Credentials::of(request);
     match owner {
         // A caller has the rights of its token, and no token is that of a node.
         _ if token.is_some() => Err(ApiError::InvalidToken),

@@ -1,6 +1,6 @@
 //! Streams that participants open to the leader, from the hello to the end.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::{
     sync::mpsc,
@@ -10,7 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 use tracing::{debug, info, warn};
 use verdict_proto::v1::{Down, Up, Welcome};
-use verdict_protocol::{Event, ResourceName};
+use verdict_protocol::{Event, ResourceName, Role};
 
 use super::{
     access::{self, Credentials},
@@ -71,14 +71,24 @@ impl ApiContext {
         credentials: Credentials,
     ) -> Result<CallStream, ApiError> {
         let caller = self.admit_caller(&credentials, METHOD).await?;
+        if let Some(client) = caller.as_ref().filter(|caller| caller.role == Role::Client) {
+            // Other clients must not take up the room for streams.
+            let settings = self.settings();
+            let mut names = settings.resources.keys();
+            if !names.any(|name| access::check_serving(&settings, Some(client), name.as_str()).is_ok()) {
+                let what = format!("call {METHOD}: no resource has the address xa:{}", client.name);
+                return Err(ApiError::NotAllowed { caller: client.clone(), what });
+            }
+        }
         let is_elected = self.group.leader() == Some(self.options.node);
         if !(self.group.leads() || (is_elected && self.wait_until_leading().await)) {
             return Err(self.no_leader());
         }
         let permit = self.streams.reserve().ok_or(ApiError::TooManyStreams { limit: MAX_STREAMS })?;
         let Ok(Ok(Some(hello))) = timeout(HELLO_TIMEOUT, up.message()).await else { return Err(ApiError::NoHello) };
-        let resources = hello.hello.iter().flat_map(|hello| &hello.resources);
-        resources.into_iter().try_for_each(|resource| access::check_resource(caller.as_ref(), resource))?;
+        for resource in hello.hello.iter().flat_map(|hello| &hello.resources) {
+            access::check_serving(&self.settings(), caller.as_ref(), resource)?;
+        }
         // If there is a new leader that this node does not know of yet, the participant has to connect to that one.
         self.read_barrier().await?;
         let settings = self.settings();
@@ -94,13 +104,14 @@ impl ApiContext {
         info!(resources = names.join(", "), "a participant connected");
         for resource in &resources {
             self.group.handle(Event::ParticipantConnected { resource: resource.clone() });
+            self.xa_sweeps.start(resource, (&self.group, &self.replica), &self.streams, &self.sweep_results);
         }
         let api = Arc::clone(self);
         self.streams.tasks.spawn(async move {
             let end = tokio::select! {
                 biased;
                 end = exchange_frames(&stream, &mut up, &down) => end,
-                error = api.until_refused(&credentials) => StreamEnd::Refused(error),
+                error = api.until_refused(&credentials, &resources) => StreamEnd::Refused(error),
             };
             debug!(?end, "a participant's stream ended");
             drop(stream);
@@ -123,10 +134,14 @@ impl ApiContext {
     }
 
     /// Waits until the caller may not attach any more.
-    async fn until_refused(&self, credentials: &Credentials) -> ApiError {
+    async fn until_refused(&self, credentials: &Credentials, resources: &BTreeSet<ResourceName>) -> ApiError {
         loop {
             sleep(HEARTBEAT).await;
-            if let Err(error) = self.authorize(credentials, METHOD) {
+            let may_serve = |caller: Option<_>| {
+                let settings = self.settings();
+                resources.iter().try_for_each(|name| access::check_serving(&settings, caller.as_ref(), name.as_str()))
+            };
+            if let Err(error) = self.authorize(credentials, METHOD).and_then(may_serve) {
                 return error;
             }
         }

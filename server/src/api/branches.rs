@@ -11,7 +11,7 @@ use verdict_proto::v1::{
     BranchInstruction, InquireRequest, PrepareResponse, ReportSettledRequest, ReportSettledResponse, Up, VoteRequest,
     branches_server::Branches,
 };
-use verdict_protocol::{self as protocol, BranchId, Instruction, Refusal, Reply};
+use verdict_protocol::{self as protocol, BranchId, Instruction, OpenTransaction, Phase, Refusal, Reply};
 
 use super::{
     access::Credentials, attach::CallStream, call::Call, context::ApiContext, error::ApiError, routing::LeaderCall,
@@ -20,6 +20,7 @@ use super::{
 
 /// When a branch without an outcome asks again, in milliseconds.
 const RETRY_AFTER_MS: u64 = 500;
+const LONGEST_RETRY_AFTER_MS: u64 = 3_600_000;
 
 #[derive(Debug)]
 pub(super) struct Service(pub(super) Arc<ApiContext>);
@@ -61,7 +62,7 @@ impl LeaderCall for VoteRequest {
         let voted = Voted::from_wire(PrepareResponse { vote, reason, result, no_confirm });
         let Voted { vote, reason, output } = voted.map_err(|error| ApiError::Invalid(error.to_string()))?;
         api.check_credential(branch, &credential)?;
-        api.instruct(protocol::Request::Vote { branch, vote, reason, output }).await
+        api.instruct(branch, protocol::Request::Vote { branch, vote, reason, output }).await
     }
 }
 
@@ -102,7 +103,7 @@ impl LeaderCall for InquireRequest {
         }
         // Afterwards, because a former leader may not know whose branch it is.
         api.check_branch(branch)?;
-        api.instruct(protocol::Request::Inquire { branch, held_ms: self.held_ms }).await
+        api.instruct(branch, protocol::Request::Inquire { branch, held_ms: self.held_ms }).await
     }
 }
 
@@ -120,8 +121,15 @@ impl ApiContext {
     }
 
     /// Returns what the branch has to do after the request.
-    async fn instruct(&self, request: protocol::Request) -> Result<BranchInstruction, ApiError> {
+    async fn instruct(&self, branch: BranchId, request: protocol::Request) -> Result<BranchInstruction, ApiError> {
         let Reply::Instruction { order, .. } = self.request(request).await? else { return Err(ApiError::Interrupted) };
-        Ok(wire::instruction(order, RETRY_AFTER_MS, self.group.stamp().map(|stamp| stamp.to_wire())))
+        // The leader sends a step its outcome. So one that waits in a long saga has no reason to ask often.
+        let now = self.group.now();
+        let left_ms = self.group.read(|ledger, _| match ledger.transaction(branch.xid)? {
+            OpenTransaction { saga: Some(_), phase: Phase::Voting { deadline, .. }, .. } => Some(deadline.since(now)),
+            _ => None,
+        });
+        let retry_after_ms = left_ms.unwrap_or(0).clamp(RETRY_AFTER_MS, LONGEST_RETRY_AFTER_MS);
+        Ok(wire::instruction(order, retry_after_ms, self.group.stamp().map(|stamp| stamp.to_wire())))
     }
 }

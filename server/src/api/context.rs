@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::sync::Semaphore;
-use verdict_protocol::{Refusal, Reply, Request};
+use verdict_protocol::{Refusal, Remark, Reply, Request};
 use verdict_raft_log::{NodeId, Replica};
 
 use super::{call::TenantCalls, error::ApiError, peer::RefusedNodes, readiness::Readiness};
@@ -11,7 +11,7 @@ use crate::{
     Compatibility, History, Options,
     cluster::{GrpcPeers, PeerClocks},
     group::{Busy, EventBuffer, Group},
-    participants::{Agents, Streams, SweepResults},
+    participants::{Agents, Streams, SweepResults, XaSweeps},
 };
 
 /// A node without contact to the others for this long may be the only one that does not go on. Elections are faster.
@@ -38,17 +38,24 @@ pub(crate) struct ApiContext {
     pub(crate) refused_nodes: RefusedNodes,
     pub(crate) sweep_results: Arc<SweepResults>,
     pub(crate) agents: Agents,
+    pub(crate) xa_sweeps: XaSweeps,
 }
 
 impl ApiContext {
     /// Gives a request to the coordinator and waits for the reply. Refusals and lost leadership are errors.
     pub(super) async fn request(&self, request: Request) -> Result<Reply, ApiError> {
+        self.request_with(request, None).await
+    }
+
+    pub(super) async fn request_with(&self, request: Request, remark: Option<Remark>) -> Result<Reply, ApiError> {
         let refuse = |busy| match busy {
             Busy::Calls => self.too_many_calls(),
             Busy::Log => ApiError::Congested("the cluster".to_owned()),
             Busy::Participant(resource) => ApiError::Congested(format!("participant {resource}")),
+            Busy::Bytes(limit) => ApiError::TooManyBytes { limit },
+            Busy::Result(problem) => ApiError::Invalid(format!("the step is not recorded as done: {problem}")),
         };
-        match self.group.request(request).await.map_err(refuse)? {
+        match self.group.request_with(request, remark).await.map_err(refuse)? {
             Reply::Refused(Refusal::FROZEN) if self.group.read(|ledger, _| ledger.restore_stage().is_some()) => {
                 Err(ApiError::Frozen)
             }

@@ -34,6 +34,8 @@ pub(crate) enum ApiError {
     SessionWaits { name: SessionName, xid: Xid, branches: String },
     #[error("this node processes {limit} calls already: call again, or raise limits.calls")]
     TooManyCalls { limit: usize },
+    #[error("the payloads and results of open work would exceed {limit} bytes: call again, or raise limits.open_bytes")]
+    TooManyBytes { limit: usize },
     #[error("{0} receives more work than it can do: call again later")]
     Congested(String),
     #[error(
@@ -100,6 +102,7 @@ impl ApiError {
             | Self::SessionWaits { .. }
             | Self::Refused(_)
             | Self::TooManyCalls { .. }
+            | Self::TooManyBytes { .. }
             | Self::Congested(_)
             | Self::TooManyWatchers { .. }
             | Self::TooManyTenantCalls { .. }
@@ -136,6 +139,7 @@ impl ApiError {
             Self::Refused(refusal) => refused(&refusal),
             Self::Congested(_)
             | Self::TooManyCalls { .. }
+            | Self::TooManyBytes { .. }
             | Self::TooManyWatchers { .. }
             | Self::TooManyTenantCalls { .. } => (Code::ResourceExhausted, Detail::Overloaded, OVERLOAD_MS),
             Self::Stopped { .. } | Self::NoHistory { .. } => (Code::Unavailable, Detail::Storage, ELECTION_MS),

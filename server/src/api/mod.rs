@@ -13,12 +13,14 @@ mod call;
 mod context;
 mod databases;
 mod error;
+mod expectations;
 mod members;
 mod multiplexed;
 mod operator;
 mod peer;
 mod readiness;
 mod routing;
+mod saga_history;
 mod sagas;
 mod sessions;
 mod settings;
@@ -96,6 +98,11 @@ impl Services {
     /// Replaces [`Membership::join`](crate::Membership::join). The node's next start must have the addresses too.
     pub fn set_join(&self, addresses: Vec<String>) {
         *self.0.peers.join.lock() = addresses;
+    }
+
+    /// Sets how many bytes of payloads and results open transactions may have while this node leads. The default is 256 MiB.
+    pub fn set_max_open_bytes(&self, limit: usize) {
+        self.0.group.set_max_open_bytes(limit);
     }
 
     pub(crate) fn coordinator_stats(&self) -> CoordinatorStats {

@@ -224,6 +224,7 @@ impl LeaderCall for ListResourcesRequest {
             }
             let status = match is_database(address) {
                 true => api.database_status(name),
+                false if crate::settings::is_xa(address) => api.xa_status(name),
                 false => resource_status(name, api.group.dispatcher.contact_status(name)),
             };
             let participant = Caller { role: Role::Participant, name: name.to_string() };
@@ -337,6 +338,15 @@ impl ApiContext {
             reached: error.is_none(),
             error: problem.map(DatabaseProblem::text).unwrap_or_default(),
             ..resource_status(name, None)
+        }
+    }
+
+    fn xa_status(&self, name: &ResourceName) -> ResourceStatus {
+        match (self.streams.check_attached(name), self.sweep_results.get(name)) {
+            (Ok(()), Some(SweepResult { error, .. })) => {
+                ResourceStatus { error: error.unwrap_or_default(), ..self.database_status(name) }
+            }
+            (attached, _) => resource_status(name, Some(attached)),
         }
     }
 

@@ -18,7 +18,7 @@ use verdict_proto::{
         FindSagaRequest, ForgetRequest, GetLimitsRequest, GetRequest, GetRestoreRequest, GetSettingsRequest,
         InquireRequest, ListAuditRequest, ListFrozenRequest, ListRequest, ListResourcesRequest, OpenSessionRequest,
         ReportSettledRequest, ResolveRequest, ResolveUnchangedRequest, RetryRequest, RollbackRequest, RunSagaRequest,
-        SignalRequest, ThawRequest, TransferLeaderRequest, UpgradeRequest, VoteRequest,
+        SagaRequest, SignalRequest, ThawRequest, TransferLeaderRequest, UpgradeRequest, VoteRequest,
     },
 };
 use verdict_raft_log::{MessageKind, NodeId};
@@ -150,6 +150,7 @@ impl Peer for Service {
             EnlistRequest::KIND => api.answer_forwarded::<EnlistRequest>(body, caller).await,
             CommitRequest::KIND => api.answer_forwarded::<CommitRequest>(body, caller).await,
             RunSagaRequest::KIND => api.answer_forwarded::<RunSagaRequest>(body, caller).await,
+            SagaRequest::KIND => api.answer_forwarded::<SagaRequest>(body, caller).await,
             FindSagaRequest::KIND => api.answer_forwarded::<FindSagaRequest>(body, caller).await,
             SignalRequest::KIND => api.answer_forwarded::<SignalRequest>(body, caller).await,
             RollbackRequest::KIND => api.answer_forwarded::<RollbackRequest>(body, caller).await,

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use verdict_client::wire::{FromWire as _, ToWire};
-use verdict_proto::v1::{self, RunSagaRequest, TransactionStatus};
+use verdict_proto::v1::{self, RunSagaRequest, SagaRequest, TransactionStatus};
 use verdict_protocol::{
-    self as protocol, BuiltIn, NewBranch, PlannedStep, Refusal, ReplyWhen, ResourceName, RetryPolicy, SagaPlan,
-    Settings, StepKind, StepOrder, Xid, format_duration,
+    self as protocol, BuiltIn, ClusterVersion, NewBranch, PlannedStep, Refusal, Remark, ReplyWhen, ResourceName,
+    RetryPolicy, SagaPlan, Settings, StepKind, StepOrder, Xid, format_duration,
 };
 
 use super::{call::Call, error::ApiError, routing::LeaderCall, wire};
@@ -20,29 +20,50 @@ impl LeaderCall for RunSagaRequest {
     type Reply = TransactionStatus;
 
     async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
-        let xid = wire::xid(&self.xid).map_err(ApiError::Invalid)?;
-        let reply_when = match v1::ReplyWhen::try_from(self.reply_when) {
-            Ok(v1::ReplyWhen::Decision) => ReplyWhen::Decided,
-            Ok(v1::ReplyWhen::Submitted) => ReplyWhen::Submitted,
-            Ok(v1::ReplyWhen::End) => ReplyWhen::Ended,
-            Err(_) => return Err(ApiError::Invalid(format!("reply_when: {} is unknown", self.reply_when))),
-        };
-        let plan = plan(api, xid, self).map_err(ApiError::Invalid)?;
-        let key = plan.key.clone();
-        let tenant = api.tenant.clone();
-        match api.change(xid, protocol::Request::Submit { xid, plan, tenant, reply_when }).await {
-            // The same saga, submitted earlier under another xid.
-            Err(ApiError::Refused(Refusal::KeyTaken { holder })) => {
-                let waits = api.group.read(|ledger, _| ledger.transaction(holder).is_some());
-                match api.request(protocol::Request::Await { xid: holder, reply_when }).await {
-                    Ok(_) if waits => Ok(with_long_results(api, holder, api.status_of_key(key.as_ref(), holder))),
-                    // The key is kept longer than the outcome.
-                    Ok(_) | Err(ApiError::Refused(Refusal::Expired)) => Ok(api.status_of_key(key.as_ref(), holder)),
-                    Err(error) => Err(error),
-                }
-            }
-            result => result.map(|status| with_long_results(api, xid, status)),
+        run(api, self, None).await
+    }
+}
+
+impl LeaderCall for SagaRequest {
+    const KIND: u32 = 132;
+    const METHOD: &'static str = "Sagas/Run";
+    type Reply = TransactionStatus;
+
+    async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
+        let saga = self.saga.unwrap_or_default();
+        if self.keep_aborted && saga.key.is_empty() {
+            return Err(ApiError::Invalid("keep_aborted: needs an idempotency key".to_owned()));
         }
+        if self.keep_aborted && api.group.version() < ClusterVersion::V5 {
+            return Err(ApiError::NeedsUpgrade("keep_aborted: run `verdict cluster upgrade` first".to_owned()));
+        }
+        run(api, saga, self.keep_aborted.then_some(Remark::KeepAborted)).await
+    }
+}
+
+async fn run(api: &Call<'_>, wire: RunSagaRequest, remark: Option<Remark>) -> Result<TransactionStatus, ApiError> {
+    let xid = wire::xid(&wire.xid).map_err(ApiError::Invalid)?;
+    let reply_when = match v1::ReplyWhen::try_from(wire.reply_when) {
+        Ok(v1::ReplyWhen::Decision) => ReplyWhen::Decided,
+        Ok(v1::ReplyWhen::Submitted) => ReplyWhen::Submitted,
+        Ok(v1::ReplyWhen::End) => ReplyWhen::Ended,
+        Err(_) => return Err(ApiError::Invalid(format!("reply_when: {} is unknown", wire.reply_when))),
+    };
+    let plan = plan(api, xid, wire).map_err(ApiError::Invalid)?;
+    let key = plan.key.clone();
+    let tenant = api.tenant.clone();
+    match api.change_with(xid, protocol::Request::Submit { xid, plan, tenant, reply_when }, remark).await {
+        // The same saga, submitted earlier under another xid.
+        Err(ApiError::Refused(Refusal::KeyTaken { holder })) => {
+            let waits = api.group.read(|ledger, _| ledger.transaction(holder).is_some());
+            match api.request(protocol::Request::Await { xid: holder, reply_when }).await {
+                Ok(_) if waits => Ok(with_long_results(api, holder, api.status_of_key(key.as_ref(), holder))),
+                // The key is kept longer than the outcome.
+                Ok(_) | Err(ApiError::Refused(Refusal::Expired)) => Ok(api.status_of_key(key.as_ref(), holder)),
+                Err(error) => Err(error),
+            }
+        }
+        result => result.map(|status| with_long_results(api, xid, status)),
     }
 }
 
@@ -60,6 +81,9 @@ fn plan(api: &Call<'_>, xid: Xid, wire: RunSagaRequest) -> Result<SagaPlan, wire
             "time_limit_ms: {time_limit_ms} is above the {longest} allowed: see retention.longest_lifetime, or before \
              cluster version 5 retention.lifetime"
         ));
+    }
+    if xid.is_postdated() && api.group.version() < ClusterVersion::V5 {
+        return Err("a time limit above one hour needs cluster version 5: run `verdict cluster upgrade`".to_owned());
     }
     if wire.steps.is_empty() {
         return Err("steps: a saga needs at least one step".to_owned());

@@ -47,7 +47,7 @@ impl LeaderCall for ChangeSettingsRequest {
                     "resources.{name}: run `verdict cluster upgrade` first, or set `identity` in each node's configuration"
                 )));
             }
-            if protocol::BuiltIn::parse(address).is_some()
+            if (protocol::BuiltIn::parse(address).is_some() || settings::is_xa(address))
                 && api.group.read(|ledger, _| ledger.version()) < protocol::ClusterVersion::V5
             {
                 return Err(ApiError::Invalid(format!("resources.{name}: run `verdict cluster upgrade` first")));

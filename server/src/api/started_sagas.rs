@@ -26,6 +26,10 @@ impl Services {
 
 #[tonic::async_trait]
 impl Sagas for Service {
+    async fn run(&self, request: Request<v1::SagaRequest>) -> Result<Response<v1::TransactionStatus>, Status> {
+        self.0.route(request).await
+    }
+
     async fn find(&self, request: Request<FindSagaRequest>) -> Result<Response<SagaStatus>, Status> {
         self.0.route(request).await
     }
@@ -47,10 +51,11 @@ impl LeaderCall for FindSagaRequest {
         }
         api.read_barrier().await?;
         let xid = match &key {
-            Some(key) => api.group.read(|ledger, _| ledger.key_holder(key)).ok_or(Refusal::UnknownTransaction)?.0,
-            None => wire::xid(&self.xid).map_err(ApiError::Invalid)?,
+            Some(key) => api.group.read(|ledger, _| ledger.key_holder(key)).map(|(holder, _)| holder),
+            None => Some(wire::xid(&self.xid).map_err(ApiError::Invalid)?),
         };
-        api.saga_status(xid, key.as_ref())
+        let status = xid.map_or(Err(Refusal::UnknownTransaction.into()), |xid| api.saga_status(xid, key.as_ref()));
+        if self.details { api.add_details(xid, key, status).await } else { status }
     }
 }
 
@@ -81,7 +86,11 @@ impl LeaderCall for SignalRequest {
             }
             Vote::ReadOnly => return Err(ApiError::Invalid("vote: must be PREPARED or REFUSED".to_owned())),
         };
-        api.record_intervention(|| format!("{verb} step {number} of {xid}")).await;
+        let is_repeat = vote == Vote::Prepared
+            && api.group.read(|ledger, _| ledger.transaction(xid)?.branches.get(&number)?.vote).is_some();
+        if !is_repeat {
+            api.record_intervention(|| format!("{verb} step {number} of {xid}")).await;
+        }
         api.request(request).await?;
         api.saga_status(xid, None)
     }
@@ -129,6 +138,6 @@ impl Call<'_> {
             transaction.results.clear();
             inputs.clear();
         }
-        Ok(SagaStatus { transaction: Some(transaction), key: key.unwrap_or_default(), inputs })
+        Ok(SagaStatus { transaction: Some(transaction), key: key.unwrap_or_default(), inputs, steps: Vec::new() })
     }
 }

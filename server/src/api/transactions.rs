@@ -26,6 +26,8 @@ use super::{
 
 /// Transactions that are looked at before others may use the ledger: all 100,000 would delay each commit by 80 ms.
 const SEARCHED_AT_ONCE: usize = 1_000;
+/// A page ends early after this many bytes of results, so that it fits into a message.
+const MAX_PAGE_RESULTS: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(super) struct Service(pub(super) Arc<ApiContext>);
@@ -213,7 +215,7 @@ impl LeaderCall for ListRequest {
                 && (!self.stuck || open.is_stuck(now))
                 && (!self.heuristic || ledger.needs_operator(xid))
         };
-        let mut page = ListResponse::default();
+        let (mut page, mut bytes) = (ListResponse::default(), 0);
         loop {
             let last = api.group.read(|ledger, coordinator| {
                 let open: Box<dyn Iterator<Item = (Xid, &OpenTransaction)>> = match &waits_for {
@@ -222,11 +224,16 @@ impl LeaderCall for ListRequest {
                 };
                 for (count, (xid, open)) in (1..).zip(open) {
                     if matches(ledger, xid, open) {
-                        if page.transactions.len() == limit {
+                        if page.transactions.len() == limit || bytes > MAX_PAGE_RESULTS {
                             page.more = true;
                             return None;
                         }
-                        page.transactions.push(wire::transaction_status(ledger, coordinator, now, xid, None));
+                        let mut status = wire::transaction_status(ledger, coordinator, now, xid, None);
+                        if !api.sees_results() {
+                            status.results.clear();
+                        }
+                        bytes += status.results.iter().map(|result| result.value.len()).sum::<usize>();
+                        page.transactions.push(status);
                     }
                     if count == SEARCHED_AT_ONCE {
                         return Some(xid);
@@ -246,8 +253,17 @@ impl LeaderCall for ListRequest {
 impl Call<'_> {
     /// Requests a change and returns the transaction's status after it.
     pub(super) async fn change(&self, xid: Xid, request: protocol::Request) -> Result<TransactionStatus, ApiError> {
+        self.change_with(xid, request, None).await
+    }
+
+    pub(super) async fn change_with(
+        &self,
+        xid: Xid,
+        request: protocol::Request,
+        remark: Option<protocol::Remark>,
+    ) -> Result<TransactionStatus, ApiError> {
         let enlists = matches!(request, protocol::Request::Enlist { .. });
-        match self.request(request).await {
+        match self.request_with(request, remark).await {
             // The ledger takes an aborted transaction without a tenant for that of another one.
             Err(ApiError::Refused(Refusal::UnknownTransaction))
                 if self.tenant.is_some() && self.group.read(|ledger, _| ledger.is_unclaimed(xid)) =>

@@ -3,11 +3,13 @@
 use std::{mem, sync::Arc};
 
 use bytes::Bytes;
-use verdict_protocol::{Applied, DecodedSnapshot, Event, LedgerSnapshot, LogTime, VersionedEntry, encode_answers};
+use verdict_protocol::{
+    Applied, DecodedSnapshot, Event, LedgerSnapshot, LogTime, SagaRecord, VersionedEntry, Xid, encode_answers,
+};
 use verdict_raft_log::{DecodeError, Position, Section, StateMachine};
 
 use super::{EventBuffer, Group, digests};
-use crate::History;
+use crate::{History, saga_details};
 
 /// The state machine of the replicated log. Besides the group, watchers and the history learn what each entry changed.
 #[derive(Debug)]
@@ -18,9 +20,13 @@ pub(crate) struct LedgerStateMachine {
 }
 
 impl Group {
-    /// Applies an entry to the ledger and gives its changes to the coordinator. Returns the rest of the result, and the
-    /// log time of the entry.
-    fn apply(self: &Arc<Self>, position: Position, entry: &VersionedEntry) -> (LogTime, Applied) {
+    /// Applies an entry to the ledger and gives its changes to the coordinator. Returns the log time of the entry,
+    /// the rest of the result, and the sagas that it ended.
+    fn apply(
+        self: &Arc<Self>,
+        position: Position,
+        entry: &VersionedEntry,
+    ) -> (LogTime, Applied, Vec<(Xid, SagaRecord)>) {
         let mut state = self.lock();
         let (was_initialized, version) = (state.ledger.cluster().is_some(), state.ledger.settings_version());
         let (cluster_version, period) = (state.ledger.version(), digests::period(&state.ledger));
@@ -39,12 +45,12 @@ impl Group {
             // Before the coordinator's next call to a participant.
             self.dispatcher.directory.update(&state.ledger.settings().resources);
         }
-        let changes = mem::take(&mut applied.changes);
+        let (changes, sagas) = (mem::take(&mut applied.changes), state.ledger.take_ended_sagas());
         self.handle_events(state, [Event::Applied { changes }]);
         if is_initialized != was_initialized {
             self.leadership_changed.notify_waiters();
         }
-        (at, applied)
+        (at, applied, sagas)
     }
 }
 
@@ -59,9 +65,10 @@ impl StateMachine for LedgerStateMachine {
     fn try_apply(&mut self, position: Position, entry: Bytes) -> Result<Bytes, DecodeError> {
         let entry = VersionedEntry::decode(&entry)
             .map_err(|error| DecodeError::new(format!("the entry at {position} cannot be applied: {error}")))?;
-        let (at, applied) = self.group.apply(position, &entry);
+        let (at, applied, sagas) = self.group.apply(position, &entry);
         self.events.push(position, at, applied.transitions);
         if let Some(history) = &self.history {
+            sagas.iter().for_each(|(xid, saga)| history.record_saga(*xid, saga_details::for_history(saga)));
             history.record(position.index, at, applied.ended, applied.actions);
         }
         Ok(encode_answers(&applied.answers))

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::MutexGuard;
 use tracing::{error, warn};
 use verdict_participant::{OnePhase, Prepare, Settle};
-use verdict_protocol::{Anomaly, Coordinator, Effect, Event, StepContext};
+use verdict_protocol::{Anomaly, ClusterVersion, Coordinator, Effect, Event, StepContext};
 
 use super::{Group, GroupState};
 use crate::participants::Message;
@@ -33,7 +33,8 @@ impl Group {
     ) {
         let mut reports = Vec::new();
         for event in events {
-            let now = state.now();
+            let (now, event) = (state.now(), state.defer_long_result(event));
+            state.remarks.record_event(&event, now);
             let GroupState { coordinator, ledger, .. } = &mut *state;
             for effect in coordinator.handle(now, event, ledger) {
                 self.perform(&mut state, effect, &mut reports);
@@ -47,6 +48,7 @@ impl Group {
     fn perform(self: &Arc<Self>, state: &mut GroupState, effect: Effect, reports: &mut Vec<Anomaly>) {
         match effect {
             Effect::Propose { proposal, commands } => {
+                state.remarks.record_proposal(&commands, &state.coordinator);
                 state.propose(proposal, commands);
                 self.proposals_added.notify_one();
             }
@@ -61,32 +63,32 @@ impl Group {
                 let vote_timeout = Duration::from_millis(within_ms);
                 let step = results.map(|results| StepContext { results, ..StepContext::default() });
                 let request = Prepare { stamp, branch, resource, payload, vote_timeout, credential, step };
-                self.dispatcher.send(self, Message::Prepare(request));
+                self.send(state, Message::Prepare(request));
             }
             Effect::RequestDecision { branch, resource, payload, fence, results } => {
                 let Some(stamp) = state.stamp(Some(&resource)) else { return };
                 let step =
                     state.ledger.is_saga(branch.xid).then_some(StepContext { results, ..StepContext::default() });
                 let request = OnePhase { stamp, branch, resource, payload, fence, step };
-                self.dispatcher.send(self, Message::Decide(request));
+                self.send(state, Message::Decide(request));
             }
             Effect::SettleByHand { branch, resource, payload } => {
                 let Some(stamp) = state.stamp(Some(&resource)) else { return };
                 let step = Some(StepContext { by_hand: true, ..StepContext::default() });
                 let request = OnePhase { stamp, branch, resource, payload, fence: true, step };
-                self.dispatcher.send(self, Message::SettleStep(request));
+                self.send(state, Message::SettleStep(request));
             }
             Effect::RunRetriable { branch, resource, payload, results } => {
                 let Some(stamp) = state.stamp(Some(&resource)) else { return };
                 let step = Some(StepContext { results, retriable: true, by_hand: false });
                 let request = OnePhase { stamp, branch, resource, payload, fence: false, step };
-                self.dispatcher.send(self, Message::SettleStep(request));
+                self.send(state, Message::SettleStep(request));
             }
             Effect::SendOutcome { branch, resource, payload, outcome } => {
                 let Some(stamp) = state.stamp(Some(&resource)) else { return };
                 let (request, is_step) =
                     (Settle { stamp, branch, resource, payload }, state.ledger.is_saga(branch.xid));
-                self.dispatcher.send(self, Message::Settle { request, outcome, is_step });
+                self.send(state, Message::Settle { request, outcome, is_step });
             }
             Effect::Reply { token, reply } => {
                 if let Some(sender) = state.waiting.remove(&token) {
@@ -99,6 +101,41 @@ impl Group {
                 self.wake_changed.notify_one();
             }
             Effect::Report(report) => reports.push(report),
+        }
+    }
+}
+
+impl Group {
+    fn send(self: &Arc<Self>, state: &mut GroupState, message: Message) {
+        if message.is_step() {
+            let now = state.now();
+            state.remarks.record_message(message.head().0, message.settles(), now, &state.ledger);
+        }
+        self.dispatcher.send(self, message);
+    }
+}
+
+impl GroupState {
+    /// Turns a result for which there is no room into a failed attempt. The participant returns it again.
+    fn defer_long_result(&self, event: Event) -> Event {
+        let Event::Voted { branch, output, .. } = &event else { return event };
+        match self.check_result(output.result.len()) {
+            Ok(()) => event,
+            Err(error) => Event::PrepareFailed { branch: *branch, error },
+        }
+    }
+
+    /// Results of admitted sagas have twice the room of new work, and short ones always have room.
+    pub(super) fn check_result(&self, bytes: usize) -> Result<(), String> {
+        const SHORT: usize = 1_024;
+        if bytes <= SHORT {
+            Ok(())
+        } else if self.ledger.version() < ClusterVersion::V5 {
+            Err(format!("its result has {bytes} bytes, and more than {SHORT} need `verdict cluster upgrade`"))
+        } else if self.ledger.open_bytes() + bytes > self.max_open_bytes.saturating_mul(2) {
+            Err(format!("there is no room for its result of {bytes} bytes: raise limits.open_bytes"))
+        } else {
+            Ok(())
         }
     }
 }

@@ -131,6 +131,7 @@ impl Group {
         let dropped = mem::take(&mut state.proposals).len();
         state.congestion.remove(dropped);
         state.settlements.clear();
+        state.remarks = super::Remarks::default();
         state.wake_at = None;
         self.handle_events(state, [Event::LostLeadership]);
     }

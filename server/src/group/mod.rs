@@ -24,6 +24,7 @@ pub(crate) mod log_time;
 mod long_results;
 pub(crate) mod lost_nodes;
 pub(crate) mod propose;
+mod remarks;
 mod request;
 mod upgrade;
 
@@ -41,7 +42,7 @@ use verdict_protocol::{
 };
 use verdict_raft_log::NodeId;
 
-use self::{digests::Digests, long_results::LongResults, propose::Proposal};
+use self::{digests::Digests, long_results::LongResults, propose::Proposal, remarks::Remarks};
 use crate::{cluster::PeerClocks, congestion::Congestion, participants::Dispatcher};
 
 pub(crate) use self::{
@@ -49,6 +50,8 @@ pub(crate) use self::{
     event_buffer::{BufferRead, EntryEvents, EventBuffer},
     request::Busy,
 };
+
+const DEFAULT_OPEN_BYTES: usize = 256 << 20;
 
 /// A replicated ledger and its coordinator.
 #[derive(Debug)]
@@ -94,6 +97,9 @@ struct GroupState {
     /// To be proposed together with other commands. By branch, so that a repeated acknowledgement takes no more room.
     settlements: BTreeMap<BranchId, (u64, Settlement)>,
     last_settlement: u64,
+    remarks: Remarks,
+    /// How many bytes of payloads and results open transactions may have before new work is refused.
+    max_open_bytes: usize,
     /// When the coordinator wants an [`Event::TimerFired`](verdict_protocol::Event::TimerFired).
     wake_at: Option<LogTime>,
 }
@@ -117,6 +123,8 @@ impl Group {
             congestion: Congestion::default(),
             settlements: BTreeMap::new(),
             last_settlement: 0,
+            remarks: Remarks::default(),
+            max_open_bytes: DEFAULT_OPEN_BYTES,
             wake_at: None,
         };
         Self {
@@ -151,6 +159,10 @@ impl Group {
     /// The results of a recently decided saga, if they are too long for the ledger to keep.
     pub(crate) fn long_results(&self, xid: Xid) -> Option<Vec<StepResult>> {
         self.lock().long_results.get(xid)
+    }
+
+    pub(crate) fn set_max_open_bytes(&self, limit: usize) {
+        self.lock().max_open_bytes = limit;
     }
 
     /// The stamp of a reply to a branch. Its horizon is 0, so the participant forgets nothing because of it.

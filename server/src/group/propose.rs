@@ -6,7 +6,8 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{debug, error};
 use verdict_protocol::{
-    Answer, ClusterVersion, Command, Entry, Event, LogTime, ProposalId, SettledItem, VersionedEntry, decode_answers,
+    Answer, ClusterVersion, Command, Entry, Event, LogTime, ProposalId, Remark, SettledItem, VersionedEntry, Xid,
+    decode_answers,
 };
 use verdict_raft_log::{ProposeError, Replica};
 
@@ -38,6 +39,7 @@ struct Batch {
     at: LogTime,
     proposals: Vec<Proposal>,
     settlements: Vec<SettledItem>,
+    remarks: Vec<(Xid, Remark)>,
 }
 
 impl GroupState {
@@ -73,7 +75,12 @@ impl Group {
         settlements.sort_by_key(|(order, _)| *order);
         let settlements = settlements.into_iter().map(|(_, item)| item).collect();
         let initial = state.initial_version.filter(|_| state.ledger.cluster().is_none());
-        Some(Batch { version: initial.unwrap_or(state.ledger.version()), at: state.now(), proposals, settlements })
+        let remarks = state.remarks.take(|wanted| {
+            let mut later = state.proposals.iter().flat_map(|proposal| &proposal.commands);
+            later.any(|command| matches!(command, Command::Submit { xid, .. } if *xid == wanted))
+        });
+        let version = initial.unwrap_or(state.ledger.version());
+        Some(Batch { version, at: state.now(), proposals, settlements, remarks })
     }
 
     fn has_settlements(&self) -> bool {
@@ -121,7 +128,7 @@ async fn sleep_until_some(at: Option<Instant>) {
 
 /// Proposes one entry and gives the answers to the coordinator.
 async fn propose(group: Arc<Group>, replica: Replica, batch: Batch) {
-    let Batch { version, at, proposals, settlements } = batch;
+    let Batch { version, at, proposals, settlements, remarks } = batch;
     let command_counts: Vec<(ProposalId, usize)> =
         proposals.iter().map(|proposal| (proposal.id, proposal.commands.len())).collect();
     let oldest = proposals.first().map(|proposal| proposal.made_at);
@@ -130,7 +137,7 @@ async fn propose(group: Arc<Group>, replica: Replica, batch: Batch) {
         commands.push(Command::Settled { items: settlements });
     }
     let (count, began) = (commands.len(), Instant::now());
-    let entry = VersionedEntry::new(version, Entry { at, commands }).encode();
+    let entry = VersionedEntry::new(version, Entry { at, commands }).with_remarks(remarks).encode();
     let applied = timeout(PROPOSE_TIMEOUT, replica.propose(entry)).await;
     if let Some(observer) = group.append_observer.lock().as_ref() {
         observer.record_append(count, began.elapsed());

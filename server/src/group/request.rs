@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tokio::{sync::oneshot, time::Instant};
-use verdict_protocol::{CallToken, Event, Reply, Request, ResourceName, State, Xid};
+use verdict_protocol::{CallToken, Event, Remark, Reply, Request, ResourceName, State, Xid};
 
 use super::{Group, GroupState};
 
@@ -14,6 +14,10 @@ pub(crate) enum Busy {
     Calls,
     Log,
     Participant(ResourceName),
+    /// Open transactions have too many bytes, with this limit.
+    Bytes(usize),
+    /// A result is not taken, for this reason.
+    Result(String),
 }
 
 impl Group {
@@ -24,6 +28,15 @@ impl Group {
     /// Dropping the future gives up the reply, not the request: until the request is in the log, it still counts as
     /// waiting.
     pub(crate) async fn request(self: &Arc<Self>, request: Request) -> Result<Reply, Busy> {
+        self.request_with(request, None).await
+    }
+
+    /// As [`Self::request`]. The remark on the request's transaction is in the same entry as its command.
+    pub(crate) async fn request_with(
+        self: &Arc<Self>,
+        request: Request,
+        remark: Option<Remark>,
+    ) -> Result<Reply, Busy> {
         let max_requests = match request {
             Request::Begin { .. }
             | Request::Enlist { .. }
@@ -55,6 +68,10 @@ impl Group {
                 return Err(Busy::Calls);
             }
             self.check_congestion(&state, &request)?;
+            state.check_room(&request)?;
+            if let Some((xid, remark)) = xid.zip(remark).filter(|_| state.coordinator.leads()) {
+                state.remarks.push(xid, remark);
+            }
             state.last_token += 1;
             let token = CallToken(state.last_token);
             state.waiting.insert(token, sender);
@@ -87,6 +104,32 @@ impl Group {
         let busy =
             participant.cloned().map(Busy::Participant).or(state.congestion.is_standing(now).then_some(Busy::Log));
         busy.filter(|_| state.ledger.status(*xid).state == State::Unknown).map_or(Ok(()), Err)
+    }
+}
+
+impl GroupState {
+    /// Refuses a new transaction whose payloads would take the open ones above their limit. Branches that the client has
+    /// prepared hold locks, so their payloads always have room.
+    fn check_room(&self, request: &Request) -> Result<(), Busy> {
+        let (xid, bytes): (_, usize) = match request {
+            Request::Enlist { xid, branches, .. } => (xid, branches.iter().map(|branch| branch.payload.len()).sum()),
+            Request::Commit { xid, branches, .. } if branches.iter().all(|listed| listed.vote.is_none()) => {
+                (xid, branches.iter().map(|listed| listed.branch.payload.len()).sum())
+            }
+            Request::Submit { xid, plan, .. } => (xid, plan.steps.iter().map(|step| step.branch.payload.len()).sum()),
+            Request::Vote { output, .. } => return self.check_result(output.result.len()).map_err(Busy::Result),
+            _ => return Ok(()),
+        };
+        let is_full = bytes > 0 && self.ledger.open_bytes() + bytes > self.max_open_bytes;
+        let is_repeat = || {
+            let key = if let Request::Submit { plan, .. } = request { plan.key.as_ref() } else { None };
+            self.ledger.status(*xid).state != State::Unknown
+                || key.is_some_and(|key| self.ledger.key_holder(key).is_some())
+        };
+        if is_full && !is_repeat() {
+            return Err(Busy::Bytes(self.max_open_bytes));
+        }
+        Ok(())
     }
 }
 

@@ -121,15 +121,25 @@ impl SweepResults {
         self.0.lock().contains_key(resource)
     }
 
-    fn record(&self, resource: &ResourceName, sweep: &Sweep, unconfirmed: Option<String>) {
+    pub(super) fn record(&self, resource: &ResourceName, sweep: &Sweep, unconfirmed: Option<String>) {
         let (error, held) = (sweep.error().map(str::to_owned), sweep.held());
         let result = SweepResult { error, unconfirmed, count: held.len(), prepared: held.take(MAX_LISTED).collect() };
         self.0.lock().insert(resource.clone(), Some(result));
     }
 
-    fn remove(&self, resource: &ResourceName) {
+    pub(super) fn remove(&self, resource: &ResourceName) {
         self.0.lock().insert(resource.clone(), None);
     }
+}
+
+pub(super) fn new_sweep(name: ResourceName, manager: Arc<dyn ResourceManager>, options: &DatabaseOptions) -> Sweep {
+    let inquiry = InquiryOptions {
+        inquire_after: options.settle_after,
+        sweep_every: options.sweep_every,
+        max_concurrent: MAX_CONCURRENT,
+        ..InquiryOptions::default()
+    };
+    Sweep::new(name, manager, inquiry, MAX_BRANCHES)
 }
 
 /// Sweeps one database while this node leads. Never returns.
@@ -140,14 +150,8 @@ async fn run_sweeps(
     inquirer: LocalInquirer,
     results: Arc<SweepResults>,
 ) {
-    let inquiry = InquiryOptions {
-        inquire_after: options.settle_after,
-        sweep_every: options.sweep_every,
-        max_concurrent: MAX_CONCURRENT,
-        ..InquiryOptions::default()
-    };
     let group = Arc::clone(&inquirer.group);
-    let mut sweep = Sweep::new(name.clone(), Arc::clone(&agent) as _, inquiry, MAX_BRANCHES);
+    let mut sweep = new_sweep(name.clone(), Arc::clone(&agent) as _, &options);
     let (mut probe_at, mut is_checked) = (Instant::now(), false);
     loop {
         if !is_checked && Instant::now() >= probe_at {
@@ -201,10 +205,10 @@ fn log_findings(name: &ResourceName, findings: Vec<CheckResult>) {
 }
 
 /// Answers the sweep's questions from this node's own ledger instead of with a call to the cluster.
-struct LocalInquirer {
-    group: Arc<Group>,
-    replica: Replica,
-    random: Mutex<StdRng>,
+pub(super) struct LocalInquirer {
+    pub(super) group: Arc<Group>,
+    pub(super) replica: Replica,
+    pub(super) random: Mutex<StdRng>,
 }
 
 #[tonic::async_trait]

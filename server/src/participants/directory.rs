@@ -15,11 +15,12 @@ use super::{
     contacts::Contact,
     streams::Streams,
     web::{WebParticipant, WebService},
+    xa::XaResource,
 };
 use crate::{
     environment::{Participants, Transport},
     group::Group,
-    settings::{STREAM, is_database},
+    settings::{STREAM, is_database, is_stream, is_xa},
 };
 
 /// How often a lost endpoint gets a new connection. Pings would find a dead one too, but gRPC servers forbid frequent ones.
@@ -49,7 +50,7 @@ pub(super) struct Participant {
 impl Participant {
     /// Whether this node connects to it.
     pub(super) fn has_endpoint(&self) -> bool {
-        self.address != STREAM && !is_database(&self.address) && self.built_in().is_none()
+        !is_stream(&self.address) && !is_database(&self.address) && self.built_in().is_none()
     }
 
     pub(super) fn built_in(&self) -> Option<BuiltIn> {
@@ -73,7 +74,7 @@ impl Directory {
 
     /// Uses these participants from now on. Those that had the same address before keep their connection.
     pub(crate) fn update(&self, resources: &BTreeMap<ResourceName, String>) {
-        let by_stream = resources.iter().filter(|(_, address)| *address == STREAM).map(|(name, _)| name.clone());
+        let by_stream = resources.iter().filter(|(_, address)| is_stream(address)).map(|(name, _)| name.clone());
         self.streams.declare(by_stream.collect());
         let mut participants = self.participants.write();
         participants.retain(|name, participant| resources.get(name) == Some(&participant.address));
@@ -98,12 +99,21 @@ impl Directory {
 
     /// Fails for a participant that should have a stream and has none.
     pub(super) fn check_attached(&self, participant: &Participant) -> Result<(), String> {
-        if participant.address == STREAM { self.streams.check_attached(&participant.contact.resource) } else { Ok(()) }
+        if is_stream(&participant.address) {
+            self.streams.check_attached(&participant.contact.resource)
+        } else {
+            Ok(())
+        }
     }
 
     fn connect(&self, name: &ResourceName, address: &str) -> Manager {
         match address {
             STREAM => Ok(self.transport.stream(name, self.streams.participant(name.clone()))),
+            _ if is_xa(address) => {
+                let group = self.group.get().cloned().unwrap_or_default();
+                let instances = self.streams.participant(name.clone());
+                Ok(self.transport.stream(name, Arc::new(XaResource { instances, group })))
+            }
             _ if is_database(address) => self.databases.get(name).cloned().ok_or_else(|| {
                 format!("{name} is a database, and this node has no connection string for it: add it to [databases]")
             }),

@@ -18,7 +18,7 @@ pub(crate) enum Message {
 }
 
 impl Message {
-    pub(super) fn head(&self) -> (BranchId, &ResourceName, &Stamp) {
+    pub(crate) fn head(&self) -> (BranchId, &ResourceName, &Stamp) {
         match self {
             Self::Prepare(Prepare { branch, resource, stamp, .. })
             | Self::Decide(OnePhase { branch, resource, stamp, .. })
@@ -28,12 +28,17 @@ impl Message {
     }
 
     /// Whether it belongs to a saga, whose work may take minutes.
-    pub(super) fn is_step(&self) -> bool {
+    pub(crate) fn is_step(&self) -> bool {
         match self {
             Self::Prepare(Prepare { step, .. }) | Self::Decide(OnePhase { step, .. }) => step.is_some(),
             Self::SettleStep(_) => true,
             Self::Settle { is_step, .. } => *is_step,
         }
+    }
+
+    /// Whether it undoes or confirms work, instead of doing it.
+    pub(crate) fn settles(&self) -> bool {
+        matches!(self, Self::Settle { .. } | Self::SettleStep(OnePhase { fence: true, .. }))
     }
 
     /// Whether a reply to `earlier`, a message for the same branch, answers this one too.

@@ -4,6 +4,7 @@
 //!   coordinator's effects ──▶ Dispatcher ──▶ Directory ──▶ endpoints   this node connects to them over gRPC
 //!                                                      ──▶ streams     the participants connect to the leader
 //!                                                      ──▶ agents      databases, each with an agent in this node
+//!                                                      ──▶ xa          streams whose branches the leader lists
 //!                                                      ──▶ web         HTTP services that know nothing of Verdict
 //! ```
 //!
@@ -18,6 +19,7 @@ mod message;
 mod streams;
 mod survey;
 mod web;
+mod xa;
 
 pub(crate) use self::{
     agents::{Agents, SweepResult, SweepResults},
@@ -26,6 +28,7 @@ pub(crate) use self::{
     message::Message,
     streams::{AttachError, AttachedStream, HEARTBEAT, MAX_SILENCE, MAX_STREAMS, NextStep, Streams, Violation},
     survey::{Survey, keep_only_at},
+    xa::XaSweeps,
 };
 pub use self::{
     call::STILL_RUNNING,

@@ -15,8 +15,7 @@ use verdict_protocol::{BranchId, BranchNumber, Conclusion, Reason, StepOutput, S
 
 use crate::group::Group;
 
-/// The results of 64 steps have to fit into one entry of the log.
-const MAX_RESULT: usize = 32 << 10;
+const MAX_RESULT: usize = StepOutput::MAX_RESULT;
 
 /// The two requests of a web service. Each has the step's idempotency key.
 #[tonic::async_trait]

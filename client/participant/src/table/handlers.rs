@@ -208,6 +208,31 @@ macro_rules! define_handlers {
         }
 
         #[tonic::async_trait]
+        impl Handler for $crate::Journal {
+            async fn reserve(&self, _: &$($mutable)? Transaction<'_>, _: BranchId, _: &[u8]) -> Result<Reservation, Error> {
+                Ok(Self::record(&[]))
+            }
+
+            async fn run_step(
+                &self,
+                _: &$($mutable)? Transaction<'_>,
+                _: BranchId,
+                _: &[u8],
+                values: &[StepResult],
+            ) -> Result<Reservation, Error> {
+                Ok(Self::record(values))
+            }
+
+            async fn confirm(&self, _: &$($mutable)? Transaction<'_>, _: BranchId, _: &[u8]) -> Result<(), Error> {
+                Ok(())
+            }
+
+            async fn cancel(&self, _: &$($mutable)? Transaction<'_>, _: BranchId, _: &[u8]) -> Result<(), Error> {
+                Ok(())
+            }
+        }
+
+        #[tonic::async_trait]
         impl ResourceManager for BranchTable {
             async fn prepare(&self, request: Prepare) -> Result<Voted, NotAnswered> {
                 self.runner.prepare(request).await

@@ -86,7 +86,7 @@ pub(super) fn settlement_without_call(
         (StepKind::Retriable, Outcome::Committed) => None,
         (StepKind::Step, Outcome::Aborted) if saga.recorded_since(number, open.began_at).is_some() => None,
         // The lost cluster may have come further than its backup, with results that are unknown here.
-        (StepKind::Step, Outcome::Aborted) if step.xid.created_at() < ledger.frozen_before() => {
+        (StepKind::Step, Outcome::Aborted) if ledger.birth(step.xid) < ledger.frozen_before() => {
             Some(Settlement::HeuristicHazard)
         }
         (StepKind::Step | StepKind::Pivot | StepKind::Retriable, _) => Some(Settlement::Done),

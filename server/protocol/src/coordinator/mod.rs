@@ -10,7 +10,6 @@
 //! ```
 
 pub(crate) mod backoff;
-mod branch_map;
 mod built_in;
 mod callers;
 mod delegation;

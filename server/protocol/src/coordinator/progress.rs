@@ -1,18 +1,18 @@
 //! What the leader knows about one open transaction beyond the ledger. All of it may be lost.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
 use super::{
     backoff::Backoff,
-    branch_map::BranchMap,
     message::{CallToken, Effect},
     scheduler::Place,
     timers::Timers,
 };
 use crate::{
     BranchId, BranchNumber, Conclusion, LogTime, Reason, ResourceName, RetryPolicy, StepOutput, StepResult, Vote, Xid,
+    branch_map::BranchMap,
 };
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -55,7 +55,7 @@ pub(super) struct BranchVote {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct SagaProgress {
     /// Since when each step could run.
-    pub(super) ready_since: BTreeMap<BranchNumber, LogTime>,
+    pub(super) ready_since: BranchMap<LogTime>,
     /// This leader logged the list, so no other one has called a step.
     pub(super) knows_all_calls: bool,
     /// Why the client cancelled while the pivot was deciding.

@@ -26,7 +26,7 @@ impl Coordinator {
         ledger: &Ledger,
         effects: &mut Vec<Effect>,
     ) {
-        if let Err(refusal) = plan.check() {
+        if let Err(refusal) = plan.check(ledger.version()) {
             effects.push(Effect::Reply { token, reply: Reply::Refused(refusal) });
             return;
         }
@@ -72,7 +72,7 @@ impl Coordinator {
                 progress.propose_partial = true;
                 continue;
             };
-            let since = *progress.saga.ready_since.entry(number).or_insert(since);
+            let since = *progress.saga.ready_since.get_or_insert_with(number, || since);
             if built_in == Some(BuiltIn::Signal) {
                 progress.await_signal(now, id, &mut self.timers);
                 continue;
@@ -100,6 +100,12 @@ impl Coordinator {
         if let Some((at, _)) = self.next_to_give_up(xid, open).filter(|(at, _)| timer.is_none_or(|timer| *at < timer)) {
             self.set_timer(xid, at);
         }
+    }
+
+    /// The results of a saga's steps that this leader has, and the log has not.
+    pub fn unrecorded_results(&self, xid: Xid) -> impl Iterator<Item = (BranchNumber, &[u8])> {
+        let votes = self.progress.get(&xid).into_iter().flat_map(|progress| progress.votes.iter());
+        votes.map(|(number, vote)| (*number, &*vote.output.result)).filter(|(_, result)| !result.is_empty())
     }
 
     /// The running step whose own time ends first, and when.

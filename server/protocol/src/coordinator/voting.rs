@@ -1,7 +1,7 @@
 //! Asking the branches to prepare, and proposing their votes.
 
 use super::{Coordinator, Effect, Pending, progress::BranchVote};
-use crate::{BranchId, BranchNumber, Command, Ledger, ListedBranch, LogTime, Outcome, Phase, Vote, Xid};
+use crate::{BranchId, BranchNumber, Command, Ledger, ListedBranch, LogTime, Outcome, Phase, SagaPlan, Vote, Xid};
 
 /// How long a leader waits for all votes, so that they are recorded in one entry, in milliseconds. After that it
 /// records the votes that it has. Most transactions are decided long before.
@@ -141,7 +141,13 @@ impl Coordinator {
                 if commands.is_empty() || commands.len() < missing && !progress.propose_partial {
                     return;
                 }
-                commands
+                // All of them may not fit into an entry. Those that do are above the limit, and abort the saga.
+                let mut bytes = 0;
+                let fits = |command: &Command| {
+                    bytes += command.size();
+                    transaction.saga.is_none() || bytes <= 2 * SagaPlan::MAX_DATA
+                };
+                commands.into_iter().take_while(fits).collect()
             }
         };
         progress.votes_proposed = true;

@@ -59,8 +59,13 @@ impl Ledger {
         self.horizon() > self.clocks.initialized_at
     }
 
+    /// The time by which the ledger judges an xid. Versions before 5 know no postdated ones.
+    pub(crate) fn birth(&self, xid: Xid) -> LogTime {
+        if self.version >= ClusterVersion::V5 { xid.begun_at() } else { xid.created_at() }
+    }
+
     pub(super) fn born_ahead_ms(&self, xid: Xid) -> u64 {
-        xid.created_at().since(self.at.max(self.majority_time()))
+        self.birth(xid).since(self.at.max(self.majority_time()))
     }
 
     /// While nothing has been dropped, the horizon may move back together with the clocks, because no transaction since
@@ -81,7 +86,7 @@ impl Ledger {
     #[must_use]
     pub fn has_unrecorded_expiry(&self, xid: Xid) -> bool {
         self.version >= ClusterVersion::V5
-            && (self.clocks.horizon..self.horizon()).contains(&xid.created_at())
+            && (self.clocks.horizon..self.horizon()).contains(&self.birth(xid))
             && !self.has_forgotten_outcomes()
             && !self.is_held(xid)
             && matches!(self.txn_state(xid), TxnState::Unknown(Admission::Expired))
@@ -96,7 +101,7 @@ impl Ledger {
         | Command::Vote { branch: crate::BranchId { xid, .. }, .. } = command
             && self.has_unrecorded_expiry(*xid)
         {
-            self.clocks.keep_horizon(xid.created_at().plus(1));
+            self.clocks.keep_horizon(self.birth(*xid).plus(1));
         }
     }
 

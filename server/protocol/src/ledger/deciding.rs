@@ -142,13 +142,17 @@ impl Ledger {
                 branch.vote = Some(vote);
                 if let Some(saga) = transaction.saga.as_mut().filter(|_| vote != Vote::Refused) {
                     saga.outputs.insert(id.number, (self.at, output.clone()));
+                    self.usage.bytes += output.result.len();
                 }
                 self.update_in_doubt_count(id.xid, was_in_doubt);
                 self.release_if_settled(id);
                 if breaks_promise {
                     self.record_broken_promise(id, changes);
                 }
-                self.count_votes(id.xid, changes);
+                match self.excess_of_results(id.xid) {
+                    Some(reason) => self.decide(id.xid, Outcome::Aborted, Some(reason), changes),
+                    None => drop(self.count_votes(id.xid, changes)),
+                }
                 Ok(())
             }
             Action::ResendOutcome => {
@@ -189,6 +193,7 @@ impl Ledger {
                 if let (Some(saga), Conclusion::Committed(result)) = (&mut transaction.saga, conclusion) {
                     let output = StepOutput { result: result.clone(), no_confirm: true };
                     saga.outputs.insert(id.number, (self.at, output));
+                    self.usage.bytes += result.len();
                 }
                 let branch = transaction.branches.get_mut(&id.number).expect("the delegate is registered");
                 // The delegate knows the outcome already: it counts as settled.
@@ -283,7 +288,7 @@ impl Ledger {
         if is_ahead && self.version.keeps_future_apart() {
             self.outcomes.insert_ahead(xid, record);
         } else {
-            self.outcomes.insert(xid, self.at, record, &self.settings.rules);
+            self.outcomes.insert(xid, self.at.max(self.birth(xid)), record, &self.settings.rules);
         }
         changes.push(Change::Decided { xid, outcome: Recorded::new(outcome, index) });
         self.end_if_settled(xid, changes);

@@ -10,13 +10,14 @@ impl Ledger {
     pub(super) fn record_end(&mut self, xid: Xid) {
         let (ended_at, resources, is_saga) = (self.at, self.resources_of(xid), self.is_saga(xid));
         self.push_transition(xid, Arc::clone(&resources), Step::Ended);
+        self.ended_sagas.extend(self.saga_record(xid).map(|record| (xid, record)));
         let ended = match self.transaction(xid) {
             Some(open) => {
                 let Phase::Decided { outcome, reason, at, .. } = &open.phase else { return };
                 EndedTransaction {
                     xid,
                     outcome: *outcome,
-                    reason: reason.clone(),
+                    reason: reason.clone().or_else(|| self.presumed_reason(xid, open)),
                     began_at: Some(open.began_at),
                     decided_at: *at,
                     ended_at,

@@ -1,5 +1,5 @@
 //! Idempotency keys: which transaction holds a key, because it is undecided or has committed. An aborted transaction
-//! frees its key.
+//! frees its key, unless it is a saga that asked to keep it.
 //!
 //! Keys of committed transactions are stored in buckets by the log time of the decision, and kept until no retry can
 //! arrive any more. Like a bucket of outcomes, a bucket that lies before log time never changes.
@@ -12,8 +12,11 @@ use crate::{Key, LogTime, Outcome, Rules, TenantName, Xid};
 /// buckets.
 pub(super) const WIDTH_FACTOR: u64 = 60;
 
-/// For each key, the committed transaction and the log index of its decision.
+/// For each key, the committed transaction and the log index of its decision, or an aborted saga and [`ABORTED`].
 pub(super) type Bucket = BTreeMap<Key, (Xid, u64)>;
+
+/// No entry has this index.
+pub(super) const ABORTED: u64 = 0;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Keys {
@@ -81,6 +84,11 @@ impl Keys {
         } else {
             self.subtract(key);
         }
+    }
+
+    /// Keeps the key of an aborted saga as long as that of a committed one.
+    pub(super) fn keep_aborted(&mut self, key: &Key, at: LogTime, rules: &Rules) {
+        self.record_outcome(key, Outcome::Committed, at, ABORTED, rules);
     }
 
     /// Drops buckets that lie entirely before `horizon`.

@@ -17,6 +17,7 @@ mod keys;
 mod outcomes;
 mod query;
 mod recorded;
+pub(crate) mod remarks;
 pub(crate) mod restore;
 mod rules;
 mod saga;
@@ -80,6 +81,7 @@ pub struct Ledger {
     outcomes: Outcomes,
     keys: Keys,
     sessions: Sessions,
+    remarks: remarks::Remarks,
     /// None unless the cluster was restored from a backup.
     restored: Option<Arc<restore::Restore>>,
     /// Transactions whose list of branches is not closed: any resource may still join them.
@@ -93,6 +95,8 @@ pub struct Ledger {
     actions: Vec<AuditRecord>,
     /// Results that the last entry did not keep with their outcomes. They are not part of the replicated state.
     long_results: Vec<(Xid, Vec<StepResult>)>,
+    /// Sagas that the last entry ended. They are not part of the replicated state either.
+    ended_sagas: Vec<(Xid, remarks::SagaRecord)>,
 }
 
 /// The result of applying one entry.
@@ -153,6 +157,7 @@ impl Ledger {
         self.index = index;
         self.at = self.at.max(at);
         self.long_results.clear();
+        self.ended_sagas.clear();
     }
 
     fn end_entry(&mut self, mut applied: Applied) -> Applied {
@@ -297,7 +302,8 @@ impl Ledger {
                 let limit = self.settings.rules.max_open_per_resource;
                 let is_full = |branch: &NewBranch| {
                     open.is_none_or(|open| !open.branches.contains_key(&branch.number))
-                        && self.unsettled_at(&branch.resource) >= limit
+                        && !self.is_long_saga(xid)
+                        && self.counted_at(&branch.resource) >= limit
                 };
                 if branches.any(is_full) { ListMatch::ResourceFull { limit } } else { ListMatch::New }
             }
@@ -407,11 +413,11 @@ impl Ledger {
     fn admission(&self, xid: Xid) -> Admission {
         let rules = &self.settings.rules;
         let ahead_ms = self.born_ahead_ms(xid);
-        if xid.created_at() < self.horizon() {
+        if self.birth(xid) < self.horizon() {
             Admission::Expired
         } else if ahead_ms > rules.max_skew_ms {
             Admission::Skewed { ahead_ms, allowed_ms: rules.max_skew_ms }
-        } else if self.counted_transactions() as u64 >= rules.max_open {
+        } else if self.open_beside(xid) >= rules.max_open {
             Admission::Full { limit: rules.max_open }
         } else {
             Admission::Allowed

@@ -32,7 +32,7 @@ pub(super) struct Outcomes {
 impl Outcomes {
     pub(super) fn get(&self, xid: Xid, rules: &Rules) -> Option<&KeptOutcome> {
         // An outcome is never in a bucket before the creation time of its xid, and usually in the one of that time.
-        let first = xid.created_at().as_millis() / rules.bucket_ms;
+        let first = xid.begun_at().as_millis() / rules.bucket_ms;
         self.buckets.range(first..).find_map(|(_, bucket)| bucket.get(xid)).or_else(|| self.ahead.get(xid))
     }
 
@@ -47,8 +47,9 @@ impl Outcomes {
         ahead.insert(xid, record);
     }
 
+    /// `at` must not be before the xid's birth.
     pub(super) fn insert(&mut self, xid: Xid, at: LogTime, record: OutcomeRecord, rules: &Rules) {
-        let number = at.max(xid.created_at()).as_millis() / rules.bucket_ms;
+        let number = at.as_millis() / rules.bucket_ms;
         Arc::make_mut(self.buckets.entry(number).or_default()).insert(xid, record);
     }
 

@@ -63,6 +63,9 @@ impl Ledger {
     /// Participants may forget transactions that were created before this time. It is the horizon, or earlier if the
     /// resource has an older branch that has yet to vote or to acknowledge its outcome (it receives the outcome again,
     /// and must still know what it did), or if an older transaction can still be joined by any resource.
+    ///
+    /// Participants go by the time in an xid. So a saga with a [postdated](Xid::postdated) one does not hold the horizon back
+    /// while it waits.
     #[must_use]
     pub fn settled_horizon(&self, resource: &ResourceName) -> LogTime {
         if !self.has_forgotten_outcomes() {
@@ -156,6 +159,12 @@ impl Ledger {
         self.open.len()
     }
 
+    /// The length of the payloads and results of all open transactions.
+    #[must_use]
+    pub fn open_bytes(&self) -> usize {
+        self.usage.bytes
+    }
+
     /// The number of open transactions with a branch in doubt.
     #[must_use]
     pub fn in_doubt_count(&self) -> u64 {
@@ -238,11 +247,12 @@ impl Ledger {
         !record.is_some_and(Branch::awaits_settling) && self.instruction(branch) != Instruction::Wait
     }
 
-    /// The transaction that holds the key, and its outcome if it has committed.
+    /// The transaction that holds the key, and its outcome if it has committed or has kept the key after ABORTED.
     #[must_use]
     pub fn key_holder(&self, key: &Key) -> Option<(Xid, Option<Recorded<Outcome>>)> {
         let (xid, index) = self.keys.holder(key)?;
-        Some((xid, index.map(|index| Recorded::new(Outcome::Committed, index))))
+        let outcome = |index| if index == super::keys::ABORTED { Outcome::Aborted } else { Outcome::Committed };
+        Some((xid, index.map(|index| Recorded::new(outcome(index), index))))
     }
 
     /// The number of kept idempotency keys.

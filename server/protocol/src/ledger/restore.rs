@@ -127,7 +127,7 @@ impl Ledger {
         }
         let skew_ms = plan.skew_ms.max(self.settings.rules.max_skew_ms);
         let last_admitted = plan.stopped_at.plus(self.at.since(taken_at)).plus(skew_ms);
-        let last_open = self.open.keys().next_back().map(Xid::created_at).unwrap_or_default();
+        let last_open = self.open.keys().map(|xid| self.birth(*xid)).max().unwrap_or_default();
         let frozen_before = last_admitted.max(last_open).plus(1).max(self.frozen_before());
         let unfinished = self.usage.unfinished.iter().copied();
         let sagas = unfinished.filter(|xid| self.is_saga(*xid) && self.outcome(*xid).is_some()).collect();
@@ -175,13 +175,12 @@ impl Ledger {
     #[must_use]
     pub fn is_frozen(&self, xid: Xid) -> bool {
         let Some(restore) = &self.restored else { return false };
-        xid.created_at() < restore.frozen_before && (self.outcome(xid).is_none() || restore.sagas.contains(&xid))
+        self.birth(xid) < restore.frozen_before && (self.outcome(xid).is_none() || restore.sagas.contains(&xid))
     }
 
     /// The frozen transactions that the backup knows. Resources may hold branches of others.
     pub fn frozen(&self) -> impl Iterator<Item = Xid> {
-        let in_window = self.open.keys().copied().take_while(|xid| xid.created_at() < self.frozen_before());
-        in_window.filter(|xid| self.is_frozen(*xid))
+        self.restored.iter().flat_map(|_| self.open.keys().copied()).filter(|xid| self.is_frozen(*xid))
     }
 
     /// Whether the transaction is frozen, or the whole cluster paused.

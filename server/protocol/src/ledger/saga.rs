@@ -10,8 +10,8 @@ use super::{
     transition::{Action, Input, ListMatch, next_action},
 };
 use crate::{
-    Answer, BranchId, BranchNumber, ClusterVersion, Key, Outcome, Refusal, Saga, SagaPlan, Settlement, StepKind,
-    StepResult, TenantName, Xid,
+    Answer, BranchId, BranchNumber, ClusterVersion, Key, Outcome, Reason, ReasonCode, Refusal, Saga, SagaPlan,
+    Settlement, StepKind, StepResult, TenantName, Xid,
 };
 
 /// Results are kept with the outcome of an ended saga if they have at most this many bytes together.
@@ -36,7 +36,7 @@ impl Ledger {
             Action::AbortAndRefuse(refusal) => return Err(refusal),
             other => return other.into_answer(),
         }
-        plan.check()?;
+        plan.check(self.version)?;
         if let Some(key) = &plan.key {
             self.check_key(key, xid).map_err(|refusal| match refusal {
                 Refusal::KeyTaken { holder } if self.closed_list_digest(holder).is_some_and(|other| other != list) => {
@@ -67,6 +67,16 @@ impl Ledger {
     pub fn longest_saga_ms(&self) -> u64 {
         let rules = &self.settings.rules;
         if self.version >= ClusterVersion::V5 { rules.longest_lifetime_ms } else { rules.max_lifetime_ms }
+    }
+
+    /// Why a saga must be aborted if its results are too long together. They would not fit into a message.
+    pub(super) fn excess_of_results(&self, xid: Xid) -> Option<Reason> {
+        let (bytes, limit) = (self.transaction(xid)?.result_bytes(), SagaPlan::MAX_DATA);
+        (bytes > limit && self.version >= ClusterVersion::V5).then(|| {
+            let text =
+                format!("the results have {bytes} bytes together, above the limit of {limit}: return ids instead");
+            Reason { retryable: false, ..Reason::new(ReasonCode::Limit, text) }
+        })
     }
 
     fn match_plan(&self, xid: Xid, plan: &SagaPlan, list: u64) -> ListMatch {
@@ -165,7 +175,7 @@ impl Ledger {
 impl OpenTransaction {
     /// The recorded results of a saga's steps.
     pub fn results(&self) -> impl Iterator<Item = StepResult> {
-        let outputs = self.saga.iter().flat_map(|saga| &saga.outputs);
+        let outputs = self.saga.iter().flat_map(|saga| saga.outputs.iter());
         outputs.filter_map(|(number, (_, output))| {
             let resource = self.branches.get(number)?.resource.clone();
             (!output.result.is_empty()).then(|| StepResult { number: *number, resource, value: output.result.clone() })

@@ -156,10 +156,13 @@ impl Ledger {
     #[must_use]
     pub fn used(&self, limit: Limit) -> Option<u64> {
         match limit {
-            Limit::Open => Some(self.usage.unfinished.len() as u64),
+            Limit::Open => {
+                let long = self.long_sagas(None);
+                Some(long.max(self.usage.unfinished.len() as u64 - long))
+            }
             Limit::Branches => None,
             Limit::BranchesPerResource => {
-                Some(self.usage.unsettled.values().map(|branches| branches.len() as u64).max().unwrap_or(0))
+                Some(self.usage.unsettled.keys().map(|resource| self.counted_at(resource)).max().unwrap_or(0))
             }
             Limit::Keys => Some(self.keys.len() as u64),
             Limit::Sessions => Some(self.sessions.len() as u64),

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::{Change, Ledger, OpenTransaction, Phase, Step};
 use crate::{
-    Answer, BranchId, BranchNumber, OperatorNote, Outcome, Reason, ReasonCode, Refusal, Resolution, SettledItem,
-    Settlement, StepKind, Vote, Xid,
+    Answer, BranchId, BranchNumber, OperatorNote, Outcome, Reason, ReasonCode, Refusal, Remark, Resolution,
+    SettledItem, Settlement, StepKind, Vote, Xid,
 };
 
 impl Ledger {
@@ -63,9 +63,15 @@ impl Ledger {
         changes.push(Change::Ended { xid });
         self.usage.remove_transaction(xid, self.open.get(&xid).and_then(|open| open.tenant.as_ref()));
         let Some(open) = self.open.remove(&xid) else { return };
+        self.usage.bytes = self.usage.bytes.saturating_sub(open.data_bytes());
+        let remarks = self.remarks.remove(&xid).unwrap_or_default();
         // That of an aborted saga; others are released by the decision.
         if let Some(key) = open.key.as_ref().filter(|key| self.keys.open.get(key) == Some(&xid)) {
-            self.keys.release(key);
+            if remarks.contains(&Remark::KeepAborted) {
+                self.keys.keep_aborted(key, self.at, &self.settings.rules);
+            } else {
+                self.keys.release(key);
+            }
         }
         for (&number, branch) in open.branches.iter().filter(|(_, branch)| self.version.counts_branch(branch)) {
             self.usage.remove_branch(BranchId { xid, number }, &branch.resource, open.tenant.as_ref());
@@ -209,7 +215,7 @@ impl Ledger {
     fn answer_not_open(&self, xid: Xid) -> Answer {
         match self.outcome(xid) {
             Some(_) => Ok(()),
-            None if xid.created_at() < self.horizon() => Err(Refusal::Expired),
+            None if self.birth(xid) < self.horizon() => Err(Refusal::Expired),
             None => Err(Refusal::UnknownTransaction),
         }
     }

@@ -9,6 +9,7 @@
 //!   "keys-N", "keys-N-at-INDEX"   the same buckets for the keys of committed transactions
 //!   "settings-VERSION"    the settings: written and sent once for each change
 //!   "audit-INDEX"         what operators and admins have done, up to this index
+//!   "remarks-at-INDEX"    the remarks on open transactions, if there are any
 //!   "restore-at-INDEX"    the frozen window and the thawed transactions, if the cluster was restored
 //! ```
 //!
@@ -23,7 +24,7 @@ use thiserror::Error;
 
 use super::{Ledger, OpenTransaction, Phase, Settings, clocks::Clocks, format1, keys, sessions::Sessions};
 use crate::{
-    BranchId, ClusterId, ClusterVersion, Entry, LogTime, Outcome, Secret, Xid,
+    BranchId, ClusterId, ClusterVersion, Entry, LogTime, Outcome, Remark, Secret, Xid,
     codec::{self, advise, decode_whole},
 };
 
@@ -35,6 +36,7 @@ const AHEAD: &str = "ahead-at-";
 const KEYS: &str = "keys-";
 const SETTINGS: &str = "settings-";
 const AUDIT: &str = "audit-";
+const REMARKS: &str = "remarks-at-";
 const RESTORE: &str = "restore-at-";
 
 /// Encodes a section when its bytes are needed. A section that the store or the peer has already is never encoded.
@@ -62,12 +64,12 @@ pub enum SnapshotError {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct OpenSection {
+pub(super) struct OpenSection<T = OpenTransaction> {
     pub at: LogTime,
     pub index: u64,
     pub cluster: Option<ClusterId>,
     pub secret: Option<Secret>,
-    pub open: BTreeMap<Xid, OpenTransaction>,
+    pub open: BTreeMap<Xid, T>,
     pub sessions: Sessions,
     pub clocks: Clocks,
 }
@@ -81,6 +83,7 @@ impl Ledger {
     /// Rebuilds the indexes that are derived from the open transactions.
     pub(super) fn index_open(&mut self) {
         let (keys, sessions) = (&mut self.keys.open, &mut self.sessions);
+        self.usage.bytes = self.open.values().map(|open| open.data_bytes()).sum();
         for (xid, open) in &self.open {
             let tenant = open.tenant.as_ref();
             if !matches!(open.phase, Phase::Decided { .. }) || open.unsettled().next().is_some() {
@@ -149,6 +152,14 @@ impl LedgerSnapshot {
         if let Some(restore) = ledger.restored {
             sections.push((format!("{RESTORE}{index}"), Box::new(move || codec::encode(format, restore.as_ref()))));
         }
+        let remarks = ledger.remarks;
+        if !remarks.is_empty() {
+            let body = move || {
+                let lists: Vec<(&Xid, &[Remark])> = remarks.iter().map(|(xid, list)| (xid, &**list)).collect();
+                codec::encode(format, &lists)
+            };
+            sections.push((format!("{REMARKS}{index}"), Box::new(body)));
+        }
         let audit = ledger.audit;
         if let Some(last) = audit.back() {
             sections.push((format!("{AUDIT}{}", last.index), Box::new(move || codec::encode(format, audit.as_ref()))));
@@ -156,7 +167,7 @@ impl LedgerSnapshot {
         let (cluster, secret, sessions) = (ledger.cluster, ledger.secret, ledger.sessions);
         let (open, clocks) = (ledger.open, ledger.clocks);
         let body = move || {
-            let open = open.into_iter().map(|(xid, transaction)| (xid, Arc::unwrap_or_clone(transaction))).collect();
+            let open = open.iter().map(|(xid, transaction)| (*xid, &**transaction)).collect();
             codec::encode(format, &OpenSection { at, index, cluster, secret, open, sessions, clocks })
         };
         sections.push((format!("{OPEN}{index}"), Box::new(body)));
@@ -221,6 +232,9 @@ impl Ledger {
             (self.settings_version, self.settings) = (version, Arc::new(settings));
         } else if name.starts_with(RESTORE) {
             self.restored = Some(Arc::new(decode_whole(body)?));
+        } else if name.starts_with(REMARKS) {
+            let lists: Vec<(Xid, Vec<Remark>)> = decode_whole(body)?;
+            self.remarks = lists.into_iter().map(|(xid, list)| (xid, list.into())).collect();
         } else if name.starts_with(AUDIT) {
             self.audit = Arc::new(decode_whole(body)?);
         } else if let Some(number) = number_of(name, KEYS) {

@@ -141,6 +141,15 @@ impl OpenTransaction {
         }
     }
 
+    pub(super) fn result_bytes(&self) -> usize {
+        self.saga.iter().flat_map(|saga| saga.outputs.values()).map(|(_, output)| output.result.len()).sum()
+    }
+
+    /// The length of its payloads and results.
+    pub(super) fn data_bytes(&self) -> usize {
+        self.branches.values().map(|branch| branch.payload.len()).sum::<usize>() + self.result_bytes()
+    }
+
     pub(super) fn has_heuristic(&self) -> bool {
         self.branches.values().any(|branch| !matches!(branch.settlement, None | Some(Settlement::Done)))
     }
@@ -149,6 +158,7 @@ impl OpenTransaction {
     pub(super) fn register(&mut self, xid: Xid, new: &NewBranch, usage: &mut Usage) {
         self.branches.entry(new.number).or_insert_with(|| {
             usage.insert_branch(BranchId { xid, number: new.number }, &new.resource, self.tenant.as_ref());
+            usage.bytes += new.payload.len();
             Branch {
                 resource: new.resource.clone(),
                 payload: new.payload.clone(),

@@ -18,7 +18,12 @@ impl Ledger {
         }
         if stored.format <= self.version {
             // A repeated `SetVersion` ends here, and changes nothing.
-            let Some(operation) = &stored.operation else { return self.apply(index, &stored.entry) };
+            let Some(operation) = &stored.operation else {
+                self.add_remarks(&stored.remarks);
+                let applied = self.apply(index, &stored.entry);
+                self.drop_stray_remarks(&stored.remarks);
+                return applied;
+            };
             self.begin_entry(index, stored.entry.at);
             let mut changes = Vec::new();
             let answers = vec![self.apply_operation(operation, &mut changes)];

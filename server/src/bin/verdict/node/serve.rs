@@ -130,6 +130,7 @@ impl Serve {
             tls,
             compatibility,
             mut membership,
+            open_bytes,
             warnings,
         } = Config::load(&self.config)?;
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -169,6 +170,9 @@ impl Serve {
         let (health, health_service) = tonic_health::server::health_reporter();
         let reflection = || Reflection::configure().register_encoded_file_descriptor_set(verdict_proto::DESCRIPTORS);
         let (services, calls) = (node.services(), Calls::new(metrics.clone()));
+        if let Some(limit) = open_bytes {
+            services.set_max_open_bytes(limit.get());
+        }
         services.observe_appends(Arc::new(metrics.clone()));
         if let Some(tls) = tls.clone() {
             tokio::spawn(services.clone().follow_certificate(move || tls.ends_ms()));

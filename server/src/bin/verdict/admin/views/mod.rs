@@ -7,4 +7,5 @@ pub(crate) mod history;
 pub(crate) mod limits;
 pub(crate) mod resource;
 pub(crate) mod saga;
+pub(crate) mod saga_calls;
 pub(crate) mod transaction;

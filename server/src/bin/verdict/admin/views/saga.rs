@@ -5,15 +5,17 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Value, value::RawValue};
-use verdict_client::{CallError, HistoryQuery, RefusalCode, SagaStatus, Verdict};
+use verdict_client::SagaStatus;
 
-use super::transaction::{BranchView, ReasonView, TransactionView, view};
+use super::{
+    saga_calls::{CallView, calls},
+    transaction::{BranchView, ReasonView, TransactionView, view},
+};
 
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Saga")]
 pub(crate) struct SagaView {
     xid: String,
-    /// Null once the saga has ended, unless it was found by its key.
     key: Option<String>,
     /// `VOTING` while its steps run, `DELEGATED` while its pivot does, then `DECIDED`, and `ENDED` when nothing is left to do.
     state: &'static str,
@@ -22,6 +24,8 @@ pub(crate) struct SagaView {
     age_ms: u64,
     /// Empty once the saga has ended.
     steps: Vec<StepView>,
+    /// Each call of a step and each undo, in the order in which they began. Only in the replies to GET.
+    calls: Vec<CallView>,
     /// What the steps have returned, by their number.
     results: BTreeMap<u32, Data>,
     /// The saga has ended, and its results were too long to keep.
@@ -52,7 +56,9 @@ impl Data {
 }
 
 impl From<SagaStatus> for SagaView {
-    fn from(SagaStatus { transaction, key, inputs, results_dropped, .. }: SagaStatus) -> Self {
+    fn from(saga: SagaStatus) -> Self {
+        let calls = calls(&saga);
+        let SagaStatus { transaction, key, inputs, results_dropped, .. } = saga;
         let results = transaction.results.iter().map(|(number, value)| (*number, Data::of(value))).collect();
         let TransactionView { xid, state, outcome, reason, age_ms, branches, .. } = view(transaction);
         let step = |status: BranchView| {
@@ -60,32 +66,6 @@ impl From<SagaStatus> for SagaView {
             StepView { status, payload: input.map(|(_, payload)| Data::of(payload)) }
         };
         let steps = branches.into_iter().map(step).collect();
-        Self { xid, key, state, outcome, reason, age_ms, steps, results, results_dropped }
-    }
-}
-
-/// Finds the latest saga with this key.
-pub(crate) async fn find_by_key(cluster: &Verdict, key: &str) -> Result<SagaStatus, CallError> {
-    let mut saga = search(cluster, key).await?;
-    saga.key = Some(key.to_owned());
-    Ok(saga)
-}
-
-/// An aborted saga frees its key when it ends, so then only the history knows it.
-async fn search(cluster: &Verdict, key: &str) -> Result<SagaStatus, CallError> {
-    match cluster.find_saga(key).await {
-        Err(error) if error.code() == Some(RefusalCode::UnknownTransaction) => {}
-        found => return found,
-    }
-    let query = HistoryQuery { text: Some(key.to_owned()), sagas: true, limit: 1_000, ..HistoryQuery::default() };
-    let (ended, which) = match cluster.history(query).await {
-        Err(error) if error.code() == Some(RefusalCode::Forbidden) => (Vec::new(), "open or committed saga"),
-        page => (page?.transactions, "saga"),
-    };
-    match ended.iter().find(|saga| saga.key.as_ref().is_some_and(|its| its.as_str() == key)) {
-        Some(saga) => cluster.saga_status(saga.xid).await,
-        None => {
-            Err(CallError::Refused { code: RefusalCode::UnknownTransaction, text: format!("no {which} has this key") })
-        }
+        Self { xid, key, state, outcome, reason, age_ms, steps, calls, results, results_dropped }
     }
 }

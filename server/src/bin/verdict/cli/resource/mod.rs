@@ -36,7 +36,8 @@ pub(crate) enum Resource {
     Add {
         name: String,
         /// https://HOST:PORT or http://HOST:PORT of a participant, `stream` if it connects to the cluster itself, `database`
-        /// or `web` if each node has it in its configuration, or `signal` or `timer` for steps of sagas that wait.
+        /// or `web` if each node has it in its configuration, `xa` or `xa:CLIENT,CLIENT` if Java applications serve it, or
+        /// `signal` or `timer` for steps of sagas that wait.
         address: String,
         #[command(flatten)]
         note: NoteArgs,

@@ -85,6 +85,7 @@ pub(crate) enum Tx {
     /// Cancel a transaction that is not decided yet.
     ///
     /// Prints the outcome, which is COMMITTED if the transaction was decided before. A saga undoes the steps that are done.
+    /// While its pivot runs, the command waits for the pivot's answer.
     Cancel {
         xid: String,
         /// Reason, kept with the outcome.

@@ -37,6 +37,9 @@ pub(crate) struct RunSaga {
     /// Idempotency key: the saga runs once for it.
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     idempotency_key: String,
+    /// Keep the key taken after ABORTED too. By default a repeated command then runs the saga again.
+    #[arg(long, requires = "idempotency_key")]
+    keep_aborted: bool,
     /// How long the steps may take before the saga is aborted, such as 30s or 5m.
     #[arg(long, value_parser = parse_duration, value_name = "TIME", default_value = "1m")]
     time_limit: Duration,
@@ -54,6 +57,9 @@ struct OutcomeView {
 impl RunSaga {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
         let mut saga = self.client.connect()?.saga(self.idempotency_key).time_limit(self.time_limit);
+        if self.keep_aborted {
+            saga = saga.keep_aborted();
+        }
         let step = |(resource, payload): (ResourceName, String)| SagaStep::raw(resource, payload.into());
         for named in self.steps {
             saga.step(step(named))?;

@@ -10,12 +10,17 @@ use crate::{
     admin::{
         connect::ClientError,
         views::{
-            saga::{SagaView, find_by_key},
+            event::clock_time,
+            saga::SagaView,
+            saga_calls::{CallView, calls},
             transaction::{TransactionView, view},
         },
     },
     cli::client::ClientArgs,
-    support::{escape::one_line, output::print},
+    support::{
+        escape::one_line,
+        output::{Table, new_table, print, wrap_columns_after},
+    },
 };
 
 /// Approve or reject a step of a saga that is a signal.
@@ -44,7 +49,7 @@ pub(crate) struct Signal {
     client: ClientArgs,
 }
 
-/// Show the latest saga with an idempotency key, open or ended.
+/// Show the latest saga with an idempotency key, open or ended, with each call of its steps.
 #[derive(Debug, Args)]
 pub(crate) struct Find {
     #[arg(value_name = "KEY")]
@@ -72,7 +77,7 @@ impl Signal {
 
 impl Find {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
-        show(&self.client, &find_by_key(&self.client.connect()?, &self.idempotency_key).await?)?;
+        show(&self.client, &self.client.connect()?.find_saga_details(self.idempotency_key).await?)?;
         Ok(ExitCode::SUCCESS)
     }
 }
@@ -83,11 +88,27 @@ fn show(client: &ClientArgs, status: &SagaStatus) -> Result<(), ClientError> {
         let transaction =
             TransactionView { results_dropped: status.results_dropped, ..view(status.transaction.clone()) };
         text.push_str(&show_text(&transaction));
-        for (number, input) in status.inputs.iter().filter(|(_, input)| !input.is_empty()) {
+        let calls = calls(status);
+        if !calls.is_empty() {
             // Writing to a string does not fail.
-            let _ = write!(text, "\ninput of step {number}: {}", one_line(&String::from_utf8_lossy(input)));
+            let _ = write!(text, "\n\n{}\n", calls_table(&calls));
+        }
+        for (step, input) in calls.iter().filter_map(|call| Some((call.step, call.input.as_ref()?))) {
+            let _ = write!(text, "\ninput of step {step}: {}", one_line(input));
         }
         text
     };
     Ok(print(client.output, &SagaView::from(status.clone()), text)?)
+}
+
+fn calls_table(calls: &[CallView]) -> Table {
+    let mut table = new_table(&["STARTED", "ENDED", "CALL", "STATE", "ATTEMPTS", "RESULT", "ERROR"]);
+    wrap_columns_after(&mut table, 5);
+    for CallView { step, resource, action, state, started_ms, ended_ms, attempts, result, error, .. } in calls {
+        let [started, ended] = [started_ms, ended_ms].map(|at| at.map(clock_time).unwrap_or_default());
+        let [result, error] = [result, error].map(|text| text.clone().unwrap_or_default());
+        let call = format!("{action} {step} ({resource})");
+        table.add_row([started, ended, call, (*state).to_owned(), attempts.to_string(), result, error]);
+    }
+    table
 }

@@ -49,6 +49,7 @@ pub(crate) struct Config {
     pub(crate) tls: Option<Tls>,
     pub(crate) compatibility: Compatibility,
     pub(crate) membership: Membership,
+    pub(crate) open_bytes: Option<NonZeroUsize>,
     /// What should be changed, although the node can start.
     pub(crate) warnings: Vec<String>,
 }
@@ -126,6 +127,7 @@ struct Limits {
     watchers: Option<NonZeroUsize>,
     transitions: Option<NonZeroUsize>,
     open: Option<NonZeroU64>,
+    open_bytes: Option<NonZeroUsize>,
     branches: Option<NonZeroU64>,
     branches_per_resource: Option<NonZeroU64>,
     keys: Option<NonZeroU64>,
@@ -243,7 +245,9 @@ impl Settings {
                 "web" if !web.contains_key(&resource) => {
                     return Err(sources.error(&key, format!("needs the table [web.{name}] with `action` and `undo`")));
                 }
-                _ if BuiltIn::parse(text).is_some() => ParticipantAddress::Endpoint(text.clone()),
+                _ if BuiltIn::parse(text).is_some() || verdict_server::settings::xa_clients(text).is_some() => {
+                    ParticipantAddress::Endpoint(text.clone())
+                }
                 "postgres" | "mariadb" | "mysql" => {
                     let settings = self.databases.remove(name).unwrap_or_default();
                     let (options, database) = settings.open(&resource, text, sources, folder, self.insecure)?;
@@ -294,6 +298,7 @@ impl Settings {
             tls,
             compatibility,
             membership,
+            open_bytes: self.limits.open_bytes,
             warnings: sources.warnings.clone(),
         })
     }

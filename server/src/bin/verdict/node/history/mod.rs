@@ -26,9 +26,9 @@ use std::{
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
-use verdict_client::{AuditPage, AuditRecord, EndedTransaction, HistoryPage, HistoryQuery, LogTime};
+use verdict_client::{AuditPage, AuditRecord, EndedTransaction, HistoryPage, HistoryQuery, LogTime, Xid};
 use verdict_protocol::ClusterVersion;
-use verdict_server::History;
+use verdict_server::{History, HistoryEntry, HistoryFilter};
 
 use self::{
     packs::PACK_ROWS,
@@ -162,6 +162,14 @@ impl Shared {
 impl History for SledHistory {
     fn record(&self, index: u64, at: LogTime, ended: Vec<EndedTransaction>, actions: Vec<AuditRecord>) {
         self.shared.queue.record(index, at, ended, actions);
+    }
+
+    fn record_saga(&self, xid: Xid, details: Vec<u8>) {
+        self.shared.queue.record_saga(xid, details);
+    }
+
+    fn find(&self, since: LogTime, wanted: HistoryFilter) -> BoxFuture<'_, Result<Option<HistoryEntry>, String>> {
+        Box::pin(self.shared.read(move |rows| rows.find(since, &wanted)))
     }
 
     fn skip_to(&self, index: u64, at: LogTime, actions: Vec<AuditRecord>) {

@@ -1,9 +1,9 @@
 //! A bounded queue of what to write. Adding to it never blocks.
 
-use std::{mem, thread, time::Duration};
+use std::{collections::BTreeMap, mem, thread, time::Duration};
 
 use parking_lot::{Condvar, Mutex};
-use verdict_client::{AuditRecord, EndedTransaction, LogTime};
+use verdict_client::{AuditRecord, EndedTransaction, LogTime, Xid};
 
 const MAX_BYTES: usize = 16 << 20;
 /// How long transactions are collected for one batch.
@@ -24,6 +24,8 @@ pub(super) struct Batch {
     /// earlier.
     pub(super) began: Option<Progress>,
     pub(super) ended: Vec<EndedTransaction>,
+    /// The details of the sagas among them.
+    pub(super) sagas: BTreeMap<Xid, Vec<u8>>,
     pub(super) actions: Vec<AuditRecord>,
     /// The first and last time at which transactions may be missing.
     pub(super) gap: Option<(LogTime, LogTime)>,
@@ -41,6 +43,8 @@ pub(super) struct Queue {
 #[derive(Debug, Default)]
 struct Waiting {
     next: Batch,
+    /// The details of sagas whose entry is recorded next.
+    sagas: BTreeMap<Xid, Vec<u8>>,
     bytes: usize,
     /// The progress of the last batch taken.
     taken: Progress,
@@ -54,20 +58,27 @@ impl Queue {
         Self { waiting: Mutex::default(), added: Condvar::new(), written: Condvar::new(), max_bytes: MAX_BYTES }
     }
 
+    pub(super) fn record_saga(&self, xid: Xid, details: Vec<u8>) {
+        self.waiting.lock().sagas.insert(xid, details);
+    }
+
     /// Adds the transactions that a log entry has ended, and its actions. Transactions that do not fit become a gap.
     pub(super) fn record(&self, index: u64, at: LogTime, ended: Vec<EndedTransaction>, actions: Vec<AuditRecord>) {
         let mut waiting = self.waiting.lock();
+        let mut sagas = mem::take(&mut waiting.sagas);
         if waiting.closed {
             return;
         }
         let was_empty = waiting.next.is_empty();
         waiting.next.actions.extend(actions);
         for transaction in ended {
-            let size = transaction.size();
+            let details = sagas.remove_entry(&transaction.xid);
+            let size = transaction.size() + details.as_ref().map_or(0, |(_, details)| details.len());
             if waiting.bytes + size > self.max_bytes {
                 waiting.next.add_gap(at, at);
             } else {
                 waiting.bytes += size;
+                waiting.next.sagas.extend(details);
                 waiting.next.ended.push(transaction);
             }
         }

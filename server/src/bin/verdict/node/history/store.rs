@@ -25,6 +25,7 @@ use verdict_client::{
     wire::{FromWire as _, ToWire as _, millis},
 };
 use verdict_proto::v1;
+use verdict_server::{HistoryEntry, HistoryFilter};
 
 use super::{
     HistoryLimits,
@@ -42,6 +43,13 @@ const PROGRESS: &str = "progress";
 const KEEP_AUDIT: Duration = Duration::from_secs(400 * 24 * 3_600);
 /// Gaps that are at most this far apart are merged.
 const MERGE_GAPS_MS: u64 = 60_000;
+
+/// The fields that a row has besides those of its transaction. A program that does not know them skips them.
+#[derive(prost::Message)]
+struct MoreFields {
+    #[prost(bytes = "vec", tag = "900")]
+    saga: Vec<u8>,
+}
 
 #[derive(Debug)]
 pub(super) struct Store {
@@ -117,15 +125,19 @@ impl Store {
 
     /// Writes a batch, its progress last: if a crash loses the progress, the same transactions are written again.
     pub(super) fn write(&mut self, batch: Batch) -> Result<(), Error> {
-        let Batch { began, ended, actions, gap, progress } = batch;
+        let Batch { began, ended, mut sagas, actions, gap, progress } = batch;
         if let Some(began) = began.filter(|began| began.index > self.progress.index) {
             self.add_gap(self.progress.at, began.at)?;
         }
         if let Some((first, last)) = gap {
             self.add_gap(first, last)?;
         }
-        let row =
-            |ended: EndedTransaction| (key(ended.ended_at, Some(ended.xid)), ended.to_wire().encode_to_vec().into());
+        let row = |ended: EndedTransaction| {
+            let more = MoreFields { saga: sagas.remove(&ended.xid).unwrap_or_default() };
+            let (key, mut row) = (key(ended.ended_at, Some(ended.xid)), ended.to_wire().encode_to_vec());
+            row.extend(more.encode_to_vec());
+            (key, row.into())
+        };
         self.count += self.rows.ended.insert(ended.into_iter().map(row).collect(), self.pack_rows)?;
         let mut last = (0, 0);
         for record in actions {
@@ -230,6 +242,17 @@ impl Rows {
             }
         }
         Ok(page)
+    }
+
+    pub(super) fn find(&self, since: LogTime, wanted: &HistoryFilter) -> Result<Option<HistoryEntry>, Error> {
+        for row in self.ended.read_back(key(since, None), None)? {
+            let row = row?;
+            let saga = MoreFields::decode(&*row).unwrap_or_default().saga;
+            if let Some(ended) = decode(&row).filter(|ended| wanted(ended, &saga)) {
+                return Ok(Some((ended, saga)));
+            }
+        }
+        Ok(None)
     }
 
     pub(super) fn audit(&self, before: u64, limit: usize) -> Result<AuditPage, Error> {

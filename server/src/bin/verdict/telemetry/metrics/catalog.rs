@@ -44,6 +44,7 @@ pub(crate) const METRICS: &[Metric] = &[
     gauge("limit_used_ratio", &["limit"], "How much of a limit of the cluster is in use, from 0 to 1"),
     histogram("commit_seconds", &[], "Time until this node answered a Commit"),
     histogram("prepare_seconds", &["resource"], "Time until a participant answered Prepare"),
+    counter("branches_presumed_done", &["resource"], "Committed branches that an xa resource no longer listed"),
     counter("calls", &["method"], "Calls of clients, participants and people that this node answered"),
     counter("calls_rejected", &["code"], "Calls of clients that this node answered with an error, by gRPC status"),
     histogram("write_seconds", &[], "Time of a write to a file of the log"),

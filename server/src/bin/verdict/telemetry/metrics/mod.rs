@@ -30,6 +30,7 @@ use prometheus_client::{
 use tokio::time::sleep;
 use verdict_client::{Clock as _, EndedTransaction, SystemClock, tls::Tls};
 use verdict_proto::v1::restore_status::Stage;
+use verdict_protocol::{Outcome, Reason, ReasonCode};
 use verdict_server::{AppendObserver, Environment, Services};
 
 use self::samples::Samples;
@@ -54,6 +55,7 @@ pub(crate) struct Metrics(Arc<Inner>);
 struct Inner {
     registry: Registry,
     transactions: Family<Label, Counter>,
+    presumed_done: Family<Label, Counter>,
     commit_seconds: Histogram,
     prepare_seconds: Family<Label, Histogram, fn() -> Histogram>,
     calls: Family<Label, Counter>,
@@ -130,6 +132,8 @@ impl Metrics {
         register(all, "snapshot_seconds", &snapshot_seconds);
         let prepare_seconds = Family::<Label, Histogram, fn() -> Histogram>::new_with_constructor(new_histogram);
         register(all, "prepare_seconds", &prepare_seconds);
+        let presumed_done = Family::<Label, Counter>::default();
+        register(all, "branches_presumed_done", &presumed_done);
         let gauges = Gauges::default();
         gauges.databases.register(all);
         register(all, "open_transactions", &gauges.open);
@@ -149,6 +153,7 @@ impl Metrics {
         Self(Arc::new(Inner {
             registry,
             transactions,
+            presumed_done,
             commit_seconds,
             prepare_seconds,
             calls,
@@ -201,6 +206,11 @@ impl Metrics {
         }
         if self.0.leads.load(Relaxed) {
             self.0.transactions.get_or_create(&[("outcome", ended.outcome.name().to_owned())]).inc();
+            let is_presumed =
+                |reason: &&Reason| reason.code == ReasonCode::Presumed && ended.outcome == Outcome::Committed;
+            for resource in ended.reason.iter().filter(is_presumed).flat_map(|reason| reason.source_code.split(',')) {
+                self.0.presumed_done.get_or_create(&[("resource", resource.to_owned())]).inc();
+            }
             self.0.traces.iter().for_each(|traces| traces.record_ended(ended));
         }
     }

@@ -13,13 +13,14 @@ use prometheus_client::metrics::histogram::Histogram;
 use tonic::transport::{Channel, Endpoint};
 use verdict_client::{
     AuditPage, AuditRecord, BranchId, Conclusion, EndedTransaction, HistoryPage, HistoryQuery, LogTime, ResourceName,
+    Xid,
 };
 use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
 use verdict_raft_log::{
     NodeId, PeerLink,
     files::{Disk, DiskFile},
 };
-use verdict_server::{Environment, History, Participants, Transport, WebService};
+use verdict_server::{Environment, History, HistoryEntry, HistoryFilter, Participants, Transport, WebService};
 
 use super::Metrics;
 use crate::telemetry::traces::Traces;
@@ -227,6 +228,14 @@ impl History for MeasuredHistory {
     fn record(&self, index: u64, at: LogTime, ended: Vec<EndedTransaction>, actions: Vec<AuditRecord>) {
         ended.iter().for_each(|transaction| self.metrics.record_ended(transaction));
         self.inner.record(index, at, ended, actions);
+    }
+
+    fn record_saga(&self, xid: Xid, details: Vec<u8>) {
+        self.inner.record_saga(xid, details);
+    }
+
+    fn find(&self, since: LogTime, wanted: HistoryFilter) -> BoxFuture<'_, Result<Option<HistoryEntry>, String>> {
+        self.inner.find(since, wanted)
     }
 
     fn skip_to(&self, index: u64, at: LogTime, actions: Vec<AuditRecord>) {

@@ -13,7 +13,7 @@ use super::{
     route::{Request, Route},
 };
 use crate::{
-    admin::views::saga::{SagaView, find_by_key},
+    admin::views::saga::SagaView,
     web::common::{
         problem::Problem,
         requests::{Nothing, Rollback, Span},
@@ -42,6 +42,9 @@ struct NewSaga {
     time_limit: Option<Span>,
     /// Undo all steps side by side, instead of the last one first.
     undo_at_once: Option<bool>,
+    /// The `Idempotency-Key` stays taken after ABORTED too, so a repeated request gets that outcome. By default it runs
+    /// the saga again.
+    keep_aborted: Option<bool>,
     /// How long the reply waits for the outcome. Default: `10s`; at most `5m`.
     wait: Option<Span>,
 }
@@ -82,7 +85,7 @@ enum Kind {
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Find {
-    /// Required. An aborted saga that has ended is found only by callers that may read the history.
+    /// Required.
     key: String,
 }
 
@@ -94,7 +97,7 @@ struct NewSignal {
     approve: bool,
     /// May be left out if the saga has one signal.
     step: Option<u32>,
-    /// Of an approval: any JSON, for later steps. At most 1 KiB.
+    /// Of an approval: any JSON, for later steps. At most 65,535 bytes.
     #[schemars(with = "Option<Value>")]
     result: Option<Box<RawValue>>,
     /// Of a rejection.
@@ -138,6 +141,9 @@ async fn start(request: Request, input: NewSaga) -> Reply<SagaView> {
     if input.undo_at_once == Some(true) {
         saga = saga.undo_at_once();
     }
+    if input.keep_aborted == Some(true) {
+        saga = saga.keep_aborted();
+    }
     for (place, step) in input.steps.into_iter().enumerate() {
         step.add_to(&mut saga).map_err(|problem| Problem::invalid(format!("steps[{place}]: {problem}")))?;
     }
@@ -156,11 +162,11 @@ async fn start(request: Request, input: NewSaga) -> Reply<SagaView> {
 }
 
 async fn find(request: Request, Find { key }: Find) -> Reply<SagaView> {
-    Ok(find_by_key(&request.visitor.cluster, &key).await?.into())
+    Ok(request.visitor.cluster.find_saga_details(key).await?.into())
 }
 
 async fn show(request: Request, _: Nothing) -> Reply<SagaView> {
-    Ok(request.visitor.cluster.saga_status(request.xid()?).await?.into())
+    Ok(request.visitor.cluster.saga_details(request.xid()?).await?.into())
 }
 
 async fn cancel(request: Request, input: Rollback) -> Reply<SagaView> {

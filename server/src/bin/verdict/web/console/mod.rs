@@ -15,6 +15,7 @@ mod overview;
 mod page;
 mod resolve;
 mod saga;
+mod saga_calls;
 mod timeline;
 mod transactions;
 

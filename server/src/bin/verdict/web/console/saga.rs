@@ -1,4 +1,4 @@
-//! Parts of a saga's page: its key and inputs, and the forms for its signals.
+//! The forms for sagas: the search by key, and signals.
 
 use axum::{extract::Path, response::Redirect};
 use maud::{Markup, html};
@@ -10,10 +10,7 @@ use super::{
     page::{Failure, Form, Page, Query},
     resolve::check_role,
 };
-use crate::{
-    admin::views::saga::find_by_key,
-    web::common::{problem::Problem, requests::parse_xid},
-};
+use crate::web::common::{problem::Problem, requests::parse_xid};
 
 #[derive(Debug, Deserialize)]
 pub(super) struct FindQuery {
@@ -38,17 +35,8 @@ pub(super) fn search_form() -> Markup {
 }
 
 pub(super) async fn find(page: Page, Query(query): Query<FindQuery>) -> Result<Redirect, Failure> {
-    let saga = find_by_key(&page.visitor.cluster, &query.key).await?;
+    let saga = page.visitor.cluster.find_saga_details(query.key).await?;
     Ok(Redirect::to(&format!("/transactions/{}", saga.transaction.xid)))
-}
-
-pub(super) fn inputs(saga: &SagaStatus) -> Markup {
-    html! {
-        @if let Some(key) = &saga.key { p { "Idempotency key: " code { (key) } } }
-        @for (number, input) in saga.inputs.iter().filter(|(_, input)| !input.is_empty()) {
-            p.input { "Input of step " (number) ": " code { (String::from_utf8_lossy(input)) } }
-        }
-    }
 }
 
 /// A form for each signal that has no answer yet.

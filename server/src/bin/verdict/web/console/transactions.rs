@@ -9,12 +9,13 @@ use super::{
     layout::{ago, badge, link, nothing, number, show as show_page, span, timestamp},
     page::{Html, Page, Query},
     resolve::forget_all_form,
-    saga, timeline,
+    saga, saga_calls, timeline,
 };
 use crate::{
     admin::views::{
         event::{EventView, TransitionView, clock_time, describe},
         history,
+        saga_calls::calls,
         transaction::{BranchView, ListView, TransactionView, reason_text, view, waiting_for},
     },
     support::format::format_count,
@@ -161,8 +162,15 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
     let steps: Vec<_> = events.events.iter().filter_map(EventView::transition).collect();
     let transaction = view(status);
     // Nodes of earlier releases lack this call.
-    let open_saga = if transaction.saga && is_open { page.visitor.cluster.saga_status(xid).await.ok() } else { None };
-    let is_saga = transaction.saga || steps.iter().any(|step| step.saga);
+    let details = if transaction.saga || !is_open { page.visitor.cluster.saga_details(xid).await.ok() } else { None };
+    let calls = details.as_ref().map(calls).unwrap_or_default();
+    let is_saga = transaction.saga || !calls.is_empty() || steps.iter().any(|step| step.saga);
+    // The history keeps a saga longer than the ledger does.
+    let transaction = match &details {
+        Some(saga) if transaction.state == "EXPIRED" => view(saga.transaction.clone()),
+        _ => transaction,
+    };
+    let open_saga = details.filter(|_| is_open);
     let body = html! {
         div data-refresh=[is_open.then_some("2")] {
             h1 { (if is_saga { "Saga " } else { "Transaction " }) span.xid { (transaction.xid) } }
@@ -175,13 +183,21 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
             @if let Some(reason) = &transaction.reason { p.notice { (reason_text(reason)) } }
             (explain(transaction.state))
             @if !is_open { (recorded(&page, xid).await) }
-            (timeline::draw(&transaction, &events.events))
-            @if !transaction.branches.is_empty() { (branches(&transaction)) }
-            @if let Some(open) = &open_saga { (saga::inputs(open)) }
+            @if let Some(key) = open_saga.as_ref().and_then(|saga| saga.key.as_ref()) { p { "Idempotency key: " code { (key) } } }
+            @if calls.is_empty() {
+                (timeline::draw(&transaction, &events.events))
+                @if !transaction.branches.is_empty() { (branches(&transaction)) }
+            } @else {
+                (saga_calls::draw(&calls, is_open))
+                (saga_calls::table(&calls))
+                @for branch in transaction.branches.iter().filter(|it| it.settlement.is_some_and(|how| how != "DONE")) {
+                    p.notice.bad { "Step " (branch.number) " ended as " (badge(branch.settlement.unwrap_or_default())) }
+                }
+            }
             @for note in &transaction.operator_notes {
                 p.notice { strong { (note.who) } ", " (ago(note.at_ms)) ": " (note.why) }
             }
-            @if !steps.is_empty() { (steps_table(&steps, transaction.outcome, !is_open)) }
+            @if !steps.is_empty() { (steps_table(&steps, transaction.outcome, !is_open && calls.is_empty())) }
             p { "The same on the command line: " code { (if is_open { "verdict tx show " } else { "verdict tx watch " }) (transaction.xid) } }
         }
         @if let Some(open) = &open_saga { (saga::signal_forms(&page, open).await?) }
@@ -198,12 +214,8 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
 
 /// What the history has about an ended transaction.
 async fn recorded(page: &Page, xid: Xid) -> Markup {
-    let query = HistoryQuery {
-        text: Some(xid.to_string()),
-        since: Some(xid.created_at()),
-        limit: 1,
-        ..HistoryQuery::default()
-    };
+    let query =
+        HistoryQuery { text: Some(xid.to_string()), since: Some(xid.begun_at()), limit: 1, ..HistoryQuery::default() };
     // The history is not needed for anything else on the page.
     let found = page.visitor.cluster.history(query).await.ok().map(history::view);
     let Some(ended) = found.and_then(|mut page| page.transactions.pop()) else { return html! {} };

@@ -1,12 +1,14 @@
 //! A map from the numbers of a transaction's branches. A `BTreeMap` would take room for eleven, and most have two.
 
-use std::vec;
+use std::{collections::BTreeMap, vec};
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::BranchNumber;
 
 /// Ordered by number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct BranchMap<V>(Vec<(BranchNumber, V)>);
+pub(crate) struct BranchMap<V>(Vec<(BranchNumber, V)>);
 
 impl<V> Default for BranchMap<V> {
     fn default() -> Self {
@@ -26,26 +28,26 @@ impl<V> BranchMap<V> {
         self.0.insert(place, (number, value));
     }
 
-    pub(super) fn contains_key(&self, number: &BranchNumber) -> bool {
+    pub(crate) fn contains_key(&self, number: &BranchNumber) -> bool {
         self.find(*number).is_ok()
     }
 
-    pub(super) fn get(&self, number: &BranchNumber) -> Option<&V> {
+    pub(crate) fn get(&self, number: &BranchNumber) -> Option<&V> {
         self.find(*number).ok().map(|place| &self.0[place].1)
     }
 
-    pub(super) fn get_mut(&mut self, number: &BranchNumber) -> Option<&mut V> {
+    pub(crate) fn get_mut(&mut self, number: &BranchNumber) -> Option<&mut V> {
         self.find(*number).ok().map(|place| &mut self.0[place].1)
     }
 
-    pub(super) fn get_or_default(&mut self, number: BranchNumber) -> &mut V
+    pub(crate) fn get_or_default(&mut self, number: BranchNumber) -> &mut V
     where
         V: Default,
     {
         self.get_or_insert_with(number, V::default)
     }
 
-    pub(super) fn get_or_insert_with(&mut self, number: BranchNumber, new: impl FnOnce() -> V) -> &mut V {
+    pub(crate) fn get_or_insert_with(&mut self, number: BranchNumber, new: impl FnOnce() -> V) -> &mut V {
         let place = self.find(number).unwrap_or_else(|place| {
             self.insert_at(place, number, new());
             place
@@ -53,28 +55,50 @@ impl<V> BranchMap<V> {
         &mut self.0[place].1
     }
 
-    pub(super) fn insert(&mut self, number: BranchNumber, value: V) {
+    pub(crate) fn insert(&mut self, number: BranchNumber, value: V) {
         match self.find(number) {
             Ok(place) => self.0[place].1 = value,
             Err(place) => self.insert_at(place, number, value),
         }
     }
 
-    pub(super) fn remove(&mut self, number: &BranchNumber) -> Option<V> {
+    pub(crate) fn remove(&mut self, number: &BranchNumber) -> Option<V> {
         self.find(*number).ok().map(|place| self.0.remove(place).1)
     }
 
     /// Also frees the memory.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         *self = Self::default();
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&BranchNumber, &V)> {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (&BranchNumber, &V)> {
         self.0.iter().map(|(number, value)| (number, value))
     }
 
-    pub(super) fn values(&self) -> impl Iterator<Item = &V> {
+    pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
         self.iter().map(|(_, value)| value)
+    }
+}
+
+impl<V> FromIterator<(BranchNumber, V)> for BranchMap<V> {
+    fn from_iter<I: IntoIterator<Item = (BranchNumber, V)>>(entries: I) -> Self {
+        let mut map = Self::default();
+        entries.into_iter().for_each(|(number, value)| map.insert(number, value));
+        map.0.shrink_to_fit();
+        map
+    }
+}
+
+/// Stored as a `BTreeMap` is.
+impl<V: Serialize> Serialize for BranchMap<V> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.iter().map(|(number, value)| (number, value)))
+    }
+}
+
+impl<'de, V: Deserialize<'de>> Deserialize<'de> for BranchMap<V> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(BTreeMap::deserialize(deserializer)?.into_iter().collect())
     }
 }
 
@@ -89,8 +113,6 @@ impl<V> IntoIterator for BranchMap<V> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
 
     #[test]

@@ -1,0 +1,160 @@
+//! Remarks: what an entry says about open transactions besides its commands. They need cluster version 5, and never cause an
+//! append of their own.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Ledger, OpenTransaction, Settings};
+use crate::{BranchNumber, BuiltIn, LogTime, Reason, ReasonCode, Xid};
+
+/// The log stores variants by position: add new ones at the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Remark {
+    /// The saga keeps its key after ABORTED too. It is in the entry that submits the saga.
+    KeepAborted,
+    /// The branch was acknowledged without proof that it has committed.
+    PresumedDone { number: BranchNumber },
+    /// The call that does a step, or the one that `settles` it: an undo or a confirm.
+    Call { number: BranchNumber, settles: bool, call: StepCall },
+    /// The beginning of a result, which has `bytes` in all. Its vote missed the log, because the saga was aborted.
+    Result { number: BranchNumber, start: Box<[u8]>, bytes: usize },
+}
+
+/// A call of a step with all its attempts, or the wait for a signal or timer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepCall {
+    pub started_at: LogTime,
+    pub ended_at: Option<LogTime>,
+    pub attempts: u32,
+    pub last_error: Box<str>,
+}
+
+/// By open transaction. No list is empty.
+pub(super) type Remarks = BTreeMap<Xid, Arc<[Remark]>>;
+
+/// All that the ledger has of a saga, open or just ended. A copy is cheap.
+#[derive(Clone, Debug)]
+pub struct SagaRecord {
+    pub transaction: Arc<OpenTransaction>,
+    remarks: Arc<[Remark]>,
+    settings: Arc<Settings>,
+}
+
+impl Remark {
+    /// An upper bound of its size in an entry, in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        64 + match self {
+            Self::KeepAborted | Self::PresumedDone { .. } => 0,
+            Self::Call { call, .. } => call.last_error.len(),
+            Self::Result { start, .. } => start.len(),
+        }
+    }
+
+    fn has_subject_of(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Call { number, settles, .. }, Self::Call { number: its, settles: does, .. }) => {
+                (number, settles) == (its, does)
+            }
+            (Self::Result { number, .. }, Self::Result { number: its, .. }) => number == its,
+            _ => self == other,
+        }
+    }
+}
+
+/// A later remark replaces an earlier one on the same subject, but the first end of a call stands.
+fn with_remark(known: &[Remark], new: &Remark) -> Arc<[Remark]> {
+    let has_ended = |old: &Remark| matches!(old, Remark::Call { call, .. } if call.ended_at.is_some());
+    if known.iter().any(|old| old.has_subject_of(new) && has_ended(old)) {
+        return known.into();
+    }
+    known.iter().filter(|old| !old.has_subject_of(new)).chain([new]).cloned().collect()
+}
+
+impl SagaRecord {
+    /// Adds a remark that is not in the log yet.
+    pub fn add(&mut self, remark: &Remark) {
+        self.remarks = with_remark(&self.remarks, remark);
+    }
+
+    /// None if the step's turn has not come, or it was not settled with a call.
+    #[must_use]
+    pub fn call(&self, step: BranchNumber, settling: bool) -> Option<StepCall> {
+        let recorded = self.remarks.iter().find_map(|remark| match remark {
+            Remark::Call { number, settles, call } if (*number, *settles) == (step, settling) => Some(call.clone()),
+            _ => None,
+        });
+        if settling { recorded } else { recorded.or_else(|| self.wait(step)) }
+    }
+
+    fn wait(&self, step: BranchNumber) -> Option<StepCall> {
+        let (open, saga) = (&self.transaction, self.transaction.saga.as_ref()?);
+        self.settings.built_in(&open.branches.get(&step)?.resource).filter(|kind| BuiltIn::waits(*kind))?;
+        let ended_at = saga.outputs.get(&step).map(|(at, _)| *at);
+        // A signal may arrive before its turn.
+        let started_at = saga.recorded_since(step, open.began_at).into_iter().chain(ended_at).min()?;
+        Some(StepCall { started_at, ended_at, ..StepCall::default() })
+    }
+
+    /// The step's result or its beginning, and its whole length.
+    #[must_use]
+    pub fn result(&self, step: BranchNumber) -> (&[u8], usize) {
+        let recorded = self.transaction.saga.as_ref().and_then(|saga| saga.output(step));
+        let remarked = self.remarks.iter().find_map(|remark| match remark {
+            Remark::Result { number, start, bytes } if *number == step => Some((&**start, *bytes)),
+            _ => None,
+        });
+        recorded.map(|output| (&*output.result, output.result.len())).or(remarked).unwrap_or_default()
+    }
+}
+
+impl Ledger {
+    /// They are applied before the commands of their entry, which may begin or end their transactions.
+    pub(super) fn add_remarks(&mut self, remarks: &[(Xid, Remark)]) {
+        for (xid, remark) in remarks {
+            let all = with_remark(self.remarks_on(*xid), remark);
+            self.remarks.insert(*xid, all);
+        }
+    }
+
+    /// Drops those whose transaction is not open after their entry.
+    pub(super) fn drop_stray_remarks(&mut self, remarks: &[(Xid, Remark)]) {
+        for (xid, _) in remarks.iter().filter(|(xid, _)| !self.open.contains_key(xid)) {
+            self.remarks.remove(xid);
+        }
+    }
+
+    pub(super) fn remarks_on(&self, xid: Xid) -> &[Remark] {
+        self.remarks.get(&xid).map_or(&[], |remarks| remarks)
+    }
+
+    /// None unless it is an open saga.
+    #[must_use]
+    pub fn saga_record(&self, xid: Xid) -> Option<SagaRecord> {
+        let transaction = Arc::clone(self.open.get(&xid).filter(|open| open.saga.is_some())?);
+        let remarks = self.remarks.get(&xid).cloned().unwrap_or_default();
+        Some(SagaRecord { transaction, remarks, settings: Arc::clone(&self.settings) })
+    }
+
+    /// Takes the sagas that the last entry ended.
+    pub fn take_ended_sagas(&mut self) -> Vec<(Xid, SagaRecord)> {
+        std::mem::take(&mut self.ended_sagas)
+    }
+
+    /// The mark in the history of a committed transaction with branches that are only presumed done. Its source code lists
+    /// their resources.
+    pub(super) fn presumed_reason(&self, xid: Xid, open: &OpenTransaction) -> Option<Reason> {
+        let presumed = self.remarks_on(xid).iter().filter_map(|remark| match remark {
+            Remark::PresumedDone { number } => Some((number, open.branches.get(number)?.resource.as_str())),
+            _ => None,
+        });
+        let (names, resources): (Vec<_>, Vec<_>) =
+            presumed.map(|(number, resource)| (format!("{number} ({resource})"), resource)).unzip();
+        (!names.is_empty()).then(|| {
+            let text = format!("presumed done, because the resource no longer lists it: branch {}", names.join(", "));
+            Reason { code: ReasonCode::Presumed, ..Reason::refused(text, resources.join(","), false) }
+        })
+    }
+}

@@ -1,0 +1,82 @@
+//! The details of a saga's steps: from the ledger while it is open, and from the history after its end.
+
+use std::time::Duration;
+
+use prost::Message as _;
+use tokio::time::sleep;
+use verdict_client::wire::ToWire as _;
+use verdict_proto::v1::{self, SagaStatus};
+use verdict_protocol::{EndedTransaction, Key, Xid};
+
+use super::{call::Call, error::ApiError};
+use crate::saga_details::{self, KeptSaga};
+
+/// How long the history takes to write a saga that has just ended, if the node is not overloaded.
+const HISTORY_LAG: Duration = Duration::from_millis(100);
+
+impl Call<'_> {
+    /// `status` is the reply without details. If the ledger has forgotten the saga, the history may still have it.
+    pub(super) async fn add_details(
+        &self,
+        xid: Option<Xid>,
+        key: Option<Key>,
+        status: Result<SagaStatus, ApiError>,
+    ) -> Result<SagaStatus, ApiError> {
+        let open = xid.and_then(|xid| self.group.saga_record(xid));
+        let is_open = |status: &SagaStatus| status.transaction.as_ref().is_some_and(|it| !it.branches.is_empty());
+        let mut status = match (status, open) {
+            (Ok(status), Some(open)) => SagaStatus { steps: saga_details::steps(&open), ..status },
+            (Ok(status), None) if is_open(&status) && status.transaction.as_ref().is_some_and(|it| !it.saga) => status,
+            (Err(error), Some(_)) => return Err(error),
+            (status, None) => match self.find_ended(xid, key).await? {
+                Some((ended, kept)) => SagaStatus {
+                    key: ended.key.as_ref().map(Key::to_string).unwrap_or_default(),
+                    steps: kept.steps,
+                    ..status.unwrap_or_else(|_| status_of(ended))
+                },
+                None => status?,
+            },
+        };
+        if !self.sees_results() {
+            for step in &mut status.steps {
+                (step.input, step.result) = Default::default();
+            }
+        }
+        Ok(status)
+    }
+
+    /// The transaction with this xid, or else the latest saga with this key. A client finds only its tenant's sagas.
+    async fn find_ended(
+        &self,
+        xid: Option<Xid>,
+        key: Option<Key>,
+    ) -> Result<Option<(EndedTransaction, KeptSaga)>, ApiError> {
+        let Some(history) = &self.history else { return Ok(None) };
+        let _permit = self.calls.try_acquire().map_err(|_| self.too_many_calls())?;
+        let tenant = self.is_client().then(|| self.tenant.as_ref().map(ToString::to_string).unwrap_or_default());
+        let key = key.as_ref().map(Key::to_string);
+        let wanted = move |ended: &EndedTransaction, kept: &[u8]| {
+            let has_key = || ended.is_saga && ended.key.as_ref().map(Key::to_string) == key;
+            let is_of =
+                |tenant: &String| !kept.is_empty() && KeptSaga::decode(kept).is_ok_and(|it| it.tenant == *tenant);
+            xid.map_or_else(has_key, |xid| ended.xid == xid) && tenant.as_ref().is_none_or(is_of)
+        };
+        // The client's clock may have been ahead.
+        let since = xid.map(|xid| xid.begun_at().minus(self.settings().rules.max_skew_ms)).unwrap_or_default();
+        let find = || history.find(since, Box::new(wanted.clone()));
+        // The outcome does not depend on a history that fails.
+        let mut found = find().await.unwrap_or_default();
+        if found.is_none() {
+            sleep(HISTORY_LAG).await;
+            found = find().await.unwrap_or_default();
+        }
+        Ok(found.map(|(ended, kept)| (ended, KeptSaga::decode(&*kept).unwrap_or_default())))
+    }
+}
+
+fn status_of(ended: EndedTransaction) -> SagaStatus {
+    let v1::EndedTransaction { xid, outcome, reason, saga, .. } = ended.to_wire();
+    let state = v1::State::Ended.into();
+    let transaction = v1::TransactionStatus { xid, state, outcome, reason, saga, ..v1::TransactionStatus::default() };
+    SagaStatus { transaction: Some(transaction), ..SagaStatus::default() }
+}

@@ -1,0 +1,90 @@
+//! What happened in a saga, call by call, in the order in which the calls began.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use verdict_client::{Outcome, SagaStatus, StepAttempts, StepDetails};
+
+/// The call that does a step, undoes it or confirms it. For a signal or timer: the wait.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[schemars(rename = "SagaCall")]
+pub(crate) struct CallView {
+    pub(crate) step: u32,
+    pub(crate) resource: String,
+    /// `run`, `undo` or `confirm`.
+    pub(crate) action: &'static str,
+    /// `not started`, `running`, `waiting`, `failing`, `done`, `refused`, `no reply` or `by hand`.
+    pub(crate) state: &'static str,
+    pub(crate) started_ms: Option<u64>,
+    pub(crate) ended_ms: Option<u64>,
+    /// 0 for a signal or timer. The latest attempts of a leader that died may be missing.
+    pub(crate) attempts: u32,
+    /// As text. A reader gets only the length, and the history cuts long values.
+    pub(crate) input: Option<String>,
+    pub(crate) result: Option<String>,
+    /// Why the step refused, or else the error of the last attempt that failed.
+    pub(crate) error: Option<String>,
+}
+
+/// Empty unless the status has details. Steps that have not started come last.
+pub(crate) fn calls(saga: &SagaStatus) -> Vec<CallView> {
+    let outcome = saga.transaction.decision.as_ref().map(|decision| decision.outcome);
+    let settling = if outcome == Some(Outcome::Aborted) { "undo" } else { "confirm" };
+    let runs = saga.steps.iter().map(|step| run(step, outcome));
+    // Undos within one millisecond began with the last step.
+    let settled = saga.steps.iter().rev().filter_map(|step| {
+        let view = call(step, settling, Some(step.settle.as_ref()?));
+        Some(CallView { state: if step.by_hand { "by hand" } else { view.state }, ..view })
+    });
+    let mut calls: Vec<CallView> = runs.chain(settled).collect();
+    calls.sort_by_key(|call| call.started_ms.unwrap_or(u64::MAX));
+    calls
+}
+
+fn run(step: &StepDetails, outcome: Option<Outcome>) -> CallView {
+    let view = call(step, "run", step.run.as_ref());
+    let state = match (&step.refusal, &step.run) {
+        (Some(_), _) => "refused",
+        _ if step.done => "done",
+        (None, Some(_)) if outcome == Some(Outcome::Aborted) || step.by_hand => "no reply",
+        (None, _) => view.state,
+    };
+    CallView {
+        state,
+        input: value(&step.input, step.input_bytes),
+        result: value(&step.result, step.result_bytes),
+        error: step.refusal.as_ref().map(|reason| reason.text.clone()).or(view.error.clone()),
+        ..view
+    }
+}
+
+fn call(step: &StepDetails, action: &'static str, attempts: Option<&StepAttempts>) -> CallView {
+    let state = match attempts {
+        None => "not started",
+        Some(StepAttempts { ended_at: Some(_), .. }) => "done",
+        Some(StepAttempts { attempts: 0, .. }) => "waiting",
+        Some(StepAttempts { last_error: Some(_), .. }) => "failing",
+        Some(_) => "running",
+    };
+    CallView {
+        step: step.number,
+        resource: step.resource.clone(),
+        action,
+        state,
+        started_ms: attempts.map(|call| call.started_at.as_millis()),
+        ended_ms: attempts.and_then(|call| Some(call.ended_at?.as_millis())),
+        attempts: attempts.map_or(0, |call| call.attempts),
+        input: None,
+        result: None,
+        error: attempts.and_then(|call| call.last_error.clone()),
+    }
+}
+
+fn value(shown: &[u8], bytes: usize) -> Option<String> {
+    let text = String::from_utf8_lossy(shown);
+    match shown.len() {
+        _ if bytes == 0 => None,
+        0 => Some(format!("({bytes} bytes)")),
+        length if length < bytes => Some(format!("{text}… ({bytes} bytes)")),
+        _ => Some(text.into()),
+    }
+}

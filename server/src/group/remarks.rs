@@ -1,0 +1,156 @@
+//! What the leader notes about its calls of saga steps, until an entry takes it into the log.
+
+use std::collections::BTreeMap;
+
+use verdict_protocol::{
+    BranchId, BranchNumber, Change, ClusterVersion, Command, Coordinator, Event, Ledger, LogTime, Remark, SagaRecord,
+    StepCall, Vote, Xid, shorten,
+};
+
+use super::Group;
+use crate::STILL_RUNNING;
+
+/// Above this size, remarks that only inform people are dropped. They share an entry with its commands.
+const MAX_PENDING_BYTES: usize = 1 << 20;
+const MAX_ERROR_BYTES: usize = 256;
+const MAX_RESULT_BYTES: usize = 1_024;
+
+#[derive(Debug, Default)]
+pub(super) struct Remarks {
+    /// Calls without a reply, each with whether it settles its step.
+    running: BTreeMap<BranchId, Running>,
+    pending: Vec<(Xid, Remark)>,
+    pending_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Running {
+    settles: bool,
+    /// Whether the next message is a new attempt. A slow step gets its message again.
+    has_failed: bool,
+    call: StepCall,
+}
+
+impl Running {
+    fn remark(&self, number: BranchNumber) -> Remark {
+        Remark::Call { number, settles: self.settles, call: self.call.clone() }
+    }
+}
+
+impl Remarks {
+    pub(super) fn push(&mut self, xid: Xid, remark: Remark) {
+        let only_informs = matches!(remark, Remark::Call { .. } | Remark::Result { .. });
+        if !only_informs || self.pending_bytes < MAX_PENDING_BYTES {
+            self.pending_bytes += remark.size();
+            self.pending.push((xid, remark));
+        }
+    }
+
+    /// Takes the remarks for the next entry. That a saga keeps its key stays until `is_later` denies that it is submitted later.
+    pub(super) fn take(&mut self, is_later: impl Fn(Xid) -> bool) -> Vec<(Xid, Remark)> {
+        let taken = std::mem::take(&mut self.pending);
+        self.pending_bytes = 0;
+        for (xid, _) in taken.iter().filter(|(xid, remark)| *remark == Remark::KeepAborted && is_later(*xid)) {
+            self.push(*xid, Remark::KeepAborted);
+        }
+        taken
+    }
+
+    /// A message for a branch is being sent.
+    pub(super) fn record_message(&mut self, branch: BranchId, settles: bool, now: LogTime, ledger: &Ledger) {
+        if let Some(running) = self.running.get_mut(&branch).filter(|running| running.settles == settles) {
+            running.call.attempts += u32::from(std::mem::take(&mut running.has_failed));
+            return;
+        }
+        let Some(saga) = ledger.saga_record(branch.xid).filter(|_| ledger.version() >= ClusterVersion::V5) else {
+            return;
+        };
+        // An earlier leader may have begun the call.
+        let mut call = saga.call(branch.number, settles).unwrap_or(StepCall { started_at: now, ..StepCall::default() });
+        call.attempts += 1;
+        if let Some(unanswered) = self.running.insert(branch, Running { settles, has_failed: false, call }) {
+            self.push(branch.xid, unanswered.remark(branch.number));
+        }
+    }
+
+    pub(super) fn record_event(&mut self, event: &Event, now: LogTime) {
+        let (branch, error) = match event {
+            Event::Voted { branch, .. } | Event::Concluded { branch, .. } | Event::Acknowledged { branch, .. } => {
+                (*branch, None)
+            }
+            Event::PrepareFailed { branch, error } | Event::OutcomeNotDelivered { branch, error } => {
+                (*branch, Some(error))
+            }
+            Event::Applied { changes } => return changes.iter().for_each(|change| self.forget_ended(change)),
+            _ => return,
+        };
+        let Some(running) = self.running.get_mut(&branch) else { return };
+        let is_late =
+            running.settles && !matches!(event, Event::Acknowledged { .. } | Event::OutcomeNotDelivered { .. });
+        match error {
+            _ if is_late => return,
+            Some(error) if error.starts_with(STILL_RUNNING) => return,
+            Some(error) => {
+                (running.has_failed, running.call.last_error) = (true, shorten(error, MAX_ERROR_BYTES).into());
+                // A step may fail for days.
+                if !running.call.attempts.is_power_of_two() {
+                    return;
+                }
+            }
+            None => running.call.ended_at = running.call.ended_at.or(Some(now)),
+        }
+        let remark = running.remark(branch.number);
+        self.push(branch.xid, remark);
+        if error.is_none() {
+            self.running.remove(&branch);
+        }
+    }
+
+    fn forget_ended(&mut self, change: &Change) {
+        let Change::Ended { xid } = *change else { return };
+        while let Some(branch) = self.running_of(xid).next().map(|(branch, _)| *branch) {
+            self.running.remove(&branch);
+        }
+    }
+
+    fn running_of(&self, xid: Xid) -> std::collections::btree_map::Range<'_, BranchId, Running> {
+        self.running.range(BranchId { xid, number: 0 }..=BranchId { xid, number: BranchNumber::MAX })
+    }
+
+    /// If the commands abort a saga, its unrecorded results would be lost with their votes.
+    pub(super) fn record_proposal(&mut self, commands: &[Command], coordinator: &Coordinator) {
+        if let [Command::Abort { xid, .. } | Command::Vote { branch: BranchId { xid, .. }, vote: Vote::Refused, .. }] =
+            commands
+        {
+            unrecorded_results(coordinator, *xid).for_each(|remark| self.push(*xid, remark));
+        }
+    }
+}
+
+fn unrecorded_results(coordinator: &Coordinator, xid: Xid) -> impl Iterator<Item = Remark> {
+    coordinator.unrecorded_results(xid).map(|(number, result)| Remark::Result {
+        number,
+        start: result[..result.len().min(MAX_RESULT_BYTES)].into(),
+        bytes: result.len(),
+    })
+}
+
+impl Group {
+    /// An open saga, with what this leader knows beyond the log.
+    pub(crate) fn saga_record(&self, xid: Xid) -> Option<SagaRecord> {
+        let state = self.lock();
+        let mut record = state.ledger.saga_record(xid)?;
+        state.remarks.pending.iter().filter(|(its, _)| *its == xid).for_each(|(_, remark)| record.add(remark));
+        state.remarks.running_of(xid).for_each(|(branch, running)| record.add(&running.remark(branch.number)));
+        unrecorded_results(&state.coordinator, xid).for_each(|remark| record.add(&remark));
+        Some(record)
+    }
+
+    /// Call it before the branch's acknowledgement is reported.
+    pub(crate) fn record_presumed_done(&self, branch: BranchId) {
+        let mut state = self.lock();
+        if state.coordinator.leads() {
+            state.remarks.push(branch.xid, Remark::PresumedDone { number: branch.number });
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Resources of the kind `xa`: brokers and databases that only an application's own driver can reach.
+//!
+//! Each instance of the application attaches, and any of them can list and settle the branches of a dead one. They do not
+//! inquire: the leader sweeps the resource through their streams, as it sweeps a database.
+
+use std::{
+    collections::BTreeSet,
+    fmt,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use rand::{SeedableRng as _, rngs::StdRng};
+use tokio::time::{sleep, timeout};
+use verdict_participant::{Inquirer as _, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
+use verdict_protocol::{BranchId, Conclusion, ReasonCode, ResourceName, Settlement};
+use verdict_raft_log::Replica;
+
+use super::{
+    Streams, SweepResults,
+    agents::{LocalInquirer, new_sweep},
+};
+use crate::{DatabaseOptions, group::Group, settings::is_xa};
+
+/// An instance whose driver hangs delays the next sweep by at most this time.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Calls an instance, and records which branches it only presumes to be committed.
+pub(super) struct XaResource {
+    pub(super) instances: Arc<dyn ResourceManager>,
+    pub(super) group: Weak<Group>,
+}
+
+#[tonic::async_trait]
+impl ResourceManager for XaResource {
+    async fn prepare(&self, request: Prepare) -> Result<Voted, NotAnswered> {
+        self.instances.prepare(request).await
+    }
+
+    async fn commit(&self, request: Settle) -> Result<Settled, NotAnswered> {
+        let (branch, resource) = (request.branch, request.resource.clone());
+        let settled = self.instances.commit(request).await?;
+        let is_presumed = settled.reason.as_ref().is_some_and(|reason| reason.code == ReasonCode::Presumed);
+        if let Some(group) = self.group.upgrade().filter(|_| is_presumed && settled.settlement == Settlement::Done) {
+            tracing::warn!(%branch, %resource, "presumed a branch committed, because its resource no longer lists it");
+            group.record_presumed_done(branch);
+        }
+        Ok(settled)
+    }
+
+    async fn rollback(&self, request: Settle) -> Result<Settled, NotAnswered> {
+        self.instances.rollback(request).await
+    }
+
+    async fn commit_one_phase(&self, request: OnePhase) -> Result<Conclusion, NotAnswered> {
+        self.instances.commit_one_phase(request).await
+    }
+
+    async fn recover(&self, limit: usize) -> Result<Vec<BranchId>, NotAnswered> {
+        self.instances.recover(limit).await
+    }
+}
+
+/// The group contains its participants.
+impl fmt::Debug for XaResource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.instances.fmt(f)
+    }
+}
+
+/// The `xa` resources that this node has a sweep for.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct XaSweeps(Arc<Mutex<BTreeSet<ResourceName>>>);
+
+impl XaSweeps {
+    /// Call it when an instance has attached. The sweep runs while this node leads, until the resource is of another kind.
+    pub(crate) fn start(
+        &self,
+        name: &ResourceName,
+        (group, replica): (&Arc<Group>, &Replica),
+        streams: &Streams,
+        results: &Arc<SweepResults>,
+    ) {
+        let (name, group, results, sweeps) = (name.clone(), Arc::clone(group), Arc::clone(results), self.clone());
+        if !has_kind_xa(&group, &name) || !self.0.lock().insert(name.clone()) {
+            return;
+        }
+        let options = DatabaseOptions::default();
+        let mut sweep = new_sweep(name.clone(), streams.participant(name.clone()), &options);
+        let random = Mutex::new(StdRng::seed_from_u64(group.now().as_millis()));
+        let inquirer = LocalInquirer { group: Arc::clone(&group), replica: replica.clone(), random };
+        streams.tasks.spawn(async move {
+            while sweeps.is_still_needed(&group, &name) {
+                if group.leads() {
+                    drop(timeout(SWEEP_TIMEOUT, sweep.once(&inquirer)).await);
+                    results.record(&name, &sweep, None);
+                } else {
+                    results.remove(&name);
+                }
+                sleep(inquirer.jitter(options.sweep_every)).await;
+            }
+            results.remove(&name);
+        });
+    }
+
+    fn is_still_needed(&self, group: &Group, name: &ResourceName) -> bool {
+        let mut running = self.0.lock();
+        has_kind_xa(group, name) || !running.remove(name)
+    }
+}
+
+fn has_kind_xa(group: &Group, name: &ResourceName) -> bool {
+    group.read(|ledger, _| ledger.settings().resources.get(name).is_some_and(|address| is_xa(address)))
+}

@@ -1,0 +1,68 @@
+//! What each step of a saga was given, did and returned: for the API, and in a shortened form for the history.
+
+use bytes::Bytes;
+use prost::Message;
+use verdict_client::wire::ToWire as _;
+use verdict_proto::v1::{self, StepDetails};
+use verdict_protocol::{Branch, BranchNumber, SagaRecord, Settlement, StepCall, StepKind, Vote};
+
+/// The bytes of inputs and results that the history keeps of one saga.
+const KEPT_BYTES: usize = 8 << 10;
+
+/// What the history keeps of a saga besides its outcome.
+#[derive(Message)]
+pub(crate) struct KeptSaga {
+    /// Empty if it has none.
+    #[prost(string, tag = "1")]
+    pub(crate) tenant: String,
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) steps: Vec<StepDetails>,
+}
+
+pub(crate) fn steps(record: &SagaRecord) -> Vec<StepDetails> {
+    record.transaction.branches.iter().map(|(number, branch)| step(record, *number, branch)).collect()
+}
+
+/// An encoded [`KeptSaga`].
+pub(crate) fn for_history(record: &SagaRecord) -> Vec<u8> {
+    let mut steps = steps(record);
+    let mut values: Vec<&mut Bytes> = steps.iter_mut().flat_map(|step| [&mut step.input, &mut step.result]).collect();
+    values.sort_by_key(|value| value.len());
+    // Each gets an equal share of what the shorter ones have left.
+    let mut left = KEPT_BYTES;
+    for (sharing, value) in (1..=values.len()).rev().zip(values) {
+        value.truncate(left / sharing);
+        left -= value.len();
+    }
+    let tenant = record.transaction.tenant.as_ref().map(ToString::to_string).unwrap_or_default();
+    KeptSaga { tenant, steps }.encode_to_vec()
+}
+
+fn step(record: &SagaRecord, number: BranchNumber, branch: &Branch) -> StepDetails {
+    let saga = record.transaction.saga.as_ref();
+    let kind = saga.map_or(StepKind::Step, |saga| saga.kind(number));
+    let (run, (result, result_bytes)) = (record.call(number, false), record.result(number));
+    let length = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
+    let has_refused = branch.vote == Some(Vote::Refused);
+    StepDetails {
+        number,
+        resource: branch.resource.to_string(),
+        kind: kind.to_wire().into(),
+        input: branch.payload.clone(),
+        result: Bytes::copy_from_slice(result),
+        input_bytes: length(branch.payload.len()),
+        result_bytes: length(result_bytes),
+        // The votes before a refusal need not be in the log.
+        done: !has_refused && (branch.vote.is_some() || run.as_ref().is_some_and(|run| run.ended_at.is_some())),
+        run: run.map(call),
+        settle: record.call(number, true).map(call),
+        refusal: has_refused.then(|| branch.reason.clone().map(|reason| reason.to_wire()).unwrap_or_default()),
+        settlement: branch.settlement.map_or(v1::Settlement::Unspecified, Settlement::to_wire).into(),
+        by_hand: saga.is_some_and(|saga| saga.is_by_hand(number)),
+    }
+}
+
+fn call(StepCall { started_at, ended_at, attempts, last_error }: StepCall) -> v1::StepCall {
+    let ended_ms = ended_at.unwrap_or_default().as_millis();
+    v1::StepCall { started_ms: started_at.as_millis(), ended_ms, attempts, last_error: last_error.into() }
+}
