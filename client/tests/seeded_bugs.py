@@ -1,6 +1,6 @@
-"""Puts typical mistakes into a copy of the outbox, one after the other, and checks that a test finds each.
+"""Puts typical mistakes into a copy of the outbox or of the branch tables, one after the other, and checks that a test finds each.
 
-Usage: source .ci/env && python3 client/outbox/tests/seeded_bugs.py [M120 ...]
+Usage: source .ci/env && python3 client/tests/seeded_bugs.py [M120 ...]
 
 Without numbers: all of them, or a share if VERDICT_TEST_TURN is set and VERDICT_TEST_FULL is not.
 A bug is found if its test passes without it, and fails with it at the expected assertion.
@@ -15,19 +15,50 @@ import sys
 from collections import namedtuple
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[3]
-OUTBOX = ROOT / "client/outbox"
-COPY = ROOT / "target/outbox-bugs"
+ROOT = Path(__file__).resolve().parents[2]
+COPY = ROOT / "target/client-bugs"
 # Faults are random, and only some of them reveal a given bug.
 ATTEMPTS = 10
 
 # `symptom` matches the message or the source line of the failed assertion. `edits` are pairs of old and new code.
-Bug = namedtuple("Bug", "mistake test symptom file edits")
+Bug = namedtuple("Bug", "mistake test symptom file edits crate", defaults=["outbox"])
 DISORDER = (
     r"is published twice|is repeated at another position|all events are published"
     r"|assert_eq!\(before \+ 1, version|assert_eq!\(published, "
 )
 BUGS = {
+    "M87": Bug(
+        "a lock timeout is recorded as the refusal of a step",
+        "steps::postgres::steps_in_postgres",
+        r"Refused",
+        "call.rs",
+        [("Self::WhenFinal => !reason.retryable,", "Self::WhenFinal => true,")],
+        "participant",
+    ),
+    "M96": Bug(
+        "a hold is taken over by the clock alone",
+        "holds_in_sqlite",
+        r"the first saga may still commit",
+        "hold.rs",
+        [("Ok(holder) if holder == own =>", "Ok(holder) if holder == own || self.is_over =>")],
+        "participant",
+    ),
+    "M97": Bug(
+        "a hold is taken over when its holder has committed",
+        "holds_in_sqlite",
+        r"its confirm follows",
+        "hold.rs",
+        [("== Some(Outcome::Aborted)", "!= None")],
+        "participant",
+    ),
+    "M98": Bug(
+        "an undo frees a row that another saga holds",
+        "holds_in_sqlite",
+        r"would free the second one's seat",
+        "sqlite/hold.rs",
+        [("AND hold_by = ?2", "AND ?2 = ?2")],
+        "participant",
+    ),
     "M33": Bug(
         "an event is published before its commit",
         "events_from_mariadb",
@@ -226,7 +257,7 @@ def share():
 
 def with_bug(number):
     bug = BUGS[number]
-    code = (OUTBOX / "src" / bug.file).read_text()
+    code = (ROOT / "client" / bug.crate / "src" / bug.file).read_text()
     for old, new in bug.edits:
         if code.count(old) != 1:
             sys.exit(f"{number}: {bug.file} does not contain this exactly once: {old}")
@@ -239,13 +270,13 @@ def cargo(*arguments):
     return [json.loads(line) for line in output.splitlines()]
 
 
-def rustc_command():
+def rustc_command(crate):
     """Compiles against the libraries of the main build.
 
-    Cargo would build them again for a copy, or overwrite the main build's outbox with the one that has the bug.
+    Cargo would build them again for a copy, or overwrite the main build's crate with the one that has the bug.
     """
     (metadata,) = cargo("metadata", "--format-version=1")
-    (package,) = (package for package in metadata["packages"] if package["name"] == "verdict-outbox")
+    (package,) = (package for package in metadata["packages"] if package["name"] == f"verdict-{crate}")
     (node,) = (node for node in metadata["resolve"]["nodes"] if node["id"] == package["id"])
     messages = cargo("test", "--workspace", "--no-run", "--message-format=json-render-diagnostics")
     # Not incremental: rustc 1.95 crashes at some of these edits.
@@ -266,10 +297,11 @@ def rustc_command():
     return command
 
 
-def compiles(rustc):
-    library = ["--crate-name=verdict_outbox", "--crate-type=lib", "src/lib.rs"]
-    suite = ["--crate-name=suite", "--test", "--extern=verdict_outbox=libverdict_outbox.rlib", "tests/suite/main.rs"]
-    return all(subprocess.run(rustc + crate, cwd=COPY).returncode == 0 for crate in (library, suite))
+def compiles(crate, rustc):
+    name = f"verdict_{crate}"
+    library = [f"--crate-name={name}", "--crate-type=lib", "src/lib.rs"]
+    suite = ["--crate-name=suite", "--test", f"--extern={name}=lib{name}.rlib", "tests/suite/main.rs"]
+    return all(subprocess.run(rustc + target, cwd=COPY).returncode == 0 for target in (library, suite))
 
 
 def run_test(name):
@@ -289,7 +321,7 @@ def shows(symptom, output):
 
 
 def search(bug, rustc):
-    if not compiles(rustc):
+    if not compiles(bug.crate, rustc):
         return "DOES NOT COMPILE"
     for attempt in range(1, ATTEMPTS + 1):
         passed, output = run_test(bug.test)
@@ -301,15 +333,13 @@ def search(bug, rustc):
     return "NOT FOUND"
 
 
-def main(numbers):
-    if unknown := set(numbers) - set(BUGS):
-        sys.exit(f"no such bug: {' '.join(sorted(unknown))}. There are: {' '.join(BUGS)}")
-    # All of them, so that a change that outdates one fails at once.
-    code = {number: with_bug(number) for number in BUGS}
+def count_found(crate, numbers):
+    """Searches for bugs of one crate."""
+    source = ROOT / "client" / crate
     shutil.rmtree(COPY, ignore_errors=True)
-    shutil.copytree(OUTBOX, COPY)
-    rustc = rustc_command()
-    if not compiles(rustc):
+    shutil.copytree(source, COPY)
+    rustc = rustc_command(crate)
+    if not compiles(crate, rustc):
         sys.exit("the copy does not compile without a bug")
     controls = {test: run_test(test) for test in sorted({BUGS[number].test for number in numbers})}
     found = 0
@@ -317,16 +347,27 @@ def main(numbers):
         bug = BUGS[number]
         passed, output = controls[bug.test]
         if passed:
-            (COPY / "src" / bug.file).write_text(code[number])
+            (COPY / "src" / bug.file).write_text(with_bug(number))
             result = search(bug, rustc)
-            shutil.copy(OUTBOX / "src" / bug.file, COPY / "src" / bug.file)
+            shutil.copy(source / "src" / bug.file, COPY / "src" / bug.file)
         else:
             print(output)
             result = "THE TEST DOES NOT PASS WITHOUT THE BUG"
         found += result.startswith("found")
         print(f"{number:<5} {result}: {bug.mistake}", flush=True)
-    print(f"{found} of {len(numbers)} found, {len(BUGS) - len(numbers)} not run")
     shutil.rmtree(COPY)
+    return found
+
+
+def main(numbers):
+    if unknown := set(numbers) - set(BUGS):
+        sys.exit(f"no such bug: {' '.join(sorted(unknown))}. There are: {' '.join(BUGS)}")
+    # All of them, so that a change that outdates one fails at once.
+    for number in BUGS:
+        with_bug(number)
+    crates = sorted({BUGS[number].crate for number in numbers})
+    found = sum(count_found(crate, [number for number in numbers if BUGS[number].crate == crate]) for crate in crates)
+    print(f"{found} of {len(numbers)} found, {len(BUGS) - len(numbers)} not run")
     return 0 if found == len(numbers) else 1
 
 

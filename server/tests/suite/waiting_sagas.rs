@@ -106,7 +106,7 @@ async fn a_wait_that_cannot_work_is_refused() {
     for (body, hint) in [
         (json!({"approve": true}), "name one"),
         (json!({"approve": true, "step": 2}), "no signal with the number 2"),
-        (json!({"approve": true, "step": 1, "result": "x".repeat(2_000)}), "result"),
+        (json!({"approve": true, "step": 1, "result": "x".repeat(70_000)}), "result"),
         (json!({"step": 1}), "approve"),
     ] {
         let refused = http(&cluster.http[&1], &format!("POST /v1/sagas/{saga}/signal"), &[], &body.to_string());
@@ -137,10 +137,20 @@ async fn a_reader_sees_no_payloads_and_a_tenant_only_its_own_sagas() {
     assert!(read.inputs.is_empty() && read.transaction.results.is_empty(), "{read:?}");
     assert_eq!(other.find_saga("order 7").await.unwrap_err().code(), Some(RefusalCode::UnknownTransaction));
     assert!(other.saga_status(started.xid()).await.is_err());
+    let listed = reader.list(verdict_client::ListQuery::default()).await.unwrap().transactions;
+    assert_eq!((listed.len(), listed[0].results.len()), (1, 0));
     for stranger in [&other, &reader] {
         assert!(stranger.signal(started.xid(), Some(2), Signal::Reject(String::new())).await.is_err());
     }
     owner.signal(started.xid(), Some(2), approve()).await.unwrap();
     let SagaOutcome::Committed(results) = started.outcome().await.unwrap() else { panic!("aborted") };
     assert_eq!(results.get::<u32>(first).unwrap(), 42);
+
+    started.end().await.unwrap();
+    let own = owner.find_saga_details("order 7").await.unwrap().steps.remove(0);
+    assert_eq!((&own.input[..], &own.result[..]), (&br#""secret""#[..], &b"42"[..]));
+    let read = reader.saga_details(started.xid()).await.unwrap().steps.remove(0);
+    assert_eq!((read.input.len(), read.result.len(), read.input_bytes), (0, 0, 8));
+    assert!(other.saga_details(started.xid()).await.is_err());
+    assert!(other.find_saga_details("order 7").await.is_err());
 }

@@ -6,6 +6,7 @@ mod branch_tables;
 mod common;
 mod conformance;
 mod connections;
+mod external_steps;
 mod failover;
 mod formats;
 mod holds;
