@@ -44,6 +44,7 @@ pub mod shared;
 pub mod shrink;
 mod side_run;
 mod trouble;
+mod waiting;
 pub mod watcher;
 mod web;
 pub mod workload;

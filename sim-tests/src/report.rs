@@ -130,8 +130,9 @@ const LEAST: u64 = 10;
 const LEAST_IN: u64 = 400;
 
 /// Situations that a batch must reach: the dangerous ones.
-pub const REQUIRED_SITUATIONS: [&str; 55] = [
+pub const REQUIRED_SITUATIONS: [&str; 56] = [
     "! sagas ran at web services, with signals and timers",
+    "! sagas waited beyond the horizon, and for operators",
     "! a cluster was restored from a backup",
     "! the members of a cluster were changed",
     "! a leader died while branches were in doubt",

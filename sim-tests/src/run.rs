@@ -88,6 +88,10 @@ pub fn run(plan: Plan, full_trace: bool) -> Report {
         report.violations.extend(crate::web::check(seed));
         report.counters.insert("! sagas ran at web services, with signals and timers", 1);
     }
+    if report.passed() && crate::waiting::is_due(seed) {
+        report.violations.extend(crate::waiting::check(seed));
+        report.counters.insert("! sagas waited beyond the horizon, and for operators", 1);
+    }
     report
 }
 
