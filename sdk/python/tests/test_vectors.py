@@ -18,12 +18,17 @@ from verdict._calls import Retry, classify
 from verdict._databases import evidence, name_of
 from verdict._rules import Row, State
 from verdict.context import TransactionContext
-from verdict.types import new_xid
+from verdict.types import new_xid, postdated_xid
 
 VECTORS = json.loads((Path(__file__).parents[2] / "vectors.json").read_text())
 
 
 class Vectors(unittest.TestCase):
+    def test_postdated_xids(self):
+        for vector in VECTORS["postdated_xids"]:
+            xid = postdated_xid(vector["now_ms"], vector["time_limit_ms"], bytes.fromhex(vector["random"]))
+            self.assertEqual(xid and str(xid), vector["xid"])
+
     def test_names_and_evidence_in_postgres(self):
         for vector in VECTORS["postgres"]:
             cluster, xid = bytes.fromhex(vector["cluster"]), uuid.UUID(vector["xid"])

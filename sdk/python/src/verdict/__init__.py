@@ -1,7 +1,7 @@
 """Verdict, a transaction manager: a transaction over several databases and services commits in all of them, or in none.
 
 - `Client` commits transactions and runs sagas. Its `watch` follows them.
-- `Participants` serves a `BranchTable`, or a `ResourceManager` of your own, to the cluster.
+- `Participants` serves a `BranchTable`, an `ExternalStep`, or a `ResourceManager` of your own, to the cluster.
 - `AsyncClient` and `AsyncParticipants` are for asyncio.
 - `verdict.context` hands a transaction on to other services.
 - `Outbox` and `Inbox` are for events, like `AsyncOutbox` and `AsyncInbox`.
@@ -15,7 +15,9 @@ from .client import Client, Saga, Session, Transaction
 from .context import NoTransaction, TransactionContext
 from .contract import AsyncResourceManager, Branch, Done, ReadOnly, Refusal, ResourceManager, Settled, Stamp
 from .events import Applied, AsyncInbox, AsyncOutbox, Effect, Event, Inbox, InboxCounts, Order, Outbox, Window
+from .external_step import AsyncExternalStep, ExternalStep
 from .participants import Participants
+from .saga_handle import AsyncSagaHandle, CallDetails, SagaHandle, StepDetails
 from .types import Aborted, Decision, Existing, Refused, SagaStatus, Status, Tls, UncheckedAbortWarning, Unknown
 from .watch import AsyncWatch, Gap, Mark, Transition, Watch, WatchEvent
 
@@ -24,22 +26,26 @@ __all__ = [
     "Applied",
     "AsyncBranchTable",
     "AsyncClient",
+    "AsyncExternalStep",
     "AsyncInbox",
     "AsyncOutbox",
     "AsyncParticipants",
     "AsyncResourceManager",
     "AsyncSaga",
+    "AsyncSagaHandle",
     "AsyncSession",
     "AsyncTransaction",
     "AsyncWatch",
     "Branch",
     "BranchTable",
+    "CallDetails",
     "Client",
     "Decision",
     "Done",
     "Effect",
     "Event",
     "Existing",
+    "ExternalStep",
     "Gap",
     "Inbox",
     "InboxCounts",
@@ -53,11 +59,13 @@ __all__ = [
     "Refused",
     "ResourceManager",
     "Saga",
+    "SagaHandle",
     "SagaStatus",
     "Session",
     "Settled",
     "Stamp",
     "Status",
+    "StepDetails",
     "Tls",
     "Transaction",
     "TransactionContext",

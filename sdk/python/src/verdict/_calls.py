@@ -292,14 +292,16 @@ class Calls:
         self._cluster: bytes = b""
         self._pacer = Pacer(is_async=channels._is_async)
 
-    def start(self, work: Work, resources: Iterable[str], name: str, request: Any, **options: Any) -> Steps[Any]:
+    def start(
+        self, work: Work, resources: Iterable[str], name: str, request: Any, *, service: str = "Transactions", **options: Any
+    ) -> Steps[Any]:
         """Like `call`, for Begin, Commit and RunSaga. Under overload, work that has not begun waits for its turn."""
         if work.has_begun:
-            return (yield from self.call("Transactions", name, request, **options))
+            return (yield from self.call(service, name, request, **options))
         turn = yield from self._pacer.enter(resources, self.deadline / 4)
         work.has_begun, reply = True, None
         try:
-            reply = yield from self.call("Transactions", name, request, turn=turn, **options)
+            reply = yield from self.call(service, name, request, turn=turn, **options)
             return reply
         finally:
             self._pacer.leave(turn, has_succeeded=reply is not None)

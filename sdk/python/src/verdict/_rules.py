@@ -49,7 +49,7 @@ class Row:
     result: bytes = b""
 
 
-Answer = Done | ReadOnly | Refusal | Settled | None
+Answer = Done | ReadOnly | Refusal | Settled | Row | None
 
 
 @dataclass(frozen=True)
@@ -63,6 +63,8 @@ class Plan:
     """"reserve", "confirm" or "cancel". After "reserve", `after_reserve` makes the row and the answer."""
 
 
+# The most that a BLOB of MariaDB and MySQL holds.
+MAX_RESULT = 65_535
 _TOO_OLD = "the transaction is older than this participant's records"
 
 
@@ -145,8 +147,8 @@ def _on_by_hand(row: Row | None, fenced: Refusal) -> Plan:
 def after_reserve(answer: Done | ReadOnly | None, branch: Branch, *, one_phase: bool) -> Plan:
     """The row and the answer after the service's work."""
     result = encode_result(answer)
-    if len(result) > 1024:
-        raise Refusal(f"its result has {len(result)} bytes, at most 1024 are kept", "RESULT_TOO_LONG")
+    if len(result) > MAX_RESULT:
+        raise result_too_long(result)
     is_final = isinstance(answer, ReadOnly) or (isinstance(answer, Done) and not answer.confirm)
     if one_phase:
         return Plan(answer, Row(State.COMMITTED, result=result), "" if is_final else "confirm")
@@ -156,6 +158,10 @@ def after_reserve(answer: Done | ReadOnly | None, branch: Branch, *, one_phase: 
     state = State.DONE if is_final and branch.is_step else State.PREPARED
     row = Row(state, branch.payload, result=result)
     return Plan(_output(row), row)
+
+
+def result_too_long(result: bytes) -> Refusal:
+    return Refusal(f"its result has {len(result)} bytes, at most {MAX_RESULT} are kept", "RESULT_TOO_LONG")
 
 
 def raise_if_error(answer: object) -> None:

@@ -10,16 +10,18 @@ from . import _api
 from ._calls import Calls, Steps, millis
 from ._pacing import Work
 from ._transaction import status
-from ._values import describe, encode
-from .types import SagaStatus, Status, Unknown, new_xid
+from ._values import encode
+from .types import Refused, SagaStatus, Status, Unknown, new_xid, saga_xid
 
 
 class BaseSaga:
     """Steps that take effect at once, each in a participant, and are undone if the saga is aborted."""
 
-    def __init__(self, calls: Calls, key: str, time_limit: float):
-        self.xid: uuid.UUID = new_xid()
-        self._calls, self._key, self._time_limit = calls, key, time_limit
+    def __init__(self, calls: Calls, key: str, time_limit: float, keep_aborted: bool = False):
+        if keep_aborted and not key:
+            raise Refused("INVALID", "keep_aborted needs a key: it keeps the key of an aborted saga taken")
+        self.xid: uuid.UUID = saga_xid(millis(time_limit))
+        self._calls, self._key, self._time_limit, self._keep_aborted = calls, key, time_limit, keep_aborted
         self._steps: list[Any] = []
         self._work = Work()
 
@@ -51,49 +53,41 @@ class BaseSaga:
         self._steps.append(_api.message("SagaStep")(number=number, retry=retry, **values))
         return number
 
-    def _request(self, reply_when: str) -> Any:
-        return _api.message("RunSagaRequest")(
+    def _send(self, reply_when: str, **options: Any) -> Steps[Status]:
+        try:
+            return status((yield from self._submit(reply_when, **options)))
+        except Refused as refused:
+            # Before cluster version 5 a postdated xid counts as a wrong clock, so nothing has run under it.
+            if refused.code != "SKEWED" or self.xid.bytes[6] != 0x7F:
+                raise
+        self.xid = new_xid()
+        return status((yield from self._submit(reply_when, **options)))
+
+    def _submit(self, reply_when: str, **options: Any) -> Steps[Any]:
+        request = _api.message("RunSagaRequest")(
             xid=self.xid.bytes,
             steps=self._steps,
             key=self._key,
             time_limit_ms=millis(self._time_limit),
             reply_when=_api.value("ReplyWhen", reply_when),
         )
+        resources = [step.resource for step in self._steps]
+        if not self._keep_aborted:
+            return self._calls.start(self._work, resources, "RunSaga", request, **options)
+        request = _api.message("SagaRequest")(saga=request, keep_aborted=True)
+        return self._calls.start(self._work, resources, "Run", request, service="Sagas", **options)
 
     def _start_steps(self) -> Steps[Status]:
-        resources = [step.resource for step in self._steps]
-        started = status((yield from self._calls.start(self._work, resources, "RunSaga", self._request("SUBMITTED"))))
+        started = yield from self._send("SUBMITTED")
         # Follow an open saga by its xid: if it aborts, its key is free, and a repeat would start a new saga.
         if started.state != "ENDED":
             self.xid = started.xid
         return started
 
     def _run_steps(self) -> Steps[SagaStatus]:
-        request = self._request("END")
-        within, resources = self._time_limit or 60, [step.resource for step in self._steps]
         try:
-            reply = yield from self._calls.start(
-                self._work, resources, "RunSaga", request, within=within, needs_outcome=True
-            )
+            ended = yield from self._send("END", within=self._time_limit or 60, needs_outcome=True)
         except Unknown:
             # The outcome may be recorded while an undo or a retriable step still runs.
-            request.reply_when = _api.value("ReplyWhen", "DECISION")
-            reply = yield from self._calls.call("Transactions", "RunSaga", request, needs_outcome=True)
-        return SagaStatus(**vars(status(reply)))
-
-
-def find(calls: Calls, key: str) -> Steps[Status]:
-    return status((yield from calls.call("Sagas", "Find", _api.message("FindSagaRequest")(key=key))).transaction)
-
-
-def approve(calls: Calls, xid: uuid.UUID, step: int | None, result: object) -> Steps[Status]:
-    return _signal(calls, xid, step, "PREPARED", result=b"" if result is None else encode(result))
-
-
-def reject(calls: Calls, xid: uuid.UUID, step: int | None, reason: str) -> Steps[Status]:
-    return _signal(calls, xid, step, "REFUSED", reason=describe(reason))
-
-
-def _signal(calls: Calls, xid: uuid.UUID, step: int | None, vote: str, **fields: object) -> Steps[Status]:
-    request = _api.message("SignalRequest")(xid=xid.bytes, step=step, vote=_api.value("Vote", vote), **fields)
-    return status((yield from calls.call("Sagas", "Signal", request)).transaction)
+            ended = yield from self._send("DECISION", needs_outcome=True)
+        return SagaStatus(**vars(ended))

@@ -31,6 +31,7 @@ _log = logging.getLogger("verdict")
 # The stream is broken if nothing arrives for this many heartbeats.
 _MISSED_HEARTBEATS = 4
 _FRAME_REPLIES = 256
+_FRAME_BYTES = 1_000_000
 # The most that a node accepts.
 _CREDIT = 4096
 
@@ -178,6 +179,16 @@ class _Frames:
         must_announce = self._is_leaving and not self._is_announced
         return self._has_ended or is_done or must_announce or bool(self._returned or (self._replies and self._credit))
 
+    def _count_next_replies(self) -> int:
+        """How many fit into a frame. A reply that is longer than a frame goes alone."""
+        allowed = self._replies[: min(self._credit, _FRAME_REPLIES)]
+        size = 0
+        for count, (reply, _) in enumerate(allowed):
+            size += reply.ByteSize()
+            if count and size > _FRAME_BYTES:
+                return count
+        return len(allowed)
+
     def __iter__(self) -> _Frames:
         return self
 
@@ -193,7 +204,7 @@ class _Frames:
             # The end of these frames closes the stream.
             if self._has_ended or (self._is_announced and not self._running and not self._replies):
                 raise StopIteration
-            count = min(self._credit, _FRAME_REPLIES)
+            count = self._count_next_replies()
             replies, self._replies = self._replies[:count], self._replies[count:]
             self._credit -= len(replies)
             self._is_announced = self._is_leaving

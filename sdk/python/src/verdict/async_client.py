@@ -12,6 +12,7 @@ from . import _saga
 from . import _transaction as steps
 from ._calls import Calls, Channels, Router, Steps, T, run_async
 from .context import TransactionContext
+from .saga_handle import AsyncSagaHandle, find
 from .types import Decision, SagaStatus, Status, Tls
 from .watch import AsyncWatch
 
@@ -62,21 +63,13 @@ class AsyncClient:
         """Like `Client.open_session`."""
         return AsyncSession(self._calls, await run_async(steps.open_session(self._calls, name)))
 
-    def saga(self, key: str = "", *, time_limit: float = 0) -> AsyncSaga:
+    def saga(self, key: str = "", *, time_limit: float = 0, keep_aborted: bool = False) -> AsyncSaga:
         """Like `Client.saga`."""
-        return AsyncSaga(self._calls, key, time_limit)
+        return AsyncSaga(self._calls, key, time_limit, keep_aborted)
 
-    async def find_saga(self, key: str) -> Status:
+    async def find_saga(self, saga: str | uuid.UUID) -> AsyncSagaHandle:
         """Like `Client.find_saga`."""
-        return await run_async(_saga.find(self._calls, key))
-
-    async def approve(self, xid: uuid.UUID, result: object = None, *, step: int | None = None) -> Status:
-        """Like `Client.approve`."""
-        return await run_async(_saga.approve(self._calls, xid, step, result))
-
-    async def reject(self, xid: uuid.UUID, reason: str = "", *, step: int | None = None) -> Status:
-        """Like `Client.reject`."""
-        return await run_async(_saga.reject(self._calls, xid, step, reason))
+        return AsyncSagaHandle(self._calls, await run_async(find(self._calls, saga)))
 
     async def enlist(self, resource: str, payload: bytes | str, *, context: TransactionContext | None = None) -> None:
         """Like `Client.enlist`."""
@@ -151,9 +144,9 @@ class AsyncTransaction(steps.BaseTransaction):
 class AsyncSaga(_saga.BaseSaga):
     """Steps that take effect at once, each in a participant, and are undone if the saga is aborted."""
 
-    async def start(self) -> Status:
+    async def start(self) -> AsyncSagaHandle:
         """Like `Saga.start`."""
-        return await run_async(self._start_steps())
+        return AsyncSagaHandle(self._calls, await run_async(self._start_steps()))
 
     async def run(self) -> SagaStatus:
         """Runs the saga to its end. The result is false after an abort. It goes on if this process dies, or if this call is cancelled."""

@@ -176,6 +176,19 @@ class _Table:
     def recover(self, limit: int) -> Steps[list[tuple[uuid.UUID, int]]]:
         return [(uuid.UUID(bytes=bytes(xid)), number) for xid, number in (yield self._store.in_doubt(limit))]
 
+    def record_once(self, branch: Branch, new: Row | None, *, unless_expired: bool = False) -> Steps[Row | None]:
+        """Writes `new` if the branch has no record. Returns the record that it has afterwards.
+
+        With `unless_expired`, a branch behind the horizon has none: its records may be partly deleted.
+        """
+
+        def rule(row: Row | None, expired: bool, _: Branch) -> Plan:
+            if expired and unless_expired:
+                return Plan()
+            return Plan(row) if row else Plan(new, new)
+
+        return self.answer(rule, branch)
+
     def answer(self, rule: Callable[[Row | None, bool, Branch], Plan], branch: Branch) -> Steps[Any]:
         """Runs a call in a transaction, and again after a conflict. Nothing is answered before the commit."""
         vote_by = time.monotonic() + branch.vote_timeout if branch.vote_timeout else float("inf")

@@ -11,6 +11,7 @@ from . import _saga
 from . import _transaction as steps
 from ._calls import Calls, Channels, Router, run
 from .context import TransactionContext
+from .saga_handle import SagaHandle, find
 from .types import Decision, SagaStatus, Status, Tls
 from .watch import Watch
 
@@ -73,21 +74,16 @@ class Client:
         """
         return Session(self._calls, run(steps.open_session(self._calls, name)))
 
-    def saga(self, key: str = "", *, time_limit: float = 0) -> Saga:
-        """Makes a saga. With a key it runs once: a repeated call gets the outcome of the first one."""
-        return Saga(self._calls, key, time_limit)
+    def saga(self, key: str = "", *, time_limit: float = 0, keep_aborted: bool = False) -> Saga:
+        """Makes a saga. With a key it runs once: a repeated call gets the outcome of the first one.
 
-    def find_saga(self, key: str) -> Status:
-        """Finds the saga that is open under this key, or has committed. Otherwise raises `Refused` with UNKNOWN_TRANSACTION."""
-        return run(_saga.find(self._calls, key))
+        The key of an aborted saga is free again once all is undone, unless `keep_aborted` is set.
+        """
+        return Saga(self._calls, key, time_limit, keep_aborted)
 
-    def approve(self, xid: uuid.UUID, result: object = None, *, step: int | None = None) -> Status:
-        """Approves a saga's step at a signal. `step` is needed if it has several. The status shows if the saga was aborted before."""
-        return run(_saga.approve(self._calls, xid, step, result))
-
-    def reject(self, xid: uuid.UUID, reason: str = "", *, step: int | None = None) -> Status:
-        """Rejects a saga's step at a signal, which aborts the saga. The status shows if it is too late for that."""
-        return run(_saga.reject(self._calls, xid, step, reason))
+    def find_saga(self, saga: str | uuid.UUID) -> SagaHandle:
+        """Finds a saga by its xid, or by the key that it holds. Otherwise raises `Refused` with UNKNOWN_TRANSACTION or EXPIRED."""
+        return SagaHandle(self._calls, run(find(self._calls, saga)))
 
     def enlist(self, resource: str, payload: bytes | str, *, context: TransactionContext | None = None) -> None:
         """In a called service: adds a branch to the caller's transaction. The participant gets the payload.
@@ -174,9 +170,9 @@ class Transaction(steps.BaseTransaction):
 class Saga(_saga.BaseSaga):
     """Steps that take effect at once, each in a participant, and are undone if the saga is aborted."""
 
-    def start(self) -> Status:
-        """Returns as soon as the cluster has accepted the saga. `run` then waits for its end."""
-        return run(self._start_steps())
+    def start(self) -> SagaHandle:
+        """Returns as soon as the cluster has accepted the saga."""
+        return SagaHandle(self._calls, run(self._start_steps()))
 
     def run(self) -> SagaStatus:
         """Runs the saga to its end. The result is false after an abort. It goes on if this process dies."""

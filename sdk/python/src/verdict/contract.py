@@ -25,7 +25,7 @@ class Done:
     """The answer of a saga's step that has taken effect, with its result for later steps and the client."""
 
     result: object = None
-    """Anything that JSON can express, or bytes, in at most 1 KiB."""
+    """Anything that JSON can express, or bytes, in at most 65,535 bytes."""
     confirm: bool = False
     """Whether the step is to be committed after the saga, for example to clear a pending mark."""
 
@@ -80,6 +80,11 @@ class Branch:
     def __str__(self) -> str:
         """The same for every request about this branch: also the idempotency key for other services."""
         return f"{self.xid}/{self.number}"
+
+    @property
+    def key(self) -> str:
+        """The idempotency key for other services: `str(branch)`."""
+        return str(self)
 
     def json(self) -> object:
         """The payload, if the client has sent JSON. A number that a float would round is a `Decimal`."""

@@ -26,6 +26,7 @@ from ._values import describe
 from .branch_table import AsyncBranchTable, BranchTable
 from .client import Client
 from .contract import Branch, Done, ReadOnly, Refusal, ResourceManager, Settled, Stamp
+from .external_step import AsyncExternalStep, ExternalStep
 from .types import Unknown
 
 _log = logging.getLogger("verdict")
@@ -133,7 +134,8 @@ class Participants:
             return Call(kind, request, answer, loop, [Gate((kind, request.resource), 1)])
         is_table = isinstance(manager, BranchTable | AsyncBranchTable)
         # In a table, a second call about a branch would wait for its row. Another manager's undo may interrupt its step.
-        gates = [Gate((id(manager), request.branch.xid, request.branch.number), 1)] if is_table else []
+        is_serial = is_table or isinstance(manager, ExternalStep | AsyncExternalStep)
+        gates = [Gate((id(manager), request.branch.xid, request.branch.number), 1)] if is_serial else []
         # All running calls may be waiting for a lock that the outcome of an inquiry releases.
         if not is_inquiry and (self._threads or is_table):
             gates.append(Gate("threads", self._threads) if self._threads else Gate(id(manager), _TABLE_CALLS))
@@ -142,6 +144,7 @@ class Participants:
     def _inquire(self, resource: str) -> None:
         """Settles branches whose outcome does not come."""
         since: dict[tuple[uuid.UUID, int], float] = {}
+        due: dict[tuple[uuid.UUID, int], float] = {}
         manager, loop = self._managers[resource]
         while not self._stopping.wait(_SWEEP_EVERY):
             try:
@@ -150,24 +153,28 @@ class Participants:
                     prepared = asyncio.run_coroutine_threadsafe(prepared, loop).result()
                 now = time.monotonic()
                 since = {key: since.get(key, now) for key in prepared}
-                for (xid, number), first_seen in since.items():
-                    if now - first_seen >= _INQUIRE_AFTER:
-                        self._try_to_settle(resource, xid, number, now - first_seen)
+                due = {key: due.get(key, now + _INQUIRE_AFTER) for key in prepared}
+                for key, first_seen in since.items():
+                    if now >= due[key]:
+                        pause = self._try_to_settle(resource, *key, now - first_seen)
+                        due[key] = time.monotonic() + pause
             except Unknown as error:
                 _log.warning("could not ask for the outcome of branches of %s, will retry: %s", resource, error)
             except Exception as error:
                 _log.warning("could not list the branches of %s, will retry: %r", resource, error, exc_info=True)
 
-    def _try_to_settle(self, resource: str, xid: uuid.UUID, number: int, held: float) -> None:
+    def _try_to_settle(self, resource: str, xid: uuid.UUID, number: int, held: float) -> float:
         """A branch that cannot be settled does not keep others from that. Raises `Unknown` if no node answers."""
         try:
-            self._settle(resource, xid, number, held)
+            return self._settle(resource, xid, number, held)
         except Unknown:
             raise
         except Exception as error:
             _log.warning("could not settle branch %s of %s at %s, will retry: %r", number, xid, resource, error, exc_info=True)
+            return 0
 
-    def _settle(self, resource: str, xid: uuid.UUID, number: int, held: float) -> None:
+    def _settle(self, resource: str, xid: uuid.UUID, number: int, held: float) -> float:
+        """Returns after how many seconds to ask again, if the branch is still prepared then."""
         request = _api.message("InquireRequest")(branch=branch_id(xid, number), held_ms=millis(held))
         reply = run(self._client._calls.call("Branches", "Inquire", request))
         if kind := {reply.COMMIT: "commit", reply.ROLLBACK: "rollback"}.get(reply.instruction):
@@ -176,6 +183,7 @@ class Participants:
             # Waiting keeps the number of calls beyond the limit at one. A failure is logged where it happens.
             if settled.running():
                 settled.exception()
+        return reply.retry_after_ms / 1000
 
 
 def _prepare(manager: ResourceManager, request: Any) -> Steps[Any]:

@@ -123,6 +123,21 @@ class Existing(Exception):
         self.status = status
 
 
+def saga_xid(time_limit_ms: int) -> uuid.UUID:
+    """The id of a new saga."""
+    return postdated_xid(int(time.time() * 1000), time_limit_ms, os.urandom(5)) or new_xid()
+
+
+def postdated_xid(now_ms: int, time_limit_ms: int, random: bytes) -> uuid.UUID | None:
+    """Lets participants delete other records while a long saga waits: see verdict.proto. None up to an hour."""
+    hour_ms = 3_600_000
+    if time_limit_ms <= hour_ms:
+        return None
+    power = min(((time_limit_ms - 1) // hour_ms).bit_length(), 15)
+    mark = bytes([0x7F, 0xE0 + power, 0xAD, 0xA7, 0xED])
+    return uuid.UUID(bytes=(now_ms + (hour_ms << power)).to_bytes(6, "big") + mark + random)
+
+
 def new_xid() -> uuid.UUID:
     """A new transaction id: a UUIDv7."""
     data = bytearray(int(time.time() * 1000).to_bytes(6, "big") + os.urandom(10))

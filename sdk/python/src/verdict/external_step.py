@@ -1,0 +1,243 @@
+"""Steps of sagas whose effect is outside the database, such as a charge at a provider with idempotency keys.
+
+    intention ─▶ call ─▶ answer ─▶ undo ─▶ undone       Each record is a local transaction. None is open in between.
+
+The intention is a record of the branch table under the step's number with bit 31 set. A call writes it, and an undo or
+a fence writes a tombstone in its place, so the first of them decides whether the provider is ever called.
+
+An undo comes without the results of earlier steps, but may have to repeat the call. So the column `result` of the
+intention has them, as a PrepareRequest. What does not fit follows in further records, counted in bits 24 to 30.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import os
+import time
+import uuid
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
+from typing import Any, NoReturn, TypeVar
+
+from . import _api, _rules
+from ._calls import Steps, run, run_async
+from ._rules import MAX_RESULT, Plan, Row, State
+from .branch_table import _open_store, _Table
+from .contract import AsyncResourceManager, Branch, Done, Refusal, ResourceManager, Settled
+
+_log = logging.getLogger("verdict")
+
+_INTENTION = 0x8000_0000
+_NEXT_PART = 0x0100_0000
+# Each running transaction has a connection.
+_TRANSACTIONS = 16
+
+_T = TypeVar("_T")
+_Rule = Callable[[Row | None, bool, Branch], Plan]
+
+
+class ExternalStep(ResourceManager):
+    """A step, pivot or retriable step that calls another system. `database` is as for `BranchTable`.
+
+    - `call(step)` sends `step.key` as the idempotency key, and returns the result. It raises `Refusal` only if nothing
+      has happened under that key, and nothing will. After any other exception it is repeated, also before an undo.
+    - `undo(step, undo_key, result)` compensates a call that has taken effect. It is repeated until it returns.
+
+    Give both a timeout: the next request about the step waits for them.
+    """
+
+    def __init__(
+        self,
+        database: str | os.PathLike[str],
+        call: Callable[[Branch], object],
+        undo: Callable[[Branch, str, Any], object],
+    ):
+        if inspect.iscoroutinefunction(call) or inspect.iscoroutinefunction(undo):
+            raise TypeError("an ExternalStep can't run coroutines: use verdict.AsyncExternalStep")
+        self._step = _Step(database, Future.result, call, undo)
+
+    def close(self) -> None:
+        """Closes the connections to the database."""
+        self._step.close()
+
+    def prepare(self, branch: Branch) -> Done | None:
+        """See `ResourceManager`."""
+        return run(self._step.prepare(branch))
+
+    def commit(self, branch: Branch) -> Settled | None:
+        """See `ResourceManager`."""
+        return run(self._step.commit(branch))
+
+    def rollback(self, branch: Branch) -> Settled | None:
+        """See `ResourceManager`."""
+        return run(self._step.rollback(branch))
+
+    def commit_one_phase(self, branch: Branch) -> Done | None:
+        """See `ResourceManager`."""
+        return run(self._step.commit_one_phase(branch))
+
+    def recover(self, limit: int) -> list[tuple[uuid.UUID, int]]:
+        """Such a step never waits for an outcome."""
+        return []
+
+
+class AsyncExternalStep(AsyncResourceManager):
+    """An `ExternalStep` whose functions are coroutines, with the same databases. The constructor blocks to connect."""
+
+    def __init__(
+        self,
+        database: str | os.PathLike[str],
+        call: Callable[[Branch], Awaitable[object]],
+        undo: Callable[[Branch, str, Any], Awaitable[object]],
+    ):
+        self._step = _Step(database, asyncio.wrap_future, call, undo)
+
+    async def close(self) -> None:
+        """Closes the connections to the database."""
+        await asyncio.to_thread(self._step.close)
+
+    async def prepare(self, branch: Branch) -> Done | None:
+        """See `ResourceManager`."""
+        return await run_async(self._step.prepare(branch))
+
+    async def commit(self, branch: Branch) -> Settled | None:
+        """See `ResourceManager`."""
+        return await run_async(self._step.commit(branch))
+
+    async def rollback(self, branch: Branch) -> Settled | None:
+        """See `ResourceManager`."""
+        return await run_async(self._step.rollback(branch))
+
+    async def commit_one_phase(self, branch: Branch) -> Done | None:
+        """See `ResourceManager`."""
+        return await run_async(self._step.commit_one_phase(branch))
+
+    async def recover(self, limit: int) -> list[tuple[uuid.UUID, int]]:
+        """Such a step never waits for an outcome."""
+        return []
+
+
+class _Step:
+    """What both kinds do. It yields what it waits for: see _calls.py."""
+
+    def __init__(
+        self,
+        database: str | os.PathLike[str],
+        wait: Callable[[Future[Any]], Any],
+        call: Callable[[Branch], object],
+        undo: Callable[[Branch, str, Any], object],
+    ):
+        self._wait, self._call, self._undo = wait, call, undo
+        self._store = _open_store(database)
+        self._table = _Table(self._store, time.sleep, _refuse, lambda *_: None, lambda *_: None)
+        self._threads = ThreadPoolExecutor(_TRANSACTIONS, "verdict-external-step")
+
+    def close(self) -> None:
+        self._threads.shutdown()
+        self._store.close()
+
+    def prepare(self, branch: Branch) -> Steps[Done | None]:
+        return self._answer(_rules.on_prepare, branch, may_start=branch.is_step)
+
+    def commit(self, branch: Branch) -> Steps[Settled | None]:
+        return self._answer(_rules.on_commit, branch, may_start=False)
+
+    def rollback(self, branch: Branch) -> Steps[Settled | None]:
+        return self._answer(_rules.on_rollback, branch, may_start=False)
+
+    def commit_one_phase(self, branch: Branch) -> Steps[Done | None]:
+        return self._answer(_rules.on_one_phase, branch, may_start=branch.is_step and not branch.fence)
+
+    def _answer(self, rule: _Rule, branch: Branch, *, may_start: bool) -> Steps[Any]:
+        """Brings the step's record up to date with the provider. Then the rules of a branch table give the answer."""
+        row = yield from self._in_table(self._table.record_once(branch, None))
+        if row is None and branch.number < _NEXT_PART and rule is not _rules.on_commit:
+            step = yield from self._in_table(self._intend(branch) if may_start else self._prevent(branch))
+            if step is not None and not branch.by_hand:
+                row = yield from self._call_provider(step, is_final=rule is _rules.on_one_phase)
+        if row is not None and row.state == State.PREPARED:
+            raise RuntimeError(f"branch {branch} was prepared by a branch table, which has to finish it")
+        if row is not None and rule(row, False, branch).run == "cancel":
+            yield from self._undo_call(branch, row)
+        return (yield from self._in_table(self._table.answer(rule, branch)))
+
+    def _in_table(self, work: Steps[_T]) -> Steps[_T]:
+        result: _T = yield self._wait(self._threads.submit(run, work))
+        return result
+
+    def _intend(self, branch: Branch) -> Steps[Branch | None]:
+        """Returns the step to call, unless it has a tombstone."""
+        results = [{"number": number, "value": value} for number, value in sorted(branch.results.items())]
+        data = _api.message("PrepareRequest")(step={"results": results}).SerializeToString(deterministic=True)
+        # The last part is shorter than the others. The first one is the intention, and is written last.
+        for index in reversed(range(len(data) // MAX_RESULT + 1)):
+            part = Row(State.DONE, b"" if index else branch.payload, result=data[index * MAX_RESULT :][:MAX_RESULT])
+            row = yield from self._table.record_once(_part(branch, index), part, unless_expired=True)
+        return (yield from self._read_intention(branch, row))
+
+    def _prevent(self, branch: Branch) -> Steps[Branch | None]:
+        """Leaves a tombstone, or returns the step if it may have been called."""
+        row = yield from self._table.record_once(_part(branch, 0), Row(State.ROLLED_BACK), unless_expired=True)
+        return (yield from self._read_intention(branch, row))
+
+    def _read_intention(self, branch: Branch, intention: Row | None) -> Steps[Branch | None]:
+        if intention is None or intention.state != State.DONE:
+            return None
+        parts = [intention.result]
+        while len(parts[-1]) == MAX_RESULT:
+            row = yield from self._table.record_once(_part(branch, len(parts)), None)
+            if row is None:
+                raise RuntimeError(f"a part of the intention of step {branch} is missing: restore the branch table")
+            parts.append(row.result)
+        earlier = _api.message("PrepareRequest").FromString(b"".join(parts)).step.results
+        results = {result.number: result.value for result in earlier}
+        return replace(branch, payload=intention.payload, results=results, is_step=True, fence=False)
+
+    def _call_provider(self, step: Branch, *, is_final: bool) -> Steps[Row | None]:
+        """Returns the step's record. Another process may have written it meanwhile."""
+        try:
+            value = yield self._call(step)
+            _rules.raise_if_error(value)
+        except Refusal as refusal:
+            if step.retriable:
+                raise RuntimeError(f"a retriable step can't refuse, and is repeated: {refusal}") from refusal
+            answer = Row(State.REFUSED, refusal=refusal)
+        else:
+            result = _rules.encode_result(value if isinstance(value, Done) else Done(value))
+            answer = Row(State.COMMITTED, result=result) if is_final else Row(State.DONE, step.payload, result=result)
+            if len(result) > MAX_RESULT:
+                answer = yield from self._drop_result(step, answer)
+        row = yield from self._in_table(self._table.record_once(step, answer))
+        if row is not None and row.state == State.ROLLED_BACK and answer.state != State.REFUSED:
+            raise RuntimeError(f"step {step} took effect while it was finished by hand: check it at the provider")
+        return row
+
+    def _drop_result(self, step: Branch, answer: Row) -> Steps[Row]:
+        """The call has taken effect, so it can refuse only after its undo."""
+        too_long = _rules.result_too_long(answer.result)
+        if answer.state == State.COMMITTED:
+            _log.error("dropped the result of step %s, which can't be undone: %s", step, too_long)
+            return Row(State.COMMITTED)
+        yield from self._undo_call(step, answer)
+        return Row(State.REFUSED, refusal=too_long)
+
+    def _undo_call(self, branch: Branch, row: Row) -> Steps[None]:
+        step = replace(branch, payload=row.payload, results={branch.number: row.result}, is_step=True)
+        try:
+            _rules.raise_if_error((yield self._undo(step, f"{step.key}/undo", step.result)))
+        except Refusal as refusal:
+            raise RuntimeError(f"an undo can't refuse, and is repeated: {refusal}") from refusal
+
+
+def _part(branch: Branch, index: int) -> Branch:
+    return replace(branch, number=_INTENTION | index * _NEXT_PART | branch.number)
+
+
+def _refuse(_: object, branch: Branch) -> NoReturn:
+    """For a branch without a record that must not be called."""
+    if branch.is_step and branch.number < _NEXT_PART:
+        raise Refusal("the step was already undone or fenced")
+    raise Refusal(f"{branch.resource} takes part only as a step of a saga, with a number below {_NEXT_PART}")
