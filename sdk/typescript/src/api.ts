@@ -270,6 +270,23 @@ export function newXid(): string {
   return xidText(data);
 }
 
+const HOUR_MS = 3_600_000;
+
+/** Makes the id of a saga. */
+export function sagaXid(timeLimitMs: number): string {
+  return postdatedXid(Date.now(), timeLimitMs, randomBytes(5)) ?? newXid();
+}
+
+/** Lets participants delete other records while a long saga waits: see verdict.proto. Undefined up to an hour. */
+export function postdatedXid(nowMs: number, timeLimitMs: number, random: Uint8Array): string | undefined {
+  let power = 0;
+  while (power < 15 && 2 ** power * HOUR_MS < timeLimitMs) power += 1;
+  if (power === 0) return undefined;
+  const data = Buffer.from([0, 0, 0, 0, 0, 0, 0x7f, 0xe0 + power, 0xad, 0xa7, 0xed, ...random]);
+  data.writeUIntBE(nowMs + 2 ** power * HOUR_MS, 0, 6);
+  return xidText(data);
+}
+
 /** Whether a text is a transaction id. */
 export function isXid(text: string): boolean {
   return XID.test(text);

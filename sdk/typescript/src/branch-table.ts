@@ -15,7 +15,7 @@ import type {
   BranchCall, BranchId, OnePhaseCall, OnePhaseReply, Participant, PrepareCall, PrepareReply, SettleReply, StepContext,
 } from "./participant.js";
 import type { Pool, PoolConnection, Queryable } from "./postgres.js";
-import { type Fence, type Reply, type Request, type Row, type WorkResult, admit, afterWork, plan } from "./rules.js";
+import { type Fence, type Recorded, type Reply, type Request, type Row, type WorkResult, admit, afterWork, plan } from "./rules.js";
 import { MysqlStore } from "./store-mysql.js";
 import { PostgresStore } from "./store-postgres.js";
 import { type SqliteDatabase, SqliteStore } from "./store-sqlite.js";
@@ -90,7 +90,11 @@ type EitherHandler<Database> =
   // eslint-disable-next-line @typescript-eslint/no-explicit-any
   | (StepHandler<any, Database> & { reserve?: undefined });
 
-const MAX_RESULT = 1024;
+/**
+ * The most that a BLOB of MariaDB and MySQL holds.
+ * @internal
+ */
+export const MAX_RESULT = 65_535;
 const MAX_RETRIES = 10;
 const PURGE_INTERVAL_MS = 1000;
 const MAX_IN_DOUBT = 50_000;
@@ -151,6 +155,15 @@ export class BranchTable implements Participant {
 
   recover(): Promise<BranchId[]> {
     return this.store.inDoubt(MAX_IN_DOUBT);
+  }
+
+  /**
+   * Writes `row` if the branch has no record. Returns the record that it has afterwards. With `unlessExpired`, a branch behind
+   * the horizon has none: its records may be partly deleted.
+   * @internal
+   */
+  async recordOnce(call: BranchCall, row?: Row, unlessExpired = false): Promise<Row | undefined> {
+    return ((await this.#run({ kind: "record", call, row, unlessExpired })) as Recorded).recorded;
   }
 
   async #run(request: Request, voteTimeoutMs = 0): Promise<Reply> {
@@ -239,9 +252,7 @@ export class BranchTable implements Participant {
       }
       const value = yield* waitForHandler(handler.run(db, stepCall(branch, payload, step)));
       const result = value === undefined ? Buffer.alloc(0) : jsonBytes(value);
-      if (result.length > MAX_RESULT) {
-        throw new Refusal(`its result has ${result.length} bytes, at most ${MAX_RESULT} are kept`, "RESULT_TOO_LONG");
-      }
+      if (result.length > MAX_RESULT) throw resultTooLong(result);
       return { vote: "PREPARED", result, noConfirm: !handler.confirm };
     } catch (error) {
       if (error instanceof Refusal) return { vote: "REFUSED", reason: reasonOf(error.text, error.code, error.retryable) };
@@ -289,12 +300,18 @@ class NewStamp extends Error {}
 
 /** Whether an error of the database may refuse the branch. Otherwise the call is not answered, and repeated. */
 function isRefusable(request: Request, isTemporary: boolean): boolean {
-  if (request.kind === "commit" || request.kind === "rollback") return false;
+  if (request.kind !== "prepare" && request.kind !== "onePhase") return false;
   const { step } = request.call;
   return !step || (!isTemporary && !step.retriable);
 }
 
-function stepCall(branch: BranchId, payload: Buffer, step: StepContext | null): StepCall<unknown> {
+/** @internal */
+export function resultTooLong(result: Buffer): Refusal {
+  return new Refusal(`its result has ${result.length} bytes, at most ${MAX_RESULT} are kept`, "RESULT_TOO_LONG");
+}
+
+/** @internal */
+export function stepCall(branch: BranchId, payload: Buffer, step: StepContext | null): StepCall<unknown> {
   const key = `${branch.xid}/${branch.number}`;
   return { branch, input: readResult(payload), rawInput: payload, key, ...readResults(step?.results ?? []) };
 }

@@ -3,11 +3,12 @@
 import { randomBytes } from "node:crypto";
 import { Aborted } from "./aborted.js";
 import {
-  type Decision, type Message, type Status, type TransactionStatus, jsonBytes, newXid, readDecision, readStatus, xidBytes,
+  type Decision, type Message, type Status, type TransactionStatus, newXid, readDecision, readStatus, xidBytes,
 } from "./api.js";
 import { Caller, type ConnectionOptions, Refused, hasOutcome } from "./call.js";
 import { runInScope } from "./context.js";
 import { checkText, diagnostic } from "./report.js";
+import { SagaHandle, type SagaStatus } from "./saga-handle.js";
 import { Saga, type SagaOptions } from "./saga.js";
 import { Transaction, type TransactionOptions } from "./transaction.js";
 import { Watch, type WatchQuery } from "./watch.js";
@@ -121,27 +122,13 @@ export class Client {
 
   /** Makes a saga. With a key it runs once: a repeated call gets the outcome of the first one. */
   saga(key = "", options: SagaOptions = {}): Saga {
-    return new Saga(this, newXid(), checkText("the key", String(key ?? "")), options);
+    return new Saga(this, checkText("the key", String(key ?? "")), options);
   }
 
-  /** Finds the saga that is open under this key, or has committed. Otherwise throws `Refused` with `UNKNOWN_TRANSACTION`. */
-  async findSaga(key: string): Promise<Status> {
-    return this.#callSagas("Find", { key: checkText("the key", String(key)) });
-  }
-
-  /** Approves a saga's step at a signal. `step` is needed if it has several. The status shows if the saga was aborted before. */
-  async approve(xid: string, { step, result }: { step?: number; result?: unknown } = {}): Promise<Status> {
-    const bytes = result === undefined ? undefined : jsonBytes(result);
-    return this.#callSagas("Signal", { xid: xidBytes(xid), step, vote: "PREPARED", result: bytes });
-  }
-
-  /** Rejects a saga's step at a signal, which aborts the saga. The status shows if it is too late for that. */
-  async reject(xid: string, { step, reason = "" }: { step?: number; reason?: string } = {}): Promise<Status> {
-    return this.#callSagas("Signal", { xid: xidBytes(xid), step, vote: "REFUSED", reason: diagnostic(reason) });
-  }
-
-  async #callSagas(name: string, request: Message): Promise<Status> {
-    return readStatus((await this.caller.call<{ transaction: TransactionStatus }>(`Sagas/${name}`, request)).transaction);
+  /** Finds a saga by the key that it holds, or by its xid. Otherwise throws `Refused` with `UNKNOWN_TRANSACTION` or `EXPIRED`. */
+  async findSaga(saga: string | { xid: string }): Promise<SagaHandle> {
+    const request = typeof saga === "object" ? { xid: xidBytes(saga.xid) } : { key: checkText("the key", String(saga)) };
+    return new SagaHandle(this, (await this.caller.call<SagaStatus>("Sagas/Find", request)).transaction);
   }
 
   /** Looks a transaction up. */

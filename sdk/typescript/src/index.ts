@@ -15,6 +15,8 @@ export type {
 } from "./driver.js";
 export { Event, Outbox } from "./events.js";
 export type { NewEvent } from "./events.js";
+export { ExternalStep } from "./external-step.js";
+export type { ExternalHandler } from "./external-step.js";
 export { Inbox } from "./inbox.js";
 export type { Effect, EventHandler, InboxCounts, InboxWindow } from "./inbox.js";
 export type { Applied } from "./inbox-order.js";
@@ -27,6 +29,7 @@ export type * from "./participant.js";
 export { PostgresResource } from "./postgres.js";
 export type { Pool, PoolConnection, PostgresSession, QueryResult, Queryable } from "./postgres.js";
 export type { Saga, SagaOptions, StepOptions } from "./saga.js";
+export type { CallDetails, SagaHandle, StepDetails, WaitOptions } from "./saga-handle.js";
 export type { SqliteDatabase, SqliteStatement } from "./store-sqlite.js";
 export type { Gap, Mark, Step, Transition, Watch, WatchEvent, WatchQuery } from "./watch.js";
 export type { LocalBranch, LocalVote, Transaction, TransactionOptions } from "./transaction.js";

@@ -123,6 +123,7 @@ type Call = (typeof CALLS)[number];
 /** The most that a node accepts. */
 const CREDIT = 4096;
 const FRAME_REPLIES = 256;
+const FRAME_BYTES = 1_000_000;
 const MAX_RECOVERED = 50_000;
 const RECOVER_TIMEOUT_MS = 30_000;
 const REFUSED_PAUSE_MS = 1000;
@@ -264,7 +265,7 @@ export class Participants {
     // request with its reply.
     const flush = () => {
       while (!isEnding && (returned > 0 || (replies.length > 0 && credit > 0))) {
-        const sent = replies.splice(0, Math.min(credit, FRAME_REPLIES));
+        const sent = replies.splice(0, countFitting(replies.slice(0, Math.min(credit, FRAME_REPLIES))));
         credit -= sent.length;
         returned += sent.filter(({ hasJoined }) => !hasJoined).length;
         stream.write({ replies: sent.map(({ reply }) => reply), credit: signal.aborted ? 0 : returned, leaving: signal.aborted });
@@ -356,7 +357,8 @@ export class Participants {
       while (due.length > 0 && !signal.aborted) {
         const asked = due.splice(0, MAX_INQUIRIES).map(async (branch) => {
           const times = held.get(keyOf(branch))!;
-          times.next = now + (await this.#settleInDoubt(resource, participant, branch, now - times.since));
+          const retryAfterMs = await this.#settleInDoubt(resource, participant, branch, now - times.since);
+          times.next = performance.now() + retryAfterMs;
         });
         const isUnreachable = (await Promise.allSettled(asked)).some(
           (result) => result.status === "rejected" && result.reason instanceof Unknown,
@@ -380,6 +382,20 @@ export class Participants {
     }
     return retryAfterMs;
   }
+}
+
+/** How many replies fit into a frame. One that is longer than a frame goes alone. */
+function countFitting(replies: { reply: Message }[]): number {
+  let bytes = 0;
+  const over = replies.findIndex(({ reply }) => (bytes += estimateBytes(reply)) > FRAME_BYTES);
+  return over < 0 ? replies.length : Math.max(over, 1);
+}
+
+/** At least the encoded length of a value. */
+function estimateBytes(value: unknown): number {
+  if (typeof value === "string" || value instanceof Uint8Array) return 8 + Buffer.byteLength(value);
+  if (typeof value !== "object" || value === null) return 12;
+  return Object.values(value).reduce((sum: number, field) => sum + estimateBytes(field), 8);
 }
 
 function keyOf({ xid, number }: BranchId): string {

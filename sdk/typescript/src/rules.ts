@@ -35,9 +35,16 @@ export type Request =
   | { kind: "prepare"; call: PrepareCall }
   | { kind: "commit"; call: BranchCall }
   | { kind: "rollback"; call: BranchCall }
-  | { kind: "onePhase"; call: OnePhaseCall };
+  | { kind: "onePhase"; call: OnePhaseCall }
+  /** Not from the cluster: writes `row` if the branch has no record. */
+  | { kind: "record"; call: BranchCall; row?: Row; unlessExpired: boolean };
 
-export type Reply = PrepareReply | SettleReply | OnePhaseReply;
+/** The record that a branch has after a request of the kind "record". */
+export interface Recorded {
+  recorded: Row | undefined;
+}
+
+export type Reply = PrepareReply | SettleReply | OnePhaseReply | Recorded;
 
 /** What the service's work has resulted in. */
 export type WorkResult =
@@ -61,8 +68,13 @@ const hazard = (settlement: Settlement, text: string): Plan => {
 };
 
 /** `isExpired`: the transaction was begun before the horizon, so it can't commit if its branch is unknown. */
-export function plan({ kind, call }: Request, known: Row | undefined, isExpired: boolean): Plan {
+export function plan(request: Request, known: Row | undefined, isExpired: boolean): Plan {
+  const { kind, call } = request;
   switch (kind) {
+    case "record":
+      if (isExpired && request.unlessExpired) return { reply: { recorded: undefined } };
+      if (known || !request.row) return { reply: { recorded: known } };
+      return { row: request.row, reply: { recorded: request.row } };
     case "prepare":
       return { reply: onPrepare(known, isExpired) };
     case "commit":

@@ -1,10 +1,11 @@
 /** Sagas: steps that take effect at once, in an order. If one fails, those before it are undone. */
 
 import { Aborted, warnIfUnread } from "./aborted.js";
-import { type Message, type Status, jsonBytes, readStatus, xidBytes } from "./api.js";
-import { Unknown, hasOutcome } from "./call.js";
+import { type Message, type Status, type TransactionStatus, jsonBytes, newXid, readStatus, sagaXid, xidBytes } from "./api.js";
+import { Refused, Unknown, hasOutcome } from "./call.js";
 import type { Client } from "./client.js";
 import type { Work } from "./pacing.js";
+import { SagaHandle } from "./saga-handle.js";
 
 /** Options of a saga. */
 export interface SagaOptions {
@@ -12,6 +13,8 @@ export interface SagaOptions {
   timeLimitMs?: number;
   /** Undo all steps side by side, not the last one first: so a service that is down does not delay the others. */
   undoAtOnce?: boolean;
+  /** The key stays taken after an abort too, so a repeat gets that outcome and does not run the saga again. */
+  keepAborted?: boolean;
 }
 
 /** Options of a saga's step. */
@@ -34,6 +37,7 @@ const DEFAULT_TIME_LIMIT_MS = 60_000;
 
 /** A saga. Add its steps in their order, then run it. Payloads that are not bytes are sent as JSON. */
 export class Saga {
+  #xid: string;
   readonly #steps: Message[] = [];
   readonly #work: Work = { hasBegun: false };
   /** The xid that `start` returned. If that saga aborts, its key is free, and a repeat by key would start a new saga. */
@@ -42,11 +46,17 @@ export class Saga {
   /** @internal */
   constructor(
     private readonly client: Client,
-    /** The id of the saga's transaction, unless another saga has its key. */
-    readonly xid: string,
     private readonly key: string,
     private readonly options: SagaOptions,
-  ) {}
+  ) {
+    if (options.keepAborted && !key) throw new Refused("INVALID", "keepAborted needs a key: it keeps the key of an aborted saga taken");
+    this.#xid = sagaXid(options.timeLimitMs ?? 0);
+  }
+
+  /** The id of the saga's transaction, unless another saga has its key. */
+  get xid(): string {
+    return this.#xid;
+  }
 
   /** Adds a step that can be undone. Returns its number. */
   step(resource: string, payload: unknown, options: StepOptions = {}): number {
@@ -70,19 +80,31 @@ export class Saga {
     return this.#steps.push({ number: last + 1, resource, payload: jsonBytes(payload), kind, after, retry });
   }
 
-  async #send(replyWhen: string, withinMs: number, isAnswer?: typeof hasOutcome): Promise<Status> {
-    const { timeLimitMs = DEFAULT_TIME_LIMIT_MS, undoAtOnce } = this.options;
-    const xid = xidBytes(this.#holder ?? this.xid);
-    const request = { xid, steps: this.#steps, key: this.key, timeLimitMs, undoAtOnce, replyWhen };
-    const resources = this.#steps.map(({ resource }) => resource as string);
-    return readStatus(await this.client.caller.start(this.#work, resources, "Transactions/RunSaga", request, withinMs, isAnswer));
+  async #send(replyWhen: string, withinMs: number, isAnswer?: typeof hasOutcome): Promise<TransactionStatus> {
+    const sent = this.#xid;
+    return this.#submit(replyWhen, withinMs, isAnswer).catch((error: unknown) => {
+      if (!(error instanceof Refused && error.code === "SKEWED" && xidBytes(sent)[6] === 0x7f)) throw error;
+      // Before cluster version 5 a postdated xid counts as a wrong clock, so nothing has run under it.
+      if (this.#xid === sent) this.#xid = newXid();
+      return this.#submit(replyWhen, withinMs, isAnswer);
+    });
   }
 
-  /** Returns as soon as the cluster has accepted the saga. `run` then waits for its end. */
-  async start(): Promise<Status> {
-    const status = await this.#send("SUBMITTED", 0);
-    if (status.state !== "ENDED") this.#holder = status.xid;
-    return status;
+  async #submit(replyWhen: string, withinMs: number, isAnswer?: typeof hasOutcome): Promise<TransactionStatus> {
+    const { timeLimitMs = DEFAULT_TIME_LIMIT_MS, undoAtOnce, keepAborted } = this.options;
+    const xid = xidBytes(this.#holder ?? this.xid);
+    const saga = { xid, steps: this.#steps, key: this.key, timeLimitMs, undoAtOnce, replyWhen };
+    const [path, request] = keepAborted ? ["Sagas/Run", { saga, keepAborted }] : ["Transactions/RunSaga", saga];
+    const resources = this.#steps.map(({ resource }) => resource as string);
+    return this.client.caller.start(this.#work, resources, path, request, withinMs, isAnswer);
+  }
+
+  /** Returns as soon as the cluster has accepted the saga. */
+  async start(): Promise<SagaHandle> {
+    const reply = await this.#send("SUBMITTED", 0);
+    const handle = new SagaHandle(this.client, reply);
+    if (reply.state !== "ENDED") this.#holder = handle.xid;
+    return handle;
   }
 
   /**
@@ -92,10 +114,11 @@ export class Saga {
    */
   async run(): Promise<Status> {
     const { timeLimitMs = DEFAULT_TIME_LIMIT_MS } = this.options;
-    const status = await this.#send("END", timeLimitMs, hasOutcome).catch((error: unknown) => {
+    const reply = await this.#send("END", timeLimitMs, hasOutcome).catch((error: unknown) => {
       if (!(error instanceof Unknown)) throw error;
       return this.#send("DECISION", 0, hasOutcome);
     });
+    const status = readStatus(reply);
     warnIfUnread(status.xid, status.decision!);
     return status;
   }

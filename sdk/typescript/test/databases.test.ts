@@ -4,4 +4,5 @@ import "./databases/stacks.js";
 import "./databases/xa.js";
 import "./databases/events.js";
 import "./databases/tables.js";
+import "./databases/sagas.js";
 import "./databases/readme.js";

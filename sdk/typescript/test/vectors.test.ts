@@ -5,6 +5,7 @@ import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import * as grpc from "@grpc/grpc-js";
 import { loadFileDescriptorSetFromBuffer } from "@grpc/proto-loader";
+import { isXid, postdatedXid } from "#internal/api.js";
 import { classify } from "#internal/call.js";
 import { nestedBranch } from "#internal/context.js";
 import { evidenceOf, nameOf } from "#internal/postgres.js";
@@ -20,6 +21,7 @@ interface ContextVector {
 }
 
 interface Vectors {
+  postdated_xids: { now_ms: number; time_limit_ms: number; random: string; xid: string | null }[];
   postgres: { cluster: string; xid: string; branch: number; name: string }[];
   evidence: { transaction: string; system: string; timeline: string; payload: string }[];
   context: {
@@ -35,6 +37,13 @@ interface Vectors {
 }
 
 const vectors = JSON.parse(readFileSync("../vectors.json", "utf8")) as Vectors;
+
+test("postdated xids", () => {
+  for (const { now_ms, time_limit_ms, random, xid } of vectors.postdated_xids) {
+    assert.equal(postdatedXid(now_ms, time_limit_ms, Buffer.from(random, "hex")) ?? null, xid);
+    assert.ok(xid === null || isXid(xid));
+  }
+});
 
 test("names and evidence in PostgreSQL", () => {
   for (const { cluster, xid, branch, name } of vectors.postgres) assert.equal(nameOf(cluster, xid, branch), name);
@@ -98,6 +107,7 @@ test("what a call does to a branch", () => {
     const known: Row | undefined = vector.state ? { state: stateOf(vector.state) } : undefined;
     const { reply, row, ...rest } = plan(requests[vector.call]!, known, vector.expired ?? false);
     const text = JSON.stringify(vector);
+    assert.ok(!reply || !("recorded" in reply));
     const name = reply && ("vote" in reply ? reply.vote : "settlement" in reply ? reply.settlement : reply.conclusion);
     assert.equal(name, vector.reply, text);
     assert.equal(reply?.reason?.retryable ?? false, vector.retryable ?? false, text);
