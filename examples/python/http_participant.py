@@ -112,23 +112,26 @@ class Rooms:
 
 def inquire(rooms, node):
     """Asks what became of branches that have been prepared for long, and does it."""
-    seen = {}
+    seen, due = {}, {}
     while True:
         time.sleep(PATIENCE / 10)
         now = time.monotonic()
         prepared = [(each["xid"], each["branch"]) for each in rooms.handle("recover", {})["prepared"]]
         seen = {branch: seen.get(branch, now) for branch in prepared}
+        due = {branch: due.get(branch, now + PATIENCE) for branch in prepared}
         for (xid, number), since in seen.items():
-            if now - since < PATIENCE:
+            if now < due[xid, number]:
                 continue
             question = json.dumps({"branch": number, "held": f"{int(now - since)}s"}).encode()
             try:
                 with urllib.request.urlopen(f"{node}/v1/transactions/{xid}/inquire", question, timeout=5) as reply:
-                    instruction = json.load(reply)["instruction"]
+                    answer = json.load(reply)
             except OSError:
                 continue  # The node did not answer. It is asked again.
-            if instruction != "WAIT":
-                rooms.handle(instruction.lower(), {"xid": xid, "branch": number}, is_inquiry=True)
+            if answer["instruction"] == "WAIT":
+                due[xid, number] = time.monotonic() + answer["retry_after_ms"] / 1000
+            else:
+                rooms.handle(answer["instruction"].lower(), {"xid": xid, "branch": number}, is_inquiry=True)
 
 
 def vote(state):

@@ -110,19 +110,21 @@ class Rooms(services.ParticipantServicer):
 
     def inquire(self, cluster):
         """Asks for the outcome of each branch that stays prepared. Never returns."""
-        since = {}
+        since, due = {}, {}
         while True:
             time.sleep(1)
             prepared = {(branch.xid, branch.number): branch for branch in self.prepared()}
             since = {key: since.get(key, time.monotonic()) for key in prepared}
+            due = {key: due.get(key, since[key] + 2) for key in prepared}
             for key, branch in prepared.items():
                 held_ms = int((time.monotonic() - since[key]) * 1000)
-                if held_ms < 2000:
+                if time.monotonic() < due[key]:
                     continue
                 try:
                     reply = cluster.Inquire(pb.InquireRequest(branch=branch, held_ms=held_ms), timeout=5)
                 except grpc.RpcError:
                     continue  # Still in doubt: ask again.
+                due[key] = time.monotonic() + reply.retry_after_ms / 1000
                 with self.lock, self.database:
                     # The outcome may have arrived meanwhile.
                     if self.state(branch) == "prepared" and reply.instruction != reply.WAIT:
