@@ -1,0 +1,157 @@
+package dev.verdict;
+
+import io.grpc.Metadata;
+import io.grpc.Status;
+import java.io.IOException;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.TimeUnit;
+import java.util.function.Consumer;
+
+/**
+ * Participants that are being served through a stream to the leader. The stream is opened again if it breaks, or if the
+ * leader changes. Its threads are daemons: they do not keep the program running.
+ */
+public final class Attachment implements AutoCloseable {
+    private final Calls calls;
+    private final List<String> resources;
+    private final RunningCalls running;
+    private final Consumer<Attachment> onClose;
+    private final CountDownLatch stopping = new CountDownLatch(1);
+    private final Thread streamThread = RunningCalls.makeThread("verdict-stream", this::keepAttached);
+    private final List<Thread> inquiries = new ArrayList<>();
+    private volatile ParticipantStream stream;
+    private boolean attached;
+    /** Why the latest stream ended. Null while attached, and before the first attempt has ended. */
+    private Failure failure;
+
+    Attachment(Calls calls, Map<String, Participant> participants, int threads, Consumer<Attachment> onClose) {
+        this.calls = calls;
+        this.onClose = onClose;
+        resources = participants.keySet().stream().sorted().toList();
+        running = new RunningCalls(participants, threads);
+        participants.forEach((resource, participant) -> inquiries.add(RunningCalls.makeThread(
+                "verdict-inquiry", new Inquiry(calls, running, resource, participant, stopping))));
+    }
+
+    void start() {
+        streamThread.start();
+        inquiries.forEach(Thread::start);
+    }
+
+    /** Whether the leader can call the participants now. */
+    public synchronized boolean isAttached() {
+        return attached;
+    }
+
+    /**
+     * Waits until the leader has accepted the stream. After an error the attempts go on, until {@link #close}.
+     *
+     * @return this
+     * @throws RefusedException if a configuration has to change first: a resource is unknown, or not allowed
+     * @throws UnknownOutcomeException if no leader has answered in time
+     */
+    public synchronized Attachment awaitAttached(Duration limit) {
+        long by = Calls.nowMillis() + Calls.millis(limit);
+        while (!attached) {
+            if (stopping.getCount() == 0) {
+                throw new IllegalStateException("the attachment is closed");
+            }
+            if (failure != null && failure.retry() == Failure.Retry.NEVER) {
+                throw failure.refusal();
+            }
+            long left = by - Calls.nowMillis();
+            if (left <= 0) {
+                String last = failure == null ? "" : "; last error: " + failure.text();
+                String text = "could not attach " + resources + " within " + Calls.millis(limit) + " ms" + last;
+                throw new UnknownOutcomeException(null, text, null);
+            }
+            try {
+                wait(left);
+            } catch (InterruptedException e) {
+                Thread.currentThread().interrupt();
+                throw new UnknownOutcomeException(null, "the thread was interrupted before the leader answered", e);
+            }
+        }
+        return this;
+    }
+
+    private void keepAttached() {
+        long pauseMs = 10;
+        long waitMs = 0;
+        try {
+            while (!stopping.await(waitMs, TimeUnit.MILLISECONDS)) {
+                String node = calls.router.preferred();
+                long startedMs = Calls.nowMillis();
+                Failure end = serve(node);
+                recordEnd(node, end);
+                boolean isRefused = calls.router.recordFailure(node, end) == Failure.Retry.NEVER;
+                pauseMs = Calls.nowMillis() - startedMs > 1000 ? 10 : Math.min(pauseMs * 2, 500);
+                waitMs = Calls.jitter(pauseMs, isRefused ? 1000 : end.detail().getRetryAfterMs());
+            }
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+        }
+    }
+
+    private Failure serve(String node) throws InterruptedException {
+        stream = new ParticipantStream(calls, running, () -> recordWelcome(node));
+        if (stopping.getCount() == 0) {
+            stream.leave();
+        }
+        try {
+            return stream.serve(node, resources);
+        } catch (IOException | RuntimeException e) {
+            // Such as a certificate that is being replaced.
+            return Failure.of(Status.UNAVAILABLE.withDescription("could not connect").withCause(e), new Metadata());
+        }
+    }
+
+    private synchronized void recordWelcome(String node) {
+        Calls.LOG.log(Level.INFO, "attached " + resources + " to the cluster at " + node);
+        attached = true;
+        failure = null;
+        notifyAll();
+    }
+
+    private synchronized void recordEnd(String node, Failure end) {
+        if (stopping.getCount() > 0) {
+            boolean isNew = failure == null || !failure.text().equals(end.text());
+            Level level = end.retry() == Failure.Retry.NEVER && isNew ? Level.ERROR
+                    : failure == null && end.retry() != Failure.Retry.AT_LEADER ? Level.WARNING : Level.DEBUG;
+            Calls.LOG.log(level, "could not serve " + resources + " at " + node + ", will retry: " + end.text());
+        }
+        attached = false;
+        failure = end;
+        notifyAll();
+    }
+
+    /** Finishes the requests that have come, sends their replies, and stops. Do not call it from a participant. */
+    @Override
+    public void close() {
+        stopping.countDown();
+        if (stream != null) {
+            stream.leave();
+        }
+        try {
+            streamThread.join(10_000);
+            running.stop();
+            // A cluster that does not answer must not delay the end.
+            long by = Calls.nowMillis() + 2000;
+            for (Thread inquiry : inquiries) {
+                inquiry.join(Math.max(1, by - Calls.nowMillis()));
+            }
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+        }
+        synchronized (this) {
+            attached = false;
+            notifyAll();
+        }
+        onClose.accept(this);
+    }
+}

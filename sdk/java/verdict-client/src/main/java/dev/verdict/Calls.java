@@ -1,0 +1,192 @@
+package dev.verdict;
+
+import dev.verdict.v1.ErrorDetail;
+import dev.verdict.v1.State;
+import dev.verdict.v1.TransactionStatus;
+import io.grpc.CallOptions;
+import io.grpc.ClientCall;
+import io.grpc.Metadata;
+import io.grpc.MethodDescriptor;
+import io.grpc.Status;
+import java.io.IOException;
+import java.time.Duration;
+import java.util.UUID;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.TimeUnit;
+import java.util.function.Predicate;
+
+/** Sends a request to one node after the other until one answers. All calls can be repeated. */
+final class Calls {
+    static final System.Logger LOG = System.getLogger("dev.verdict");
+    private static final long FIRST_ATTEMPT_MS = 500;
+    /** About ten years. Sums of such times do not overflow, not even in nanoseconds. */
+    private static final Duration LONGEST = Duration.ofDays(3650);
+
+    final Channels channels;
+    final Router router;
+    final Duration deadline;
+
+    Calls(Channels channels, Router router, Duration deadline) {
+        this.channels = channels;
+        this.router = router;
+        this.deadline = deadline;
+    }
+
+    /** Rounds up, because 0 means the server's default. */
+    static long millis(Duration time) {
+        if (time.isNegative()) {
+            throw new IllegalArgumentException("the time " + time + " is negative");
+        }
+        return (time.compareTo(LONGEST) > 0 ? LONGEST : time).plusNanos(999_999).toMillis();
+    }
+
+    static long nowMillis() {
+        return Math.floorDiv(System.nanoTime(), 1_000_000);
+    }
+
+    /** {@code xid} is for the error, and may be null. */
+    <Q, R> R call(MethodDescriptor<Q, R> method, Q request, UUID xid) {
+        return call(method, request, xid, deadline, Duration.ZERO, reply -> true);
+    }
+
+    /**
+     * Repeats a call for the time {@code limit}.
+     *
+     * @param work how long the node itself may need for the call
+     */
+    <Q, R> R call(
+            MethodDescriptor<Q, R> method, Q request, UUID xid, Duration limit, Duration work, Predicate<R> isAnswer) {
+        long by = nowMillis() + millis(limit);
+        long attemptMs = FIRST_ATTEMPT_MS + millis(work);
+        long pauseMs = 10;
+        String last = "no attempt was made";
+        Throwable cause = null;
+        boolean onlyOverloaded = !limit.isZero();
+        boolean wasRedirected = false;
+        try {
+            for (long left = millis(limit); left > 0; left = by - nowMillis()) {
+                String node = router.preferred();
+                Attempt<R> attempt = send(node, method, request, Math.min(attemptMs, left)).await();
+                Failure.Retry retry = Failure.Retry.ANYWHERE;
+                long atLeastMs = 0;
+                if (attempt.failure == null) {
+                    router.recordSuccess(attempt.headers);
+                    if (isAnswer.test(attempt.reply)) {
+                        return attempt.reply;
+                    }
+                    last = node + ": there is no outcome yet";
+                    cause = null;
+                } else {
+                    retry = router.recordFailure(node, attempt.failure);
+                    if (retry == Failure.Retry.NEVER) {
+                        throw attempt.failure.refusal();
+                    }
+                    boolean timedOut = attempt.failure.status().getCode() == Status.Code.DEADLINE_EXCEEDED;
+                    // An attempt that the limit has cut short tells less than the error before it.
+                    if (!timedOut || cause == null || attemptMs <= left) {
+                        last = node + ": " + attempt.failure.text();
+                        cause = attempt.failure.status().asException();
+                    }
+                    attemptMs *= timedOut ? 2 : 1;
+                    atLeastMs = attempt.failure.detail().getRetryAfterMs();
+                }
+                onlyOverloaded &= retry == Failure.Retry.LATER;
+                // Not twice in a row: two nodes may name each other.
+                wasRedirected = retry == Failure.Retry.AT_LEADER && !wasRedirected;
+                if (!wasRedirected) {
+                    Thread.sleep(Math.max(0, Math.min(jitter(pauseMs, atLeastMs), by - nowMillis())));
+                    pauseMs = Math.min(pauseMs * 2, 1000);
+                }
+            }
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+            throw new UnknownOutcomeException(xid, "the thread was interrupted before a node answered", e);
+        }
+        if (onlyOverloaded) {
+            throw new RefusedException(ErrorDetail.Code.OVERLOADED, last, cause);
+        }
+        throw new UnknownOutcomeException(xid, "no answer within " + millis(limit) + " ms; last error: " + last, cause);
+    }
+
+    static long jitter(long pauseMs, long atLeastMs) {
+        ThreadLocalRandom random = ThreadLocalRandom.current();
+        return (long) Math.max(pauseMs * random.nextDouble(0.5, 1), atLeastMs * random.nextDouble(1, 1.5));
+    }
+
+    /** Refuses a transaction that will never show an outcome. */
+    static boolean hasOutcome(TransactionStatus status) {
+        if (status.getOutcomeValue() == 0 && status.getState() == State.EXPIRED) {
+            String text = "the transaction is too old to commit, and whether it committed is no longer known";
+            throw new RefusedException(ErrorDetail.Code.EXPIRED, text, null);
+        }
+        return status.getOutcomeValue() != 0;
+    }
+
+    /** Sends a request that may get lost, and does not wait. */
+    <Q, R> void sendOnce(MethodDescriptor<Q, R> method, Q request) {
+        send(router.preferred(), method, request, 1000);
+    }
+
+    private <Q, R> Attempt<R> send(String node, MethodDescriptor<Q, R> method, Q request, long timeoutMs) {
+        Attempt<R> attempt = new Attempt<>(method.getBareMethodName());
+        CallOptions options = CallOptions.DEFAULT.withDeadlineAfter(timeoutMs, TimeUnit.MILLISECONDS);
+        try {
+            ClientCall<Q, R> call = channels.start(node, method, options, attempt);
+            attempt.call = call;
+            call.request(1);
+            call.sendMessage(request);
+            call.halfClose();
+        } catch (IOException e) {
+            // Such as a certificate that is being replaced.
+            attempt.onClose(Status.UNAVAILABLE.withDescription("could not connect").withCause(e), new Metadata());
+        }
+        return attempt;
+    }
+
+    private final class Attempt<R> extends ClientCall.Listener<R> {
+        private final String name;
+        private final CountDownLatch ended = new CountDownLatch(1);
+        private ClientCall<?, R> call;
+        private Metadata headers = new Metadata();
+        private R reply;
+        private Failure failure;
+
+        Attempt(String name) {
+            this.name = name;
+        }
+
+        @Override
+        public void onHeaders(Metadata received) {
+            headers = received;
+            router.learnMembers(received);
+        }
+
+        @Override
+        public void onMessage(R message) {
+            reply = message;
+        }
+
+        @Override
+        public void onClose(Status status, Metadata trailers) {
+            router.learnMembers(trailers);
+            if (!status.isOk() || reply == null) {
+                failure = Failure.of(status.isOk() ? Status.INTERNAL.withDescription("no reply") : status, trailers);
+                LOG.log(System.Logger.Level.DEBUG, () -> "an attempt of " + name + " failed: " + failure.text());
+            }
+            ended.countDown();
+        }
+
+        Attempt<R> await() throws InterruptedException {
+            try {
+                ended.await();
+                return this;
+            } catch (InterruptedException e) {
+                if (call != null) {
+                    call.cancel("the thread was interrupted", e);
+                }
+                throw e;
+            }
+        }
+    }
+}

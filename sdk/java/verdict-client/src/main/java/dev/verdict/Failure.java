@@ -1,0 +1,89 @@
+package dev.verdict;
+
+import com.google.protobuf.Any;
+import com.google.protobuf.InvalidProtocolBufferException;
+import dev.verdict.v1.ErrorDetail;
+import io.grpc.Metadata;
+import io.grpc.Status;
+
+/**
+ * A failed attempt of a call.
+ *
+ * @param detail empty if the error does not come from Verdict
+ */
+record Failure(Status status, ErrorDetail detail) {
+    static final Metadata.Key<byte[]> DETAILS =
+            Metadata.Key.of("grpc-status-details-bin", Metadata.BINARY_BYTE_MARSHALLER);
+
+    /** How to repeat a call. */
+    enum Retry {
+        /** At once, if the error names the leader. */
+        AT_LEADER,
+        /** The cluster has no room. The call had no effect. */
+        LATER,
+        /** The call may have taken effect. */
+        ANYWHERE,
+        /** The refusal is final. */
+        NEVER
+    }
+
+    static Failure of(Status status, Metadata trailers) {
+        byte[] encoded = trailers.get(DETAILS);
+        return new Failure(status, encoded == null ? ErrorDetail.getDefaultInstance() : decode(status, encoded));
+    }
+
+    private static ErrorDetail decode(Status status, byte[] encoded) {
+        try {
+            for (Any packed : com.google.rpc.Status.parseFrom(encoded).getDetailsList()) {
+                if (packed.is(ErrorDetail.class)) {
+                    return packed.unpack(ErrorDetail.class);
+                }
+            }
+            return decodeBare(status, encoded);
+        } catch (InvalidProtocolBufferException e) {
+            return decodeBare(status, encoded);
+        }
+    }
+
+    /** A node with bare_error_details sends the detail alone, and always with a text. */
+    private static ErrorDetail decodeBare(Status status, byte[] encoded) {
+        try {
+            ErrorDetail bare = ErrorDetail.parseFrom(encoded);
+            // A proxy's google.rpc.Status decodes too. It has the call's status, a text, and messages.
+            boolean isRpcStatus =
+                    bare.getCodeValue() == status.getCode().value() && bare.getCode() != ErrorDetail.Code.FORBIDDEN
+                    || bare.getUnknownFields().hasField(2)
+                    || bare.getLeaderAddress().chars().anyMatch(Character::isISOControl);
+            boolean hasText = status.getDescription() != null && !status.getDescription().isEmpty();
+            return hasText && bare.getCodeValue() != 0 && !isRpcStatus ? bare : ErrorDetail.getDefaultInstance();
+        } catch (InvalidProtocolBufferException e) {
+            return ErrorDetail.getDefaultInstance();
+        }
+    }
+
+    Retry retry() {
+        return switch (detail.getCode()) {
+            case NOT_LEADER -> Retry.AT_LEADER;
+            case OVERLOADED -> Retry.LATER;
+            case INTERRUPTED, STORAGE -> Retry.ANYWHERE;
+            // The error comes from the transport or a proxy.
+            case CODE_UNSPECIFIED -> switch (status.getCode()) {
+                // The message is larger than a node accepts.
+                case OUT_OF_RANGE -> Retry.NEVER;
+                case RESOURCE_EXHAUSTED -> Retry.LATER;
+                default -> Retry.ANYWHERE;
+            };
+            default -> Retry.NEVER;
+        };
+    }
+
+    RefusedException refusal() {
+        ErrorDetail.Code code = detail.getCodeValue() == 0 ? ErrorDetail.Code.INVALID : detail.getCode();
+        return new RefusedException(code, text(), null);
+    }
+
+    String text() {
+        String text = status.getDescription() == null ? status.getCode().name() : status.getDescription();
+        return status.getCause() == null ? text : text + ": " + status.getCause();
+    }
+}

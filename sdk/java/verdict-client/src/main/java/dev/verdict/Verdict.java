@@ -1,0 +1,239 @@
+package dev.verdict;
+
+import com.google.protobuf.ByteString;
+import dev.verdict.v1.BeginRequest;
+import dev.verdict.v1.BranchInstruction;
+import dev.verdict.v1.BranchesGrpc;
+import dev.verdict.v1.ClusterStatusRequest;
+import dev.verdict.v1.CommitRequest;
+import dev.verdict.v1.GetRequest;
+import dev.verdict.v1.InquireRequest;
+import dev.verdict.v1.ListResourcesRequest;
+import dev.verdict.v1.OperatorGrpc;
+import dev.verdict.v1.ReportSettledRequest;
+import dev.verdict.v1.ResourceStatus;
+import dev.verdict.v1.RollbackRequest;
+import dev.verdict.v1.TransactionStatus;
+import dev.verdict.v1.TransactionsGrpc;
+import java.io.IOException;
+import java.io.UncheckedIOException;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.Arrays;
+import java.util.Collection;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.UUID;
+import java.util.concurrent.ConcurrentHashMap;
+
+/**
+ * A client of a cluster. It finds the leader, and repeats calls until its deadline. Threads can share it, so make one
+ * for the whole program.
+ *
+ * <p>Each call can throw {@link RefusedException} and {@link UnknownOutcomeException}.
+ */
+public final class Verdict implements AutoCloseable {
+    private static final int DEFAULT_THREADS = 16;
+
+    private final Calls calls;
+    private final Set<Attachment> attachments = ConcurrentHashMap.newKeySet();
+    private volatile ByteString clusterId;
+
+    private Verdict(Calls calls) {
+        this.calls = calls;
+    }
+
+    /** Starts to configure a client. */
+    public static Builder builder() {
+        return new Builder();
+    }
+
+    /** The 16 bytes that identify the cluster. They are fetched once. */
+    public byte[] clusterId() {
+        if (clusterId == null) {
+            // A node that was just started does not know the id yet.
+            clusterId = calls.call(OperatorGrpc.getClusterStatusMethod(), ClusterStatusRequest.getDefaultInstance(),
+                    null, calls.deadline, Duration.ZERO, status -> !status.getCluster().isEmpty()).getCluster();
+        }
+        return clusterId.toByteArray();
+    }
+
+    /** From now on, a node of any other cluster refuses the calls and new streams of this client with INVALID. */
+    public void expectCluster(byte[] id) {
+        calls.channels.expectCluster(id);
+    }
+
+    /** Registers a transaction. If another one has the key, the reply is the status of that one. */
+    public TransactionStatus begin(BeginRequest request) {
+        return calls.call(TransactionsGrpc.getBeginMethod(), request, Xids.fromBytes(request.getXid()));
+    }
+
+    /** Repeats Commit until the reply has an outcome, for at most {@code limit}. */
+    public TransactionStatus commit(CommitRequest request, Duration limit) {
+        return calls.call(TransactionsGrpc.getCommitMethod(), request, Xids.fromBytes(request.getXid()), limit,
+                Duration.ofMillis(request.getVoteTimeoutMs()), Calls::hasOutcome);
+    }
+
+    /** Aborts a transaction, unless it is decided. The reply has the outcome, which may be COMMITTED. */
+    public TransactionStatus rollback(UUID xid, String reason) {
+        RollbackRequest request =
+                RollbackRequest.newBuilder().setXid(Xids.toBytes(xid)).setReason(Texts.shorten(reason)).build();
+        return calls.call(
+                TransactionsGrpc.getRollbackMethod(), request, xid, calls.deadline, Duration.ZERO, Calls::hasOutcome);
+    }
+
+    /** Looks a transaction up. */
+    public TransactionStatus get(UUID xid) {
+        return calls.call(
+                TransactionsGrpc.getGetMethod(), GetRequest.newBuilder().setXid(Xids.toBytes(xid)).build(), xid);
+    }
+
+    /** Asks what to do with a prepared branch. */
+    public BranchInstruction inquire(InquireRequest request) {
+        return calls.call(BranchesGrpc.getInquireMethod(), request, Xids.fromBytes(request.getBranch().getXid()));
+    }
+
+    /** Reports settled branches, and does not wait. If the report is lost, the cluster sends the outcome to them. */
+    public void reportSettled(ReportSettledRequest request) {
+        calls.sendOnce(BranchesGrpc.getReportSettledMethod(), request);
+    }
+
+    /** Lists the resources as the leader sees them. */
+    public List<ResourceStatus> listResources() {
+        ListResourcesRequest request = ListResourcesRequest.getDefaultInstance();
+        return calls.call(OperatorGrpc.getListResourcesMethod(), request, null).getResourcesList();
+    }
+
+    /** Serves resources with one participant. See {@link #attach(Map, int)}. */
+    public Attachment attach(Collection<String> resources, Participant participant) {
+        Map<String, Participant> participants = new HashMap<>();
+        resources.forEach(resource -> participants.put(resource, participant));
+        return attach(participants);
+    }
+
+    /** Serves participants with 16 threads. See {@link #attach(Map, int)}. */
+    public Attachment attach(Map<String, ? extends Participant> participants) {
+        return attach(participants, DEFAULT_THREADS);
+    }
+
+    /**
+     * Serves participants through a stream to the leader, and settles their branches in doubt. It returns at once:
+     * {@link Attachment#awaitAttached} shows whether the cluster accepts them.
+     *
+     * @param participants by the names of their resources, which are "stream" in the cluster's configuration
+     * @param threads how many requests for work run at the same time. As many outcomes can run beside them.
+     */
+    public Attachment attach(Map<String, ? extends Participant> participants, int threads) {
+        if (participants.isEmpty() || threads < 1) {
+            throw new IllegalArgumentException("attach needs at least one resource and one thread");
+        }
+        Attachment attachment = new Attachment(calls, Map.copyOf(participants), threads, attachments::remove);
+        attachments.add(attachment);
+        attachment.start();
+        return attachment;
+    }
+
+    /** Closes the attachments, and then the connections. */
+    @Override
+    public void close() {
+        attachments.forEach(Attachment::close);
+        calls.channels.close();
+    }
+
+    /**
+     * The options of a client. What is not set comes from the environment: VERDICT_NODES, VERDICT_TOKEN, and for TLS
+     * VERDICT_CA, VERDICT_CERT, VERDICT_KEY and VERDICT_SERVER_NAME.
+     */
+    public static final class Builder {
+        private Map<String, String> environment = System.getenv();
+        private List<String> nodes;
+        private Tls tls;
+        private String token;
+        private Path tokenFile;
+        private Duration deadline = Duration.ofSeconds(10);
+        private byte[] expectedCluster;
+
+        private Builder() {
+        }
+
+        /** Addresses such as 127.0.0.1:7401, which is the default. Name all nodes. */
+        public Builder nodes(Collection<String> addresses) {
+            nodes = List.copyOf(addresses);
+            return this;
+        }
+
+        /** See {@link #nodes(Collection)}. */
+        public Builder nodes(String... addresses) {
+            return nodes(List.of(addresses));
+        }
+
+        /** Connects with TLS. */
+        public Builder tls(Tls files) {
+            tls = files;
+            return this;
+        }
+
+        /** A token from {@code verdict token create}. */
+        public Builder token(String text) {
+            token = text;
+            tokenFile = null;
+            return this;
+        }
+
+        /** A file with the token. A change takes effect within a second. */
+        public Builder tokenFile(Path file) {
+            tokenFile = file;
+            token = null;
+            return this;
+        }
+
+        /** How long a call is repeated. The default is 10 seconds. */
+        public Builder deadline(Duration time) {
+            if (Calls.millis(time) == 0) {
+                throw new IllegalArgumentException("the deadline must be longer than 0");
+            }
+            deadline = time;
+            return this;
+        }
+
+        /** See {@link Verdict#expectCluster}. */
+        public Builder expectedCluster(byte[] id) {
+            expectedCluster = id.clone();
+            return this;
+        }
+
+        /** Takes nothing from the environment, as a test may need. */
+        public Builder ignoreEnvironment() {
+            environment = Map.of();
+            return this;
+        }
+
+        /** Makes the client. It reads the files now, and connects with the first call. */
+        public Verdict build() {
+            List<String> lists =
+                    nodes != null ? nodes : List.of(environment.getOrDefault("VERDICT_NODES", "127.0.0.1:7401"));
+            List<String> addresses =
+                    lists.stream().flatMap(list -> Arrays.stream(list.split(","))).map(String::strip).toList();
+            if (addresses.isEmpty() || !addresses.stream().allMatch(address -> address.matches("[^/\\s]+:\\d{1,5}"))) {
+                throw new IllegalArgumentException("nodes are addresses such as 127.0.0.1:7401, not " + addresses);
+            }
+            String inherited = environment.getOrDefault("VERDICT_TOKEN", "");
+            boolean inherits = token == null && tokenFile == null && !inherited.isEmpty();
+            Channels channels = new Channels(
+                    tls != null ? tls : Tls.fromEnvironment(environment), inherits ? inherited : token, tokenFile);
+            if (expectedCluster != null) {
+                channels.expectCluster(expectedCluster);
+            }
+            Router router = new Router(addresses);
+            try {
+                channels.headers();
+                channels.connect(router.preferred());
+            } catch (IOException e) {
+                throw new UncheckedIOException("could not make the client: " + e, e);
+            }
+            return new Verdict(new Calls(channels, router, deadline));
+        }
+    }
+}
