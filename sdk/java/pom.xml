@@ -12,6 +12,10 @@
   <modules>
     <module>verdict-testing</module>
     <module>verdict-client</module>
+    <module>verdict-test-servers</module>
+    <module>verdict-jta</module>
+    <module>verdict-spring-boot-starter</module>
+    <module>verdict-spring-boot4-tests</module>
   </modules>
 
   <properties>

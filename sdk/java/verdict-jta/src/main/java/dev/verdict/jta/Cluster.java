@@ -1,0 +1,198 @@
+package dev.verdict.jta;
+
+import dev.verdict.Attachment;
+import dev.verdict.Participant;
+import dev.verdict.RefusedException;
+import dev.verdict.ResourceCheck;
+import dev.verdict.UnknownOutcomeException;
+import dev.verdict.Verdict;
+import dev.verdict.VerdictException;
+import dev.verdict.Xids;
+import dev.verdict.v1.BeginRequest;
+import dev.verdict.v1.Branch;
+import dev.verdict.v1.BranchStatus;
+import dev.verdict.v1.CommitRequest;
+import dev.verdict.v1.ErrorDetail;
+import dev.verdict.v1.ReportSettledRequest;
+import dev.verdict.v1.SettledBranch;
+import dev.verdict.v1.Settlement;
+import dev.verdict.v1.TransactionStatus;
+import java.lang.System.Logger;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.HexFormat;
+import java.util.List;
+import java.util.Map;
+import java.util.UUID;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.Supplier;
+
+/** What the transaction manager asks of the cluster, and what it repeats in the background. */
+final class Cluster implements AutoCloseable {
+    private static final Logger LOG = System.getLogger(Cluster.class.getName());
+    private static final Duration SHORT_ATTEMPT = Duration.ofSeconds(3);
+    private static final Duration START_LIMIT = Duration.ofSeconds(10);
+
+    /** As 32 hexadecimal digits. */
+    final String id;
+    final Retries retries = new Retries();
+    private final Verdict client;
+    private final Duration outcomeTimeout;
+    private final boolean canStartInOutage;
+    /** The resources that were refused after a start during an outage, with the reasons. */
+    private final Map<String, String> refused = new ConcurrentHashMap<>();
+    private volatile boolean hadOutage;
+
+    Cluster(Verdict client, String configuredId, Duration outcomeTimeout) {
+        this.client = client;
+        this.outcomeTimeout = outcomeTimeout;
+        canStartInOutage = configuredId != null;
+        try {
+            id = canStartInOutage ? configuredId : HexFormat.of().formatHex(client.clusterId());
+        } catch (UnknownOutcomeException error) {
+            throw new IllegalStateException("could not get the id of the cluster. Check the addresses of its nodes, or "
+                    + "configure the id (verdict.cluster-id) to start during an outage: " + error.getMessage(), error);
+        }
+        // Otherwise a new cluster at the same address would commit branches whose names it does not sweep.
+        client.expectCluster(HexFormat.of().parseHex(id));
+    }
+
+    /** During an outage the check is left for later, if the cluster's id is configured. */
+    void checkResource(String name, String kind) {
+        String problem = "the cluster does not accept " + name + " as a resource of the kind " + kind + ": ";
+        if (!hadOutage) {
+            try {
+                ResourceCheck.run(client, Map.of(name, kind), canStartInOutage ? SHORT_ATTEMPT : START_LIMIT);
+                return;
+            } catch (RefusedException error) {
+                throw new IllegalStateException(problem + error.getMessage(), error);
+            } catch (UnknownOutcomeException error) {
+                if (!canStartInOutage) {
+                    throw error;
+                }
+                hadOutage = true;
+                LOG.log(Level.WARNING, "started without the cluster, so only transactions with one branch can commit "
+                        + "for now: " + error.getMessage());
+            }
+        }
+        retries.add("check the resource " + name, () -> {
+            try {
+                ResourceCheck.run(client, Map.of(name, kind), SHORT_ATTEMPT);
+                refused.remove(name);
+            } catch (RefusedException error) {
+                if (refused.put(name, problem + error.getMessage()) == null) {
+                    LOG.log(Level.ERROR, refused.get(name));
+                }
+            }
+            return !refused.containsKey(name);
+        });
+    }
+
+    void requireAccepted(String resource) {
+        String problem = refused.get(resource);
+        if (problem != null) {
+            throw new IllegalStateException(problem);
+        }
+    }
+
+    Attachment attach(String name, Participant participant) {
+        Attachment attachment = client.attach(Map.of(name, participant), 1);
+        try {
+            return hadOutage ? attachment : attachment.awaitAttached(canStartInOutage ? SHORT_ATTEMPT : START_LIMIT);
+        } catch (VerdictException error) {
+            // A node can check names although the cluster has no leader.
+            if (canStartInOutage && error instanceof UnknownOutcomeException) {
+                return attachment;
+            }
+            attachment.close();
+            throw new IllegalStateException("could not serve the resource " + name + ": " + error.getMessage(), error);
+        }
+    }
+
+    void begin(UUID xid, Duration timeout) {
+        client.begin(BeginRequest.newBuilder().setXid(Xids.toBytes(xid)).setTimeoutMs(timeout.toMillis()).build());
+    }
+
+    /** Ends a transaction that the cluster knows only from Begin. */
+    void endRegistered(UUID xid, boolean hasCommitted) {
+        if (hasCommitted) {
+            repeat(xid, CommitRequest.newBuilder().setXid(Xids.toBytes(xid)).build());
+        } else {
+            retries.add("end transaction " + xid, () -> untilAnswered(xid,
+                    () -> client.rollback(xid, "the application ended it without a prepared branch")));
+        }
+    }
+
+    /**
+     * Returns a status with an outcome.
+     *
+     * @throws VerdictException if the outcome is unknown. A refusal does not exclude that an earlier attempt committed.
+     */
+    TransactionStatus decide(UUID xid, List<Branch> votes) {
+        CommitRequest request = CommitRequest.newBuilder().setXid(Xids.toBytes(xid)).addAllBranches(votes).build();
+        // The branches hold locks, so an interrupt that came during the work does not stop the commit.
+        boolean wasInterrupted = Thread.interrupted();
+        try {
+            return commitOrRollBack(xid, request, outcomeTimeout);
+        } catch (VerdictException error) {
+            if (!isFinal(error)) {
+                repeat(xid, request);
+            }
+            throw error;
+        } finally {
+            if (wasInterrupted) {
+                Thread.currentThread().interrupt();
+            }
+        }
+    }
+
+    private TransactionStatus commitOrRollBack(UUID xid, CommitRequest request, Duration limit) {
+        try {
+            return client.commit(request, limit);
+        } catch (RefusedException refusal) {
+            // The transaction is not aborted yet. That has to be recorded before a prepared branch rolls back.
+            return client.rollback(xid, "its commit was refused: " + refusal.getMessage());
+        }
+    }
+
+    /** The cluster settles the branches, since their connections are closed by then. */
+    private void repeat(UUID xid, CommitRequest request) {
+        retries.add("commit transaction " + xid,
+                () -> untilAnswered(xid, () -> commitOrRollBack(xid, request, SHORT_ATTEMPT)));
+    }
+
+    private static boolean untilAnswered(UUID xid, Supplier<TransactionStatus> call) {
+        try {
+            LOG.log(Level.INFO, "learned the outcome of transaction " + xid + ": " + call.get().getOutcome());
+        } catch (VerdictException error) {
+            if (!isFinal(error)) {
+                throw error;
+            }
+            LOG.log(Level.ERROR, "could not learn the outcome of transaction " + xid + ": " + error.getMessage());
+        }
+        return true;
+    }
+
+    private static boolean isFinal(VerdictException error) {
+        return error instanceof RefusedException refusal && refusal.code() != ErrorDetail.Code.OVERLOADED;
+    }
+
+    void reportSettled(UUID xid, List<SettledBranch> branches) {
+        client.reportSettled(
+                ReportSettledRequest.newBuilder().setXid(Xids.toBytes(xid)).addAllBranches(branches).build());
+    }
+
+    TransactionStatus get(UUID xid) {
+        return client.get(xid);
+    }
+
+    static Settlement settlementOf(TransactionStatus status, int number) {
+        return status.getBranchesList().stream().filter(branch -> branch.getNumber() == number)
+                .map(BranchStatus::getSettlement).findFirst().orElse(Settlement.SETTLEMENT_UNSPECIFIED);
+    }
+
+    @Override
+    public void close() {
+        retries.close();
+    }
+}

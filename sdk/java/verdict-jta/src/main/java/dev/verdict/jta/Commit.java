@@ -1,0 +1,191 @@
+package dev.verdict.jta;
+
+import dev.verdict.VerdictException;
+import dev.verdict.v1.Branch;
+import dev.verdict.v1.Outcome;
+import dev.verdict.v1.Reason;
+import dev.verdict.v1.SettledBranch;
+import dev.verdict.v1.Settlement;
+import dev.verdict.v1.TransactionStatus;
+import jakarta.transaction.HeuristicMixedException;
+import jakarta.transaction.HeuristicRollbackException;
+import jakarta.transaction.RollbackException;
+import jakarta.transaction.Status;
+import java.util.ArrayList;
+import java.util.Collection;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.UUID;
+import java.util.function.Consumer;
+import javax.transaction.xa.XAException;
+import javax.transaction.xa.XAResource;
+
+/**
+ * The commit of one transaction, after its synchronizations have run.
+ *
+ * <pre>
+ *   finish read-only branches ── one is left ──▶ commit it in one phase
+ *      └─ end, prepare ── nothing is prepared ──▶ done
+ *            └─ Commit at the cluster ──▶ settle, ReportSettled
+ * </pre>
+ */
+final class Commit {
+    /** The final {@link Status}, and the exception for the caller, or null. */
+    record Result(int status, Exception error) {
+        static final Result COMMITTED = new Result(Status.STATUS_COMMITTED, null);
+
+        static Result rolledBack(UUID xid, String why, Throwable cause) {
+            RollbackException error = new RollbackException("transaction " + xid + " was rolled back: " + why);
+            error.initCause(cause);
+            return new Result(Status.STATUS_ROLLEDBACK, error);
+        }
+    }
+
+    private final UUID xid;
+    private final List<XaBranch> branches;
+    private final Cluster cluster;
+    private final Consumer<Integer> onStatus;
+    private boolean hasCalledCluster;
+
+    Commit(UUID xid, List<XaBranch> branches, Cluster cluster, Consumer<Integer> onStatus) {
+        this.xid = xid;
+        this.branches = branches;
+        this.cluster = cluster;
+        this.onStatus = onStatus;
+    }
+
+    boolean hasCalledCluster() {
+        return hasCalledCluster;
+    }
+
+    Result run() {
+        List<XaBranch> writers = new ArrayList<>();
+        XaBranch current = null;
+        try {
+            for (XaBranch branch : branches) {
+                current = branch;
+                if (branches.size() == 1 || !branch.finishIfReadOnly()) {
+                    writers.add(branch);
+                }
+            }
+            for (XaBranch branch : writers) {
+                current = branch;
+                if (writers.size() > 1) {
+                    branch.resource.beforePrepare(branch.xid);
+                }
+                branch.end(XAResource.TMSUCCESS);
+            }
+        } catch (XAException | RuntimeException error) {
+            abandonUnprepared();
+            return refused(current, error);
+        }
+        return writers.size() == 1 ? commitOnePhase(writers.get(0)) : commitTwoPhases(writers);
+    }
+
+    private void abandonUnprepared() {
+        onStatus.accept(Status.STATUS_ROLLING_BACK);
+        branches.forEach(XaBranch::abandon);
+    }
+
+    private Result refused(XaBranch branch, Exception error) {
+        return Result.rolledBack(xid, branch.xid.resource() + ": " + XaErrors.describe(error), error);
+    }
+
+    private Result commitOnePhase(XaBranch branch) {
+        onStatus.accept(Status.STATUS_COMMITTING);
+        try {
+            branch.commitOnePhase();
+            return Result.COMMITTED;
+        } catch (XAException | RuntimeException error) {
+            if (XaErrors.isRolledBack(error)) {
+                return refused(branch, error);
+            }
+            if (XaErrors.isHeuristic(error)) {
+                return judge(true, Map.of(branch.xid, XaErrors.settlement(error, true).orElseThrow()), null);
+            }
+            String advice = "its only branch failed to commit, and only the data in " + branch.xid.resource()
+                    + " shows whether it did: " + XaErrors.describe(error);
+            return new Result(Status.STATUS_UNKNOWN, new OutcomeUnknownException(xid, advice, error));
+        }
+    }
+
+    private Result commitTwoPhases(List<XaBranch> writers) {
+        Result refusal = null;
+        for (XaBranch branch : writers) {
+            if (!branch.prepare()) {
+                refusal = refused(branch, branch.refusal());
+                abandonUnprepared();
+                break;
+            }
+        }
+        List<XaBranch> prepared = writers.stream().filter(XaBranch::mayBePrepared).toList();
+        if (prepared.isEmpty()) {
+            return refusal == null ? Result.COMMITTED : refusal;
+        }
+        if (refusal == null) {
+            onStatus.accept(Status.STATUS_PREPARED);
+        }
+        List<Branch> votes = writers.stream().map(XaBranch::vote).filter(Objects::nonNull).toList();
+        hasCalledCluster = true;
+        TransactionStatus decided;
+        try {
+            decided = cluster.decide(xid, votes);
+        } catch (VerdictException failure) {
+            if (refusal != null) {
+                return refusal;
+            }
+            String advice = "look it up with `verdict tx show " + xid + "` (" + failure.getMessage() + ")";
+            return new Result(Status.STATUS_UNKNOWN, new OutcomeUnknownException(xid, advice, failure));
+        }
+        Reason reason = decided.getReason();
+        boolean commit = decided.getOutcome() == Outcome.COMMITTED;
+        if (!commit && refusal == null) {
+            refusal = Result.rolledBack(xid, reason.getText() + " (" + reason.getCode() + ")", null);
+        }
+        return judge(commit, settle(prepared, decided, commit), refusal);
+    }
+
+    private Map<BranchXid, Settlement> settle(List<XaBranch> prepared, TransactionStatus decided, boolean commit) {
+        onStatus.accept(commit ? Status.STATUS_COMMITTING : Status.STATUS_ROLLING_BACK);
+        Map<BranchXid, Settlement> settlements = new LinkedHashMap<>();
+        List<SettledBranch> report = new ArrayList<>();
+        for (XaBranch branch : prepared) {
+            branch.settle(commit);
+            int number = branch.xid.number();
+            if (branch.settlement() == Settlement.SETTLEMENT_UNSPECIFIED) {
+                // After a slow reply the cluster may have settled the branch already.
+                settlements.put(branch.xid, Cluster.settlementOf(decided, number));
+                continue;
+            }
+            settlements.put(branch.xid, branch.settlement());
+            decided.getCredentialsList().stream().filter(each -> each.getNumber() == number).forEach(each ->
+                    report.add(SettledBranch.newBuilder().setNumber(number).setSettlement(branch.settlement())
+                            .setCredential(each.getCredential()).build()));
+        }
+        if (!report.isEmpty()) {
+            cluster.reportSettled(xid, report);
+        }
+        for (XaBranch branch : prepared) {
+            if (branch.needsForget() && branch.resource.recovery != null) {
+                branch.resource.recovery.forgetOnceRecorded(branch.xid, branch.settlement());
+            }
+        }
+        return settlements;
+    }
+
+    /** An unsettled branch counts as ending as decided, since the cluster repeats the decision. */
+    private Result judge(boolean commit, Map<BranchXid, Settlement> settlements, Result refusal) {
+        Collection<Settlement> all = settlements.values();
+        if (all.stream().allMatch(each -> each == Settlement.DONE || each == Settlement.SETTLEMENT_UNSPECIFIED)) {
+            return commit ? Result.COMMITTED : refusal;
+        }
+        String text = "transaction " + xid + " had to " + (commit ? "commit" : "roll back")
+                + ", but a resource decided by itself: " + settlements;
+        if (commit && all.stream().allMatch(each -> each == Settlement.HEURISTIC_ROLLBACK)) {
+            return new Result(Status.STATUS_ROLLEDBACK, new HeuristicRollbackException(text));
+        }
+        return new Result(Status.STATUS_UNKNOWN, new HeuristicMixedException(text));
+    }
+}

@@ -1,0 +1,24 @@
+package dev.verdict.jta;
+
+import javax.transaction.xa.XAResource;
+
+/** The XAResource of a pooled connection. Only the pool enlists it, and nothing delists it before the commit. */
+class DatabaseResource extends NamedResource {
+    final DatabaseSession session;
+
+    DatabaseResource(String name, DatabaseSession session, XAResource driver, XaRecovery recovery) {
+        super(name, driver, recovery);
+        this.session = session;
+    }
+
+    @Override
+    boolean disconnect() {
+        session.disconnect();
+        return true;
+    }
+
+    @Override
+    void release() {
+        session.release();
+    }
+}

@@ -1,0 +1,369 @@
+package dev.verdict.jta;
+
+import dev.verdict.jta.VerdictTransactionManager;
+import jakarta.transaction.HeuristicMixedException;
+import jakarta.transaction.HeuristicRollbackException;
+import jakarta.transaction.RollbackException;
+import jakarta.transaction.Status;
+import jakarta.transaction.Synchronization;
+import jakarta.transaction.SystemException;
+import jakarta.transaction.Transaction;
+import java.lang.System.Logger;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.UUID;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicInteger;
+import javax.transaction.xa.XAException;
+import javax.transaction.xa.XAResource;
+
+/**
+ * The state of one transaction. Its monitor guards only that state: it is never held during a call to a resource, so
+ * the timeout does not wait for a thread that hangs.
+ *
+ * <p>A timeout rolls the branches back at once. The synchronizations learn of it when the application calls commit or
+ * rollback, in its own thread.
+ */
+final class JtaTransaction implements Transaction {
+    private static final Logger LOG = System.getLogger(JtaTransaction.class.getName());
+
+    final UUID xid;
+    final VerdictTransactionManager manager;
+    /** The values of {@link TransactionSynchronizationRegistry#putResource}. */
+    final Map<Object, Object> values = Collections.synchronizedMap(new HashMap<>());
+    /** How many threads are associated. None while the transaction is suspended. */
+    final AtomicInteger threads = new AtomicInteger();
+    /** Completes when no branch needs this process any more. */
+    final CompletableFuture<Void> released = new CompletableFuture<>();
+
+    private final Duration timeout;
+    private final boolean isRegistered;
+    private final Synchronizations synchronizations = new Synchronizations();
+    private final List<XaBranch> branches = new ArrayList<>();
+    private volatile int status = Status.STATUS_ACTIVE;
+    private volatile String rollbackReason;
+    private volatile Throwable rollbackCause;
+    private volatile boolean isCompleted;
+    private int lastNumber;
+    private boolean isCompleting;
+
+    /** {@code isRegistered}: the cluster has received Begin. */
+    JtaTransaction(VerdictTransactionManager manager, UUID xid, Duration timeout, boolean isRegistered) {
+        this.manager = manager;
+        this.xid = xid;
+        this.timeout = timeout;
+        this.isRegistered = isRegistered;
+    }
+
+    @Override
+    public int getStatus() {
+        return status;
+    }
+
+    /** Whether work is still possible. */
+    boolean isRunning() {
+        int now = status;
+        return now == Status.STATUS_ACTIVE || now == Status.STATUS_MARKED_ROLLBACK;
+    }
+
+    /** Whether the transaction is marked for rollback, or beyond that. */
+    boolean isDoomed() {
+        int now = status;
+        return now == Status.STATUS_MARKED_ROLLBACK || now == Status.STATUS_ROLLING_BACK
+                || now == Status.STATUS_ROLLEDBACK;
+    }
+
+    boolean isCompleted() {
+        return isCompleted;
+    }
+
+    /** Why no further work is accepted. */
+    String describeState() {
+        return this + (rollbackReason == null ? " has ended or is committing" : " cannot commit: " + rollbackReason);
+    }
+
+    @Override
+    public void setRollbackOnly() {
+        markRollbackOnly("the application marked it for rollback", null);
+    }
+
+    private synchronized void markRollbackOnly(String reason, Throwable cause) {
+        if (status == Status.STATUS_ACTIVE) {
+            rollbackReason = reason;
+            rollbackCause = cause;
+            status = Status.STATUS_MARKED_ROLLBACK;
+        } else if (!isDoomed()) {
+            throw new IllegalStateException(describeState());
+        }
+    }
+
+    void requireActive() throws RollbackException {
+        if (isDoomed() && !isCompleted) {
+            RollbackException error = new RollbackException(describeState());
+            error.initCause(rollbackCause);
+            throw error;
+        }
+        if (status != Status.STATUS_ACTIVE) {
+            throw new IllegalStateException(describeState());
+        }
+    }
+
+    @Override
+    public synchronized void registerSynchronization(Synchronization synchronization) throws RollbackException {
+        requireActive();
+        synchronizations.add(synchronization, false);
+    }
+
+    synchronized void registerInterposed(Synchronization synchronization) {
+        if (!isRunning()) {
+            throw new IllegalStateException(describeState());
+        }
+        synchronizations.add(synchronization, true);
+    }
+
+    @Override
+    public boolean enlistResource(XAResource resource) throws RollbackException, SystemException {
+        Objects.requireNonNull(resource);
+        requireActive();
+        if (!(resource instanceof NamedResource named) || named.recovery != null && !manager.owns(named.recovery)) {
+            throw fail("an unregistered resource (" + resource.getClass().getName() + ") could not be recovered after "
+                    + "a crash: enlist the result of VerdictTransactionManager.register(...).wrap(resource)", null);
+        }
+        XaBranch open = findOpen(named);
+        if (open == null) {
+            addBranch(named);
+            return true;
+        }
+        try {
+            open.resume();
+            return true;
+        } catch (XAException | RuntimeException error) {
+            throw fail("could not resume " + open.xid + ": " + XaErrors.describe(error), error);
+        }
+    }
+
+    /** After a failure the resource is released. */
+    void addBranch(NamedResource resource) throws RollbackException, SystemException {
+        XaBranch branch = new XaBranch(new BranchXid(manager.cluster.id, xid, nextNumber(), resource.name), resource);
+        try {
+            manager.cluster.requireAccepted(resource.name);
+            branch.start(timeout.toSeconds());
+        } catch (XAException | RuntimeException error) {
+            branch.release();
+            throw fail("could not start " + branch.xid + ": " + XaErrors.describe(error), error);
+        }
+        synchronized (this) {
+            if (isRunning()) {
+                branches.add(branch);
+                return;
+            }
+        }
+        branch.interrupt();
+        branch.release();
+        throw new RollbackException(describeState());
+    }
+
+    private synchronized int nextNumber() {
+        return ++lastNumber;
+    }
+
+    private synchronized XaBranch findOpen(XAResource resource) {
+        return branches.stream().filter(each -> each.isOpen() && each.resource.isSameRM(resource))
+                .findFirst().orElse(null);
+    }
+
+    private SystemException fail(String text, Exception cause) {
+        markRollbackOnly(text, cause);
+        SystemException error = new SystemException(text);
+        error.initCause(cause);
+        return error;
+    }
+
+    @Override
+    public boolean delistResource(XAResource resource, int flags) throws SystemException {
+        if (flags != XAResource.TMSUCCESS && flags != XAResource.TMSUSPEND && flags != XAResource.TMFAIL) {
+            throw new IllegalArgumentException("the flag must be TMSUCCESS, TMSUSPEND or TMFAIL, not " + flags);
+        }
+        if (!isRunning()) {
+            throw new IllegalStateException(describeState());
+        }
+        XaBranch branch = findOpen(resource);
+        if (branch == null) {
+            return false;
+        }
+        if (flags == XAResource.TMFAIL) {
+            markRollbackOnly(branch.xid + " was delisted with TMFAIL", null);
+        }
+        try {
+            branch.end(flags);
+        } catch (XAException | RuntimeException error) {
+            if (flags != XAResource.TMFAIL || !XaErrors.isRolledBack(error)) {
+                throw fail("could not end " + branch.xid + ": " + XaErrors.describe(error), error);
+            }
+        }
+        return true;
+    }
+
+    /** Rolls back in the background, unless the transaction has begun to prepare or to roll back. */
+    void interrupt(String reason) {
+        if (!leaveRunning(reason)) {
+            return;
+        }
+        LOG.log(Level.WARNING, "rolled back " + this + ": " + reason);
+        // Side by side, so that a resource that hangs does not keep the locks of the others.
+        CompletableFuture<?>[] all = branches.stream().map(branch -> CompletableFuture.runAsync(() -> {
+            branch.interrupt();
+            branch.release();
+        }, manager.workers)).toArray(CompletableFuture<?>[]::new);
+        CompletableFuture.allOf(all).whenComplete((ignored, error) -> {
+            if (error != null) {
+                LOG.log(Level.ERROR, "could not roll back " + this, error);
+            }
+            finish(Status.STATUS_ROLLEDBACK, false);
+        });
+    }
+
+    /** Returns true to the one caller that has to roll back. The list of branches no longer changes. */
+    private synchronized boolean leaveRunning(String reason) {
+        if (!isRunning()) {
+            return false;
+        }
+        markRollbackOnly(reason, null);
+        status = Status.STATUS_ROLLING_BACK;
+        return true;
+    }
+
+    private synchronized boolean startPreparing() {
+        if (status != Status.STATUS_ACTIVE) {
+            return false;
+        }
+        status = Status.STATUS_PREPARING;
+        return true;
+    }
+
+    /** Returns false if the transaction was rolled back by an earlier call. */
+    private synchronized boolean startCompleting() {
+        if (isCompleted) {
+            manager.dissociate(this);
+            if (status == Status.STATUS_ROLLEDBACK) {
+                return false;
+            }
+        }
+        if (isCompleting) {
+            throw new IllegalStateException("commit or rollback of " + this + " was already called");
+        }
+        isCompleting = true;
+        return true;
+    }
+
+    @Override
+    public void commit()
+            throws RollbackException, HeuristicMixedException, HeuristicRollbackException, SystemException {
+        if (!startCompleting()) {
+            throw new RollbackException(this + " was already rolled back");
+        }
+        Exception error;
+        try {
+            manager.runAssociated(this, this::runBeforeCompletion);
+            error = startPreparing() ? commitBranches() : rollBackInsteadOfCommit();
+        } finally {
+            complete();
+        }
+        if (error instanceof RollbackException rolledBack) {
+            throw rolledBack;
+        } else if (error instanceof HeuristicMixedException mixed) {
+            throw mixed;
+        } else if (error instanceof HeuristicRollbackException heuristic) {
+            throw heuristic;
+        } else if (error != null) {
+            throw (SystemException) error;
+        }
+    }
+
+    private void runBeforeCompletion() {
+        try {
+            Synchronization next;
+            while (status == Status.STATUS_ACTIVE && (next = synchronizations.next()) != null) {
+                next.beforeCompletion();
+            }
+        } catch (Exception | Error error) {
+            markRollbackOnly("a synchronization failed: " + error, error);
+            // Hibernate marks the transaction before it throws, and Spring looks for its exception.
+            if (rollbackCause == null) {
+                rollbackCause = error;
+            }
+        }
+    }
+
+    private Exception commitBranches() {
+        Commit commit = new Commit(xid, branches, manager.cluster, next -> status = next);
+        int last = Status.STATUS_UNKNOWN;
+        try {
+            Commit.Result result = commit.run();
+            last = result.status();
+            return result.error();
+        } finally {
+            finish(last, commit.hasCalledCluster());
+        }
+    }
+
+    private Exception rollBackInsteadOfCommit() {
+        rollBackBranches();
+        return Commit.Result.rolledBack(xid, rollbackReason, rollbackCause).error();
+    }
+
+    @Override
+    public void rollback() {
+        if (!startCompleting()) {
+            return;
+        }
+        try {
+            rollBackBranches();
+        } finally {
+            complete();
+        }
+    }
+
+    private void rollBackBranches() {
+        if (threads.get() > (manager.current() == this ? 1 : 0)) {
+            interrupt("another thread ended it");
+        } else if (leaveRunning("the application rolled it back")) {
+            try {
+                branches.forEach(XaBranch::abandon);
+            } finally {
+                finish(Status.STATUS_ROLLEDBACK, false);
+            }
+        }
+        released.join();
+    }
+
+    private void finish(int last, boolean hasCalledCluster) {
+        status = last;
+        try {
+            branches.forEach(XaBranch::release);
+            if (isRegistered && !hasCalledCluster) {
+                manager.cluster.endRegistered(xid, last == Status.STATUS_COMMITTED);
+            }
+        } finally {
+            released.complete(null);
+        }
+    }
+
+    /** The thread is cleared first, so that synchronizations can begin transactions and take connections. */
+    private void complete() {
+        isCompleted = true;
+        manager.dissociate(this);
+        synchronizations.afterCompletion(xid, status);
+    }
+
+    @Override
+    public String toString() {
+        return "transaction " + xid;
+    }
+}

@@ -1,0 +1,93 @@
+package dev.verdict.jta;
+
+import javax.transaction.xa.XAException;
+import javax.transaction.xa.XAResource;
+import javax.transaction.xa.Xid;
+
+/** An XAResource with its name in the cluster. Subclasses add what their kind of connection needs. */
+class NamedResource implements XAResource {
+    final String name;
+    final XAResource driver;
+    /** Null if an agent of the cluster recovers the resource. */
+    final XaRecovery recovery;
+
+    NamedResource(String name, XAResource driver, XaRecovery recovery) {
+        this.name = name;
+        this.driver = driver;
+        this.recovery = recovery;
+    }
+
+    /** What recovery needs to know about the branch. Read before {@code prepare}. */
+    String payload() {
+        return recovery.identity(driver);
+    }
+
+    /** Ends the branch if it is known to have written nothing, and returns whether it did. */
+    boolean finishIfReadOnly(BranchXid xid) throws XAException {
+        return false;
+    }
+
+    /** The last work of a branch that will be prepared. Runs before {@code end}. */
+    void beforePrepare(BranchXid xid) throws XAException {
+    }
+
+    /** Closes the connection, even while another thread uses it. Returns false if that is not possible. */
+    boolean disconnect() {
+        return false;
+    }
+
+    /** The transaction no longer needs the connection. */
+    void release() {
+    }
+
+    @Override
+    public void start(Xid xid, int flags) throws XAException {
+        driver.start(xid, flags);
+    }
+
+    @Override
+    public void end(Xid xid, int flags) throws XAException {
+        driver.end(xid, flags);
+    }
+
+    @Override
+    public int prepare(Xid xid) throws XAException {
+        return driver.prepare(xid);
+    }
+
+    @Override
+    public void commit(Xid xid, boolean onePhase) throws XAException {
+        driver.commit(xid, onePhase);
+    }
+
+    @Override
+    public void rollback(Xid xid) throws XAException {
+        driver.rollback(xid);
+    }
+
+    @Override
+    public void forget(Xid xid) throws XAException {
+        driver.forget(xid);
+    }
+
+    @Override
+    public Xid[] recover(int flags) throws XAException {
+        return driver.recover(flags);
+    }
+
+    /** Branches are never joined: drivers claim to support that, and their servers refuse it. */
+    @Override
+    public boolean isSameRM(XAResource other) {
+        return other instanceof NamedResource named && named.driver == driver;
+    }
+
+    @Override
+    public int getTransactionTimeout() throws XAException {
+        return driver.getTransactionTimeout();
+    }
+
+    @Override
+    public boolean setTransactionTimeout(int seconds) throws XAException {
+        return driver.setTransactionTimeout(seconds);
+    }
+}

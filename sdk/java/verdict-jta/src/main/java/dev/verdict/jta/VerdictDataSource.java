@@ -1,0 +1,211 @@
+package dev.verdict.jta;
+
+import dev.verdict.jta.VerdictTransactionManager;
+import io.agroal.api.AgroalDataSource;
+import io.agroal.api.AgroalDataSourceListener;
+import io.agroal.api.configuration.AgroalConnectionPoolConfiguration.ConnectionValidator;
+import io.agroal.api.configuration.supplier.AgroalDataSourceConfigurationSupplier;
+import java.io.PrintWriter;
+import java.lang.System.Logger;
+import java.lang.System.Logger.Level;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.SQLFeatureNotSupportedException;
+import java.sql.Statement;
+import java.time.Duration;
+import java.util.Objects;
+import javax.sql.DataSource;
+import javax.sql.XAConnection;
+import javax.sql.XADataSource;
+
+/**
+ * A pool whose connections take part in the thread's transaction. Outside of a transaction they commit each statement.
+ * The transaction manager closes the pool, after the last commit.
+ *
+ * <p>PostgreSQL, MariaDB and MySQL are resources of the kind {@code database}: the cluster settles what this process
+ * leaves. Any other database is a resource of the kind {@code xa}, which the instances of the application recover.
+ */
+public final class VerdictDataSource implements DataSource {
+    private static final Logger LOG = System.getLogger(VerdictDataSource.class.getName());
+
+    private final AgroalDataSource pool;
+
+    private VerdictDataSource(AgroalDataSource pool) {
+        this.pool = pool;
+    }
+
+    /** {@code resource} is the name of the database in the cluster. */
+    public static Builder builder(VerdictTransactionManager manager, String resource, XADataSource source) {
+        return new Builder(manager, resource, source);
+    }
+
+    /** The settings of a pool. */
+    public static final class Builder {
+        private final VerdictTransactionManager manager;
+        private final String resource;
+        private final XADataSource source;
+        private int minSize;
+        private int maxSize = 10;
+        private Duration acquisitionTimeout = Duration.ofSeconds(30);
+        private Duration maxLifetime = Duration.ofMinutes(30);
+        private String identity = "";
+
+        private Builder(VerdictTransactionManager manager, String resource, XADataSource source) {
+            this.manager = Objects.requireNonNull(manager);
+            this.resource = BranchXid.checkResource(resource);
+            this.source = Objects.requireNonNull(source);
+        }
+
+        /** How many connections stay open when they are idle. The default is 0. */
+        public Builder minSize(int connections) {
+            minSize = connections;
+            return this;
+        }
+
+        /** The default is 10. A suspended transaction keeps its connection. */
+        public Builder maxSize(int connections) {
+            maxSize = connections;
+            return this;
+        }
+
+        /** How long {@code getConnection} waits for a free connection. The default is 30 seconds. */
+        public Builder acquisitionTimeout(Duration timeout) {
+            acquisitionTimeout = timeout;
+            return this;
+        }
+
+        /** When a connection is replaced. The default is 30 minutes, and zero means never. */
+        public Builder maxLifetime(Duration lifetime) {
+            maxLifetime = lifetime;
+            return this;
+        }
+
+        /** For a resource of the kind {@code xa}: see {@link VerdictTransactionManager#register}. */
+        public Builder identity(String server) {
+            identity = Objects.requireNonNull(server);
+            return this;
+        }
+
+        /**
+         * Connects, and checks the database and its name.
+         *
+         * @throws SQLException if the database is unreachable or cannot prepare safely
+         * @throws IllegalStateException if the cluster refuses the name
+         */
+        public VerdictDataSource build() throws SQLException {
+            AgroalDataSourceConfigurationSupplier settings = new AgroalDataSourceConfigurationSupplier();
+            settings.metricsEnabled().connectionPoolConfiguration()
+                    .transactionIntegration(new PoolIntegration(manager)).recoveryEnable(false)
+                    .initialSize(minSize).minSize(minSize).maxSize(maxSize)
+                    .acquisitionTimeout(acquisitionTimeout).maxLifetime(maxLifetime).reapTimeout(Duration.ofMinutes(10))
+                    .connectionValidator(ConnectionValidator.defaultValidatorWithTimeout(5))
+                    .idleValidationTimeout(Duration.ofMillis(500))
+                    .exceptionSorter(error -> error.getSQLState() != null && error.getSQLState().matches("(08|57P).*"))
+                    .connectionFactoryConfiguration().connectionProviderClass(PoolSource.class);
+            DatabaseSession.ResourceFactory resources = inspect();
+            PoolSource.NEXT.set(() -> DatabaseSession.open(manager, source, resources));
+            try {
+                AgroalDataSource pool = AgroalDataSource.from(settings, new Warnings(resource));
+                manager.closeLast(pool);
+                return new VerdictDataSource(pool);
+            } finally {
+                PoolSource.NEXT.remove();
+            }
+        }
+
+        private DatabaseSession.ResourceFactory inspect() throws SQLException {
+            XAConnection first = source.getXAConnection();
+            try (Connection connection = first.getConnection(); Statement statement = connection.createStatement()) {
+                switch (connection.getMetaData().getDatabaseProductName()) {
+                    case "PostgreSQL" -> {
+                        new DatabaseChecks(resource, statement).checkPostgres();
+                        manager.cluster.checkResource(resource, "database");
+                        return (session, driver) -> new PostgresResource(resource, session, driver);
+                    }
+                    case "MariaDB", "MySQL" -> {
+                        new DatabaseChecks(resource, statement).checkMysql();
+                        manager.cluster.checkResource(resource, "database");
+                        return (session, driver) -> new MysqlResource(resource, session, driver);
+                    }
+                    default -> {
+                        XaRecovery recovery = manager.startRecovery(resource, identity, this::openForRecovery);
+                        return (session, driver) -> new DatabaseResource(resource, session, driver, recovery);
+                    }
+                }
+            } finally {
+                first.close();
+            }
+        }
+
+        private RecoveryConnection openForRecovery() throws SQLException {
+            XAConnection connection = source.getXAConnection();
+            try {
+                return new RecoveryConnection(connection.getXAResource(), connection::close);
+            } catch (SQLException | RuntimeException error) {
+                connection.close();
+                throw error;
+            }
+        }
+    }
+
+    private record Warnings(String resource) implements AgroalDataSourceListener {
+        @Override
+        public void onWarning(String message) {
+            LOG.log(Level.WARNING, "the pool of " + resource + " reported: " + message);
+        }
+
+        @Override
+        public void onWarning(Throwable error) {
+            onWarning(error.toString());
+        }
+    }
+
+    @Override
+    public Connection getConnection() throws SQLException {
+        return pool.getConnection();
+    }
+
+    @Override
+    public Connection getConnection(String user, String password) throws SQLException {
+        throw new SQLFeatureNotSupportedException("set the user on the XADataSource");
+    }
+
+    /** {@link AgroalDataSource} has the metrics of the pool. */
+    @Override
+    public <T> T unwrap(Class<T> type) throws SQLException {
+        if (!isWrapperFor(type)) {
+            throw new SQLException("the data source is not a " + type.getName());
+        }
+        return type.cast(type.isInstance(this) ? this : pool);
+    }
+
+    @Override
+    public boolean isWrapperFor(Class<?> type) {
+        return type.isInstance(this) || type.isInstance(pool);
+    }
+
+    @Override
+    public PrintWriter getLogWriter() throws SQLException {
+        return pool.getLogWriter();
+    }
+
+    @Override
+    public void setLogWriter(PrintWriter writer) throws SQLException {
+        pool.setLogWriter(writer);
+    }
+
+    @Override
+    public int getLoginTimeout() throws SQLException {
+        return pool.getLoginTimeout();
+    }
+
+    @Override
+    public void setLoginTimeout(int seconds) throws SQLException {
+        pool.setLoginTimeout(seconds);
+    }
+
+    @Override
+    public java.util.logging.Logger getParentLogger() throws SQLFeatureNotSupportedException {
+        throw new SQLFeatureNotSupportedException();
+    }
+}

@@ -1,0 +1,392 @@
+package dev.verdict.jta;
+
+import dev.verdict.Verdict;
+import dev.verdict.VerdictException;
+import dev.verdict.Xids;
+import dev.verdict.jta.MissingBranch;
+import jakarta.transaction.HeuristicMixedException;
+import jakarta.transaction.HeuristicRollbackException;
+import jakarta.transaction.InvalidTransactionException;
+import jakarta.transaction.NotSupportedException;
+import jakarta.transaction.RollbackException;
+import jakarta.transaction.Status;
+import jakarta.transaction.SystemException;
+import jakarta.transaction.Transaction;
+import jakarta.transaction.TransactionManager;
+import jakarta.transaction.TransactionSynchronizationRegistry;
+import jakarta.transaction.UserTransaction;
+import java.lang.System.Logger;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Collection;
+import java.util.List;
+import java.util.Locale;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Set;
+import java.util.UUID;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
+import java.util.concurrent.ScheduledThreadPoolExecutor;
+import java.util.concurrent.TimeUnit;
+import java.util.stream.Stream;
+
+/**
+ * A transaction manager for Jakarta Transactions whose log is a Verdict cluster. It needs no disk and no name.
+ *
+ * <pre>{@code
+ * VerdictTransactionManager manager = VerdictTransactionManager.builder(verdict).build();
+ * DataSource bank = VerdictDataSource.builder(manager, "bank", postgres).build();
+ * ConnectionFactory orders = VerdictConnectionFactory.builder(manager, "orders", artemis).build();
+ * }</pre>
+ *
+ * <p>Only a transaction that prepares a branch calls the cluster. Besides the exceptions of the specification,
+ * {@link #commit} can throw {@link OutcomeUnknownException}.
+ */
+public final class VerdictTransactionManager implements TransactionManager, UserTransaction, AutoCloseable {
+    private static final Logger LOG = System.getLogger(VerdictTransactionManager.class.getName());
+    /** For the calls to resources, beside the wait for the outcome. */
+    private static final Duration SHUTDOWN_MARGIN = Duration.ofSeconds(15);
+
+    final Cluster cluster;
+    final ExecutorService workers = Executors.newCachedThreadPool(Threads.named("rollback"));
+    private final ScheduledThreadPoolExecutor timer = new ScheduledThreadPoolExecutor(1, Threads.named("timeouts"));
+    private final ThreadLocal<JtaTransaction> current = new ThreadLocal<>();
+    private final ThreadLocal<Duration> threadTimeout = new ThreadLocal<>();
+    private final TransactionSynchronizationRegistry registry = new SynchronizationRegistry(this);
+    private final Set<JtaTransaction> open = ConcurrentHashMap.newKeySet();
+    private final Map<String, XaRecovery> recoveries = new ConcurrentHashMap<>();
+    private final List<AutoCloseable> streams = new ArrayList<>();
+    private final List<AutoCloseable> pools = new ArrayList<>();
+    private final CompletableFuture<Void> closed = new CompletableFuture<>();
+    private final Duration defaultTimeout;
+    private final Duration outcomeTimeout;
+    private final Duration lifetime;
+    private final MissingBranch missingBranch;
+    private final boolean isRecoveryOnly;
+    private boolean isClosing;
+
+    private VerdictTransactionManager(Builder settings) {
+        defaultTimeout = settings.defaultTimeout;
+        outcomeTimeout = settings.outcomeTimeout;
+        lifetime = settings.lifetime;
+        missingBranch = settings.missingBranch;
+        isRecoveryOnly = settings.isRecoveryOnly;
+        cluster = new Cluster(settings.client, settings.clusterId, outcomeTimeout);
+        timer.setRemoveOnCancelPolicy(true);
+        if (isRecoveryOnly) {
+            Thread keepAlive = new Thread(closed::join, "verdict-recovery-only");
+            keepAlive.setDaemon(false);
+            keepAlive.start();
+        }
+    }
+
+    /** Close the client after the transaction manager. */
+    public static Builder builder(Verdict client) {
+        return new Builder(client);
+    }
+
+    /** The settings of a transaction manager. */
+    public static final class Builder {
+        private final Verdict client;
+        private String clusterId;
+        private Duration defaultTimeout = Duration.ofSeconds(60);
+        private Duration outcomeTimeout = Duration.ofSeconds(30);
+        private Duration lifetime = Duration.ofHours(1);
+        private MissingBranch missingBranch = MissingBranch.PRESUME_DONE;
+        private boolean isRecoveryOnly;
+
+        private Builder(Verdict client) {
+            this.client = Objects.requireNonNull(client);
+        }
+
+        /** The cluster's id, as 32 hexadecimal digits. With it the application can start during an outage. */
+        public Builder clusterId(String id) {
+            if (!id.matches("\\p{XDigit}{32}")) {
+                throw new IllegalArgumentException("the id of a cluster has 32 hexadecimal digits, unlike " + id);
+            }
+            clusterId = id.toLowerCase(Locale.ROOT);
+            return this;
+        }
+
+        /** How long a transaction may work before it prepares. The default is 60 seconds. */
+        public Builder defaultTimeout(Duration timeout) {
+            defaultTimeout = requirePositive(timeout);
+            return this;
+        }
+
+        /** How long a commit waits for the cluster before its outcome is unknown. The default is 30 seconds. */
+        public Builder outcomeTimeout(Duration timeout) {
+            outcomeTimeout = requirePositive(timeout);
+            return this;
+        }
+
+        /**
+         * The cluster's {@code retention.lifetime}, one hour by default. A transaction whose timeout is at least as
+         * long is registered when it begins, since the cluster would refuse it as too old.
+         */
+        public Builder lifetime(Duration time) {
+            lifetime = requirePositive(time);
+            return this;
+        }
+
+        /** The default is {@link MissingBranch#PRESUME_DONE}. */
+        public Builder missingBranch(MissingBranch policy) {
+            missingBranch = Objects.requireNonNull(policy);
+            return this;
+        }
+
+        /** Only settles what other instances have left, refuses transactions, and keeps the JVM running. */
+        public Builder recoveryOnly(boolean enabled) {
+            isRecoveryOnly = enabled;
+            return this;
+        }
+
+        /** @throws IllegalStateException if the cluster's id is not set and cannot be fetched */
+        public VerdictTransactionManager build() {
+            return new VerdictTransactionManager(this);
+        }
+
+        private static Duration requirePositive(Duration time) {
+            if (time.isNegative() || time.isZero()) {
+                throw new IllegalArgumentException("the time must be longer than 0, unlike " + time);
+            }
+            return time;
+        }
+    }
+
+    /** For libraries such as Hibernate. */
+    public TransactionSynchronizationRegistry synchronizationRegistry() {
+        return registry;
+    }
+
+    /**
+     * Makes any XA resource usable, and recovers it from now on. Databases and JMS have their own builders.
+     *
+     * @param name its name in the cluster, of the kind {@code xa}
+     * @param identity names the server that keeps the branches, equally in all instances. Recovery settles no branch of
+     *     another server. If it is empty, a missing branch is always a hazard.
+     * @throws IllegalStateException if the cluster refuses the name
+     */
+    public RegisteredResource register(String name, String identity, RecoveryConnection.Factory recovery) {
+        return new RegisteredResource(startRecovery(name, identity, recovery));
+    }
+
+    XaRecovery startRecovery(String name, String identity, RecoveryConnection.Factory factory) {
+        XaRecovery recovery = new XaRecovery(BranchXid.checkResource(name), Objects.requireNonNull(identity),
+                Objects.requireNonNull(factory), cluster, missingBranch);
+        if (recoveries.putIfAbsent(name, recovery) != null) {
+            throw new IllegalArgumentException("the resource " + name + " is already registered");
+        }
+        try {
+            cluster.checkResource(name, "xa");
+            own(streams, cluster.attach(name, recovery));
+            return recovery;
+        } catch (RuntimeException error) {
+            recoveries.remove(name);
+            throw error;
+        }
+    }
+
+    boolean owns(XaRecovery recovery) {
+        return recoveries.get(recovery.name()) == recovery;
+    }
+
+    void closeLast(AutoCloseable pool) {
+        own(pools, pool);
+    }
+
+    private void own(List<AutoCloseable> list, AutoCloseable part) {
+        synchronized (this) {
+            if (!isClosing) {
+                list.add(part);
+                return;
+            }
+        }
+        closePart(part);
+        throw new IllegalStateException("the transaction manager is closed");
+    }
+
+    @Override
+    public void begin() throws NotSupportedException, SystemException {
+        if (current() != null) {
+            throw new NotSupportedException("the thread is in " + current() + ", and transactions cannot be nested");
+        }
+        if (isRecoveryOnly) {
+            throw new SystemException("this instance only recovers, and runs no transactions");
+        }
+        UUID xid = Xids.next();
+        Duration timeout = Objects.requireNonNullElse(threadTimeout.get(), defaultTimeout);
+        boolean isLong = timeout.compareTo(lifetime) >= 0;
+        if (isLong) {
+            registerLong(xid, timeout);
+        }
+        JtaTransaction transaction = new JtaTransaction(this, xid, timeout, isLong);
+        Future<?> alarm;
+        synchronized (this) {
+            if (isClosing) {
+                throw new SystemException("the transaction manager is closed");
+            }
+            open.add(transaction);
+            alarm = timer.schedule(() -> transaction.interrupt("it timed out after " + timeout.toMillis() + " ms"),
+                    timeout.toMillis(), TimeUnit.MILLISECONDS);
+        }
+        transaction.released.thenRun(() -> {
+            alarm.cancel(false);
+            open.remove(transaction);
+        });
+        associate(transaction);
+    }
+
+    private void registerLong(UUID xid, Duration timeout) throws SystemException {
+        try {
+            cluster.begin(xid, timeout);
+        } catch (VerdictException cause) {
+            SystemException error = new SystemException("could not begin a transaction with a timeout of "
+                    + timeout.toSeconds() + " s, which the cluster has to register: " + cause.getMessage());
+            error.initCause(cause);
+            throw error;
+        }
+    }
+
+    @Override
+    public void commit()
+            throws RollbackException, HeuristicMixedException, HeuristicRollbackException, SystemException {
+        requireCurrent().commit();
+    }
+
+    @Override
+    public void rollback() {
+        requireCurrent().rollback();
+    }
+
+    @Override
+    public void setRollbackOnly() {
+        requireCurrent().setRollbackOnly();
+    }
+
+    @Override
+    public int getStatus() {
+        return current() == null ? Status.STATUS_NO_TRANSACTION : current().getStatus();
+    }
+
+    @Override
+    public Transaction getTransaction() {
+        return current();
+    }
+
+    @Override
+    public void setTransactionTimeout(int seconds) throws SystemException {
+        if (seconds < 0) {
+            throw new SystemException("the timeout of " + seconds + " s is negative");
+        }
+        if (seconds == 0) {
+            threadTimeout.remove();
+        } else {
+            threadTimeout.set(Duration.ofSeconds(seconds));
+        }
+    }
+
+    /** Changes only the thread. The branches stay active, since most databases cannot suspend them. */
+    @Override
+    public Transaction suspend() {
+        JtaTransaction transaction = current();
+        associate(null);
+        return transaction;
+    }
+
+    @Override
+    public void resume(Transaction transaction) throws InvalidTransactionException {
+        if (current() != null) {
+            throw new IllegalStateException("the thread is already in " + current());
+        }
+        if (transaction == null) {
+            return;
+        }
+        if (!(transaction instanceof JtaTransaction own) || own.manager != this || own.isCompleted()) {
+            throw new InvalidTransactionException(transaction + " has ended, or belongs to another manager");
+        }
+        associate(own);
+    }
+
+    JtaTransaction current() {
+        return current.get();
+    }
+
+    JtaTransaction requireCurrent() {
+        JtaTransaction transaction = current();
+        if (transaction == null) {
+            throw new IllegalStateException("the thread has no transaction");
+        }
+        return transaction;
+    }
+
+    private void associate(JtaTransaction next) {
+        JtaTransaction previous = current();
+        if (next == null) {
+            current.remove();
+        } else {
+            next.threads.incrementAndGet();
+            current.set(next);
+        }
+        if (previous != null) {
+            previous.threads.decrementAndGet();
+        }
+    }
+
+    void dissociate(JtaTransaction transaction) {
+        if (current() == transaction) {
+            associate(null);
+        }
+    }
+
+    /** A suspended transaction can be committed, and its synchronizations then need it as the thread's. */
+    void runAssociated(JtaTransaction transaction, Runnable work) {
+        JtaTransaction previous = current();
+        associate(transaction);
+        try {
+            work.run();
+        } finally {
+            associate(previous);
+        }
+    }
+
+    /**
+     * Refuses new transactions, rolls back those that still work, and waits for the commits that are under way. Then
+     * it stops recovery and closes the pools.
+     */
+    @Override
+    public void close() {
+        synchronized (this) {
+            if (isClosing) {
+                return;
+            }
+            isClosing = true;
+        }
+        open.forEach(transaction -> transaction.interrupt("the transaction manager was closed"));
+        CompletableFuture.allOf(open.stream().map(each -> each.released).toArray(CompletableFuture<?>[]::new))
+                .completeOnTimeout(null, outcomeTimeout.plus(SHUTDOWN_MARGIN).toMillis(), TimeUnit.MILLISECONDS).join();
+        List<JtaTransaction> left = open.stream().filter(each -> !each.released.isDone()).toList();
+        if (!left.isEmpty()) {
+            LOG.log(Level.WARNING, "stopped before the end of " + left + ". The cluster settles what is prepared");
+        }
+        cluster.close();
+        Stream.of(streams, recoveries.values(), pools).flatMap(Collection::stream)
+                .forEach(VerdictTransactionManager::closePart);
+        timer.shutdownNow();
+        workers.shutdown();
+        closed.complete(null);
+    }
+
+    private static void closePart(AutoCloseable part) {
+        try {
+            part.close();
+        } catch (Exception error) {
+            LOG.log(Level.WARNING, "could not close " + part, error);
+        }
+    }
+}

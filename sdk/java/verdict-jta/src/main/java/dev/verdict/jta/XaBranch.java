@@ -1,0 +1,217 @@
+package dev.verdict.jta;
+
+import com.google.protobuf.ByteString;
+import dev.verdict.v1.Branch;
+import dev.verdict.v1.Settlement;
+import dev.verdict.v1.Vote;
+import java.lang.System.Logger;
+import java.lang.System.Logger.Level;
+import java.util.concurrent.atomic.AtomicBoolean;
+import javax.transaction.xa.XAException;
+import javax.transaction.xa.XAResource;
+
+/** One branch of a transaction: the XA calls, and what their results mean. One thread calls it at a time. */
+final class XaBranch {
+    private static final Logger LOG = System.getLogger(XaBranch.class.getName());
+    /** The resource's own timeout must not end a branch before the transaction's does. */
+    private static final int TIMEOUT_MARGIN_SECONDS = 120;
+
+    private enum Phase { ACTIVE, SUSPENDED, IDLE, MAY_BE_PREPARED, FINISHED }
+
+    final BranchXid xid;
+    final NamedResource resource;
+    private volatile Phase phase = Phase.IDLE;
+    private final AtomicBoolean isReleased = new AtomicBoolean();
+    /** False after an error that leaves the state of the connection unknown. */
+    private volatile boolean isReusable = true;
+    private Branch vote;
+    private Exception refusal;
+    private Settlement settlement = Settlement.SETTLEMENT_UNSPECIFIED;
+    private boolean needsForget;
+
+    XaBranch(BranchXid xid, NamedResource resource) {
+        this.xid = xid;
+        this.resource = resource;
+    }
+
+    void start(long timeoutSeconds) throws XAException {
+        isReusable = false;
+        if (resource.recovery != null) {
+            // Artemis counts in milliseconds, as an int.
+            long seconds = Math.min(timeoutSeconds + TIMEOUT_MARGIN_SECONDS, Integer.MAX_VALUE / 1000);
+            resource.setTransactionTimeout((int) seconds);
+        }
+        resource.start(xid, XAResource.TMNOFLAGS);
+        phase = Phase.ACTIVE;
+        isReusable = true;
+    }
+
+    /** Whether the resource still works for this branch, or can be resumed. */
+    boolean isOpen() {
+        return phase == Phase.ACTIVE || phase == Phase.SUSPENDED;
+    }
+
+    void resume() throws XAException {
+        if (phase == Phase.SUSPENDED) {
+            resource.start(xid, XAResource.TMRESUME);
+            phase = Phase.ACTIVE;
+        }
+    }
+
+    void end(int flags) throws XAException {
+        if (isOpen()) {
+            phase = Phase.IDLE;
+            resource.end(xid, flags);
+            phase = flags == XAResource.TMSUSPEND ? Phase.SUSPENDED : Phase.IDLE;
+        }
+    }
+
+    boolean finishIfReadOnly() throws XAException {
+        if (resource.finishIfReadOnly(xid)) {
+            phase = Phase.FINISHED;
+        }
+        return phase == Phase.FINISHED;
+    }
+
+    /** Sets the vote, and returns whether the transaction can still commit. */
+    boolean prepare() {
+        Branch.Builder next = Branch.newBuilder().setNumber(xid.number()).setResource(xid.resource());
+        try {
+            next.setPayload(ByteString.copyFromUtf8(resource.payload()));
+            phase = Phase.MAY_BE_PREPARED;
+            int answer = resource.prepare(xid);
+            if (answer == XAResource.XA_RDONLY) {
+                phase = Phase.FINISHED;
+            } else if (answer != XAResource.XA_OK) {
+                throw XaErrors.create(XAException.XAER_PROTO, "prepare returned " + answer, null);
+            }
+            next.setVote(phase == Phase.FINISHED ? Vote.READ_ONLY : Vote.PREPARED);
+        } catch (XAException | RuntimeException error) {
+            refusal = error;
+            if (XaErrors.isRolledBack(error)) {
+                phase = Phase.FINISHED;
+            }
+            next.setVote(Vote.REFUSED).setReason(XaErrors.refusal(xid.resource(), error));
+            next.setMayBePrepared(mayBePrepared());
+        }
+        vote = next.build();
+        return refusal == null;
+    }
+
+    /** Null if the branch was not asked to prepare. */
+    Branch vote() {
+        return vote;
+    }
+
+    Exception refusal() {
+        return refusal;
+    }
+
+    boolean mayBePrepared() {
+        return phase == Phase.MAY_BE_PREPARED;
+    }
+
+    void commitOnePhase() throws XAException {
+        phase = Phase.FINISHED;
+        isReusable = false;
+        try {
+            resource.commit(xid, true);
+            isReusable = true;
+        } catch (XAException error) {
+            isReusable = XaErrors.isRolledBack(error);
+            if (XaErrors.isHeuristic(error)) {
+                // The cluster does not know the transaction. The caller gets the only report.
+                forgetNow();
+            }
+            throw error;
+        }
+    }
+
+    private void forgetNow() {
+        try {
+            resource.forget(xid);
+        } catch (XAException | RuntimeException error) {
+            LOG.log(Level.WARNING, "could not forget " + xid, error);
+        }
+    }
+
+    /** Carries out the cluster's decision. If the result is not certain, the branch is left to the cluster. */
+    void settle(boolean commit) {
+        try {
+            if (commit) {
+                resource.commit(xid, false);
+            } else {
+                resource.rollback(xid);
+            }
+            settlement = Settlement.DONE;
+        } catch (XAException | RuntimeException error) {
+            settlement = XaErrors.settlement(error, commit).orElse(Settlement.SETTLEMENT_UNSPECIFIED);
+            needsForget = XaErrors.isHeuristic(error);
+            String failure = "could not " + (commit ? "commit " : "roll back ") + xid;
+            if (settlement == Settlement.SETTLEMENT_UNSPECIFIED) {
+                LOG.log(Level.WARNING, failure + ", the cluster will: " + XaErrors.describe(error));
+                return;
+            }
+            if (settlement != Settlement.DONE) {
+                LOG.log(Level.ERROR, failure + ": " + settlement, error);
+            }
+        }
+        phase = Phase.FINISHED;
+    }
+
+    Settlement settlement() {
+        return settlement;
+    }
+
+    boolean needsForget() {
+        return needsForget;
+    }
+
+    /** Rolls back work that was never prepared. Does nothing to other branches. */
+    void abandon() {
+        if (phase == Phase.FINISHED || mayBePrepared()) {
+            return;
+        }
+        try {
+            end(XAResource.TMFAIL);
+        } catch (XAException | RuntimeException error) {
+            // Usual after TMFAIL or a deadlock. The rollback shows whether the connection works.
+            LOG.log(Level.DEBUG, () -> "could not end " + xid, error);
+        }
+        phase = Phase.FINISHED;
+        try {
+            resource.rollback(xid);
+        } catch (XAException | RuntimeException error) {
+            isReusable = false;
+            if (!XaErrors.isRolledBack(error) && !XaErrors.isUnknownBranch(error)) {
+                LOG.log(Level.WARNING, "could not roll back " + xid + ", which is not prepared and cannot commit: "
+                        + XaErrors.describe(error));
+            }
+        }
+    }
+
+    /**
+     * Rolls back while another thread may be working. The connection is closed first: after a rollback its next
+     * statement or message would commit by itself.
+     */
+    void interrupt() {
+        if (!resource.disconnect()) {
+            abandon();
+            return;
+        }
+        phase = Phase.FINISHED;
+        if (resource.recovery != null) {
+            resource.recovery.rollBackUnprepared(xid);
+        }
+    }
+
+    /** Gives the connection back. MariaDB lets nobody else settle a branch while its connection is open. */
+    void release() {
+        if (isReleased.compareAndSet(false, true)) {
+            if (!isReusable || phase != Phase.FINISHED) {
+                resource.disconnect();
+            }
+            resource.release();
+        }
+    }
+}

@@ -1,0 +1,277 @@
+package dev.verdict.jta;
+
+import com.google.protobuf.ByteString;
+import dev.verdict.Participant;
+import dev.verdict.Xids;
+import dev.verdict.jta.MissingBranch;
+import dev.verdict.v1.BranchId;
+import dev.verdict.v1.OnePhaseRequest;
+import dev.verdict.v1.OnePhaseResponse;
+import dev.verdict.v1.PrepareRequest;
+import dev.verdict.v1.PrepareResponse;
+import dev.verdict.v1.Reason;
+import dev.verdict.v1.RecoverRequest;
+import dev.verdict.v1.RecoverResponse;
+import dev.verdict.v1.SettleRequest;
+import dev.verdict.v1.SettleResponse;
+import dev.verdict.v1.Settlement;
+import dev.verdict.v1.Stamp;
+import dev.verdict.v1.State;
+import dev.verdict.v1.TransactionStatus;
+import dev.verdict.v1.Vote;
+import java.lang.System.Logger;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.HexFormat;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Set;
+import javax.transaction.xa.XAException;
+import javax.transaction.xa.XAResource;
+
+/**
+ * Serves a resource of the kind {@code xa} to the leader, which sweeps it. Any instance can settle the branches of any
+ * other. It needs no records: only the owner of a branch prepares it, once, and only the cluster's log decides. A
+ * branch that is prepared after its rollback is found by the next sweep.
+ */
+final class XaRecovery implements Participant, AutoCloseable {
+    private static final Logger LOG = System.getLogger(XaRecovery.class.getName());
+    /** Artemis takes a branch off its list before it commits it, and may put it back after a crash. */
+    private static final Duration BETWEEN_SCANS = Duration.ofSeconds(10);
+    private static final int MAX_MISSING = 10_000;
+    private static final String ARTEMIS_SESSION = "org.apache.activemq.artemis.core.client.impl.ClientSessionImpl";
+
+    /** The cluster repeats the request. */
+    private static final class NotAnswered extends Exception {
+        private static final long serialVersionUID = 1L;
+
+        NotAnswered(String text) {
+            super(text, null, false, false);
+        }
+    }
+
+    private final String name;
+    private final String configuredIdentity;
+    private final Cluster cluster;
+    private final MissingBranch policy;
+    private final RecoverySession session;
+    /** When a scan first lacked a branch that has to commit, oldest first. Guarded by the session. */
+    private final Map<BranchXid, Long> missingSince = new LinkedHashMap<>();
+
+    XaRecovery(String name, String identity, RecoveryConnection.Factory factory, Cluster cluster,
+            MissingBranch policy) {
+        this.name = name;
+        this.cluster = cluster;
+        this.policy = policy;
+        configuredIdentity = identity;
+        session = new RecoverySession(name, factory);
+    }
+
+    String name() {
+        return name;
+    }
+
+    /** The server behind a connection: Artemis's node id, or what is configured. */
+    String identity(XAResource resource) {
+        if (!resource.getClass().getName().equals(ARTEMIS_SESSION)) {
+            return configuredIdentity;
+        }
+        try {
+            Object node = resource.getClass().getMethod("getNodeId").invoke(resource);
+            return Objects.requireNonNull(node, "Artemis has not sent its node id").toString();
+        } catch (ReflectiveOperationException error) {
+            throw new IllegalStateException("could not read the node id of Artemis", error);
+        }
+    }
+
+    /** The client library checks the order of stamps. */
+    private void checkCluster(Stamp stamp) throws NotAnswered {
+        if (!HexFormat.of().formatHex(stamp.getCluster().toByteArray()).equals(cluster.id)) {
+            throw new NotAnswered("this application belongs to the cluster " + cluster.id);
+        }
+    }
+
+    private BranchXid nameOf(Stamp stamp, BranchId branch) throws NotAnswered {
+        checkCluster(stamp);
+        return new BranchXid(cluster.id, Xids.fromBytes(branch.getXid()), branch.getNumber(), name);
+    }
+
+    private void checkServer(XAResource resource, ByteString payload) throws NotAnswered {
+        String identity = identity(resource);
+        if (!payload.isEmpty() && !payload.toStringUtf8().equals(identity)) {
+            throw new NotAnswered("the branch was prepared at the server \"" + payload.toStringUtf8() + "\", but "
+                    + name + " is \"" + identity + "\" here: one name must mean one server");
+        }
+    }
+
+    private Set<BranchXid> scan(XAResource resource) throws XAException {
+        Set<BranchXid> listed = session.scan(resource, cluster.id);
+        listed.forEach(missingSince::remove);
+        return listed;
+    }
+
+    @Override
+    public RecoverResponse recover(RecoverRequest request) throws Exception {
+        checkCluster(request.getStamp());
+        RecoverResponse.Builder reply = RecoverResponse.newBuilder();
+        for (BranchXid each : session.call(this::scan)) {
+            reply.addPrepared(BranchId.newBuilder().setXid(Xids.toBytes(each.xid())).setNumber(each.number()));
+        }
+        return reply.build();
+    }
+
+    /** The leader sweeps the resource. */
+    @Override
+    public List<BranchId> listInDoubt(String resource) {
+        return List.of();
+    }
+
+    @Override
+    public PrepareResponse prepare(PrepareRequest request) throws Exception {
+        BranchXid xid = nameOf(request.getStamp(), request.getBranch());
+        if (session.call(this::scan).contains(xid)) {
+            return PrepareResponse.newBuilder().setVote(Vote.PREPARED).build();
+        }
+        return PrepareResponse.newBuilder().setVote(Vote.REFUSED)
+                .setReason(reason("REFUSED", "the application has not prepared the branch")).build();
+    }
+
+    @Override
+    public SettleResponse commit(SettleRequest request) throws Exception {
+        return settle(nameOf(request.getStamp(), request.getBranch()), request.getPayload(), true);
+    }
+
+    @Override
+    public SettleResponse rollback(SettleRequest request) throws Exception {
+        return settle(nameOf(request.getStamp(), request.getBranch()), request.getPayload(), false);
+    }
+
+    @Override
+    public OnePhaseResponse commitOnePhase(OnePhaseRequest request) throws Exception {
+        SettleResponse rolledBack = settle(nameOf(request.getStamp(), request.getBranch()), ByteString.EMPTY, false);
+        if (rolledBack.getSettlement() != Settlement.DONE) {
+            throw new NotAnswered("could not roll the branch back: " + rolledBack.getSettlement());
+        }
+        return OnePhaseResponse.newBuilder().setConclusion(OnePhaseResponse.Conclusion.FENCED)
+                .setReason(reason("REFUSED", "a branch of an xa resource cannot decide")).build();
+    }
+
+    private SettleResponse settle(BranchXid xid, ByteString payload, boolean commit) throws Exception {
+        return session.call(resource -> {
+            checkServer(resource, payload);
+            try {
+                if (commit) {
+                    resource.commit(xid, false);
+                } else {
+                    resource.rollback(xid);
+                }
+                LOG.log(Level.INFO, (commit ? "committed " : "rolled back ") + xid + " for the cluster");
+                return response(Settlement.DONE, null);
+            } catch (XAException error) {
+                if (XaErrors.isUnknownBranch(error)) {
+                    return judgeMissing(resource, xid, payload, commit);
+                }
+                Settlement settlement = XaErrors.settlement(error, commit).orElseThrow(() -> error);
+                if (XaErrors.isHeuristic(error)) {
+                    forgetOnceRecorded(xid, settlement);
+                }
+                Reason why = reason("HEURISTIC", XaErrors.describe(error));
+                return response(settlement, settlement == Settlement.DONE ? null : why);
+            }
+        });
+    }
+
+    /** XAER_NOTA proves nothing: the branch may have been committed, or removed by hand. */
+    private SettleResponse judgeMissing(XAResource resource, BranchXid xid, ByteString payload, boolean commit)
+            throws XAException, NotAnswered {
+        long scanStarted = System.nanoTime();
+        if (scan(resource).contains(xid)) {
+            throw new NotAnswered("the branch is prepared, but another connection holds it");
+        }
+        if (!commit) {
+            return response(Settlement.DONE, null);
+        }
+        boolean hasIdentity = !identity(resource).isEmpty();
+        if (hasIdentity && payload.isEmpty()) {
+            throw new NotAnswered("the branch is not listed, and it is not known at which server it was prepared");
+        }
+        missingSince.putIfAbsent(xid, System.nanoTime());
+        long firstScanEnded = missingSince.get(xid);
+        if (missingSince.size() > MAX_MISSING) {
+            missingSince.remove(missingSince.keySet().iterator().next());
+        }
+        if (scanStarted - firstScanEnded < BETWEEN_SCANS.toNanos()) {
+            throw new NotAnswered("the branch is not listed. A second scan, ten seconds after the first, decides");
+        }
+        if (policy == MissingBranch.HAZARD || !hasIdentity) {
+            String advice = hasIdentity ? "" : ". Configure the identity of the resource to presume it committed";
+            LOG.log(Level.ERROR, "could not commit " + xid + ", which is missing" + advice);
+            return response(Settlement.HEURISTIC_HAZARD, reason("HEURISTIC", "the branch is missing" + advice));
+        }
+        LOG.log(Level.WARNING, "presumed that " + xid + " was committed: two scans lacked it");
+        return response(Settlement.DONE, reason("PRESUMED", "two scans, ten seconds apart, lacked the branch"));
+    }
+
+    /** Until the cluster has the settlement, the resource's own record of it is the only one. */
+    void forgetOnceRecorded(BranchXid xid, Settlement settlement) {
+        cluster.retries.add("forget " + xid, () -> {
+            TransactionStatus status = cluster.get(xid.xid());
+            Settlement recorded = Cluster.settlementOf(status, xid.number());
+            if (recorded == settlement || settlement == Settlement.DONE && status.getState() == State.ENDED) {
+                return callIfKnown(resource -> resource.forget(xid));
+            }
+            if (recorded == Settlement.SETTLEMENT_UNSPECIFIED && status.getState() == State.DECIDED) {
+                return false;
+            }
+            LOG.log(Level.ERROR, "kept " + xid + ": the cluster has not recorded that it ended as " + settlement
+                    + ". Correct the data, then forget the branch with the tools of the resource");
+            return true;
+        });
+    }
+
+    /** For a branch whose own connection is closed. Some resources keep it, with its locks. */
+    void rollBackUnprepared(BranchXid xid) {
+        try {
+            callIfKnown(resource -> resource.rollback(xid));
+        } catch (Exception error) {
+            if (!XaErrors.isRolledBack(error)) {
+                LOG.log(Level.WARNING, "could not roll back " + xid + ", which is left to the timeout of the resource: "
+                        + XaErrors.describe(error));
+            }
+        }
+    }
+
+    @FunctionalInterface
+    private interface XaCall {
+        void run(XAResource resource) throws XAException;
+    }
+
+    private boolean callIfKnown(XaCall call) throws Exception {
+        return session.call(resource -> {
+            try {
+                call.run(resource);
+            } catch (XAException error) {
+                if (!XaErrors.isUnknownBranch(error)) {
+                    throw error;
+                }
+            }
+            return true;
+        });
+    }
+
+    private Reason reason(String code, String text) {
+        return Reason.newBuilder().setCode(code).setText(XaErrors.shorten(name + ": " + text)).build();
+    }
+
+    private static SettleResponse response(Settlement settlement, Reason reason) {
+        SettleResponse.Builder response = SettleResponse.newBuilder().setSettlement(settlement);
+        return (reason == null ? response : response.setReason(reason)).build();
+    }
+
+    @Override
+    public void close() {
+        session.close();
+    }
+}

@@ -1,0 +1,151 @@
+package dev.verdict.spring;
+
+import dev.verdict.Tls;
+import dev.verdict.Verdict;
+import dev.verdict.jta.VerdictConnectionFactory;
+import dev.verdict.jta.VerdictDataSource;
+import dev.verdict.jta.VerdictTransactionManager;
+import jakarta.jms.XAConnectionFactory;
+import jakarta.transaction.TransactionSynchronizationRegistry;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.time.temporal.ChronoUnit;
+import java.util.List;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.stream.Stream;
+import javax.sql.DataSource;
+import javax.sql.XADataSource;
+import org.springframework.beans.factory.BeanFactory;
+import org.springframework.boot.autoconfigure.AutoConfiguration;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
+import org.springframework.boot.context.properties.EnableConfigurationProperties;
+import org.springframework.boot.convert.DurationStyle;
+import org.springframework.boot.jdbc.XADataSourceWrapper;
+import org.springframework.boot.jms.XAConnectionFactoryWrapper;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Configuration;
+import org.springframework.context.annotation.Import;
+import org.springframework.core.env.Environment;
+import org.springframework.transaction.jta.JtaTransactionManager;
+import org.springframework.util.ClassUtils;
+
+/**
+ * Makes Verdict the transaction manager. Spring Boot then connects its data source, Hibernate and JMS to it. Classes
+ * that have moved between Spring Boot 3 and 4 are named in both packages.
+ */
+@AutoConfiguration(beforeName = {
+    "org.springframework.boot.autoconfigure.transaction.jta.JtaAutoConfiguration",
+    "org.springframework.boot.transaction.jta.autoconfigure.JtaAutoConfiguration"})
+@ConditionalOnProperty(name = "spring.jta.enabled", matchIfMissing = true)
+@EnableConfigurationProperties(VerdictProperties.class)
+public class VerdictAutoConfiguration {
+    private static final List<String> CUSTOMIZERS = List.of(
+            "org.springframework.boot.autoconfigure.transaction.TransactionManagerCustomizers",
+            "org.springframework.boot.transaction.autoconfigure.TransactionManagerCustomizers");
+
+    @Bean
+    @ConditionalOnMissingBean
+    Verdict verdictClient(VerdictProperties properties) {
+        Verdict.Builder client = Verdict.builder();
+        if (properties.token() != null && properties.tokenFile() != null) {
+            throw new IllegalStateException("set only one of verdict.token and verdict.token-file");
+        }
+        Optional.ofNullable(properties.nodes()).ifPresent(client::nodes);
+        Optional.ofNullable(properties.token()).filter(token -> !token.isEmpty()).ifPresent(client::token);
+        Optional.ofNullable(properties.tokenFile()).ifPresent(client::tokenFile);
+        VerdictProperties.Tls tls = properties.tls();
+        if (Stream.of(tls.ca(), tls.cert(), tls.key(), tls.serverName()).anyMatch(Objects::nonNull)) {
+            client.tls(new Tls(require(tls.ca(), "verdict.tls.ca", "the certificate of the cluster's authority"),
+                    tls.cert(), tls.key(),
+                    require(tls.serverName(), "verdict.tls.server-name", "nodes.NAME, with the name of the cluster")));
+        }
+        return client.build();
+    }
+
+    /** It is also the UserTransaction. The pools depend on it, so it is closed after everything that uses them. */
+    @Bean
+    @ConditionalOnMissingBean
+    VerdictTransactionManager verdictTransactionManager(
+            Verdict client, VerdictProperties properties, Environment environment) {
+        VerdictTransactionManager.Builder manager = VerdictTransactionManager.builder(client)
+                .outcomeTimeout(properties.outcomeTimeout()).lifetime(properties.lifetime())
+                .missingBranch(properties.missingBranch()).recoveryOnly(properties.recoveryOnly());
+        Optional.ofNullable(properties.clusterId()).ifPresent(manager::clusterId);
+        // Also for transactions that do not begin through Spring. There, -1 means the default.
+        Optional.ofNullable(environment.getProperty("spring.transaction.default-timeout"))
+                .map(text -> DurationStyle.detectAndParse(text, ChronoUnit.SECONDS))
+                .filter(timeout -> timeout.compareTo(Duration.ZERO) > 0).ifPresent(manager::defaultTimeout);
+        return manager.build();
+    }
+
+    @Bean
+    @ConditionalOnMissingBean
+    TransactionSynchronizationRegistry verdictSynchronizationRegistry(VerdictTransactionManager manager) {
+        return manager.synchronizationRegistry();
+    }
+
+    @Bean
+    @ConditionalOnMissingBean(org.springframework.transaction.TransactionManager.class)
+    JtaTransactionManager transactionManager(VerdictTransactionManager manager, BeanFactory beans)
+            throws ReflectiveOperationException {
+        JtaTransactionManager spring = new JtaTransactionManager(manager, manager);
+        spring.setTransactionSynchronizationRegistry(manager.synchronizationRegistry());
+        ClassLoader loader = getClass().getClassLoader();
+        for (String name : CUSTOMIZERS) {
+            if (ClassUtils.isPresent(name, loader)) {
+                Class<?> type = ClassUtils.forName(name, loader);
+                Object customizers = beans.getBeanProvider(type).getIfAvailable();
+                if (customizers != null) {
+                    type.getMethod("customize", org.springframework.transaction.TransactionManager.class)
+                            .invoke(customizers, spring);
+                }
+            }
+        }
+        return spring;
+    }
+
+    static <T> T require(T value, String property, String meaning) {
+        if (value == null) {
+            throw new IllegalStateException("set " + property + " to " + meaning);
+        }
+        return value;
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @ConditionalOnClass(XADataSourceWrapper.class)
+    @Import(FurtherDataSources.class)
+    static class Jdbc {
+        @Bean
+        @ConditionalOnMissingBean
+        XADataSourceWrapper verdictDataSourceWrapper(VerdictTransactionManager manager, VerdictProperties properties) {
+            VerdictProperties.Datasource settings = properties.datasource();
+            return source -> pool(manager, source, settings.identity(), settings.pool(),
+                    require(settings.resource(), "verdict.datasource.resource", "the database's name in the cluster"));
+        }
+
+        static DataSource pool(VerdictTransactionManager manager, XADataSource source, String identity,
+                VerdictProperties.Pool pool, String resource) throws SQLException {
+            return VerdictDataSource.builder(manager, resource, source).identity(identity)
+                    .minSize(pool.minSize()).maxSize(pool.maxSize())
+                    .acquisitionTimeout(pool.acquisitionTimeout()).maxLifetime(pool.maxLifetime()).build();
+        }
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @ConditionalOnClass({XAConnectionFactoryWrapper.class, XAConnectionFactory.class})
+    static class Jms {
+        @Bean
+        @ConditionalOnMissingBean
+        XAConnectionFactoryWrapper verdictJmsWrapper(VerdictTransactionManager manager, VerdictProperties properties) {
+            VerdictProperties.Jms jms = properties.jms();
+            return provider -> {
+                String resource = require(jms.resource(), "verdict.jms.resource", "the broker's name in the cluster");
+                return VerdictConnectionFactory.builder(manager, resource, provider).identity(jms.identity())
+                        .maxConnections(jms.maxConnections()).maxSessions(jms.maxSessions()).build();
+            };
+        }
+    }
+}

@@ -1,0 +1,126 @@
+package dev.verdict.spring;
+
+import dev.verdict.jta.MissingBranch;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.List;
+import java.util.Map;
+import org.springframework.boot.context.properties.ConfigurationProperties;
+import org.springframework.boot.context.properties.bind.DefaultValue;
+
+/**
+ * The properties under {@code verdict}. A misspelt one stops the start.
+ *
+ * @param nodes Addresses of all nodes of the cluster. Defaults to VERDICT_NODES, or 127.0.0.1:7401.
+ * @param clusterId Id of the cluster, as 32 hexadecimal digits. With it the application can start during an outage.
+ * @param token Token from "verdict token create". Defaults to VERDICT_TOKEN.
+ * @param tokenFile File with the token. It is read again when it changes.
+ * @param tls TLS to the nodes.
+ * @param outcomeTimeout How long a commit waits for the cluster before its outcome is unknown.
+ * @param lifetime The cluster's retention.lifetime. A transaction with such a timeout is registered when it begins.
+ * @param missingBranch What recovery reports when it has to commit a branch that an xa resource no longer has.
+ * @param recoveryOnly Whether to refuse transactions, and only settle what other instances have left.
+ * @param datasource The data source of spring.datasource.
+ * @param datasources Further data sources by name. Each is a bean such as shopDataSource, injected with a qualifier.
+ * @param jms The connection factory of spring.artemis or spring.activemq.
+ */
+@ConfigurationProperties(value = "verdict", ignoreUnknownFields = false)
+public record VerdictProperties(
+        List<String> nodes,
+        String clusterId,
+        String token,
+        Path tokenFile,
+        @DefaultValue Tls tls,
+        @DefaultValue("30s") Duration outcomeTimeout,
+        @DefaultValue("1h") Duration lifetime,
+        @DefaultValue("presume-done") MissingBranch missingBranch,
+        @DefaultValue("false") boolean recoveryOnly,
+        @DefaultValue Datasource datasource,
+        @DefaultValue Map<String, FurtherDatasource> datasources,
+        @DefaultValue Jms jms) {
+
+    /**
+     * TLS to the nodes. Defaults to VERDICT_CA, VERDICT_CERT, VERDICT_KEY and VERDICT_SERVER_NAME.
+     *
+     * @param ca PEM file with the certificate of the cluster's authority.
+     * @param cert PEM file with the certificate of this application. Not needed with a token.
+     * @param key PEM file with its private key.
+     * @param serverName Name in the certificates of the nodes: nodes.shop for the cluster shop.
+     */
+    public record Tls(Path ca, Path cert, Path key, String serverName) {
+    }
+
+    /**
+     * A pool of JDBC connections.
+     *
+     * @param minSize Number of connections that stay open when they are idle.
+     * @param maxSize Largest number of connections. A suspended transaction keeps its connection.
+     * @param acquisitionTimeout How long to wait for a free connection.
+     * @param maxLifetime When a connection is replaced. Zero means never.
+     */
+    public record Pool(
+            @DefaultValue("0") int minSize,
+            @DefaultValue("10") int maxSize,
+            @DefaultValue("30s") Duration acquisitionTimeout,
+            @DefaultValue("30m") Duration maxLifetime) {
+    }
+
+    /**
+     * The data source that Spring Boot configures.
+     *
+     * @param resource Name of the database in the cluster.
+     * @param identity Name of the server, equal in all instances. Not for PostgreSQL, MariaDB and MySQL.
+     * @param pool Its pool.
+     */
+    public record Datasource(String resource, @DefaultValue("") String identity, @DefaultValue Pool pool) {
+    }
+
+    /**
+     * A further data source.
+     *
+     * @param resource Name of the database in the cluster. Defaults to the name of the data source.
+     * @param url JDBC URL.
+     * @param username User of the database.
+     * @param password Password of that user.
+     * @param xaDataSourceClassName Class of the driver's XADataSource. Defaults to that of the URL.
+     * @param xaProperties Further properties of the XADataSource.
+     * @param identity Name of the server, equal in all instances. Not for PostgreSQL, MariaDB and MySQL.
+     * @param pool Its pool.
+     */
+    public record FurtherDatasource(
+            String resource,
+            String url,
+            String username,
+            String password,
+            String xaDataSourceClassName,
+            @DefaultValue Map<String, String> xaProperties,
+            @DefaultValue("") String identity,
+            @DefaultValue Pool pool) {
+        /** Without the secrets. */
+        @Override
+        public String toString() {
+            return "FurtherDatasource[resource=" + resource + "]";
+        }
+    }
+
+    /**
+     * The JMS connection factory that Spring Boot configures.
+     *
+     * @param resource Name of the broker in the cluster, of the kind xa.
+     * @param identity Name of the broker's journal, equal in all instances. Artemis needs none.
+     * @param maxConnections Largest number of connections.
+     * @param maxSessions Largest number of sessions of each connection.
+     */
+    public record Jms(
+            String resource,
+            @DefaultValue("") String identity,
+            @DefaultValue("1") int maxConnections,
+            @DefaultValue("500") int maxSessions) {
+    }
+
+    /** Without the secrets. */
+    @Override
+    public String toString() {
+        return "VerdictProperties[nodes=" + nodes + "]";
+    }
+}
