@@ -7,6 +7,7 @@ import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.util.Set;
 import javax.sql.ConnectionEventListener;
 import javax.sql.StatementEventListener;
 import javax.sql.XAConnection;
@@ -19,6 +20,8 @@ import javax.transaction.xa.XAResource;
  */
 final class DatabaseSession implements XAConnection {
     private static final Logger LOG = System.getLogger(DatabaseSession.class.getName());
+    /** The pool also resets a connection that it is about to drop, and would log each failure. */
+    private static final Set<String> RESET_CALLS = Set.of("setAutoCommit", "getWarnings");
 
     /** Without the checks: for the statements of the transaction manager. */
     final Connection connection;
@@ -92,7 +95,9 @@ final class DatabaseSession implements XAConnection {
         try {
             connection.abort(Runnable::run);
         } catch (SQLException | RuntimeException error) {
-            LOG.log(Level.WARNING, "could not abort a connection of " + resource.name + ": " + error);
+            boolean wasClosed = error instanceof SQLException sql && "08003".equals(sql.getSQLState());
+            LOG.log(wasClosed ? Level.DEBUG : Level.WARNING,
+                    "could not abort a connection of " + resource.name + ": " + error);
         }
     }
 
@@ -125,6 +130,9 @@ final class DatabaseSession implements XAConnection {
         return Proxies.wrap(connection, (method, call) -> {
             if (method.getName().equals("close")) {
                 // The pool closes its first handle. The driver's has to stay open.
+                return null;
+            }
+            if (isDisconnected && RESET_CALLS.contains(method.getName())) {
                 return null;
             }
             Object result = call.proceed();

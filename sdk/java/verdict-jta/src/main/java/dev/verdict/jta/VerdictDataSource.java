@@ -151,7 +151,9 @@ public final class VerdictDataSource implements DataSource {
     private record Warnings(String resource) implements AgroalDataSourceListener {
         @Override
         public void onWarning(String message) {
-            LOG.log(Level.WARNING, "the pool of " + resource + " reported: " + message);
+            // JDBC lets the application leave its statements and results to the connection, which closes them.
+            Level level = message.startsWith("JDBC resources leaked") ? Level.DEBUG : Level.WARNING;
+            LOG.log(level, "the pool of " + resource + " reported: " + message);
         }
 
         @Override

@@ -1,6 +1,8 @@
 package dev.verdict.servers;
 
 import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.sql.Connection;
 import java.sql.DriverManager;
 import java.sql.ResultSet;
@@ -29,6 +31,13 @@ public abstract class DatabaseServer extends ServerProcess {
     public abstract XADataSource xaDataSource() throws SQLException;
 
     public abstract int countPrepared() throws SQLException;
+
+    /** The lines with which a node knows this database as a resource. */
+    public final String nodeConfig(String resource) throws IOException {
+        Path file = Files.writeString(folder.resolve("dsn"), dsn());
+        return "resources." + resource + " = \"" + driver() + "\"\ndatabases." + resource + " = { dsn_file = \"" + file
+                + "\", connections = 2 }\n";
+    }
 
     /** Returns the first column of all rows, if there are any. */
     public final List<String> sql(String text) throws SQLException {

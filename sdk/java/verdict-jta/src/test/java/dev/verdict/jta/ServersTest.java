@@ -1,0 +1,435 @@
+package dev.verdict.jta;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import dev.verdict.Verdict;
+import dev.verdict.servers.ArtemisServer;
+import dev.verdict.servers.Await;
+import dev.verdict.servers.DatabaseServer;
+import dev.verdict.servers.MysqlServer;
+import dev.verdict.servers.PostgresServer;
+import dev.verdict.testing.TestCluster;
+import dev.verdict.v1.Outcome;
+import dev.verdict.v1.Settlement;
+import dev.verdict.v1.State;
+import io.agroal.api.AgroalDataSource;
+import jakarta.jms.ConnectionFactory;
+import jakarta.jms.JMSContext;
+import jakarta.jms.JMSException;
+import jakarta.jms.MessageProducer;
+import jakarta.jms.Session;
+import jakarta.transaction.RollbackException;
+import jakarta.transaction.Status;
+import jakarta.transaction.Transaction;
+import java.sql.Connection;
+import java.sql.DriverManager;
+import java.sql.SQLException;
+import java.sql.Statement;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.HashMap;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Locale;
+import java.util.Map;
+import java.util.Set;
+import java.util.UUID;
+import javax.sql.DataSource;
+import javax.sql.XADataSource;
+import javax.transaction.xa.XAException;
+import javax.transaction.xa.XAResource;
+import org.junit.jupiter.api.AfterAll;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeAll;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
+
+/** Real PostgreSQL (bank), MariaDB (maria), MySQL (mysql) and Artemis (orders). Each test has its own account. */
+@Timeout(120)
+class ServersTest {
+    private static final Map<String, DatabaseServer> SERVERS = new LinkedHashMap<>();
+    private static final Map<String, DataSource> POOLS = new HashMap<>();
+    private static ArtemisServer artemis;
+    private static ConnectionFactory orders;
+    private static TestCluster cluster;
+    private static Verdict client;
+    private static VerdictTransactionManager manager;
+    private static int account;
+
+    @BeforeAll
+    static void start() throws Exception {
+        SERVERS.put("bank", PostgresServer.launch());
+        SERVERS.put("maria", MysqlServer.launchMariaDb());
+        SERVERS.put("mysql", MysqlServer.launchMysql());
+        artemis = ArtemisServer.launch();
+        StringBuilder config = new StringBuilder("timeouts.settle_grace = \"1s\"\nresources.orders = \"xa\"\n");
+        for (String name : SERVERS.keySet()) {
+            config.append(SERVERS.get(name).nodeConfig(name));
+        }
+        cluster = TestCluster.start(1, config.toString());
+        client = Verdict.builder().ignoreEnvironment().nodes(cluster.nodes()).build();
+        manager = VerdictTransactionManager.builder(client).build();
+        for (String name : SERVERS.keySet()) {
+            // So few that a connection that is not returned makes a later test fail.
+            POOLS.put(name, VerdictDataSource.builder(manager, name, SERVERS.get(name).xaDataSource()).maxSize(2)
+                    .build());
+        }
+        orders = VerdictConnectionFactory.builder(manager, "orders", artemis.xaConnectionFactory()).build();
+    }
+
+    @AfterAll
+    static void stop() throws Exception {
+        List<AutoCloseable> all = new ArrayList<>(Arrays.asList(manager, client, cluster, artemis));
+        all.addAll(SERVERS.values());
+        for (AutoCloseable each : all) {
+            if (each != null) {
+                each.close();
+            }
+        }
+    }
+
+    @BeforeEach
+    void nextAccount() {
+        account++;
+    }
+
+    @AfterEach
+    void nothingIsLeft() throws Exception {
+        manager.setTransactionTimeout(0);
+        if (manager.getTransaction() != null) {
+            manager.rollback();
+        }
+        for (String name : SERVERS.keySet()) {
+            assertEquals(0, SERVERS.get(name).countPrepared(), name);
+            assertEquals(0, POOLS.get(name).unwrap(AgroalDataSource.class).getMetrics().activeCount(), name);
+        }
+    }
+
+    private static UUID begin() throws Exception {
+        manager.begin();
+        return manager.current().xid;
+    }
+
+    private static String sql(String database, String text) throws SQLException {
+        try (Connection connection = POOLS.get(database).getConnection();
+                Statement statement = connection.createStatement()) {
+            return statement.execute(text) && statement.getResultSet().next()
+                    ? statement.getResultSet().getString(1) : null;
+        }
+    }
+
+    private static String addition(int amount) {
+        return "UPDATE account SET balance = balance + " + amount + " WHERE id = " + account;
+    }
+
+    private static void add(String database, int amount) throws SQLException {
+        sql(database, addition(amount));
+    }
+
+    private static void assertBalance(long expected, String database) throws SQLException {
+        assertEquals(expected, SERVERS.get(database).balance(account), database);
+    }
+
+    private static void awaitCommitted(UUID xid) throws InterruptedException {
+        Await.until("the transaction has ended", () -> client.get(xid).getState() == State.ENDED);
+        assertEquals(Outcome.COMMITTED, client.get(xid).getOutcome());
+    }
+
+    /** Enlists a last branch, whose calls run a step of the test. */
+    private static void during(String call, Scripted.Step step) throws Exception {
+        Scripted last = new Scripted();
+        last.vote = XAResource.XA_RDONLY;
+        last.script.put(call, step);
+        manager.getTransaction().enlistResource(new NamedResource("orders", last, null) {
+            @Override
+            String payload() {
+                return "";
+            }
+        });
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"maria", "mysql"})
+    void twoDatabasesCommitAndRollBack(String shop) throws Exception {
+        for (int round = 0; round < 3; round++) {
+            UUID xid = begin();
+            add("bank", -5);
+            add(shop, 2);
+            add(shop, 3);
+            manager.commit();
+            awaitCommitted(xid);
+            assertEquals("1", sql(shop, "SELECT count(*) FROM verdict_branches WHERE HEX(gtrid) LIKE '%"
+                    + xid.toString().replace("-", "").toUpperCase(Locale.ROOT) + "'"));
+            begin();
+            add("bank", -50);
+            add(shop, 50);
+            manager.rollback();
+        }
+        assertBalance(85, "bank");
+        assertBalance(115, shop);
+        add("bank", 1);
+        add(shop, 1);
+        assertBalance(86, "bank");
+        assertBalance(116, shop);
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"bank", "maria", "mysql"})
+    void refusalRollsPreparedBranchesBack(String database) throws Exception {
+        UUID xid = begin();
+        add(database, 5);
+        during("prepare", () -> {
+            assertEquals(1, SERVERS.get(database).countPrepared());
+            throw new XAException(XAException.XA_RBROLLBACK);
+        });
+        assertThrows(RollbackException.class, manager::commit);
+        assertEquals(Outcome.ABORTED, client.get(xid).getOutcome());
+        assertBalance(100, database);
+    }
+
+    @ParameterizedTest
+    @ValueSource(booleans = {false, true})
+    void ignoredErrorInPostgresRollsBack(boolean hasSecondBranch) throws Exception {
+        begin();
+        if (hasSecondBranch) {
+            add("maria", 5);
+        }
+        add("bank", -5);
+        assertThrows(SQLException.class, () -> add("bank", -500));
+        assertThrows(RollbackException.class, manager::commit);
+        assertBalance(100, "bank");
+        assertBalance(100, "maria");
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"maria", "mysql"})
+    void ignoredErrorInMysqlUndoesOnlyItsStatement(String shop) throws Exception {
+        begin();
+        add("bank", -5);
+        add(shop, 5);
+        assertThrows(SQLException.class, () -> add(shop, -500));
+        manager.commit();
+        assertBalance(105, shop);
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"COMMIT", "CREATE TEMPORARY TABLE scratch (id int)"})
+    void statementThatPostgresCannotPrepareRollsBack(String statement) throws Exception {
+        begin();
+        add("maria", 5);
+        sql("bank", statement);
+        assertThrows(RollbackException.class, manager::commit);
+        assertBalance(100, "maria");
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"maria", "mysql"})
+    void readOnlyBranches(String shop) throws Exception {
+        UUID xid = begin();
+        sql("bank", "SELECT 1 FROM account");
+        add(shop, 5);
+        manager.commit();
+        assertEquals(State.UNKNOWN, client.get(xid).getState());
+        xid = begin();
+        sql(shop, "SELECT 1 FROM account");
+        add("bank", 5);
+        manager.commit();
+        awaitCommitted(xid);
+        assertBalance(105, shop);
+        assertBalance(105, "bank");
+    }
+
+    @Test
+    void onePhaseCommitNeedsNoCluster() throws Exception {
+        cluster.kill(1);
+        try {
+            for (String database : SERVERS.keySet()) {
+                begin();
+                add(database, 5);
+                manager.commit();
+                assertBalance(105, database);
+            }
+        } finally {
+            cluster.restart(1);
+            cluster.leader();
+        }
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"bank", "maria", "mysql"})
+    void requiresNewTakesSecondConnection(String database) throws Exception {
+        begin();
+        add(database, 1);
+        Statement outer = POOLS.get(database).getConnection().createStatement();
+        Transaction suspended = manager.suspend();
+        assertThrows(SQLException.class, () -> outer.execute("SELECT 1"));
+        account++;
+        begin();
+        assertThrows(SQLException.class, () -> outer.execute("SELECT 1"));
+        add(database, 7);
+        manager.commit();
+        assertBalance(107, database);
+        manager.resume(suspended);
+        outer.execute(addition(1));
+        manager.rollback();
+        assertBalance(107, database);
+        assertEquals(100, SERVERS.get(database).balance(account - 1));
+        assertThrows(SQLException.class, () -> outer.execute("SELECT 1"));
+    }
+
+    @Test
+    void connectionFromBeforeTheTransactionIsRefused() throws Exception {
+        try (Connection early = POOLS.get("bank").getConnection(); Statement statement = early.createStatement()) {
+            begin();
+            assertThrows(SQLException.class, () -> statement.execute(addition(1)));
+            manager.rollback();
+        }
+        assertBalance(100, "bank");
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"bank", "maria", "mysql"})
+    void timeoutFreesTheLocksOfThreadThatWaits(String database) throws Exception {
+        DatabaseServer server = SERVERS.get(database);
+        int own = account++;
+        try (Connection blocker = DriverManager.getConnection(server.jdbcUrl())) {
+            blocker.setAutoCommit(false);
+            blocker.createStatement().execute(addition(1));
+            manager.setTransactionTimeout(1);
+            begin();
+            Connection old = POOLS.get(database).getConnection();
+            Statement statement = old.createStatement();
+            statement.execute("UPDATE account SET balance = 0 WHERE id = " + own);
+            assertThrows(SQLException.class, () -> statement.execute(addition(1)));
+            Await.until("the lock is free", () -> server.isUnlocked(own));
+            assertThrows(SQLException.class, () -> statement.execute("SELECT 1"));
+            assertThrows(SQLException.class, () -> old.createStatement().execute("SELECT 1"));
+            assertThrows(SQLException.class, POOLS.get(database)::getConnection);
+            assertThrows(RollbackException.class, manager::commit);
+        }
+        assertEquals(100, server.balance(own));
+        add(database, 1);
+        assertBalance(101, database);
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"bank", "maria", "mysql"})
+    void agentCommitsBranchWhoseSessionEndedAfterPrepare(String database) throws Exception {
+        UUID xid = begin();
+        add(database, 5);
+        String kill = database.equals("bank")
+                ? sql(database, "SELECT 'SELECT pg_terminate_backend(' || pg_backend_pid() || ', 60000)'")
+                : "KILL " + sql(database, "SELECT CONNECTION_ID()");
+        during("prepare", () -> SERVERS.get(database).sql(kill));
+        manager.commit();
+        awaitCommitted(xid);
+        assertBalance(105, database);
+    }
+
+    /** The agent finds nothing prepared. Without valid evidence it would report a hazard. */
+    @ParameterizedTest
+    @ValueSource(strings = {"bank", "maria", "mysql"})
+    void agentAcceptsTheEvidenceOfUnreportedCommit(String database) throws Exception {
+        UUID xid = begin();
+        add(database, 5);
+        Scripted last = new Scripted();
+        last.script.put("commit", () -> {
+            throw new InternalError("the process ends before its report");
+        });
+        manager.getTransaction().enlistResource(new NamedResource("orders", last, null) {
+            @Override
+            String payload() {
+                return "no such broker";
+            }
+        });
+        assertThrows(InternalError.class, manager::commit);
+        Await.until("the agent has judged",
+                () -> Cluster.settlementOf(client.get(xid), 1) != Settlement.SETTLEMENT_UNSPECIFIED);
+        assertEquals(Settlement.DONE, Cluster.settlementOf(client.get(xid), 1));
+    }
+
+    @Test
+    void unfitDatabaseStopsTheStart() throws Exception {
+        try (PostgresServer server = PostgresServer.launch("max_prepared_transactions=0")) {
+            assertRefused("max_prepared_transactions = 100", "bank", server.xaDataSource());
+        }
+        assertRefused("UNKNOWN_RESOURCE", "bnak", SERVERS.get("bank").xaDataSource());
+        assertRefused("UNKNOWN_RESOURCE", "orders", SERVERS.get("bank").xaDataSource());
+        DatabaseServer maria = SERVERS.get("maria");
+        maria.sql("CREATE DATABASE bare");
+        maria.sql("CREATE USER clerk@localhost");
+        maria.sql("GRANT SELECT, INSERT ON bare.* TO clerk@localhost");
+        assertRefused("CREATE TABLE IF NOT EXISTS verdict_branches", "maria",
+                new org.mariadb.jdbc.MariaDbDataSource(maria.jdbcUrl().replace("shop?user=root", "bare?user=clerk")));
+    }
+
+    private static void assertRefused(String remedy, String name, XADataSource source) {
+        String text = assertThrows(Exception.class, VerdictDataSource.builder(manager, name, source)::build)
+                .getMessage();
+        assertTrue(text.contains(remedy), text);
+    }
+
+    private static void send(String text) {
+        try (JMSContext context = orders.createContext()) {
+            context.createProducer().send(context.createQueue("q" + account), text);
+        }
+    }
+
+    @Test
+    void messagesCommitAndRollBackWithTheDatabase() throws Exception {
+        UUID xid = begin();
+        add("bank", 1);
+        send("first");
+        send("second");
+        manager.commit();
+        awaitCommitted(xid);
+        begin();
+        add("bank", 1);
+        send("never");
+        try (JMSContext context = orders.createContext()) {
+            assertEquals("first",
+                    context.createConsumer(context.createQueue("q" + account)).receive(60_000).getBody(String.class));
+        }
+        manager.rollback();
+        send("alone");
+        assertEquals(Set.of("first", "second", "alone"), Set.copyOf(artemis.drain("q" + account)));
+        assertBalance(101, "bank");
+    }
+
+    @Test
+    void timeoutStopsMessages() throws Exception {
+        manager.setTransactionTimeout(1);
+        begin();
+        try (jakarta.jms.Connection connection = orders.createConnection()) {
+            Session session = connection.createSession();
+            MessageProducer producer = session.createProducer(session.createQueue("q" + account));
+            jakarta.jms.Message message = session.createTextMessage("late");
+            producer.send(message);
+            Await.until("it is rolled back", () -> manager.getStatus() == Status.STATUS_ROLLEDBACK);
+            assertThrows(JMSException.class, () -> producer.send(message));
+            assertThrows(JMSException.class, connection::createSession);
+            manager.rollback();
+        }
+        send("next");
+        assertEquals(List.of("next"), artemis.drain("q" + account));
+    }
+
+    @Test
+    void messageIsRecoveredAfterTheBrokerCrashed() throws Exception {
+        UUID xid = begin();
+        add("bank", 1);
+        send("durable");
+        during("prepare", artemis::kill);
+        manager.commit();
+        artemis.start();
+        awaitCommitted(xid);
+        send("next");
+        assertEquals(List.of("durable", "next"), artemis.drain("q" + account));
+        assertEquals(0, artemis.countPrepared());
+    }
+}

@@ -1,0 +1,173 @@
+package dev.verdict.spring.app;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertSame;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import dev.verdict.Verdict;
+import dev.verdict.servers.ArtemisServer;
+import dev.verdict.servers.DatabaseServer;
+import dev.verdict.servers.MysqlServer;
+import dev.verdict.servers.PostgresServer;
+import dev.verdict.spring.VerdictAutoConfiguration;
+import dev.verdict.testing.TestCluster;
+import dev.verdict.v1.Outcome;
+import io.agroal.api.AgroalDataSource;
+import jakarta.transaction.TransactionManager;
+import jakarta.transaction.TransactionSynchronizationRegistry;
+import jakarta.transaction.UserTransaction;
+import java.io.InputStream;
+import java.nio.charset.StandardCharsets;
+import java.sql.SQLException;
+import java.util.Arrays;
+import java.util.Collections;
+import java.util.List;
+import java.util.UUID;
+import java.util.concurrent.atomic.AtomicReference;
+import java.util.regex.Matcher;
+import java.util.regex.Pattern;
+import javax.sql.DataSource;
+import org.junit.jupiter.api.AfterAll;
+import org.junit.jupiter.api.BeforeAll;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
+import org.springframework.boot.Banner;
+import org.springframework.boot.WebApplicationType;
+import org.springframework.boot.autoconfigure.SpringBootApplication;
+import org.springframework.boot.builder.SpringApplicationBuilder;
+import org.springframework.context.ConfigurableApplicationContext;
+import org.springframework.core.NestedExceptionUtils;
+import org.springframework.transaction.jta.JtaTransactionManager;
+
+/** A whole application, with TLS to its cluster. It runs on Spring Boot 3 and 4. */
+@Timeout(120)
+class StarterTest {
+    @SpringBootApplication
+    static class Application {
+    }
+
+    private static DatabaseServer bank;
+    private static DatabaseServer shop;
+    private static ArtemisServer artemis;
+    private static TestCluster cluster;
+    private static String token;
+    private static ConfigurableApplicationContext context;
+    private static Transfers transfers;
+
+    @BeforeAll
+    static void start() throws Exception {
+        bank = PostgresServer.launch();
+        shop = MysqlServer.launchMariaDb();
+        artemis = ArtemisServer.launch();
+        cluster = TestCluster.startWithTls(1,
+                "resources.orders = \"xa:app\"\n" + bank.nodeConfig("bank") + shop.nodeConfig("shop"));
+        Matcher created = Pattern.compile("vdt_\\S+")
+                .matcher(cluster.run("token", "create", "app", "--role", "client"));
+        assertTrue(created.find());
+        token = created.group();
+        context = run(Application.class);
+        transfers = context.getBean(Transfers.class);
+    }
+
+    private static ConfigurableApplicationContext run(Class<?> application, String... arguments) {
+        return new SpringApplicationBuilder(application).web(WebApplicationType.NONE).bannerMode(Banner.Mode.OFF)
+                .properties(
+                        "logging.level.root=warn",
+                        "spring.datasource.url=" + bank.jdbcUrl(),
+                        "spring.datasource.username=postgres",
+                        "spring.artemis.mode=native",
+                        "spring.artemis.broker-url=" + artemis.url(),
+                        "spring.transaction.default-timeout=45",
+                        "verdict.nodes=" + String.join(",", cluster.nodes()),
+                        "verdict.tls.ca=" + cluster.folder().resolve("ca.pem"),
+                        "verdict.tls.server-name=" + TestCluster.SERVER_NAME,
+                        "verdict.token=" + token,
+                        "verdict.datasource.resource=bank",
+                        "verdict.datasources.shop.url=" + shop.jdbcUrl().replace("?user=root", ""),
+                        "verdict.datasources.shop.username=root",
+                        "verdict.datasources.shop.pool.max-size=3",
+                        "verdict.jms.resource=orders")
+                .run(arguments);
+    }
+
+    @AfterAll
+    static void stop() throws Exception {
+        for (AutoCloseable each : Arrays.asList(context, cluster, artemis, shop, bank)) {
+            if (each != null) {
+                each.close();
+            }
+        }
+    }
+
+    private static void assertTransferred(int account, long amount) throws Exception {
+        assertEquals(List.of(100 - amount, 100 + amount), List.of(bank.balance(account), shop.balance(account)));
+        assertEquals(amount == 0 ? List.of() : List.of("paid " + amount), artemis.drain("q" + account));
+        assertEquals(0, bank.countPrepared() + shop.countPrepared() + artemis.countPrepared());
+    }
+
+    @Test
+    void commitsTwoDatabasesAndMessage() throws Exception {
+        AtomicReference<Object> xid = new AtomicReference<>();
+        transfers.transfer(1, 5,
+                () -> xid.set(context.getBean(TransactionSynchronizationRegistry.class).getTransactionKey()));
+        assertTransferred(1, 5);
+        assertEquals(Outcome.COMMITTED, context.getBean(Verdict.class).get((UUID) xid.get()).getOutcome());
+    }
+
+    @Test
+    void failedFlushRollsEverythingBack() throws Exception {
+        RuntimeException error = assertThrows(RuntimeException.class, () -> transfers.transfer(2, 500, () -> { }));
+        assertEquals("23514",
+                assertInstanceOf(SQLException.class, NestedExceptionUtils.getRootCause(error)).getSQLState());
+        assertTransferred(2, 0);
+    }
+
+    @Test
+    void requiresNewOutlivesTheOuterRollback() throws Exception {
+        assertThrows(ArithmeticException.class, () -> transfers.transfer(3, 5, () -> {
+            transfers.transferSeparately(4, 7);
+            throw new ArithmeticException();
+        }));
+        assertTransferred(3, 0);
+        assertTransferred(4, 7);
+    }
+
+    @Test
+    void beansHaveTheirSettings() throws Exception {
+        assertEquals(45, context.getBean(JtaTransactionManager.class).getDefaultTimeout());
+        assertSame(context.getBean(TransactionManager.class), context.getBean(UserTransaction.class));
+        assertEquals(3, context.getBean("shopDataSource", DataSource.class).unwrap(AgroalDataSource.class)
+                .getConfiguration().connectionPoolConfiguration().maxSize());
+        String metadata = "META-INF/spring-configuration-metadata.json";
+        boolean isDescribed = false;
+        for (java.net.URL each : Collections.list(getClass().getClassLoader().getResources(metadata))) {
+            try (InputStream file = each.openStream()) {
+                isDescribed |= new String(file.readAllBytes(), StandardCharsets.UTF_8)
+                        .contains("verdict.datasource.pool.max-size");
+            }
+        }
+        assertTrue(isDescribed);
+    }
+
+    @ParameterizedTest
+    @CsvSource({
+        "--verdict.datasource.resource=bnak, UNKNOWN_RESOURCE", "--verdict.datasource.resuorce=bank, resuorce",
+        "--verdict.token-file=token, only one of"})
+    void wrongPropertyStopsTheStart(String argument, String expected) {
+        Exception error = assertThrows(Exception.class,
+                () -> run(Application.class, argument, "--logging.level.org.springframework=off"));
+        String text = NestedExceptionUtils.getMostSpecificCause(error).getMessage();
+        assertTrue(text.contains(expected), text);
+    }
+
+    @Test
+    void staysOutIfJtaIsDisabled() {
+        try (ConfigurableApplicationContext plain = run(VerdictAutoConfiguration.class, "--spring.jta.enabled=false")) {
+            assertEquals(0, plain.getBeanNamesForType(TransactionManager.class).length);
+        }
+    }
+}
