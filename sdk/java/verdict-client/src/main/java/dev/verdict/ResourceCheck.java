@@ -1,7 +1,5 @@
 package dev.verdict;
 
-import dev.verdict.UnknownOutcomeException;
-import dev.verdict.Verdict;
 import dev.verdict.v1.ClusterStatusRequest;
 import dev.verdict.v1.OperatorGrpc;
 import io.grpc.Metadata;

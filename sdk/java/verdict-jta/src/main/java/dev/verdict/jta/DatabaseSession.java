@@ -1,6 +1,5 @@
 package dev.verdict.jta;
 
-import dev.verdict.jta.VerdictTransactionManager;
 import io.agroal.api.transaction.TransactionAware;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;

@@ -1,6 +1,5 @@
 package dev.verdict.jta;
 
-import dev.verdict.jta.VerdictTransactionManager;
 import jakarta.transaction.HeuristicMixedException;
 import jakarta.transaction.HeuristicRollbackException;
 import jakarta.transaction.RollbackException;

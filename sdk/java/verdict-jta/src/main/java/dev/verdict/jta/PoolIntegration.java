@@ -1,6 +1,5 @@
 package dev.verdict.jta;
 
-import dev.verdict.jta.VerdictTransactionManager;
 import io.agroal.api.transaction.TransactionAware;
 import io.agroal.api.transaction.TransactionIntegration;
 import jakarta.transaction.RollbackException;

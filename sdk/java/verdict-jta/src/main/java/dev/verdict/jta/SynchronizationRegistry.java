@@ -1,6 +1,5 @@
 package dev.verdict.jta;
 
-import dev.verdict.jta.VerdictTransactionManager;
 import jakarta.transaction.Synchronization;
 import jakarta.transaction.TransactionSynchronizationRegistry;
 import java.util.Objects;

@@ -1,6 +1,5 @@
 package dev.verdict.jta;
 
-import dev.verdict.jta.VerdictTransactionManager;
 import jakarta.jms.ConnectionFactory;
 import jakarta.jms.JMSException;
 import jakarta.jms.QueueSession;

@@ -3,7 +3,6 @@ package dev.verdict.jta;
 import dev.verdict.Verdict;
 import dev.verdict.VerdictException;
 import dev.verdict.Xids;
-import dev.verdict.jta.MissingBranch;
 import jakarta.transaction.HeuristicMixedException;
 import jakarta.transaction.HeuristicRollbackException;
 import jakarta.transaction.InvalidTransactionException;

@@ -3,7 +3,6 @@ package dev.verdict.jta;
 import com.google.protobuf.ByteString;
 import dev.verdict.Participant;
 import dev.verdict.Xids;
-import dev.verdict.jta.MissingBranch;
 import dev.verdict.v1.BranchId;
 import dev.verdict.v1.OnePhaseRequest;
 import dev.verdict.v1.OnePhaseResponse;

@@ -1,7 +1,6 @@
 package dev.verdict.servers;
 
 import com.mysql.cj.jdbc.MysqlXADataSource;
-import dev.verdict.servers.DatabaseServer;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;

@@ -1,6 +1,5 @@
 package dev.verdict.servers;
 
-import dev.verdict.servers.DatabaseServer;
 import java.io.File;
 import java.io.IOException;
 import java.nio.file.Files;

@@ -1,6 +1,5 @@
 package dev.verdict.servers;
 
-import dev.verdict.servers.Await;
 import java.io.IOException;
 import java.net.InetAddress;
 import java.net.ServerSocket;
