@@ -10,6 +10,7 @@
   <name>Verdict for Java</name>
 
   <modules>
+    <module>scenario-driver</module>
     <module>verdict-testing</module>
     <module>verdict-client</module>
   </modules>
@@ -19,13 +20,12 @@
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <checkstyle.version>12.3.1</checkstyle.version>
     <grpc.version>1.85.1</grpc.version>
-    <gson.version>2.13.2</gson.version>
+    <gson.version>2.14.0</gson.version>
     <junit.version>5.14.5</junit.version>
     <mariadb.version>3.5.11</mariadb.version>
     <postgresql.version>42.7.15</postgresql.version>
     <!-- The version that gRPC uses. Code from this protoc also runs on Protobuf 4. -->
     <protobuf.version>3.25.9</protobuf.version>
-    <sqlite.version>3.53.4.0</sqlite.version>
   </properties>
 
   <dependencyManagement>
@@ -73,11 +73,6 @@
         <groupId>org.mariadb.jdbc</groupId>
         <artifactId>mariadb-java-client</artifactId>
         <version>${mariadb.version}</version>
-      </dependency>
-      <dependency>
-        <groupId>org.xerial</groupId>
-        <artifactId>sqlite-jdbc</artifactId>
-        <version>${sqlite.version}</version>
       </dependency>
     </dependencies>
   </dependencyManagement>

@@ -24,12 +24,16 @@ from servers import BINARY
 
 HERE = Path(__file__).resolve().parent
 SCENARIOS = tomllib.loads((HERE / "scenarios.toml").read_text(encoding="utf-8"))["scenario"]
+SMALL_JVM = ["-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
 DRIVERS = {
     "python": [sys.executable, HERE / "drivers/with_blocking.py"],
     "asyncio": [sys.executable, HERE / "drivers/with_asyncio.py"],
     "typescript": ["node", HERE / "drivers/with_node.mjs"],
     "rust": [BINARY.parent / "examples/scenario_driver"],
+    "java": ["java", *SMALL_JVM, "-jar", HERE.parent / "java/scenario-driver/target/scenario-driver.jar"],
 }
+# These drivers have no `transfer` and `commit`. They run only if they are named, and without transfers.
+NO_TRANSFERS = {"java"}
 # These SDKs support no library for MariaDB, so the second branch of their transfers is in PostgreSQL too.
 ONLY_POSTGRES = {"asyncio"}
 
@@ -167,16 +171,19 @@ def main(names):
             sys.exit(f"{name} is neither the binary nor one of the drivers {', '.join(DRIVERS)}\n\n{__doc__}")
         if not DRIVERS[name][-1].exists():
             sys.exit(f"the driver {DRIVERS[name][-1]} is missing: build it, or name the drivers to run")
-    transfers = [(name, each) for each in SCENARIOS if "request" not in each for name in names]
+    transferring = [name for name in names if name not in NO_TRANSFERS]
+    transfers = [(name, each) for each in SCENARIOS if "request" not in each for name in transferring]
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(len(transfers) + len(names)) as pool:
-        servers = Servers(stack, names, accounts=2 * len(transfers))
+        servers = Servers(stack, names, accounts=max(1, 2 * len(transfers)))
         moved = [pool.submit(passes, *each, Transfer(servers, *each).run) for each in transfers]
         asked = [pool.submit(run_all_requests, servers, name) for name in names]
         results = [each.result() for each in moved] + [result for each in asked for result in each.result()]
     print(f"{sum(results)} of {len(results)} passed: {len(SCENARIOS)} scenarios with {', '.join(names)}")
+    for name in NO_TRANSFERS.intersection(names):
+        print(f"no transfers were run with {name}: its driver has none")
     return 0 if all(results) else 1
 
 
 if __name__ == "__main__":
     # The module `servers` has taken the path of the binary.
-    sys.exit(main(sys.argv[1:] or list(DRIVERS)))
+    sys.exit(main(sys.argv[1:] or [name for name in DRIVERS if name not in NO_TRANSFERS]))

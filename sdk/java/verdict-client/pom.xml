@@ -48,14 +48,20 @@
       <artifactId>mariadb-java-client</artifactId>
       <scope>test</scope>
     </dependency>
-    <dependency>
-      <groupId>org.xerial</groupId>
-      <artifactId>sqlite-jdbc</artifactId>
-      <scope>test</scope>
-    </dependency>
   </dependencies>
 
   <build>
+    <!-- All SDKs have the same tables. -->
+    <resources>
+      <resource>
+        <directory>${project.basedir}/../../../client/participant/src</directory>
+        <targetPath>dev/verdict</targetPath>
+        <includes>
+          <include>postgres/table/verdict_branch.sql</include>
+          <include>mysql/table/verdict_branch.sql</include>
+        </includes>
+      </resource>
+    </resources>
     <plugins>
       <plugin>
         <groupId>io.github.ascopes</groupId>

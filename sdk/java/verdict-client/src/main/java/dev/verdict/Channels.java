@@ -100,10 +100,14 @@ final class Channels {
         return token;
     }
 
-    synchronized ManagedChannel connect(String node) throws IOException {
+    synchronized void requireOpen() {
         if (closed) {
             throw new IllegalStateException("the client is closed");
         }
+    }
+
+    synchronized ManagedChannel connect(String node) throws IOException {
+        requireOpen();
         Connection old = connections.get(node);
         // gRPC would wait up to two minutes before it connects again, and keep the old certificate.
         if (old != null && (old.channel().getState(false) != ConnectivityState.TRANSIENT_FAILURE

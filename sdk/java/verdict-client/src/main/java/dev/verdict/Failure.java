@@ -5,6 +5,8 @@ import com.google.protobuf.InvalidProtocolBufferException;
 import dev.verdict.v1.ErrorDetail;
 import io.grpc.Metadata;
 import io.grpc.Status;
+import java.util.Objects;
+import java.util.stream.Stream;
 
 /**
  * A failed attempt of a call.
@@ -66,8 +68,8 @@ record Failure(Status status, ErrorDetail detail) {
             case NOT_LEADER -> Retry.AT_LEADER;
             case OVERLOADED -> Retry.LATER;
             case INTERRUPTED, STORAGE -> Retry.ANYWHERE;
-            // The error comes from the transport or a proxy.
-            case CODE_UNSPECIFIED -> switch (status.getCode()) {
+            // The error comes from the transport, a proxy, or a later release.
+            case CODE_UNSPECIFIED, UNRECOGNIZED -> switch (status.getCode()) {
                 // The message is larger than a node accepts.
                 case OUT_OF_RANGE -> Retry.NEVER;
                 case RESOURCE_EXHAUSTED -> Retry.LATER;
@@ -78,12 +80,18 @@ record Failure(Status status, ErrorDetail detail) {
     }
 
     RefusedException refusal() {
-        ErrorDetail.Code code = detail.getCodeValue() == 0 ? ErrorDetail.Code.INVALID : detail.getCode();
-        return new RefusedException(code, text(), null);
+        boolean isKnown = detail.getCodeValue() != 0 && detail.getCode() != ErrorDetail.Code.UNRECOGNIZED;
+        return new RefusedException(isKnown ? detail.getCode() : ErrorDetail.Code.INVALID, text(), null);
     }
 
     String text() {
         String text = status.getDescription() == null ? status.getCode().name() : status.getDescription();
-        return status.getCause() == null ? text : text + ": " + status.getCause();
+        if (status.getCause() == null) {
+            return text;
+        }
+        // The transport adds its pipeline in a second line, and wraps the reason of a failed handshake.
+        Throwable root = Stream.iterate(status.getCause(), Objects::nonNull, Throwable::getCause).limit(20)
+                .reduce((outer, inner) -> inner).orElseThrow();
+        return text.lines().findFirst().orElse("") + ": " + root;
     }
 }

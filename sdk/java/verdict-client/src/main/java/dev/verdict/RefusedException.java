@@ -13,7 +13,7 @@ public final class RefusedException extends VerdictException {
         this.code = code;
     }
 
-    /** Why the call was refused. UNRECOGNIZED if the code is newer than this library. */
+    /** Why the call was refused. */
     public ErrorDetail.Code code() {
         return code;
     }

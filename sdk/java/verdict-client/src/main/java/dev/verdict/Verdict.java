@@ -6,6 +6,8 @@ import dev.verdict.v1.BranchInstruction;
 import dev.verdict.v1.BranchesGrpc;
 import dev.verdict.v1.ClusterStatusRequest;
 import dev.verdict.v1.CommitRequest;
+import dev.verdict.v1.ErrorDetail;
+import dev.verdict.v1.FindSagaRequest;
 import dev.verdict.v1.GetRequest;
 import dev.verdict.v1.InquireRequest;
 import dev.verdict.v1.ListResourcesRequest;
@@ -13,6 +15,7 @@ import dev.verdict.v1.OperatorGrpc;
 import dev.verdict.v1.ReportSettledRequest;
 import dev.verdict.v1.ResourceStatus;
 import dev.verdict.v1.RollbackRequest;
+import dev.verdict.v1.SagasGrpc;
 import dev.verdict.v1.TransactionStatus;
 import dev.verdict.v1.TransactionsGrpc;
 import java.io.IOException;
@@ -24,6 +27,7 @@ import java.util.Collection;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.Set;
 import java.util.UUID;
 import java.util.concurrent.ConcurrentHashMap;
@@ -35,7 +39,7 @@ import java.util.concurrent.ConcurrentHashMap;
  * <p>Each call can throw {@link RefusedException} and {@link UnknownOutcomeException}.
  */
 public final class Verdict implements AutoCloseable {
-    private static final int DEFAULT_THREADS = 16;
+    static final int DEFAULT_THREADS = 16;
 
     private final Calls calls;
     private final Set<Attachment> attachments = ConcurrentHashMap.newKeySet();
@@ -48,6 +52,71 @@ public final class Verdict implements AutoCloseable {
     /** Starts to configure a client. */
     public static Builder builder() {
         return new Builder();
+    }
+
+    /** Makes a transaction. Add a branch for each participant, then commit. */
+    public Transaction transaction() {
+        return new Transaction(this, calls);
+    }
+
+    /** Like {@link #beginOnce(String, Duration)}, with the cluster's default timeout. */
+    public Transaction beginOnce(String key) {
+        return beginOnce(key, Duration.ZERO);
+    }
+
+    /**
+     * Begins a transaction that is the only one under this key, such as an order number. After an abort the key is free
+     * again.
+     *
+     * @param timeout the transaction is aborted if it is not asked to commit within this time
+     * @throws KeyInUseException if another transaction works under the key, or has committed
+     */
+    public Transaction beginOnce(String key, Duration timeout) {
+        Transaction transaction = transaction();
+        transaction.begin(requireKey(key), timeout);
+        return transaction;
+    }
+
+    /** Makes a saga without a key. */
+    public Saga saga() {
+        return new Saga(this, calls, "");
+    }
+
+    /** Makes a saga that commits at most once for its key: a repeat from any process gets the first one's outcome. */
+    public Saga saga(String key) {
+        return new Saga(this, calls, requireKey(key));
+    }
+
+    private static String requireKey(String key) {
+        if (key.isEmpty()) {
+            String text = "the key is empty, so it would not prevent a second commit";
+            throw new RefusedException(ErrorDetail.Code.INVALID, text, null);
+        }
+        return key;
+    }
+
+    /** Finds the saga that is open under this key, or has committed. */
+    public Optional<SagaHandle> findSaga(String key) {
+        FindSagaRequest request = FindSagaRequest.newBuilder().setKey(requireKey(key)).build();
+        try {
+            Result found = new Result(calls.call(SagasGrpc.getFindMethod(), request, null).getTransaction());
+            return Optional.of(new SagaHandle(this, calls, found.xid(), found));
+        } catch (RefusedException e) {
+            if (e.code() != ErrorDetail.Code.UNKNOWN_TRANSACTION) {
+                throw e;
+            }
+            return Optional.empty();
+        }
+    }
+
+    /** Returns the handle of a saga that any process has started. This does not call the cluster. */
+    public SagaHandle resumeSaga(UUID xid) {
+        return new SagaHandle(this, calls, xid, null);
+    }
+
+    /** Looks a transaction or a saga up. */
+    public Result status(UUID xid) {
+        return new Result(get(xid));
     }
 
     /** The 16 bytes that identify the cluster. They are fetched once. */
@@ -84,7 +153,7 @@ public final class Verdict implements AutoCloseable {
                 TransactionsGrpc.getRollbackMethod(), request, xid, calls.deadline, Duration.ZERO, Calls::hasOutcome);
     }
 
-    /** Looks a transaction up. */
+    /** Like {@link #status}, but returns the message. */
     public TransactionStatus get(UUID xid) {
         return calls.call(
                 TransactionsGrpc.getGetMethod(), GetRequest.newBuilder().setXid(Xids.toBytes(xid)).build(), xid);
@@ -129,6 +198,7 @@ public final class Verdict implements AutoCloseable {
         if (participants.isEmpty() || threads < 1) {
             throw new IllegalArgumentException("attach needs at least one resource and one thread");
         }
+        calls.channels.requireOpen();
         Attachment attachment = new Attachment(calls, Map.copyOf(participants), threads, attachments::remove);
         attachments.add(attachment);
         attachment.start();

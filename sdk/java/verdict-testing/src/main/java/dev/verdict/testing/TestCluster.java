@@ -211,10 +211,14 @@ public final class TestCluster implements AutoCloseable {
         }
     }
 
-    private static ProcessBuilder command(String... arguments) {
+    /** The program that the nodes run. */
+    public static String binary() {
         String program = System.getenv().getOrDefault("VERDICT_BINARY", "");
-        ProcessBuilder command =
-                new ProcessBuilder(program.isEmpty() ? System.getProperty("verdict.binary", "verdict") : program);
+        return program.isEmpty() ? System.getProperty("verdict.binary", "verdict") : program;
+    }
+
+    private static ProcessBuilder command(String... arguments) {
+        ProcessBuilder command = new ProcessBuilder(binary());
         command.command().addAll(List.of(arguments));
         // Such variables would override the configuration.
         command.environment().keySet().removeIf(name -> name.startsWith("VERDICT_"));

@@ -1,0 +1,135 @@
+package dev.verdict;
+
+import com.google.protobuf.ByteString;
+import java.lang.reflect.InvocationTargetException;
+import java.lang.reflect.Method;
+import java.lang.reflect.Proxy;
+import java.sql.Connection;
+import java.sql.PreparedStatement;
+import java.sql.ResultSet;
+import java.sql.SQLException;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Set;
+import javax.sql.DataSource;
+
+/** A transaction at READ COMMITTED, on a borrowed connection. Closing it rolls back what was not committed. */
+final class LocalTransaction implements AutoCloseable {
+    private static final Set<String> ENDING = Set.of("commit", "rollback", "abort");
+
+    interface RowReader<T> {
+        T read(ResultSet row) throws SQLException;
+    }
+
+    private final Connection connection;
+    private boolean restoresAutoCommit;
+    private boolean open;
+    private volatile boolean closed;
+
+    private LocalTransaction(Connection connection) {
+        this.connection = connection;
+    }
+
+    static LocalTransaction begin(DataSource source) throws SQLException {
+        LocalTransaction db = new LocalTransaction(source.getConnection());
+        try {
+            db.restoresAutoCommit = db.connection.getAutoCommit();
+            // Work that goes on after an ignored deadlock must not commit by itself.
+            db.connection.setAutoCommit(false);
+            db.open = true;
+            // It applies to one transaction, so the pool gets the connection back unchanged.
+            db.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED");
+            return db;
+        } catch (SQLException | RuntimeException e) {
+            try (db) {
+                throw e;
+            }
+        }
+    }
+
+    String productName() throws SQLException {
+        return connection.getMetaData().getDatabaseProductName();
+    }
+
+    /** Returns the number of changed rows. */
+    int execute(String sql, Object... values) throws SQLException {
+        try (PreparedStatement statement = connection.prepareStatement(sql)) {
+            bind(statement, values).execute();
+            return statement.getUpdateCount();
+        }
+    }
+
+    <T> List<T> query(String sql, RowReader<T> reader, Object... values) throws SQLException {
+        try (PreparedStatement statement = connection.prepareStatement(sql);
+                ResultSet rows = bind(statement, values).executeQuery()) {
+            List<T> found = new ArrayList<>();
+            while (rows.next()) {
+                found.add(reader.read(rows));
+            }
+            return found;
+        }
+    }
+
+    <T> T queryOne(String sql, RowReader<T> reader, Object... values) throws SQLException {
+        List<T> found = query(sql, reader, values);
+        if (found.isEmpty()) {
+            throw new SQLException("a row of the branch table is missing: " + sql);
+        }
+        return found.get(0);
+    }
+
+    private static PreparedStatement bind(PreparedStatement statement, Object... values) throws SQLException {
+        for (int i = 0; i < values.length; i++) {
+            statement.setObject(i + 1, values[i] instanceof ByteString bytes ? bytes.toByteArray() : values[i]);
+        }
+        return statement;
+    }
+
+    /** The connection for the service's code, which cannot end the transaction or outlive it. */
+    Connection guarded() {
+        return (Connection) Proxy.newProxyInstance(
+                LocalTransaction.class.getClassLoader(), new Class<?>[] {Connection.class}, this::invokeGuarded);
+    }
+
+    private Object invokeGuarded(Object proxy, Method method, Object[] arguments) throws Throwable {
+        String name = method.getName();
+        if (name.equals("close")) {
+            // Libraries close each connection that they were given.
+            return null;
+        }
+        if (name.equals("equals")) {
+            return proxy == arguments[0];
+        }
+        if (closed && method.getDeclaringClass() != Object.class) {
+            throw new SQLException("the connection of a handler is valid only until the handler returns");
+        }
+        boolean toSavepoint = name.equals("rollback") && arguments != null;
+        if (ENDING.contains(name) && !toSavepoint || name.equals("setAutoCommit") && (Boolean) arguments[0]) {
+            throw new SQLException("a handler must not end the transaction of its branch, but called " + name);
+        }
+        try {
+            return method.invoke(connection, arguments);
+        } catch (InvocationTargetException e) {
+            throw e.getCause();
+        }
+    }
+
+    void commit() throws SQLException {
+        connection.commit();
+        open = false;
+    }
+
+    @Override
+    public void close() throws SQLException {
+        closed = true;
+        try (connection) {
+            // If this fails, auto-commit must stay off: turning it on would commit.
+            if (open) {
+                connection.rollback();
+            }
+            if (restoresAutoCommit) {
+                connection.setAutoCommit(true);
+            }
+        }
+    }
+}

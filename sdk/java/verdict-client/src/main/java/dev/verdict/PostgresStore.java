@@ -1,0 +1,92 @@
+package dev.verdict;
+
+import dev.verdict.v1.Reason;
+import dev.verdict.v1.Stamp;
+import java.sql.SQLException;
+import java.util.List;
+import java.util.Set;
+import javax.sql.DataSource;
+
+/** A branch table in PostgreSQL. */
+final class PostgresStore extends Store {
+    private static final Set<String> CONFLICTS = Set.of("40001", "40P01");
+    private static final Set<String> TIMEOUTS = Set.of("55P03", "57014");
+
+    PostgresStore(DataSource source) {
+        super(source, "");
+    }
+
+    @Override
+    void setUp(LocalTransaction db) throws SQLException {
+        for (String setting : List.of("fsync", "full_page_writes", "synchronous_commit")) {
+            if (db.queryOne("SHOW " + setting, row -> row.getString(1)).equals("off")) {
+                throw new SQLException(setting + " is off, so a crash can lose votes: turn it on");
+            }
+        }
+        // Concurrent creation of the same tables would fail.
+        db.execute("SELECT pg_advisory_xact_lock(hashtextextended('verdict_branch', 0))");
+        if (exists(db, stamps)) {
+            migrate(db, "ALTER TABLE " + branches + " ADD COLUMN IF NOT EXISTS result bytea");
+        }
+        if (!exists(db, branches) || !exists(db, stamps) || !exists(db, horizons)) {
+            createTables(db, "postgres");
+        }
+    }
+
+    private static boolean exists(LocalTransaction db, String table) throws SQLException {
+        return db.queryOne("SELECT to_regclass(?) IS NOT NULL", row -> row.getBoolean(1), table);
+    }
+
+    @Override
+    void addResultColumn(LocalTransaction db, String statement) throws SQLException {
+        // Only the owner may run the statement, even if it changes nothing.
+        String find = "SELECT 1 FROM pg_attribute WHERE attrelid = to_regclass(?) AND attname = 'result'";
+        if (db.query(find, row -> 1, branches).isEmpty()) {
+            db.execute(statement);
+        }
+    }
+
+    @Override
+    Stamp lockStamp(LocalTransaction db, boolean exclusive) throws SQLException {
+        db.execute("LOCK TABLE " + stamps + (exclusive ? " IN EXCLUSIVE MODE" : " IN ROW SHARE MODE"));
+        return readStamp(db, "");
+    }
+
+    @Override
+    String keepExisting() {
+        return "ON CONFLICT DO NOTHING";
+    }
+
+    @Override
+    void mark(LocalTransaction db) throws SQLException {
+        db.execute("SET LOCAL verdict.handler = 'running'");
+    }
+
+    @Override
+    void checkMark(LocalTransaction db) throws SQLException {
+        // The query also fails after an error that the handler has ignored.
+        String mark = db.queryOne("SELECT current_setting('verdict.handler', true)", row -> row.getString(1));
+        if (!"running".equals(mark)) {
+            throw new SQLException("a handler has ended the transaction of its branch");
+        }
+    }
+
+    @Override
+    int deleteOld(LocalTransaction db, long horizonMs) throws SQLException {
+        return db.execute("DELETE FROM " + branches + " branch USING (" + selectOld() + " FOR UPDATE SKIP LOCKED) old"
+                + " WHERE branch.xid = old.xid AND branch.number = old.number", xidPrefix(horizonMs), horizonMs);
+    }
+
+    @Override
+    boolean isConflict(SQLException error) {
+        return CONFLICTS.contains(stateOf(error));
+    }
+
+    @Override
+    Reason refusalFor(SQLException error) {
+        String state = stateOf(error);
+        boolean retryable = CONFLICTS.contains(state) || TIMEOUTS.contains(state);
+        boolean refuses = retryable || state.startsWith("22") || state.startsWith("23") || state.equals("P0001");
+        return refuses ? Refusal.makeReason(String.valueOf(error.getMessage()), state, retryable) : null;
+    }
+}

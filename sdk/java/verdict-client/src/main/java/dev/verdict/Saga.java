@@ -1,0 +1,176 @@
+package dev.verdict;
+
+import dev.verdict.v1.ReplyWhen;
+import dev.verdict.v1.RunSagaRequest;
+import dev.verdict.v1.SagaStep;
+import dev.verdict.v1.State;
+import dev.verdict.v1.StepKind;
+import dev.verdict.v1.TransactionsGrpc;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.UUID;
+
+/**
+ * Steps that take effect at once, each in a participant, and are undone if the saga is aborted. The cluster runs them,
+ * so the saga goes on if this process dies. One thread uses this object at a time.
+ */
+public final class Saga {
+    private static final long DEFAULT_TIME_LIMIT_MS = 60_000;
+
+    private final Verdict verdict;
+    private final Calls calls;
+    private final String key;
+    private final List<Step> steps = new ArrayList<>();
+    private UUID xid = Xids.next();
+    private long timeLimitMs;
+    private boolean sent;
+
+    Saga(Verdict verdict, Calls calls, String key) {
+        this.verdict = verdict;
+        this.calls = calls;
+        this.key = key;
+    }
+
+    /** The saga is aborted if its steps are not done within this time. The default is one minute. */
+    public Saga timeLimit(Duration time) {
+        requireUnsent();
+        timeLimitMs = Calls.millis(time);
+        return this;
+    }
+
+    /** Adds a step that can be undone. It follows the step that was added before it. */
+    public Step step(String resource, Payload payload) {
+        return add(StepKind.STEP, resource, payload);
+    }
+
+    /** Adds a step with a text. */
+    public Step step(String resource, String payload) {
+        return step(resource, Payload.of(payload));
+    }
+
+    /** Adds the step that cannot be undone. It runs after all steps, and decides the saga. */
+    public Step pivot(String resource, Payload payload) {
+        return add(StepKind.PIVOT, resource, payload);
+    }
+
+    /** Adds the pivot with a text. */
+    public Step pivot(String resource, String payload) {
+        return pivot(resource, Payload.of(payload));
+    }
+
+    /** Adds a step that runs after the saga has committed, and is repeated until it is done. */
+    public Step retriable(String resource, Payload payload) {
+        return add(StepKind.RETRIABLE, resource, payload);
+    }
+
+    /** Adds a retriable step with a text. */
+    public Step retriable(String resource, String payload) {
+        return retriable(resource, Payload.of(payload));
+    }
+
+    private Step add(StepKind kind, String resource, Payload payload) {
+        requireUnsent();
+        SagaStep.Builder message = SagaStep.newBuilder()
+                .setNumber(steps.size() + 1).setKind(kind).setResource(resource).setPayload(payload.data);
+        if (kind != StepKind.PIVOT && !steps.isEmpty()) {
+            message.addAfter(steps.size());
+        }
+        Step step = new Step(message);
+        steps.add(step);
+        return step;
+    }
+
+    private void requireUnsent() {
+        if (sent) {
+            throw new IllegalStateException("the saga was sent, and cannot be changed any more");
+        }
+    }
+
+    /** Returns as soon as the cluster has accepted the saga. It can be repeated. */
+    public SagaHandle start() {
+        Result started = new Result(calls.call(TransactionsGrpc.getRunSagaMethod(), request(ReplyWhen.SUBMITTED), xid));
+        // Follow an open saga by its xid: if it aborts, its key is free, and a repeat would start a new saga.
+        if (started.state() != State.ENDED) {
+            xid = started.xid();
+        }
+        return new SagaHandle(verdict, calls, started.xid(), started);
+    }
+
+    /**
+     * Runs the saga to its end. An abort is no exception: look at the result. If an undo or a retriable step outlasts
+     * the time limit, this returns the outcome before the end. It can be repeated.
+     */
+    public Result run() {
+        Duration work = Duration.ofMillis(timeLimitMs == 0 ? DEFAULT_TIME_LIMIT_MS : timeLimitMs);
+        try {
+            return await(ReplyWhen.END, work);
+        } catch (UnknownOutcomeException e) {
+            if (Thread.currentThread().isInterrupted()) {
+                throw e;
+            }
+            return await(ReplyWhen.DECISION, Duration.ZERO);
+        }
+    }
+
+    private Result await(ReplyWhen when, Duration work) {
+        return new Result(calls.call(TransactionsGrpc.getRunSagaMethod(), request(when), xid,
+                calls.deadline.plus(work), work, Calls::hasOutcome));
+    }
+
+    private RunSagaRequest request(ReplyWhen when) {
+        sent = true;
+        RunSagaRequest.Builder request = RunSagaRequest.newBuilder()
+                .setXid(Xids.toBytes(xid)).setKey(key).setTimeLimitMs(timeLimitMs).setReplyWhen(when);
+        steps.forEach(step -> request.addSteps(step.message.build()));
+        return request.build();
+    }
+
+    /** A step of a saga, and its options. */
+    public final class Step {
+        private final SagaStep.Builder message;
+
+        private Step(SagaStep.Builder message) {
+            this.message = message;
+        }
+
+        /** Steps are numbered from 1, in the order in which they were added. */
+        public int number() {
+            return message.getNumber();
+        }
+
+        /** Follows only these steps. Without any, it runs at once. */
+        public Step after(Step... earlier) {
+            List<Integer> numbers = new ArrayList<>();
+            for (Step step : earlier) {
+                if (!steps.contains(step)) {
+                    throw new IllegalArgumentException("step " + step.number() + " belongs to another saga");
+                }
+                numbers.add(step.number());
+            }
+            return after(numbers);
+        }
+
+        /** Follows only the steps with these numbers. */
+        public Step after(List<Integer> numbers) {
+            requireUnsent();
+            message.clearAfter().addAllAfter(numbers);
+            return this;
+        }
+
+        /** The pause after the first error, which doubles up to the longest one. Not for the pivot. */
+        public Step retry(Duration firstPause, Duration longestPause) {
+            requireUnsent();
+            message.getRetryBuilder()
+                    .setFirstPauseMs(Calls.millis(firstPause)).setLongestPauseMs(Calls.millis(longestPause));
+            return this;
+        }
+
+        /** The saga is aborted if the step is not done this long after its turn has come. */
+        public Step giveUpAfter(Duration time) {
+            requireUnsent();
+            message.getRetryBuilder().setGiveUpAfterMs(Calls.millis(time));
+            return this;
+        }
+    }
+}

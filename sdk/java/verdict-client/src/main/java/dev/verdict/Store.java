@@ -1,0 +1,225 @@
+package dev.verdict;
+
+import com.google.protobuf.ByteString;
+import dev.verdict.Rules.Row;
+import dev.verdict.v1.BranchId;
+import dev.verdict.v1.Reason;
+import dev.verdict.v1.Stamp;
+import java.io.IOException;
+import java.io.InputStream;
+import java.io.UncheckedIOException;
+import java.nio.ByteBuffer;
+import java.nio.charset.StandardCharsets;
+import java.sql.ResultSet;
+import java.sql.SQLException;
+import java.util.List;
+import java.util.Objects;
+import javax.sql.DataSource;
+
+/** The statements of a branch table. Subclasses have what differs between databases. */
+abstract class Store {
+    static final int FORMAT = 2;
+    static final int PURGE_BATCH = 256;
+    private static final int RECOVER_LIMIT = 50_000;
+
+    /** A locked branch, and the stored stamp, which has no term. */
+    record Locked(Stamp stamp, Row row) {
+    }
+
+    final DataSource source;
+    final String branches;
+    final String stamps;
+    final String horizons;
+
+    /** {@code prefix} qualifies the names of the tables. */
+    Store(DataSource source, String prefix) {
+        this.source = source;
+        branches = prefix + "verdict_branch";
+        stamps = prefix + "verdict_stamp";
+        horizons = prefix + "verdict_horizon";
+    }
+
+    /** Checks the server, and creates or migrates the tables. */
+    static Store open(DataSource source) throws SQLException {
+        try (LocalTransaction db = LocalTransaction.begin(source)) {
+            Store store = switch (db.productName()) {
+                case "PostgreSQL" -> new PostgresStore(source);
+                case "MariaDB", "MySQL" -> new MysqlStore(source, db);
+                default -> throw new SQLException(
+                        "a branch table needs PostgreSQL, MariaDB or MySQL, not " + db.productName());
+            };
+            store.setUp(db);
+            db.commit();
+            return store;
+        }
+    }
+
+    abstract void setUp(LocalTransaction db) throws SQLException;
+
+    /** The exclusive lock waits for all transactions that have the shared one. */
+    abstract Stamp lockStamp(LocalTransaction db, boolean exclusive) throws SQLException;
+
+    /** The clause with which an INSERT leaves an existing row as it is. */
+    abstract String keepExisting();
+
+    /** Marks the transaction, so that {@link #checkMark} fails if the service's code has ended it. */
+    abstract void mark(LocalTransaction db) throws SQLException;
+
+    abstract void checkMark(LocalTransaction db) throws SQLException;
+
+    /** Deletes up to {@link #PURGE_BATCH} ended branches, and returns their number. */
+    abstract int deleteOld(LocalTransaction db, long horizonMs) throws SQLException;
+
+    /** Whether the same transaction may succeed now. */
+    abstract boolean isConflict(SQLException error);
+
+    /** The reason with which work that has met this error is refused. Null if the call has to be repeated. */
+    abstract Reason refusalFor(SQLException error);
+
+    /**
+     * The order matters. With the stamp locked, a restored cluster waits for this vote. A process that deletes rows
+     * raises the horizon first, so the horizon, read last, shows whether a missing row may have been deleted.
+     */
+    Locked lock(LocalTransaction db, BranchId id) throws SQLException {
+        Stamp stamp = lockStamp(db, false);
+        long number = Integer.toUnsignedLong(id.getNumber());
+        List<Row> rows = List.of();
+        // A purge may delete the row between the two statements.
+        while (rows.isEmpty()) {
+            db.execute("INSERT INTO " + branches + " (xid, number, state, payload, keep_until_ms)"
+                    + " VALUES (?, ?, 5, '', 0) " + keepExisting(), id.getXid(), number);
+            rows = db.query("SELECT state, payload, reason, source_code, retryable, result FROM " + branches
+                    + " WHERE xid = ? AND number = ? FOR UPDATE", Store::readRow, id.getXid(), number);
+        }
+        long horizonMs = db.queryOne("SELECT horizon_ms FROM " + horizons + " WHERE id = 1", row -> row.getLong(1));
+        return new Locked(stamp.toBuilder().setHorizonMs(horizonMs).build(), rows.get(0));
+    }
+
+    private static Row readRow(ResultSet row) throws SQLException {
+        int state = row.getInt(1);
+        if (state < 0 || state >= Rules.State.values().length) {
+            throw new SQLException("the branch has the unknown state " + state + ": upgrade verdict-client");
+        }
+        String text = row.getString(3);
+        String code = Objects.requireNonNullElse(row.getString(4), "");
+        Reason refusal = text == null ? null : Refusal.makeReason(text, code, row.getBoolean(5));
+        return new Row(Rules.State.values()[state], readBytes(row, 2), refusal, readBytes(row, 6));
+    }
+
+    private static ByteString readBytes(ResultSet row, int column) throws SQLException {
+        byte[] bytes = row.getBytes(column);
+        return bytes == null ? ByteString.EMPTY : ByteString.copyFrom(bytes);
+    }
+
+    Stamp readStamp(LocalTransaction db, String lockClause) throws SQLException {
+        String select = "SELECT format, cluster, incarnation FROM " + stamps + " WHERE id = 1 " + lockClause;
+        return db.queryOne(select, row -> {
+            requireFormat(row.getLong(1));
+            return Stamp.newBuilder().setCluster(readBytes(row, 2)).setIncarnation(row.getLong(3)).build();
+        });
+    }
+
+    private static void requireFormat(long format) throws SQLException {
+        if (format != FORMAT) {
+            throw new SQLException("the branch table has format " + format + ", this program needs " + FORMAT
+                    + ": upgrade verdict-client");
+        }
+    }
+
+    void save(LocalTransaction db, BranchId id, Row row, long keepUntilMs) throws SQLException {
+        Reason refusal = row.refusal();
+        db.execute("UPDATE " + branches + " SET state = ?, payload = ?, reason = ?, source_code = ?, retryable = ?,"
+                + " keep_until_ms = ?, result = ? WHERE xid = ? AND number = ?",
+                row.state().ordinal(), row.payload(), refusal == null ? null : refusal.getText(),
+                refusal == null ? null : refusal.getSourceCode(), refusal == null ? null : refusal.getRetryable(),
+                keepUntilMs, row.result(), id.getXid(), Integer.toUnsignedLong(id.getNumber()));
+    }
+
+    /** Stores the first cluster, or a newer incarnation of it. */
+    void saveStamp(Stamp stamp) throws SQLException {
+        try (LocalTransaction db = LocalTransaction.begin(source)) {
+            Stamp stored = lockStamp(db, true);
+            // Another process may have saved it, or a newer one.
+            if (stored.getCluster().isEmpty()
+                    || stored.getCluster().equals(stamp.getCluster())
+                    && stored.getIncarnation() < stamp.getIncarnation()) {
+                db.execute("UPDATE " + stamps + " SET cluster = ?, incarnation = ? WHERE id = 1",
+                        stamp.getCluster(), stamp.getIncarnation());
+            }
+            db.commit();
+        }
+    }
+
+    /** Returns the number of deleted rows. */
+    int purge(long horizonMs) throws SQLException {
+        // Two transactions: the horizon is durable before anything is deleted.
+        try (LocalTransaction db = LocalTransaction.begin(source)) {
+            db.execute("UPDATE " + horizons + " SET horizon_ms = ? WHERE id = 1 AND horizon_ms < ?",
+                    horizonMs, horizonMs);
+            db.commit();
+        }
+        try (LocalTransaction db = LocalTransaction.begin(source)) {
+            int deleted = deleteOld(db, horizonMs);
+            db.commit();
+            return deleted;
+        }
+    }
+
+    /** Selects the keys of rows to delete. Its parameters are {@link #xidPrefix} and the horizon. */
+    String selectOld() {
+        return "SELECT xid, number FROM " + branches + " WHERE xid < ? AND state <> 0 AND keep_until_ms < ?"
+                + " ORDER BY xid, number LIMIT " + PURGE_BATCH;
+    }
+
+    /** The first six bytes of the xids of a time. */
+    static ByteString xidPrefix(long timeMs) {
+        return ByteString.copyFrom(ByteBuffer.allocate(8).putLong(timeMs).array(), 2, 6);
+    }
+
+    List<BranchId> listPrepared() throws SQLException {
+        try (LocalTransaction db = LocalTransaction.begin(source)) {
+            return db.query("SELECT xid, number FROM " + branches + " WHERE state = 0 ORDER BY xid, number LIMIT "
+                    + RECOVER_LIMIT, Store::readId);
+        }
+    }
+
+    static BranchId readId(ResultSet row) throws SQLException {
+        return BranchId.newBuilder().setXid(readBytes(row, 1)).setNumber((int) row.getLong(2)).build();
+    }
+
+    /** Format 1 has no column {@code result}. The format is set last, so this can be repeated after a kill. */
+    void migrate(LocalTransaction db, String addColumn) throws SQLException {
+        for (long format : db.query("SELECT format FROM " + stamps + " WHERE id = 1", row -> row.getLong(1))) {
+            if (format != 1) {
+                requireFormat(format);
+                return;
+            }
+            String setFormat = "UPDATE " + stamps + " SET format = 2 WHERE id = 1 AND format = 1";
+            try {
+                addResultColumn(db, addColumn);
+                db.execute(setFormat);
+            } catch (SQLException e) {
+                throw new SQLException("could not migrate the branch table from format 1 (" + e.getMessage()
+                        + "). Have its owner run:\n" + addColumn + ";\n" + setFormat + ";", e);
+            }
+        }
+    }
+
+    /** Succeeds if the column exists. */
+    abstract void addResultColumn(LocalTransaction db, String statement) throws SQLException;
+
+    static void createTables(LocalTransaction db, String database) throws SQLException {
+        try (InputStream file = Store.class.getResourceAsStream(database + "/table/verdict_branch.sql")) {
+            String schema = new String(file.readAllBytes(), StandardCharsets.UTF_8).replaceAll("--.*", "");
+            for (String statement : schema.strip().split(";")) {
+                db.execute(statement.strip());
+            }
+        } catch (IOException e) {
+            throw new UncheckedIOException(e);
+        }
+    }
+
+    static String stateOf(SQLException error) {
+        return Objects.requireNonNullElse(error.getSQLState(), "");
+    }
+}

@@ -1,0 +1,261 @@
+package dev.verdict;
+
+import static dev.verdict.TestDatabase.run;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import com.google.protobuf.ByteString;
+import dev.verdict.testing.TestCluster;
+import dev.verdict.v1.BranchId;
+import dev.verdict.v1.PrepareRequest;
+import dev.verdict.v1.PrepareResponse;
+import dev.verdict.v1.SettleRequest;
+import dev.verdict.v1.Stamp;
+import dev.verdict.v1.StepContext;
+import dev.verdict.v1.Vote;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.UUID;
+import java.util.concurrent.Callable;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicInteger;
+import javax.sql.DataSource;
+import org.junit.jupiter.api.AfterAll;
+import org.junit.jupiter.api.BeforeAll;
+import org.junit.jupiter.api.Tag;
+import org.junit.jupiter.api.io.TempDir;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.FieldSource;
+
+class BranchTableTest {
+    private static final List<TestDatabase> SERVERS = new ArrayList<>();
+    private static final Stamp STAMP =
+            Stamp.newBuilder().setCluster(Xids.toBytes(Xids.next())).setIncarnation(1).setTerm(1).build();
+
+    private interface Action {
+        void run(Connection db, BranchCall branch) throws Exception;
+    }
+
+    @BeforeAll
+    static void start(@TempDir Path postgres, @TempDir Path mariadb) throws Exception {
+        SERVERS.add(new TestDatabase(true, postgres));
+        SERVERS.add(new TestDatabase(false, mariadb));
+    }
+
+    @AfterAll
+    static void stop() throws InterruptedException {
+        for (TestDatabase server : SERVERS) {
+            server.stop();
+        }
+    }
+
+    /** A table whose reserve also does something else. */
+    private static BranchTable open(DataSource source, Action action) throws SQLException {
+        return BranchTable.open(source, new Work() {
+            @Override
+            public Reservation reserve(Connection db, BranchCall branch) throws Exception {
+                Reservation reservation = super.reserve(db, branch);
+                action.run(db, branch);
+                return reservation;
+            }
+        });
+    }
+
+    private static PrepareRequest prepare(UUID xid, String payload) {
+        return PrepareRequest.newBuilder().setStamp(STAMP).setBranch(Recorder.id(xid, -1))
+                .setPayload(ByteString.copyFromUtf8(payload)).build();
+    }
+
+    private static SettleRequest settle(BranchId branch, long horizonMs) {
+        return SettleRequest.newBuilder().setStamp(STAMP.toBuilder().setHorizonMs(horizonMs)).setBranch(branch).build();
+    }
+
+    /** It starts a JVM for each case. */
+    @Tag("conformance")
+    @ParameterizedTest
+    @FieldSource("SERVERS")
+    void passesTheParticipantCheck(TestDatabase server, @TempDir Path folder) throws Exception {
+        int port = TestCluster.freePort();
+        String program = "exec '%s/bin/java' -Xmx64m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 dev.verdict.Work %d '%s'"
+                .formatted(System.getProperty("java.home"), port, server.url(""));
+        String client = server.isPostgres
+                ? TestDatabase.postgresProgram("psql") + " -XAt -F ' ' -h 127.0.0.1 -U postgres -p %d -c "
+                : "mariadb --no-defaults -N -h 127.0.0.1 -u root -P %d -e ";
+        String effects = client.formatted(server.port) + "\"SELECT count(CASE WHEN state = 'reserved' THEN 1 END),"
+                + " count(CASE WHEN state = 'confirmed' THEN 1 END) FROM $(cat $DATA/schema).work\"";
+        ProcessBuilder check = new ProcessBuilder(TestCluster.binary(), "participant", "check",
+                "http://127.0.0.1:" + port, "--run", program, "--effects", effects,
+                "--payload", "work", "--refused", "no", "--read-only", "read");
+        check.environment().put("CLASSPATH", System.getProperty("java.class.path"));
+        Path log = folder.resolve("log");
+        int exitCode = check.redirectErrorStream(true).redirectOutput(log.toFile()).start().waitFor();
+        assertEquals(0, exitCode, Files.readString(log));
+    }
+
+    @ParameterizedTest
+    @FieldSource("SERVERS")
+    void commitsAndAbortsThroughACluster(TestDatabase server) throws Exception {
+        DataSource source = server.newSchema();
+        try (TestCluster cluster = TestCluster.start(1, "resources.work = 'stream'");
+                Verdict verdict = Support.client(cluster).build()) {
+            verdict.attach(List.of("work"), BranchTable.open(source, new Work())).awaitAttached(Support.LIMIT);
+            Transaction good = verdict.transaction();
+            good.add("work", "yes");
+            good.add("work", "read");
+            good.commit();
+            Transaction bad = verdict.transaction();
+            bad.add("work", "yes");
+            bad.add("work", "no");
+            assertEquals("E42", assertThrows(AbortedException.class, bad::commit).result().reason().getSourceCode());
+            Support.awaitEquals("1 2 3 4", () -> run(source, "SELECT state FROM verdict_branch ORDER BY state"));
+            assertEquals("confirmed", run(source, "SELECT state FROM work"));
+        }
+    }
+
+    @ParameterizedTest
+    @FieldSource("SERVERS")
+    void aViolatedConstraintRefusesEvenIfItIsWrappedButNotARetriableStep(TestDatabase server) throws Exception {
+        DataSource source = server.newSchema();
+        BranchTable table = open(source, (db, branch) -> {
+            try {
+                Work.execute(db, "INSERT INTO work VALUES (?, 'again')", branch.id());
+            } catch (SQLException e) {
+                throw new IllegalStateException(e);
+            }
+        });
+        PrepareRequest request = prepare(Xids.next(), "yes");
+        PrepareRequest retriable = request.toBuilder().setStep(StepContext.newBuilder().setRetriable(true)).build();
+        assertThrows(IllegalStateException.class, () -> table.prepare(retriable));
+        PrepareResponse reply = table.prepare(request);
+        assertEquals(Vote.REFUSED, reply.getVote());
+        assertEquals(server.isPostgres ? "23505" : "1062 (23000)", reply.getReason().getSourceCode());
+        assertEquals(reply, table.prepare(request));
+        assertEquals("", run(source, "SELECT state FROM work"));
+    }
+
+    @ParameterizedTest
+    @FieldSource("SERVERS")
+    void aHandlerThatEndsItsTransactionGetsNoVote(TestDatabase server) throws Exception {
+        DataSource source = server.newSchema();
+        for (Action action : List.<Action>of((db, branch) -> db.commit(), (db, branch) -> db.setAutoCommit(true),
+                (db, branch) -> db.rollback(), (db, branch) -> Work.execute(db, "ROLLBACK"))) {
+            BranchTable table = open(source, action);
+            SQLException error = assertThrows(SQLException.class, () -> table.prepare(prepare(Xids.next(), "yes")));
+            assertTrue(error.getMessage().contains("the transaction of its branch"), error::toString);
+        }
+        assertEquals("0 0", run(source, "SELECT count(*) FROM work UNION ALL SELECT count(*) FROM verdict_branch"));
+        BranchTable closing = open(source, (db, branch) -> db.close());
+        assertEquals(Vote.PREPARED, closing.prepare(prepare(Xids.next(), "yes")).getVote());
+    }
+
+    @ParameterizedTest
+    @FieldSource("SERVERS")
+    void aDeadlockIsRepeated(TestDatabase server) throws Exception {
+        DataSource source = server.newSchema();
+        run(source, "INSERT INTO work VALUES ('a', ''), ('b', '')");
+        CountDownLatch locked = new CountDownLatch(2);
+        AtomicInteger runs = new AtomicInteger();
+        BranchTable table = open(source, (db, branch) -> {
+            runs.incrementAndGet();
+            for (String row : branch.payload().text().split("")) {
+                Work.execute(db, "SELECT 1 FROM work WHERE branch = ? FOR UPDATE", row);
+                locked.countDown();
+                assertTrue(locked.await(30, TimeUnit.SECONDS));
+            }
+        });
+        // The first call stores the stamp, which waits for all other calls.
+        table.rollback(settle(Recorder.id(Xids.next(), 1), 0));
+        ExecutorService threads = Executors.newCachedThreadPool();
+        List<Callable<PrepareResponse>> calls = List.of(
+                () -> table.prepare(prepare(Xids.next(), "ab")), () -> table.prepare(prepare(Xids.next(), "ba")));
+        for (Future<PrepareResponse> reply : threads.invokeAll(calls)) {
+            assertEquals(Vote.PREPARED, reply.get().getVote());
+        }
+        threads.shutdown();
+        assertTrue(runs.get() > 2);
+        assertEquals("2", run(source, "SELECT count(*) FROM work WHERE state = 'reserved'"));
+    }
+
+    @ParameterizedTest
+    @FieldSource("SERVERS")
+    void purgesEndedBranchesAndKeepsPreparedOnes(TestDatabase server) throws Exception {
+        DataSource source = server.newSchema();
+        BranchTable table = BranchTable.open(source, new Work());
+        PrepareRequest ended = prepare(Xids.next(), "yes");
+        PrepareRequest open = prepare(Xids.next(), "yes");
+        table.prepare(ended);
+        table.prepare(open);
+        table.commit(settle(ended.getBranch(), 0));
+        table.commit(settle(ended.getBranch(), System.currentTimeMillis() + 1));
+        assertEquals("0", run(source, "SELECT state FROM verdict_branch"));
+        assertEquals(List.of(open.getBranch()), table.listInDoubt("work"));
+        assertEquals(Vote.REFUSED, BranchTable.open(source, new Work()).prepare(ended).getVote());
+    }
+
+    @ParameterizedTest
+    @FieldSource("SERVERS")
+    void theUndoOfAStepGetsItsPayloadAndLongResult(TestDatabase server) throws Exception {
+        Payload result = Payload.of("🚌".repeat(16_000));
+        List<Payload> undone = new ArrayList<>();
+        BranchTable table = BranchTable.open(server.newSchema(), new StepHandler() {
+            @Override
+            public Payload run(Connection db, BranchCall step) {
+                return step.payload().isEmpty() ? Payload.of(new byte[65_537]) : result;
+            }
+
+            @Override
+            public void undo(Connection db, BranchCall step) {
+                undone.addAll(List.of(step.payload(), step.result()));
+            }
+        });
+        PrepareRequest step = prepare(Xids.next(), "A3").toBuilder().setStep(StepContext.getDefaultInstance()).build();
+        PrepareResponse reply = table.prepare(step);
+        assertTrue(reply.getNoConfirm());
+        assertEquals(reply, table.prepare(step));
+        table.rollback(settle(step.getBranch(), 0));
+        table.rollback(settle(step.getBranch(), 0));
+        assertEquals(List.of(Payload.of("A3"), result), undone);
+        assertFalse(table.prepare(prepare(Xids.next(), "A3")).getNoConfirm());
+        assertEquals("RESULT_TOO_LONG", table.prepare(prepare(Xids.next(), "")).getReason().getSourceCode());
+    }
+
+    @ParameterizedTest
+    @FieldSource("SERVERS")
+    void migratesFormat1AndRefusesALaterOne(TestDatabase server) throws Exception {
+        DataSource source = server.newSchema();
+        PrepareRequest request = prepare(Xids.next(), "yes");
+        BranchTable.open(source, new Work()).prepare(request);
+        run(source, "ALTER TABLE verdict_branch DROP COLUMN result");
+        run(source, "UPDATE verdict_stamp SET format = 1");
+        BranchTable.open(source, new Work()).commit(settle(request.getBranch(), 0));
+        assertEquals("confirmed", run(source, "SELECT state FROM work"));
+        run(source, "UPDATE verdict_stamp SET format = 99");
+        SQLException error = assertThrows(SQLException.class, () -> BranchTable.open(source, new Work()));
+        assertTrue(error.getMessage().contains("has format 99"), error::toString);
+    }
+
+    @ParameterizedTest
+    @FieldSource("SERVERS")
+    void refusesAServerThatCanLoseVotes(TestDatabase server) throws Exception {
+        DataSource source = server.newSchema();
+        String setting = server.isPostgres ? "synchronous_commit" : "innodb_flush_log_at_trx_commit";
+        String set = (server.isPostgres ? "ALTER ROLE postgres SET " : "SET GLOBAL ") + setting;
+        run(source, set + " = 0");
+        try {
+            SQLException error = assertThrows(SQLException.class, () -> BranchTable.open(source, new Work()));
+            assertTrue(error.getMessage().startsWith(setting), error::toString);
+        } finally {
+            run(source, set + " = 1");
+        }
+    }
+}

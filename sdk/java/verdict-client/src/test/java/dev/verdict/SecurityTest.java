@@ -1,0 +1,112 @@
+package dev.verdict;
+
+import static dev.verdict.Support.LIMIT;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import dev.verdict.testing.TestCluster;
+import dev.verdict.v1.ErrorDetail;
+import java.io.UncheckedIOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.List;
+import java.util.Map;
+import org.junit.jupiter.api.AfterAll;
+import org.junit.jupiter.api.BeforeAll;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.function.Executable;
+
+class SecurityTest {
+    private static TestCluster cluster;
+    private static Verdict seats;
+
+    @BeforeAll
+    static void start() {
+        cluster = TestCluster.startWithTls(1, "resources = { seats = 'stream', wallet = 'stream' }");
+        seats = withCertificate("participant", "seats");
+        seats.attach(List.of("seats"), new Recorder()).awaitAttached(LIMIT);
+    }
+
+    @AfterAll
+    static void stop() {
+        seats.close();
+        cluster.close();
+    }
+
+    private static Path file(String name) {
+        return cluster.folder().resolve(name);
+    }
+
+    private static Verdict withCertificate(String role, String name) {
+        cluster.run("certs", "create", role, name, "--folder", cluster.folder().toString());
+        Tls tls = new Tls(file("ca.pem"), file(name + ".pem"), file(name + ".key"), TestCluster.SERVER_NAME);
+        return Support.client(cluster).tls(tls).build();
+    }
+
+    private static Verdict.Builder withoutCertificate() {
+        return Support.client(cluster).tls(new Tls(file("ca.pem"), TestCluster.SERVER_NAME));
+    }
+
+    private static Result book(Verdict verdict) {
+        Transaction transaction = verdict.transaction();
+        transaction.add("seats", "A3");
+        return transaction.commit();
+    }
+
+    private static void assertForbidden(String word, Executable call) {
+        RefusedException refused = assertThrows(RefusedException.class, call);
+        assertEquals(ErrorDetail.Code.FORBIDDEN, refused.code());
+        assertTrue(refused.getMessage().contains(word), refused::toString);
+    }
+
+    @Test
+    void aCertificateHasTheRightsOfItsRole() {
+        try (Verdict verdict = withCertificate("client", "checkout")) {
+            assertTrue(book(verdict).isCommitted());
+            assertEquals(16, verdict.clusterId().length);
+        }
+        assertForbidden("wallet", () -> seats.attach(List.of("wallet"), new Recorder()).awaitAttached(LIMIT));
+    }
+
+    @Test
+    void aTokenWorksAndAWrongOneIsRefusedUntilItsFileChanges() throws Exception {
+        String token = cluster.run("token", "create", "anna", "--role", "client");
+        try (Verdict verdict = withoutCertificate().token(token).build()) {
+            assertTrue(book(verdict).isCommitted());
+        }
+        Files.writeString(file("token"), "vdt_anna_wrong\n");
+        try (Verdict verdict = withoutCertificate().tokenFile(file("token")).build()) {
+            assertForbidden("token", () -> book(verdict));
+            Files.writeString(file("token"), token);
+            Support.awaitEquals("committed", () -> {
+                try {
+                    return book(verdict).isCommitted() ? "committed" : "not committed";
+                } catch (RefusedException e) {
+                    return e.toString();
+                }
+            });
+        }
+    }
+
+    @Test
+    void aNodeWithAnotherNameIsNotTrusted() {
+        Tls tls = new Tls(file("ca.pem"), file("admin.pem"), file("admin.key"), "nodes.other");
+        try (Verdict verdict = Support.client(cluster).tls(tls).deadline(Duration.ofSeconds(2)).build()) {
+            UnknownOutcomeException error = assertThrows(UnknownOutcomeException.class, verdict::clusterId);
+            assertTrue(error.getMessage().contains("nodes.other"), error::toString);
+        }
+    }
+
+    @Test
+    void wrongOptionsFailAtOnce() {
+        assertThrows(UncheckedIOException.class, withoutCertificate().tokenFile(file("missing"))::build);
+        assertThrows(UncheckedIOException.class, Support.client(cluster).tls(new Tls(file("missing"), "n"))::build);
+        assertThrows(UncheckedIOException.class, Support.client(cluster).tls(new Tls(file("admin.env"), "n"))::build);
+        assertThrows(IllegalArgumentException.class, withoutCertificate().token("two words")::build);
+        assertThrows(IllegalArgumentException.class, withoutCertificate().nodes("http://127.0.0.1:1")::build);
+        assertThrows(IllegalArgumentException.class, withoutCertificate().expectedCluster(new byte[3])::build);
+        assertThrows(IllegalArgumentException.class, () -> Tls.fromEnvironment(Map.of("VERDICT_CA", "ca.pem")));
+    }
+}
