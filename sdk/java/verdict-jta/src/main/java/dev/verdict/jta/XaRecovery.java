@@ -86,14 +86,10 @@ final class XaRecovery implements Participant, AutoCloseable {
     }
 
     /** The client library checks the order of stamps. */
-    private void checkCluster(Stamp stamp) throws NotAnswered {
+    private BranchXid nameOf(Stamp stamp, BranchId branch) throws NotAnswered {
         if (!HexFormat.of().formatHex(stamp.getCluster().toByteArray()).equals(cluster.id)) {
             throw new NotAnswered("this application belongs to the cluster " + cluster.id);
         }
-    }
-
-    private BranchXid nameOf(Stamp stamp, BranchId branch) throws NotAnswered {
-        checkCluster(stamp);
         return new BranchXid(cluster.id, Xids.fromBytes(branch.getXid()), branch.getNumber(), name);
     }
 
@@ -111,9 +107,9 @@ final class XaRecovery implements Participant, AutoCloseable {
         return listed;
     }
 
+    /** A sweep sends no stamp. Another cluster refuses the stream, which has the id of this one in a header. */
     @Override
     public RecoverResponse recover(RecoverRequest request) throws Exception {
-        checkCluster(request.getStamp());
         RecoverResponse.Builder reply = RecoverResponse.newBuilder();
         for (BranchXid each : session.call(this::scan)) {
             reply.addPrepared(BranchId.newBuilder().setXid(Xids.toBytes(each.xid())).setNumber(each.number()));

@@ -96,7 +96,7 @@ class RecoveryTest extends ScriptedBase {
     void answersComeFromTheScan() throws Exception {
         XaRecovery recovery = recovery("one", MissingBranch.PRESUME_DONE);
         SettleRequest listed = request(prepare(manager.cluster.id, "c"), "one");
-        RecoverRequest scan = RecoverRequest.newBuilder().setStamp(stamp()).build();
+        RecoverRequest scan = RecoverRequest.getDefaultInstance();
         PrepareRequest prepare = PrepareRequest.newBuilder().setStamp(stamp()).setBranch(listed.getBranch()).build();
         assertEquals(List.of(listed.getBranch()), recovery.recover(scan).getPreparedList());
         assertEquals(Vote.PREPARED, recovery.prepare(prepare).getVote());
