@@ -7,7 +7,8 @@ import dev.verdict.v1.Vote;
 
 /** For each recorded state of a branch and each request, what a branch table does. sdk/vectors.json lists the cases. */
 final class Rules {
-    private static final int MAX_RESULT_BYTES = 64 * 1024;
+    /** The most that a BLOB of MariaDB and MySQL holds. */
+    private static final int MAX_RESULT_BYTES = 65_535;
     private static final Answer SUCCESS = Answer.success(ByteString.EMPTY, false);
     private static final Answer FENCED =
             Answer.refused(Refusal.makeReason("the branch was fenced before it committed", "", true));

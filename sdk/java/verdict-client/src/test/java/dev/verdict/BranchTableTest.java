@@ -205,12 +205,12 @@ class BranchTableTest {
     @ParameterizedTest
     @FieldSource("SERVERS")
     void theUndoOfAStepGetsItsPayloadAndLongResult(TestDatabase server) throws Exception {
-        Payload result = Payload.of("🚌".repeat(16_000));
+        Payload result = Payload.of("🚌".repeat(16_383) + "end");
         List<Payload> undone = new ArrayList<>();
         BranchTable table = BranchTable.open(server.newSchema(), new StepHandler() {
             @Override
             public Payload run(Connection db, BranchCall step) {
-                return step.payload().isEmpty() ? Payload.of(new byte[65_537]) : result;
+                return step.payload().isEmpty() ? Payload.of(new byte[65_536]) : result;
             }
 
             @Override
