@@ -8,7 +8,7 @@ const AXE = readFileSync(createRequire(import.meta.url).resolve("axe-core/axe.mi
 const WIDE = { width: 1280, height: 900 };
 const PHONE = { width: 390, height: 844 };
 
-let cluster, browser, booked, refused, inDoubt, waiting;
+let cluster, browser, booked, refused, inDoubt, waiting, undone;
 
 const startSaga = (key) => {
   const steps = [{ resource: "approval", payload: { note: `<b>${"long".repeat(40)}</b>` } }];
@@ -23,6 +23,15 @@ before(async () => {
   inDoubt = await cluster.commit({ seats: "bus 42, seat 8", museum: "two tickets" });
   assert.equal(inDoubt.outcome, "COMMITTED");
   waiting = await startSaga("order 1");
+  const steps = [
+    { resource: "seats", payload_text: "bus 42, seat 9" },
+    { resource: "approval", payload: { note: "long".repeat(100) } },
+    { resource: "seats", payload_text: "bus 42, seat 7" },
+    { resource: "wallet", payload_text: "alice, 30.00" },
+  ];
+  undone = await cluster.ask("/v1/sagas", { steps, wait: "300ms" }, { "idempotency-key": "order 2" });
+  await cluster.ask(`/v1/sagas/${undone.xid}/signal`, { approve: true, result: { by: "<i>phone</i>" } });
+  await waitFor("it is undone", async () => (await cluster.ask(`/v1/sagas/${undone.xid}`)).state === "ENDED");
 });
 
 after(async () => {
@@ -33,7 +42,7 @@ after(async () => {
 const addresses = () => [
   "/", "/in-doubt", "/in-doubt/museum", "/live", "/transactions", "/sagas", "/history", "/outbox", "/resources", "/cluster", "/settings",
   "/audit", "/login", `/transactions/${booked.xid}`, `/transactions/${refused.xid}`, `/transactions/${inDoubt.xid}`,
-  `/transactions/${inDoubt.xid}/resolve`, `/transactions/${waiting.xid}`,
+  `/transactions/${inDoubt.xid}/resolve`, `/transactions/${waiting.xid}`, `/transactions/${undone.xid}`,
   `/transactions/${inDoubt.xid}/resolve?branch=2&ended=ROLLED_BACK`,
 ];
 
@@ -68,6 +77,24 @@ test("the time line shows which branch refused", async () => {
   const { tab, context } = await openTab();
   await tab.goto(`/transactions/${refused.xid}`);
   assert.match(await tab.locator("circle.refused title").textContent(), /sold out/);
+  await context.close();
+});
+
+test("the page of an ended saga shows each call in its order, with its values and its undo", async () => {
+  const { tab, context } = await openTab({ viewport: WIDE });
+  await tab.goto("/sagas/find?key=order+2");
+  const column = (place) => tab.locator(`table.calls tbody tr > :nth-child(${place})`).allTextContents();
+  assert.deepEqual(await column(1), ["1 seats", "2 approval", "3 seats", "undo 1 seats", "4 wallet"]);
+  assert.deepEqual(await column(2), ["done", "done", "refused", "done", "not started"]);
+  assert.deepEqual(await column(6), ["1", "", "1", "1", ""]);
+  const [seat, approval, refusal] = await column(7);
+  assert.match(seat, /Input bus 42, seat 9/);
+  assert.match(approval, /Result \{"by":"<i>phone<\/i>"\}/);
+  assert.match(refusal, /Reason .*sold out/);
+  const bars = await tab.locator("line.call").evaluateAll((lines) => lines.map((line) => [line.x1.baseVal.value, line.x2.baseVal.value]));
+  const places = bars.flat();
+  assert.deepEqual(places, places.toSorted((one, other) => one - other));
+  assert.ok(bars.length === 4 && bars[1][1] > bars[1][0], "the wait for the approval has a length");
   await context.close();
 });
 

@@ -202,3 +202,23 @@ async fn a_service_is_added_without_a_restart_and_its_certificate_is_verified() 
     assert_eq!(cluster.wait_for_state(saga, State::Ended).await.decision.unwrap().outcome, Outcome::Committed);
     assert_eq!(service.lines(), ["POST /pay"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_step_that_is_undone_by_hand_while_its_undo_runs_is_reported() {
+    let service = WebService::start().await;
+    let cluster = Cluster::start_with_config(&format!("{}{}", service.table("pay"), service.table("ship"))).await;
+    service.answer("ship", Answer::With(422, "no stock"));
+    service.answer("undo-pay", Answer::Later);
+    let saga = start(&cluster, &["pay", "ship"]);
+    cluster.wait_for("the undo runs", |_| service.lines().contains(&"POST /undo-pay".to_owned())).await;
+    let flags = ["--branch", "1", "--ended", "done", "--by", "ada", "--reason", "refunded by phone"];
+    let resolved = cluster.run(1, &[&["tx", "resolve", &saga.to_string()], &flags[..]].concat());
+    assert!(resolved.status.success(), "{}", stderr(&resolved));
+    service.answer("undo-pay", Answer::With(200, "{}"));
+    let twice = Some(verdict_client::Settlement::HeuristicMixed);
+    cluster
+        .wait_for_status(saga, "it is reported", |status| {
+            status.branches.first().is_some_and(|it| it.settlement == twice)
+        })
+        .await;
+}

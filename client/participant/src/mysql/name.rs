@@ -112,6 +112,19 @@ mod tests {
     }
 
     #[test]
+    fn names_match_the_vectors_of_all_sdks() {
+        let vectors: serde_json::Value = serde_json::from_str(include_str!("../../../../sdk/vectors.json")).unwrap();
+        for vector in vectors["xa"].as_array().unwrap() {
+            let text = |field: &str| vector[field].as_str().unwrap();
+            let cluster = ClusterId(bytes(text("cluster")).try_into().unwrap());
+            let number = vector["branch"].as_u64().unwrap().try_into().unwrap();
+            let branch = BranchId { xid: Xid::parse(text("xid")).unwrap(), number };
+            let name = XaName::new(&text("resource").try_into().unwrap(), BranchName { cluster, branch });
+            assert_eq!(name.to_string(), format!("X'{}',X'{}',{}", text("gtrid"), text("bqual"), vector["format"]));
+        }
+    }
+
+    #[test]
     fn a_name_needs_no_quoting() {
         let branch = BranchId { xid: Xid::new(LogTime::from_millis(1), 0, 1), number: 2 };
         let name = XaName::new(&"a".try_into().unwrap(), BranchName { cluster: CLUSTER, branch }).to_string();

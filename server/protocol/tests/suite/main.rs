@@ -13,6 +13,7 @@ mod costs;
 mod delegation;
 mod keys;
 mod limits;
+mod long_sagas;
 mod model_check;
 mod operators;
 mod oracle;

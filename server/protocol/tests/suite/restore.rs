@@ -112,7 +112,7 @@ fn begin(xid: Xid, text: Option<&str>, epoch: Option<u64>) -> Command {
 }
 
 /// Two steps and a pivot.
-fn saga() -> SagaPlan {
+pub(crate) fn saga() -> SagaPlan {
     let step =
         |(number, kind)| PlannedStep { branch: new_branch(number), order: StepOrder { kind, ..StepOrder::default() } };
     let steps = [(1, StepKind::Step), (2, StepKind::Step), (3, StepKind::Pivot)].map(step).into();

@@ -19,3 +19,4 @@ pub(crate) mod restore;
 pub(crate) mod settings;
 pub(crate) mod settings_history;
 pub(crate) mod tx;
+mod xa_check;

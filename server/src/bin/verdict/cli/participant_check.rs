@@ -16,13 +16,14 @@ use tokio::{
     process::{Child, Command},
     time::{Instant, sleep},
 };
-use verdict_client::{ResourceName, Vote};
+use verdict_client::{ClusterId, ResourceName, Vote};
 use verdict_participant::{
     ResourceManager,
     conformance::{self, Case, Effects, Subject},
 };
 use verdict_server::{GrpcTransport, Transport as _};
 
+use super::xa_check;
 use crate::{
     admin::connect::ClientError,
     support::{
@@ -52,8 +53,14 @@ pub(crate) struct ParticipantCheck {
     #[arg(long, value_name = "COMMAND")]
     run: String,
     /// A payload that the participant prepares, any number of times.
-    #[arg(long, value_name = "TEXT")]
+    #[arg(long, value_name = "TEXT", required_unless_present = "xa", default_value = "", hide_default_value = true)]
     payload: String,
+    /// Check the rules of an `xa` resource instead. It keeps no tombstones, and prepares nothing on request.
+    #[arg(long, requires = "cluster", conflicts_with_all = ["refused", "read_only", "effects"])]
+    xa: bool,
+    /// With --xa: the id of the cluster that the participant belongs to, 32 hexadecimal digits.
+    #[arg(long, value_name = "ID", requires = "xa", value_parser = parse_cluster)]
+    cluster: Option<ClusterId>,
     /// A payload that it refuses.
     #[arg(long, value_name = "TEXT")]
     refused: Option<String>,
@@ -86,6 +93,10 @@ fn parse_resource(name: &str) -> Result<ResourceName, String> {
     ResourceName::try_from(name).map_err(|error| error.to_string())
 }
 
+fn parse_cluster(text: &str) -> Result<ClusterId, String> {
+    hex::FromHex::from_hex(text).map(ClusterId).map_err(|_| "write 32 hexadecimal digits".to_owned())
+}
+
 impl ParticipantCheck {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
         let address = BTreeMap::from([(self.resource.clone(), self.address.clone())]);
@@ -110,6 +121,9 @@ impl ParticipantCheck {
     }
 
     async fn check_all(&self, manager: Arc<dyn ResourceManager>) -> Result<Vec<CaseView>, ClientError> {
+        if let Some(cluster) = self.cluster {
+            return self.check_xa(manager, cluster).await;
+        }
         let mut views = Vec::new();
         for case in Case::ALL {
             let data = tempfile::tempdir()?;
@@ -123,6 +137,26 @@ impl ParticipantCheck {
             views.push(CaseView { case: case.to_string(), rule: case.rule(), passed, problem, skipped });
         }
         Ok(views)
+    }
+
+    async fn check_xa(
+        &self,
+        manager: Arc<dyn ResourceManager>,
+        cluster: ClusterId,
+    ) -> Result<Vec<CaseView>, ClientError> {
+        let (data, missing) = (tempfile::tempdir()?, OnceLock::new());
+        let mut subject = CheckedParticipant { check: self, manager, data: data.path(), process: None, missing };
+        subject.start().await?;
+        let cases = xa_check::check(&*subject.manager, &self.resource, cluster).await;
+        subject.kill().await;
+        let view = |(case, rule, problem): xa_check::CheckedCase| CaseView {
+            case: case.to_owned(),
+            rule,
+            passed: problem.is_none(),
+            problem,
+            skipped: None,
+        };
+        Ok(cases.into_iter().map(view).collect())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use verdict_client::{Outcome, SagaStatus, StepAttempts, StepDetails};
+use verdict_client::{Outcome, Reason, SagaStatus, StepAttempts, StepDetails};
 
 /// The call that does a step, undoes it or confirms it. For a signal or timer: the wait.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
@@ -29,7 +29,7 @@ pub(crate) struct CallView {
 pub(crate) fn calls(saga: &SagaStatus) -> Vec<CallView> {
     let outcome = saga.transaction.decision.as_ref().map(|decision| decision.outcome);
     let settling = if outcome == Some(Outcome::Aborted) { "undo" } else { "confirm" };
-    let runs = saga.steps.iter().map(|step| run(step, outcome));
+    let runs = saga.steps.iter().map(|step| run(step, outcome, rejection(saga, step)));
     // Undos within one millisecond began with the last step.
     let settled = saga.steps.iter().rev().filter_map(|step| {
         let view = call(step, settling, Some(step.settle.as_ref()?));
@@ -40,9 +40,16 @@ pub(crate) fn calls(saga: &SagaStatus) -> Vec<CallView> {
     calls
 }
 
-fn run(step: &StepDetails, outcome: Option<Outcome>) -> CallView {
+/// A signal that is rejected has no vote: only the reason of the abort names it.
+fn rejection<'a>(saga: &'a SagaStatus, step: &StepDetails) -> Option<&'a Reason> {
+    let reason = saga.transaction.decision.as_ref()?.reason.as_ref()?;
+    (reason.source_code == "REJECTED" && reason.text.starts_with(&format!("step {} (", step.number))).then_some(reason)
+}
+
+fn run(step: &StepDetails, outcome: Option<Outcome>, rejection: Option<&Reason>) -> CallView {
+    let refusal = step.refusal.as_ref().or(rejection);
     let view = call(step, "run", step.run.as_ref());
-    let state = match (&step.refusal, &step.run) {
+    let state = match (refusal, &step.run) {
         (Some(_), _) => "refused",
         _ if step.done => "done",
         (None, Some(_)) if outcome == Some(Outcome::Aborted) || step.by_hand => "no reply",
@@ -52,7 +59,7 @@ fn run(step: &StepDetails, outcome: Option<Outcome>) -> CallView {
         state,
         input: value(&step.input, step.input_bytes),
         result: value(&step.result, step.result_bytes),
-        error: step.refusal.as_ref().map(|reason| reason.text.clone()).or(view.error.clone()),
+        error: refusal.map(|reason| reason.text.clone()).or(view.error.clone()),
         ..view
     }
 }

@@ -1,0 +1,105 @@
+//! Postdated xids, and the remarks of entries.
+
+use verdict_protocol::{
+    Answer, ClusterId, ClusterVersion, Command, Entry, Ledger, Outcome, Refusal, Remark, RestoreStage, SagaPlan,
+    Secret, State, StepCall, VersionedEntry, Xid,
+};
+
+use crate::{
+    restore::{assert_frozen, restored, saga},
+    support::*,
+};
+
+const DAY_MS: u64 = 86_400_000;
+
+impl Log {
+    fn of_version_5() -> Self {
+        let mut log = Self { ledger: Ledger::new(), index: 0, now: at(0) };
+        let settings = settings(RULES);
+        log.remark(Command::InitCluster { cluster: ClusterId([7; 16]), secret: Secret([9; 32]), settings }, [])
+            .unwrap();
+        log
+    }
+
+    /// Applies a command with remarks, as the log stores them. A snapshot afterwards has the same state.
+    fn remark(&mut self, command: Command, remarks: impl Into<Vec<(Xid, Remark)>>) -> Answer {
+        let entry = VersionedEntry::new(ClusterVersion::V5, Entry { at: self.now, commands: vec![command] });
+        let entry = VersionedEntry::decode(&entry.with_remarks(remarks.into()).encode()).unwrap();
+        self.index += 1;
+        let answer = self.ledger.apply_versioned(self.index, &entry).answers.remove(0);
+        self.ledger.take_ended_sagas();
+        assert_eq!(format!("{:?}", restore(self.sections())), format!("{:?}", self.ledger));
+        answer
+    }
+
+    fn abort_and_undo(&mut self, xid: Xid) {
+        for command in [abort(xid), settle(xid, 2), settle(xid, 1)] {
+            self.remark(command, []).unwrap();
+        }
+    }
+}
+
+fn submit(xid: Xid) -> Command {
+    Command::Submit { xid, plan: SagaPlan { key: Some(key("order")), ..saga() }, tenant: None }
+}
+
+#[test]
+fn a_postdated_xid_is_judged_by_its_real_birth_and_holds_the_horizon_only_after_its_date() {
+    let (mut log, long) = (Log::of_version_5(), xid(1).postdated(DAY_MS));
+    let horizon = |log: &Log| log.ledger.settled_horizon(&new_branch(1).resource);
+    assert!(matches!(log.apply(submit(xid_created_at(5_000, 2).postdated(DAY_MS))), Err(Refusal::Skewed { .. })));
+    assert!(matches!(Log::new().apply(submit(long)), Err(Refusal::Skewed { .. })), "version 4 knows none");
+    log.remark(submit(long), []).unwrap();
+    log.advance_to(DAY_MS);
+    assert_eq!(horizon(&log), log.ledger.horizon());
+    log.advance_to(9 * DAY_MS);
+    assert_eq!((horizon(&log), long.created_at()), (at(32 * 3_600_000), at(32 * 3_600_000)));
+
+    let (mut log, long) = (Log::of_version_5(), xid(1).postdated(DAY_MS));
+    log.remark(submit(long), []).unwrap();
+    log.abort_and_undo(long);
+    assert_eq!(log.outcome(long), Some(Outcome::Aborted));
+    log.advance_to(30_000);
+    assert_eq!((log.ledger.outcome_count(), log.ledger.status(long).state), (0, State::Expired));
+    assert_eq!(log.apply(submit(long)), Err(Refusal::Expired), "it does not run again before its date");
+}
+
+#[test]
+fn a_restore_freezes_the_long_sagas_of_the_lost_cluster_and_no_new_ones() {
+    let (mut log, known, lost) = (Log::of_version_5(), xid(1).postdated(7 * DAY_MS), xid_created_at(900, 2));
+    log.remark(submit(known), []).unwrap();
+    let mut leader = restored(&log.ledger, at(1_000), RestoreStage::Released);
+    assert_eq!(leader.log.ledger.frozen().collect::<Vec<_>>(), [known]);
+    assert_frozen(&leader.log, lost.postdated(7 * DAY_MS));
+    let new = Xid::new(leader.log.now, 0, 3).postdated(DAY_MS);
+    leader.log.apply_ok(Command::Submit { xid: new, plan: saga(), tenant: None });
+}
+
+#[test]
+fn a_key_that_keeps_an_abort_outlasts_the_outcome_and_is_free_after_its_retention() {
+    let mut log = Log::of_version_5();
+    log.remark(submit(xid(1)), [(xid(1), Remark::KeepAborted)]).unwrap();
+    assert!(log.remark(submit(xid(2)), [(xid(2), Remark::KeepAborted)]).is_err());
+    log.abort_and_undo(xid(1));
+    assert!(log.sections().iter().all(|(name, _)| !name.starts_with("remarks")), "nothing is left of either");
+    log.advance_to(30_000);
+    let (holder, outcome) = log.ledger.key_holder(&key("order")).unwrap();
+    assert_eq!((holder, log.outcome(holder), outcome.unwrap().value()), (xid(1), None, Outcome::Aborted));
+    log.advance_to(300_000);
+    log.apply_ok(submit(xid_created_at(300_000, 3)));
+}
+
+#[test]
+fn a_later_remark_on_a_call_replaces_an_earlier_one_until_the_call_has_ended() {
+    let mut log = Log::of_version_5();
+    log.remark(submit(xid(1)), []).unwrap();
+    for (attempts, has_ended, expected) in [(1, false, 1), (2, true, 2), (3, true, 2), (1, false, 2)] {
+        let call = StepCall { attempts, ended_at: has_ended.then_some(at(5)), ..StepCall::default() };
+        log.remark(submit(xid(1)), [(xid(1), Remark::Call { number: 1, settles: false, call })]).unwrap();
+        let saga = log.ledger.saga_record(xid(1)).unwrap();
+        assert_eq!((saga.call(1, false).unwrap().attempts, saga.call(1, true)), (expected, None));
+    }
+    assert_eq!(log.ledger.open_bytes(), 9);
+    log.abort_and_undo(xid(1));
+    assert_eq!(log.ledger.open_bytes(), 0);
+}
