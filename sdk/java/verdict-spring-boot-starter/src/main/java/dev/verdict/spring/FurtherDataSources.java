@@ -38,6 +38,10 @@ final class FurtherDataSources implements ImportBeanDefinitionRegistrar {
         Binder.get(environment)
                 .bind("verdict.datasources", Bindable.mapOf(String.class, VerdictProperties.FurtherDatasource.class))
                 .orElse(Map.of()).forEach((name, settings) -> {
+                    if (settings.url() == null && registry.containsBeanDefinition(name + "DataSource")) {
+                        // The application makes this bean itself, with the DataSourceWrapper.
+                        return;
+                    }
                     RootBeanDefinition bean = new RootBeanDefinition(DataSource.class, () -> create(name, settings));
                     // So Spring Boot still makes its own data source, and injects that one by default.
                     bean.setDefaultCandidate(false);

@@ -121,9 +121,7 @@ public class VerdictAutoConfiguration {
         @Bean
         @ConditionalOnMissingBean
         XADataSourceWrapper verdictDataSourceWrapper(VerdictTransactionManager manager, VerdictProperties properties) {
-            VerdictProperties.Datasource settings = properties.datasource();
-            return source -> pool(manager, source, settings.identity(), settings.pool(),
-                    require(settings.resource(), "verdict.datasource.resource", "the database's name in the cluster"));
+            return new DataSourceWrapper(manager, properties);
         }
 
         static DataSource pool(VerdictTransactionManager manager, XADataSource source, String identity,

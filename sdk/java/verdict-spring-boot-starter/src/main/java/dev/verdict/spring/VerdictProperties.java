@@ -79,7 +79,7 @@ public record VerdictProperties(
      * A further data source.
      *
      * @param resource Name of the database in the cluster. Defaults to the name of the data source.
-     * @param url JDBC URL.
+     * @param url JDBC URL. Not set if the application makes the bean itself, with the XADataSourceWrapper.
      * @param username User of the database.
      * @param password Password of that user.
      * @param xaDataSourceClassName Class of the driver's XADataSource. Defaults to that of the URL.

@@ -1,0 +1,103 @@
+<?xml version="1.0" encoding="UTF-8"?>
+<project xmlns="http://maven.apache.org/POM/4.0.0" xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance"
+         xsi:schemaLocation="http://maven.apache.org/POM/4.0.0 https://maven.apache.org/xsd/maven-4.0.0.xsd">
+  <modelVersion>4.0.0</modelVersion>
+
+  <parent>
+    <groupId>org.springframework.boot</groupId>
+    <artifactId>spring-boot-starter-parent</artifactId>
+    <version>3.5.16</version>
+    <relativePath/>
+  </parent>
+  <groupId>com.example</groupId>
+  <artifactId>bank</artifactId>
+  <version>1.0</version>
+
+  <dependencies>
+    <dependency>
+      <groupId>org.springframework.boot</groupId>
+      <artifactId>spring-boot-starter-web</artifactId>
+    </dependency>
+    <dependency>
+      <groupId>org.springframework.boot</groupId>
+      <artifactId>spring-boot-starter-data-jpa</artifactId>
+    </dependency>
+    <dependency>
+      <groupId>org.springframework.boot</groupId>
+      <artifactId>spring-boot-starter-artemis</artifactId>
+    </dependency>
+    <dependency>
+      <groupId>org.postgresql</groupId>
+      <artifactId>postgresql</artifactId>
+    </dependency>
+    <dependency>
+      <groupId>org.mariadb.jdbc</groupId>
+      <artifactId>mariadb-java-client</artifactId>
+    </dependency>
+  </dependencies>
+
+  <build>
+    <finalName>bank-${manager}</finalName>
+    <plugins>
+      <plugin>
+        <groupId>org.springframework.boot</groupId>
+        <artifactId>spring-boot-maven-plugin</artifactId>
+      </plugin>
+    </plugins>
+  </build>
+
+  <!-- Each profile chooses a transaction manager, and with it application-MANAGER.properties. -->
+  <profiles>
+    <profile>
+      <id>verdict</id>
+      <activation>
+        <activeByDefault>true</activeByDefault>
+      </activation>
+      <properties>
+        <manager>verdict</manager>
+      </properties>
+      <dependencies>
+        <dependency>
+          <groupId>dev.verdict</groupId>
+          <artifactId>verdict-spring-boot-starter</artifactId>
+          <version>0.1.0</version>
+        </dependency>
+      </dependencies>
+    </profile>
+    <profile>
+      <id>narayana</id>
+      <properties>
+        <manager>narayana</manager>
+      </properties>
+      <dependencies>
+        <dependency>
+          <groupId>dev.snowdrop</groupId>
+          <artifactId>narayana-spring-boot-starter</artifactId>
+          <version>3.5.0</version>
+        </dependency>
+        <dependency>
+          <groupId>org.jboss.narayana.jta</groupId>
+          <artifactId>narayana-jta</artifactId>
+          <version>7.3.4.Final</version>
+        </dependency>
+        <dependency>
+          <groupId>org.messaginghub</groupId>
+          <artifactId>pooled-jms</artifactId>
+        </dependency>
+      </dependencies>
+    </profile>
+    <profile>
+      <id>atomikos</id>
+      <properties>
+        <manager>atomikos</manager>
+      </properties>
+      <dependencies>
+        <dependency>
+          <groupId>com.atomikos</groupId>
+          <artifactId>transactions-spring-boot3-starter</artifactId>
+          <version>6.0.0</version>
+        </dependency>
+      </dependencies>
+    </profile>
+  </profiles>
+</project>

@@ -1,0 +1,65 @@
+package dev.verdict.spring;
+
+import dev.verdict.jta.VerdictTransactionManager;
+import java.lang.reflect.Method;
+import java.sql.SQLException;
+import java.util.Objects;
+import java.util.concurrent.atomic.AtomicReference;
+import javax.sql.DataSource;
+import javax.sql.XADataSource;
+import org.springframework.beans.factory.support.SimpleInstantiationStrategy;
+import org.springframework.boot.jdbc.XADataSourceWrapper;
+import org.springframework.context.annotation.Bean;
+import org.springframework.core.annotation.AnnotatedElementUtils;
+
+/**
+ * Spring Boot's interface passes no name, so the bean that is being made chooses the settings: {@code shopDataSource}
+ * gets {@code verdict.datasources.shop}. One bean without such an entry gets {@code verdict.datasource}.
+ */
+final class DataSourceWrapper implements XADataSourceWrapper {
+    private final VerdictTransactionManager manager;
+    private final VerdictProperties properties;
+    private final AtomicReference<String> defaultBean = new AtomicReference<>();
+
+    DataSourceWrapper(VerdictTransactionManager manager, VerdictProperties properties) {
+        this.manager = manager;
+        this.properties = properties;
+    }
+
+    @Override
+    public DataSource wrapDataSource(XADataSource source) throws SQLException {
+        String bean = currentBean();
+        for (String name : properties.datasources().keySet()) {
+            if (bean.equals(name + "DataSource")) {
+                VerdictProperties.FurtherDatasource settings = properties.datasources().get(name);
+                return VerdictAutoConfiguration.Jdbc.pool(manager, source, settings.identity(), settings.pool(),
+                        Objects.requireNonNullElse(settings.resource(), name));
+            }
+        }
+        // The cluster would look for the branches of both databases in one of them.
+        if (!defaultBean.compareAndSet(null, bean)) {
+            throw new IllegalStateException("verdict.datasource.resource cannot name both " + defaultBean.get()
+                    + " and " + bean + ": call the further bean NAMEDataSource, and set "
+                    + "verdict.datasources.NAME.resource to its database's name in the cluster");
+        }
+        try {
+            VerdictProperties.Datasource settings = properties.datasource();
+            return VerdictAutoConfiguration.Jdbc.pool(manager, source, settings.identity(), settings.pool(),
+                    VerdictAutoConfiguration.require(
+                            settings.resource(), "verdict.datasource.resource", "the database's name in the cluster"));
+        } catch (SQLException | RuntimeException error) {
+            // Spring may try to make the bean again.
+            defaultBean.set(null);
+            throw error;
+        }
+    }
+
+    private static String currentBean() {
+        Method method = SimpleInstantiationStrategy.getCurrentlyInvokedFactoryMethod();
+        if (method == null) {
+            return "a data source outside of a @Bean method";
+        }
+        Bean bean = AnnotatedElementUtils.findMergedAnnotation(method, Bean.class);
+        return bean == null || bean.name().length == 0 ? method.getName() : bean.name()[0];
+    }
+}
