@@ -1,8 +1,10 @@
 package dev.verdict.jta;
 
+import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
-import java.sql.Statement;
+import java.util.ArrayList;
+import java.util.List;
 import javax.transaction.xa.XAException;
 import javax.transaction.xa.XAResource;
 import javax.transaction.xa.Xid;
@@ -22,6 +24,7 @@ final class PostgresResource extends DatabaseResource {
             SELECT current_setting('verdict.branch', true), pg_current_xact_id_if_assigned()::text::int8,
                 (SELECT system_identifier FROM pg_control_system()),
                 ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8""";
+    private static final String MARK = "SELECT current_setting('verdict.branch', true)";
 
     /** Null until it is read. Empty if the branch has written nothing. */
     private String evidence;
@@ -51,13 +54,20 @@ final class PostgresResource extends DatabaseResource {
         }
     }
 
-    /** Fails if an earlier statement has failed. */
     private void readEvidence(Xid xid) throws XAException {
-        if (evidence != null) {
-            return;
+        if (evidence == null) {
+            List<String> row = queryInBranch(EVIDENCE, xid);
+            evidence = row.get(1) == null ? "" : formatEvidence(row.get(1), row.get(2), row.get(3));
         }
-        try (Statement statement = session.connection.createStatement()) {
-            boolean hasRows = statement.execute(EVIDENCE);
+    }
+
+    /**
+     * Returns the row of a query whose first column is the mark. Fails if an earlier statement has failed. As a
+     * prepared statement it is planned once for each connection.
+     */
+    private List<String> queryInBranch(String sql, Xid xid) throws XAException {
+        try (PreparedStatement statement = session.connection.prepareStatement(sql)) {
+            boolean hasRows = statement.execute();
             while (!hasRows && statement.getUpdateCount() != -1) {
                 hasRows = statement.getMoreResults();
             }
@@ -66,11 +76,19 @@ final class PostgresResource extends DatabaseResource {
                 throw new SQLException("the application ended the transaction itself: its work may be committed",
                         "25000");
             }
-            String number = row.getString(2);
-            evidence = number == null ? "" : formatEvidence(number, row.getString(3), row.getString(4));
+            List<String> values = new ArrayList<>();
+            for (int column = 1; column <= row.getMetaData().getColumnCount(); column++) {
+                values.add(row.getString(column));
+            }
+            return values;
         } catch (SQLException error) {
             throw XaErrors.create(XAException.XA_RBROLLBACK, error.getMessage(), error);
         }
+    }
+
+    @Override
+    void beforePrepare(BranchXid xid) throws XAException {
+        readEvidence(xid);
     }
 
     @Override
@@ -84,8 +102,9 @@ final class PostgresResource extends DatabaseResource {
 
     @Override
     public void end(Xid xid, int flags) throws XAException {
-        if (flags == TMSUCCESS) {
-            readEvidence(xid);
+        // Without evidence the branch commits in one phase, and COMMIT would hide an earlier error.
+        if (flags == TMSUCCESS && evidence == null) {
+            queryInBranch(MARK, xid);
         }
     }
 
