@@ -158,6 +158,13 @@
   </build>
 
   <profiles>
+    <!-- Adds the comparison with Narayana and Atomikos, which takes minutes. -->
+    <profile>
+      <id>peers</id>
+      <modules>
+        <module>peers</module>
+      </modules>
+    </profile>
     <!-- Adds jars with the sources and the Javadoc. -->
     <profile>
       <id>release</id>
