@@ -10,6 +10,7 @@
   <name>Verdict for Java</name>
 
   <modules>
+    <module>acceptance</module>
     <module>scenario-driver</module>
     <module>verdict-testing</module>
     <module>verdict-client</module>
@@ -27,6 +28,7 @@
     <gson.version>2.14.0</gson.version>
     <junit.version>5.14.5</junit.version>
     <mariadb.version>3.5.11</mariadb.version>
+    <pooled-jms.version>3.2.6</pooled-jms.version>
     <postgresql.version>42.7.15</postgresql.version>
     <!-- The version that gRPC uses. Code from this protoc also runs on Protobuf 4. -->
     <protobuf.version>3.25.9</protobuf.version>

@@ -19,6 +19,10 @@
 
   <dependencies>
     <dependency>
+      <groupId>dev.verdict</groupId>
+      <artifactId>verdict-testing</artifactId>
+    </dependency>
+    <dependency>
       <groupId>org.postgresql</groupId>
       <artifactId>postgresql</artifactId>
     </dependency>

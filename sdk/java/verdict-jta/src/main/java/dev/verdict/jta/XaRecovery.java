@@ -39,7 +39,7 @@ final class XaRecovery implements Participant, AutoCloseable {
     private static final Logger LOG = System.getLogger(XaRecovery.class.getName());
     /** Artemis takes a branch off its list before it commits it, and may put it back after a crash. */
     private static final Duration BETWEEN_SCANS = Duration.ofSeconds(10);
-    private static final int MAX_MISSING = 10_000;
+    private static final int MAX_REMEMBERED = 10_000;
     private static final String ARTEMIS_SESSION = "org.apache.activemq.artemis.core.client.impl.ClientSessionImpl";
 
     /** The cluster repeats the request. */
@@ -58,6 +58,11 @@ final class XaRecovery implements Participant, AutoCloseable {
     private final RecoverySession session;
     /** When a scan first lacked a branch that has to commit, oldest first. Guarded by the session. */
     private final Map<BranchXid, Long> missingSince = new LinkedHashMap<>();
+    /**
+     * The answers to Commit, oldest first. A sweep and the transaction may both send it, and the second one finds
+     * nothing. Guarded by the session.
+     */
+    private final Map<BranchXid, SettleResponse> answered = new LinkedHashMap<>();
 
     XaRecovery(String name, String identity, RecoveryConnection.Factory factory, Cluster cluster,
             MissingBranch policy) {
@@ -104,6 +109,7 @@ final class XaRecovery implements Participant, AutoCloseable {
     private Set<BranchXid> scan(XAResource resource) throws XAException {
         Set<BranchXid> listed = session.scan(resource, cluster.id);
         listed.forEach(missingSince::remove);
+        listed.forEach(answered::remove);
         return listed;
     }
 
@@ -156,6 +162,7 @@ final class XaRecovery implements Participant, AutoCloseable {
     private SettleResponse settle(BranchXid xid, ByteString payload, boolean commit) throws Exception {
         return session.call(resource -> {
             checkServer(resource, payload);
+            SettleResponse answer;
             try {
                 if (commit) {
                     resource.commit(xid, false);
@@ -163,7 +170,7 @@ final class XaRecovery implements Participant, AutoCloseable {
                     resource.rollback(xid);
                 }
                 LOG.log(Level.INFO, (commit ? "committed " : "rolled back ") + xid + " for the cluster");
-                return response(Settlement.DONE, null);
+                answer = response(Settlement.DONE, null);
             } catch (XAException error) {
                 if (XaErrors.isUnknownBranch(error)) {
                     return judgeMissing(resource, xid, payload, commit);
@@ -173,9 +180,22 @@ final class XaRecovery implements Participant, AutoCloseable {
                     forgetOnceRecorded(xid, settlement);
                 }
                 Reason why = reason("HEURISTIC", XaErrors.describe(error));
-                return response(settlement, settlement == Settlement.DONE ? null : why);
+                answer = response(settlement, settlement == Settlement.DONE ? null : why);
             }
+            if (commit) {
+                remember(answered, xid, answer);
+            }
+            return answer;
         });
+    }
+
+    /** Keeps the first value for a branch, and returns it. */
+    private static <T> T remember(Map<BranchXid, T> memory, BranchXid xid, T value) {
+        T first = memory.computeIfAbsent(xid, absent -> value);
+        if (memory.size() > MAX_REMEMBERED) {
+            memory.remove(memory.keySet().iterator().next());
+        }
+        return first;
     }
 
     /** XAER_NOTA proves nothing: the branch may have been committed, or removed by hand. */
@@ -188,15 +208,14 @@ final class XaRecovery implements Participant, AutoCloseable {
         if (!commit) {
             return response(Settlement.DONE, null);
         }
+        if (answered.containsKey(xid)) {
+            return answered.get(xid);
+        }
         boolean hasIdentity = !identity(resource).isEmpty();
         if (hasIdentity && payload.isEmpty()) {
             throw new NotAnswered("the branch is not listed, and it is not known at which server it was prepared");
         }
-        missingSince.putIfAbsent(xid, System.nanoTime());
-        long firstScanEnded = missingSince.get(xid);
-        if (missingSince.size() > MAX_MISSING) {
-            missingSince.remove(missingSince.keySet().iterator().next());
-        }
+        long firstScanEnded = remember(missingSince, xid, System.nanoTime());
         if (scanStarted - firstScanEnded < BETWEEN_SCANS.toNanos()) {
             throw new NotAnswered("the branch is not listed. A second scan, ten seconds after the first, decides");
         }

@@ -49,7 +49,7 @@ import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
 
-/** Real PostgreSQL (bank), MariaDB (maria), MySQL (mysql) and Artemis (orders). Each test has its own account. */
+/** Three nodes, PostgreSQL (bank), MariaDB (maria), MySQL (mysql), Artemis (orders). Each test has its own account. */
 @Timeout(120)
 class ServersTest {
     private static final Map<String, DatabaseServer> SERVERS = new LinkedHashMap<>();
@@ -71,7 +71,7 @@ class ServersTest {
         for (String name : SERVERS.keySet()) {
             config.append(SERVERS.get(name).nodeConfig(name));
         }
-        cluster = TestCluster.start(1, config.toString());
+        cluster = TestCluster.start(3, config.toString());
         client = Verdict.builder().ignoreEnvironment().nodes(cluster.nodes()).build();
         manager = VerdictTransactionManager.builder(client).build();
         for (String name : SERVERS.keySet()) {
@@ -246,7 +246,7 @@ class ServersTest {
 
     @Test
     void onePhaseCommitNeedsNoCluster() throws Exception {
-        cluster.kill(1);
+        List.of(1, 2, 3).forEach(cluster::kill);
         try {
             for (String database : SERVERS.keySet()) {
                 begin();
@@ -255,7 +255,7 @@ class ServersTest {
                 assertBalance(105, database);
             }
         } finally {
-            cluster.restart(1);
+            List.of(1, 2, 3).forEach(cluster::restart);
             cluster.leader();
         }
     }

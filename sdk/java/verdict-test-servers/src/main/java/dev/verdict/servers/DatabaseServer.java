@@ -34,7 +34,7 @@ public abstract class DatabaseServer extends ServerProcess {
 
     /** The lines with which a node knows this database as a resource. */
     public final String nodeConfig(String resource) throws IOException {
-        Path file = Files.writeString(folder.resolve("dsn"), dsn());
+        Path file = Files.writeString(Files.createTempFile(folder, "dsn", ""), dsn());
         return "resources." + resource + " = \"" + driver() + "\"\ndatabases." + resource + " = { dsn_file = \"" + file
                 + "\", connections = 2 }\n";
     }

@@ -1,8 +1,7 @@
 package dev.verdict.servers;
 
+import dev.verdict.testing.TestCluster;
 import java.io.IOException;
-import java.net.InetAddress;
-import java.net.ServerSocket;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.ArrayList;
@@ -20,13 +19,10 @@ public abstract class ServerProcess implements AutoCloseable {
             wait $server; kill $watcher 2>/dev/null""";
 
     protected final Path folder = Files.createTempDirectory("verdict-java-");
-    private final int port;
+    private final int port = TestCluster.freePort();
     private Process process;
 
     protected ServerProcess() throws IOException {
-        try (ServerSocket socket = new ServerSocket(0, 1, InetAddress.getLoopbackAddress())) {
-            port = socket.getLocalPort();
-        }
     }
 
     public final int port() {
