@@ -32,8 +32,8 @@ DRIVERS = {
     "rust": [BINARY.parent / "examples/scenario_driver"],
     "java": ["java", *SMALL_JVM, "-jar", HERE.parent / "java/scenario-driver/target/scenario-driver.jar"],
 }
-# These drivers have no `transfer` and `commit`. They run only if they are named, and without transfers.
-NO_TRANSFERS = {"java"}
+# These SDKs check deferred constraints before they prepare anything, and then prepare one branch after the other.
+CHECKS_FIRST = {"java"}
 # These SDKs support no library for MariaDB, so the second branch of their transfers is in PostgreSQL too.
 ONLY_POSTGRES = {"asyncio"}
 
@@ -85,6 +85,10 @@ class Transfer:
         self.name, self.scenario, self.fault = name, scenario, scenario.get("fault", {})
         self.cluster = servers.single if self.fault.get("at") == "cluster" else servers.cluster
         self.resources = {"debit": "bank", "credit": "bank" if name in ONLY_POSTGRES else "shop"}
+        # Such an SDK has a prepared credit to roll back only if the debit comes last, and fails in PREPARE itself.
+        self.refuses_late = name in CHECKS_FIRST and scenario.get("debit_refuses") and self.fault
+        if self.refuses_late:
+            self.resources = dict(reversed(self.resources.items()))
         # The database, the branch's number and the account.
         self.sides = {
             side: (servers.books[resource], number, next(accounts))
@@ -95,7 +99,9 @@ class Transfer:
         work = []
         for side, (book, _, account) in self.sides.items():
             sql = f"UPDATE account SET balance = balance {'-' if side == 'debit' else '+'} 5 WHERE id = {account}"
-            if side == "debit" and self.scenario.get("debit_refuses"):
+            if side == "debit" and self.refuses_late:
+                sql += "; CREATE TEMPORARY TABLE cannot_be_prepared ()"
+            elif side == "debit" and self.scenario.get("debit_refuses"):
                 sql = f"WITH twice AS (INSERT INTO receipt VALUES ({account}), ({account})) {sql}"
             work.append({"resource": self.resources[side], "url": book.proxied_url, "sql": sql})
         self.xid = uuid.UUID(driver.ask(do="transfer", work=work)["xid"])
@@ -171,19 +177,16 @@ def main(names):
             sys.exit(f"{name} is neither the binary nor one of the drivers {', '.join(DRIVERS)}\n\n{__doc__}")
         if not DRIVERS[name][-1].exists():
             sys.exit(f"the driver {DRIVERS[name][-1]} is missing: build it, or name the drivers to run")
-    transferring = [name for name in names if name not in NO_TRANSFERS]
-    transfers = [(name, each) for each in SCENARIOS if "request" not in each for name in transferring]
+    transfers = [(name, each) for each in SCENARIOS if "request" not in each for name in names]
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(len(transfers) + len(names)) as pool:
         servers = Servers(stack, names, accounts=max(1, 2 * len(transfers)))
         moved = [pool.submit(passes, *each, Transfer(servers, *each).run) for each in transfers]
         asked = [pool.submit(run_all_requests, servers, name) for name in names]
         results = [each.result() for each in moved] + [result for each in asked for result in each.result()]
     print(f"{sum(results)} of {len(results)} passed: {len(SCENARIOS)} scenarios with {', '.join(names)}")
-    for name in NO_TRANSFERS.intersection(names):
-        print(f"no transfers were run with {name}: its driver has none")
     return 0 if all(results) else 1
 
 
 if __name__ == "__main__":
     # The module `servers` has taken the path of the binary.
-    sys.exit(main(sys.argv[1:] or [name for name in DRIVERS if name not in NO_TRANSFERS]))
+    sys.exit(main(sys.argv[1:] or list(DRIVERS)))

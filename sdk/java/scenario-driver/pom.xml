@@ -21,7 +21,8 @@
   <dependencies>
     <dependency>
       <groupId>dev.verdict</groupId>
-      <artifactId>verdict-client</artifactId>
+      <artifactId>verdict-jta</artifactId>
+      <version>${project.version}</version>
     </dependency>
     <dependency>
       <groupId>com.google.code.gson</groupId>
@@ -30,6 +31,10 @@
     <dependency>
       <groupId>org.postgresql</groupId>
       <artifactId>postgresql</artifactId>
+    </dependency>
+    <dependency>
+      <groupId>org.mariadb.jdbc</groupId>
+      <artifactId>mariadb-java-client</artifactId>
     </dependency>
   </dependencies>
 

@@ -28,7 +28,7 @@ def run_step(branch):
     if step.get("fail_once") and str(branch) not in _failed:
         _failed.add(str(branch))
         raise OSError("failed by the scenario")
-    return verdict.Done(step.get("value"))
+    return verdict.Done("x" * step["letters"] if "letters" in step else step.get("value"))
 
 
 def undo_step(_, branch):

@@ -23,7 +23,7 @@ const steps = {
       failed.add(key);
       throw new Error("failed by the scenario");
     }
-    return input.value;
+    return input.letters ? "x".repeat(input.letters) : input.value;
   },
   async undo(_db, { branch, input, result }) {
     send({ call: `undo ${branch.number}`, tag: input.tag, seen: { [branch.number]: result } });

@@ -11,8 +11,8 @@ import dev.verdict.Saga;
 import dev.verdict.Transaction;
 import dev.verdict.UnknownOutcomeException;
 import dev.verdict.Verdict;
+import dev.verdict.jta.OutcomeUnknownException;
 import java.io.BufferedReader;
-import java.io.IOException;
 import java.io.InputStreamReader;
 import java.net.URI;
 import java.nio.charset.StandardCharsets;
@@ -29,12 +29,13 @@ import org.postgresql.ds.PGSimpleDataSource;
 public final class Driver {
     private final Verdict verdict;
     private UUID lastSaga;
+    private Transfer transfer;
 
     private Driver(Verdict verdict) {
         this.verdict = verdict;
     }
 
-    public static void main(String[] arguments) throws IOException, SQLException {
+    public static void main(String[] arguments) throws Exception {
         List<JsonElement> nodes = Json.parse(arguments[0]).getAsJsonArray("nodes").asList();
         try (Verdict verdict = Verdict.builder().nodes(nodes.stream().map(JsonElement::getAsString).toList()).build();
                 BufferedReader input = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8))) {
@@ -45,13 +46,18 @@ public final class Driver {
         }
     }
 
-    private Map<String, Object> answer(JsonObject request) throws SQLException {
+    private Map<String, Object> answer(JsonObject request) throws Exception {
         try {
             return switch (request.get("do").getAsString()) {
                 case "serve" -> serve(request);
                 case "saga" -> describe(runSaga(request));
                 case "get" -> describe(verdict.status(lastSaga));
                 case "atomic" -> describe(runTransaction(request));
+                case "transfer" -> {
+                    transfer = new Transfer(verdict, request.getAsJsonArray("work"));
+                    yield Map.of("xid", transfer.xid.toString());
+                }
+                case "commit" -> transfer.commit();
                 default -> throw new IllegalArgumentException("the Java driver has no request " + request.get("do"));
             };
         } catch (AbortedException e) {
@@ -60,7 +66,7 @@ public final class Driver {
             return Map.of("error", e.code().name());
         } catch (KeyInUseException e) {
             return Map.of("error", "EXISTING");
-        } catch (UnknownOutcomeException e) {
+        } catch (UnknownOutcomeException | OutcomeUnknownException e) {
             return Map.of("error", "UNKNOWN");
         }
     }
@@ -103,7 +109,7 @@ public final class Driver {
         }
     }
 
-    private static Map<String, Object> describe(Result result) {
+    static Map<String, Object> describe(Result result) {
         Map<Integer, int[]> raw = new HashMap<>();
         result.results().forEach((number, value) -> {
             byte[] bytes = value.bytes();

@@ -36,6 +36,9 @@ final class Steps implements StepHandler {
         if (Json.isSet(step, "fail_once") && failed.add(call.id())) {
             throw new IOException("failed by the scenario");
         }
+        if (step.has("letters")) {
+            return Payload.of('"' + "x".repeat(step.get("letters").getAsInt()) + '"');
+        }
         return step.has("value") ? Payload.of(step.get("value").toString()) : Payload.EMPTY;
     }
 
