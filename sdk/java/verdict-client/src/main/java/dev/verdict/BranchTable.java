@@ -25,8 +25,8 @@ import java.util.Collections;
 import java.util.Map;
 import java.util.Objects;
 import java.util.TreeMap;
-import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.BiFunction;
 import java.util.stream.Stream;
 import javax.sql.DataSource;
 
@@ -40,8 +40,12 @@ public final class BranchTable implements Participant {
     private static final long NEVER = Long.MAX_VALUE;
 
     /** A request of any kind. */
-    private record Call(
-            Request request, Stamp stamp, BranchId id, BranchCall branch, boolean retriable, long voteByMs) {
+    private record Call(Request request, Stamp stamp, BranchId id, BranchCall branch, boolean retriable, long voteByMs,
+            BiFunction<Row, Boolean, Plan> rule) {
+        Call(Request request, Stamp stamp, BranchId id, BranchCall branch, boolean retriable, long voteByMs) {
+            this(request, stamp, id, branch, retriable, voteByMs, (row, expired) -> Rules.plan(request, row, expired));
+        }
+
         boolean canRefuse() {
             return (request == Request.PREPARE || request == Request.COMMIT_ONE_PHASE) && !retriable;
         }
@@ -49,8 +53,8 @@ public final class BranchTable implements Participant {
 
     private final Store store;
     private final BranchHandler handler;
-    /** A second call about a branch waits here, without a connection. */
-    private final Map<BranchId, CountDownLatch> busy = new ConcurrentHashMap<>();
+    private final BranchLocks locks = new BranchLocks();
+    private final FailureLog failures = new FailureLog();
     private Stamp seen = Stamp.getDefaultInstance();
     private long purgeAtMs;
 
@@ -125,8 +129,7 @@ public final class BranchTable implements Participant {
     public OnePhaseResponse commitOnePhase(OnePhaseRequest request) throws Exception {
         BranchCall branch = describe(request.getBranch(), request.getResource(), new Payload(request.getPayload()),
                 request.hasStep() ? request.getStep() : null);
-        Request kind = request.getStep().getByHand() ? Request.FENCE_BY_HAND
-                : request.getFence() ? Request.FENCE : Request.COMMIT_ONE_PHASE;
+        Request kind = Request.of(request);
         Answer answer = answer(new Call(
                 kind, request.getStamp(), request.getBranch(), branch, request.getStep().getRetriable(), NEVER));
         OnePhaseResponse.Builder reply = OnePhaseResponse.newBuilder().setResult(answer.result()).setConclusion(
@@ -140,6 +143,23 @@ public final class BranchTable implements Participant {
         return RecoverResponse.newBuilder().addAllPrepared(store.listPrepared()).build();
     }
 
+    /**
+     * Writes {@code wanted}, which may be null, if the branch has no record. Returns its record afterwards, or null.
+     *
+     * @param unlessExpired a branch behind the horizon has none, because its records may be partly deleted
+     */
+    Row recordOnce(Stamp stamp, BranchId id, Row wanted, boolean unlessExpired) throws Exception {
+        AtomicReference<Row> found = new AtomicReference<>();
+        // Like an outcome, it cannot refuse, and any leader may cause it.
+        answer(new Call(Request.COMMIT, stamp, id, describe(id, "", Payload.EMPTY, null), false, NEVER,
+                (row, expired) -> {
+                    boolean isNew = row.state() == Rules.State.UNKNOWN;
+                    found.set(expired && unlessExpired ? null : isNew ? wanted : row);
+                    return new Plan(Work.NONE, isNew ? found.get() : null, null);
+                }));
+        return found.get();
+    }
+
     private static BranchCall describe(BranchId id, String resource, Payload payload, StepContext step) {
         Map<Integer, Payload> results = step == null ? Map.of() : Result.byNumber(step.getResultsList());
         return new BranchCall(Xids.fromBytes(id.getXid()), id.getNumber(), resource, payload, step != null, results);
@@ -149,18 +169,7 @@ public final class BranchTable implements Participant {
         if (call.stamp().getCluster().size() != 16) {
             throw new IllegalArgumentException("the request has no stamp with the id of its cluster");
         }
-        CountDownLatch ended = new CountDownLatch(1);
-        for (CountDownLatch other = busy.putIfAbsent(call.id(), ended); other != null;
-                other = busy.putIfAbsent(call.id(), ended)) {
-            other.await();
-        }
-        Answer answer;
-        try {
-            answer = repeatAttempts(call);
-        } finally {
-            busy.remove(call.id());
-            ended.countDown();
-        }
+        Answer answer = locks.runAlone(call.id(), () -> repeatAttempts(call));
         purge();
         return answer;
     }
@@ -200,7 +209,7 @@ public final class BranchTable implements Participant {
     }
 
     /** Libraries such as Spring and Hibernate wrap exceptions. The limit ends a cycle. */
-    private static <T extends Throwable> T findCause(Throwable error, Class<T> type) {
+    static <T extends Throwable> T findCause(Throwable error, Class<T> type) {
         return Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(20)
                 .filter(type::isInstance).map(type::cast).findFirst().orElse(null);
     }
@@ -219,7 +228,7 @@ public final class BranchTable implements Participant {
             }
             long horizonMs = admit(call, locked.stamp().getHorizonMs());
             long bornMs = Xids.timeMillis(call.branch().xid());
-            Plan plan = Rules.plan(call.request(), locked.row(), bornMs < horizonMs);
+            Plan plan = call.rule().apply(locked.row(), bornMs < horizonMs);
             if (plan.work() == Work.RESERVE && known != null) {
                 plan = Rules.record(known);
             } else if (plan.work() == Work.RESERVE) {
@@ -315,8 +324,9 @@ public final class BranchTable implements Participant {
                     purgeAtMs = horizonMs;
                 }
             }
+            failures.recordSuccess("purge");
         } catch (SQLException e) {
-            Calls.LOG.log(System.Logger.Level.WARNING, "could not delete records of ended branches, will retry", e);
+            failures.recordFailure("purge", "could not delete records of ended branches, will retry", e);
         }
     }
 }

@@ -6,23 +6,19 @@ import dev.verdict.v1.BranchInstruction;
 import dev.verdict.v1.BranchesGrpc;
 import dev.verdict.v1.InquireRequest;
 import dev.verdict.v1.SettleRequest;
-import java.util.HashMap;
-import java.util.Map;
 import java.util.UUID;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
 
 /** Settles the branches of one resource whose outcome does not come. */
 final class Inquiry implements Runnable {
-    /** Longer than most transactions take, to avoid unnecessary calls. */
-    private static final long INQUIRE_AFTER_MS = 3000;
-
     private final Calls calls;
     private final RunningCalls running;
     private final String resource;
     private final Participant participant;
     private final CountDownLatch stopping;
-    private Map<BranchId, Long> firstSeenMs = Map.of();
+    private final FailureLog failures = new FailureLog();
+    private final InquirySchedule schedule = new InquirySchedule();
 
     Inquiry(Calls calls, RunningCalls running, String resource, Participant participant, CountDownLatch stopping) {
         this.calls = calls;
@@ -38,8 +34,9 @@ final class Inquiry implements Runnable {
             while (!stopping.await(1, TimeUnit.SECONDS)) {
                 try {
                     sweep();
+                    failures.recordSuccess(resource);
                 } catch (Exception | LinkageError | AssertionError e) {
-                    warn("could not inquire about the branches of " + resource, e);
+                    warn(resource, "could not inquire about the branches of " + resource, e);
                 }
             }
         } catch (InterruptedException e) {
@@ -48,15 +45,9 @@ final class Inquiry implements Runnable {
     }
 
     private void sweep() throws Exception {
-        Map<BranchId, Long> seen = new HashMap<>();
-        for (BranchId branch : participant.listInDoubt(resource)) {
-            seen.put(branch, firstSeenMs.getOrDefault(branch, Calls.nowMillis()));
-        }
-        firstSeenMs = seen;
-        long now = Calls.nowMillis();
-        seen.forEach((branch, since) -> {
-            if (now - since >= INQUIRE_AFTER_MS && stopping.getCount() > 0) {
-                settle(branch, now - since);
+        schedule.update(participant.listInDoubt(resource), Calls.nowMillis()).forEach((branch, heldMs) -> {
+            if (stopping.getCount() > 0) {
+                settle(branch, heldMs);
             }
         });
     }
@@ -69,9 +60,12 @@ final class Inquiry implements Runnable {
             reply = calls.call(BranchesGrpc.getInquireMethod(), request, xid);
         } catch (RefusedException e) {
             // The other branches may still be settled.
-            warn("could not inquire about branch " + branch.getNumber() + " of " + xid + " at " + resource, e);
+            String name = "branch " + branch.getNumber() + " of " + xid + " at " + resource;
+            warn(branch, "could not inquire about " + name, e);
             return;
         }
+        failures.recordSuccess(branch);
+        schedule.postpone(branch, Calls.nowMillis() + reply.getRetryAfterMs());
         SettleRequest outcome =
                 SettleRequest.newBuilder().setStamp(reply.getStamp()).setBranch(branch).setResource(resource).build();
         // A failure is logged where it happens, and the next sweep finds the branch again.
@@ -82,9 +76,9 @@ final class Inquiry implements Runnable {
         }
     }
 
-    private void warn(String event, Throwable error) {
+    private void warn(Object subject, String event, Throwable error) {
         if (stopping.getCount() > 0) {
-            Calls.LOG.log(System.Logger.Level.WARNING, event + ", will retry", error);
+            failures.recordFailure(subject, event + ", will retry", error);
         }
     }
 }

@@ -6,7 +6,6 @@ import io.grpc.Metadata;
 import io.grpc.StatusRuntimeException;
 import io.grpc.stub.MetadataUtils;
 import java.io.IOException;
-import java.lang.reflect.Field;
 import java.time.Duration;
 import java.util.Map;
 import java.util.Objects;
@@ -29,13 +28,12 @@ public final class ResourceCheck {
      * @throws UnknownOutcomeException if no node has answered in time
      */
     public static void run(Verdict client, Map<String, String> kinds, Duration limit) {
-        Calls calls = callsOf(client);
         String list = kinds.entrySet().stream().map(each -> each.getKey() + "=" + each.getValue())
                 .collect(Collectors.joining(","));
         long by = Calls.nowMillis() + Calls.millis(limit);
         String last;
         try {
-            while ((last = attempt(calls, list)) != null && Calls.nowMillis() < by) {
+            while ((last = attempt(client.calls, list)) != null && Calls.nowMillis() < by) {
                 Thread.sleep(100);
             }
         } catch (InterruptedException e) {
@@ -66,16 +64,6 @@ public final class ResourceCheck {
             return node + ": " + failure.text();
         } catch (IOException e) {
             return node + ": " + e;
-        }
-    }
-
-    private static Calls callsOf(Verdict client) {
-        try {
-            Field calls = Verdict.class.getDeclaredField("calls");
-            calls.setAccessible(true);
-            return (Calls) calls.get(client);
-        } catch (ReflectiveOperationException e) {
-            throw new IllegalStateException(e);
         }
     }
 }

@@ -1,6 +1,7 @@
 package dev.verdict;
 
 import com.google.protobuf.ByteString;
+import dev.verdict.v1.OnePhaseRequest;
 import dev.verdict.v1.Reason;
 import dev.verdict.v1.Settlement;
 import dev.verdict.v1.Vote;
@@ -8,7 +9,7 @@ import dev.verdict.v1.Vote;
 /** For each recorded state of a branch and each request, what a branch table does. sdk/vectors.json lists the cases. */
 final class Rules {
     /** The most that a BLOB of MariaDB and MySQL holds. */
-    private static final int MAX_RESULT_BYTES = 65_535;
+    static final int MAX_RESULT_BYTES = 65_535;
     private static final Answer SUCCESS = Answer.success(ByteString.EMPTY, false);
     private static final Answer FENCED =
             Answer.refused(Refusal.makeReason("the branch was fenced before it committed", "", true));
@@ -17,7 +18,13 @@ final class Rules {
     private Rules() {
     }
 
-    enum Request { PREPARE, COMMIT, ROLLBACK, COMMIT_ONE_PHASE, FENCE, FENCE_BY_HAND }
+    enum Request {
+        PREPARE, COMMIT, ROLLBACK, COMMIT_ONE_PHASE, FENCE, FENCE_BY_HAND;
+
+        static Request of(OnePhaseRequest request) {
+            return request.getStep().getByHand() ? FENCE_BY_HAND : request.getFence() ? FENCE : COMMIT_ONE_PHASE;
+        }
+    }
 
     /** The ordinal is the column {@code state}. */
     enum State {
@@ -127,8 +134,7 @@ final class Rules {
     static Plan afterReserve(Request request, Reservation reservation, BranchCall branch) throws Refusal {
         ByteString result = reservation.result.data;
         if (result.size() > MAX_RESULT_BYTES) {
-            String text = "its result has " + result.size() + " bytes, at most " + MAX_RESULT_BYTES + " are kept";
-            throw new Refusal(text, "RESULT_TOO_LONG");
+            throw refuseResult(result);
         }
         boolean isFinal = reservation.kind != Reservation.Kind.RESERVED;
         if (request == Request.COMMIT_ONE_PHASE) {
@@ -138,6 +144,11 @@ final class Rules {
         State state = isFinal && branch.isStep() ? State.DONE : State.PREPARED;
         Row row = new Row(state, branch.payload().data, null, result);
         return new Plan(Work.NONE, row, output(row));
+    }
+
+    static Refusal refuseResult(ByteString result) {
+        String text = "its result has " + result.size() + " bytes, at most " + MAX_RESULT_BYTES + " are kept";
+        return new Refusal(text, "RESULT_TOO_LONG");
     }
 
     /** Records REFUSED or READ_ONLY, after the transaction with the service's work was rolled back. */

@@ -1,6 +1,7 @@
 package dev.verdict;
 
 import dev.verdict.v1.Ask;
+import dev.verdict.v1.BranchId;
 import dev.verdict.v1.NotAnswered;
 import dev.verdict.v1.OnePhaseRequest;
 import dev.verdict.v1.PrepareRequest;
@@ -45,6 +46,7 @@ final class RunningCalls {
     private final Map<Key, Call> joinable = new HashMap<>();
     /** By resource and cluster. */
     private final Map<List<Object>, Stamp> newest = new HashMap<>();
+    private final FailureLog failures = new FailureLog();
     private boolean stopping;
 
     RunningCalls(Map<String, Participant> participants, int threads) {
@@ -151,9 +153,11 @@ final class RunningCalls {
         Reply reply = notAnswered("the participant failed with an error of the virtual machine");
         try {
             reply = obstacle != null ? notAnswered(obstacle) : answer(participants.get(key.resource()), ask, waitedMs);
+            if (!reply.hasNotAnswered() && failures.recordSuccess(key)) {
+                Calls.LOG.log(System.Logger.Level.INFO, "answered " + describe(key) + " after failures");
+            }
         } catch (Exception e) {
-            String event = "did not answer " + key.kind() + " of " + key.resource() + ", it will come again";
-            Calls.LOG.log(System.Logger.Level.WARNING, event, e);
+            failures.recordFailure(key, "did not answer " + describe(key) + ", it will come again", e);
             reply = notAnswered(e.toString());
         } finally {
             synchronized (this) {
@@ -163,6 +167,13 @@ final class RunningCalls {
                 receiver.accept(reply);
             }
         }
+    }
+
+    private static String describe(Key key) {
+        String branch = key.subject().size() > 1 && key.subject().get(1) instanceof BranchId id
+                && id.getXid().size() == 16 ? " for " + Xids.fromBytes(id.getXid()) + "/"
+                        + Integer.toUnsignedString(id.getNumber()) : "";
+        return key.kind() + " of " + key.resource() + branch;
     }
 
     private static Reply answer(Participant participant, Ask ask, long waitedMs) throws Exception {

@@ -1,15 +1,20 @@
 package dev.verdict;
 
+import dev.verdict.v1.ErrorDetail;
 import dev.verdict.v1.ReplyWhen;
 import dev.verdict.v1.RunSagaRequest;
+import dev.verdict.v1.SagaRequest;
 import dev.verdict.v1.SagaStep;
+import dev.verdict.v1.SagasGrpc;
 import dev.verdict.v1.State;
 import dev.verdict.v1.StepKind;
+import dev.verdict.v1.TransactionStatus;
 import dev.verdict.v1.TransactionsGrpc;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.UUID;
+import java.util.function.Predicate;
 
 /**
  * Steps that take effect at once, each in a participant, and are undone if the saga is aborted. The cluster runs them,
@@ -22,9 +27,10 @@ public final class Saga {
     private final Calls calls;
     private final String key;
     private final List<Step> steps = new ArrayList<>();
-    private UUID xid = Xids.next();
+    /** Null until the saga is sent. */
+    private UUID xid;
     private long timeLimitMs;
-    private boolean sent;
+    private boolean keepsAborted;
 
     Saga(Verdict verdict, Calls calls, String key) {
         this.verdict = verdict;
@@ -36,6 +42,16 @@ public final class Saga {
     public Saga timeLimit(Duration time) {
         requireUnsent();
         timeLimitMs = Calls.millis(time);
+        return this;
+    }
+
+    /** Keeps the key taken after an abort too, so a repeat gets that outcome and does not run again. */
+    public Saga keepAborted() {
+        requireUnsent();
+        if (key.isEmpty()) {
+            throw new RefusedException(ErrorDetail.Code.INVALID, "keepAborted needs a saga with a key", null);
+        }
+        keepsAborted = true;
         return this;
     }
 
@@ -82,14 +98,14 @@ public final class Saga {
     }
 
     private void requireUnsent() {
-        if (sent) {
+        if (xid != null) {
             throw new IllegalStateException("the saga was sent, and cannot be changed any more");
         }
     }
 
     /** Returns as soon as the cluster has accepted the saga. It can be repeated. */
     public SagaHandle start() {
-        Result started = new Result(calls.call(TransactionsGrpc.getRunSagaMethod(), request(ReplyWhen.SUBMITTED), xid));
+        Result started = send(ReplyWhen.SUBMITTED, Duration.ZERO);
         // Follow an open saga by its xid: if it aborts, its key is free, and a repeat would start a new saga.
         if (started.state() != State.ENDED) {
             xid = started.xid();
@@ -104,22 +120,42 @@ public final class Saga {
     public Result run() {
         Duration work = Duration.ofMillis(timeLimitMs == 0 ? DEFAULT_TIME_LIMIT_MS : timeLimitMs);
         try {
-            return await(ReplyWhen.END, work);
+            return send(ReplyWhen.END, work);
         } catch (UnknownOutcomeException e) {
             if (Thread.currentThread().isInterrupted()) {
                 throw e;
             }
-            return await(ReplyWhen.DECISION, Duration.ZERO);
+            return send(ReplyWhen.DECISION, Duration.ZERO);
         }
     }
 
-    private Result await(ReplyWhen when, Duration work) {
-        return new Result(calls.call(TransactionsGrpc.getRunSagaMethod(), request(when), xid,
-                calls.deadline.plus(work), work, Calls::hasOutcome));
+    private Result send(ReplyWhen when, Duration work) {
+        if (xid == null) {
+            xid = Xids.nextForSaga(timeLimitMs);
+        }
+        try {
+            return submit(when, work);
+        } catch (RefusedException e) {
+            // Before cluster version 5 a postdated xid counts as a wrong clock, so nothing has run under it.
+            if (e.code() != ErrorDetail.Code.SKEWED || !Xids.isPostdated(xid)) {
+                throw e;
+            }
+            xid = Xids.next();
+            return submit(when, work);
+        }
+    }
+
+    private Result submit(ReplyWhen when, Duration work) {
+        Duration limit = calls.deadline.plus(work);
+        Predicate<TransactionStatus> isAnswer = status -> when == ReplyWhen.SUBMITTED || Calls.hasOutcome(status);
+        if (keepsAborted) {
+            SagaRequest kept = SagaRequest.newBuilder().setSaga(request(when)).setKeepAborted(true).build();
+            return new Result(calls.call(SagasGrpc.getRunMethod(), kept, xid, limit, work, isAnswer));
+        }
+        return new Result(calls.call(TransactionsGrpc.getRunSagaMethod(), request(when), xid, limit, work, isAnswer));
     }
 
     private RunSagaRequest request(ReplyWhen when) {
-        sent = true;
         RunSagaRequest.Builder request = RunSagaRequest.newBuilder()
                 .setXid(Xids.toBytes(xid)).setKey(key).setTimeLimitMs(timeLimitMs).setReplyWhen(when);
         steps.forEach(step -> request.addSteps(step.message.build()));

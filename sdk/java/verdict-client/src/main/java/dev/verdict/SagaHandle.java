@@ -4,8 +4,10 @@ import dev.verdict.v1.FindSagaRequest;
 import dev.verdict.v1.SagasGrpc;
 import dev.verdict.v1.SignalRequest;
 import dev.verdict.v1.State;
+import dev.verdict.v1.StepDetails;
 import dev.verdict.v1.Vote;
 import java.time.Duration;
+import java.util.List;
 import java.util.UUID;
 
 /** A saga that the cluster has accepted. Threads can share it, and each call can be repeated. */
@@ -39,6 +41,15 @@ public final class SagaHandle {
             latest = known;
         }
         return known;
+    }
+
+    /**
+     * For each step in order: its input, result or refusal, and the times, attempts and last error of its calls. Empty
+     * if the saga has ended and the leader's history lacks it.
+     */
+    public List<StepDetails> details() {
+        FindSagaRequest request = FindSagaRequest.newBuilder().setXid(Xids.toBytes(xid)).setDetails(true).build();
+        return calls.call(SagasGrpc.getFindMethod(), request, xid).getStepsList();
     }
 
     /**

@@ -41,7 +41,7 @@ import java.util.concurrent.ConcurrentHashMap;
 public final class Verdict implements AutoCloseable {
     static final int DEFAULT_THREADS = 16;
 
-    private final Calls calls;
+    final Calls calls;
     private final Set<Attachment> attachments = ConcurrentHashMap.newKeySet();
     private volatile ByteString clusterId;
 

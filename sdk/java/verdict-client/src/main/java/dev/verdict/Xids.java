@@ -3,11 +3,13 @@ package dev.verdict;
 import com.google.protobuf.ByteString;
 import java.nio.ByteBuffer;
 import java.security.SecureRandom;
+import java.util.Optional;
 import java.util.UUID;
 
 /** Transaction ids: UUIDv7, with the time at which they were made. */
 public final class Xids {
     private static final SecureRandom RANDOM = new SecureRandom();
+    private static final long HOUR_MS = 3_600_000;
 
     private Xids() {
     }
@@ -16,6 +18,25 @@ public final class Xids {
     public static UUID next() {
         // The 12 bits after the version are the number of the group: 0.
         return new UUID(System.currentTimeMillis() << 16 | 0x7000, RANDOM.nextLong() >>> 2 | Long.MIN_VALUE);
+    }
+
+    /** Makes the id of a saga. */
+    static UUID nextForSaga(long timeLimitMs) {
+        return postdate(System.currentTimeMillis(), timeLimitMs, RANDOM.nextLong()).orElseGet(Xids::next);
+    }
+
+    /** Lets participants delete other records while a long saga waits: see verdict.proto. Empty up to an hour. */
+    static Optional<UUID> postdate(long nowMs, long timeLimitMs, long random) {
+        if (timeLimitMs <= HOUR_MS) {
+            return Optional.empty();
+        }
+        int power = Math.min(Long.SIZE - Long.numberOfLeadingZeros((timeLimitMs - 1) / HOUR_MS), 15);
+        return Optional.of(new UUID((nowMs + (HOUR_MS << power)) << 16 | 0x7FE0 | power,
+                0xAD_A7_EDL << 40 | random & 0xFF_FFFF_FFFFL));
+    }
+
+    static boolean isPostdated(UUID xid) {
+        return (xid.getMostSignificantBits() & 0xFFF0) == 0x7FE0 && xid.getLeastSignificantBits() >>> 40 == 0xAD_A7_ED;
     }
 
     /** The 16 bytes of an id, as messages contain them. */
@@ -34,7 +55,7 @@ public final class Xids {
         return new UUID(bytes.getLong(), bytes.getLong());
     }
 
-    /** When an id was made, in milliseconds since 1970. */
+    /** When an id was made, in milliseconds since 1970. That of a saga above an hour is postdated. */
     public static long timeMillis(UUID xid) {
         return xid.getMostSignificantBits() >>> 16;
     }

@@ -9,12 +9,17 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import com.google.protobuf.ByteString;
 import dev.verdict.testing.TestCluster;
 import dev.verdict.v1.BranchId;
+import dev.verdict.v1.OnePhaseRequest;
+import dev.verdict.v1.OnePhaseResponse;
 import dev.verdict.v1.PrepareRequest;
 import dev.verdict.v1.PrepareResponse;
 import dev.verdict.v1.SettleRequest;
+import dev.verdict.v1.Settlement;
 import dev.verdict.v1.Stamp;
 import dev.verdict.v1.StepContext;
+import dev.verdict.v1.StepResult;
 import dev.verdict.v1.Vote;
+import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.sql.Connection;
@@ -78,6 +83,66 @@ class BranchTableTest {
 
     private static SettleRequest settle(BranchId branch, long horizonMs) {
         return SettleRequest.newBuilder().setStamp(STAMP.toBuilder().setHorizonMs(horizonMs)).setBranch(branch).build();
+    }
+
+    @ParameterizedTest
+    @FieldSource("SERVERS")
+    void anExternalStepRepeatsALostCallBeforeItsUndoOrFence(TestDatabase server) throws Exception {
+        DataSource source = server.newSchema();
+        Provider provider = new Provider();
+        ExternalStep step = ExternalStep.open(source, provider);
+        UUID xid = Xids.next();
+        // Together they need two rows.
+        StepResult.Builder earlier = StepResult.newBuilder().setValue(ByteString.copyFrom(new byte[40_000]));
+        PrepareRequest charge = prepare(xid, "850").toBuilder().setBranch(Recorder.id(xid, 3)).setStep(StepContext
+                .newBuilder().addResults(earlier.setNumber(1)).addResults(earlier.setNumber(2))).build();
+        provider.losesReplies = true;
+        assertThrows(IOException.class, () -> step.prepare(charge));
+        assertEquals("2", run(source,
+                "SELECT count(*) FROM verdict_branch WHERE state = 6 AND number IN (2147483651, 2164260867)"));
+        OnePhaseRequest pivot = OnePhaseRequest.newBuilder().setStamp(STAMP).setBranch(Recorder.id(xid, 4))
+                .setPayload(ByteString.copyFromUtf8("70")).setStep(StepContext.getDefaultInstance()).build();
+        assertThrows(IOException.class, () -> step.commitOnePhase(pivot));
+
+        provider.losesReplies = false;
+        provider.requests.clear();
+        ExternalStep restarted = ExternalStep.open(source, provider);
+        PrepareRequest late = charge.toBuilder().setBranch(Recorder.id(xid, 5)).build();
+        PrepareRequest declined = charge.toBuilder().setBranch(Recorder.id(xid, 6)).clearPayload().build();
+        for (int repeat = 0; repeat < 2; repeat++) {
+            assertEquals(Settlement.DONE, restarted.rollback(settle(charge.getBranch(), 0)).getSettlement());
+            assertEquals(OnePhaseResponse.Conclusion.COMMITTED,
+                    restarted.commitOnePhase(pivot.toBuilder().setFence(true).build()).getConclusion());
+            restarted.rollback(settle(late.getBranch(), 0));
+            assertEquals(Vote.REFUSED, restarted.prepare(late).getVote());
+            assertEquals("DECLINED", restarted.prepare(declined).getReason().getSourceCode());
+        }
+        assertEquals(List.of("charge 850 as " + xid + "/3 after {1=40000 bytes, 2=40000 bytes}",
+                "refund receipt for 850 as " + xid + "/3/undo", "charge 70 as " + xid + "/4 after {}", "declined"),
+                provider.requests);
+    }
+
+    private static final class Provider implements ExternalHandler {
+        final List<String> requests = new ArrayList<>();
+        boolean losesReplies;
+
+        @Override
+        public Payload call(BranchCall step) throws IOException, Refusal {
+            if (step.payload().isEmpty()) {
+                requests.add("declined");
+                throw new Refusal("no amount", "DECLINED");
+            }
+            requests.add("charge " + step.payload().text() + " as " + step.id() + " after " + step.results());
+            if (losesReplies) {
+                throw new IOException("the reply is lost");
+            }
+            return Payload.of("receipt for " + step.payload().text());
+        }
+
+        @Override
+        public void undo(BranchCall step, String undoKey) {
+            requests.add("refund " + step.result().text() + " as " + undoKey);
+        }
     }
 
     /** It starts a JVM for each case. */

@@ -12,12 +12,14 @@ import dev.verdict.v1.OnePhaseResponse;
 import dev.verdict.v1.PrepareRequest;
 import dev.verdict.v1.PrepareResponse;
 import dev.verdict.v1.State;
+import dev.verdict.v1.StepDetails;
 import java.io.IOException;
 import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
 import java.util.Queue;
 import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.logging.Logger;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeAll;
@@ -112,6 +114,50 @@ class SagaTest {
         assertEquals(State.ENDED, result.state());
         assertEquals("by Anna", result.requireCommitted().results().get(2).text());
         assertTrue(started.cancel("too late").isCommitted());
+    }
+
+    @Test
+    void aLongSagaHasAPostdatedXid() {
+        SagaHandle saga = awaitingApproval("long").start();
+        assertTrue(Xids.timeMillis(saga.xid()) > System.currentTimeMillis() + Duration.ofDays(1).toMillis());
+        saga.approve();
+        saga.await(LIMIT).requireCommitted();
+    }
+
+    @Test
+    void anAbortedSagaCanKeepItsKey() {
+        SagaHandle first = awaitingApproval("kept").keepAborted().start();
+        first.reject("over budget");
+        assertEquals(State.ENDED, first.await(LIMIT).state());
+        SagaHandle repeat = awaitingApproval("kept").keepAborted().start();
+        assertEquals(first.xid(), repeat.xid());
+        assertTrue(repeat.status().isAborted());
+        assertThrows(RefusedException.class, verdict.saga()::keepAborted);
+    }
+
+    @Test
+    void detailsShowEachStepAndARepeatedFailureIsLoggedOnce() throws Exception {
+        Logger log = Logger.getLogger("dev.verdict");
+        Queue<String> logged = new ConcurrentLinkedQueue<>();
+        log.setFilter(record -> logged.add(record.getMessage()));
+        try {
+            Saga saga = verdict.saga();
+            saga.step("echo", "seat");
+            saga.step("echo", "fail");
+            saga.step("echo", "never");
+            SagaHandle handle = saga.start();
+            Support.awaitEquals(true, () -> handle.details().get(1).getRun().getAttempts() > 3
+                    && calls.stream().filter("fail"::equals).count() > 3);
+            List<StepDetails> steps = handle.details();
+            assertEquals("seat", steps.get(0).getResult().toStringUtf8());
+            assertTrue(steps.get(1).getRun().getLastError().contains("failed by the test"), steps::toString);
+            assertFalse(steps.get(2).hasRun());
+            handle.cancel("enough");
+            handle.await(LIMIT);
+            assertEquals(1, logged.stream().filter(line -> line.contains(handle.xid() + "/2, it will come")).count());
+        } finally {
+            log.setFilter(null);
+        }
     }
 
     @Test

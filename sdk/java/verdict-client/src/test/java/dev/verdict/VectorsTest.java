@@ -20,6 +20,7 @@ import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.HexFormat;
 import java.util.List;
+import java.util.Optional;
 import java.util.UUID;
 import org.junit.jupiter.api.Test;
 
@@ -81,6 +82,16 @@ class VectorsTest {
             assertEquals(text(vector, "retryable", "false"), String.valueOf(retryable), vector::toString);
             assertEquals(text(vector, "run", "NONE"), plan.work().name(), vector::toString);
             assertEquals(text(vector, "next", ""), plan.row() == null ? "" : plan.row().state().name());
+        }
+    }
+
+    @Test
+    void postdatedXids() throws IOException {
+        for (JsonObject vector : vectors("postdated_xids")) {
+            Optional<UUID> xid = Xids.postdate(vector.get("now_ms").getAsLong(),
+                    vector.get("time_limit_ms").getAsLong(), Long.parseLong(text(vector, "random", ""), 16));
+            assertEquals(vector.get("xid").toString(), xid.map(each -> "\"" + each + "\"").orElse("null"));
+            assertEquals(xid.isPresent(), Xids.isPostdated(xid.orElseGet(Xids::next)));
         }
     }
 

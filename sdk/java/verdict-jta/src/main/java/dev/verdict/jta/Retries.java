@@ -29,25 +29,29 @@ final class Retries implements AutoCloseable {
             return;
         }
         pending.add(work);
-        timer.execute(() -> run(work, attempt));
+        timer.execute(() -> run(work, attempt, null));
     }
 
     synchronized int size() {
         return pending.size();
     }
 
-    private void run(String work, Callable<Boolean> attempt) {
+    /** {@code logged} is the kind of the last attempt's error, or null. */
+    private void run(String work, Callable<Boolean> attempt, Class<?> logged) {
         boolean isDone = false;
+        Class<?> failure = null;
         try {
             isDone = attempt.call();
         } catch (Exception error) {
-            LOG.log(Level.INFO, () -> "could not " + work + ", will retry: " + error);
+            failure = error.getClass();
+            LOG.log(failure == logged ? Level.DEBUG : Level.INFO, "could not " + work + ", will retry: " + error);
         }
+        Class<?> last = failure;
         synchronized (this) {
             if (isDone) {
                 pending.remove(work);
             } else if (!timer.isShutdown()) {
-                timer.schedule(() -> run(work, attempt), PAUSE.toMillis(), TimeUnit.MILLISECONDS);
+                timer.schedule(() -> run(work, attempt, last), PAUSE.toMillis(), TimeUnit.MILLISECONDS);
             }
         }
     }

@@ -83,6 +83,20 @@ class RecoveryTest extends ScriptedBase {
     }
 
     @Test
+    void repeatedCommitGetsTheFirstAnswer() throws Exception {
+        XaRecovery recovery = recovery("one", MissingBranch.HAZARD);
+        SettleRequest committed = request(prepare(manager.cluster.id, "c"), "one");
+        assertEquals(Settlement.DONE, recovery.commit(committed).getSettlement());
+        SettleRequest rolledBack = request(prepare(manager.cluster.id, "c"), "one");
+        a.fail("commit", XAException.XA_RBROLLBACK);
+        assertEquals(Settlement.HEURISTIC_ROLLBACK, recovery.commit(rolledBack).getSettlement());
+        a.prepared.clear();
+        a.fail("commit", XAException.XAER_NOTA);
+        assertEquals(Settlement.DONE, recovery.commit(committed).getSettlement());
+        assertEquals(Settlement.HEURISTIC_ROLLBACK, recovery.commit(rolledBack).getSettlement());
+    }
+
+    @Test
     void anotherServerOrClusterGetsNoAnswer() {
         XaRecovery recovery = recovery("one", MissingBranch.PRESUME_DONE);
         UUID xid = prepare(manager.cluster.id, "c");

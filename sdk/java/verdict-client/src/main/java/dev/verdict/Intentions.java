@@ -1,0 +1,76 @@
+package dev.verdict;
+
+import com.google.protobuf.ByteString;
+import dev.verdict.Rules.Row;
+import dev.verdict.Rules.State;
+import dev.verdict.v1.BranchId;
+import dev.verdict.v1.PrepareRequest;
+import dev.verdict.v1.Stamp;
+import dev.verdict.v1.StepContext;
+import dev.verdict.v1.StepResult;
+import java.util.List;
+
+/**
+ * Records that an external step may have been called. All SDKs write the same ones.
+ *
+ * <p>An intention is a row of the branch table under the step's number with bit 31 set. A call writes it, and an undo
+ * or a fence writes a tombstone in its place, so the first of them decides whether the provider is ever called.
+ *
+ * <p>An undo comes without the results of earlier steps, but may have to repeat the call. So the column {@code result}
+ * has them, as a PrepareRequest. What does not fit follows in further rows, counted in bits 24 to 30.
+ */
+final class Intentions {
+    /** The numbers of steps are below it. */
+    static final int NEXT_PART = 0x0100_0000;
+    private static final int INTENTION = 0x8000_0000;
+
+    /** The arguments of a call. */
+    record Intention(ByteString payload, List<StepResult> results) {
+    }
+
+    private final BranchTable table;
+
+    Intentions(BranchTable table) {
+        this.table = table;
+    }
+
+    /** Returns what to call, or null if the step has a tombstone or is behind the horizon. */
+    Intention write(Stamp stamp, BranchId step, Intention wanted) throws Exception {
+        ByteString data = PrepareRequest.newBuilder()
+                .setStep(StepContext.newBuilder().addAllResults(wanted.results())).build().toByteString();
+        Row first = null;
+        // The last part is shorter than the others. The first one is the intention, and is written last.
+        for (int index = data.size() / Rules.MAX_RESULT_BYTES; index >= 0; index--) {
+            int from = index * Rules.MAX_RESULT_BYTES;
+            Row part = new Row(State.DONE, index == 0 ? wanted.payload() : ByteString.EMPTY, null,
+                    data.substring(from, Math.min(data.size(), from + Rules.MAX_RESULT_BYTES)));
+            first = table.recordOnce(stamp, part(step, index), part, true);
+        }
+        return read(stamp, step, first);
+    }
+
+    /** Leaves a tombstone and returns null, or returns what may have been called. */
+    Intention prevent(Stamp stamp, BranchId step) throws Exception {
+        return read(stamp, step, table.recordOnce(stamp, part(step, 0), new Row(State.ROLLED_BACK), true));
+    }
+
+    private Intention read(Stamp stamp, BranchId step, Row first) throws Exception {
+        if (first == null || first.state() != State.DONE) {
+            return null;
+        }
+        ByteString data = first.result();
+        for (int index = 1; data.size() == index * Rules.MAX_RESULT_BYTES; index++) {
+            Row next = table.recordOnce(stamp, part(step, index), null, false);
+            if (next == null) {
+                throw new IllegalStateException("a part of the intention of step " + step.getNumber() + " of "
+                        + Xids.fromBytes(step.getXid()) + " is missing: restore the branch table");
+            }
+            data = data.concat(next.result());
+        }
+        return new Intention(first.payload(), PrepareRequest.parseFrom(data).getStep().getResultsList());
+    }
+
+    private static BranchId part(BranchId step, int index) {
+        return step.toBuilder().setNumber(INTENTION | index * NEXT_PART | step.getNumber()).build();
+    }
+}
