@@ -181,6 +181,7 @@
             <version>3.11.3</version>
             <configuration>
               <doclint>all,-missing</doclint>
+              <failOnWarnings>true</failOnWarnings>
               <quiet>true</quiet>
             </configuration>
             <executions>
