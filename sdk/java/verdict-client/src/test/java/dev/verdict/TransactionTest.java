@@ -192,7 +192,9 @@ class TransactionTest {
             }
             xids.add(transaction.commit().xid());
         }
-        awaitEquals(xids.size() * 32L, () -> seats.states.values().stream().filter("committed"::equals).count());
+        // The outcome of an earlier test may arrive too.
+        awaitEquals(xids.size() * 32L, () -> seats.states.entrySet().stream().filter(each ->
+                each.getValue().equals("committed") && xids.contains(Xids.fromBytes(each.getKey().getXid()))).count());
         assertEquals(3, threads.size());
     }
 }
