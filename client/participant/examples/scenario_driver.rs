@@ -52,6 +52,7 @@ struct Step {
     after: Option<Vec<BranchNumber>>,
     tag: String,
     sleep_ms: u64,
+    letters: usize,
     refuse: Option<String>,
     retryable: bool,
     fail_once: bool,
@@ -76,6 +77,9 @@ impl StepHandler for JsonSteps {
         }
         if step.fail_once && self.failed.insert(call.key()) {
             return Err(StepError::Unavailable("failed by the scenario".to_owned()));
+        }
+        if step.letters > 0 {
+            return Ok(Done::with(&"x".repeat(step.letters)));
         }
         Ok(step.value.as_ref().map_or_else(Done::nothing, Done::with))
     }

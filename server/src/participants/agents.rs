@@ -88,7 +88,7 @@ impl Agents {
         let results = Arc::new(SweepResults(Mutex::new(self.0.keys().map(|name| (name.clone(), None)).collect())));
         for (name, (agent, options)) in self.0 {
             let random = Mutex::new(StdRng::from_rng(random));
-            let inquirer = LocalInquirer { group: Arc::clone(group), replica: replica.clone(), random };
+            let inquirer = LocalInquirer { group: Arc::clone(group), replica: replica.clone(), random, forgets: false };
             tasks.spawn(run_sweeps(name, agent, options, inquirer, Arc::clone(&results)));
         }
         results
@@ -209,12 +209,22 @@ pub(super) struct LocalInquirer {
     pub(super) group: Arc<Group>,
     pub(super) replica: Replica,
     pub(super) random: Mutex<StdRng>,
+    /// Whether the resource has no record of ended branches, so that a second outcome would find nothing.
+    pub(super) forgets: bool,
 }
 
 #[tonic::async_trait]
 impl Inquirer for LocalInquirer {
     async fn inquire(&self, branch: BranchId, held: Duration) -> Result<Instruction, InquiryError> {
         let unreachable = |text: &str| InquiryError::Unreachable(text.to_owned());
+        let is_awaited = |ledger: &protocol::Ledger, _: &_| {
+            let open = ledger.transaction(branch.xid).filter(|_| ledger.outcome(branch.xid).is_some());
+            open.and_then(|open| open.branches.get(&branch.number)).is_some_and(protocol::Branch::awaits_settling)
+        };
+        // The coordinator sends this outcome, and needs the first answer.
+        if self.forgets && self.group.read(is_awaited) {
+            return Ok(Instruction::Wait { retry_after: RETRY_AFTER });
+        }
         // A node that is no longer leader must not answer "wait".
         if self.group.read(|ledger, _| ledger.instruction(branch)) == protocol::Instruction::Wait {
             self.replica.read_barrier().await.map_err(|error| InquiryError::Unreachable(error.to_string()))?;

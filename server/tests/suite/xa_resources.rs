@@ -19,8 +19,8 @@ struct Broker(Mutex<BTreeMap<BranchId, Option<Outcome>>>);
 
 impl Broker {
     fn settle(&self, branch: BranchId, outcome: Outcome) -> Settled {
-        match self.0.lock().get_mut(&branch) {
-            Some(known) => *known = known.or(Some(outcome)),
+        match self.0.lock().get_mut(&branch).filter(|known| known.is_none()) {
+            Some(known) => *known = Some(outcome),
             None => return Settled { reason: Some(Reason::new(ReasonCode::Presumed, "not listed")), ..Settled::DONE },
         }
         Settled::DONE
@@ -105,6 +105,25 @@ async fn a_branch_that_is_presumed_done_is_counted_and_marked_in_the_history() {
     assert!(stdout(&cluster.run(1, &["tx", "history"])).contains("presumed done"));
     let metrics = [1, 2, 3].map(|node| http(&cluster.http[&node], "GET /metrics", &[], "").body).concat();
     assert!(metrics.contains("verdict_branches_presumed_done_total{resource=\"orders\"} 1\n"), "{metrics}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_sweep_leaves_a_branch_to_the_coordinator_that_waits_for_its_answer() {
+    let cluster = Cluster::start_with_config("orders = 'xa'\n[timeouts]\nsettle_grace = '5s'\n").await;
+    let (verdict, broker) = (cluster.client(), Arc::<Broker>::default());
+    let _instance = broker.attach(&verdict, "orders");
+    let mut transaction = verdict.transaction();
+    let vote = Some(Voted::PREPARED);
+    let branch = verdict_client::Branch { number: 1, resource: name("orders"), payload: "broker 1".into(), vote };
+    let branch = transaction.add_branch(branch).unwrap();
+    broker.0.lock().insert(branch, None);
+    // Its owner does not settle it.
+    assert_eq!(transaction.commit().await.unwrap().outcome, Outcome::Committed);
+    cluster.wait_for_state(branch.xid, State::Ended).await;
+    assert_eq!(broker.0.lock()[&branch], Some(Outcome::Committed));
+    let history = async || verdict.history(HistoryQuery::default()).await.unwrap().transactions;
+    cluster.wait_until("the history has it", async || history().await.len() == 1).await;
+    assert_eq!(history().await[0].reason, None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
