@@ -1,6 +1,12 @@
 package dev.verdict;
 
+import com.google.protobuf.ByteString;
+import com.google.protobuf.MessageLite;
+import dev.verdict.v1.Branch;
+import dev.verdict.v1.CommitRequest;
 import dev.verdict.v1.ErrorDetail;
+import dev.verdict.v1.MultiplexedCall;
+import dev.verdict.v1.ReportSettledRequest;
 import dev.verdict.v1.State;
 import dev.verdict.v1.TransactionStatus;
 import io.grpc.CallOptions;
@@ -14,6 +20,7 @@ import java.util.UUID;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Predicate;
 
 /** Sends a request to one node after the other until one answers. All calls can be repeated. */
@@ -23,9 +30,17 @@ final class Calls {
     /** About ten years. Sums of such times do not overflow, not even in nanoseconds. */
     private static final Duration LONGEST = Duration.ofDays(3650);
 
+    /** A client opens a stream for its commits when this many are under way. */
+    private static final int BUSY = 4;
+    private static final int MAX_MULTIPLEXED_BYTES = 8 << 10;
+    private static final long REOPEN_AFTER_MS = 1000;
+
     final Channels channels;
     final Router router;
     final Duration deadline;
+    private final AtomicInteger waiting = new AtomicInteger();
+    private Multiplexer multiplexer;
+    private long openedAt;
 
     Calls(Channels channels, Router router, Duration deadline) {
         this.channels = channels;
@@ -130,8 +145,12 @@ final class Calls {
 
     private <Q, R> Attempt<R> send(String node, MethodDescriptor<Q, R> method, Q request, long timeoutMs) {
         Attempt<R> attempt = new Attempt<>(method.getBareMethodName());
-        CallOptions options = CallOptions.DEFAULT.withDeadlineAfter(timeoutMs, TimeUnit.MILLISECONDS);
         try {
+            if (multiplex(node, method, request, attempt)) {
+                attempt.timeoutMs = timeoutMs;
+                return attempt;
+            }
+            CallOptions options = CallOptions.DEFAULT.withDeadlineAfter(timeoutMs, TimeUnit.MILLISECONDS);
             ClientCall<Q, R> call = channels.start(node, method, options, attempt);
             attempt.call = call;
             call.request(1);
@@ -144,10 +163,58 @@ final class Calls {
         return attempt;
     }
 
+    /** Only calls that wait for no participant use the stream, so a late reply means that the node is in trouble. */
+    private <Q, R> boolean multiplex(String node, MethodDescriptor<Q, R> method, Q request, Attempt<R> attempt)
+            throws IOException {
+        boolean isCommit = request instanceof CommitRequest commit && commit.getBranchesCount() > 0
+                && commit.getBranchesList().stream().mapToInt(Branch::getVoteValue).allMatch(vote -> vote != 0);
+        if (!isCommit && !(request instanceof ReportSettledRequest)) {
+            return false;
+        }
+        Multiplexer stream = findStream(node);
+        ByteString bytes = ((MessageLite) request).toByteString();
+        if (stream == null || bytes.size() > MAX_MULTIPLEXED_BYTES) {
+            return false;
+        }
+        if (!isCommit) {
+            return stream.start(MultiplexedCall.Method.REPORT_SETTLED, bytes, null);
+        }
+        boolean isStarted = stream.start(MultiplexedCall.Method.COMMIT, bytes, (body, status, metadata) -> {
+            if (body != null) {
+                attempt.onHeaders(metadata);
+                attempt.onMessage(method.parseResponse(body.newInput()));
+            }
+            attempt.onClose(status, metadata);
+        });
+        attempt.stream = isStarted ? stream : null;
+        return isStarted;
+    }
+
+    private synchronized Multiplexer findStream(String node) throws IOException {
+        if (multiplexer != null && !multiplexer.hasEnded() && multiplexer.node.equals(node)) {
+            return multiplexer;
+        }
+        if (waiting.get() >= BUSY && (multiplexer == null || nowMillis() - openedAt >= REOPEN_AFTER_MS)) {
+            finishStream();
+            openedAt = nowMillis();
+            multiplexer = Multiplexer.open(channels, node);
+        }
+        return null;
+    }
+
+    synchronized void finishStream() {
+        if (multiplexer != null) {
+            multiplexer.finish();
+        }
+    }
+
     private final class Attempt<R> extends ClientCall.Listener<R> {
         private final String name;
         private final CountDownLatch ended = new CountDownLatch(1);
         private ClientCall<?, R> call;
+        /** Set in the place of {@code call}. The caller then watches the time. */
+        private Multiplexer stream;
+        private long timeoutMs;
         private Metadata headers = new Metadata();
         private R reply;
         private Failure failure;
@@ -178,14 +245,24 @@ final class Calls {
         }
 
         Attempt<R> await() throws InterruptedException {
+            waiting.incrementAndGet();
             try {
-                ended.await();
+                if (stream == null) {
+                    ended.await();
+                } else if (!ended.await(timeoutMs, TimeUnit.MILLISECONDS)) {
+                    stream.cancel();
+                    Attempt<R> late = new Attempt<>(name);
+                    late.onClose(Status.DEADLINE_EXCEEDED.withDescription("no reply in time"), new Metadata());
+                    return late;
+                }
                 return this;
             } catch (InterruptedException e) {
                 if (call != null) {
                     call.cancel("the thread was interrupted", e);
                 }
                 throw e;
+            } finally {
+                waiting.decrementAndGet();
             }
         }
     }

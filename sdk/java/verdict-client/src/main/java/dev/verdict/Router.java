@@ -29,6 +29,14 @@ final class Router {
         preferred = nodes.get(ThreadLocalRandom.current().nextInt(nodes.size()));
     }
 
+    /** The headers of a reply that names this leader and these members. */
+    static Metadata headers(String leader, String members) {
+        Metadata headers = new Metadata();
+        headers.put(LEADER, leader);
+        headers.put(MEMBERS, members);
+        return headers;
+    }
+
     synchronized String preferred() {
         return preferred;
     }

@@ -209,6 +209,7 @@ public final class Verdict implements AutoCloseable {
     @Override
     public void close() {
         attachments.forEach(Attachment::close);
+        calls.finishStream();
         calls.channels.close();
     }
 
