@@ -53,7 +53,8 @@ fn step(record: &SagaRecord, number: BranchNumber, branch: &Branch) -> StepDetai
         input_bytes: length(branch.payload.len()),
         result_bytes: length(result_bytes),
         // The votes before a refusal need not be in the log.
-        done: !has_refused && (branch.vote.is_some() || run.as_ref().is_some_and(|run| run.ended_at.is_some())),
+        done: !has_refused
+            && (branch.vote.is_some() || run.as_ref().is_some_and(|run| run.attempts > 0 && run.ended_at.is_some())),
         run: run.map(call),
         settle: record.call(number, true).map(call),
         refusal: has_refused.then(|| branch.reason.clone().map(|reason| reason.to_wire()).unwrap_or_default()),

@@ -343,12 +343,12 @@ impl Saga {
         self.call(v1::ReplyWhen::Submitted).await.map(|(status, _)| status)
     }
 
-    /// As [`Saga::submit`], and returns a handle.
+    /// As [`Saga::submit`], and returns a handle. It tries for the client's deadline, whatever the saga's time limit.
     ///
     /// # Errors
     /// Those of [`Saga::run`].
     pub async fn start(&self) -> Result<StartedSaga, CallError> {
-        let TransactionStatus { xid, state, .. } = self.submit().await?;
+        let (TransactionStatus { xid, state, .. }, _) = self.call_for(Duration::ZERO, v1::ReplyWhen::Submitted).await?;
         // Follow an open saga by its xid: if it aborts, its key is free, and a repeat would start a new saga. Follow an
         // ended one by its key, which is kept longer than its outcome.
         let waiting = if state == State::Ended { self.clone() } else { Self { xid, ..self.clone() } };
@@ -356,6 +356,15 @@ impl Saga {
     }
 
     async fn call(&self, reply_when: v1::ReplyWhen) -> Result<(TransactionStatus, SagaResults), CallError> {
+        self.call_for(self.time_limit, reply_when).await
+    }
+
+    /// Repeats the call for the client's deadline and `longer`.
+    async fn call_for(
+        &self,
+        longer: Duration,
+        reply_when: v1::ReplyWhen,
+    ) -> Result<(TransactionStatus, SagaResults), CallError> {
         let request = v1::RunSagaRequest {
             xid: self.xid.to_wire(),
             steps: self.steps.clone(),
@@ -370,7 +379,7 @@ impl Saga {
             State::Active | State::Voting | State::Delegated => reply_when == v1::ReplyWhen::Submitted,
             State::Decided | State::Ended | State::Expired => true,
         };
-        let deadline = self.verdict.deadline().saturating_add(self.time_limit);
+        let deadline = self.verdict.deadline().saturating_add(longer);
         let read = |reply| match read_reply(reply)? {
             (status, results) if is_complete(&status) => Ok((status, results)),
             (status, _) => {

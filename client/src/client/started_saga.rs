@@ -103,10 +103,10 @@ impl Verdict {
         self.find(v1::FindSagaRequest { xid: xid.to_wire(), key: String::new(), details: false }).await
     }
 
-    /// Finds the saga that is open under this key, or has committed.
+    /// Finds the latest saga with this key. If none holds it, the leader searches its history.
     ///
     /// # Errors
-    /// [`CallError`] if the call failed, or no saga holds the key.
+    /// [`CallError`] if the call failed, or there is no such saga.
     pub async fn find_saga(&self, key: impl Into<String>) -> Result<SagaStatus, CallError> {
         self.find(v1::FindSagaRequest { xid: Bytes::new(), key: key.into(), details: false }).await
     }

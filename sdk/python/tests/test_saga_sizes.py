@@ -5,8 +5,10 @@ Usage: python test_saga_sizes.py PATH_OF_THE_VERDICT_BINARY
 
 import asyncio
 import contextlib
+import json
 import os
 import unittest
+from datetime import timedelta
 from unittest import mock
 
 import grpc
@@ -14,6 +16,8 @@ import verdict
 from databases import MariaDb, Postgres, Sqlite
 from servers import BINARY, free_ports
 from verdict import _api, _stream
+from verdict._calls import millis
+from verdict._values import encode
 from verdict.testing import Node
 from verdict.types import new_xid
 
@@ -40,6 +44,18 @@ class Together(verdict.AsyncResourceManager):
 
     async def recover(self, limit):
         return []
+
+
+class Values(unittest.TestCase):
+    def test_a_long_text_is_not_escaped_and_a_short_one_keeps_its_bytes(self):
+        self.assertEqual(encode("ক"), b'"\\u0995"')
+        text = "ক" * 13_000 + "\ud800"
+        self.assertEqual((len(encode(text)), json.loads(encode(text))), (39_008, text))
+
+    def test_a_time_that_is_not_a_number_names_the_unit(self):
+        for wrong in ("5d", timedelta(days=5)):
+            with self.assertRaisesRegex(TypeError, "number of seconds"):
+                millis(wrong)
 
 
 class Sizes(unittest.TestCase):

@@ -27,7 +27,7 @@ def post(connection: http.client.HTTPConnection, path: str, body: object, key: s
 
 
 def start_sagas(node: int, numbers: range) -> None:
-    """Each has a key and three steps with inputs of 16 bytes. The first is done, and the second waits for an approval."""
+    """Each has a key and three steps with inputs of 16 bytes. The first is done, and the second waits."""
     steps = [{"resource": "approval", "payload_text": "." * 16}] * 3
 
     def run_client(client: int) -> None:

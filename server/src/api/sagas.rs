@@ -55,11 +55,11 @@ async fn run(api: &Call<'_>, wire: RunSagaRequest, remark: Option<Remark>) -> Re
     match api.change_with(xid, protocol::Request::Submit { xid, plan, tenant, reply_when }, remark).await {
         // The same saga, submitted earlier under another xid.
         Err(ApiError::Refused(Refusal::KeyTaken { holder })) => {
-            let waits = api.group.read(|ledger, _| ledger.transaction(holder).is_some());
             match api.request(protocol::Request::Await { xid: holder, reply_when }).await {
-                Ok(_) if waits => Ok(with_long_results(api, holder, api.status_of_key(key.as_ref(), holder))),
                 // The key is kept longer than the outcome.
-                Ok(_) | Err(ApiError::Refused(Refusal::Expired)) => Ok(api.status_of_key(key.as_ref(), holder)),
+                Ok(_) | Err(ApiError::Refused(Refusal::Expired)) => {
+                    Ok(with_long_results(api, holder, api.status_of_key(key.as_ref(), holder)))
+                }
                 Err(error) => Err(error),
             }
         }

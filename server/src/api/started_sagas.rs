@@ -55,7 +55,12 @@ impl LeaderCall for FindSagaRequest {
             None => Some(wire::xid(&self.xid).map_err(ApiError::Invalid)?),
         };
         let status = xid.map_or(Err(Refusal::UnknownTransaction.into()), |xid| api.saga_status(xid, key.as_ref()));
-        if self.details { api.add_details(xid, key, status).await } else { status }
+        // Only the history has an aborted saga that has freed its key.
+        if !self.details && xid.is_some() {
+            return status;
+        }
+        let found = api.add_details(xid, key, status).await?;
+        Ok(if self.details { found } else { SagaStatus { steps: Vec::new(), ..found } })
     }
 }
 

@@ -42,6 +42,7 @@ impl Services {
     pub fn stats(&self) -> NodeStats {
         let group = &self.0.group;
         let (now, leads, has_leader) = (group.now(), group.leads(), group.leader().is_some());
+        let max_open_bytes = group.max_open_bytes() as u64;
         group.read(|ledger, _| {
             let in_doubt = ledger.in_doubt_count();
             let oldest = || ledger.open().find(|(_, open)| open.is_in_doubt()).map(|(_, open)| wire::age_ms(open, now));
@@ -59,7 +60,7 @@ impl Services {
                 oldest_in_doubt: Duration::from_millis(oldest_ms),
                 heuristic: ledger.heuristic_count(),
                 unsettled: resources.map(|name| (name.clone(), ledger.unsettled_at(name))).collect(),
-                limits: limits.collect(),
+                limits: limits.chain([("open_bytes", (ledger.open_bytes() as u64, max_open_bytes))]).collect(),
             }
         })
     }

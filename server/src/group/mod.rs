@@ -161,6 +161,10 @@ impl Group {
         self.lock().long_results.get(xid)
     }
 
+    pub(crate) fn max_open_bytes(&self) -> usize {
+        self.lock().max_open_bytes
+    }
+
     pub(crate) fn set_max_open_bytes(&self, limit: usize) {
         self.lock().max_open_bytes = limit;
     }

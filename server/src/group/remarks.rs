@@ -21,6 +21,7 @@ pub(super) struct Remarks {
     running: BTreeMap<BranchId, Running>,
     pending: Vec<(Xid, Remark)>,
     pending_bytes: usize,
+    leads_since: LogTime,
 }
 
 #[derive(Debug)]
@@ -66,7 +67,8 @@ impl Remarks {
             return;
         };
         // An earlier leader may have begun the call.
-        let mut call = saga.call(branch.number, settles).unwrap_or(StepCall { started_at: now, ..StepCall::default() });
+        let started_at = saga.turn(branch.number).filter(|turn| !settles && *turn < self.leads_since).unwrap_or(now);
+        let mut call = saga.call(branch.number, settles).unwrap_or(StepCall { started_at, ..StepCall::default() });
         call.attempts += 1;
         if let Some(unanswered) = self.running.insert(branch, Running { settles, has_failed: false, call }) {
             self.push(branch.xid, unanswered.remark(branch.number));
@@ -82,6 +84,7 @@ impl Remarks {
                 (*branch, Some(error))
             }
             Event::Applied { changes } => return changes.iter().for_each(|change| self.forget_ended(change)),
+            Event::BecameLeader => return self.leads_since = now,
             _ => return,
         };
         let Some(running) = self.running.get_mut(&branch) else { return };

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use verdict_participant::{ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
-use verdict_protocol::{BranchId, BranchNumber, Conclusion, Reason, StepOutput, StepResult};
+use verdict_protocol::{BranchId, BranchNumber, Conclusion, Reason, Request, StepOutput, StepResult};
 
 use crate::group::Group;
 
@@ -94,7 +94,15 @@ impl ResourceManager for WebParticipant {
                 Ok(Voted { output: StepOutput { result, no_confirm: true }, ..Voted::PREPARED })
             }
             // Not a refusal: the step has taken effect, and has to be undone.
-            WebReply::Done(_) => Err(ErrorReply::wrap(format!("its reply has more than {MAX_RESULT} bytes"), "")),
+            WebReply::Done(_) => {
+                let problem = format!("the reply of step {} has more than {MAX_RESULT} bytes", branch.number);
+                if let Some(group) = self.group.upgrade() {
+                    let reason = Reason::refused(problem.clone(), "RESULT_TOO_LONG", false);
+                    // If this fails, the next attempt comes here again.
+                    drop(group.request(Request::Rollback { xid: branch.xid, reason }).await);
+                }
+                Err(ErrorReply::wrap(problem, ""))
+            }
             WebReply::Refused(reason) => Ok(Voted::refused(reason)),
         }
     }

@@ -163,8 +163,9 @@ async fn metrics_are_those_of_the_catalog_whatever_callers_send() {
     let list = stdout(&verdict(["metrics", "list"]).output().unwrap());
     let listed = list.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
     let listed: BTreeSet<&str> = listed.map(|name| name.trim_end_matches("_total")).collect();
-    // This cluster has no database. `database_health` tests those metrics.
-    assert_eq!(exported, listed.into_iter().filter(|name| !name.starts_with("verdict_database_")).collect());
+    // This cluster has no database and no xa resource. `database_health` and `xa_resources` test those metrics.
+    let is_due = |name: &&str| !name.starts_with("verdict_database_") && *name != "verdict_branches_presumed_done";
+    assert_eq!(exported, listed.into_iter().filter(is_due).collect());
 }
 
 /// p13: what many open tabs cost.

@@ -119,6 +119,7 @@ async fn a_key_keeps_an_abort_only_on_request_and_then_also_after_a_restart() {
         assert_eq!(aborted(again.run_to_end().await), reason);
         assert_eq!(cluster.runs("seats", again.xid(), 1), runs, "{key}");
     }
+    assert_eq!(verdict.find_saga("free").await.unwrap().transaction.decision.unwrap().reason, Some(reason));
     assert_eq!(verdict.find_saga("kept").await.unwrap().transaction.xid, kept.xid());
     let error = make("").keep_aborted().run().await.unwrap_err();
     assert!(error.to_string().contains("needs an idempotency key"), "{error}");

@@ -71,3 +71,28 @@ async fn results_that_missed_the_log_before_an_abort_are_shown_too() {
     assert_eq!(summary(&ended), ["run 1: done", "run 2: done", "run 3: refused", "undo 2: done", "undo 1: done"]);
     assert_eq!((&ended[0]["result"], &ended[1]["result"]), (&json!("0"), &json!("1")));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_step_that_outlasts_its_leader_keeps_its_start_and_a_cancel_ends_the_wait_for_a_signal() {
+    let service = WebService::start().await;
+    let mut cluster = Cluster::start_with_config(&format!("approval = 'signal'\n{}", service.table("pay"))).await;
+    service.answer("pay", Answer::Later);
+    let steps = json!([{"resource": "pay"}, {"resource": "approval"}, {"resource": "seats", "payload_text": "step"}]);
+    let body = json!({"steps": steps, "wait": "0s"}).to_string();
+    let started = http(&cluster.http[&1], "POST /v1/sagas", &[("Idempotency-Key", "order 7")], &body).ok();
+    let xid = Xid::parse(started["xid"].as_str().unwrap()).unwrap();
+    cluster.wait_for("it is called", |_| !service.seen().is_empty()).await;
+    let first = calls(&cluster, 1)[0]["started_ms"].as_u64().unwrap();
+    cluster.kill(cluster.leader().await);
+    let leader = cluster.leader().await;
+    service.answer("pay", Answer::With(200, "{}"));
+    cluster.wait_for_status(xid, "it has paid", |status| status.branches[0].vote.is_some()).await;
+    http(&cluster.http[&leader], &format!("POST /v1/sagas/{xid}/cancel"), &[], "").ok();
+    cluster.wait_for_state(xid, State::Ended).await;
+    let ended = calls(&cluster, leader);
+    assert_eq!(
+        summary(&ended),
+        ["run 1: done", "run 2: given up", "prevent 3: done", "undo 1: done", "run 3: not started"]
+    );
+    assert!(ended[0]["started_ms"].as_u64().unwrap() <= first && ended[1]["ended_ms"].is_u64(), "{ended:?}");
+}

@@ -14,7 +14,7 @@ use verdict_server::ParticipantAddress;
 
 use crate::{
     sagas::aborted,
-    support::{Cluster, LocalNode, name},
+    support::{Cluster, LocalNode, http, name, stdout},
 };
 
 const LONGEST: usize = StepOutput::MAX_RESULT;
@@ -74,6 +74,9 @@ async fn the_longest_inputs_and_results_arrive_whole_and_more_gets_a_clear_error
     let kept = verdict.saga_details(sagas[0].xid()).await.unwrap().steps.remove(0);
     assert_eq!((kept.input.len(), kept.input_bytes, kept.result_bytes), (256, LONGEST, LONGEST));
 
+    let shown = stdout(&cluster.run(1, &["tx", "find", "long 0"]));
+    assert!(shown.len() < 30_000 && shown.contains("more with -o json"), "{} bytes", shown.len());
+
     for (inputs, limit) in [(vec![input.clone() + "i"], "65535 bytes in a payload"), (vec![input; 17], "1048576 bytes")]
     {
         let error = echoes(&verdict, "", inputs).run().await.unwrap_err();
@@ -118,6 +121,11 @@ async fn above_the_limit_on_open_bytes_new_work_is_refused_and_long_results_wait
     let refused =
         echoes(&hasty, "", ["x".to_owned()]).time_limit(Duration::from_millis(300)).submit().await.unwrap_err();
     assert!(refused.to_string().contains("limits.open_bytes"), "{refused}");
+    let body = r#"{"steps": [{"resource": "approval", "payload": 1}], "time_limit": "3d"}"#;
+    let reply = http(&cluster.http[&1], "POST /v1/sagas", &[], body);
+    assert!(reply.json()["code"] == "OVERLOADED" && reply.body.contains("limits.open_bytes"), "{reply:?}");
+    let metrics = http(&cluster.http[&1], "GET /metrics", &[], "").body;
+    assert!(metrics.contains("verdict_limit_used_ratio{limit=\"open_bytes\"} 1.9"), "{metrics}");
     assert_eq!(waiting("b", 4_000.to_string()).submit().await.unwrap().xid, full[1].xid(), "a repeat has room");
     verdict.signal(late.xid(), None, Signal::Approve(Vec::new())).await.unwrap();
     let has_no_room = |status: &verdict_client::TransactionStatus| status.branches[1].last_error.contains("no room");

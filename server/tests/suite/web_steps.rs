@@ -222,3 +222,14 @@ async fn a_step_that_is_undone_by_hand_while_its_undo_runs_is_reported() {
         })
         .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reply_that_is_too_long_aborts_the_saga_at_once_and_is_undone() {
+    let service = WebService::start().await;
+    let cluster = Cluster::start_with_config(&service.table("pay")).await;
+    service.answer("pay", Answer::With(200, "x".repeat(65_536).leak()));
+    let saga = run(&cluster, &json!([{"resource": "pay"}]));
+    assert_eq!(saga["reason"]["source_code"], "RESULT_TOO_LONG", "{saga}");
+    cluster.wait_for_state(xid(&saga), State::Ended).await;
+    assert_eq!(service.lines(), ["POST /pay", "POST /undo-pay"]);
+}

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use tokio::time::sleep;
-use verdict_client::{OperatorNote, Resolution, Settlement, StartedSaga, State};
+use verdict_client::{BranchId, Instruction, OperatorNote, Resolution, Settlement, StartedSaga, State};
 
 use super::{World, step};
 
@@ -95,4 +95,20 @@ pub(super) async fn own_transactions(mut random: StdRng) {
     world.pass_time(&mut random).await;
     sleep(SETTLES_WITHIN).await;
     assert_eq!(seats.runs("7"), (1, 0), "the deliveries of a message whose sender has committed");
+}
+
+/// A step that waits rarely inquires, so the main run seldom meets this.
+pub(super) async fn inquiry_out_of_turn(mut random: StdRng) {
+    let world = World::start(&mut random, false).await;
+    let mut saga = world.verdict.saga("");
+    for step in [step("seats", "work"), step("wallet", "charge"), step("approval", "")] {
+        saga.step(step).expect("the step is valid");
+    }
+    let saga = saga.start().await.expect("the cluster runs");
+    world.pass_time(&mut random).await;
+    world.wallet.hold("rollback");
+    saga.cancel("the customer left").await.expect("the cluster runs");
+    world.pass_time(&mut random).await;
+    let answer = world.verdict.inquire(BranchId { xid: saga.xid(), number: 1 }, Duration::ZERO).await;
+    assert!(matches!(answer, Ok(Instruction::Wait { .. })), "before the undo of step 2, step 1 is told: {answer:?}");
 }

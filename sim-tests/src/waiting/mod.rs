@@ -23,6 +23,7 @@ use crate::{
     side_run::{self, connect, node_address, serve_node},
 };
 
+const I14: &str = "I14 an aborted saga undoes what took effect, the last step first";
 const I27: &str = "I27 a waiting saga keeps its own records, and no others";
 const I28: &str = "I28 a step by hand happens once, or is reported";
 const I34: &str = "I34 a step's own transaction and a message's sender obey their saga";
@@ -38,6 +39,7 @@ pub(crate) fn check(seed: u64) -> Option<Violation> {
     side_run::check(seed, I27, horizons::scenario(random()))
         .or_else(|| side_run::check(seed, I28, interventions::by_hand(random())))
         .or_else(|| side_run::check(seed, I34, interventions::own_transactions(random())))
+        .or_else(|| side_run::check(seed, I14, interventions::inquiry_out_of_turn(random())))
 }
 
 struct World {

@@ -18,6 +18,7 @@ import time
 import uuid
 from collections.abc import Callable, Generator, Iterable
 from enum import Enum
+from datetime import timedelta
 from typing import Any, TypeVar
 
 import grpc
@@ -388,4 +389,7 @@ def branch_id(xid: uuid.UUID, number: int) -> Any:
 
 
 def millis(seconds: float) -> int:
+    given: object = seconds
+    if isinstance(given, (str, timedelta)):
+        raise TypeError(f"a time is a number of seconds, such as timedelta(days=5).total_seconds(), not {given!r}")
     return int(seconds * 1000)

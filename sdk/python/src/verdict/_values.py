@@ -11,6 +11,7 @@ _MAX_TEXT = 500
 _NOT_FINITE = "NaN and infinity can't be written as JSON: use None or a string"
 # The module json writes no given digits as a number. So they are written as a text with a mark that no input has.
 _MARK = os.urandom(16).hex()
+_LONGEST = 65_535
 _MARKED_NUMBER = re.compile(f'"{_MARK}([^"]+)"')
 
 
@@ -24,6 +25,10 @@ def encode(value: object) -> bytes:
         if "Out of range float" in str(error):
             raise ValueError(_NOT_FINITE) from None
         raise
+    # Escapes stay where they fit, because a saga that is repeated after an upgrade must have the same bytes.
+    if len(text) > _LONGEST:
+        text = json.dumps(value, default=_mark_number, ensure_ascii=False)
+        return _MARKED_NUMBER.sub(r"\1", text).encode(errors="backslashreplace")
     return _MARKED_NUMBER.sub(r"\1", text).encode()
 
 

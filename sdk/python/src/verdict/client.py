@@ -82,7 +82,7 @@ class Client:
         return Saga(self._calls, key, time_limit, keep_aborted)
 
     def find_saga(self, saga: str | uuid.UUID) -> SagaHandle:
-        """Finds a saga by its xid, or by the key that it holds. Otherwise raises `Refused` with UNKNOWN_TRANSACTION or EXPIRED."""
+        """Finds a saga by its xid, or the latest with a key. Otherwise raises `Refused` with UNKNOWN_TRANSACTION or EXPIRED."""
         return SagaHandle(self._calls, run(find(self._calls, saga)))
 
     def enlist(self, resource: str, payload: bytes | str, *, context: TransactionContext | None = None) -> None:

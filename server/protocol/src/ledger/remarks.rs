@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Ledger, OpenTransaction, Settings};
-use crate::{BranchNumber, BuiltIn, LogTime, Reason, ReasonCode, Xid};
+use super::{Ledger, OpenTransaction, Phase, Settings};
+use crate::{BranchNumber, BuiltIn, LogTime, Reason, ReasonCode, StepKind, Xid};
 
 /// The log stores variants by position: add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,12 +89,20 @@ impl SagaRecord {
         if settling { recorded } else { recorded.or_else(|| self.wait(step)) }
     }
 
+    /// When a step that can be undone could run first, if the log tells.
+    #[must_use]
+    pub fn turn(&self, step: BranchNumber) -> Option<LogTime> {
+        let saga = self.transaction.saga.as_ref().filter(|saga| saga.kind(step) == StepKind::Step)?;
+        saga.recorded_since(step, self.transaction.began_at)
+    }
+
     fn wait(&self, step: BranchNumber) -> Option<StepCall> {
         let (open, saga) = (&self.transaction, self.transaction.saga.as_ref()?);
         self.settings.built_in(&open.branches.get(&step)?.resource).filter(|kind| BuiltIn::waits(*kind))?;
-        let ended_at = saga.outputs.get(&step).map(|(at, _)| *at);
+        let done_at = saga.outputs.get(&step).map(|(at, _)| *at);
         // A signal may arrive before its turn.
-        let started_at = saga.recorded_since(step, open.began_at).into_iter().chain(ended_at).min()?;
+        let started_at = self.turn(step).into_iter().chain(done_at).min()?;
+        let ended_at = if let Phase::Decided { at, .. } = open.phase { done_at.or(Some(at)) } else { done_at };
         Some(StepCall { started_at, ended_at, ..StepCall::default() })
     }
 

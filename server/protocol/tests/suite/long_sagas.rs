@@ -67,10 +67,10 @@ fn a_postdated_xid_is_judged_by_its_real_birth_and_holds_the_horizon_only_after_
 #[test]
 fn a_restore_freezes_the_long_sagas_of_the_lost_cluster_and_no_new_ones() {
     let (mut log, known, lost) = (Log::of_version_5(), xid(1).postdated(7 * DAY_MS), xid_created_at(900, 2));
+    assert_frozen(&restored(&log.ledger, at(1_000), RestoreStage::Released).log, lost.postdated(7 * DAY_MS));
     log.remark(submit(known), []).unwrap();
     let mut leader = restored(&log.ledger, at(1_000), RestoreStage::Released);
     assert_eq!(leader.log.ledger.frozen().collect::<Vec<_>>(), [known]);
-    assert_frozen(&leader.log, lost.postdated(7 * DAY_MS));
     let new = Xid::new(leader.log.now, 0, 3).postdated(DAY_MS);
     leader.log.apply_ok(Command::Submit { xid: new, plan: saga(), tenant: None });
 }

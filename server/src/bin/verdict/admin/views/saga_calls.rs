@@ -10,9 +10,9 @@ use verdict_client::{Outcome, Reason, SagaStatus, StepAttempts, StepDetails};
 pub(crate) struct CallView {
     pub(crate) step: u32,
     pub(crate) resource: String,
-    /// `run`, `undo` or `confirm`.
+    /// `run`, `undo`, `confirm`, or `prevent`: the undo of a step without a recorded call, which an earlier leader may have sent.
     pub(crate) action: &'static str,
-    /// `not started`, `running`, `waiting`, `failing`, `done`, `refused`, `no reply` or `by hand`.
+    /// `not started`, `running`, `waiting`, `failing`, `done`, `refused`, `given up` or `by hand`.
     pub(crate) state: &'static str,
     pub(crate) started_ms: Option<u64>,
     pub(crate) ended_ms: Option<u64>,
@@ -32,7 +32,8 @@ pub(crate) fn calls(saga: &SagaStatus) -> Vec<CallView> {
     let runs = saga.steps.iter().map(|step| run(step, outcome, rejection(saga, step)));
     // Undos within one millisecond began with the last step.
     let settled = saga.steps.iter().rev().filter_map(|step| {
-        let view = call(step, settling, Some(step.settle.as_ref()?));
+        let action = if settling == "undo" && step.run.is_none() && !step.done { "prevent" } else { settling };
+        let view = call(step, action, Some(step.settle.as_ref()?));
         Some(CallView { state: if step.by_hand { "by hand" } else { view.state }, ..view })
     });
     let mut calls: Vec<CallView> = runs.chain(settled).collect();
@@ -52,7 +53,7 @@ fn run(step: &StepDetails, outcome: Option<Outcome>, rejection: Option<&Reason>)
     let state = match (refusal, &step.run) {
         (Some(_), _) => "refused",
         _ if step.done => "done",
-        (None, Some(_)) if outcome == Some(Outcome::Aborted) || step.by_hand => "no reply",
+        (None, Some(_)) if outcome == Some(Outcome::Aborted) || step.by_hand => "given up",
         (None, _) => view.state,
     };
     CallView {

@@ -93,7 +93,9 @@ pub(crate) async fn complete_view(cluster: &Verdict, status: TransactionStatus) 
 
 pub(crate) fn view(status: TransactionStatus) -> TransactionView {
     let (outcome, reason, log_index) = match status.decision {
-        Some(decision) => (Some(decision.outcome.name()), decision.reason, Some(decision.log_index)),
+        Some(decision) => {
+            (Some(decision.outcome.name()), decision.reason, Some(decision.log_index).filter(|index| *index > 0))
+        }
         None => (None, None, None),
     };
     let is_saga = status.is_saga;

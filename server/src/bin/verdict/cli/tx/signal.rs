@@ -5,7 +5,7 @@ use std::{fmt::Write as _, process::ExitCode};
 use clap::{ArgGroup, Args};
 use verdict_client::{SagaStatus, Xid};
 
-use super::text::show_text;
+use super::text::{brief, show_text};
 use crate::{
     admin::{
         connect::ClientError,
@@ -94,7 +94,7 @@ fn show(client: &ClientArgs, status: &SagaStatus) -> Result<(), ClientError> {
             let _ = write!(text, "\n\n{}\n", calls_table(&calls));
         }
         for (step, input) in calls.iter().filter_map(|call| Some((call.step, call.input.as_ref()?))) {
-            let _ = write!(text, "\ninput of step {step}: {}", one_line(input));
+            let _ = write!(text, "\ninput of step {step}: {}", one_line(&brief(input)));
         }
         text
     };
@@ -106,7 +106,7 @@ fn calls_table(calls: &[CallView]) -> Table {
     wrap_columns_after(&mut table, 5);
     for CallView { step, resource, action, state, started_ms, ended_ms, attempts, result, error, .. } in calls {
         let [started, ended] = [started_ms, ended_ms].map(|at| at.map(clock_time).unwrap_or_default());
-        let [result, error] = [result, error].map(|text| text.clone().unwrap_or_default());
+        let [result, error] = [result, error].map(|text| text.as_deref().map(brief).unwrap_or_default());
         let call = format!("{action} {step} ({resource})");
         table.add_row([started, ended, call, (*state).to_owned(), attempts.to_string(), result, error]);
     }

@@ -47,8 +47,9 @@ pub(crate) fn list_text(view: &ListView, none: &str) -> String {
 
 pub(crate) fn show_text(view: &TransactionView) -> String {
     let mut text = format!("transaction  {}\nstate        {}\n", view.xid, view.state);
-    if let (Some(outcome), Some(index)) = (view.outcome, view.log_index) {
-        text.push_str(&format!("outcome      {outcome}, at log index {index}\n"));
+    if let Some(outcome) = view.outcome {
+        let index = view.log_index.map(|index| format!(", at log index {index}")).unwrap_or_default();
+        text.push_str(&format!("outcome      {outcome}{index}\n"));
     }
     if let Some(reason) = &view.reason {
         text.push_str(&format!("reason       {}\n", reason_text(reason)));
@@ -67,7 +68,7 @@ pub(crate) fn show_text(view: &TransactionView) -> String {
     }
     if view.branches.is_empty() {
         for (number, result) in &view.results {
-            text.push_str(&format!("result       step {number}: {}\n", one_line(result)));
+            text.push_str(&format!("result       step {number}: {}\n", one_line(&brief(result))));
         }
         return text;
     }
@@ -109,6 +110,14 @@ pub(crate) fn preview_text(view: &PreviewView) -> String {
     format!("{branches}\n\nto decide, replace --dry-run with: --state {}{force}", view.state)
 }
 
+/// The beginning of a long input or result.
+pub(super) fn brief(value: &str) -> String {
+    match value.char_indices().nth(200) {
+        Some((cut, _)) => format!("{}… (more with -o json)", &value[..cut]),
+        None => value.to_owned(),
+    }
+}
+
 fn steps_table(view: &TransactionView) -> Table {
     let mut steps = new_table(&["STEP", "RESOURCE", "STATE", "RESULT", "NOTE"]);
     wrap_columns_after(&mut steps, 3);
@@ -118,7 +127,7 @@ fn steps_table(view: &TransactionView) -> Table {
             branch.number.to_string(),
             branch.resource.clone(),
             branch.step.unwrap_or("").to_owned(),
-            view.results.get(&branch.number).cloned().unwrap_or_default(),
+            view.results.get(&branch.number).map(|result| brief(result)).unwrap_or_default(),
             note,
         ]);
     }

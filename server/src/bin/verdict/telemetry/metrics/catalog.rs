@@ -191,6 +191,7 @@ pub(crate) const CHARTS: &[Chart] = &[
             ("max(verdict_open_transactions)", "open"),
             ("max(verdict_in_doubt_transactions)", "in doubt"),
             ("max(verdict_heuristic_transactions)", "heuristic"),
+            ("sum(increase(verdict_branches_presumed_done_total[1h]))", "branches presumed done in the last hour"),
         ],
     },
     Chart {

@@ -147,12 +147,7 @@ async fn start(request: Request, input: NewSaga) -> Reply<SagaView> {
     for (place, step) in input.steps.into_iter().enumerate() {
         step.add_to(&mut saga).map_err(|problem| Problem::invalid(format!("steps[{place}]: {problem}")))?;
     }
-    // The client would try for as long as the time limit.
-    let started = match timeout(cluster.deadline(), saga.start()).await {
-        Ok(started) => started.map_err(Problem::from),
-        Err(_) => Err(Problem::unknown("the cluster did not answer in time")),
-    };
-    let started = started.map_err(|problem| problem.about(saga.xid()))?;
+    let started = saga.start().await.map_err(|error| Problem::from(error).about(saga.xid()))?;
     if !wait.is_zero() {
         // The status shows how far it has come.
         drop(timeout(wait, started.outcome()).await);

@@ -33,7 +33,7 @@ pub(super) fn draw(calls: &[CallView], is_open: bool) -> Markup {
                 }
                 @for (row, (call, at)) in started.iter().enumerate() {
                     @let y = ROW * row + ROW / 2;
-                    @let goes_on = is_open && call.ended_ms.is_none() && call.state != "no reply";
+                    @let goes_on = is_open && call.ended_ms.is_none() && call.state != "given up";
                     @let end = call.ended_ms.or_else(|| given_up(call)).unwrap_or(first + length);
                     text x="0" y=(y + 4) { (name(call)) }
                     line class=(if goes_on { "waits".to_owned() } else { format!("call {}", color(call)) })
@@ -43,7 +43,7 @@ pub(super) fn draw(calls: &[CallView], is_open: bool) -> Markup {
                 }
             }
             figcaption {
-                span.key.settled {} "done " span.key.undone {} "undone " span.key.differs {} "refused or no reply"
+                span.key.settled {} "done " span.key.undone {} "undone " span.key.differs {} "refused or given up"
                 @if is_open { " " span.key.waits {} "goes on" }
             }
         }
@@ -57,7 +57,7 @@ fn name(call: &CallView) -> String {
 
 fn color(call: &CallView) -> &'static str {
     match (call.state, call.action) {
-        ("done" | "by hand", "undo") => "undone",
+        ("done" | "by hand", "undo" | "prevent") => "undone",
         ("done" | "by hand", _) => "done",
         _ => "failed",
     }
