@@ -1,4 +1,4 @@
-"""Puts typical mistakes into a copy of the outbox or of the branch tables, one after the other, and checks that a test finds each.
+"""Puts typical mistakes into a copy of the outbox or the branch tables, and checks that a test finds each.
 
 Usage: source .ci/env && python3 client/tests/seeded_bugs.py [M120 ...]
 
