@@ -53,7 +53,8 @@ pub(crate) struct Dev {
     data: Option<PathBuf>,
     /// Add a resource of your own, and repeat the flag for others. The address is that of your participant
     /// (http://host:port for gRPC, http+json://host:port for JSON), "stream" if it connects to the cluster, a database
-    /// (postgres://… or mysql://…), or "signal" or "timer" for steps of sagas that wait.
+    /// (postgres://… or mysql://…), "xa" for a broker that a Java application uses, or "signal" or "timer" for
+    /// steps of sagas that wait.
     #[arg(long = "resource", value_name = "NAME=ADDRESS", value_parser = ResourceConfig::parse)]
     resources: Vec<ResourceConfig>,
 }
