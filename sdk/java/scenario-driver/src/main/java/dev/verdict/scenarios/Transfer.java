@@ -34,7 +34,9 @@ final class Transfer {
         List<DataSource> pools = new ArrayList<>();
         for (JsonObject part : parts) {
             XADataSource source = makeSource(URI.create(part.get("url").getAsString()));
-            pools.add(VerdictDataSource.builder(manager, part.get("resource").getAsString(), source).build());
+            // A probe would meet the faults that the scenario has set for the transfer.
+            pools.add(VerdictDataSource.builder(manager, part.get("resource").getAsString(), source).probe(false)
+                    .build());
         }
         manager.begin();
         xid = (UUID) manager.synchronizationRegistry().getTransactionKey();

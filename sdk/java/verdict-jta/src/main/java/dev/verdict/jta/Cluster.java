@@ -88,6 +88,10 @@ final class Cluster implements AutoCloseable {
         });
     }
 
+    boolean hadOutage() {
+        return hadOutage;
+    }
+
     void requireAccepted(String resource) {
         String problem = refused.get(resource);
         if (problem != null) {

@@ -54,6 +54,13 @@ final class PostgresResource extends DatabaseResource {
         }
     }
 
+    @Override
+    void startEmpty(BranchXid xid) throws SQLException, XAException {
+        session.connection.setAutoCommit(false);
+        start(xid, TMNOFLAGS);
+        session.execute("SELECT pg_current_xact_id()");
+    }
+
     private void readEvidence(Xid xid) throws XAException {
         if (evidence == null) {
             List<String> row = queryInBranch(EVIDENCE, xid);

@@ -48,6 +48,7 @@ public final class VerdictDataSource implements DataSource {
         private Duration acquisitionTimeout = Duration.ofSeconds(30);
         private Duration maxLifetime = Duration.ofMinutes(30);
         private String identity = "";
+        private boolean probe = true;
 
         private Builder(VerdictTransactionManager manager, String resource, XADataSource source) {
             this.manager = Objects.requireNonNull(manager);
@@ -86,10 +87,19 @@ public final class VerdictDataSource implements DataSource {
         }
 
         /**
+         * Whether {@link #build} has the cluster commit an empty branch, which shows that it reaches the same database.
+         * The default is true.
+         */
+        public Builder probe(boolean enabled) {
+            probe = enabled;
+            return this;
+        }
+
+        /**
          * Connects, and checks the database and its name.
          *
          * @throws SQLException if the database is unreachable or cannot prepare safely
-         * @throws IllegalStateException if the cluster refuses the name
+         * @throws IllegalStateException if the cluster refuses the name, or cannot settle branches there
          */
         public VerdictDataSource build() throws SQLException {
             AgroalDataSourceConfigurationSupplier settings = new AgroalDataSourceConfigurationSupplier();
@@ -118,13 +128,11 @@ public final class VerdictDataSource implements DataSource {
                 switch (connection.getMetaData().getDatabaseProductName()) {
                     case "PostgreSQL" -> {
                         new DatabaseChecks(resource, statement).checkPostgres();
-                        manager.cluster.checkResource(resource, "database");
-                        return (session, driver) -> new PostgresResource(resource, session, driver);
+                        return checkAgent((session, driver) -> new PostgresResource(resource, session, driver));
                     }
                     case "MariaDB", "MySQL" -> {
                         new DatabaseChecks(resource, statement).checkMysql();
-                        manager.cluster.checkResource(resource, "database");
-                        return (session, driver) -> new MysqlResource(resource, session, driver);
+                        return checkAgent((session, driver) -> new MysqlResource(resource, session, driver));
                     }
                     default -> {
                         XaRecovery recovery = manager.startRecovery(resource, identity, this::openForRecovery);
@@ -134,6 +142,15 @@ public final class VerdictDataSource implements DataSource {
             } finally {
                 first.close();
             }
+        }
+
+        private DatabaseSession.ResourceFactory checkAgent(DatabaseSession.ResourceFactory resources)
+                throws SQLException {
+            manager.cluster.checkResource(resource, "database");
+            if (probe && !manager.cluster.hadOutage()) {
+                new AgentProbe(manager.cluster, resource, () -> DatabaseSession.open(manager, source, resources)).run();
+            }
+            return resources;
         }
 
         private RecoveryConnection openForRecovery() throws SQLException {

@@ -23,6 +23,8 @@ import jakarta.jms.Session;
 import jakarta.transaction.RollbackException;
 import jakarta.transaction.Status;
 import jakarta.transaction.Transaction;
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.sql.Connection;
 import java.sql.DriverManager;
 import java.sql.SQLException;
@@ -45,9 +47,11 @@ import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
+import org.postgresql.xa.PGXADataSource;
 
 /** Three nodes, PostgreSQL (bank), MariaDB (maria), MySQL (mysql), Artemis (orders). Each test has its own account. */
 @Timeout(120)
@@ -366,6 +370,33 @@ class ServersTest {
         maria.sql("GRANT SELECT, INSERT ON bare.* TO clerk@localhost");
         assertRefused("CREATE TABLE IF NOT EXISTS verdict_branches", "maria",
                 new org.mariadb.jdbc.MariaDbDataSource(maria.jdbcUrl().replace("shop?user=root", "bare?user=clerk")));
+    }
+
+    @Test
+    void nameOfAnotherDatabaseStopsTheStart() throws Exception {
+        String remedy = "is another database than that of this data source";
+        assertRefused(remedy, "maria", SERVERS.get("mysql").xaDataSource());
+        assertRefused(remedy, "mysql", SERVERS.get("bank").xaDataSource());
+        assertRefused(remedy, "bank", SERVERS.get("maria").xaDataSource());
+        SERVERS.get("bank").sql("CREATE DATABASE other");
+        PGXADataSource other = new PGXADataSource();
+        other.setUrl(SERVERS.get("bank").jdbcUrl().replace("/postgres?", "/other?"));
+        assertRefused(remedy, "bank", other);
+    }
+
+    @Test
+    void agentWithAnotherRoleStopsTheStart(@TempDir Path folder) throws Exception {
+        DatabaseServer bank = SERVERS.get("bank");
+        bank.sql("CREATE ROLE agent LOGIN");
+        Path dsn = Files.writeString(folder.resolve("dsn"), bank.dsn().replace("postgres@", "agent@"));
+        String config = "resources.bank = 'postgres'\ndatabases.bank.dsn_file = '" + dsn + "'\n";
+        try (TestCluster own = TestCluster.start(1, config);
+                Verdict nodes = Verdict.builder().ignoreEnvironment().nodes(own.nodes()).build();
+                VerdictTransactionManager other = VerdictTransactionManager.builder(nodes).build()) {
+            String text = assertThrows(IllegalStateException.class,
+                    VerdictDataSource.builder(other, "bank", bank.xaDataSource())::build).getMessage();
+            assertTrue(text.contains("with the application's role"), text);
+        }
     }
 
     private static void assertRefused(String remedy, String name, XADataSource source) {

@@ -8,9 +8,12 @@ import java.util.concurrent.atomic.AtomicReference;
 import javax.sql.DataSource;
 import javax.sql.XADataSource;
 import org.springframework.beans.factory.support.SimpleInstantiationStrategy;
+import org.springframework.boot.context.properties.bind.Bindable;
+import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.boot.jdbc.XADataSourceWrapper;
 import org.springframework.context.annotation.Bean;
 import org.springframework.core.annotation.AnnotatedElementUtils;
+import org.springframework.core.env.Environment;
 
 /**
  * Spring Boot's interface passes no name, so the bean that is being made chooses the settings: {@code shopDataSource}
@@ -19,9 +22,11 @@ import org.springframework.core.annotation.AnnotatedElementUtils;
 final class DataSourceWrapper implements XADataSourceWrapper {
     private final VerdictTransactionManager manager;
     private final VerdictProperties properties;
+    private final Environment environment;
     private final AtomicReference<String> defaultBean = new AtomicReference<>();
 
-    DataSourceWrapper(VerdictTransactionManager manager, VerdictProperties properties) {
+    DataSourceWrapper(VerdictTransactionManager manager, VerdictProperties properties, Environment environment) {
+        this.environment = environment;
         this.manager = manager;
         this.properties = properties;
     }
@@ -35,6 +40,9 @@ final class DataSourceWrapper implements XADataSourceWrapper {
                 return VerdictAutoConfiguration.Jdbc.pool(manager, source, settings.identity(), settings.pool(),
                         Objects.requireNonNullElse(settings.resource(), name));
             }
+        }
+        if (bean.equals("dataSource")) {
+            refuseHikariSettings();
         }
         // The cluster would look for the branches of both databases in one of them.
         if (!defaultBean.compareAndSet(null, bean)) {
@@ -52,6 +60,14 @@ final class DataSourceWrapper implements XADataSourceWrapper {
             defaultBean.set(null);
             throw error;
         }
+    }
+
+    private void refuseHikariSettings() {
+        Binder.get(environment).bind("spring.datasource.hikari", Bindable.mapOf(String.class, String.class))
+                .ifBound(settings -> {
+                    throw new IllegalStateException("spring.datasource.hikari has no effect, because Verdict has its "
+                            + "own pool: remove " + settings.keySet() + ", and use verdict.datasource.pool");
+                });
     }
 
     private static String currentBean() {

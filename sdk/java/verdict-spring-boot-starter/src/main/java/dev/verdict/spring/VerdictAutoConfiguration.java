@@ -120,8 +120,9 @@ public class VerdictAutoConfiguration {
     static class Jdbc {
         @Bean
         @ConditionalOnMissingBean
-        XADataSourceWrapper verdictDataSourceWrapper(VerdictTransactionManager manager, VerdictProperties properties) {
-            return new DataSourceWrapper(manager, properties);
+        XADataSourceWrapper verdictDataSourceWrapper(
+                VerdictTransactionManager manager, VerdictProperties properties, Environment environment) {
+            return new DataSourceWrapper(manager, properties, environment);
         }
 
         static DataSource pool(VerdictTransactionManager manager, XADataSource source, String identity,

@@ -156,7 +156,8 @@ class StarterTest {
     @ParameterizedTest
     @CsvSource({
         "--verdict.datasource.resource=bnak, UNKNOWN_RESOURCE", "--verdict.datasource.resuorce=bank, resuorce",
-        "--verdict.token-file=token, only one of"})
+        "--verdict.token-file=token, only one of",
+        "--spring.datasource.hikari.maximum-pool-size=3, verdict.datasource.pool"})
     void wrongPropertyStopsTheStart(String argument, String expected) {
         Exception error = assertThrows(Exception.class,
                 () -> run(Application.class, argument, "--logging.level.org.springframework=off"));
