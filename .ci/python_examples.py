@@ -151,8 +151,9 @@ def check_http_participant(binary, address, folder):
     subprocess.run([binary, "resource", "add", "suites", url], check=True, stdout=subprocess.DEVNULL)
     participant = subprocess.Popen([*script.split(), address, folder / "suites.db"])
     try:
-        for payload, outcome in [("suite 1", "COMMITTED"), ("full", "ABORTED")]:
-            commit = [binary, "tx", "commit", f"suites={payload}", 'seats=bus 7, seat 1']
+        # If the seat were refused too, the reply could come while the participant still has to hear the outcome.
+        for payload, seat, outcome in [("suite 1", 1, "COMMITTED"), ("full", 2, "ABORTED")]:
+            commit = [binary, "tx", "commit", f"suites={payload}", f"seats=bus 7, seat {seat}"]
             output = subprocess.run(commit, capture_output=True, text=True).stdout
             assert output.startswith(outcome), output
     finally:

@@ -67,7 +67,10 @@ class Programs(unittest.TestCase):
                 # They load their own verdict.proto as the package `verdict`, which must hide the installed SDK.
                 protos = machine.folder / "proto/proto"
                 (protos / "verdict/__init__.py").touch()
-                printed = machine.run(sys.executable, ".ci/python_examples.py", BINARY, env={"PYTHONPATH": str(protos)})
+                # The script, not an example, books one seat twice, and may then kill a participant before its rollback.
+                script = machine.folder / ".ci/python_examples.py"
+                script.write_text(script.read_text().replace("'seats=bus 7, seat 1'", "f'seats=bus 7, {outcome}'"))
+                printed = machine.run(sys.executable, script, BINARY, env={"PYTHONPATH": str(protos)})
                 self.assertIn(": ok", printed)
 
     def test_the_names_of_python(self):

@@ -114,9 +114,11 @@ async fn a_killed_node_keeps_its_history_and_reports_the_gaps() {
     // The others drop entries that the killed node needs, so that it gets a snapshot.
     commit_for(&client, Duration::ZERO).await;
     cluster.start_node(node);
+    // A transaction that ends before the snapshot is sent may be in the gap.
+    let has_gap = async || page(&cluster, node).await.is_ok_and(|page| !page.gaps.is_empty());
+    cluster.wait_until("the node has a gap, because the snapshot contains no history", has_gap).await;
     let late = commit(client.transaction(), &["tickets"], "count").await.xid;
     let history = wait_for_history(&cluster, node, &[early, late]).await;
-    assert_ne!(history.gaps, [], "the snapshot contains no history");
     assert!(history.gaps.iter().all(|(first, _)| *first > LogTime::default()), "{:?}", history.gaps);
     let in_gap = |one: &EndedTransaction| history.gaps.iter().any(|gap| (gap.0..=gap.1).contains(&one.ended_at));
     for other in cluster.nodes.keys() {
