@@ -275,7 +275,7 @@ def rustc_command(crate):
 
     Cargo would build them again for a copy, or overwrite the main build's crate with the one that has the bug.
     """
-    (metadata,) = cargo("metadata", "--format-version=1")
+    (metadata,) = cargo("metadata", "--format-version=1", "--filter-platform=host-tuple")
     (package,) = (package for package in metadata["packages"] if package["name"] == f"verdict-{crate}")
     (node,) = (node for node in metadata["resolve"]["nodes"] if node["id"] == package["id"])
     messages = cargo("test", "--workspace", "--no-run", "--message-format=json-render-diagnostics")
