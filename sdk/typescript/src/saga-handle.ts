@@ -13,7 +13,7 @@ import { diagnostic } from "./report.js";
 export interface WaitOptions {
   /** Wait for the outcome, or until all is done or undone. Default: "END". */
   until?: "DECISION" | "END";
-  /** After this time `wait` returns the outcome in the state DECIDED, or throws `Unknown` if there is none. Default: no limit. */
+  /** If this time passes first, `wait` returns the status of a decided saga, and throws `Unknown` otherwise. Default: no limit. */
   timeoutMs?: number;
 }
 

@@ -117,7 +117,7 @@ class SagaHandle(_BaseHandle):
     def wait(self, *, until: Literal["DECISION", "END"] = "END", timeout: float | None = None) -> SagaStatus:
         """Waits for the outcome, or until all is done or undone. Returns what `Saga.run` does.
 
-        After `timeout` seconds it returns the outcome in the state DECIDED, or raises `Unknown` if there is none.
+        If `timeout` seconds pass first, returns the status of a decided saga, and raises `Unknown` otherwise.
         """
         return run(self._wait_steps(until, timeout))
 
