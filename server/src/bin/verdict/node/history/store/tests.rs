@@ -90,7 +90,7 @@ fn a_snapshot_that_the_history_had_not_reached_is_a_gap() {
     store.write(began(10)).unwrap();
     assert_eq!(gaps(&store), []);
     drop(store);
-    let mut store = Store::open(folder.path(), KEEP_ALL).unwrap();
+    let mut store = Store::open_or_recreate(folder.path(), KEEP_ALL).unwrap();
     store.write(began(30)).unwrap();
     assert_eq!(gaps(&store), [(at(11), at(30))]);
 }
