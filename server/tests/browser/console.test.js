@@ -16,7 +16,10 @@ const startSaga = (key) => {
 };
 
 before(async () => {
-  [cluster, browser] = await Promise.all([new Cluster().start(), openBrowser()]);
+  // One after the other, so that `after` stops each even if the next fails.
+  browser = await openBrowser();
+  cluster = new Cluster();
+  await cluster.start();
   booked = await cluster.commit({ seats: "bus 42, seat 7", wallet: "alice, 30.00" });
   refused = await cluster.commit({ seats: "bus 42, seat 7", wallet: "alice, 30.00" });
   cluster.museum.isLost = true;
@@ -213,5 +216,15 @@ test("an open page goes on without any one node, and shows it as down", async ()
     await finding.waitFor().finally(() => cluster.signal(node, "SIGCONT"));
     await finding.waitFor({ state: "detached" });
   }
+  await context.close();
+});
+
+test("while no node answers, the console's address says so", async () => {
+  const signalAll = (signal) => [1, 2, 3].forEach((node) => cluster.signal(node, signal));
+  const { tab, context } = await openTab();
+  signalAll("SIGSTOP");
+  const reply = await tab.goto("/").finally(() => signalAll("SIGCONT"));
+  assert.equal(reply.status(), 503);
+  await tab.getByText("No node answers.").waitFor();
   await context.close();
 });

@@ -3,7 +3,7 @@
 use std::{convert::Infallible, io, time::Duration};
 
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional},
+    io::{AsyncReadExt as _, AsyncWriteExt as _, copy, copy_bidirectional, sink},
     net::{TcpListener, TcpStream},
     task::JoinSet,
     time::{sleep, timeout},
@@ -14,6 +14,8 @@ use super::processes::ProcessError;
 /// A paused node accepts connections, but does not reply.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+const NO_NODE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: text/plain\r\nretry-after: 1\r\n\
+    connection: close\r\n\r\nNo node answers. Try again.\n";
 
 /// Listens at the HTTP port of a node, and replaces it with a free one for that node.
 pub(super) async fn take_port(port: &mut u16) -> Result<TcpListener, ProcessError> {
@@ -55,6 +57,17 @@ async fn forward(mut browser: TcpStream, nodes: Vec<String>) {
             return;
         }
     }
+    // Fails only if the browser has left.
+    drop(timeout(PROBE_TIMEOUT, refuse(browser)).await);
+}
+
+/// Replies, because the first `fetch` of Node.js 20 never returns if its connection is closed at once.
+async fn refuse(mut browser: TcpStream) -> io::Result<()> {
+    browser.read_u8().await?;
+    browser.write_all(NO_NODE).await?;
+    browser.shutdown().await?;
+    // Unread bytes would reset the connection.
+    copy(&mut browser, &mut sink()).await.map(drop)
 }
 
 async fn is_alive(address: &str) -> bool {
