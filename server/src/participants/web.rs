@@ -16,6 +16,8 @@ use verdict_protocol::{BranchId, BranchNumber, Conclusion, Reason, Request, Step
 use crate::group::Group;
 
 const MAX_RESULT: usize = StepOutput::MAX_RESULT;
+const PIVOT_REPLY_TOO_LONG: &str = "the pivot has taken effect, but its reply is too long to keep; \
+    after a cancel or the time limit the saga commits without this result";
 
 /// The two requests of a web service. Each has the step's idempotency key.
 #[tonic::async_trait]
@@ -123,13 +125,16 @@ impl ResourceManager for WebParticipant {
         Ok(Settled::DONE)
     }
 
-    /// A fence makes no difference: the pivot may have been sent, so only the service's answer tells.
+    /// A fence stops nothing: the pivot may have been sent, so only the service's answer tells.
     async fn commit_one_phase(&self, request: OnePhase) -> Result<Conclusion, NotAnswered> {
-        let OnePhase { branch, payload, step, .. } = request;
+        let OnePhase { branch, payload, step, fence, .. } = request;
         let Some(step) = step else { return Ok(Conclusion::Fenced(Some(only_in_sagas()))) };
         Ok(match self.service.act(&WebStep { branch, payload, results: step.results }).await? {
             WebReply::Done(result) => {
                 if result.is_none() && !step.retriable {
+                    if !fence {
+                        return Err(ErrorReply::wrap(PIVOT_REPLY_TOO_LONG.to_owned(), ""));
+                    }
                     tracing::warn!(%branch, "dropped the result of a pivot, because it is too long");
                 }
                 Conclusion::Committed(result.unwrap_or_default())

@@ -233,3 +233,19 @@ async fn a_reply_that_is_too_long_aborts_the_saga_at_once_and_is_undone() {
     cluster.wait_for_state(xid(&saga), State::Ended).await;
     assert_eq!(service.lines(), ["POST /pay", "POST /undo-pay"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pivots_reply_that_is_too_long_is_an_error_until_a_cancel_gives_up_the_result() {
+    let service = WebService::start().await;
+    let cluster = Cluster::start_with_config(&service.table("ticket")).await;
+    service.answer("ticket", Answer::With(200, "x".repeat((256 << 10) + 1).leak()));
+    let body = json!({"steps": [{"resource": "ticket", "kind": "PIVOT"}], "wait": "0s"}).to_string();
+    let saga = xid(&http(&cluster.http[&1], "POST /v1/sagas", &[], &body).ok());
+    wait_for_error(&cluster, saga, "too long to keep").await;
+    let cancelled = http(&cluster.http[&2], &format!("POST /v1/sagas/{saga}/cancel"), &[], "").ok();
+    assert_eq!(cancelled["outcome"], "COMMITTED", "{cancelled}");
+    cluster.wait_for_state(saga, State::Ended).await;
+    let ended = http(&cluster.http[&1], &format!("GET /v1/sagas/{saga}"), &[], "").ok();
+    assert!(ended["calls"].to_string().contains("too long to keep"), "{ended}");
+    assert_eq!(service.lines(), ["POST /ticket"]);
+}
