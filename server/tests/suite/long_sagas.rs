@@ -93,6 +93,41 @@ async fn s81_after_all_waiting_sagas_are_cancelled_no_timer_or_call_is_left() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_waiting_sagas_reach_a_late_node_in_sections_of_their_own_and_outlast_a_restart() {
+    let config = "approval = 'signal'\n[log]\nsnapshot_every = 10\nkeep_entries = 2\n";
+    let mut cluster = Cluster::start_with_config(config).await;
+    let verdict = cluster.client();
+    cluster.kill(3);
+    let mut sagas = Vec::new();
+    // At least half of them share an hour.
+    for number in 0..140 {
+        sagas.push(waiting(&verdict, &format!("order {number}"), step("seats")).start().await.unwrap());
+    }
+    cluster.start_node(3);
+    let has_part = |cluster: &Cluster| {
+        let manifest = std::fs::read(cluster.data_folder(3).join("snapshot.manifest")).unwrap_or_default();
+        String::from_utf8_lossy(&manifest).contains("open-part-")
+    };
+    cluster.wait_for("node 3 has the section", has_part).await;
+    cluster.kill_nodes();
+    cluster.start_nodes();
+
+    // A new client each time, because it goes on to the leader.
+    let has_all = async || {
+        cluster.client_of(3).cluster_status().await.is_ok_and(|it| (it.node, it.open_transactions) == (3, 140))
+    };
+    cluster.wait_until("node 3 has all sagas", has_all).await;
+    for (number, saga) in sagas.iter().enumerate() {
+        assert_eq!(verdict.find_saga(format!("order {number}")).await.unwrap().transaction.xid, saga.xid());
+        verdict.signal(saga.xid(), None, Signal::Approve(Vec::new())).await.unwrap();
+    }
+    for saga in sagas {
+        let ended = cluster.wait_for_state(saga.xid(), State::Ended).await;
+        assert_eq!(ended.decision.unwrap().outcome, Outcome::Committed);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_keeps_an_abort_only_on_request_and_then_also_after_a_restart() {
     let mut cluster = Cluster::start_with_config("[log]\nsnapshot_every = 3\n").await;
     let verdict = cluster.client();

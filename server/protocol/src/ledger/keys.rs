@@ -36,6 +36,11 @@ impl Keys {
         }
     }
 
+    /// A cheap copy without what is derived from the open transactions.
+    pub(super) fn stored(&self) -> Self {
+        Self { committed: self.committed.clone(), ..Self::default() }
+    }
+
     pub(super) fn of_tenant(&self, tenant: &TenantName) -> u64 {
         self.tenants.get(tenant.as_str()).copied().unwrap_or(0)
     }

@@ -32,11 +32,9 @@ mod transaction;
 mod transition;
 mod upgrade;
 mod usage;
+mod xid_map;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 pub use query::{Instruction, Status};
 pub use recorded::Recorded;
@@ -54,6 +52,7 @@ use sessions::Sessions;
 use transaction::{compare_branches, find_forbidden_vote, list_digest};
 use transition::{Action, Admission, Input, ListMatch, TxnState, next_action};
 use usage::Usage;
+use xid_map::XidMap;
 
 use crate::{
     Answer, AuditRecord, BranchId, BranchNumber, ClusterId, ClusterVersion, Command, EndedTransaction, Entry, Key,
@@ -75,7 +74,7 @@ pub struct Ledger {
     settings_version: u64,
     audit: Audit,
     clocks: Clocks,
-    open: BTreeMap<Xid, Arc<OpenTransaction>>,
+    open: XidMap<OpenTransaction>,
     /// The number of open transactions with a branch in doubt.
     in_doubt: u64,
     outcomes: Outcomes,
@@ -365,7 +364,7 @@ impl Ledger {
     fn open_transaction(&mut self, xid: Xid, expires_at: LogTime, tenant: Option<&TenantName>) -> &mut OpenTransaction {
         self.usage.insert_transaction(xid, tenant);
         let new = || Arc::new(OpenTransaction { tenant: tenant.cloned(), ..OpenTransaction::new(self.at, expires_at) });
-        Arc::make_mut(self.open.entry(xid).or_insert_with(new))
+        Arc::make_mut(self.open.get_or_insert_with(xid, new))
     }
 
     fn register(

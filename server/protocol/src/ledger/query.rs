@@ -101,9 +101,7 @@ impl Ledger {
 
     /// The open transactions after `xid`.
     pub fn open_after(&self, xid: Option<Xid>) -> impl Iterator<Item = (Xid, &OpenTransaction)> {
-        use std::ops::Bound::{Excluded, Unbounded};
-        let from = xid.map_or(Unbounded, Excluded);
-        self.open.range((from, Unbounded)).map(|(xid, transaction)| (*xid, transaction.as_ref()))
+        self.open.after(xid).map(|(xid, transaction)| (*xid, transaction.as_ref()))
     }
 
     /// The open transactions after `xid` with a branch at `resource` that has not voted, or not acknowledged the outcome.

@@ -1,11 +1,11 @@
 //! Remarks: what an entry says about open transactions besides its commands. They need cluster version 5, and never cause an
 //! append of their own.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Ledger, OpenTransaction, Phase, Settings};
+use super::{Ledger, OpenTransaction, Phase, Settings, XidMap};
 use crate::{BranchNumber, BuiltIn, LogTime, Reason, ReasonCode, StepKind, Xid};
 
 /// The log stores variants by position: add new ones at the end.
@@ -32,7 +32,7 @@ pub struct StepCall {
 }
 
 /// By open transaction. No list is empty.
-pub(super) type Remarks = BTreeMap<Xid, Arc<[Remark]>>;
+pub(super) type Remarks = XidMap<[Remark]>;
 
 /// All that the ledger has of a saga, open or just ended. A copy is cheap.
 #[derive(Clone, Debug)]

@@ -10,6 +10,7 @@
 //!   "settings-VERSION"    the settings: written and sent once for each change
 //!   "audit-INDEX"         what operators and admins have done, up to this index
 //!   "remarks-at-INDEX"    the remarks on open transactions, if there are any
+//!   "open-part-HASH", "remarks-part-HASH"   those of another hour, if it has many: written and sent once for each change
 //!   "restore-at-INDEX"    the frozen window and the thawed transactions, if the cluster was restored
 //! ```
 //!
@@ -37,6 +38,8 @@ const KEYS: &str = "keys-";
 const SETTINGS: &str = "settings-";
 const AUDIT: &str = "audit-";
 const REMARKS: &str = "remarks-at-";
+const OPEN_PART: &str = "open-part-";
+const REMARKS_PART: &str = "remarks-part-";
 const RESTORE: &str = "restore-at-";
 
 /// Encodes a section when its bytes are needed. A section that the store or the peer has already is never encoded.
@@ -77,14 +80,32 @@ pub(super) struct OpenSection<T = OpenTransaction> {
 impl Ledger {
     #[must_use]
     pub fn snapshot(&self) -> LedgerSnapshot {
-        LedgerSnapshot(self.clone())
+        // Without the indexes, which take long to copy.
+        LedgerSnapshot(Self {
+            at: self.at,
+            index: self.index,
+            version: self.version,
+            cluster: self.cluster,
+            secret: self.secret,
+            settings: Arc::clone(&self.settings),
+            settings_version: self.settings_version,
+            audit: Arc::clone(&self.audit),
+            clocks: self.clocks.clone(),
+            open: self.open.clone(),
+            outcomes: self.outcomes.clone(),
+            keys: self.keys.stored(),
+            sessions: self.sessions.clone(),
+            remarks: self.remarks.clone(),
+            restored: self.restored.clone(),
+            ..Self::default()
+        })
     }
 
     /// Rebuilds the indexes that are derived from the open transactions.
     pub(super) fn index_open(&mut self) {
         let (keys, sessions) = (&mut self.keys.open, &mut self.sessions);
         self.usage.bytes = self.open.values().map(|open| open.data_bytes()).sum();
-        for (xid, open) in &self.open {
+        for (xid, open) in self.open.iter() {
             let tenant = open.tenant.as_ref();
             if !matches!(open.phase, Phase::Decided { .. }) || open.unsettled().next().is_some() {
                 self.usage.insert_transaction(*xid, tenant);
@@ -152,8 +173,12 @@ impl LedgerSnapshot {
         if let Some(restore) = ledger.restored {
             sections.push((format!("{RESTORE}{index}"), Box::new(move || codec::encode(format, restore.as_ref()))));
         }
+        if cluster_version > ClusterVersion::V4 {
+            sections.extend(ledger.open.take_sections(OPEN_PART, at, format));
+            sections.extend(ledger.remarks.take_sections(REMARKS_PART, at, format));
+        }
         let remarks = ledger.remarks;
-        if !remarks.is_empty() {
+        if remarks.len() > 0 {
             let body = move || {
                 let lists: Vec<(&Xid, &[Remark])> = remarks.iter().map(|(xid, list)| (xid, &**list)).collect();
                 codec::encode(format, &lists)
@@ -199,6 +224,7 @@ impl DecodedSnapshot {
                 return Err(SnapshotError::Name(id.clone()));
             }
         }
+        ledger.in_doubt = ledger.open.values().filter(|open| open.is_in_doubt()).count() as u64;
         ledger.index_open();
         ledger.keys.count_tenants();
         match sections.iter().filter(|(id, _)| id.starts_with(OPEN)).count() {
@@ -222,9 +248,10 @@ impl Ledger {
             };
             (self.at, self.index, self.clocks) = (section.at, section.index, section.clocks);
             (self.cluster, self.secret) = (section.cluster, section.secret);
-            self.in_doubt = section.open.values().filter(|open| open.is_in_doubt()).count() as u64;
-            self.open = section.open.into_iter().map(|(xid, open)| (xid, Arc::new(open))).collect();
             self.sessions = section.sessions;
+            self.add_open(section.open);
+        } else if name.starts_with(OPEN_PART) {
+            self.add_open(decode_whole(body)?);
         } else if name.starts_with(AHEAD) {
             self.outcomes.ahead = Arc::new(decode_whole(body)?);
         } else if name.starts_with(SETTINGS) {
@@ -232,9 +259,9 @@ impl Ledger {
             (self.settings_version, self.settings) = (version, Arc::new(settings));
         } else if name.starts_with(RESTORE) {
             self.restored = Some(Arc::new(decode_whole(body)?));
-        } else if name.starts_with(REMARKS) {
+        } else if name.starts_with(REMARKS) || name.starts_with(REMARKS_PART) {
             let lists: Vec<(Xid, Vec<Remark>)> = decode_whole(body)?;
-            self.remarks = lists.into_iter().map(|(xid, list)| (xid, list.into())).collect();
+            lists.into_iter().for_each(|(xid, list)| self.remarks.insert(xid, list.into()));
         } else if name.starts_with(AUDIT) {
             self.audit = Arc::new(decode_whole(body)?);
         } else if let Some(number) = number_of(name, KEYS) {
@@ -246,6 +273,10 @@ impl Ledger {
             return Ok(false);
         }
         Ok(true)
+    }
+
+    fn add_open(&mut self, open: BTreeMap<Xid, OpenTransaction>) {
+        open.into_iter().for_each(|(xid, open)| self.open.insert(xid, Arc::new(open)));
     }
 }
 

@@ -103,3 +103,33 @@ fn a_later_remark_on_a_call_replaces_an_earlier_one_until_the_call_has_ended() {
     log.abort_and_undo(xid(1));
     assert_eq!(log.ledger.open_bytes(), 0);
 }
+
+#[test]
+fn sagas_that_wait_are_stored_again_only_when_one_of_their_hour_changes() {
+    let mut log = Log::of_version_5();
+    let long = |number| xid(number).postdated(if number % 2 == 0 { DAY_MS } else { 7 * DAY_MS });
+    let start = |log: &mut Log, xid| {
+        let remark = Remark::Call { number: 1, settles: false, call: StepCall::default() };
+        log.remark(Command::Submit { xid, plan: saga(), tenant: None }, [(xid, remark)]).unwrap();
+    };
+    (1..=130).for_each(|number| start(&mut log, long(number)));
+    let mut stored = log.sections();
+    let all: usize = stored.iter().map(|(_, body)| body.len()).sum();
+    let mut new_bytes = |log: &Log| -> usize {
+        let before = std::mem::replace(&mut stored, log.sections());
+        assert_eq!(stored, sections(&restore(stored.clone())), "every node has the same sections");
+        let is_new = |name: &String| before.iter().all(|(old, _)| old != name);
+        assert!(stored.iter().all(|section| is_new(&section.0) || before.contains(section)));
+        stored.iter().filter(|(name, _)| is_new(name)).map(|(_, body)| body.len()).sum()
+    };
+
+    start(&mut log, xid(500));
+    assert!(new_bytes(&log) < all / 20);
+    log.remark(abort(long(2)), []).unwrap();
+    assert!((all / 3..all * 2 / 3).contains(&new_bytes(&log)));
+    for number in [2, 4] {
+        log.abort_and_undo(long(number));
+        new_bytes(&log);
+    }
+    assert_eq!(log.sections().iter().filter(|(name, _)| name.contains("-part-")).count(), 2, "63 are too few");
+}

@@ -1,0 +1,217 @@
+//! A map by xid whose copies are cheap, however many transactions wait in it.
+//!
+//! It has one part for each hour of the xids' times. Copies share a part until it changes, and snapshots store a large part
+//! only when it has changed. So sagas that wait for days cost other work little.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    ops::Bound::{Excluded, Unbounded},
+    sync::{Arc, OnceLock},
+};
+
+use bytes::Bytes;
+use serde::{Serialize, Serializer};
+use sha2::{Digest as _, Sha256};
+
+use super::snapshot::SectionBody;
+use crate::{ClusterVersion, LogTime, Xid, codec};
+
+const HOUR_MS: u64 = 3_600_000;
+/// A smaller part is not worth a file. Nodes compare their sections, so a change needs a new cluster version.
+const MIN_SECTION_ENTRIES: usize = 64;
+
+pub(super) struct XidMap<V: ?Sized> {
+    /// Ordered by hour. None is empty.
+    parts: Vec<(u64, Arc<Part<V>>)>,
+    len: usize,
+}
+
+struct Part<V: ?Sized> {
+    entries: BTreeMap<Xid, Arc<V>>,
+    /// Of the encoded entries.
+    hash: OnceLock<u128>,
+}
+
+fn hour(at: LogTime) -> u64 {
+    at.as_millis() / HOUR_MS
+}
+
+impl<V: ?Sized> XidMap<V> {
+    fn find(&self, xid: Xid) -> Result<usize, usize> {
+        self.parts.binary_search_by_key(&hour(xid.created_at()), |(hour, _)| *hour)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn contains_key(&self, xid: &Xid) -> bool {
+        self.get(xid).is_some()
+    }
+
+    pub(super) fn get(&self, xid: &Xid) -> Option<&Arc<V>> {
+        self.parts[self.find(*xid).ok()?].1.entries.get(xid)
+    }
+
+    pub(super) fn get_mut(&mut self, xid: &Xid) -> Option<&mut Arc<V>> {
+        let place = self.find(*xid).ok()?;
+        change(&mut self.parts[place].1).get_mut(xid)
+    }
+
+    pub(super) fn get_or_insert_with(&mut self, xid: Xid, new: impl FnOnce() -> Arc<V>) -> &mut Arc<V> {
+        let place = self.find(xid).unwrap_or_else(|place| {
+            let part = Part { entries: BTreeMap::new(), hash: OnceLock::new() };
+            self.parts.insert(place, (hour(xid.created_at()), Arc::new(part)));
+            place
+        });
+        change(&mut self.parts[place].1).entry(xid).or_insert_with(|| {
+            self.len += 1;
+            new()
+        })
+    }
+
+    pub(super) fn insert(&mut self, xid: Xid, value: Arc<V>) {
+        let place = self.get_or_insert_with(xid, || Arc::clone(&value));
+        *place = value;
+    }
+
+    pub(super) fn remove(&mut self, xid: &Xid) -> Option<Arc<V>> {
+        let place = self.find(*xid).ok()?;
+        let entries = change(&mut self.parts[place].1);
+        let value = entries.remove(xid)?;
+        if entries.is_empty() {
+            self.parts.remove(place);
+        }
+        self.len -= 1;
+        Some(value)
+    }
+
+    /// The entries after `xid`, in order.
+    pub(super) fn after(&self, xid: Option<Xid>) -> impl DoubleEndedIterator<Item = (&Xid, &Arc<V>)> {
+        let first = xid.map_or(0, |xid| self.find(xid).unwrap_or_else(|place| place));
+        let range = (xid.map_or(Unbounded, Excluded), Unbounded);
+        self.parts[first..].iter().flat_map(move |(_, part)| part.entries.range(range))
+    }
+
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (&Xid, &Arc<V>)> {
+        self.after(None)
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Xid> {
+        self.iter().map(|(xid, _)| xid)
+    }
+
+    pub(super) fn values(&self) -> impl Iterator<Item = &Arc<V>> {
+        self.iter().map(|(_, value)| value)
+    }
+
+    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Arc<V>> {
+        self.parts.iter_mut().flat_map(|(_, part)| change(part).values_mut())
+    }
+}
+
+impl<V: ?Sized + Serialize + Send + Sync + 'static> XidMap<V> {
+    /// Moves the large parts of other hours than the present one into sections, each named by the hash of its contents.
+    pub(super) fn take_sections(
+        &mut self,
+        prefix: &str,
+        at: LogTime,
+        format: ClusterVersion,
+    ) -> Vec<(String, SectionBody)> {
+        let mut sections: Vec<(String, SectionBody)> = Vec::new();
+        self.parts.retain(|(its_hour, part)| {
+            let stays = *its_hour == hour(at) || part.entries.len() < MIN_SECTION_ENTRIES;
+            if !stays {
+                let (part, mut encoded) = (Arc::clone(part), None);
+                // Without the format's byte, because the hash outlasts a change of the version.
+                let hash = *part.hash.get_or_init(|| hash(&encoded.insert(codec::encode(format, &*part))[1..]));
+                self.len -= part.entries.len();
+                let body = move || -> Bytes { encoded.unwrap_or_else(|| codec::encode(format, &*part)) };
+                sections.push((format!("{prefix}{hash:032x}"), Box::new(body)));
+            }
+            stays
+        });
+        sections
+    }
+}
+
+fn hash(bytes: &[u8]) -> u128 {
+    Sha256::digest(bytes).iter().take(16).fold(0, |hash, byte| hash << 8 | u128::from(*byte))
+}
+
+fn change<V: ?Sized>(part: &mut Arc<Part<V>>) -> &mut BTreeMap<Xid, Arc<V>> {
+    let part = Arc::make_mut(part);
+    part.hash.take();
+    &mut part.entries
+}
+
+impl<V: ?Sized + Serialize> Serialize for Part<V> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.entries.iter().map(|(xid, value)| (xid, &**value)))
+    }
+}
+
+impl<V: ?Sized> Clone for Part<V> {
+    fn clone(&self) -> Self {
+        Self { entries: self.entries.clone(), hash: self.hash.clone() }
+    }
+}
+
+impl<V: ?Sized> Clone for XidMap<V> {
+    fn clone(&self) -> Self {
+        Self { parts: self.parts.clone(), len: self.len }
+    }
+}
+
+impl<V: ?Sized> Default for XidMap<V> {
+    fn default() -> Self {
+        Self { parts: Vec::new(), len: 0 }
+    }
+}
+
+impl<V: ?Sized + fmt::Debug> fmt::Debug for XidMap<V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter()).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sections(map: &XidMap<u32>) -> Vec<(String, Bytes)> {
+        let sections = map.clone().take_sections("", LogTime::default(), ClusterVersion::V5);
+        sections.into_iter().map(|(name, body)| (name, body())).collect()
+    }
+
+    #[test]
+    fn it_behaves_like_a_btree_map_and_a_name_always_has_the_same_bytes() {
+        let (mut map, mut expected, mut random) = (XidMap::default(), BTreeMap::new(), 1_u64);
+        let mut stored = BTreeMap::new();
+        for value in 0..3_000_u32 {
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            // The hours have up to 128, 128, 1 and 1 entries.
+            let number = (random >> 40) % 258;
+            let hour = if number < 256 { number % 2 * 3 } else { number - 255 };
+            let xid = Xid::new(LogTime::from_millis(hour * HOUR_MS + number), 0, number);
+            let (copy, before) = (map.clone(), expected.clone());
+            match value % 4 {
+                0 => assert_eq!(map.remove(&xid), expected.remove(&xid)),
+                1 => assert_eq!(map.get_or_insert_with(xid, Arc::default), expected.entry(xid).or_default()),
+                2 => map.get_mut(&xid).into_iter().chain(expected.get_mut(&xid)).for_each(|it| *it = Arc::new(value)),
+                _ => {
+                    map.insert(xid, Arc::new(value));
+                    expected.insert(xid, Arc::new(value));
+                }
+            }
+            assert!(map.iter().eq(&expected) && map.len() == expected.len() && copy.iter().eq(&before));
+            assert!(map.after(Some(xid)).eq(expected.range((Excluded(xid), Unbounded))));
+            assert_eq!(map.get(&xid), expected.get(&xid));
+            for (name, bytes) in sections(&map) {
+                assert_eq!(*stored.entry(name).or_insert_with(|| bytes.clone()), bytes);
+            }
+        }
+        assert!(stored.len() > 100, "{}", stored.len());
+    }
+}
