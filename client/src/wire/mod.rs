@@ -4,6 +4,7 @@
 
 mod history;
 mod participant;
+mod reports;
 mod resources;
 mod watch;
 
@@ -15,14 +16,11 @@ use thiserror::Error;
 use tonic::{Code, Status};
 use verdict_proto::v1;
 use verdict_types::{
-    BranchId, Caller, ClusterId, Credential, IdError, LogTime, OperatorNote, Outcome, Reason, ReasonCode, ResourceName,
-    SessionRef, Settlement, State, StepKind, StepOutput, Vote, Xid,
+    BranchId, ClusterId, Credential, IdError, OperatorNote, Outcome, Reason, ReasonCode, ResourceName, SessionRef,
+    Settlement, State, StepKind, StepOutput, Vote, Xid,
 };
 
-use crate::{
-    Branch, BranchStatus, ClusterLimits, ClusterStatus, Decision, Instruction, LimitStatus, NodeStatus, NotAnswered,
-    Stamp, TransactionPage, TransactionStatus, Voted, with_causes,
-};
+use crate::{Branch, Instruction, NotAnswered, Stamp, Voted, with_causes};
 
 /// Reply metadata key of the leader's node id, in decimal.
 pub const LEADER: &str = "verdict-leader";
@@ -349,24 +347,6 @@ impl FromWire<v1::Branch> for Branch {
     }
 }
 
-impl FromWire<v1::BranchStatus> for BranchStatus {
-    fn from_wire(wire: v1::BranchStatus) -> Result<Self, WireError> {
-        Ok(Self {
-            number: wire.number,
-            resource: ResourceName::try_from(wire.resource)?,
-            vote: Option::from_wire(wire.vote)?,
-            reason: reason(wire.reason)?,
-            settlement: Option::from_wire(wire.settlement)?,
-            last_error: wire.last_error,
-            failed_attempts: wire.failed_attempts,
-            next_attempt: Duration::from_millis(wire.next_attempt_ms),
-            kind: StepKind::from_wire(wire.kind)?,
-            called: wire.called,
-            by_hand: wire.by_hand,
-        })
-    }
-}
-
 impl ToWire for SessionRef {
     type Wire = v1::SessionRef;
 
@@ -383,36 +363,6 @@ impl ToWire for OperatorNote {
     }
 }
 
-impl FromWire<v1::TransactionStatus> for TransactionStatus {
-    fn from_wire(wire: v1::TransactionStatus) -> Result<Self, WireError> {
-        let xid = Xid::from_wire(wire.xid)?;
-        let branches = wire.branches.into_iter().map(BranchStatus::from_wire).collect::<Result<_, _>>()?;
-        let outcome: Option<Outcome> = Option::from_wire(wire.outcome)?;
-        let reason = reason(wire.reason)?;
-        Ok(Self {
-            xid,
-            state: State::from_wire(wire.state)?,
-            decision: outcome.map(|outcome| Decision { xid, outcome, reason, log_index: wire.log_index }),
-            branches,
-            age: Duration::from_millis(wire.age_ms),
-            notes: wire
-                .words
-                .into_iter()
-                .map(|word| (LogTime::from_millis(word.at_ms), OperatorNote { who: word.who, why: word.why }))
-                .collect(),
-            is_saga: wire.saga,
-            results: wire.results.into_iter().map(|result| (result.number, result.value.into())).collect(),
-        })
-    }
-}
-
-impl FromWire<v1::ListResponse> for TransactionPage {
-    fn from_wire(wire: v1::ListResponse) -> Result<Self, WireError> {
-        let transactions = wire.transactions.into_iter().map(TransactionStatus::from_wire).collect::<Result<_, _>>()?;
-        Ok(Self { transactions, more: wire.more })
-    }
-}
-
 impl FromWire<v1::BranchInstruction> for Instruction {
     fn from_wire(wire: v1::BranchInstruction) -> Result<Self, WireError> {
         use v1::branch_instruction::Instruction as Wire;
@@ -423,40 +373,6 @@ impl FromWire<v1::BranchInstruction> for Instruction {
             Ok(Wire::Unspecified) => Err(WireError::Missing { field: "instruction" }),
             Err(_) => Err(WireError::Invalid { field: "instruction", value: wire.instruction }),
         }
-    }
-}
-
-fn node(v1::NodeStatus { node, address, voter, matched_index }: v1::NodeStatus) -> NodeStatus {
-    NodeStatus { node, address, voter, matched_index }
-}
-
-impl FromWire<v1::ClusterStatusResponse> for ClusterStatus {
-    fn from_wire(wire: v1::ClusterStatusResponse) -> Result<Self, WireError> {
-        Ok(Self {
-            node: wire.node,
-            leader: Some(wire.leader).filter(|leader| *leader != 0),
-            term: wire.term,
-            // A node sends none until it has learnt that the cluster is initialized.
-            cluster: if wire.cluster.is_empty() { None } else { Some(ClusterId::from_wire(wire.cluster)?) },
-            incarnation: wire.incarnation,
-            nodes: wire.nodes.into_iter().map(node).collect(),
-            last_index: wire.last_index,
-            applied_index: wire.applied_index,
-            log_time: LogTime::from_millis(wire.log_time_ms),
-            open_transactions: wire.open_transactions,
-            in_doubt: wire.in_doubt,
-            ended_transactions: wire.ended_transactions,
-            heuristic: wire.heuristic,
-            caller: Some(wire.caller).filter(|caller| !caller.is_empty()).map(Caller::try_from).transpose()?,
-            not_serving: Some(wire.not_serving).filter(|reason| !reason.is_empty()),
-        })
-    }
-}
-
-impl FromWire<v1::ClusterLimits> for ClusterLimits {
-    fn from_wire(wire: v1::ClusterLimits) -> Result<Self, WireError> {
-        let limit = |v1::Limit { name, value, used }| LimitStatus { name, value, used };
-        Ok(Self { limits: wire.limits.into_iter().map(limit).collect() })
     }
 }
 
