@@ -26,14 +26,16 @@ class Verdict:
         binary: Path,
         streams: Sequence[str] = (),
         retention: Mapping[str, str] | None = None,
+        host: str = "127.0.0.1",
     ) -> None:
+        self._host = host
         self._processes = processes
         self._binary = binary
         self._nodes: dict[int, Process] = {}
-        self.addresses = ",".join(f"127.0.0.1:740{node}" for node in NODES)
+        self.addresses = ",".join(f"{host}:740{node}" for node in NODES)
         for node in NODES:
-            lines = ['cluster = "peers"', f"node = {node}", f'data = "verdict-{node}"', f'http = "127.0.0.1:748{node}"']
-            lines += ["[nodes]", *(f'{other} = "127.0.0.1:740{other}"' for other in NODES)]
+            lines = ['cluster = "peers"', f"node = {node}", f'data = "verdict-{node}"', f'http = "{host}:748{node}"']
+            lines += ["[nodes]", *(f'{other} = "{host}:740{other}"' for other in NODES)]
             lines += ["[resources]", *(f'{name} = "stream"' for name in streams)]
             lines += ["[retention]", *(f'{key} = "{time}"' for key, time in (retention or {}).items())]
             (processes.folder / f"verdict-{node}.toml").write_text("\n".join(lines))
@@ -48,17 +50,17 @@ class Verdict:
         self._processes.kill(self._nodes.pop(node))
 
     def wait_until_ready(self) -> None:
-        urls = [f"http://127.0.0.1:748{node}/readyz" for node in NODES]
+        urls = [f"http://{self._host}:748{node}/readyz" for node in NODES]
         self._processes.wait_until("Verdict is ready", lambda: all(map(replies, urls)))
 
     def leader(self) -> int:
-        leader: int | None = json.loads(fetch("http://127.0.0.1:7481/v1/cluster"))["leader"]
+        leader: int | None = json.loads(fetch(f"http://{self._host}:7481/v1/cluster"))["leader"]
         if leader is None:
             raise Failure("Verdict has no leader, although all nodes run")
         return leader
 
     def term(self) -> int:
-        return int(json.loads(fetch("http://127.0.0.1:7481/v1/cluster"))["term"])
+        return int(json.loads(fetch(f"http://{self._host}:7481/v1/cluster"))["term"])
 
     def memory(self, node: int) -> int:
         """Resident bytes, without the pages of files."""

@@ -12,9 +12,9 @@ from arguments import executable
 from memory import CLIENTS, read_memory
 from processes import Failure, Processes, isolate, new_processes, run_script
 
-ROUNDS = 3
-# Long enough for a snapshot.
-ROUND_TIME = "20s"
+ROUNDS = 12
+# Long enough for several snapshots.
+TIMES = ["--warm-up", "1s", "--duration", "10s"]
 
 
 def post(connection: http.client.HTTPConnection, path: str, body: object, key: str = "") -> dict[str, str]:
@@ -40,9 +40,14 @@ def start_sagas(node: int, numbers: range) -> None:
         list(clients.map(run_client, range(CLIENTS)))
 
 
-def measure_rates(processes: Processes, binary: Path, cluster: servers.Verdict) -> list[float]:
-    bench: list[str | Path] = [binary, "bench", "--node", cluster.addresses, "--work", "sagas", "-o", "json"]
-    return [json.loads(processes.run("driver", [*bench, "--duration", ROUND_TIME], 600))["rate"] for _ in range(ROUNDS)]
+def measure_rates(processes: Processes, binary: Path, clusters: list[servers.Verdict]) -> list[list[float]]:
+    """The clusters take turns, because the speed of a shared machine drifts."""
+    rates: dict[servers.Verdict, list[float]] = {cluster: [] for cluster in clusters}
+    for number in range(ROUNDS):
+        for cluster in clusters[:: -1 if number % 2 else 1]:
+            bench: list[str | Path] = [binary, "bench", "--node", cluster.addresses, "--work", "sagas", "-o", "json"]
+            rates[cluster].append(json.loads(processes.run("driver", [*bench, *TIMES], 600))["rate"])
+    return list(rates.values())
 
 
 def main() -> None:
@@ -52,11 +57,10 @@ def main() -> None:
     arguments = parser.parse_args()
     binary, count = arguments.verdict, arguments.sagas
     isolate(lambda: None)
-    with new_processes() as processes:
+    with new_processes() as processes, new_processes() as others:
         cluster = servers.Verdict(processes, binary)
         processes.run("admin", [binary, "resource", "add", "approval", "signal", "--node", cluster.addresses], 60)
-        alone = measure_rates(processes, binary, cluster)
-        # The first third takes the memory that the other work has freed.
+        # The first third fills buffers and caches.
         start_sagas(cluster.leader(), range(count // 3))
         before = read_memory(cluster)
         start_sagas(cluster.leader(), range(count // 3, count))
@@ -64,10 +68,12 @@ def main() -> None:
         growth = [each // (count - count // 3) for each in growth]
         print(f"bytes for each: {growth.pop(cluster.leader() - 1)} at the leader, {max(growth)} at a follower")
         term = cluster.term()
-        beside = measure_rates(processes, binary, cluster)
-        print(f"short sagas a second: {[round(it) for it in alone]} alone, {[round(it) for it in beside]} beside them")
-        ratio = statistics.median(beside) / statistics.median(alone)
-        print(f"ratio of the medians: {ratio:.2f}; elections: {cluster.term() - term}")
+        empty = servers.Verdict(others, binary, host="127.0.0.2")
+        alone, beside = measure_rates(processes, binary, [empty, cluster])
+        print(f"short sagas a second: {statistics.mean(alone):.0f} alone, {statistics.mean(beside):.0f} beside them")
+        ratios = sorted(one / other for one, other in zip(beside, alone, strict=True))
+        print(f"ratio: {sum(beside) / sum(alone):.2f}; by round {ratios[0]:.2f} to {ratios[-1]:.2f}")
+        print(f"elections: {cluster.term() - term}")
 
 
 if __name__ == "__main__":
