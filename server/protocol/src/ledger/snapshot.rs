@@ -90,7 +90,7 @@ impl Ledger {
             settings: Arc::clone(&self.settings),
             settings_version: self.settings_version,
             audit: Arc::clone(&self.audit),
-            clocks: self.clocks.clone(),
+            clocks: self.clocks,
             open: self.open.clone(),
             outcomes: self.outcomes.clone(),
             keys: self.keys.stored(),
