@@ -10,7 +10,7 @@
 //!   "settings-VERSION"    the settings: written and sent once for each change
 //!   "audit-INDEX"         what operators and admins have done, up to this index
 //!   "remarks-at-INDEX"    the remarks on open transactions, if there are any
-//!   "open-part-HASH", "remarks-part-HASH"   those of another hour, if it has many: written and sent once for each change
+//!   "open-part-HASH", "remarks-part-HASH"   a large part of an `XidMap`: written and sent once for each change
 //!   "restore-at-INDEX"    the frozen window and the thawed transactions, if the cluster was restored
 //! ```
 //!
