@@ -21,6 +21,8 @@ class Fault:
 class Proxy:
     def __init__(self, target):
         self._target, self._faults, self._lock = target, [], threading.Lock()
+        self.inspect = lambda request: True
+        """Gets each piece of a request before the server does. If it returns false, the piece is lost."""
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port = self._listener.getsockname()[1]
         threading.Thread(target=self._accept, daemon=True).start()
@@ -53,7 +55,7 @@ class Proxy:
                     if not fault and ends and ends[-1] > len(latest) - len(request):
                         fault = each
                         fault.connections.append(client)
-            return not (fault and fault.loses_request)
+            return not (fault and fault.loses_request) and self.inspect(request)
 
         with client, contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self._target)) as server:
             replies = threading.Thread(target=_copy, args=(server, client, lambda _: not fault), daemon=True)

@@ -83,19 +83,19 @@ class Postgres(Database):
 class MariaDb(Database):
     kind, resource = "mariadb", "shop"
 
-    def __init__(self, *flags):
+    def __init__(self, *flags, mysqld=MYSQLD):
         self.folder = Path(tempfile.mkdtemp(prefix="verdict-python-"))
         common = ["--no-defaults", f"--datadir={self.folder}/data", f"--tmpdir={self.folder}"]
         common += [
-            "--innodb-redo-log-capacity=8M" if MYSQLD else "--innodb-log-file-size=8M",
+            "--innodb-redo-log-capacity=8M" if mysqld else "--innodb-log-file-size=8M",
             f"--user={getpass.getuser()}",
         ]
         install = ["mariadb-install-db", *common, "--skip-test-db", "--auth-root-authentication-method=normal"]
-        if MYSQLD:
-            install, flags = [MYSQLD, *common, "--initialize-insecure"], ["--loose-mysqlx=OFF", *flags]
+        if mysqld:
+            install, flags = [mysqld, *common, "--initialize-insecure"], ["--loose-mysqlx=OFF", *flags]
         subprocess.run(install, check=True, capture_output=True)
         (port,) = free_ports(1)
-        program = MYSQLD or shutil.which("mariadbd", path=f"{os.environ['PATH']}:/usr/sbin")
+        program = mysqld or shutil.which("mariadbd", path=f"{os.environ['PATH']}:/usr/sbin")
         command = [program, *common, "--bind-address=127.0.0.1", f"--port={port}", "--socket=", *flags]
         self.process = subprocess.Popen([*command, "--innodb-lock-wait-timeout=10"], stderr=subprocess.DEVNULL)
         self.login = {"host": "127.0.0.1", "port": port, "user": "root"}
