@@ -7,6 +7,7 @@
 mod answers;
 mod backups;
 mod call;
+mod database_check;
 mod error;
 mod handle;
 mod history;
@@ -32,6 +33,7 @@ mod window;
 
 pub use self::{
     answers::{NotAnswered, Settled, Stamp, Voted, with_causes},
+    database_check::DatabaseCheck,
     error::{CallError, RefusalCode},
     handle::Verdict,
     history::{HistoryPage, HistoryQuery},

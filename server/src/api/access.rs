@@ -18,7 +18,7 @@ fn is_allowed(role: Role, method: &str) -> bool {
     let allowed: &[Role] = match method {
         "Transactions/Begin" | "Transactions/Commit" | "Transactions/RunSaga" | "Sessions/Open" => &[Client, Admin],
         "Sagas/Run" => &[Client, Admin],
-        "Transactions/Enlist" | "Multiplexer/Exchange" => &[Client, Participant, Admin],
+        "Transactions/Enlist" | "Multiplexer/Exchange" | "Databases/CheckDatabase" => &[Client, Participant, Admin],
         "Transactions/Rollback" | "Sagas/Signal" => &[Client, Operator, Admin],
         "Transactions/Get" => &[Client, Participant, Reader, Operator, Admin],
         "Transactions/List" | "Transactions/Watch" | "Sagas/Find" => &[Client, Reader, Operator, Admin],

@@ -65,7 +65,7 @@ impl ApiContext {
     }
 }
 
-fn kind_of(address: &str) -> &'static str {
+pub(super) fn kind_of(address: &str) -> &'static str {
     match BuiltIn::parse(address) {
         Some(kind) => kind.name(),
         None if is_database(address) => DATABASE,

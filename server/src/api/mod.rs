@@ -11,6 +11,7 @@ mod backups;
 mod branches;
 mod call;
 mod context;
+mod database_check;
 mod databases;
 mod error;
 mod expectations;
@@ -37,8 +38,8 @@ use std::sync::Arc;
 use verdict_proto::{
     peer::v1::peer_server::Peer,
     v1::{
-        NodeVersion, branches_server::Branches, cluster_server::Cluster, operator_server::Operator,
-        sessions_server::Sessions, transactions_server::Transactions,
+        NodeVersion, branches_server::Branches, cluster_server::Cluster, databases_server::Databases,
+        operator_server::Operator, sessions_server::Sessions, transactions_server::Transactions,
     },
 };
 use verdict_protocol::{CoordinatorStats, Settings};
@@ -137,6 +138,12 @@ impl Services {
     #[must_use]
     pub fn cluster(&self) -> impl Cluster + use<> {
         versions::Service(Arc::clone(&self.0))
+    }
+
+    /// For applications that prepare branches in databases. Without this service they do not check their connections.
+    #[must_use]
+    pub fn databases(&self) -> impl Databases + use<> {
+        database_check::Service(Arc::clone(&self.0))
     }
 
     /// The cluster version, as far as this node has applied the log.

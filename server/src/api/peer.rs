@@ -14,11 +14,12 @@ use verdict_client::{Caller, Role};
 use verdict_proto::{
     peer::v1::{self as peer, ForwardReply, Frame, Message, Reached, forward_reply, frame::Body, peer_server::Peer},
     v1::{
-        AdvanceRestoreRequest, BeginRequest, ChangeMembersRequest, ChangeSettingsRequest, CommitRequest, EnlistRequest,
-        FindSagaRequest, ForgetRequest, GetLimitsRequest, GetRequest, GetRestoreRequest, GetSettingsRequest,
-        InquireRequest, ListAuditRequest, ListFrozenRequest, ListRequest, ListResourcesRequest, OpenSessionRequest,
-        ReportSettledRequest, ResolveRequest, ResolveUnchangedRequest, RetryRequest, RollbackRequest, RunSagaRequest,
-        SagaRequest, SignalRequest, ThawRequest, TransferLeaderRequest, UpgradeRequest, VoteRequest,
+        AdvanceRestoreRequest, BeginRequest, ChangeMembersRequest, ChangeSettingsRequest, CheckDatabaseRequest,
+        CommitRequest, EnlistRequest, FindSagaRequest, ForgetRequest, GetLimitsRequest, GetRequest, GetRestoreRequest,
+        GetSettingsRequest, InquireRequest, ListAuditRequest, ListFrozenRequest, ListRequest, ListResourcesRequest,
+        OpenSessionRequest, ReportSettledRequest, ResolveRequest, ResolveUnchangedRequest, RetryRequest,
+        RollbackRequest, RunSagaRequest, SagaRequest, SignalRequest, ThawRequest, TransferLeaderRequest,
+        UpgradeRequest, VoteRequest,
     },
 };
 use verdict_raft_log::{MessageKind, NodeId};
@@ -176,6 +177,7 @@ impl Peer for Service {
             GetRestoreRequest::KIND => api.answer_forwarded::<GetRestoreRequest>(body, caller).await,
             AdvanceRestoreRequest::KIND => api.answer_forwarded::<AdvanceRestoreRequest>(body, caller).await,
             ListFrozenRequest::KIND => api.answer_forwarded::<ListFrozenRequest>(body, caller).await,
+            CheckDatabaseRequest::KIND => api.answer_forwarded::<CheckDatabaseRequest>(body, caller).await,
             ThawRequest::KIND => api.answer_forwarded::<ThawRequest>(body, caller).await,
             REACHED => api.answer_reached().await,
             VERSION => api.reply_to_node(&api.node_version()),

@@ -68,7 +68,7 @@ impl Agents {
         Ok(Self(agents))
     }
 
-    pub(super) fn get(&self, name: &ResourceName) -> Option<&Agent<dyn XaDatabase>> {
+    pub(crate) fn get(&self, name: &ResourceName) -> Option<&Agent<dyn XaDatabase>> {
         self.0.get(name).map(|(agent, _)| &**agent)
     }
 

@@ -22,11 +22,12 @@ use verdict_types::{BranchId, BranchNumber, ClusterId, Outcome, ResourceName, Xi
 use super::{
     super::{
         MAX_DEAD_CONNECTIONS,
-        xa::{BranchName, CheckResult, Finished, Identity, PreparedBranch, Severity, XaDatabase, XaOutcome},
+        xa::{BranchName, CheckResult, Finished, Identity, Location, PreparedBranch, Severity, XaDatabase, XaOutcome},
     },
     ConnectorPool,
     errors::{NO_SUCH_THREAD, error_code, is_not_prepared, unavailable},
     evidence::{EvidenceTable, Holder, RowStatus, SWEEP_BATCH, uptime},
+    location::locate,
     name::{XaName, branch_of},
     pools::{DsnError, parse, pool_with},
     settings::Settings,
@@ -318,6 +319,14 @@ impl XaDatabase for Database {
             table.create(&mut connection).await.map_err(|error| unavailable("verdict_branches is missing", error))?;
             let created = table.created(&mut connection).await.map_err(unreadable)?;
             Ok(Identity { system: settings.server(), timeline: created.map(|at| at.to_string()).unwrap_or_default() })
+        })
+        .await
+    }
+
+    async fn locate(&self) -> Result<Option<Location>, NotAnswered> {
+        with_timeout(async {
+            let (mut connection, _) = self.working_connection().await?;
+            locate(&mut connection, "").await.map(Some).map_err(|error| unavailable("can't read its name", error))
         })
         .await
     }

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     NotAnswered,
-    xa::{BranchName, CheckResult, Finished, Identity, PreparedBranch, XaDatabase, XaOutcome, sql_verb},
+    xa::{BranchName, CheckResult, Finished, Identity, Location, PreparedBranch, XaDatabase, XaOutcome, sql_verb},
 };
 
 /// The timeline that is being written. Fails on a standby.
@@ -26,6 +26,10 @@ pub(super) const TIMELINE: &str = "('x' || substr(pg_walfile_name(pg_current_wal
 
 /// Identifies the data directory since `initdb`. Copies of the directory have the same identifier.
 pub(super) const SYSTEM: &str = "(SELECT system_identifier FROM pg_control_system())";
+
+/// The `server` of a [`Location`]. All SDKs have this text.
+pub(super) const SERVER: &str = "(SELECT concat('PostgreSQL ', system_identifier, ', port ', current_setting('port'), \
+    ', started ', to_char(pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24.MI.SS')) FROM pg_control_system())";
 
 /// A database, as its agent uses it. Clones share the pool.
 #[derive(Clone)]
@@ -89,6 +93,10 @@ impl XaDatabase for Database {
             self.positions.lock().record(Evidence { xid8, system: Some(system), timeline }, position);
         }
         Ok(Identity { system: text(0), timeline: text(1) })
+    }
+
+    async fn locate(&self) -> Result<Option<Location>, NotAnswered> {
+        self.ask(|| "can't read its name".to_owned(), async |client| locate(client).await).await.map(Some)
     }
 
     async fn check(&self) -> Result<Vec<CheckResult>, NotAnswered> {
@@ -156,6 +164,12 @@ pub(super) async fn query_rows(client: &Client, query: &str) -> Result<Vec<Simpl
         _ => None,
     };
     Ok(messages.into_iter().filter_map(row).collect())
+}
+
+pub(super) async fn locate(client: &Client) -> Result<Location, tokio_postgres::Error> {
+    let rows = query_rows(client, &format!("SELECT current_database(), {SERVER}")).await?;
+    let text = |column| rows.first().and_then(|row| row.get(column)).unwrap_or_default().to_owned();
+    Ok(Location { database: text(0), server: text(1) })
 }
 
 pub(super) async fn is_prepared(client: &Client, gid: Gid) -> Result<bool, tokio_postgres::Error> {

@@ -56,6 +56,20 @@ impl fmt::Display for Identity {
     }
 }
 
+/// The database that a connection has reached. Unlike an [`Identity`], it tells a server from its copies.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Location {
+    pub database: String,
+    /// Describes the server process.
+    pub server: String,
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} ({})", self.database, self.server.escape_debug())
+    }
+}
+
 /// A prepared branch in a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PreparedBranch {
@@ -139,6 +153,14 @@ pub trait XaDatabase: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// [`NotAnswered`] if the database is unreachable or read-only.
     async fn probe(&self) -> Result<Identity, NotAnswered>;
+
+    /// Reads where its connections lead, for a comparison with those of an application. `None` if it cannot tell.
+    ///
+    /// # Errors
+    /// [`NotAnswered`] if the database is unreachable.
+    async fn locate(&self) -> Result<Option<Location>, NotAnswered> {
+        Ok(None)
+    }
 
     /// Checks whether the settings support two-phase commit safely.
     ///

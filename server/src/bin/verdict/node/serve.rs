@@ -16,8 +16,8 @@ use verdict_proto::{
     peer::v1::peer_server::PeerServer,
     v1::{
         backups_server::BackupsServer, branches_server::BranchesServer, cluster_server::ClusterServer,
-        multiplexer_server::MultiplexerServer, operator_server::OperatorServer, sagas_server::SagasServer,
-        sessions_server::SessionsServer, transactions_server::TransactionsServer,
+        databases_server::DatabasesServer, multiplexer_server::MultiplexerServer, operator_server::OperatorServer,
+        sagas_server::SagasServer, sessions_server::SessionsServer, transactions_server::TransactionsServer,
     },
 };
 use verdict_server::{Environment, GrpcTransport, MAX_MESSAGE_BYTES, Node, PROGRAM, Services, StartError};
@@ -192,6 +192,7 @@ impl Serve {
                 calls: calls.clone(),
             }))
             .add_service(calls.count(SagasServer::new(services.sagas())))
+            .add_service(calls.count(DatabasesServer::new(services.databases())))
             .add_service(calls.count(SessionsServer::new(services.sessions())))
             .add_service(calls.count(BranchesServer::new(services.branches())))
             .add_service(calls.count(OperatorServer::new(services.operator())))

@@ -1,0 +1,110 @@
+//! The service that compares an application's database with that of a resource.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::timeout;
+use tonic::{Request, Response, Status};
+use verdict_client::with_causes;
+use verdict_participant::xa::Location;
+use verdict_proto::v1::{CheckDatabaseRequest, CheckDatabaseResponse, databases_server::Databases};
+use verdict_protocol::ResourceName;
+
+use super::{
+    access::Credentials, call::Call, context::ApiContext, error::ApiError, expectations::kind_of, routing::LeaderCall,
+};
+use crate::settings::DATABASE;
+
+/// The time for the database to answer the leader.
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Bytes of a database's name, and of the description of its server. The reply quotes them.
+const MAX_TEXT: usize = 512;
+
+#[derive(Debug)]
+pub(super) struct Service(pub(super) Arc<ApiContext>);
+
+#[tonic::async_trait]
+impl Databases for Service {
+    async fn check_database(
+        &self,
+        request: Request<CheckDatabaseRequest>,
+    ) -> Result<Response<CheckDatabaseResponse>, Status> {
+        let credentials = Credentials::of(&request);
+        self.0.respond(match self.0.admit_and_answer(request.into_inner(), &credentials).await {
+            // The leader runs an older program.
+            Err(ApiError::NeedsUpgrade(why)) => Ok(unchecked(why)),
+            answer => answer,
+        })
+    }
+}
+
+impl LeaderCall for CheckDatabaseRequest {
+    const KIND: u32 = 22;
+    const METHOD: &'static str = "Databases/CheckDatabase";
+    type Reply = CheckDatabaseResponse;
+
+    /// Changes nothing. A deposed leader answers by its own connection string, which names the same database.
+    async fn serve(self, api: &Call<'_>) -> Result<CheckDatabaseResponse, ApiError> {
+        let resource =
+            ResourceName::try_from(self.resource).map_err(|error| ApiError::Invalid(format!("resource: {error}")))?;
+        if self.database.len().max(self.server.len()) > MAX_TEXT {
+            return Err(ApiError::Invalid(format!("database and server have at most {MAX_TEXT} bytes each")));
+        }
+        let given = Location { database: self.database, server: self.server };
+        Ok(match api.kind_of(&resource)? {
+            DATABASE => match api.locate(&resource).await? {
+                // MariaDB and MySQL may ignore the case of a name.
+                Ok(own) if own.server == given.server && own.database.eq_ignore_ascii_case(&given.database) => {
+                    CheckDatabaseResponse::default()
+                }
+                Ok(own) => mismatch(format!(
+                    "the connection leads to another database than the resource: to {given}, and {resource} is {own}. \
+                     Correct the resource's name or a connection string"
+                )),
+                Err(why) => unchecked(why),
+            },
+            "stream" | "endpoint" if self.allow_participant => unchecked(format!("{resource} has an agent of its own")),
+            kind => mismatch(format!(
+                "the connection leads to {given}, but {resource} is not a database: it is of the kind {kind}"
+            )),
+        })
+    }
+}
+
+impl Call<'_> {
+    /// Another tenant's resource looks as if it did not exist.
+    fn kind_of(&self, resource: &ResourceName) -> Result<&'static str, ApiError> {
+        self.check_resource(resource.as_str())?;
+        let settings = self.settings();
+        let is_allowed = !self.is_client() || settings.may_use(self.tenant.as_ref(), resource);
+        settings.resources.get(resource).filter(|_| is_allowed).map(|address| kind_of(address)).ok_or_else(|| {
+            ApiError::NoSuchResource(format!(
+                "there is no resource {resource}: `verdict resource list` shows them, `verdict resource add` adds one"
+            ))
+        })
+    }
+
+    /// Asks the database each time, because it may have restarted or failed over. The inner error is why that failed.
+    async fn locate(&self, resource: &ResourceName) -> Result<Result<Location, String>, ApiError> {
+        let Some(agent) = self.agents.get(resource) else {
+            return Ok(Err(format!("the leader has no connection string for {resource}")));
+        };
+        // Applications should not wait for a database that is known not to answer the leader.
+        if let Some(error) = self.sweep_results.get(resource).and_then(|sweep| sweep.error) {
+            return Ok(Err(error));
+        }
+        let _permit = self.calls.try_acquire().map_err(|_| self.too_many_calls())?;
+        Ok(match timeout(LOCATE_TIMEOUT, agent.database().locate()).await {
+            Ok(Ok(location)) => location.ok_or_else(|| format!("the agent of {resource} cannot name its database")),
+            Ok(Err(error)) => Err(with_causes(&error)),
+            Err(_) => Err(format!("{resource} did not answer the leader within {LOCATE_TIMEOUT:?}")),
+        })
+    }
+}
+
+fn mismatch(mismatch: String) -> CheckDatabaseResponse {
+    CheckDatabaseResponse { mismatch, ..Default::default() }
+}
+
+fn unchecked(unchecked: String) -> CheckDatabaseResponse {
+    CheckDatabaseResponse { unchecked, ..Default::default() }
+}
