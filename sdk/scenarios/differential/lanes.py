@@ -156,7 +156,7 @@ class Lane:
         request["database"] = {"kind": kind, "url": self.servers.urls[kind] + self.name, "resource": resource}
         request |= {"queue": f"queue-{self.name}", "setup": program.setup}
         request |= {"steps": program.steps, "afterwards": program.afterwards}
-        self._rows(kind, f"INSERT INTO shared VALUES ({number}, 100)")
+        self._rows(kind, f"INSERT INTO shared VALUES ({number}, 100), (-{number}, 100)")
         return json.loads(json.dumps(request).replace("{run}", str(number)))
 
     def run_natively(self, language, program, end):
@@ -173,7 +173,7 @@ class Lane:
         def inspect(request):
             """No outcome is decided while the second database has not voted."""
             vote = VOTE.search(request)
-            if vote and {"advisory_lock", "notify", "foreign_write"} & set(program.features):
+            if vote and {"advisory_lock", "share_lock", "notify", "foreign_write"} & set(program.features):
                 # An SDK may drive both branches at the same time.
                 time.sleep(0.02)
                 run.before_decision = self._signs_of_an_end(program, number)
@@ -206,7 +206,9 @@ class Lane:
 
     def _signs_of_an_end(self, program, number):
         is_unlocked = not self._is_locked(number)
+        free_row = f"SELECT 1 FROM shared WHERE run = -{number} FOR UPDATE SKIP LOCKED"
         signs = {
+            "its row lock was free": "share_lock" in program.features and self._rows(program.database, free_row),
             "its advisory lock was free": "advisory_lock" in program.features and is_unlocked,
             "its notification had arrived": str(number) in self._notified,
             "its foreign row was visible": self._rows("second", f"SELECT 1 FROM far WHERE run = {number}"),
@@ -223,8 +225,9 @@ class Lane:
                 AND datid = (SELECT oid FROM pg_database WHERE datname = current_database())""",
             )
         if kind != "postgres":
-            name = f"{kind}-{self.name}".encode()
-            left += [row for row in self._rows(kind, "XA RECOVER") if bytes(row[3]).endswith(name)]
+            name = f"{kind}-{self.name}".encode().hex()
+            listed = self._rows(kind, "XA RECOVER FORMAT='SQL'" if kind == "mariadb" else "XA RECOVER CONVERT XID")
+            left += [row for row in listed if name in str(row[3]).lower()]
             count = f"SELECT count(*) FROM item WHERE run = {number}"
             self._rows(kind, "SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
             if self._rows(kind, count) != self._rows(kind, count):

@@ -148,6 +148,10 @@ class Writer:
     def advisory_lock(self):
         return [sql("SELECT count(*) FROM pg_advisory_xact_lock({run})")]
 
+    @feature(on="mysql", writes=False)
+    def share_lock(self):
+        return [sql("SELECT amount FROM shared WHERE run = -{run} LOCK IN SHARE MODE")]
+
     @feature(on="postgres", writes=False)
     def cursor(self):
         name = f"rows_{next(self.numbers)}"
@@ -235,9 +239,9 @@ class Writer:
     def stray_close(self):
         return [*self.add_row(), {"do": "close"}]
 
-    @feature(is_hazard=True)
+    @feature(is_hazard=True, writes=False)
     def commit_statement(self):
-        return [self.insert(), sql("COMMIT"), self.insert()]
+        return [self.random.choice([self.insert(), sql(COUNT)]), sql("COMMIT"), self.insert()]
 
     @feature(is_hazard=True)
     def rollback_statement(self):
@@ -246,7 +250,7 @@ class Writer:
     @feature(is_hazard=True, needs="guard", on="postgres")
     def guarded_commit(self):
         self.program.setup["guard"] = True
-        return self.commit_statement()
+        return [self.insert(), sql("COMMIT"), self.insert()]
 
     @feature(is_hazard=True, needs="guard", on="postgres", writes=False)
     def guard(self):
