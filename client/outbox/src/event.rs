@@ -42,12 +42,13 @@ impl Event {
     /// An event with a new id, whose payload is `content` as JSON.
     ///
     /// # Errors
-    /// `content` can't be written as JSON.
+    /// `content` can't be written as JSON, for example because it has a NaN.
     pub fn json(
         topic: impl Into<String>,
         key: impl Into<String>,
         content: &impl Serialize,
     ) -> Result<Self, serde_json::Error> {
+        verdict_types::check_finite::<serde_json::Error>(content)?;
         Ok(Self::new(topic, key, serde_json::to_vec(content)?))
     }
 

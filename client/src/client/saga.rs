@@ -107,7 +107,8 @@ impl SagaResults {
 impl SagaStep {
     /// The step that the participant `resource` carries out. It receives `input` as JSON.
     pub fn new(resource: impl Into<String>, input: &impl Serialize) -> Self {
-        let payload = serde_json::to_vec(input).map(Bytes::from).map_err(|error| error.to_string());
+        let json = verdict_types::check_finite(input).and_then(|()| serde_json::to_vec(input));
+        let payload = json.map(Bytes::from).map_err(|error| error.to_string());
         Self { resource: resource.into(), payload, after: None, retry: RetryPolicy::default() }
     }
 

@@ -98,3 +98,10 @@ fn error_details_have_the_standard_grpc_encoding() {
     assert_eq!(wire::detail(&status), Some(detail));
     assert_eq!(wire::detail(&tonic::Status::unavailable("from the transport")), None);
 }
+
+#[tokio::test]
+async fn a_step_whose_input_has_nan_is_refused() {
+    let verdict = verdict_client::Verdict::new(verdict_client::Options::new(["127.0.0.1:1"])).unwrap();
+    let error = verdict.saga("").step(verdict_client::SagaStep::new("wallet", &[("amount", f64::NAN)])).unwrap_err();
+    assert!(error.to_string().contains("NaN is not a finite number"), "{error}");
+}

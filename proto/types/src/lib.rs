@@ -7,6 +7,7 @@
 mod caller;
 mod credential;
 mod deprecated;
+mod finite;
 mod ids;
 mod saga;
 mod shorten;
@@ -16,6 +17,7 @@ mod vocabulary;
 
 pub use caller::{Caller, Role};
 pub use credential::Credential;
+pub use finite::check_finite;
 pub use ids::{
     BranchId, BranchNumber, ClusterId, IdError, Instance, Key, ResourceName, SessionName, SessionRef, TenantName, Xid,
 };

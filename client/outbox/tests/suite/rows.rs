@@ -235,3 +235,13 @@ fn a_message_whose_transaction_rolls_back_is_applied_again() {
         database.execute_batch(end).unwrap();
     }
 }
+
+#[test]
+fn a_payload_with_nan_is_refused_and_an_id_is_written_as_text() {
+    for number in [f64::NAN, f64::INFINITY] {
+        let error = Event::json("a", "k", &[Some(number)]).unwrap_err();
+        assert!(error.to_string().contains("not a finite number"), "{error}");
+    }
+    let xid = uuid::Uuid::from_u128(7);
+    assert_eq!(Event::json("a", "k", &xid).unwrap().payload, format!("\"{xid}\""));
+}

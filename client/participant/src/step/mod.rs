@@ -1,12 +1,9 @@
 //! Typed steps of sagas: what a step's code receives and returns, for all databases.
 
-mod finite;
-
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
-use verdict_types::{BranchId, BranchNumber, Reason, StepOutput, StepResult};
+use verdict_types::{BranchId, BranchNumber, Reason, StepOutput, StepResult, check_finite};
 
-use self::finite::CheckFinite;
 use crate::Reservation;
 
 /// A call of a saga's step.
@@ -67,7 +64,7 @@ impl Done {
     ///
     /// A value that JSON cannot hold, such as NaN or a map with composite keys, refuses the step with `RESULT_NOT_JSON`.
     pub fn with(result: &impl Serialize) -> Self {
-        let json = result.serialize(CheckFinite).and_then(|()| serde_json::to_vec(result));
+        let json = check_finite(result).and_then(|()| serde_json::to_vec(result));
         Self { result: Some(json.map_err(|error| error.to_string())), confirm: false }
     }
 

@@ -1,10 +1,23 @@
 //! Finds NaN and infinities in a value. `serde_json` writes them as null, and has no option against it.
 
-use serde::ser::{self, Error as _, Serialize, Serializer};
-use serde_json::{Error, Result};
+use serde::{
+    de::value::Error,
+    ser::{self, Error as _, Serialize, Serializer},
+};
+
+type Result<T> = std::result::Result<T, Error>;
+
+/// For the crates that write an application's value as JSON.
+///
+/// # Errors
+/// The value has a number that is not finite, or cannot be serialized.
+#[doc(hidden)]
+pub fn check_finite<E: ser::Error>(value: &impl Serialize) -> std::result::Result<(), E> {
+    value.serialize(CheckFinite).map_err(E::custom)
+}
 
 /// Writes nothing, and fails at a number that is not finite.
-pub(super) struct CheckFinite;
+struct CheckFinite;
 
 type Name = &'static str;
 
