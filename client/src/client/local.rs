@@ -66,6 +66,16 @@ pub trait LocalBranch: fmt::Debug + Send + Sync + 'static {
         false
     }
 
+    /// Ends a branch that voted READ_ONLY and has stayed open, because its end releases locks and may have other
+    /// effects. May be called twice, and for a branch with another vote. It is not called while the outcome is unknown.
+    async fn end_read_only(&self, _: Outcome) {}
+
+    /// Whether the application has ended the branch's transaction itself, so that its work may be committed. The reason
+    /// of an abort then says so.
+    fn was_ended_by_application(&self) -> bool {
+        false
+    }
+
     /// Commits or rolls back the branch. May be called twice. May be called without `prepare` if the client rolls back.
     ///
     /// # Errors
@@ -242,12 +252,14 @@ impl Transaction {
         join_all(self.driven.iter().map(|(number, driven)| driven.prepare(self.branch(*number), within))).await;
         match self.send_commit().await {
             Ok(decision) => {
-                let settled = self.settle_driven(|branch| self.confirm_outcome(decision.outcome, branch)).await;
+                let settled = self.settle_driven(|branch| self.confirm_outcome(decision.outcome, branch));
+                let (settled, ()) = join(settled, self.end_read_only(decision.outcome)).await;
                 self.report_settled(settled);
-                Ok(decision)
+                Ok(self.disclose_own_ends(decision))
             }
             Err(unknown @ CallError::Unknown { .. }) => Err(unknown),
             Err(refused @ CallError::Refused { .. }) => {
+                self.end_read_only(Outcome::Aborted).await;
                 // The transaction is not aborted yet. That has to be recorded before a branch rolls back.
                 drop(self.rollback_driven(format!("its commit was refused: {refused}")).await);
                 Err(refused)
@@ -265,6 +277,7 @@ impl Transaction {
             Some((branch, driven.abandon(branch, within).await?))
         }));
         let (decision, abandoned) = join(self.verdict.rollback(self.xid, reason), abandoned).await;
+        self.end_read_only(decision.as_ref().map_or(Outcome::Aborted, |decision| decision.outcome)).await;
         match &decision {
             Err(CallError::Unknown { .. }) => {}
             Ok(decision) if decision.outcome == Outcome::Aborted => {
@@ -275,6 +288,28 @@ impl Transaction {
                 let settled = self.settle_driven(|branch| self.inquire(branch)).await;
                 self.report_settled(settled);
             }
+        }
+        decision.map(|decision| self.disclose_own_ends(decision))
+    }
+
+    async fn end_read_only(&self, outcome: Outcome) {
+        let read_only = self.driven.iter().filter(|(_, driven)| driven.voted() == Some(Voted::READ_ONLY));
+        join_all(read_only.map(|(number, driven)| async move {
+            if timeout(self.commit_deadline(), driven.branch.end_read_only(outcome)).await.is_err() {
+                tracing::warn!(branch = %self.branch(*number), %outcome, "a read-only branch did not end in time");
+            }
+        }))
+        .await;
+    }
+
+    /// The cluster's reason is that of one branch, or of the application. It may hide that another one has committed.
+    fn disclose_own_ends(&self, mut decision: Decision) -> Decision {
+        const WARNING: &str = "its work may be committed";
+        let ended = self.driven.iter().find(|(_, driven)| driven.branch.was_ended_by_application());
+        if let (Some((number, _)), Some(reason)) = (ended, &mut decision.reason)
+            && !reason.text.contains(WARNING)
+        {
+            reason.text += &format!("; the application ended the transaction of branch {number} itself: {WARNING}");
         }
         decision
     }

@@ -65,4 +65,5 @@ mod versions;
 mod waiting_sagas;
 mod watch;
 mod web_steps;
+mod wrong_database;
 mod xa_resources;

@@ -1,6 +1,6 @@
 //! Which database a connection has reached.
 
-use mysql_async::{Conn, Result, prelude::Queryable};
+use mysql_async::{Conn, Result, Row, prelude::Queryable};
 
 use super::evidence::EvidenceTable;
 use crate::xa::Location;
@@ -14,8 +14,18 @@ pub(super) async fn locate(connection: &mut Conn, before: &str) -> Result<Locati
     let mut results = connection.query_iter(format!("{before}SELECT {SERVER}")).await?;
     let mut server = None;
     while !results.is_empty() {
-        server = results.collect::<String>().await?.pop();
+        server = results.collect::<Row>().await?.pop().and_then(|mut row| row.take_opt::<String, _>(0)?.ok());
     }
     let database = EvidenceTable::database(connection).unwrap_or_default().to_owned();
     Ok(Location { database, server: server.unwrap_or_default() })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn all_sdks_describe_a_server_alike() {
+        let vectors: serde_json::Value =
+            serde_json::from_str(include_str!("../../../../sdk/vectors.json")).expect("the vectors are valid");
+        assert_eq!(vectors["database_servers"]["mysql"], super::SERVER);
+    }
 }

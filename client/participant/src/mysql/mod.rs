@@ -29,7 +29,7 @@
 //! - Each branch writes a row into `verdict_branches` ([`SCHEMA`]) before it is prepared. "No such branch" never
 //!   acknowledges a commit: the presence or absence of the row shows how the branch ended.
 //! - So a branch votes PREPARED even if it has written nothing else. [Enlist](Mysql::enlist_read_only) a branch that
-//!   only reads as read-only: it votes READ_ONLY.
+//!   only reads as read-only: it votes READ_ONLY, as does one whose session is read-only, and ends with the outcome.
 //! - On MariaDB the session that prepared a branch ends it. After that session has broken, any other can. If it hangs,
 //!   the agent kills the session first.
 //! - A session that breaks before it is prepared has lost its work, and votes REFUSED. So does one that met a deadlock.
@@ -67,10 +67,10 @@ pub use self::{
     pools::{DsnError, hosts, pool, pool_with},
     session::{XaConnection, XaSession},
 };
-use self::{evidence::EvidenceTable, session::AccessMode, settings::Settings};
+use self::{evidence::EvidenceTable, location::locate, session::AccessMode, settings::Settings};
 use super::xa::{
-    Agent, BranchName, CheckResult, ClusterError, XaDatabase, cluster_for, find_error, settlement_after_finish,
-    settlement_from_evidence,
+    Agent, BranchName, CheckResult, ClusterError, Location, LocationCheck, LocationError, XaDatabase, cluster_for,
+    find_error, settlement_after_finish, settlement_from_evidence,
 };
 use crate::{NotAnswered, Settled};
 
@@ -84,6 +84,7 @@ pub struct Mysql {
     cluster: ClusterId,
     database: Database,
     table: EvidenceTable,
+    locations: Arc<LocationCheck>,
 }
 
 /// Why a database can't be used now.
@@ -111,7 +112,7 @@ pub enum MysqlError {
     },
     #[error("{resource}: the pool's URL names no database: add it as its path")]
     NoDatabase { resource: ResourceName },
-    /// With this setting the database can lose votes, or can't prepare branches.
+    /// With this setting the database can lose votes, or can't prepare branches. Or it is not that of the resource.
     #[error("{resource}: {setting} is {value}: {advice}")]
     UnsafeSetting { resource: ResourceName, setting: &'static str, value: String, advice: String },
     #[error(
@@ -129,8 +130,8 @@ pub enum MysqlError {
 }
 
 impl Mysql {
-    /// Checks that the cluster has an agent for the resource, and that the server supports two-phase commit safely.
-    /// Logs a warning for settings that could be better. Creates the table `verdict_branches` if it is missing.
+    /// Checks that the cluster has an agent for the resource in this database, whose server must support two-phase commit
+    /// safely. Logs a warning for settings that could be better. Creates the table `verdict_branches` if it is missing.
     ///
     /// The pool's URL names the database. A session holds a connection of the pool until its transaction has ended.
     /// Isolation and other session settings are the pool's (`setup`); a branch can't change them.
@@ -160,9 +161,13 @@ impl Mysql {
         if let Some(CheckResult { setting, value, advice, .. }) = find_error(&resource, settings.findings()) {
             return Err(MysqlError::UnsafeSetting { resource, setting, value, advice });
         }
-        let created = table.create(&mut connection).await;
+        let location = locate(&mut connection, "").await;
+        let location = location.map_err(|source| MysqlError::Database { resource: resource.clone(), source })?;
+        let mysql = Self { cluster, database, table, locations: Arc::new(LocationCheck::new(verdict, &resource)) };
+        mysql.check_location(&location).await?;
+        let created = mysql.table.create(&mut connection).await;
         created.map_err(|source| MysqlError::Evidence { resource, source })?;
-        Ok(Self { cluster, database, table })
+        Ok(mysql)
     }
 
     /// Begins a branch: a session in which the application works.
@@ -198,6 +203,15 @@ impl Mysql {
 
     fn server(&self) -> &Database {
         &self.database
+    }
+
+    async fn check_location(&self, location: &Location) -> Result<(), MysqlError> {
+        self.locations.check(location).await.map_err(|error| match (error, self.resource().clone()) {
+            (LocationError::Mismatch(advice), resource) => {
+                MysqlError::UnsafeSetting { resource, setting: "the database", value: "wrong".to_owned(), advice }
+            }
+            (LocationError::Cluster(source), resource) => MysqlError::Cluster { resource, source },
+        })
     }
 
     async fn connect(&self) -> Result<Conn, MysqlError> {

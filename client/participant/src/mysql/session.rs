@@ -5,7 +5,7 @@
 //!     └──────────────── no answer ──▶ Unknown ──▶ close the connection, settle the branch on another one
 //! ```
 //!
-//! A read-only branch is a read-only transaction instead of an XA branch, because it has nothing to prepare.
+//! A read-only branch has nothing to prepare. It keeps its locks after XA END, and ends in one phase with the outcome.
 
 use std::{
     fmt,
@@ -19,13 +19,14 @@ use tokio::{
     sync::{Mutex, MutexGuard},
     time::Instant,
 };
-use verdict_client::{LocalBranch, Transaction};
+use verdict_client::{LocalBranch, Transaction, with_causes};
 use verdict_types::{BranchId, Outcome};
 
 use super::{
     super::{MAX_DEAD_CONNECTIONS, xa::BranchName},
     Mysql, MysqlError,
-    errors::{error_code, is_not_prepared, refusal, unavailable},
+    errors::{READ_ONLY_TRANSACTION, error_code, is_not_prepared, refusal, unavailable},
+    location::locate,
     name::XaName,
 };
 use crate::{NotAnswered, Settled, Voted};
@@ -67,6 +68,8 @@ enum BranchStage {
     Open,
     /// The connection can do nothing but end the branch.
     Prepared,
+    /// It has voted READ_ONLY, and waits for the outcome.
+    ReadOnly,
     /// The state of the connection is unknown.
     Unknown,
     /// The connection is no longer in the branch.
@@ -83,8 +86,8 @@ impl XaSession {
         let name = BranchName { cluster: database.cluster, branch };
         let xa_name = XaName::new(database.resource(), name);
         let begin = match access {
-            AccessMode::ReadWrite => format!("XA START {xa_name}"),
-            AccessMode::ReadOnly => "START TRANSACTION READ ONLY".to_owned(),
+            AccessMode::ReadWrite => format!("XA START {xa_name}; "),
+            AccessMode::ReadOnly => format!("SET TRANSACTION READ ONLY; XA START {xa_name}; "),
         };
         let state = BranchState::begin(database, &begin).await?;
         // Add the branch only now: if beginning failed, the transaction can continue without it, or try again.
@@ -119,13 +122,14 @@ impl XaSession {
 }
 
 impl BranchState {
-    /// Takes a connection from the pool and runs the statement on it.
-    async fn begin(database: &Mysql, statement: &str) -> Result<Self, MysqlError> {
+    /// Takes a connection from the pool and runs the statements on it. The same packet reads where it leads.
+    async fn begin(database: &Mysql, statements: &str) -> Result<Self, MysqlError> {
         let mut dead = 0;
         loop {
-            let mut state = Self { connection: Some(database.connect().await?), stage: BranchStage::Unknown };
-            match state.run(statement).await {
-                Ok(()) => {
+            let mut state = Self { connection: None, stage: BranchStage::Unknown };
+            match locate(state.connection.insert(database.connect().await?), statements).await {
+                Ok(location) => {
+                    database.check_location(&location).await?;
                     state.stage = BranchStage::Open;
                     return Ok(state);
                 }
@@ -174,15 +178,32 @@ async fn close(connection: Conn) {
 }
 
 impl SessionBranch {
-    /// Prepares a branch that may have written. Its row, XA END and XA PREPARE go in one packet; the server runs it up
-    /// to the first statement that fails.
+    /// The row of a branch that may have written, XA END and XA PREPARE go in one packet; the server runs it up to the
+    /// first statement that fails.
     async fn prepare_xa(&self, state: &mut BranchState) -> Result<Voted, NotAnswered> {
         let Self { xa_name: name, .. } = self;
-        let insert = self.database.table.insert(name);
-        match state.run_all(&format!("{insert}; XA END {name}; XA PREPARE {name}")).await {
+        if self.access == AccessMode::ReadWrite {
+            let insert = self.database.table.insert(name);
+            let prepared = state.run_all(&format!("{insert}; XA END {name}; XA PREPARE {name}")).await;
+            if prepared.as_ref().err().and_then(error_code) != Some(READ_ONLY_TRANSACTION) {
+                return self.vote(state, prepared, BranchStage::Prepared).await;
+            }
+        }
+        let ended = state.run_all(&format!("XA END {name}")).await;
+        self.vote(state, ended, BranchStage::ReadOnly).await
+    }
+
+    /// `next` is the stage if the statements have succeeded.
+    async fn vote(
+        &self,
+        state: &mut BranchState,
+        result: Result<bool, Error>,
+        next: BranchStage,
+    ) -> Result<Voted, NotAnswered> {
+        match result {
             Ok(true) => {
-                state.stage = BranchStage::Prepared;
-                Ok(Voted::PREPARED)
+                state.stage = next;
+                Ok(if next == BranchStage::Prepared { Voted::PREPARED } else { Voted::READ_ONLY })
             }
             Ok(false) => {
                 state.close().await;
@@ -199,31 +220,13 @@ impl SessionBranch {
         }
     }
 
-    /// Ends a read-only branch, which needs no second phase.
-    async fn end_read_only(&self, state: &mut BranchState) -> Result<Voted, NotAnswered> {
-        match state.run_all("COMMIT").await {
-            Ok(true) => state.stage = BranchStage::Detached,
-            Ok(false) => state.close().await,
-            Err(error) => {
-                state.close().await;
-                return Err(unavailable(format!("{}: the connection broke", self.database.resource()), error));
-            }
-        }
-        Ok(Voted::READ_ONLY)
-    }
-
     /// Rolls back. If that fails, closes the connection, which also rolls back unless the branch is prepared, and
     /// returns false.
     async fn roll_back(&self, state: &mut BranchState) -> bool {
         let name = &self.xa_name;
-        let result = match self.access {
-            AccessMode::ReadOnly => state.run_all("ROLLBACK").await,
-            AccessMode::ReadWrite => {
-                // Fails in a branch that a deadlock has ended.
-                drop(state.run(&format!("XA END {name}")).await);
-                state.run_all(&format!("XA ROLLBACK {name}")).await
-            }
-        };
+        // Fails in a branch that a deadlock has ended.
+        drop(state.run(&format!("XA END {name}")).await);
+        let result = state.run_all(&format!("XA ROLLBACK {name}")).await;
         let is_rolled_back = result.is_ok_and(|is_complete| is_complete);
         if is_rolled_back {
             state.stage = BranchStage::Detached;
@@ -261,9 +264,22 @@ impl LocalBranch for SessionBranch {
     async fn prepare(&self, _: BranchId) -> Result<Voted, NotAnswered> {
         let mut state = self.state.lock().await;
         state.stage = BranchStage::Unknown;
-        match self.access {
-            AccessMode::ReadWrite => self.prepare_xa(&mut state).await,
-            AccessMode::ReadOnly => self.end_read_only(&mut state).await,
+        self.prepare_xa(&mut state).await
+    }
+
+    async fn end_read_only(&self, outcome: Outcome) {
+        let mut state = self.state.lock().await;
+        if state.stage != BranchStage::ReadOnly {
+            return;
+        }
+        state.stage = BranchStage::Unknown;
+        let phase = if outcome == Outcome::Committed { " ONE PHASE" } else { "" };
+        match state.run(&format!("{}{phase}", self.xa_name.end_statement(outcome))).await {
+            Ok(()) => state.stage = BranchStage::Detached,
+            Err(error) => {
+                tracing::warn!(branch = %self.name, error = with_causes(&error), "lost a read-only branch");
+                state.close().await;
+            }
         }
     }
 
@@ -297,7 +313,7 @@ impl LocalBranch for SessionBranch {
                     return Ok(Settled::DONE);
                 }
             }
-            (BranchStage::Unknown | BranchStage::Open, _) => {
+            (BranchStage::Unknown | BranchStage::Open | BranchStage::ReadOnly, _) => {
                 state.close().await;
                 self.database.server().kill_own_session(self.connection, self.begun).await?;
             }

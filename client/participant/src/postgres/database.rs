@@ -227,3 +227,13 @@ pub(super) fn unavailable(what: String, error: tokio_postgres::Error) -> NotAnsw
     };
     NotAnswered::Unavailable { what: format!("{what}{advice}"), source: Some(Box::new(error)) }
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn all_sdks_describe_a_server_alike() {
+        let vectors: serde_json::Value =
+            serde_json::from_str(include_str!("../../../../sdk/vectors.json")).expect("the vectors are valid");
+        assert_eq!(vectors["database_servers"]["postgres"], super::SERVER);
+    }
+}

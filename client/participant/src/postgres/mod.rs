@@ -25,7 +25,7 @@
 //! # }
 //! ```
 //!
-//! - A session that has written nothing votes READ_ONLY and is committed at once. If PREPARE TRANSACTION fails, for
+//! - A session that has written nothing votes READ_ONLY, and stays open until the outcome. If PREPARE TRANSACTION fails, for
 //!   example because of a deferred constraint, the vote is REFUSED with the database's SQLSTATE.
 //! - If a statement has failed in the block, PREPARE TRANSACTION rolls back without an error. So a branch counts as
 //!   PREPARED only if PostgreSQL shows afterwards that it was not rolled back.
@@ -58,13 +58,13 @@ use verdict_client::{CallError, Transaction, Verdict};
 pub use verdict_connect::{ConnectError, Secret, postgres::Connector};
 use verdict_types::{ClusterId, ResourceName};
 
-use self::{check::check, lease::Lease};
+use self::{check::check, database::locate, lease::Lease};
 pub use self::{
     database::Database,
     pools::{DsnError, hosts, pool, pool_with},
     session::{XaConnection, XaSession},
 };
-use super::xa::{Agent, CheckResult, ClusterError, cluster_for, find_error};
+use super::xa::{Agent, CheckResult, ClusterError, LocationCheck, LocationError, cluster_for, find_error};
 
 /// A database on which applications work in Verdict's transactions. Clones share the pool.
 #[derive(Clone, Debug)]
@@ -74,6 +74,8 @@ pub struct Postgres {
     pool: Pool,
     /// The server on which the last branch was prepared.
     server: std::sync::Arc<parking_lot::Mutex<Option<session::Server>>>,
+    locations: Arc<LocationCheck>,
+    guards_commit: bool,
 }
 
 /// Why a database can't be used now.
@@ -99,7 +101,7 @@ pub enum PostgresError {
     },
     #[error("{resource}: PostgreSQL does not answer: check that it runs and is reachable")]
     Timeout { resource: ResourceName },
-    /// With this setting the database can lose votes, or can't prepare transactions.
+    /// With this setting the database can lose votes, or can't prepare transactions. Or it is not that of the resource.
     #[error("{resource}: {setting} is {value}: {advice}")]
     UnsafeSetting { resource: ResourceName, setting: &'static str, value: String, advice: String },
     #[error("the branch can't be added")]
@@ -109,8 +111,8 @@ pub enum PostgresError {
 }
 
 impl Postgres {
-    /// Checks that the cluster has an agent for the resource, and that the database supports two-phase commit safely.
-    /// Logs a warning for settings that could be better.
+    /// Checks that the cluster has an agent for the resource in this database, which must support two-phase commit
+    /// safely. Logs a warning for settings that could be better.
     ///
     /// A session holds a connection of the pool until its transaction has ended. If that connection breaks while the
     /// branch is prepared, the branch is settled over a new connection, which is not from the pool and is closed at
@@ -121,14 +123,30 @@ impl Postgres {
     pub async fn open(verdict: &Verdict, resource: ResourceName, pool: Pool) -> Result<Self, PostgresError> {
         let cluster = cluster_for(verdict, &resource).await;
         let cluster = cluster.map_err(|source| PostgresError::Cluster { resource: resource.clone(), source })?;
-        let postgres = Self { resource, cluster, pool, server: Default::default() };
+        let locations = Arc::new(LocationCheck::new(verdict, &resource));
+        let postgres = Self { resource, cluster, pool, server: Default::default(), locations, guards_commit: false };
         let client = postgres.connect(Lease::take).await?;
         let findings = client.record_result(check(&client).await).map_err(|source| postgres.refused(source))?;
+        let location = client.record_result(locate(&client).await).map_err(|source| postgres.refused(source))?;
         drop(client);
         if let Some(CheckResult { setting, value, advice, .. }) = find_error(&postgres.resource, findings) {
             return Err(PostgresError::UnsafeSetting { resource: postgres.resource, setting, value, advice });
         }
+        let resource = postgres.resource.clone();
+        postgres.locations.check(&location).await.map_err(|error| match error {
+            LocationError::Mismatch(advice) => {
+                PostgresError::UnsafeSetting { resource, setting: "the database", value: "wrong".to_owned(), advice }
+            }
+            LocationError::Cluster(source) => PostgresError::Cluster { resource, source },
+        })?;
         Ok(postgres)
+    }
+
+    /// Makes a `COMMIT` among the application's statements fail and roll back. Without the guard it is noticed only
+    /// afterwards. With it, a branch cannot run `SET TRANSACTION`: set the isolation level for the pool's connections.
+    #[must_use]
+    pub fn guard_commit(self) -> Self {
+        Self { guards_commit: true, ..self }
     }
 
     /// Begins a branch: a session with its own transaction, in which the application works.

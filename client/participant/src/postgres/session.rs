@@ -3,13 +3,17 @@
 //! ```text
 //!   Open ── prepare ──▶ Unknown ── confirmed, and its transaction is prepared ──▶ Detached ── settle on this connection
 //!     │                    └── no answer ── settle on another connection
+//!     ├── prepare, nothing written ──▶ ReadOnly ── COMMIT or ROLLBACK, with the outcome
 //!     └── rollback ── ROLLBACK, or close the connection
 //! ```
 
 use std::{
     fmt,
     ops::Deref,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use bytes::Bytes;
@@ -20,13 +24,13 @@ use tokio::{
     time::timeout,
 };
 use tokio_postgres::{Client, error::SqlState};
-use verdict_client::{LocalBranch, Transaction};
+use verdict_client::{LocalBranch, Transaction, with_causes};
 use verdict_types::{BranchId, Outcome, Reason};
 
 use super::{
     Postgres, PostgresError,
     database::{
-        CALL_TIMEOUT, SYSTEM, TIMELINE, finish_failed, finish_prepared, query_rows, read_outcome, read_status,
+        CALL_TIMEOUT, SERVER, SYSTEM, TIMELINE, finish_failed, finish_prepared, query_rows, read_outcome, read_status,
         unavailable,
     },
     evidence::Evidence,
@@ -35,7 +39,7 @@ use super::{
 };
 use crate::{
     MAX_DEAD_CONNECTIONS, NotAnswered, Settled, Voted,
-    xa::{BranchName, XaOutcome, settlement_after_finish, settlement_from_evidence},
+    xa::{BranchName, Location, LocationError, XaOutcome, settlement_after_finish, settlement_from_evidence, sql_verb},
 };
 
 /// A session in which the application works on its branch. Once the session and its transaction are both dropped, the
@@ -51,6 +55,7 @@ struct SessionBranch {
     gid: Gid,
     /// Set when the branch prepares, if it has written anything.
     evidence: OnceLock<Evidence>,
+    was_ended_by_application: AtomicBool,
     state: Mutex<BranchState>,
 }
 
@@ -63,6 +68,9 @@ struct BranchState {
 enum BranchStage {
     /// In a transaction block.
     Open,
+    /// It has voted READ_ONLY, and is still in its transaction block. The block's end releases advisory locks, and a
+    /// commit sends notifications.
+    ReadOnly,
     /// The state of the connection is unknown; it may be broken.
     Unknown,
     /// The branch is prepared or has ended, and no longer needs this connection.
@@ -71,6 +79,15 @@ enum BranchStage {
 
 /// This setting is gone if the application ends the transaction block itself.
 const BEGIN: &str = "BEGIN; SET LOCAL verdict.branch = 'open'";
+const IS_OPEN: &str = "current_setting('verdict.branch', true) = 'open'";
+/// COMMIT runs the query of this cursor, which fails.
+const GUARD: &str =
+    "DECLARE verdict_guard CURSOR WITH HOLD FOR SELECT current_setting('the application must not end the transaction')";
+/// A write to a foreign table takes no transaction number. This assigns one then, so that the branch is prepared, which
+/// PostgreSQL refuses. Reading `pg_locks` is costly.
+const NUMBER_OF_FOREIGN_WRITER: &str = "SELECT pg_current_xact_id() WHERE EXISTS (SELECT FROM pg_foreign_table) \
+    AND EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation \
+    WHERE pid = pg_backend_pid() AND mode NOT IN ('AccessShareLock', 'RowShareLock'))";
 /// Only the role that prepares a transaction can end it. So the session returns to its login role, which the agents
 /// also use. Deferred constraints and triggers run before that, as the role that did the work.
 const OWN_ROLE: &str = "SET CONSTRAINTS ALL IMMEDIATE; RESET SESSION AUTHORIZATION; RESET ROLE";
@@ -78,11 +95,26 @@ const OWN_ROLE: &str = "SET CONSTRAINTS ALL IMMEDIATE; RESET SESSION AUTHORIZATI
 const STARTED: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::int8";
 
 /// A server process that accepts writes. Its system and timeline never change, and cost more to read than its start.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Server {
     started: i64,
     system: i64,
     timeline: u32,
+    location: Arc<Location>,
+}
+
+/// Why a branch is refused before PREPARE TRANSACTION.
+enum Obstacle {
+    Database(tokio_postgres::Error),
+    EndedByApplication,
+    Location(LocationError),
+    Unreadable,
+}
+
+impl From<tokio_postgres::Error> for Obstacle {
+    fn from(error: tokio_postgres::Error) -> Self {
+        Self::Database(error)
+    }
 }
 
 impl XaSession {
@@ -91,8 +123,13 @@ impl XaSession {
         let branch = transaction.add(database.resource.clone(), Bytes::new()).map_err(PostgresError::Enlist)?;
         let gid = Gid(BranchName { cluster: database.cluster, branch });
         let state = Mutex::new(BranchState { connection, stage: BranchStage::Open });
-        let branch_session =
-            Arc::new(SessionBranch { database: database.clone(), gid, evidence: OnceLock::new(), state });
+        let branch_session = Arc::new(SessionBranch {
+            database: database.clone(),
+            gid,
+            evidence: OnceLock::new(),
+            was_ended_by_application: AtomicBool::new(false),
+            state,
+        });
         transaction
             .drive_locally(branch.number, Arc::clone(&branch_session) as Arc<dyn LocalBranch>)
             .map_err(PostgresError::Enlist)?;
@@ -104,9 +141,10 @@ impl XaSession {
         /// Each costs a timeout.
         const MAX_HUNG_CONNECTIONS: usize = 8;
         let (mut dead, mut hung) = (0, 0);
+        let begin = if database.guards_commit { &format!("{BEGIN}; {GUARD}") } else { BEGIN };
         loop {
             let connection = database.connect(Lease::take_for_application).await?;
-            match timeout(CALL_TIMEOUT / 5, connection.batch_execute(BEGIN)).await {
+            match timeout(CALL_TIMEOUT / 5, connection.batch_execute(begin)).await {
                 Ok(Ok(())) => return Ok(connection),
                 // The connection has died in the pool.
                 Ok(Err(error)) if is_lost(&error) && dead < MAX_DEAD_CONNECTIONS => dead += 1,
@@ -125,7 +163,7 @@ impl XaSession {
         let state = self.0.state.lock().await;
         match state.stage {
             BranchStage::Open => Ok(XaConnection(state)),
-            BranchStage::Unknown | BranchStage::Detached => {
+            BranchStage::ReadOnly | BranchStage::Unknown | BranchStage::Detached => {
                 Err(PostgresError::SessionEnded { resource: self.0.database.resource.clone() })
             }
         }
@@ -170,28 +208,63 @@ impl SessionBranch {
         self.refused(&text, code, retryable)
     }
 
-    /// The server of this connection, which started at `started`. None if the reply cannot be read.
-    async fn identify(&self, connection: &Client, started: i64) -> Result<Option<Server>, tokio_postgres::Error> {
-        if let Some(known) = self.database.server.lock().filter(|known| known.started == started) {
-            return Ok(Some(known));
+    /// The server of this connection, which started at `started`.
+    async fn identify(&self, connection: &Client, started: i64, database: &str) -> Result<Server, Obstacle> {
+        let is_same = |known: &Server| known.started == started && known.location.database == database;
+        if let Some(known) = self.database.server.lock().clone().filter(is_same) {
+            return Ok(known);
         }
-        let rows = query_rows(connection, &format!("SELECT {SYSTEM}, {TIMELINE}")).await?;
+        let rows = query_rows(connection, &format!("SELECT {SYSTEM}, {TIMELINE}, {SERVER}")).await?;
         let server = rows.first().and_then(|row| {
-            Some(Server { started, system: row.get(0)?.parse().ok()?, timeline: row.get(1)?.parse().ok()? })
+            let location = Arc::new(Location { database: database.to_owned(), server: row.get(2)?.to_owned() });
+            Some(Server { started, system: row.get(0)?.parse().ok()?, timeline: row.get(1)?.parse().ok()?, location })
         });
-        *self.database.server.lock() = server;
-        Ok(server)
+        self.database.server.lock().clone_from(&server);
+        server.ok_or(Obstacle::Unreadable)
     }
 
-    /// The branch has written nothing, so it needs no second phase.
-    async fn end_read_only(&self, state: &mut BranchState) -> Voted {
-        match state.connection.batch_execute("COMMIT").await {
-            Ok(()) => {
-                state.set_stage(BranchStage::Detached);
-                Voted::READ_ONLY
-            }
-            Err(error) => self.refuse(state, error).await,
+    /// Ends the application's work. Returns the server, and the transaction's number if it has written anything.
+    async fn finish_work(&self, connection: &Client) -> Result<(Server, Option<u64>), Obstacle> {
+        let query =
+            format!("{OWN_ROLE}; SELECT {IS_OPEN}, pg_current_xact_id_if_assigned(), {STARTED}, current_database()");
+        // Fails in a block in which a statement has failed.
+        let reply = query_rows(connection, &query).await?;
+        let column = |at| reply.first().and_then(|row| row.get(at));
+        if column(0) != Some("t") {
+            return Err(Obstacle::EndedByApplication);
         }
+        let started = column(2).and_then(|started| started.parse().ok()).ok_or(Obstacle::Unreadable)?;
+        let server = self.identify(connection, started, column(3).unwrap_or_default()).await?;
+        self.database.locations.check(&server.location).await.map_err(Obstacle::Location)?;
+        if self.database.guards_commit {
+            connection.batch_execute("CLOSE verdict_guard").await?;
+        }
+        let number = match column(1) {
+            Some(number) => Some(number.parse()),
+            None => query_rows(connection, NUMBER_OF_FOREIGN_WRITER)
+                .await?
+                .first()
+                .and_then(|row| row.get(0))
+                .map(str::parse),
+        };
+        Ok((server, number.transpose().map_err(|_| Obstacle::Unreadable)?))
+    }
+
+    async fn refuse_for(&self, state: &mut BranchState, obstacle: Obstacle) -> Voted {
+        let voted = match obstacle {
+            Obstacle::Database(error) => return self.refuse(state, error).await,
+            Obstacle::EndedByApplication => {
+                self.was_ended_by_application.store(true, Ordering::Release);
+                self.refused("the application ended the transaction itself: its work may be committed", "25000", false)
+            }
+            Obstacle::Location(LocationError::Mismatch(text)) => self.refused(&text, "", false),
+            Obstacle::Location(LocationError::Cluster(error)) => {
+                self.refused(&format!("can't check the connection's database: {}", with_causes(&error)), "", true)
+            }
+            Obstacle::Unreadable => self.refused("can't read its transaction number", "", false),
+        };
+        state.roll_back().await;
+        voted
     }
 
     /// Settles the branch on a connection that is not in its transaction. `own` is the session's connection.
@@ -228,35 +301,13 @@ impl LocalBranch for SessionBranch {
     async fn prepare(&self, _: BranchId) -> Result<Voted, NotAnswered> {
         let state = &mut *self.state.lock().await;
         state.set_stage(BranchStage::Unknown);
-        let query = format!(
-            "{OWN_ROLE}; \
-             SELECT current_setting('verdict.branch', true) = 'open', pg_current_xact_id_if_assigned(), {STARTED}"
-        );
-        // Fails in a block in which a statement has failed.
-        let reply = match query_rows(&state.connection, &query).await {
-            Ok(reply) => reply,
-            Err(error) => return Ok(self.refuse(state, error).await),
-        };
-        let column = |at| reply.first().and_then(|row| row.get(at));
-        if column(0) != Some("t") {
-            state.roll_back().await;
-            return Ok(self.refused(
-                "the application ended the transaction itself: its work may be committed",
-                "25000",
-                false,
-            ));
-        }
-        let Some(xid8) = column(1) else { return Ok(self.end_read_only(state).await) };
-        let server = match column(2).and_then(|started| started.parse().ok()) {
-            Some(started) => match self.identify(&state.connection, started).await {
-                Ok(server) => server,
-                Err(error) => return Ok(self.refuse(state, error).await),
-            },
-            None => None,
-        };
-        let (Ok(xid8), Some(Server { started, system, timeline })) = (xid8.parse(), server) else {
-            state.roll_back().await;
-            return Ok(self.refused("can't read its transaction number", "", false));
+        let (Server { started, system, timeline, .. }, xid8) = match self.finish_work(&state.connection).await {
+            Ok((server, Some(xid8))) => (server, xid8),
+            Ok((_, None)) => {
+                state.set_stage(BranchStage::ReadOnly);
+                return Ok(Voted::READ_ONLY);
+            }
+            Err(obstacle) => return Ok(self.refuse_for(state, obstacle).await),
         };
         self.evidence.get_or_init(|| Evidence { xid8, system: Some(system), timeline });
 
@@ -302,9 +353,36 @@ impl LocalBranch for SessionBranch {
         let was_open = state.stage == BranchStage::Open;
         if was_open {
             state.set_stage(BranchStage::Unknown);
-            state.roll_back().await;
+            let is_open = format!("SELECT {IS_OPEN}");
+            // Both in one round trip. The query fails in a block in which a statement has failed.
+            let (reply, ended) =
+                join(query_rows(&state.connection, &is_open), state.connection.batch_execute("ROLLBACK")).await;
+            let had_ended = reply.is_ok_and(|rows| rows.first().and_then(|row| row.get(0)) != Some("t"));
+            self.was_ended_by_application.store(had_ended, Ordering::Release);
+            if ended.is_ok() {
+                state.set_stage(BranchStage::Detached);
+            }
         }
         was_open
+    }
+
+    async fn end_read_only(&self, outcome: Outcome) {
+        let state = &mut *self.state.lock().await;
+        if state.stage != BranchStage::ReadOnly {
+            return;
+        }
+        state.set_stage(BranchStage::Unknown);
+        match state.connection.batch_execute(sql_verb(outcome)).await {
+            Ok(()) => state.set_stage(BranchStage::Detached),
+            Err(error) => tracing::warn!(
+                branch = %self.gid, %outcome, error = with_causes(&error),
+                "lost a branch that had written nothing, and its notifications with it"
+            ),
+        }
+    }
+
+    fn was_ended_by_application(&self) -> bool {
+        self.was_ended_by_application.load(Ordering::Acquire)
     }
 
     /// Settles a branch that is no longer prepared as the resource's agent does.

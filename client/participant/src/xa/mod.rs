@@ -12,6 +12,8 @@
 mod agent;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
 mod cluster;
+#[cfg(any(feature = "mysql", feature = "postgres"))]
+mod location;
 mod settlement;
 
 use std::fmt;
@@ -24,9 +26,12 @@ use verdict_types::{BranchId, BranchNumber, ClusterId, Outcome, Xid};
 pub use self::agent::Agent;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
 pub use self::cluster::ClusterError;
-#[cfg(any(feature = "mysql", feature = "postgres"))]
-pub(crate) use self::cluster::cluster_for;
 pub(crate) use self::settlement::{settlement_after_finish, settlement_from_evidence};
+#[cfg(any(feature = "mysql", feature = "postgres"))]
+pub(crate) use self::{
+    cluster::cluster_for,
+    location::{LocationCheck, LocationError},
+};
 use crate::NotAnswered;
 
 /// The name under which a database holds a branch. The cluster's id is random, so no other cluster has the same names.

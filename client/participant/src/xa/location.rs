@@ -1,0 +1,62 @@
+//! Checks that a connection leads to the database of its resource. Nobody would settle a branch in another one.
+
+use std::{collections::VecDeque, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use verdict_client::{DatabaseCheck, Verdict};
+use verdict_types::ResourceName;
+
+use super::{ClusterError, Location};
+
+/// When the cluster is asked again about a database that it could not check.
+const ASK_AGAIN: Duration = Duration::from_secs(10);
+/// Each restart of the database makes a new location.
+const MAX_ANSWERS: usize = 8;
+
+/// Remembers the cluster's answers for one resource.
+#[derive(Debug)]
+pub(crate) struct LocationCheck {
+    verdict: Verdict,
+    resource: ResourceName,
+    /// The locations that may be used, each with the time to ask again if the cluster could not check it.
+    answers: Mutex<VecDeque<(Location, Option<Instant>)>>,
+}
+
+#[derive(Debug)]
+pub(crate) enum LocationError {
+    /// With a text that names both databases.
+    Mismatch(String),
+    Cluster(ClusterError),
+}
+
+impl LocationCheck {
+    pub(crate) fn new(verdict: &Verdict, resource: &ResourceName) -> Self {
+        Self { verdict: verdict.clone(), resource: resource.clone(), answers: Mutex::default() }
+    }
+
+    pub(crate) async fn check(&self, location: &Location) -> Result<(), LocationError> {
+        let earlier = self.answers.lock().iter().find(|(known, _)| known == location).map(|(_, again)| *again);
+        if earlier.is_some_and(|again| again.is_none_or(|again| Instant::now() < again)) {
+            return Ok(());
+        }
+        let ask_again = match self.verdict.check_database(&self.resource, &location.database, &location.server).await {
+            Ok(DatabaseCheck::Same) => None,
+            Ok(DatabaseCheck::Mismatch(text)) => return Err(LocationError::Mismatch(text)),
+            Ok(DatabaseCheck::Unchecked(why)) => {
+                if earlier.is_none() {
+                    tracing::warn!(resource = %self.resource, %location, why, "could not check the connection's database");
+                }
+                Some(Instant::now() + ASK_AGAIN)
+            }
+            // An outage of the cluster should not stop work that it has allowed before.
+            Err(_) if earlier.is_some() => Some(Instant::now() + ASK_AGAIN),
+            Err(error) => return Err(LocationError::Cluster(ClusterError::Unreachable(error))),
+        };
+        let mut answers = self.answers.lock();
+        answers.retain(|(known, _)| known != location);
+        answers.push_front((location.clone(), ask_again));
+        answers.truncate(MAX_ANSWERS);
+        Ok(())
+    }
+}
