@@ -135,9 +135,9 @@ BUGS = {
         [
             (
                 '"DELETE o FROM ({gone}) l STRAIGHT_JOIN verdict_outbox o FORCE INDEX (PRIMARY) \\\n'
-                '                 ON o.lane = {lane} AND o.seq = l.seq WHERE @held = 1; "',
+                '                 ON o.lane = {lane} AND {IS_LISTED} WHERE @held = 1; "',
                 '"DELETE FROM verdict_outbox WHERE lane = {lane} AND seq IN ({}) AND @held = 1; ",\n'
-                '                gone.replace("SELECT ", "").replace(" AS seq", "").replace(" UNION ALL ", ", ")',
+                '                events.iter().map(|(seq, _)| seq.to_string()).collect::<Vec<_>>().join(", ")',
             )
         ],
     ),
@@ -227,6 +227,13 @@ BUGS = {
                 "micros(std::time::SystemTime::now()).max(newest.len() as i64)",
             )
         ],
+    ),
+    "M190": Bug(
+        "published events are deleted by their numbers alone",
+        "reused_numbers_in_sqlite",
+        r"the new events are published|each new event once",
+        "relay/read_ids.rs",
+        [("Some(id) => Some((*seq, Some(id.clone()?))),", "Some(_) => Some((*seq, None)),")],
     ),
     "M135": Bug(
         "a change is applied before the one that it follows",

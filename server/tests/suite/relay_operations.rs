@@ -6,7 +6,7 @@ use verdict_testkit::{
     broker_server::{Broker, BrokerServer},
     database_server::{DatabaseServer, Product},
     mariadb::MariaDb,
-    postgres::PostgresServer,
+    postgres::{APP, PostgresServer},
 };
 
 use crate::support::{Shop, commit, relay::RelayProcess, stderr, stdout};
@@ -204,4 +204,27 @@ fn a_remote_broker_without_tls_is_a_warning() {
     let config = std::fs::read_to_string(relay.path("relay.toml")).unwrap();
     relay.write("relay.toml", &format!("insecure = true\n{config}"));
     assert!(!stderr(&relay.run(&["relay"])).contains("insecure"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_relay_that_may_not_see_the_events_is_not_ready_and_names_the_cause() {
+    let (nats, server) = tokio::join!(BrokerServer::start(Broker::Nats), PostgresServer::start(&[]));
+    server.database("bank").await;
+    let mut relay = RelayProcess::prepare("nats", &nats.url(), "");
+    let config = std::fs::read_to_string(relay.path("relay.toml")).unwrap();
+    relay.write("relay.toml", &config.replace("'sqlite'\npath = 'shop.db'", "'postgres'\ndsn_file = 'dsn'"));
+    relay.write("dsn", &server.dsn(APP, "bank"));
+    assert!(relay.run(&["outbox", "init"]).status.success());
+    let admin = server.superuser("bank").await;
+    let hide = "INSERT INTO verdict_outbox (topic, key, payload) VALUES ('a', 'k', ''); \
+                ALTER TABLE verdict_outbox ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY";
+    admin.batch_execute(hide).await.unwrap();
+
+    relay.start(&["relay"]).await;
+    relay.wait_for("it names the cause", || relay.warnings().contains("row-level security")).await;
+    assert_eq!((relay.is_ready(), relay.of_lane("oldest_seconds")), (false, None));
+    let status = relay.run(&["outbox", "status"]);
+    assert!(!status.status.success() && stderr(&status).contains("CREATE POLICY"), "{}", stderr(&status));
+    admin.batch_execute("CREATE POLICY relay ON verdict_outbox TO app USING (true)").await.unwrap();
+    relay.wait_for("it publishes", || relay.of_lane("published_total") == Some(1.0) && relay.is_ready()).await;
 }

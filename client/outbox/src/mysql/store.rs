@@ -13,6 +13,7 @@ use crate::{
     Error, Event, from_micros,
     relay::{
         Advance, BEHIND, LaneState, MAX_BATCH_BYTES, ParkedKey, Store, StoredEvent, WAITING, format_batch, parse_batch,
+        read_ids::{EventRef, ReadIds},
         refusal::stand_in,
     },
 };
@@ -30,6 +31,8 @@ const MAX_OPEN: usize = 1000;
 const COLUMNS: &str =
     "seq, id, topic, `key`, version, payload, headers, xid, CAST(UNIX_TIMESTAMP(at) * 1000000 AS SIGNED) AS at";
 const BYTES: &str = "(LENGTH(payload) + LENGTH(headers))";
+/// Joins a list from [`list_of`] with the outbox.
+const IS_LISTED: &str = "o.seq = l.seq AND (l.id IS NULL OR CAST(o.id AS BINARY) = l.id)";
 const EVENT_COLUMNS: &str = "lane, seq, id, topic, `key`, version, payload, headers, xid, at";
 
 /// A lane of an outbox in MariaDB or MySQL.
@@ -45,13 +48,22 @@ pub struct MysqlStore {
     opened_at: Option<Instant>,
     /// The largest number at each look.
     read: VecDeque<(Instant, i64)>,
+    ids: ReadIds<Vec<u8>>,
 }
 
 impl MysqlStore {
     pub(super) async fn open(mut connection: Conn, lane: u16) -> Result<Self, mysql_async::Error> {
         connection.query_drop(ISOLATION).await?;
         connection.query_drop(SETTINGS).await?;
-        Ok(Self { connection, lane, head: 0, open: Vec::new(), opened_at: None, read: VecDeque::new() })
+        Ok(Self {
+            connection,
+            lane,
+            head: 0,
+            open: Vec::new(),
+            opened_at: None,
+            read: VecDeque::new(),
+            ids: ReadIds::new(),
+        })
     }
 
     /// Moves `head` up, and reads which numbers below it are in use.
@@ -72,6 +84,34 @@ impl MysqlStore {
         }
         self.opened_at = Some(Instant::now());
         Ok(())
+    }
+
+    async fn read_except(&mut self, recorded: &[i64], limit: usize) -> Result<Vec<Row>, Error> {
+        self.find_open().await?;
+        let (lane, head) = (self.lane, self.head);
+        let numbers = |numbers: &[i64]| numbers.iter().map(i64::to_string).collect::<Vec<_>>().join(", ");
+        let mut wanted = format!("lane = {lane} AND (seq > {head}");
+        if !self.open.is_empty() {
+            write!(wanted, " OR seq IN ({})", numbers(&self.open))?;
+        }
+        wanted.push(')');
+        if !recorded.is_empty() {
+            write!(wanted, " AND seq NOT IN ({})", numbers(recorded))?;
+        }
+        let next = format!("SELECT * FROM verdict_outbox WHERE {wanted} ORDER BY seq LIMIT {limit}");
+        let sized = format!("SELECT *, SUM({BYTES}) OVER (ORDER BY seq) - {BYTES} AS bytes_before FROM ({next}) next");
+        let read = format!("SELECT {COLUMNS} FROM ({sized}) sized WHERE bytes_before < {MAX_BATCH_BYTES} ORDER BY seq");
+        Ok(self.connection.query(read).await?)
+    }
+
+    /// The numbers of those events that are in the outbox.
+    async fn find_present(&mut self, events: &[EventRef<Vec<u8>>]) -> Result<Vec<i64>, Error> {
+        if events.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (list, lane) = (list_of(events), self.lane);
+        let join = format!("STRAIGHT_JOIN verdict_outbox o FORCE INDEX (PRIMARY) ON o.lane = {lane} AND {IS_LISTED}");
+        Ok(self.connection.query(format!("SELECT o.seq FROM ({list}) l {join}")).await?)
     }
 }
 
@@ -98,24 +138,28 @@ impl Store for MysqlStore {
              SET @held = ROW_COUNT(); "
         );
         if !change.park.is_empty() {
-            let rows =
-                change.park.iter().map(|(seq, reason)| format!("SELECT {seq} AS seq, {} AS reason", quote(reason)));
+            let row = |(seq, reason): &(i64, String)| {
+                format!("{}, {} AS reason", list_of(&[self.ids.to_park(*seq)]), quote(reason))
+            };
+            let rows = change.park.iter().map(row);
             let rows = rows.collect::<Vec<_>>().join(" UNION ALL ");
             write!(
                 sql,
                 "INSERT INTO verdict_parked ({EVENT_COLUMNS}, reason) SELECT {}, reason FROM ({rows}) l \
-                 STRAIGHT_JOIN verdict_outbox o FORCE INDEX (PRIMARY) ON o.lane = {lane} AND o.seq = l.seq WHERE @held = 1; ",
-                EVENT_COLUMNS.replace("lane, seq", "o.lane, o.seq"),
+                 STRAIGHT_JOIN verdict_outbox o FORCE INDEX (PRIMARY) ON o.lane = {lane} AND {IS_LISTED} WHERE @held = 1; ",
+                EVENT_COLUMNS.replace("lane, seq, id", "o.lane, o.seq, o.id"),
             )?;
         }
-        let gone = change.published.iter().chain(change.park.iter().map(|(seq, _)| seq));
-        let gone = gone.map(|seq| format!("SELECT {seq} AS seq")).collect::<Vec<_>>().join(" UNION ALL ");
+        let mut events = self.ids.recorded(change.published);
+        events.extend(change.park.iter().map(|(seq, _)| self.ids.to_park(*seq)));
+        self.ids.note_change(change);
+        let gone = list_of(&events);
         if !gone.is_empty() {
             // `seq IN (…)` would scan the lane, and wait for the row locks of branches in doubt.
             write!(
                 sql,
                 "DELETE o FROM ({gone}) l STRAIGHT_JOIN verdict_outbox o FORCE INDEX (PRIMARY) \
-                 ON o.lane = {lane} AND o.seq = l.seq WHERE @held = 1; "
+                 ON o.lane = {lane} AND {IS_LISTED} WHERE @held = 1; "
             )?;
         }
         if !change.redrive.is_empty() {
@@ -141,21 +185,15 @@ impl Store for MysqlStore {
     }
 
     async fn read(&mut self, recorded: &[i64], limit: usize) -> Result<Vec<StoredEvent>, Error> {
-        self.find_open().await?;
-        let (lane, head) = (self.lane, self.head);
-        let numbers = |numbers: &[i64]| numbers.iter().map(i64::to_string).collect::<Vec<_>>().join(", ");
-        let mut wanted = format!("lane = {lane} AND (seq > {head}");
-        if !self.open.is_empty() {
-            write!(wanted, " OR seq IN ({})", numbers(&self.open))?;
+        let recorded = self.ids.recorded(recorded);
+        let mut rows = self.read_except(&recorded.iter().map(|(seq, _)| *seq).collect::<Vec<_>>(), limit).await?;
+        // Only a recorded event that is still there shows that the numbers have not begun anew.
+        if !rows.is_empty() && self.find_present(&recorded[recorded.len().saturating_sub(1)..]).await?.is_empty() {
+            let present = self.find_present(&recorded).await?;
+            self.opened_at = None;
+            rows = self.read_except(&present, limit).await?;
         }
-        wanted.push(')');
-        if !recorded.is_empty() {
-            write!(wanted, " AND seq NOT IN ({})", numbers(recorded))?;
-        }
-        let next = format!("SELECT * FROM verdict_outbox WHERE {wanted} ORDER BY seq LIMIT {limit}");
-        let sized = format!("SELECT *, SUM({BYTES}) OVER (ORDER BY seq) - {BYTES} AS bytes_before FROM ({next}) next");
-        let read = format!("SELECT {COLUMNS} FROM ({sized}) sized WHERE bytes_before < {MAX_BATCH_BYTES} ORDER BY seq");
-        let rows: Vec<Row> = self.connection.query(read).await?;
+        self.ids.note_read(rows.iter().filter_map(number_and_id));
         let events = rows.into_iter().map(stored_event).collect::<Result<Vec<_>, _>>()?;
         if let Some(last) = events.last() {
             self.read.push_back((Instant::now(), last.seq));
@@ -167,9 +205,11 @@ impl Store for MysqlStore {
         if numbers.is_empty() {
             return Ok(Vec::new());
         }
-        let numbers = numbers.iter().map(i64::to_string).collect::<Vec<_>>().join(", ");
-        let read = format!("SELECT {COLUMNS} FROM verdict_outbox WHERE lane = ? AND seq IN ({numbers}) ORDER BY seq");
-        self.connection.exec::<Row, _, _>(read, (self.lane,)).await?.into_iter().map(stored_event).collect()
+        let list = numbers.iter().map(i64::to_string).collect::<Vec<_>>().join(", ");
+        let read = format!("SELECT {COLUMNS} FROM verdict_outbox WHERE lane = ? AND seq IN ({list}) ORDER BY seq");
+        let rows: Vec<Row> = self.connection.exec(read, (self.lane,)).await?;
+        self.ids.note_batch(numbers, rows.iter().filter_map(number_and_id));
+        rows.into_iter().map(stored_event).collect()
     }
 
     async fn parked_keys(&mut self) -> Result<Vec<ParkedKey>, Error> {
@@ -185,6 +225,20 @@ impl Store for MysqlStore {
         };
         Ok(keys.into_iter().map(key).collect())
     }
+}
+
+/// A query whose rows are these events' `seq` and `id`.
+fn list_of(events: &[EventRef<Vec<u8>>]) -> String {
+    let row = |(seq, id): &EventRef<Vec<u8>>| {
+        let id =
+            id.as_ref().map_or_else(|| "NULL".to_owned(), |id| format!("_binary {}", Value::from(id).as_sql(false)));
+        format!("SELECT {seq} AS seq, {id} AS id")
+    };
+    events.iter().map(row).collect::<Vec<_>>().join(" UNION ALL ")
+}
+
+fn number_and_id(row: &Row) -> Option<(i64, Vec<u8>)> {
+    Some((row.get_opt("seq")?.ok()?, row.get_opt("id")?.ok()?))
 }
 
 /// A text as a literal of SQL.

@@ -18,6 +18,7 @@ mod inbox;
 mod operator;
 mod store;
 mod text;
+mod visibility;
 
 /// The driver, in the version whose types are used here.
 pub use tokio_postgres;
@@ -78,7 +79,9 @@ impl Outbox {
     /// The tables are missing.
     pub async fn open(client: &impl GenericClient) -> Result<Self, OpenError> {
         match count_lanes(client).await? {
-            0 => Err(OpenError::Missing),
+            0 => Err(visibility::check_visibility(client)
+                .await
+                .map_or_else(OpenError::Database, |()| OpenError::Missing)),
             lanes => Ok(Self { lanes }),
         }
     }
@@ -151,6 +154,6 @@ impl Connect for Database {
     type Connection = PostgresStore;
 
     async fn connect(&self, lane: u16) -> Result<PostgresStore, Error> {
-        Ok(PostgresStore::open(self.0.connect().await?, lane).await?)
+        PostgresStore::open(self.0.connect().await?, lane).await
     }
 }

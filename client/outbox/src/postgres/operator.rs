@@ -4,6 +4,7 @@ use uuid::Uuid;
 use super::{
     Outbox, open_error,
     text::{lossy, select_bytes},
+    visibility::check_visibility,
 };
 use crate::{Error, LaneStatus, OpenError, Operator, ParkedStatus};
 
@@ -19,6 +20,7 @@ impl Operator for Client {
                       WHERE e.lane = r.lane AND isfinite(at)), \
                      (SELECT count(*) FROM verdict_parked p WHERE p.lane = r.lane) \
                      FROM verdict_relay r ORDER BY lane";
+        check_visibility(self).await.map_err(OpenError::Database)?;
         let rows = self.query(lanes, &[]).await.map_err(open_error)?;
         let count = |count: i64| u32::try_from(count).unwrap_or(u32::MAX);
         let lane = |row: &tokio_postgres::Row| LaneStatus {
@@ -43,6 +45,7 @@ impl Operator for Client {
              FROM verdict_parked ORDER BY seq LIMIT $1",
             select_bytes(&["topic", "key"])
         );
+        check_visibility(self).await?;
         let rows = self.query(&parked, &[&i64::from(limit)]).await?;
         let event = |row: &tokio_postgres::Row| ParkedStatus {
             id: row.get(0),

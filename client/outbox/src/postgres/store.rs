@@ -7,12 +7,15 @@ use tokio_postgres::{Client, Error as PostgresError, Row, Statement, types::ToSq
 use uuid::Uuid;
 use verdict_types::Xid;
 
-use super::text::{bytes_of, exact, lossy, select_bytes};
+use super::{
+    text::{bytes_of, exact, lossy, select_bytes},
+    visibility::check_visibility,
+};
 use crate::{
     Error, Event,
     relay::{
         Advance, BEHIND, LaneState, MAX_BATCH_BYTES, ParkedKey, Store, StoredEvent, WAITING, format_batch, parse_batch,
-        refusal::stand_in,
+        read_ids::ReadIds, refusal::stand_in,
     },
 };
 
@@ -28,13 +31,15 @@ const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL enable_seqs
 const STATE: &str = "SELECT n, source, position, batch, holder, clock_timestamp() FROM verdict_relay WHERE lane = $1 \
                      ORDER BY n DESC LIMIT 1";
 
-/// Changes nothing if the lane's number is another.
+/// Changes nothing if the lane's number is another. `$9` has the ids of the events to park and of the published ones.
 const ADVANCE: &str = "
     WITH held AS (
         UPDATE verdict_relay SET n = n + 1, position = $3, batch = $4, holder = $5, moved_at = now()
         WHERE lane = $1 AND n = $2 RETURNING 1
     ), deleted AS (
-        DELETE FROM verdict_outbox WHERE lane = $1 AND seq = ANY ($6::bigint[] || $7::bigint[]) AND EXISTS (SELECT FROM held) RETURNING *
+        DELETE FROM verdict_outbox WHERE lane = $1 AND seq = ANY ($7::bigint[] || $6::bigint[])
+        AND id = coalesce(($9::uuid[])[array_position($7::bigint[] || $6::bigint[], seq)], id)
+        AND EXISTS (SELECT FROM held) RETURNING *
     ), parked AS (
         INSERT INTO verdict_parked (lane, seq, id, topic, key, version, payload, headers, xid, at, reason)
         SELECT lane, seq, id, topic, key, version, payload, headers, xid, at, reason
@@ -52,16 +57,19 @@ const NEXT_EVENTS: &str = "
                 SELECT *, octet_length(payload) + octet_length(headers) + octet_length(key) + octet_length(topic) AS bytes
                 FROM (
                     SELECT * FROM verdict_outbox
-                    WHERE lane = $1 AND tx = ANY ($2::text[]::xid8[]) AND seq + 0 <= $4 AND seq <> ALL ($6)
+                    WHERE lane = $1 AND tx = ANY ($2::text[]::xid8[]) AND seq + 0 <= $4 AND {NOT_RECORDED}
                     UNION ALL
                     SELECT * FROM verdict_outbox
-                    WHERE lane = $1 AND tx >= $3::text::xid8 AND seq + 0 <= $4 AND seq <> ALL ($6)
+                    WHERE lane = $1 AND tx >= $3::text::xid8 AND seq + 0 <= $4 AND {NOT_RECORDED}
                     UNION ALL
-                    (SELECT * FROM verdict_outbox WHERE lane = $1 AND seq > $4 AND seq <> ALL ($6) ORDER BY seq LIMIT $5)
+                    (SELECT * FROM verdict_outbox WHERE lane = $1 AND seq > $4 AND {NOT_RECORDED} ORDER BY seq LIMIT $5)
                 ) AS visible ORDER BY seq LIMIT $5
             ) AS next
         ) AS sized WHERE bytes_before < $7
     ) AS event ON true ORDER BY seq";
+
+/// `$6` and `$8` are the numbers and ids of the recorded batch.
+const NOT_RECORDED: &str = "(seq <> ALL ($6::bigint[]) OR id <> ($8::uuid[])[array_position($6::bigint[], seq)])";
 
 const BATCH_EVENTS: &str = "verdict_outbox WHERE lane = $1 AND seq = ANY ($2) ORDER BY seq";
 
@@ -90,6 +98,9 @@ pub struct PostgresStore {
     advance: Statement,
     read: Statement,
     cursor: Cursor,
+    ids: ReadIds<Uuid>,
+    /// Whether policies of the outbox applied to this role at the last read.
+    has_policies: bool,
 }
 
 /// Where the relay reads on.
@@ -110,11 +121,16 @@ impl Cursor {
 }
 
 impl PostgresStore {
-    pub(super) async fn open(client: Client, lane: u16) -> Result<Self, PostgresError> {
-        let read = format!("SELECT pg_current_snapshot()::text, {} FROM {NEXT_EVENTS}", event_columns());
+    pub(super) async fn open(client: Client, lane: u16) -> Result<Self, Error> {
+        check_visibility(&client).await?;
+        let (columns, events) = (event_columns(), NEXT_EVENTS.replace("{NOT_RECORDED}", NOT_RECORDED));
+        let read = format!(
+            "SELECT pg_current_snapshot()::text, row_security_active('verdict_outbox'::regclass), {columns} FROM {events}"
+        );
         let (state, advance, read) =
             (client.prepare(STATE).await?, client.prepare(ADVANCE).await?, client.prepare(&read).await?);
-        Ok(Self { client, lane: lane.cast_signed(), state, advance, read, cursor: Cursor::start() })
+        let (lane, cursor, ids) = (lane.cast_signed(), Cursor::start(), ReadIds::new());
+        Ok(Self { client, lane, state, advance, read, cursor, ids, has_policies: false })
     }
 
     /// Runs a statement in a transaction, in one round trip: the driver sends each request when it is first polled.
@@ -153,8 +169,11 @@ impl Store for PostgresStore {
         let batch = format_batch(change.batch);
         let (park, reasons): (Vec<i64>, Vec<&str>) =
             change.park.iter().map(|(seq, reason)| (seq, reason.as_str())).unzip();
-        let values: [&(dyn ToSql + Sync); 8] =
-            [&self.lane, &n, &change.position, &batch, &change.holder, &change.published, &park, &reasons];
+        let (published, published_ids): (Vec<i64>, Vec<_>) = self.ids.recorded(change.published).into_iter().unzip();
+        let ids: Vec<Option<Uuid>> = park.iter().map(|seq| self.ids.to_park(*seq).1).chain(published_ids).collect();
+        self.ids.note_change(change);
+        let values: [&(dyn ToSql + Sync); 9] =
+            [&self.lane, &n, &change.position, &batch, &change.holder, &published, &park, &reasons, &ids];
         if change.redrive.is_empty() {
             return Ok(!self.query(&self.advance, &values).await?.is_empty());
         }
@@ -177,11 +196,19 @@ impl Store for PostgresStore {
     async fn read(&mut self, recorded: &[i64], limit: usize) -> Result<Vec<StoredEvent>, Error> {
         let Cursor { head, in_progress, next } = &self.cursor;
         let (limit, bytes) = (i64::try_from(limit)?, i64::try_from(MAX_BATCH_BYTES)?);
-        let values: [&(dyn ToSql + Sync); 7] = [&self.lane, in_progress, next, head, &limit, &recorded, &bytes];
+        let (recorded, ids): (Vec<i64>, Vec<Option<Uuid>>) = self.ids.recorded(recorded).into_iter().unzip();
+        let values: [&(dyn ToSql + Sync); 8] = [&self.lane, in_progress, next, head, &limit, &recorded, &bytes, &ids];
         let rows = self.query(&self.read, &values).await?;
-        let snapshot: &str = rows.first().ok_or("PostgreSQL returned no snapshot")?.get(0);
-        let events = rows.iter().filter(|row| row.get::<_, Option<i64>>("seq").is_some()).map(stored_event);
-        let events = events.collect::<Vec<_>>();
+        let first = rows.first().ok_or("PostgreSQL returned no snapshot")?;
+        let (snapshot, has_policies): (&str, bool) = (first.get(0), first.get(1));
+        // The cursor must not pass rows that are hidden. Changed policies are noticed with the parked keys.
+        if has_policies && !self.has_policies {
+            check_visibility(&self.client).await?;
+        }
+        self.has_policies = has_policies;
+        let found = rows.iter().filter(|row| row.get::<_, Option<i64>>("seq").is_some());
+        self.ids.note_read(found.clone().map(number_and_id));
+        let events = found.map(stored_event).collect::<Vec<_>>();
         let last = events.last().map_or(*head, |last| last.seq);
         // If all of them were late, there may be more: the next read looks for them with the same snapshot.
         if events.is_empty() || last > *head {
@@ -192,10 +219,13 @@ impl Store for PostgresStore {
 
     async fn read_batch(&mut self, numbers: &[i64]) -> Result<Vec<StoredEvent>, Error> {
         let read = self.client.prepare(&format!("SELECT {} FROM {BATCH_EVENTS}", event_columns())).await?;
-        Ok(self.query(&read, &[&self.lane, &numbers]).await?.iter().map(stored_event).collect())
+        let rows = self.query(&read, &[&self.lane, &numbers]).await?;
+        self.ids.note_batch(numbers, rows.iter().map(number_and_id));
+        Ok(rows.iter().map(stored_event).collect())
     }
 
     async fn parked_keys(&mut self) -> Result<Vec<ParkedKey>, Error> {
+        check_visibility(&self.client).await?;
         // Keys that are no UTF-8 may have the same lossy form.
         let mut keys = BTreeMap::new();
         for row in self.read_parked().await? {
@@ -218,6 +248,10 @@ impl Cursor {
         let in_progress = parts.next().unwrap_or_default().split(',').filter(|tx| !tx.is_empty());
         Ok(Self { head, in_progress: in_progress.map(str::to_owned).collect(), next })
     }
+}
+
+fn number_and_id(row: &Row) -> (i64, Uuid) {
+    (row.get("seq"), row.get("id"))
 }
 
 fn stored_event(row: &Row) -> StoredEvent {

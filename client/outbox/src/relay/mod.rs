@@ -14,6 +14,8 @@ mod lane;
 mod lease;
 pub mod memory;
 mod portion;
+#[cfg(any(feature = "postgres", feature = "mysql", feature = "sqlite"))]
+pub(crate) mod read_ids;
 pub(crate) mod refusal;
 mod settings;
 mod store;

@@ -16,24 +16,32 @@ use crate::{
     Error, Event, from_micros,
     relay::{
         Advance, BEHIND, LaneState, MAX_BATCH_BYTES, ParkedKey, Store, StoredEvent, WAITING, format_batch, parse_batch,
+        read_ids::{EventRef, ReadIds},
         refusal::stand_in,
     },
 };
 
 const COLUMNS: &str = "seq, lane, id, topic, key, version, payload, headers, xid, at";
 
+/// Selects the event with the number `?1` and the id `?2`, or any id if that is null.
+const IS_EVENT: &str = "seq = ?1 AND (?2 IS NULL OR CAST(id AS BLOB) = ?2)";
+
 /// A lane of an outbox in SQLite. There is one writer at a time, so events become visible in the order of their numbers.
 #[derive(Debug)]
 pub struct SqliteStore {
     database: Arc<Mutex<Connection>>,
     lane: u16,
+    ids: ReadIds<Vec<u8>>,
 }
+
+/// Events, each with its id as it is stored.
+type Found = (Vec<StoredEvent>, Vec<(i64, Vec<u8>)>);
 
 impl SqliteStore {
     pub(super) fn open(path: &Path, lane: u16) -> rusqlite::Result<Self> {
         let database = super::open_file(path)?;
         database.busy_timeout(Duration::from_secs(3))?;
-        Ok(Self { database: Arc::new(Mutex::new(database)), lane })
+        Ok(Self { database: Arc::new(Mutex::new(database)), lane, ids: ReadIds::new() })
     }
 
     /// Runs `work` on a thread that may block.
@@ -44,27 +52,43 @@ impl SqliteStore {
         let database = Arc::clone(&self.database);
         spawn_blocking(move || work(&mut database.lock().unwrap_or_else(PoisonError::into_inner))).await?
     }
+}
 
-    /// Reads events of the lane, in the order of their numbers.
-    async fn events(&self, condition: String, limit: usize, max_bytes: usize) -> Result<Vec<StoredEvent>, Error> {
-        let lane = self.lane;
-        let read =
-            format!("SELECT {COLUMNS} FROM verdict_outbox WHERE lane = ?1 AND {condition} ORDER BY seq LIMIT ?2");
-        self.run(move |database| {
-            let (mut events, mut bytes) = (Vec::new(), 0);
-            let mut statement = database.prepare_cached(&read)?;
-            let mut rows = statement.query(params![lane, i64::try_from(limit)?])?;
-            while bytes < max_bytes
-                && let Some(row) = rows.next()?
-            {
-                let event = stored_event(row)?;
-                bytes += event.event.size();
-                events.push(event);
-            }
-            Ok(events)
-        })
-        .await
+/// Reads events of a lane, in the order of their numbers.
+fn read_events(
+    database: &Connection,
+    lane: u16,
+    condition: &str,
+    limit: usize,
+    max_bytes: usize,
+) -> Result<Found, Error> {
+    let read = format!(
+        "SELECT {COLUMNS}, CAST(id AS BLOB) AS stored_id FROM verdict_outbox WHERE lane = ?1 AND {condition} \
+         ORDER BY seq LIMIT ?2"
+    );
+    let (mut events, mut ids, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut statement = database.prepare_cached(&read)?;
+    let mut rows = statement.query(params![lane, i64::try_from(limit)?])?;
+    while bytes < max_bytes
+        && let Some(row) = rows.next()?
+    {
+        let event = stored_event(row)?;
+        bytes += event.event.size();
+        ids.push((event.seq, row.get::<_, Option<Vec<u8>>>("stored_id")?.unwrap_or_default()));
+        events.push(event);
     }
+    Ok((events, ids))
+}
+
+/// The number of the last of these events that is in the outbox, or 0.
+fn last_present(database: &Connection, events: &[EventRef<Vec<u8>>]) -> rusqlite::Result<i64> {
+    let mut find = database.prepare_cached(&format!("SELECT 1 FROM verdict_outbox WHERE {IS_EVENT}"))?;
+    for (seq, id) in events.iter().rev() {
+        if find.exists(params![seq, id])? {
+            return Ok(*seq);
+        }
+    }
+    Ok(0)
 }
 
 impl Store for SqliteStore {
@@ -87,7 +111,9 @@ impl Store for SqliteStore {
     async fn advance(&mut self, n: i64, change: &Advance<'_>) -> Result<bool, Error> {
         let (lane, position, batch, holder) =
             (self.lane, change.position, format_batch(change.batch), change.holder.to_owned());
-        let (published, park, redrive) = (change.published.to_vec(), change.park.to_vec(), change.redrive.to_vec());
+        let (published, redrive) = (self.ids.recorded(change.published), change.redrive.to_vec());
+        let park: Vec<_> = change.park.iter().map(|(seq, reason)| (self.ids.to_park(*seq), reason.clone())).collect();
+        self.ids.note_change(change);
         self.run(move |database| {
             let transaction = database.transaction_with_behavior(TransactionBehavior::Immediate)?;
             let change = "UPDATE verdict_relay SET n = n + 1, position = ?3, batch = ?4, holder = ?5, \
@@ -95,14 +121,14 @@ impl Store for SqliteStore {
             if transaction.execute(change, params![lane, n, position, batch, holder])? == 0 {
                 return Ok(false);
             }
-            let mut delete = transaction.prepare_cached("DELETE FROM verdict_outbox WHERE seq = ?1")?;
-            for seq in published {
-                delete.execute([seq])?;
+            let mut delete = transaction.prepare_cached(&format!("DELETE FROM verdict_outbox WHERE {IS_EVENT}"))?;
+            for (seq, id) in published {
+                delete.execute(params![seq, id])?;
             }
-            for (seq, reason) in park {
-                let copy = format!("INSERT INTO verdict_parked ({COLUMNS}, reason) SELECT {COLUMNS}, ?2 FROM verdict_outbox WHERE seq = ?1");
-                transaction.execute(&copy, params![seq, reason])?;
-                delete.execute([seq])?;
+            for ((seq, id), reason) in park {
+                let copy = format!("INSERT INTO verdict_parked ({COLUMNS}, reason) SELECT {COLUMNS}, ?3 FROM verdict_outbox WHERE {IS_EVENT}");
+                transaction.execute(&copy, params![seq, id, reason])?;
+                delete.execute(params![seq, id])?;
             }
             drop(delete);
             if !redrive.is_empty() {
@@ -115,14 +141,26 @@ impl Store for SqliteStore {
     }
 
     async fn read(&mut self, recorded: &[i64], limit: usize) -> Result<Vec<StoredEvent>, Error> {
-        // All events of the lane up to the last recorded one are recorded, or were parked.
-        let last = recorded.last().copied().unwrap_or_default();
-        self.events(format!("seq > {last}"), limit, MAX_BATCH_BYTES).await
+        let (lane, recorded) = (self.lane, self.ids.recorded(recorded));
+        let read = self.run(move |database| {
+            let snapshot = database.transaction()?;
+            // All events of the lane up to the last recorded one are recorded, or were parked.
+            let last = last_present(&snapshot, &recorded)?;
+            read_events(&snapshot, lane, &format!("seq > {last}"), limit, MAX_BATCH_BYTES)
+        });
+        let (events, ids) = read.await?;
+        self.ids.note_read(ids);
+        Ok(events)
     }
 
     async fn read_batch(&mut self, numbers: &[i64]) -> Result<Vec<StoredEvent>, Error> {
         let list = numbers.iter().map(i64::to_string).collect::<Vec<_>>().join(", ");
-        self.events(format!("seq IN ({list})"), numbers.len(), usize::MAX).await
+        let (lane, count) = (self.lane, numbers.len());
+        let read =
+            self.run(move |database| read_events(database, lane, &format!("seq IN ({list})"), count, usize::MAX));
+        let (events, ids) = read.await?;
+        self.ids.note_batch(numbers, ids);
+        Ok(events)
     }
 
     async fn parked_keys(&mut self) -> Result<Vec<ParkedKey>, Error> {

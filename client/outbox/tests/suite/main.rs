@@ -13,4 +13,6 @@ mod order;
 mod parking;
 mod refusals;
 mod relay;
+mod reused_numbers;
+mod row_security;
 mod rows;

@@ -16,7 +16,7 @@ use crate::{
     admin::outbox::{
         Lanes, Operation as _, OutboxError,
         broker::Broker,
-        config::{Database, RelayConfig, folder, invalid, load},
+        config::{Database, RelayConfig, connect_to_postgres, folder, invalid, load},
     },
     support::{listener::bind, shutdown::StopSignals},
     telemetry::{
@@ -66,7 +66,16 @@ impl Relay {
             Some(address) => Some(bind(address).await?.0),
             None => None,
         };
-        let lanes: Vec<u16> = Lanes.run_on(&database).await?.iter().map(|lane| lane.lane).collect();
+        let lanes: Vec<u16> = match &database {
+            // `Lanes` fails if events may be hidden. The relay reports that as not ready, and waits for the remedy.
+            Database::Postgres(connector) => {
+                let outbox = postgres::Outbox::open(&connect_to_postgres(connector).await?).await;
+                outbox.map_err(OutboxError::from)?.lanes().collect()
+            }
+            Database::Mysql(_) | Database::Sqlite(_) => {
+                Lanes.run_on(&database).await?.iter().map(|lane| lane.lane).collect()
+            }
+        };
         let metrics = Arc::new(EventMetrics::new(&lanes));
         settings.observer = Some(metrics.clone());
         info!(lanes = lanes.len(), "started");
