@@ -8,10 +8,12 @@ use crate::ConnectError;
 
 /// A parameter is removed when it is read, so that those remain that nothing has handled.
 #[derive(Default)]
-pub(crate) struct Parameters(pub(crate) BTreeMap<String, String>, Unsure);
+pub(crate) struct Parameters(pub(crate) BTreeMap<String, String>, Unsure, Repeated);
 
 /// Names that may be part of a password which lacks its quotes or escapes.
 type Unsure = Vec<String>;
+/// Names that were given twice. As in libpq, the last value counts.
+type Repeated = Vec<String>;
 
 /// How the names of libpq's and MySQL's parameters begin. Errors always show these.
 const KNOWN: [&str; 11] =
@@ -71,12 +73,14 @@ impl Parameters {
     /// Errors show names. Text that does not look like one may be part of a password.
     fn insert(&mut self, name: &str, value: String) -> Option<()> {
         let is_name = !name.is_empty() && name.chars().all(|char| char.is_ascii_alphabetic() || "_-".contains(char));
-        if let Some(earlier) = self.0.get_mut(name).filter(|_| ["host", "hostaddr", "port"].contains(&name)) {
-            // As in tokio-postgres, these add to the list.
-            *earlier = format!("{earlier},{value}");
-            return Some(());
-        }
-        is_name.then(|| drop(self.0.insert(name.to_owned(), value)))
+        is_name.then(|| self.2.extend(self.0.insert(name.to_owned(), value).map(|_| name.to_owned())))
+    }
+
+    /// MySQL's clients differ in which of two values they take.
+    #[cfg(feature = "mysql")]
+    pub(crate) fn refuse_repeated(&self, names: &[&str]) -> Result<(), ConnectError> {
+        let repeated = names.iter().find(|name| self.2.iter().any(|repeated| repeated == *name));
+        repeated.map_or(Ok(()), |name| Err(ConnectError::parameter(name, "is given twice: keep one")))
     }
 
     pub(crate) fn unsupported(&self, name: &str) -> ConnectError {

@@ -32,6 +32,21 @@ fn a_remote_host_is_unprotected_unless_tls_is_required() {
     }
 }
 
+/// The SDKs compare the same strings with libpq and with Node's drivers.
+#[test]
+fn a_string_names_the_same_server_in_every_language() {
+    let vectors: serde_json::Value = serde_json::from_str(include_str!("../../../sdk/vectors.json")).unwrap();
+    for case in vectors["connection_strings"].as_array().unwrap() {
+        let text = case["text"].as_str().unwrap();
+        let found = match text.starts_with('m') {
+            true => mysql::Connector::new(text).map(|it| it.destination()),
+            false => postgres::Connector::new(text).map(|it| it.destination()),
+        };
+        let expected = serde_json::from_value(serde_json::json!([case["servers"], case["database"]])).ok();
+        assert_eq!(found.ok(), expected, "{text}");
+    }
+}
+
 #[test]
 fn what_is_not_supported_is_refused_by_name() {
     for (text, name) in [

@@ -117,3 +117,11 @@ async fn is_writable(connection: &mut Conn) -> Result<bool, Error> {
     let read_only: Option<String> = connection.query_first("SELECT @@read_only").await?;
     Ok(matches!(read_only.as_deref(), Some("0" | "OFF")))
 }
+
+#[cfg(test)]
+impl Connector {
+    /// The servers and the database that the string names.
+    pub(crate) fn destination(&self) -> (Vec<String>, Option<String>) {
+        (self.first.hosts.iter().map(Host::to_string).collect(), self.first.hosts[0].0.db_name().map(str::to_owned))
+    }
+}

@@ -67,6 +67,7 @@ impl Plan {
         let is_known = |scheme: &str| ["mysql", "mariadb"].contains(&scheme.to_ascii_lowercase().as_str());
         let url = text.trim().split_once("://").filter(|(scheme, _)| is_known(scheme));
         let mut all = url.and_then(|(_, rest)| Parameters::from_url(rest)).ok_or(ConnectError::Syntax(SYNTAX))?;
+        all.refuse_repeated(&["host", "port", "dbname", "socket"])?;
         for (alias, name) in ALIASES {
             if all.take(alias).is_some_and(|value| all.0.insert((*name).to_owned(), value).is_some()) {
                 return Err(ConnectError::parameter(alias, format!("repeats {name}")));

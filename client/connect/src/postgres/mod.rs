@@ -190,3 +190,11 @@ fn may_depend_on_tls(error: &tokio_postgres::Error) -> bool {
     error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
         || cause.is_some_and(|cause| matches!(cause.kind(), io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput))
 }
+
+#[cfg(test)]
+impl Connector {
+    /// The servers and the database that the string names.
+    pub(crate) fn destination(&self) -> (Vec<String>, Option<String>) {
+        (self.first.hosts.iter().map(Host::to_string).collect(), self.first.config.get_dbname().map(str::to_owned))
+    }
+}

@@ -32,6 +32,9 @@ def locate(text: str) -> tuple[str, str]:
         kind = _SCHEMES.get(url[1].lower())
         if kind is None:
             raise ValueError(f"unknown kind of database {url[1]}://: write {_EXPECTED}")
+        # Nodes and relays read up to the last @ as the login. Here a part of the password would become the host.
+        if re.match(r"[^/?]*/[^?]*@[^?]*/", trimmed[url.end() :]):
+            raise ValueError("the URL's password has a /: write special characters as %XX")
         return kind, f"{kind}://{trimmed[url.end() :]}"
     if _LIBPQ.search(trimmed):
         return "postgres", trimmed
