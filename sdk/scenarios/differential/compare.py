@@ -36,7 +36,8 @@ def find_differences(program, native, branch):
     if outcome not in ("committed", "rolled back"):
         found["doubt"] = outcome
     if is_committed:
-        compare("ended early", [], branch.before_decision)
+        compare("ended early", [], [sign for sign in branch.before_decision if sign != "shared lock"])
+        compare("shared lock", False, "shared lock" in branch.before_decision)
         compare("accepted", "committed", native.reply["outcome"])
     if branch.is_killed:
         return found

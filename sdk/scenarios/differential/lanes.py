@@ -173,7 +173,7 @@ class Lane:
         def inspect(request):
             """No outcome is decided while the second database has not voted."""
             vote = VOTE.search(request)
-            if vote and {"advisory_lock", "share_lock", "notify", "foreign_write"} & set(program.features):
+            if vote and {"advisory_lock", "share_lock", "row_lock", "notify", "foreign_write"} & set(program.features):
                 # An SDK may drive both branches at the same time.
                 time.sleep(0.02)
                 run.before_decision = self._signs_of_an_end(program, number)
@@ -208,7 +208,8 @@ class Lane:
         is_unlocked = not self._is_locked(number)
         free_row = f"SELECT 1 FROM shared WHERE run = -{number} FOR UPDATE SKIP LOCKED"
         signs = {
-            "its row lock was free": "share_lock" in program.features and self._rows(program.database, free_row),
+            "its row lock was free": "row_lock" in program.features and self._rows(program.database, free_row),
+            "shared lock": "share_lock" in program.features and self._rows(program.database, free_row),
             "its advisory lock was free": "advisory_lock" in program.features and is_unlocked,
             "its notification had arrived": str(number) in self._notified,
             "its foreign row was visible": self._rows("second", f"SELECT 1 FROM far WHERE run = {number}"),

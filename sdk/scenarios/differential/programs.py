@@ -152,6 +152,10 @@ class Writer:
     def share_lock(self):
         return [sql("SELECT amount FROM shared WHERE run = -{run} LOCK IN SHARE MODE")]
 
+    @feature()
+    def row_lock(self):
+        return [sql("SELECT amount FROM shared WHERE run = -{run} FOR UPDATE")]
+
     @feature(on="postgres", writes=False)
     def cursor(self):
         name = f"rows_{next(self.numbers)}"
@@ -278,7 +282,12 @@ class Writer:
 
     @feature(is_hazard=True, writes=False)
     def other_kind(self):
-        self.program.wrong_resource = self.random.choice(["other product", "stream"])
+        self.program.wrong_resource = "other product"
+        return []
+
+    @feature(is_hazard=True, writes=False)
+    def participant(self):
+        self.program.wrong_resource = "stream"
         return []
 
     def set_isolation(self, way, level):
@@ -354,6 +363,7 @@ KNOWN = [
     (["unawaited_enlist"], "rollback"),
     (["write", "other_database"], "commit"),
     (["write", "other_kind"], "commit"),
+    (["write", "participant"], "commit"),
 ]
 
 
