@@ -10,13 +10,12 @@ kinds of database connections:
 from __future__ import annotations
 
 import asyncio
-import inspect
 import os
 import random
 import threading
 import time
 import uuid
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Coroutine, Generator, Iterable
 from enum import Enum
 from datetime import timedelta
 from typing import Any, TypeVar
@@ -79,9 +78,9 @@ def run(steps: Steps[T]) -> T:
     value = None
     while True:
         try:
-            if inspect.iscoroutine(value):
+            if isinstance(value, Coroutine):
                 value.close()
-                text = f"{value.__qualname__} is a coroutine, and would never run: use AsyncBranchTable or AsyncInbox"
+                text = f"{getattr(value, '__qualname__', value)} is a coroutine, and would never run: use AsyncBranchTable or AsyncInbox"
                 value = steps.throw(TypeError(text))
             else:
                 value = steps.send(value)
@@ -291,6 +290,8 @@ class Calls:
     def __init__(self, channels: Channels, router: Router, deadline: float):
         self.channels, self.router, self.deadline = channels, router, deadline
         self._cluster: bytes = b""
+        self.trusted_databases: dict[tuple[str, str, str], float] = {}
+        """Until when a resource, database and server need no check."""
         self._pacer = Pacer(is_async=channels._is_async)
 
     def start(
@@ -308,9 +309,20 @@ class Calls:
             self._pacer.leave(turn, has_succeeded=reply is not None)
 
     def call(
-        self, service: str, name: str, request: Any, *, within: float = 0, needs_outcome: bool = False, turn: Turn | None = None
+        self,
+        service: str,
+        name: str,
+        request: Any,
+        *,
+        within: float = 0,
+        needs_outcome: bool = False,
+        is_optional: bool = False,
+        turn: Turn | None = None,
     ) -> Steps[Any]:
-        """`within` is how long the work itself may take, in seconds. With `needs_outcome`, no other reply is an answer."""
+        """`within` is how long the work itself may take, in seconds. With `needs_outcome`, no other reply is an answer.
+
+        With `is_optional`, the result is None if the node does not have the method.
+        """
         by = (turn.asked_at if turn else time.monotonic()) + self.deadline + within
         attempt_timeout, pause, last = 0.5 + within, 0.01, "no attempt was made"
         retries: set[Retry] = set()
@@ -328,6 +340,8 @@ class Calls:
                     raise Refused("EXPIRED", "the transaction is too old to commit, and whether it committed is no longer known")
                 retry, at_least, last = Retry.ANYWHERE, 0.0, f"{node}: there is no outcome yet"
             except grpc.RpcError as error:
+                if is_optional and error.code() == grpc.StatusCode.UNIMPLEMENTED:
+                    return None
                 retry, at_least = self.router.record_failure(node, error)
                 last = f"{node}: {error.details()}"
                 if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:

@@ -1,10 +1,8 @@
-"""Branches that the application works on in its own database session. Those of MariaDB and MySQL are in _xa.py.
+"""Branches that the application works on in its own database session. _postgres.py and _xa.py have their statements.
 
-    open ── prepare: PREPARE TRANSACTION ──▶ prepared ── settle: COMMIT PREPARED, ROLLBACK PREPARED
-      └── abandon: ROLLBACK                     └── the session is lost: the cluster settles the branch
+    open ── hooks, flushes ── end of the work ── check of the database ── vote ── outcome ── detached
 
-The drivers' own functions for two-phase commit are not used. `tpc_prepare` reports no error when PostgreSQL rolls back
-instead of preparing, and SQLAlchemy rolls a prepared branch back when its session is closed.
+All branches of a transaction pass each step before any takes the next. None ends before the outcome, unless it refuses.
 """
 
 from __future__ import annotations
@@ -12,30 +10,26 @@ from __future__ import annotations
 import contextlib
 import logging
 import uuid
+import weakref
 from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any
 
 from . import _api
-from ._calls import Steps
+from ._calls import Calls, Steps
+from ._database_check import find_mismatch
 from ._drivers import error_code
-from ._sessions import DatabaseSession
+from ._patches import MUST_NOT_END
+from ._session import DatabaseSession
 from ._values import describe
 from .contract import Refusal
 
 _log = logging.getLogger("verdict")
 
-ENDED_BY_APPLICATION = "the application ended the transaction itself: its work may be committed"
-
-# This setting is gone if the application ends the transaction itself.
-_MARK = "SET LOCAL verdict.branch = '{}'"
-# Only the role that prepares a transaction can end it, so this is the role that logged in. Deferred constraints are checked
-# before that, as the role that did the work.
-_OWN_ROLE = "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE"
-# With the evidence the cluster can find out later whether the branch was committed.
-_EVIDENCE = """SELECT current_setting('verdict.branch', true) = ?, pg_current_xact_id_if_assigned()::text::int8 AS xact,
-    (SELECT system_identifier FROM pg_control_system()),
-    ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8"""
-# Deadlocks, lack of resources and shutdowns: the same work may succeed in another transaction.
-_RETRYABLE = ("08", "40", "53", "57")
+MAY_BE_COMMITTED = "the application ended the transaction itself: its work may be committed"
+_ROLLED_BACK = "the application ended the transaction itself, or lost its connection: its work is rolled back"
+# The limit of SQLAlchemy's own commit.
+_MAX_FLUSHES = 100
 
 
 def name_of(cluster: bytes, xid: uuid.UUID, number: int) -> str:
@@ -54,25 +48,47 @@ class DatabaseBranch(ABC):
     holds_connection = False
     """Whether the connection can do nothing else while the branch is prepared."""
 
-    def __init__(self, number: int, resource: str, session: DatabaseSession):
+    def __init__(self, number: int, resource: str, session: DatabaseSession, calls: Calls):
         self.message = _api.message("Branch")(number=number, resource=resource)
-        self._session, self._driver = session, session.driver
-        self._name = ""
-        self._is_prepared = self._is_closed = self._is_detached = False
+        self.may_be_committed = False
+        """Whether the application has ended the transaction in a way that could not be stopped."""
+        self.error: Exception | None = None
+        """What made the branch refuse."""
+        self._session, self._driver, self._calls = session, session.driver, calls
+        self._name = self._rollback_reason = ""
+        self._location = "", ""
+        """The connection's database and server."""
+        self._is_open = self._is_prepared = self._is_doomed = self._is_closed = self._is_detached = False
 
     @abstractmethod
     def _begin(self, cluster: bytes, xid: uuid.UUID) -> Steps[None]: ...
 
     @abstractmethod
+    def _start(self) -> Steps[None]:
+        """The part of `_begin` that opens the transaction."""
+
+    def _end_work(self) -> Steps[None]:
+        """Afterwards `_location` is known."""
+        yield from ()
+
+    @abstractmethod
     def _prepare(self) -> Steps[bool]:
-        """Returns False if the branch has only read, and has ended. Sets `may_be_prepared` before it prepares."""
+        """Returns False if the branch has only read, and stays open. Sets `may_be_prepared` before it prepares."""
 
     @abstractmethod
     def _roll_back(self) -> Steps[None]: ...
 
     @abstractmethod
+    def _end_unprepared(self, verb: str) -> Steps[None]:
+        """Ends the branch that has only read with COMMIT or ROLLBACK."""
+
+    @abstractmethod
     def _finish(self, verb: str) -> Steps[None]:
         """Ends the prepared branch with COMMIT or ROLLBACK."""
+
+    @abstractmethod
+    def _record_release(self) -> None:
+        """The application has closed the connection or returned it, so the branch can't ask what it did before."""
 
     @abstractmethod
     def _is_retryable(self, error: Exception) -> bool: ...
@@ -83,38 +99,69 @@ class DatabaseBranch(ABC):
     def _has_connection(self) -> bool:
         return not self._is_closed and not self._is_detached and self._session.has_connection()
 
-    def enlist(self, cluster: bytes, xid: uuid.UUID) -> Steps[None]:
+    def _has_voted(self, vote: str) -> bool:
+        return bool(self.message.vote == _api.value("Vote", vote))
+
+    def enlist(self, cluster: bytes, transaction: Any) -> Steps[None]:
         """All that the session's open transaction has done and will do belongs to the branch."""
-        self._session.join()
+        self._transaction = weakref.ref(transaction)
         try:
-            yield from self._begin(cluster, xid)
+            self._session.join(self)
+            yield from self._begin(cluster, transaction.xid)
         except BaseException:
             self._session.cancel_join()
             raise
 
-    def prepare(self) -> Steps[None]:
-        """Ends the work and sets the vote."""
+    # The four methods of `EndHandler`.
+
+    def is_enlisted(self) -> bool:
+        return self._transaction() is not None
+
+    def refuse_commit(self) -> Exception:
+        self._is_doomed = True
+        return RuntimeError(f"an enlisted session can't commit by itself, so its work is rolled back: {MUST_NOT_END}")
+
+    def roll_back_early(self) -> Steps[None]:
         if self.message.vote:
             return
+        self._is_doomed = True
+        # A pool of psycopg rolls back a connection that it has already taken back.
+        if self._has_connection() or self._driver.is_released():
+            with contextlib.suppress(Exception):
+                yield from self._roll_back()
+                yield from self._driver.reset()
+
+    def restart(self) -> Steps[None]:
+        if not self.message.vote:
+            yield from self._start()
+
+    def attempt(self, step: Callable[[DatabaseBranch], Steps[None]]) -> Steps[None]:
+        """Takes a step towards the vote. After an error the branch has refused."""
         try:
-            if not self._has_connection():
-                raise Refusal(ENDED_BY_APPLICATION, "25000")
-            yield from self._session.flush()
-            self._is_prepared = yield from self._prepare()
-            self.message.may_be_prepared = False
-            self._vote("PREPARED" if self._is_prepared else "READ_ONLY")
+            if self._is_doomed or not self._has_connection():
+                raise Refusal(_ROLLED_BACK, "25000")
+            yield from step(self)
         except Refusal as refusal:
-            yield from self._refuse(refusal)
+            yield from self.refuse(refusal)
         except Exception as error:
+            self.error = error
             # SQLAlchemy wraps the driver's error.
             cause = getattr(error, "orig", None) or error
-            yield from self._refuse(Refusal(describe(cause), error_code(cause), retryable=self._is_retryable(cause)))
+            is_hook = step in _APPLICATION_STEPS and cause is error and not error_code(error)
+            retryable = not is_hook and self._is_retryable(cause)
+            yield from self.refuse(Refusal(describe(cause), error_code(cause), retryable=retryable))
 
-    def _refuse(self, refusal: Refusal) -> Steps[None]:
-        self._vote("REFUSED")
-        reason = self.message.reason
-        reason.code, reason.text = "REFUSED", describe(f"{self.message.resource}: {refusal.text}")
-        reason.source_code, reason.retryable = refusal.code, refusal.retryable
+    def check_database(self) -> Steps[None]:
+        if mismatch := (yield from find_mismatch(self._calls, self.message.resource, *self._location)):
+            yield from self.refuse(Refusal(mismatch))
+
+    def vote(self) -> Steps[None]:
+        self._is_prepared = yield from self._prepare()
+        self.message.may_be_prepared = False
+        self.message.vote = _api.value("Vote", "PREPARED" if self._is_prepared else "READ_ONLY")
+
+    def refuse(self, refusal: Refusal) -> Steps[None]:
+        self.message.vote = _api.value("Vote", "REFUSED")
         if self._has_connection():
             try:
                 yield from self._roll_back()
@@ -123,9 +170,13 @@ class DatabaseBranch(ABC):
                     self.message.may_be_prepared = False
             except Exception:
                 yield from self._close()
-
-    def _vote(self, vote: str) -> None:
-        self.message.vote = _api.value("Vote", vote)
+        else:
+            self._record_release()
+        if self.may_be_committed:
+            refusal = Refusal(MAY_BE_COMMITTED, "25000")
+        reason = self.message.reason
+        reason.code, reason.text = "REFUSED", describe(f"{self.message.resource}: {refusal.text}")
+        reason.source_code, reason.retryable = refusal.code, refusal.retryable
 
     def _close(self) -> Steps[None]:
         """The database then rolls back a branch that is not prepared."""
@@ -133,28 +184,42 @@ class DatabaseBranch(ABC):
         with contextlib.suppress(Exception):
             yield from self._session.discard()
 
-    def abandon(self) -> Steps[None]:
-        """Rolls back work that was never prepared."""
+    def abandon(self, reason: str = "") -> Steps[None]:
+        """Rolls back work that has not voted."""
         if not self.message.vote:
-            yield from self._refuse(Refusal("the application rolled it back", retryable=True))
+            self._rollback_reason = reason
+            yield from self.refuse(Refusal("the application rolled it back", retryable=True))
 
     def settle(self, committed: bool) -> Steps[bool]:
-        """Ends a prepared branch. Returns False if the cluster has to do it, because the session can't."""
-        if not self._is_prepared or not self._has_connection():
+        """Ends the branch as decided. Returns whether it was prepared, and the cluster need not settle it."""
+        if not self._has_connection():
             return False
         verb = "COMMIT" if committed else "ROLLBACK"
-        try:
-            yield from self._finish(verb)
-            self._is_prepared = False
-        except Exception as error:
-            _log.warning("could not %s branch %s, the cluster will: %s", verb, self._name, error)
-        return not self._is_prepared
+        if self._is_prepared:
+            try:
+                yield from self._finish(verb)
+                self._is_prepared = False
+            except Exception as error:
+                _log.warning("could not %s branch %s, the cluster will: %s", verb, self._name, error)
+            return not self._is_prepared
+        if self._is_open and self._has_voted("READ_ONLY"):
+            try:
+                yield from self._end_unprepared(verb)
+            except Exception as error:
+                _log.warning("could not %s branch %s, which has only read: %s", verb, self._name, error)
+                yield from self._close()
+        return False
 
-    def detach(self, committed: bool) -> Steps[None]:
-        """Gives the session back, without a transaction. The cluster settles a branch that is still prepared."""
+    def detach(self, committed: bool | None) -> Steps[None]:
+        """Gives the session back, without a transaction. The cluster settles a branch that is still prepared.
+
+        `committed` is None if the outcome is unknown.
+        """
         if self._is_detached:
             return
         yield from self.abandon()
+        if not self._is_prepared:
+            yield from self.settle(False)
         if self._has_connection():
             try:
                 yield from self._close() if self._is_prepared and self.holds_connection else self._driver.reset()
@@ -162,42 +227,63 @@ class DatabaseBranch(ABC):
                 yield from self._close()
         self._is_detached = True
         try:
-            yield from self._session.leave(committed)
+            yield from self._session.leave(False if self._has_voted("REFUSED") else committed)
         except Exception as error:
             _log.warning("could not end the session of branch %s: %s", self._name, error)
 
-    def run_commit_hooks(self) -> None:
-        if self.message.vote != _api.value("Vote", "REFUSED"):
-            self._session.run_commit_hooks()
+    def run_commit_hooks(self) -> Steps[None]:
+        if not self._has_voted("REFUSED"):
+            yield from self._session.run_commit_hooks()
 
 
-class PostgresBranch(DatabaseBranch):
-    def _begin(self, cluster: bytes, xid: uuid.UUID) -> Steps[None]:
-        self._name = name_of(cluster, xid, self.message.number)
-        yield from self._driver.begin()
-        yield from self._driver.execute(_MARK.format(self._name))
+def _run_hooks_before_flush(branch: DatabaseBranch) -> Steps[None]:
+    return branch._session.run_hooks_before_flush()
 
-    def _prepare(self) -> Steps[bool]:
-        yield from self._driver.execute(_OWN_ROLE)
-        ((is_open, *numbers),) = (yield from self._driver.execute(_EVIDENCE, self._name)).rows
-        if not is_open:
-            raise Refusal(ENDED_BY_APPLICATION, "25000")
-        if numbers[0] is None:
-            yield from self._driver.execute("COMMIT")
-            return False
-        self.message.payload = evidence(*[str(number).encode() for number in numbers])
-        self.message.may_be_prepared = True
-        # PostgreSQL answers ROLLBACK, and reports no error, if it could not prepare.
-        if (yield from self._driver.execute(f"PREPARE TRANSACTION '{self._name}'")).status != "PREPARE TRANSACTION":
-            raise Refusal("a statement had failed, so PostgreSQL rolled back", "25P02")
-        return True
 
-    def _roll_back(self) -> Steps[None]:
-        yield from self._driver.execute("ROLLBACK")
+def _flush(branch: DatabaseBranch) -> Steps[None]:
+    return branch._session.flush()
 
-    def _finish(self, verb: str) -> Steps[None]:
-        yield from self._driver.execute_alone(f"{verb} PREPARED '{self._name}'")
 
-    def _is_retryable(self, error: Exception) -> bool:
-        code = error_code(error)
-        return not code or code.startswith(_RETRYABLE)
+def _run_hooks_after_flush(branch: DatabaseBranch) -> Steps[None]:
+    return branch._session.run_hooks_after_flush()
+
+
+def _end_work(branch: DatabaseBranch) -> Steps[None]:
+    if branch._session.needs_flush():
+        raise Refusal(f"the session still has changes after {_MAX_FLUSHES} flushes: does a hook always add more?")
+    return branch._end_work()
+
+
+_APPLICATION_STEPS = (_run_hooks_before_flush, _flush, _run_hooks_after_flush)
+
+
+def collect_votes(branches: list[DatabaseBranch]) -> Steps[None]:
+    """After a refusal no further branch is prepared. Raises if the cluster does not answer the check of a database."""
+
+    def refused() -> DatabaseBranch | None:
+        return next((branch for branch in branches if branch._has_voted("REFUSED")), None)
+
+    def for_each(step: Callable[[DatabaseBranch], Steps[None]]) -> Steps[None]:
+        for branch in branches:
+            if not branch.message.vote and not refused():
+                yield from step(branch)
+
+    def attempt_each(step: Callable[[DatabaseBranch], Steps[None]]) -> Steps[None]:
+        return for_each(lambda branch: branch.attempt(step))
+
+    for hooks in (_run_hooks_before_flush, _run_hooks_after_flush):
+        yield from attempt_each(hooks)
+        # The hook of one session may add objects to another.
+        for _ in range(_MAX_FLUSHES):
+            yield from attempt_each(_flush)
+            if not any(branch._session.needs_flush() for branch in branches if not branch.message.vote):
+                break
+    yield from attempt_each(_end_work)
+    yield from for_each(DatabaseBranch.check_database)
+    yield from attempt_each(DatabaseBranch.vote)
+    if first := refused():
+        for branch in branches:
+            if not branch.message.vote:
+                yield from branch.abandon()
+                # The cluster may report the reason of either.
+                branch.message.reason.CopyFrom(first.message.reason)

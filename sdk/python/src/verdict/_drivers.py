@@ -19,6 +19,7 @@ from ._calls import Steps, with_block
 # PQTRANS_IDLE in libpq, STATUS_READY in psycopg2, and two flags in each reply of MariaDB and MySQL.
 _IDLE, _READY, _IN_TRANSACTION, _AUTOCOMMIT = 0, 1, 1, 2
 _DUPLICATE_ENTRY = 1062
+_PSYCOPG2_LEVELS = {1: "READ COMMITTED", 2: "REPEATABLE READ", 3: "SERIALIZABLE", 4: "READ UNCOMMITTED"}
 
 
 @dataclass(frozen=True)
@@ -49,14 +50,22 @@ class Driver:
     def execute(self, sql: str, *values: object) -> Steps[Result]:
         """Runs a statement that has `?` for each value."""
         with closing(self._cursor()) as cursor:
-            yield cursor.execute(*self._arguments(sql, values))
+            yield cursor.execute(*self._arguments(cursor, sql, values))
             return _result(cursor, cursor.fetchall() if cursor.description else [])
+
+    def execute_all(self, *statements: str) -> Steps[None]:
+        """Runs statements of PostgreSQL that have no values, in one round trip where the library can."""
+        yield from self.execute("; ".join(statements))
 
     def _cursor(self) -> Any:
         return self.raw.cursor()
 
-    def _arguments(self, sql: str, values: Sequence[object]) -> tuple[object, ...]:
-        return (sql.replace("?", self.placeholder), values) if values else (sql,)
+    def _arguments(self, cursor: Any, sql: str, values: Sequence[object]) -> tuple[object, ...]:
+        if not values:
+            return (sql,)
+        # SQLAlchemy's adapter for asyncio wraps psycopg's cursor.
+        is_raw = any(kind.__name__ == "RawCursorMixin" for kind in getattr(cursor, "_cursor", cursor).__class__.__mro__)
+        return _number_placeholders(sql) if is_raw else sql.replace("?", self.placeholder), values
 
     def value(self, sql: str, *values: object) -> Steps[Any]:
         """The first column of the first row, or None."""
@@ -77,7 +86,14 @@ class Driver:
     def begin(self) -> Steps[None]:
         """Makes sure that the next statement runs in a transaction."""
         if self.commits_at_once():
-            yield from self.execute("BEGIN")
+            yield from self.execute(self._begin_statement())
+
+    def _begin_statement(self) -> str:
+        return "BEGIN"
+
+    def is_released(self) -> bool:
+        """Whether the application has closed the connection, or given it back to its pool."""
+        return False
 
     def execute_alone(self, sql: str) -> Steps[None]:
         """Runs a statement after PREPARE TRANSACTION, without a BEGIN before it."""
@@ -122,6 +138,9 @@ class Mysql(Driver):
     def commits_at_once(self) -> bool:
         return getattr(self.raw, "server_status", 0) & (_IN_TRANSACTION | _AUTOCOMMIT) == _AUTOCOMMIT
 
+    def is_released(self) -> bool:
+        return getattr(self.raw, "_closed", False) is True
+
     def close(self) -> Steps[None]:
         # After PyMySQL's `close`, the application's own `close` would raise.
         yield getattr(self.raw, "_force_close", self.raw.close)()
@@ -133,19 +152,33 @@ class Psycopg(Driver):
     def __init__(self, raw: Any):
         super().__init__(raw)
         self.is_async = hasattr(raw, "__aenter__")
+        self._pool = getattr(raw, "_pool", None)
 
     def execute(self, sql: str, *values: object) -> Steps[Result]:
         cursor = self.raw.cursor(row_factory=lambda _: tuple)
 
         def send(_: object = None) -> Steps[None]:
-            yield cursor.execute(*self._arguments(sql, values))
+            yield cursor.execute(*self._arguments(cursor, sql, values))
 
         # In a pipeline the reply is read only at the end of a block.
         yield from with_block(self.raw.pipeline(), send) if self.raw.pgconn.pipeline_status else send()
         return _result(cursor, (yield cursor.fetchall()) if cursor.description else [])
 
+    def execute_all(self, *statements: str) -> Steps[None]:
+        # The extended protocol takes one at a time.
+        is_extended = self.raw.pgconn.pipeline_status or self.raw.prepare_threshold == 0
+        for sql in statements if is_extended else ["; ".join(statements)]:
+            yield from self.execute(sql)
+
     def commits_at_once(self) -> bool:
         return bool(self.raw.autocommit and self.raw.pgconn.transaction_status == _IDLE)
+
+    def _begin_statement(self) -> str:
+        level = self.raw.isolation_level
+        return _begin_with(level and level.name.replace("_", " "), self.raw.read_only, self.raw.deferrable)
+
+    def is_released(self) -> bool:
+        return (self.raw.closed and not self.raw.broken) or getattr(self.raw, "_pool", None) is not self._pool
 
     def begin(self) -> Steps[None]:
         if getattr(self.raw, "_num_transactions", 0):
@@ -163,6 +196,18 @@ class Psycopg(Driver):
 
 class Psycopg2(Driver):
     can_prepare = True
+    is_two_phase = False
+    """Whether `tpc_begin` has begun the transaction."""
+
+    def is_idle(self) -> bool:
+        return bool(self.raw.status == _READY and self.raw.get_transaction_status() == _IDLE)
+
+    def _begin_statement(self) -> str:
+        return _begin_with(_PSYCOPG2_LEVELS.get(self.raw.isolation_level), self.raw.readonly, self.raw.deferrable)
+
+    def is_released(self) -> bool:
+        # It is 2 for a broken connection.
+        return bool(self.raw.closed == 1)
 
     def commits_at_once(self) -> bool:
         if not self.raw.autocommit or self.raw.get_transaction_status() != _IDLE:
@@ -175,8 +220,10 @@ class Psycopg2(Driver):
     def reset(self) -> Steps[None]:
         # Otherwise psycopg2 sends no BEGIN before the next statement. The BEGIN here avoids a warning of the server.
         if self.raw.status != _READY:
-            yield from self.execute("BEGIN")
-            self.raw.rollback()
+            if self.raw.get_transaction_status() == _IDLE:
+                yield from self.execute("BEGIN")
+            (self.raw.tpc_rollback if self.is_two_phase else self.raw.rollback)()
+            self.is_two_phase = False
 
 
 class Asyncpg(Driver):
@@ -188,8 +235,7 @@ class Asyncpg(Driver):
 
     def execute(self, sql: str, *values: object) -> Steps[Result]:
         if values:
-            numbers = itertools.count(1)
-            sql = re.sub(r"\?", lambda _: f"${next(numbers)}", sql)
+            sql = _number_placeholders(sql)
         if sql.startswith("SELECT"):
             rows = yield self.raw.fetch(sql, *values)
             return Result([tuple(row) for row in rows], 0)
@@ -199,6 +245,9 @@ class Asyncpg(Driver):
 
     def commits_at_once(self) -> bool:
         return not self.raw.is_in_transaction()
+
+    def is_released(self) -> bool:
+        return self.identity() is None
 
     def begin(self) -> Steps[None]:
         # After a plain BEGIN, asyncpg would refuse the application's nested `transaction()`.
@@ -211,7 +260,8 @@ class Asyncpg(Driver):
         if self.raw._top_xact is not None and self.commits_at_once():
             yield from self.execute("BEGIN")
         if self._transaction is not None:
-            yield self._transaction.rollback()
+            transaction, self._transaction = self._transaction, None
+            yield transaction.rollback()
 
 
 _BLOCKING: dict[str, type[Driver]] = {
@@ -261,6 +311,21 @@ def error_code(error: BaseException) -> str:
     if number := error_number(error):
         return f"{number} ({state})" if state else str(number)
     return state
+
+
+def _number_placeholders(sql: str) -> str:
+    numbers = itertools.count(1)
+    return re.sub(r"\?", lambda _: f"${next(numbers)}", sql)
+
+
+def _begin_with(level: str | None, read_only: bool | None, deferrable: bool | None) -> str:
+    """None leaves the session's default."""
+    modes = [
+        level and f"ISOLATION LEVEL {level}",
+        {True: "READ ONLY", False: "READ WRITE", None: ""}[read_only],
+        {True: "DEFERRABLE", False: "NOT DEFERRABLE", None: ""}[deferrable],
+    ]
+    return " ".join(["BEGIN", *filter(None, modes)])
 
 
 def _result(cursor: Any, rows: Sequence[Any]) -> Result:

@@ -14,7 +14,8 @@ from ._counts import Counters, InboxCounts, to_prometheus
 from ._event import Event
 from ._ordering import Applied, Applier, Handler, Order, remember
 from ._outbox import check_names
-from ._sessions import DatabaseSession, open_session
+from ._session import DatabaseSession
+from ._sessions import open_session
 
 _NO_TRANSACTION = "the connection has no open transaction, so a crash would lose the event: begin one first"
 

@@ -15,7 +15,7 @@ from ._counts import Counters
 from ._drivers import Driver
 from ._event import Event, to_headers
 from ._rules import raise_if_error
-from ._sessions import DatabaseSession
+from ._session import DatabaseSession
 from ._values import as_text
 from .contract import Refusal
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 import sys
 import uuid
@@ -12,9 +13,11 @@ from typing import Any
 
 from . import _api, _sessions
 from ._calls import Calls, Steps, millis
-from ._databases import DatabaseBranch, PostgresBranch
+from ._databases import MAY_BE_COMMITTED, DatabaseBranch, collect_votes
 from ._drivers import type_name
+from ._logs import log
 from ._pacing import Work
+from ._postgres import PostgresBranch
 from ._values import decode_result, describe
 from ._xa import XaBranch
 from .context import OutgoingCalls, TransactionContext, current
@@ -83,9 +86,12 @@ class BaseTransaction:
         self._last_number += 1
         return self._last_number
 
-    def _enlist_steps(self, resource: str, session: Any) -> Steps[None]:
+    def _require_open(self) -> None:
         if self._is_commit_sent or self._decision is not None:
             raise ValueError("commit or rollback was requested: enlist the database in a new transaction")
+
+    def _enlist_steps(self, resource: str, session: Any, guard_commit: bool) -> Steps[None]:
+        self._require_open()
         opened = yield from _sessions.open_session(session, is_async=self._calls.channels._is_async, user="Client")
         if not opened.driver.can_prepare:
             raise TypeError(
@@ -94,10 +100,14 @@ class BaseTransaction:
             )
         if any(database.uses(opened) for database in self._databases):
             raise ValueError("the connection is already enlisted: each branch needs its own")
+        if guard_commit and opened.driver.dialect == "mysql":
+            raise ValueError("guard_commit is only for PostgreSQL: MariaDB and MySQL refuse COMMIT in a branch themselves")
         cluster = yield from self._calls.cluster()
         kind = XaBranch if opened.driver.dialect == "mysql" else PostgresBranch
-        branch = kind(self._next_number(), resource, opened)
-        yield from branch.enlist(cluster, self.xid)
+        branch = kind(self._next_number(), resource, opened, self._calls)
+        if isinstance(branch, PostgresBranch):
+            branch.has_guard = guard_commit
+        yield from branch.enlist(cluster, self)
         self._databases.append(branch)
         self._work.has_begun = True
 
@@ -118,15 +128,45 @@ class BaseTransaction:
         try:
             outcome = yield from self._decide()
         finally:
-            yield from self._detach(bool(self._decision))
+            yield from self._detach(None if self._decision is None else bool(self._decision))
         if outcome:
-            for database in self._databases:
-                database.run_commit_hooks()
+            yield from self._run_commit_hooks()
         return outcome
 
-    def _decide(self) -> Steps[Decision]:
+    def _run_commit_hooks(self) -> Steps[None]:
+        """An error in one session's hook is raised after those of the other sessions have run."""
+        errors = []
         for database in self._databases:
-            yield from database.prepare()
+            try:
+                yield from database.run_commit_hooks()
+            except Exception as error:
+                errors.append(error)
+        text = f"transaction {self.xid} has committed, and then a hook failed"
+        for later in errors[1:]:
+            log.error("%s", text, exc_info=later)
+        if errors and isinstance(errors[0], Aborted | Refused | Unknown):
+            # It is about the hook's own transaction, and would be taken for the outcome of this one.
+            raise RuntimeError(f"{text}: {errors[0]}") from errors[0]
+        if errors:
+            _add_note(errors[0], text)
+            raise errors[0]
+
+    def _decide(self) -> Steps[Decision]:
+        try:
+            reply = yield from self._request_commit()
+        except Refused as refused:
+            # The transaction is not aborted yet. That has to be recorded before a prepared branch rolls back.
+            if self._databases:
+                with contextlib.suppress(Refused, Unknown):
+                    yield from self._rollback_steps(f"its commit was refused: {refused}")
+            self._report_doubt(refused)
+            raise
+        self._decision = self._with_doubt(decision(reply))
+        yield from self._settle({each.number: each.credential for each in reply.credentials})
+        return self._decision
+
+    def _request_commit(self) -> Steps[Any]:
+        yield from collect_votes(self._databases)
         branches = [*self._branches, *[database.message for database in self._databases]]
         timeout = self._vote_timeout
         request = _api.message("CommitRequest")(
@@ -134,32 +174,42 @@ class BaseTransaction:
         )
         self._is_commit_sent = True
         resources = [branch.resource for branch in branches]
-        try:
-            # The participants' own time, ten seconds by default.
-            reply = yield from self._calls.start(self._work, resources, "Commit", request, within=timeout or 10, needs_outcome=True)
-        except Refused as refused:
-            # The transaction is not aborted yet. That has to be recorded before a prepared branch rolls back.
-            if self._databases:
-                with contextlib.suppress(Refused, Unknown):
-                    yield from self._rollback_steps(f"its commit was refused: {refused}")
-            raise
-        self._decision = decision(reply)
-        yield from self._settle({each.number: each.credential for each in reply.credentials})
-        return self._decision
+        # The participants' own time, ten seconds by default.
+        return (yield from self._calls.start(self._work, resources, "Commit", request, within=timeout or 10, needs_outcome=True))
+
+    def _doubt(self) -> str:
+        """What an abort does not cover."""
+        resources = ", ".join(each.message.resource for each in self._databases if each.may_be_committed)
+        return resources and f"{resources}: {MAY_BE_COMMITTED}"
+
+    def _with_doubt(self, outcome: Decision) -> Decision:
+        """The cluster keeps only the first reason for an abort."""
+        doubt = self._doubt()
+        if outcome or not doubt:
+            return outcome
+        reason = outcome.reason if doubt in outcome.reason else f"{doubt}; {outcome.reason}"
+        return dataclasses.replace(outcome, reason=reason, retryable=False)
+
+    def _report_doubt(self, error: BaseException) -> None:
+        if doubt := self._doubt():
+            _add_note(error, doubt)
+            log.warning("rolled back transaction %s only in part: %s", self.xid, doubt)
 
     def _rollback_steps(self, reason: str) -> Steps[Decision]:
         self._rollback_reason = reason or ""
         self._work.has_begun = True
         for database in self._databases:
-            yield from database.abandon()
+            yield from database.abandon(self._rollback_reason)
+        if doubt := self._doubt():
+            reason = f"{doubt}; {reason}" if reason else doubt
         try:
-            self._decision = yield from rollback(self._calls, self.xid, reason)
+            self._decision = self._with_doubt((yield from rollback(self._calls, self.xid, reason)))
             # If it has committed, then with another list of branches: the cluster knows which.
             if not self._decision:
                 yield from self._settle({})
             return self._decision
         finally:
-            yield from self._detach(False)
+            yield from self._detach(None if self._decision is None or self._decision else False)
 
     def _settle(self, credentials: dict[int, bytes]) -> Steps[None]:
         """Ends the prepared branches as decided, and reports that. Otherwise the cluster looks each of them up."""
@@ -173,7 +223,7 @@ class BaseTransaction:
             request = _api.message("ReportSettledRequest")(xid=self.xid.bytes, branches=settled)
             yield from self._calls.call_once("Branches", "ReportSettled", request)
 
-    def _detach(self, committed: bool) -> Steps[None]:
+    def _detach(self, committed: bool | None) -> Steps[None]:
         for database in self._databases:
             yield from database.detach(committed)
 
@@ -193,6 +243,7 @@ class BaseTransaction:
                 # The application's error matters more than an unreachable cluster.
                 with contextlib.suppress(Refused, Unknown, OSError):
                     yield from self._rollback_steps(describe(error) or type(error).__name__)
+                self._report_doubt(error)
 
     def _require_commit_steps(self) -> Steps[None]:
         """The end of `atomic`. The outcome is missing if the block has caught the error of its own commit."""
@@ -200,7 +251,13 @@ class BaseTransaction:
         if outcome is None:
             outcome = yield from self._finish_steps()
         if not outcome:
-            raise Aborted(outcome, self.xid)
+            cause = next((each.error for each in self._databases if each.error), None)
+            raise Aborted(outcome, self.xid) from cause
+
+
+def _add_note(error: BaseException, text: str) -> None:
+    """What `add_note` does from Python 3.11 on."""
+    vars(error).setdefault("__notes__", []).append(text)
 
 
 def get(calls: Calls, xid: uuid.UUID) -> Steps[Status]:

@@ -3,6 +3,8 @@
     XA START ── work ── a row in verdict_branches, XA END, XA PREPARE ──▶ prepared ── XA COMMIT, XA ROLLBACK
                                                                             └── the connection is closed
 
+A read-only transaction can't write the row. It stays open until the outcome, and ends in one phase.
+
 Names and rows are those of the Rust crate, so the cluster's agent can settle a branch whose connection is closed.
 """
 
@@ -12,17 +14,20 @@ import contextlib
 import uuid
 import weakref
 
-from ._calls import Steps, run
-from ._databases import ENDED_BY_APPLICATION, DatabaseBranch
+from ._calls import Steps
+from ._database_check import MYSQL_SERVER, find_mismatch
+from ._databases import DatabaseBranch
 from ._drivers import error_number
 from ._mysql import DEADLOCK, LOCK_WAIT_TIMEOUT, NO_SUCH_TABLE, check_server, quote, read_statements
 from ._values import as_text
 from .contract import Refusal
+from .types import Refused
 
 # "VRDT".
 _FORMAT = 0x5652_4454
 _MAX_RESOURCE = 60
 _XAER_RMFAIL, _XAER_OUTSIDE = 1399, 1400
+_READ_ONLY_TRANSACTION = 1792
 # XA_RBROLLBACK, XA_RBTIMEOUT, XA_RBDEADLOCK.
 _ROLLED_BACK = (1402, 1613, 1614)
 
@@ -32,30 +37,41 @@ _checked: weakref.WeakSet[object] = weakref.WeakSet()
 
 class XaBranch(DatabaseBranch):
     holds_connection = True
-    _is_open = False
 
     def _begin(self, cluster: bytes, xid: uuid.UUID) -> Steps[None]:
-        resource, driver = self.message.resource, self._driver
+        resource = self.message.resource
         if len(resource.encode()) > _MAX_RESOURCE:
             raise ValueError(f"{resource}: the name is longer than {_MAX_RESOURCE} bytes, the maximum in an XA name")
         gtrid, bqual = cluster + xid.bytes, self.message.number.to_bytes(4, "big") + resource.encode()
         self._key = f"X'{gtrid.hex()}',X'{bqual.hex()}'"
         self._name = f"{self._key},{_FORMAT}"
-        ((self._connection_id, current),) = (yield from driver.execute("SELECT CONNECTION_ID(), DATABASE()")).rows
+        # This comes first, because a SET TRANSACTION before it applies only to the next transaction.
+        yield from self._start()
+        try:
+            yield from self._inspect_connection()
+        except BaseException:
+            with contextlib.suppress(Exception):
+                yield from self._roll_back()
+            raise
+
+    def _inspect_connection(self) -> Steps[None]:
+        """None of these statements takes a snapshot."""
+        resource, driver = self.message.resource, self._driver
+        query = f"SELECT CONNECTION_ID(), DATABASE(), {MYSQL_SERVER}"
+        ((self._connection_id, current, server),) = (yield from driver.execute(query)).rows
         # The application may have changed the session's database since it connected.
         database = getattr(driver.raw, "db", None) or current
         if not database:
             raise ValueError(f"{resource}: the connection names no database: connect to that of the resource")
+        self._location = as_text(database), as_text(server)
         self._table = f"{quote(as_text(database))}.verdict_branches"
-        yield from self._start()
-        if driver.raw not in _checked:
-            # XA START has shown that the application has no open transaction, which CREATE TABLE would commit.
-            yield from self._roll_back()
-            yield from check_server(driver, for_xa=True)
-            yield from self._create_table()
-            _checked.add(driver.raw)
-            yield from self._start()
-        self._session.intercept_end(lambda: run(self._roll_back()))
+        if driver.raw in _checked:
+            return
+        yield from check_server(driver, for_xa=True)
+        # The commit refuses a wrong database, which gets no table.
+        with contextlib.suppress(Refused):
+            if not (yield from find_mismatch(self._calls, resource, *self._location)):
+                yield from self._create_table()
 
     def _start(self) -> Steps[None]:
         try:
@@ -75,22 +91,34 @@ class XaBranch(DatabaseBranch):
         except Exception as error:
             if error_number(error) != NO_SUCH_TABLE:
                 raise
+            # XA START has shown that the application has no open transaction, which CREATE TABLE would commit.
+            yield from self._roll_back()
             create = read_statements("mysql_xa.sql")[0].replace("verdict_branches", self._table)
             try:
                 yield from self._driver.execute(create)
             except Exception as refused:
-                raise RuntimeError(f"a table is missing ({refused}). Have an administrator run:\n{create}") from refused
-        yield from self._driver.execute("ROLLBACK")
+                if error_number(refused) != _READ_ONLY_TRANSACTION:
+                    text = f"a table is missing ({refused}). Have an administrator run:\n{create}"
+                    raise RuntimeError(text) from refused
+            yield from self._start()
+        else:
+            _checked.add(self._driver.raw)
 
     def _prepare(self) -> Steps[bool]:
-        if not self._is_open:
-            raise Refusal(ENDED_BY_APPLICATION, "25000")
         # The row proves a commit. A driver that has reconnected is outside of the branch, and must not write it.
         insert = f"""INSERT INTO {self._table} (gtrid, bqual, connection_id)
             SELECT {self._key}, CONNECTION_ID() FROM DUAL WHERE CONNECTION_ID() = {self._connection_id}"""
-        if (yield from self._driver.execute(insert)).changed != 1:
+        try:
+            changed = (yield from self._driver.execute(insert)).changed
+        except Exception as error:
+            if error_number(error) != _READ_ONLY_TRANSACTION:
+                raise
+            changed = None
+        if changed == 0:
             raise Refusal("the connection was lost, and the branch with it", retryable=True)
         yield from self._driver.execute(f"XA END {self._name}")
+        if changed is None:
+            return False
         self.message.payload = str(self._connection_id).encode()
         self.message.may_be_prepared = True
         yield from self._driver.execute(f"XA PREPARE {self._name}")
@@ -104,6 +132,13 @@ class XaBranch(DatabaseBranch):
         with contextlib.suppress(Exception):
             yield from self._driver.execute(f"XA END {self._name}")
         yield from self._finish("ROLLBACK")
+
+    def _record_release(self) -> None:
+        """The server has refused each commit in the branch."""
+
+    def _end_unprepared(self, verb: str) -> Steps[None]:
+        yield from self._driver.execute(f"XA {verb} {self._name}" + " ONE PHASE" * (verb == "COMMIT"))
+        self._is_open = False
 
     def _finish(self, verb: str) -> Steps[None]:
         yield from self._driver.execute(f"XA {verb} {self._name}")

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
-from . import _saga
+from . import _awaiting, _saga, _sessions
 from . import _transaction as steps
 from ._calls import Calls, Channels, Router, Steps, T, run_async
-from .context import TransactionContext
+from .context import TransactionContext, _current
 from .saga_handle import AsyncSagaHandle, find
 from .types import Decision, SagaStatus, Status, Tls
 from .watch import AsyncWatch
 
 
 class AsyncClient:
-    """A client of a cluster for one event loop. Its options are those of `Client`."""
+    """A client of a cluster for one event loop at a time. Its options are those of `Client`."""
 
     def __init__(
         self,
@@ -71,9 +71,13 @@ class AsyncClient:
         """Like `Client.find_saga`."""
         return AsyncSagaHandle(self._calls, await run_async(find(self._calls, saga)))
 
-    async def enlist(self, resource: str, payload: bytes | str, *, context: TransactionContext | None = None) -> None:
-        """Like `Client.enlist`."""
-        await run_async(steps.enlist(self._calls, resource, payload, context))
+    @_awaiting.returns_coroutine
+    def enlist(
+        self, resource: str, payload: bytes | str, *, context: TransactionContext | None = None
+    ) -> Coroutine[Any, Any, None]:
+        """Like `Client.enlist`. A transaction of this process is aborted if the call is not awaited."""
+        known = context or _current.get()
+        return _awaiting.track("AsyncClient.enlist", known and known.xid, steps.enlist(self._calls, resource, payload, context))
 
     async def get(self, xid: uuid.UUID) -> Status:
         """Looks a transaction up."""
@@ -120,9 +124,41 @@ class AsyncTransaction(steps.BaseTransaction):
     connection is in use afterwards. Then the task gets its `CancelledError`.
     """
 
-    async def enlist_database(self, resource: str, session: Any) -> None:
-        """Like `Transaction.enlist_database`, with asyncpg, or the async classes of psycopg 3 or SQLAlchemy."""
-        await run_async(self._enlist_steps(resource, session))
+    def __init__(self, calls: Calls, vote_timeout: float, session: Any = None):
+        super().__init__(calls, vote_timeout, session)
+        self._pending = _awaiting.PendingCalls()
+        self._pending.register(self.xid)
+
+    @_awaiting.returns_coroutine
+    def enlist_database(self, resource: str, session: Any, *, guard_commit: bool = False) -> Coroutine[Any, Any, None]:
+        """Like `Transaction.enlist_database`, with asyncpg, or the async classes of psycopg 3 or SQLAlchemy.
+
+        If the call is not awaited, nothing takes effect on the connection, and the transaction is aborted.
+        """
+        call = _awaiting.PendingCall("AsyncTransaction.enlist_database")
+        if not self._is_commit_sent and self._decision is None:
+            session = call.connection = _sessions.resolve_scope(session)
+            call.blocked = _sessions.block_writes(session)
+            self._pending.add(call)
+            self._pending.register(id(session), session)
+
+        def enlist() -> Steps[None]:
+            self._require_open()
+            # Other tasks run during this call, so the connection stays blocked.
+            yield from self._calls.cluster()
+            call.blocked.close()
+            yield from self._enlist_steps(resource, session, guard_commit)
+
+        return _awaiting.start(call, enlist())
+
+    def _commit_steps(self) -> Steps[Decision]:
+        if name := (yield from self._pending.close()):
+            return (yield from self._rollback_steps(f"{name} was not awaited: put `await` before the call"))
+        return (yield from super()._commit_steps())
+
+    def _rollback_steps(self, reason: str) -> Steps[Decision]:
+        yield from self._pending.close()
+        return (yield from super()._rollback_steps(reason))
 
     async def commit(self) -> Decision:
         """Commits in all participants or in none. Look at the result: a refused transaction is no exception."""
@@ -134,6 +170,8 @@ class AsyncTransaction(steps.BaseTransaction):
 
     async def __aenter__(self) -> AsyncTransaction:
         self._enter_block()
+        if task := _awaiting.current_task():
+            self._pending.register(id(task), task)
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:

@@ -141,14 +141,16 @@ class Transaction(steps.BaseTransaction):
     `commit` can be repeated after `Unknown`: it returns the outcome of the first call.
     """
 
-    def enlist_database(self, resource: str, session: Any) -> None:
+    def enlist_database(self, resource: str, session: Any, *, guard_commit: bool = False) -> None:
         """Makes the open transaction of a database session a branch: all that it has done, and will do before the commit.
 
         `session` is a connection of psycopg 3 or 2, PyMySQL or Django, or a session or connection of SQLAlchemy. With MariaDB
         and MySQL, enlist it before its first statement. `commit` and `rollback` end its transaction. Do not end it yourself.
-        The resource is the same database in the cluster's configuration.
+        The resource is the same database in the cluster's configuration; the commit refuses another one.
+
+        With `guard_commit`, PostgreSQL also refuses COMMIT as a statement. SET TRANSACTION can't follow then.
         """
-        run(self._enlist_steps(resource, session))
+        run(self._enlist_steps(resource, session, guard_commit))
 
     def commit(self) -> Decision:
         """Commits in all participants or in none. Look at the result: a refused transaction is no exception."""

@@ -6,15 +6,17 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any
 
+from ._awaiting import must_be_awaited, returns_coroutine, track
 from ._calls import run, run_async
 from ._counts import InboxCounts
 from ._event import Event
 from ._inbox import BaseInbox, Effect, Window
 from ._ordering import Applied, Order
 from ._outbox import BaseOutbox
+from ._sessions import resolve_scope
 
 __all__ = ["Applied", "AsyncInbox", "AsyncOutbox", "Effect", "Event", "Inbox", "InboxCounts", "Order", "Outbox", "Window"]
 
@@ -48,7 +50,8 @@ class AsyncOutbox(BaseOutbox):
 
     _is_async = True
 
-    async def add(
+    @returns_coroutine
+    def add(
         self,
         connection: Any,
         topic: str,
@@ -58,9 +61,10 @@ class AsyncOutbox(BaseOutbox):
         version: int | None = None,
         headers: Mapping[str, str] | None = None,
         xid: uuid.UUID | None = None,
-    ) -> uuid.UUID:
-        """Like `Outbox.add`."""
-        return await run_async(self._add(connection, topic, key, payload, version, headers, xid))
+    ) -> Coroutine[Any, Any, uuid.UUID]:
+        """Like `Outbox.add`. An `AsyncTransaction` is aborted if the call is made in it, and not awaited."""
+        connection = resolve_scope(connection)
+        return track("AsyncOutbox.add", id(connection), self._add(connection, topic, key, payload, version, headers, xid))
 
 
 class Inbox(BaseInbox):
@@ -110,26 +114,34 @@ class Inbox(BaseInbox):
 
 
 class AsyncInbox(BaseInbox):
-    """An `Inbox` for the connections and sessions of asyncio. Its handlers are coroutines."""
+    """An `Inbox` for the connections and sessions of asyncio. Its handlers are coroutines.
+
+    A call that is tested without `await`, as in `if inbox.once(…)`, raises `TypeError`.
+    """
 
     _is_async = True
 
+    @must_be_awaited
     async def once(self, connection: Any, event: Event) -> bool:
         """Like `Inbox.once`."""
         return await run_async(self._once(connection, event))
 
+    @must_be_awaited
     async def newer(self, connection: Any, key: str, version: int) -> bool:
         """Like `Inbox.newer`."""
         return await run_async(self._newer(connection, key, version))
 
+    @must_be_awaited
     async def apply(self, connection: Any, event: Event, order: Order, handler: Callable[[Any, Event], Awaitable[object]]) -> Applied:
         """Like `Inbox.apply`."""
         return await run_async(self._apply(connection, event, order, handler))
 
+    @must_be_awaited
     async def apply_released(self, connection: Any, handler: Callable[[Any, Event], Awaitable[object]]) -> int:
         """Like `Inbox.apply_released`."""
         return await run_async(self._apply_released(connection, handler))
 
+    @must_be_awaited
     async def begin_effect(self, connection: Any, event: Event) -> Effect:
         """Like `Inbox.begin_effect`."""
         return await run_async(self._begin_effect(connection, event))
@@ -138,14 +150,17 @@ class AsyncInbox(BaseInbox):
         """Like `Inbox.finish_effect`."""
         await run_async(self._finish_effect(connection, event))
 
+    @must_be_awaited
     async def position(self, connection: Any, log: str) -> int:
         """Like `Inbox.position`."""
         return await run_async(self._position(connection, log))
 
+    @must_be_awaited
     async def advance(self, connection: Any, log: str, start: int, end: int) -> bool:
         """Like `Inbox.advance`."""
         return await run_async(self._advance(connection, log, start, end))
 
+    @must_be_awaited
     async def clean(self, connection: Any) -> int:
         """Like `Inbox.clean`."""
         return await run_async(self._clean(connection))

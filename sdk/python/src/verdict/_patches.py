@@ -1,0 +1,47 @@
+"""Changes to the application's objects that last while its connection is enlisted."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from importlib import import_module
+from typing import Any, Protocol
+
+from ._calls import Steps
+
+MUST_NOT_END = "the application must not end the transaction"
+NOT_ENLISTED = "the connection is not enlisted yet: await `enlist_database` before you use it"
+
+
+class EndHandler(Protocol):
+    """What a branch does when the application calls its library's `commit`, `rollback` or `close`."""
+
+    def is_enlisted(self) -> bool:
+        """False once the application has dropped the transaction without ending it."""
+
+    def refuse_commit(self) -> Exception:
+        """The branch can no longer commit. Returns the error to raise."""
+
+    def roll_back_early(self) -> Steps[None]:
+        """The branch can no longer commit, and rolls back."""
+
+    def restart(self) -> Steps[None]:
+        """Begins a transaction that holds the application's later statements, and never commits."""
+
+
+class Patches(ExitStack):
+    """`close` undoes them."""
+
+    def replace(self, target: Any, name: str, value: object) -> None:
+        """Sets an attribute of one instance, also over a method of its class."""
+        if hasattr(target, "__dict__") and name not in vars(target):
+            self.callback(delattr, target, name)
+        else:
+            self.callback(setattr, target, name, getattr(target, name))
+        setattr(target, name, value)
+
+    def listen(self, target: Any, name: str, listener: Callable[..., None]) -> None:
+        """Adds a listener for an event of SQLAlchemy."""
+        event = import_module("sqlalchemy.event")
+        event.listen(target, name, listener)
+        self.callback(event.remove, target, name, listener)

@@ -1,0 +1,111 @@
+"""Branches in the application's own PostgreSQL session.
+
+    open ── PREPARE TRANSACTION ──▶ prepared ── COMMIT PREPARED, ROLLBACK PREPARED
+      │                                └── the session is lost: the cluster settles the branch
+      └── it has written nothing: it stays open until the outcome ── COMMIT, ROLLBACK
+
+The drivers' own functions do not prepare it. `tpc_prepare` reports no error when PostgreSQL rolls back instead of
+preparing, and SQLAlchemy rolls a prepared branch back when its session is closed.
+"""
+
+from __future__ import annotations
+
+import uuid
+
+from ._calls import Steps
+from ._database_check import POSTGRES_SERVER
+from ._databases import MAY_BE_COMMITTED, DatabaseBranch, evidence, name_of
+from ._drivers import error_code
+from ._patches import MUST_NOT_END
+from ._values import as_text
+from .contract import Refusal
+
+# The setting has the second value in the branch's transaction. It gets the first if the application commits that.
+_MARKS = ("SET verdict.branch = '{} has ended'", "SET LOCAL verdict.branch = '{}'")
+_READ_MARK = "SELECT current_setting('verdict.branch', true)"
+# A commit reads the rows of such a cursor, and fails with the name of the missing setting.
+_GUARD = f"DECLARE verdict_guard CURSOR WITH HOLD FOR SELECT current_setting('{MUST_NOT_END}')"
+# Only the role that prepares a transaction can end it, so this is the role that logged in. Deferred constraints are
+# checked before that, as the role that did the work.
+_OWN_ROLE = ("SET CONSTRAINTS ALL IMMEDIATE", "SET LOCAL SESSION AUTHORIZATION DEFAULT", "SET LOCAL ROLE NONE")
+# With the evidence the cluster can find out later whether the branch was committed.
+_EVIDENCE = f"""SELECT current_setting('verdict.branch', true) = ? AS is_open, current_database(),
+    {POSTGRES_SERVER} AS server, pg_current_xact_id_if_assigned()::text::int8 AS xact,
+    (SELECT system_identifier FROM pg_control_system()),
+    ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8"""
+# A write to a foreign table gets no transaction number. This assigns one, so that PREPARE refuses the branch.
+_NUMBER_FOREIGN_WRITE = """SELECT pg_current_xact_id()::text::int8 WHERE EXISTS (SELECT FROM pg_foreign_table)
+    AND EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation
+        WHERE pid = pg_backend_pid() AND mode NOT IN ('AccessShareLock', 'RowShareLock'))"""
+_IN_FAILED_TRANSACTION = "25P02"
+# Deadlocks, lack of resources and shutdowns: the same work may succeed in another transaction.
+_RETRYABLE = ("08", "40", "53", "57")
+
+
+class PostgresBranch(DatabaseBranch):
+    has_guard = False
+    _is_mark_read = False
+
+    def _begin(self, cluster: bytes, xid: uuid.UUID) -> Steps[None]:
+        self._name = name_of(cluster, xid, self.message.number)
+        yield from self._start()
+
+    def _start(self) -> Steps[None]:
+        yield from self._driver.begin()
+        self._is_open, self._is_mark_read = True, False
+        marks = [mark.format(self._name) for mark in _MARKS]
+        yield from self._driver.execute_all(*marks, *[_GUARD] * self.has_guard)
+
+    def _end_work(self) -> Steps[None]:
+        yield from self._driver.execute_all(*["CLOSE verdict_guard"] * self.has_guard, *_OWN_ROLE)
+        ((is_open, database, server, *self._numbers),) = (yield from self._driver.execute(_EVIDENCE, self._name)).rows
+        self._is_mark_read = True
+        if not is_open:
+            self.may_be_committed = True
+            raise Refusal(MAY_BE_COMMITTED, "25000")
+        self._location = as_text(database), as_text(server)
+
+    def _prepare(self) -> Steps[bool]:
+        number, *server = self._numbers
+        if number is None and (number := (yield from self._driver.value(_NUMBER_FOREIGN_WRITE))) is None:
+            return False
+        self.message.payload = evidence(*[str(each).encode() for each in (number, *server)])
+        self.message.may_be_prepared = True
+        # PostgreSQL answers ROLLBACK, and reports no error, if it could not prepare.
+        if (yield from self._driver.execute(f"PREPARE TRANSACTION '{self._name}'")).status != "PREPARE TRANSACTION":
+            raise Refusal("a statement had failed, so PostgreSQL rolled back", _IN_FAILED_TRANSACTION)
+        self._is_open = False
+        return True
+
+    def _roll_back(self) -> Steps[None]:
+        if self._is_open:
+            if not self._is_mark_read:
+                self.may_be_committed |= yield from self._has_statement_ended_it()
+            yield from self._end_unprepared("ROLLBACK")
+
+    def _has_statement_ended_it(self) -> Steps[bool]:
+        """After a ROLLBACK, too, later statements may have committed."""
+        try:
+            mark = as_text((yield from self._driver.value(_READ_MARK)))
+        except Exception as error:
+            if error_code(error) != _IN_FAILED_TRANSACTION:
+                raise
+            # The chain keeps the server's session behind a pooler.
+            yield from self._driver.execute("ROLLBACK AND CHAIN")
+            return as_text((yield from self._driver.value(_READ_MARK))) == f"{self._name} has ended"
+        was_stopped_by_guard = self.has_guard and f'parameter "{MUST_NOT_END}"' in self._rollback_reason
+        return mark != self._name and (mark == f"{self._name} has ended" or not was_stopped_by_guard)
+
+    def _record_release(self) -> None:
+        self.may_be_committed |= self._is_open and not self._is_mark_read and not self._session.stops_commit
+
+    def _end_unprepared(self, verb: str) -> Steps[None]:
+        yield from self._driver.execute(verb)
+        self._is_open = False
+
+    def _finish(self, verb: str) -> Steps[None]:
+        yield from self._driver.execute_alone(f"{verb} PREPARED '{self._name}'")
+
+    def _is_retryable(self, error: Exception) -> bool:
+        code = error_code(error)
+        return not code or code.startswith(_RETRYABLE)

@@ -1,0 +1,77 @@
+"""A connection as the application passes it. _sqlalchemy.py and _django.py have those of the frameworks.
+
+Statements go to the driver. A framework has state of its own, such as unflushed objects and commit hooks, which has to
+follow the transaction. A branch calls these methods in the order in which they stand here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from ._calls import Steps
+from ._drivers import Driver
+from ._patches import EndHandler, Patches
+from ._stray_calls import intercept_end
+from .contract import Refusal
+
+
+class DatabaseSession:
+    """A connection without a framework."""
+
+    stops_commit = False
+    """Whether the library's `commit` is stopped while the connection is enlisted."""
+
+    def __init__(self, driver: Driver):
+        self.driver = driver
+        self._patches = Patches()
+
+    def in_savepoint(self, work: Callable[[Any], Steps[None]]) -> Steps[None]:
+        """Undoes the work if it raises `Refusal`."""
+        yield from self.driver.execute("SAVEPOINT verdict_inbox")
+        try:
+            yield from work(None)
+        except Refusal:
+            yield from self.driver.execute("ROLLBACK TO SAVEPOINT verdict_inbox")
+            raise
+        yield from self.driver.execute("RELEASE SAVEPOINT verdict_inbox")
+
+    def join(self, branch: EndHandler) -> None:
+        """A branch begins."""
+        self.stops_commit = intercept_end(self.driver, branch, self._patches)
+
+    def cancel_join(self) -> None:
+        """Undoes `join`. A transaction of the application stays as it is."""
+        self._patches.close()
+
+    def has_connection(self) -> bool:
+        """False if the connection was closed or returned to a pool."""
+        return not self.driver.is_released()
+
+    def run_hooks_before_flush(self) -> Steps[None]:
+        """The first thing that the framework's own commit does."""
+        yield from ()
+
+    def flush(self) -> Steps[None]:
+        """Sends the changes that the framework holds back. Raises if the framework will not commit."""
+        yield from ()
+
+    def needs_flush(self) -> bool:
+        return False
+
+    def run_hooks_after_flush(self) -> Steps[None]:
+        """The last thing that the framework does before it sends COMMIT."""
+        yield from ()
+
+    def discard(self) -> Steps[None]:
+        """Closes a connection that must not be used again."""
+        yield from self.driver.close()
+
+    def leave(self, committed: bool | None) -> Steps[None]:
+        """The connection is no longer in the branch. None: the outcome is unknown."""
+        self.cancel_join()
+        yield from ()
+
+    def run_commit_hooks(self) -> Steps[None]:
+        """The transaction has committed, and all its sessions have left it. A repeated commit calls it again."""
+        yield from ()

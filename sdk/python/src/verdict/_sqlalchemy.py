@@ -1,0 +1,243 @@
+"""The sessions and connections of SQLAlchemy.
+
+Its commit runs hooks, flushes, sends COMMIT and runs more hooks. It has no public way to stop between these, so a
+branch does the first part itself, and later lets SQLAlchemy do the rest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import warnings
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any
+
+from ._calls import Steps, run, run_async, with_block
+from ._drivers import Asyncpg, Driver, driver_for
+from ._logs import log
+from ._patches import MUST_NOT_END, NOT_ENLISTED, EndHandler, Patches
+from ._session import DatabaseSession
+
+_ROLLED_BACK = f"the session's branch was rolled back, so leave the transaction's block first: {MUST_NOT_END}"
+
+
+def _blocking(given: Any) -> Any:
+    """The object that one for asyncio wraps."""
+    return getattr(given, "sync_session", None) or getattr(given, "sync_connection", None) or given
+
+
+def _state(name: str) -> Any:
+    return import_module("sqlalchemy.orm.session").SessionTransactionState[name]
+
+
+class SqlAlchemySession(DatabaseSession):
+    """`owner` is what the application works with: a session of the ORM, or the connection itself."""
+
+    stops_commit = True
+
+    def __init__(self, driver: Driver, owner: Any, connection: Any):
+        super().__init__(driver)
+        self._owner, self._connection = owner, _blocking(connection)
+        self._session = None if owner is connection else _blocking(owner)
+        self._after_commit: Callable[[], object] | None = None
+
+    @classmethod
+    def open(cls, owner: Any, is_async: bool) -> Steps[DatabaseSession]:
+        connection = (yield owner.connection()) if hasattr(owner, "get_bind") else owner
+        # The outbox and the inbox send their statements past SQLAlchemy's events.
+        getattr(_blocking(connection), "_verdict_check", lambda: None)()
+        # Without its own record of a transaction, SQLAlchemy's `commit` does nothing.
+        if not connection.in_transaction():
+            yield connection.begin()
+        pooled = (yield connection.get_raw_connection()) if is_async else connection.connection
+        driver = driver_for(pooled.driver_connection)
+        # With asyncpg, SQLAlchemy sends BEGIN before the first statement of its own. SHOW takes no snapshot.
+        if isinstance(driver, Asyncpg) and driver.commits_at_once():
+            yield connection.exec_driver_sql("SHOW transaction_isolation")
+        return cls(driver, owner, connection)
+
+    def _call(self, function: Callable[[], object]) -> Any:
+        """Yield this. The function may use SQLAlchemy's blocking methods."""
+        return import_module("sqlalchemy.util").greenlet_spawn(function) if self.driver.is_async else function()
+
+    def _wait(self, steps: Steps[None]) -> None:
+        """Runs steps inside one of SQLAlchemy's blocking methods."""
+        if self.driver.is_async:
+            util = import_module("sqlalchemy.util")
+            (getattr(util, "await_", None) or util.await_only)(run_async(steps))
+        else:
+            run(steps)
+
+    def in_savepoint(self, work: Callable[[Any], Steps[None]]) -> Steps[None]:
+        return with_block(self._owner.begin_nested(), work)
+
+    def join(self, branch: EndHandler) -> None:
+        session = _blocking(self._owner)
+        # The attribute is private before SQLAlchemy 2.1.
+        binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
+        for bind in [*binds.values(), *getattr(session.get_transaction(), "_connections", ())]:
+            self._check_engine(bind)
+        if self._owner.in_nested_transaction():
+            raise ValueError("enlist the session outside of `begin_nested()`: a branch is a whole transaction")
+        # A session may choose an engine for each statement, as that of Flask-SQLAlchemy does.
+        if self._session is not None:
+            self._patches.listen(session, "after_begin", lambda _session, _transaction, bind: self._check_engine(bind))
+        self._intercept_end(branch)
+
+    def _check_engine(self, bind: Any) -> None:
+        if bind.engine is not self._connection.engine:
+            text = "the session has several engines, and only its default one is enlisted: use one session for each"
+            warnings.warn(text, RuntimeWarning, stacklevel=7)
+
+    def _intercept_end(self, branch: EndHandler) -> None:
+        """Each way to end a transaction leads to one of these two methods, before the listeners of its event."""
+        connection, has_ended = self._connection, False
+        commit, rollback = connection._commit_impl, connection._rollback_impl
+
+        def check(_connection: object) -> None:
+            if branch.is_enlisted():
+                raise RuntimeError(_ROLLED_BACK)
+
+        def roll_back() -> None:
+            nonlocal has_ended
+            if branch.is_enlisted() and not has_ended:
+                has_ended = True
+                self._wait(branch.roll_back_early())
+                # A session would go on with another connection, and either might have autocommit.
+                _check_each_use(_blocking(self._owner), check, check, self._patches)
+            rollback()
+
+        def refuse_commit() -> None:
+            if not branch.is_enlisted():
+                commit()
+                return
+            # After a failed commit SQLAlchemy sends no ROLLBACK.
+            roll_back()
+            raise branch.refuse_commit()
+
+        self._patches.replace(connection, "_commit_impl", refuse_commit)
+        self._patches.replace(connection, "_rollback_impl", roll_back)
+
+    def has_connection(self) -> bool:
+        return not self._connection.closed and not self._connection.invalidated
+
+    def run_hooks_before_flush(self) -> Steps[None]:
+        def run_hooks(session: Any) -> None:
+            session.dispatch.before_commit(session)
+            while nested := session.get_nested_transaction():
+                nested.commit()
+
+        if self._session is not None:
+            yield self._call(lambda: run_hooks(self._session))
+
+    def flush(self) -> Steps[None]:
+        # An event may be written by a listener of the flush.
+        if self._session is not None and not self._session._flushing:
+            yield self._owner.flush()
+
+    def needs_flush(self) -> bool:
+        return self._session is not None and not self._session._is_clean()
+
+    def run_hooks_after_flush(self) -> Steps[None]:
+        yield self._call(lambda: self._connection.dispatch.commit(self._connection))
+
+    def discard(self) -> Steps[None]:
+        yield self._call(self._connection.invalidate)
+
+    def leave(self, committed: bool | None) -> Steps[None]:
+        self.cancel_join()
+        if committed:
+            self._after_commit = self._finish_commit
+        elif committed is None:
+            yield self._call(self._end_without_outcome)
+        else:
+            yield self._owner.rollback()
+
+    def run_commit_hooks(self) -> Steps[None]:
+        after_commit, self._after_commit = self._after_commit, None
+        if after_commit:
+            yield self._call(after_commit)
+
+    def _end_without_event(self, patches: Patches, verb: str) -> None:
+        """The driver only has to learn that the transaction is over."""
+        connection = self._connection
+
+        def end() -> None:
+            if self.has_connection():
+                try:
+                    getattr(connection.dialect, f"do_{verb}")(connection.connection)
+                except Exception as error:
+                    connection.invalidate(error)
+
+        patches.replace(connection, f"_{verb}_impl", end)
+
+    def _finish_commit(self) -> None:
+        """Only an error of the application's hooks is raised."""
+        root = None if self._session is None else self._session.get_transaction()
+        with Patches() as patches:
+            self._end_without_event(patches, "commit")
+            if root is not None:
+                root._state = _state("PREPARED")
+            try:
+                _blocking(self._owner).commit()
+            except Exception as error:
+                if root is not None and root._state is not _state("PREPARED"):
+                    raise
+                log.warning("could not end a session whose branch has committed: %s", error)
+                _blocking(self._owner).close()
+
+    def _end_without_outcome(self) -> None:
+        """No hook may report an outcome. The objects are read again, as after a rollback."""
+        session = self._session
+        with Patches() as patches:
+            self._end_without_event(patches, "rollback")
+            if session is None:
+                self._connection.rollback()
+                return
+            self._after_commit = lambda: session.dispatch.after_commit(session)
+            if root := session.get_transaction():
+                root._restore_snapshot()
+                root.close()
+
+
+def block_writes(given: Any, patches: Patches) -> None:
+    """Makes a session or connection for asyncio refuse a commit, and statements with autocommit."""
+
+    def refuse(_connection: object) -> None:
+        raise RuntimeError(NOT_ENLISTED)
+
+    def refuse_autocommit(connection: Any) -> None:
+        if connection.connection.dbapi_connection.autocommit:
+            refuse(connection)
+
+    if (owner := _blocking(given)) is not given:
+        _check_each_use(owner, refuse_autocommit, refuse, patches)
+
+
+def _check_each_use(
+    owner: Any, check_statement: Callable[[Any], None], check_commit: Callable[[Any], None], patches: Patches
+) -> None:
+    """Calls the checks on each connection that the owner has or takes."""
+
+    def watch(connection: Any) -> None:
+        commit = connection._commit_impl
+
+        def checked_commit() -> None:
+            try:
+                check_commit(connection)
+            except RuntimeError:
+                with contextlib.suppress(Exception):
+                    connection._rollback_impl()
+                raise
+            commit()
+
+        patches.listen(connection, "before_cursor_execute", lambda *_: check_statement(connection))
+        patches.replace(connection, "_verdict_check", lambda: check_statement(connection))
+        patches.replace(connection, "_commit_impl", checked_commit)
+
+    if hasattr(owner, "get_bind"):
+        for connection in {entry[0] for entry in getattr(owner.get_transaction(), "_connections", {}).values()}:
+            watch(connection)
+        patches.listen(owner, "after_begin", lambda _session, _transaction, connection: watch(connection))
+    else:
+        watch(owner)
