@@ -8,6 +8,8 @@
 - `verdict.testing` starts a node for tests.
 """
 
+import pkgutil as _pkgutil
+
 from .async_client import AsyncClient, AsyncSaga, AsyncSession, AsyncTransaction
 from .async_participants import AsyncParticipants
 from .branch_table import AsyncBranchTable, BranchTable
@@ -20,6 +22,9 @@ from .participants import Participants
 from .saga_handle import AsyncSagaHandle, CallDetails, SagaHandle, StepDetails
 from .types import Aborted, Decision, Existing, Refused, SagaStatus, Status, Tls, UncheckedAbortWarning, Unknown
 from .watch import AsyncWatch, Gap, Mark, Transition, Watch, WatchEvent
+
+# Code that is generated from verdict.proto is in `verdict.v1`, in a folder of the application.
+__path__ = _pkgutil.extend_path(__path__, __name__)
 
 __all__ = [
     "Aborted",

@@ -10,12 +10,13 @@ kinds of database connections:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import random
 import threading
 import time
 import uuid
-from collections.abc import Callable, Coroutine, Generator, Iterable
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable
 from enum import Enum
 from datetime import timedelta
 from typing import Any, TypeVar
@@ -159,7 +160,7 @@ _fork_gate = _ForkGate()
 
 
 class Channels:
-    """The connections of a client, made when they are needed. A forked process makes its own."""
+    """The connections of a client, made when they are needed. A forked process makes its own, and so does each event loop."""
 
     def __init__(self, tls: Tls | None, token: str | None, *, is_async: bool, use_proxy: bool = False):
         self.use_proxy = use_proxy
@@ -167,15 +168,32 @@ class Channels:
         self.token = token or os.environ.get("VERDICT_TOKEN")
         self.metadata = (("authorization", f"Bearer {self.token}"),) if self.token else ()
         self._is_async = is_async
-        self._channels: dict[tuple[int, str], Any] = {}
+        self._channels: dict[tuple[int, object, str], Any] = {}
+        self._closers: dict[object, AsyncGenerator[None, None]] = {}
 
     def drop_credentials(self) -> None:
         self.tls, self.token, self.metadata = None, None, ()
 
     def get(self, node: str) -> Any:
-        key = (os.getpid(), node)
+        loop = asyncio.get_running_loop() if self._is_async else None
+        if loop and loop not in self._closers:
+            self._closers[loop] = closer = self._close_with(loop)
+            with contextlib.suppress(StopIteration):
+                closer.asend(None).send(None)
+        key = (os.getpid(), loop, node)
         # `setdefault` keeps one channel if two threads connect at the same time.
         return self._channels.get(key) or self._channels.setdefault(key, self._connect(node))
+
+    async def _close_with(self, loop: object) -> AsyncGenerator[None, None]:
+        """`asyncio.run` ends the generators of its loop. A channel that outlives the loop would crash a forked process."""
+        channels = self._channels
+        try:
+            yield
+        finally:
+            del self._closers[loop]
+            for key in [key for key in list(channels) if key[:2] == (os.getpid(), loop)]:
+                if channel := channels.pop(key, None):
+                    await channel.close()
 
     def _connect(self, node: str) -> Any:
         library = grpc.aio if self._is_async else grpc
@@ -196,7 +214,7 @@ class Channels:
 
     def close(self) -> Iterable[Any]:
         """Returns what has to be awaited."""
-        own = [channel for (process, _), channel in self._channels.items() if process == os.getpid()]
+        own = [channel for (process, _, _), channel in self._channels.items() if process == os.getpid()]
         self._channels.clear()
         return [channel.close() for channel in own]
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import datetime
 import json
 import os
 import re
+import uuid
 from decimal import Decimal
 
 _MAX_TEXT = 500
@@ -15,29 +17,64 @@ _LONGEST = 65_535
 _MARKED_NUMBER = re.compile(f'"{_MARK}([^"]+)"')
 
 
+class _NotFinite(ValueError, TypeError):
+    """Programs catch either for a `Decimal`."""
+
+
 def encode(value: object) -> bytes:
-    """Bytes stay as they are. Anything else becomes JSON, and a `Decimal` a number with all its digits."""
+    """Bytes stay as they are. Anything else becomes JSON, and a `Decimal` a number with all its digits.
+
+    A UUID becomes its canonical text, and a date or time that of ISO 8601.
+    """
     if isinstance(value, bytes):
         return value
     try:
-        text = json.dumps(value, default=_mark_number, allow_nan=False)
+        return _write_json(value)
+    except TypeError as error:
+        # The module json has no hook for keys.
+        if "keys must be" not in str(error):
+            raise
+    return _write_json(_with_text_keys(value))
+
+
+def _write_json(value: object) -> bytes:
+    try:
+        text = json.dumps(value, default=_to_text, allow_nan=False)
     except ValueError as error:
         if "Out of range float" in str(error):
             raise ValueError(_NOT_FINITE) from None
         raise
     # Escapes stay where they fit, because a saga that is repeated after an upgrade must have the same bytes.
     if len(text) > _LONGEST:
-        text = json.dumps(value, default=_mark_number, ensure_ascii=False)
+        text = json.dumps(value, default=_to_text, ensure_ascii=False)
         return _MARKED_NUMBER.sub(r"\1", text).encode(errors="backslashreplace")
     return _MARKED_NUMBER.sub(r"\1", text).encode()
 
 
-def _mark_number(value: object) -> str:
-    if isinstance(value, Decimal) and value.is_finite():
-        return f"{_MARK}{value}"
+def _to_text(value: object) -> str:
     if isinstance(value, Decimal):
-        raise TypeError(_NOT_FINITE)
-    raise TypeError(f"this {type(value).__name__} can't be written as JSON")
+        if not value.is_finite():
+            raise _NotFinite(_NOT_FINITE)
+        return f"{_MARK}{value}"
+    if isinstance(value, uuid.UUID):
+        return str(value)
+    if isinstance(value, datetime.date | datetime.time):
+        return value.isoformat()
+    raise TypeError(f"this {type(value).__name__} can't be written as JSON: convert it to a str, a list or a dict")
+
+
+def _with_text_keys(value: object) -> object:
+    if isinstance(value, list | tuple):
+        return [_with_text_keys(each) for each in value]
+    if not isinstance(value, dict):
+        return value
+    converted = {
+        key if isinstance(key, str | int | float | None) else _to_text(key).removeprefix(_MARK): _with_text_keys(each)
+        for key, each in value.items()
+    }
+    if len(converted) != len(value):
+        raise ValueError("two keys of a dict have the same text in JSON")
+    return converted
 
 
 def parse_json(data: bytes | str) -> object:
