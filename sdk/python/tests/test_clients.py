@@ -6,6 +6,8 @@ Usage: python test_clients.py PATH_OF_THE_VERDICT_BINARY
 import asyncio
 import inspect
 import os
+import subprocess
+import sys
 import threading
 import unittest
 import uuid
@@ -15,7 +17,7 @@ from unittest import mock
 import grpc
 import verdict
 from google.protobuf import any_pb2
-from servers import Cluster, first_free_port
+from servers import ROOT, Cluster, first_free_port
 from verdict import _api
 
 
@@ -26,6 +28,24 @@ class Clients(unittest.TestCase):
         cls.addClassCleanup(cls.cluster.stop)
         cls.client = verdict.Client(cls.cluster.nodes)
         cls.addClassCleanup(cls.client.close)
+
+    def test_an_async_client_in_one_event_loop_after_the_other(self):
+        program = """
+import asyncio, os, signal, sys, verdict
+client = verdict.AsyncClient(sys.argv[1:])
+for _ in range(2):
+    assert asyncio.run(client.transaction().commit())
+is_parent = os.fork()
+signal.alarm(60)
+assert asyncio.run(client.transaction().commit())
+assert not is_parent or os.wait()[1] == 0
+"""
+        subprocess.run([sys.executable, "-c", program, *self.cluster.nodes], check=True)
+
+    def test_generated_code_is_found_beside_the_package(self):
+        variables = os.environ | {"VERDICT_NODES": ",".join(self.cluster.nodes)}
+        command = [sys.executable, ROOT / "examples/python/commit.py", "seats=bus 8, seat 1"]
+        self.assertIn("COMMITTED", subprocess.check_output(command, env=variables, text=True))
 
     def test_the_async_client(self):
         async def book():

@@ -216,6 +216,7 @@ class Transfers(unittest.TestCase):
                 self.assertTrue(transfer.decision)
             with verdict.Client(["127.0.0.1:1"], deadline=0.1) as nobody, self.assertRaises(verdict.Unknown):
                 nobody._calls._cluster = self.client._calls._cluster
+                nobody._calls.trusted_databases = self.client._calls.trusted_databases
                 with pool.connection() as bank, nobody.transaction(vote_timeout=0.1) as transfer:
                     transfer.enlist_database("bank", bank)
                     bank.execute(MOVE, [-1, 1])

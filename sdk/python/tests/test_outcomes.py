@@ -5,6 +5,7 @@ Usage: python test_outcomes.py PATH_OF_THE_VERDICT_BINARY
 
 import asyncio
 import contextlib
+import datetime
 import json
 import logging
 import os
@@ -16,6 +17,7 @@ import subprocess
 import tempfile
 import threading
 import unittest
+import uuid
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
@@ -247,6 +249,23 @@ class Outcomes(unittest.TestCase):
 
 
 class Values(unittest.TestCase):
+    def test_ids_times_and_decimals_are_written_as_values_and_as_keys(self):
+        moment = datetime.datetime(2026, 1, 2, 3, 4, 5, 600, datetime.timezone.utc)
+        for value, text in [
+            (uuid.UUID(int=10), "00000000-0000-0000-0000-00000000000a"),
+            (moment, "2026-01-02T03:04:05.000600+00:00"),
+            (moment.date(), "2026-01-02"),
+            (moment.time(), "03:04:05.000600"),
+        ]:
+            self.assertEqual(encode([{value: (value,)}]).decode(), f'[{{"{text}": ["{text}"]}}]')
+            self.assertRaisesRegex(ValueError, "same text", encode, {value: 1, text: 2})
+        self.assertEqual(encode({Decimal("1.50"): Decimal("1.50"), 2: None}), b'{"1.50": 1.50, "2": null}')
+
+    def test_nan_is_refused_in_each_place(self):
+        for number in [kind(text) for kind in (float, Decimal) for text in ("nan", "inf", "-inf")]:
+            for value in (number, {number: 1}, [{"a": (number,)}], {uuid.uuid4(): {number: 1}}, ["x" * 70_000, number]):
+                self.assertRaisesRegex(ValueError, "NaN and infinity", encode, value)
+
     def test_no_number_is_rounded_and_no_bytes_raise(self):
         rng = random.Random(1)
         for _ in range(2000):

@@ -19,7 +19,8 @@ import psycopg2
 import pymysql
 import sqlalchemy
 import verdict
-from databases import MYSQLD, MariaDb, Postgres, new_event, play
+from branches import PAY, Account, BranchTest, lose_reply_to_commit
+from databases import MYSQLD, new_event, play
 from django.db import connection, connections, models, transaction
 from libraries import all_libraries, engine_for, for_each
 from servers import BINARY, ROOT, wait_for
@@ -29,14 +30,6 @@ from verdict._api import message
 from verdict._calls import run, with_block
 from verdict.testing import Node
 
-PAY = "UPDATE account SET balance = balance - 5 WHERE id = 1"
-
-
-class Account(orm.declarative_base()):
-    __tablename__ = "account"
-    id = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)
-    balance = sqlalchemy.Column(sqlalchemy.Integer)
-
 
 def reserve(db, branch):
     if branch.payload == b"taken":
@@ -44,38 +37,16 @@ def reserve(db, branch):
     return {b"returned": verdict.Refusal("no seat"), b"false": False, b"bare": {"seat": 7}}.get(branch.payload)
 
 
-def lose_reply_to_commit(client):
-    original = client._calls.call
-
-    def call(service, name, *arguments, **options):
-        reply = yield from original(service, name, *arguments, **options)
-        if name == "Commit":
-            raise verdict.Unknown("the reply is lost")
-        return reply
-
-    return mock.patch.object(client._calls, "call", call)
-
-
-class Stacks(unittest.TestCase):
+class Stacks(BranchTest):
     @classmethod
     def setUpClass(cls):
+        super().setUpClass()
         cls.addClassCleanup((stack := contextlib.ExitStack()).close)
-        for name, kind in [("postgres", Postgres), ("mariadb", MariaDb)]:
-            setattr(cls, name, server := kind())
-            stack.callback(server.stop)
-            server.command("outbox", "init")
-        resources = {"bank": cls.postgres.url, "shop": cls.mariadb.url, "seats": "stream"}
-        cls.node = stack.enter_context(Node(resources, binary=BINARY))
-        cls.client = stack.enter_context(cls.node.client())
         seats = verdict.BranchTable(cls.postgres.url, reserve, lambda *_: None, lambda *_: None)
         stack.callback(seats.close)
         stack.enter_context(verdict.Participants(cls.client, {"seats": seats})).attach()
         cls.libraries = all_libraries(cls.postgres, cls.mariadb)
         stack.callback(connections.close_all)
-
-    def setUp(self):
-        self.postgres.reset()
-        self.mariadb.reset()
 
     def for_each(self, scenario):
         def with_client(library):
@@ -182,8 +153,9 @@ class Stacks(unittest.TestCase):
                 db.close()
                 db.connect()
         self.mariadb.sql("CREATE DATABASE `new?%`")
-        with pymysql.connect(**{**self.mariadb.login, "database": "new?%"}) as db:
-            (order := self.client.transaction()).enlist_database("shop", db)
+        node = Node({"new": self.mariadb.url.replace("/shop", "/new%3F%25")}, binary=BINARY)
+        with node, node.client() as client, pymysql.connect(**{**self.mariadb.login, "database": "new?%"}) as db:
+            (order := client.transaction()).enlist_database("new", db)
             order.rollback()
         self.assertEqual(self.mariadb.sql("SHOW TABLES FROM `new?%`"), [("verdict_branches",)])
 
@@ -206,11 +178,10 @@ class Stacks(unittest.TestCase):
                         order.enlist_database(server.resource, db)
                         db.execute(sqlalchemy.text(PAY))
                         end()
-                if driver == "pymysql":
-                    with self.assertRaisesRegex(RuntimeError, "by itself"), self.client.atomic() as order:
-                        order.enlist_database("shop", db)
-                        db.execute(sqlalchemy.text(PAY))
-                        db.commit()
+                with self.assertRaisesRegex(RuntimeError, "by itself"), self.client.atomic() as order:
+                    order.enlist_database(server.resource, db)
+                    db.execute(sqlalchemy.text(PAY))
+                    db.commit()
                 db.get(Account, 1).balance -= 1
                 db.commit()
                 self.assertEqual(server.state(), (99, 0))

@@ -15,6 +15,7 @@ import grpc
 import verdict
 from verdict import _api, _rules
 from verdict._calls import Retry, classify
+from verdict._database_check import MYSQL_SERVER, POSTGRES_SERVER
 from verdict._databases import evidence, name_of
 from verdict._rules import Row, State
 from verdict.context import TransactionContext
@@ -36,6 +37,9 @@ class Vectors(unittest.TestCase):
         for vector in VECTORS["evidence"]:
             numbers = [vector[name].encode() for name in ("transaction", "system", "timeline")]
             self.assertEqual(evidence(*numbers), vector["payload"].encode())
+
+    def test_the_expressions_for_database_servers(self):
+        self.assertEqual({"postgres": POSTGRES_SERVER, "mysql": MYSQL_SERVER}, VECTORS["database_servers"])
 
     def test_transaction_context(self):
         written, read, refused, calls = [VECTORS["context"][name] for name in ("written", "read", "refused", "calls")]

@@ -83,7 +83,13 @@ class PendingCall:
         """The connection that the call enlists."""
         self.blocked = Patches()
 
-    async def run(self, steps: Steps[T]) -> T:
+    def coroutine(self, steps: Steps[T]) -> Coroutine[Any, Any, T]:
+        made: Any = self._run(steps)
+        # Python's warning names it.
+        made.__qualname__ = self.name
+        return cast("Coroutine[Any, Any, T]", made)
+
+    async def _run(self, steps: Steps[T]) -> T:
         if self.is_too_late:
             raise ValueError(f"{self.name} was awaited after the end of its transaction, which is aborted")
         self.has_started = True
@@ -130,6 +136,9 @@ class PendingCalls:
     def add(self, call: PendingCall) -> None:
         self._calls = [each for each in self._calls if not each.ended.is_set()] + [call]
 
+    def is_enlisting(self, connection: object) -> bool:
+        return any(each.connection is connection and not each.ended.is_set() for each in self._calls)
+
     def close(self) -> Steps[str]:
         """The transaction ends. Returns the name of a call that was not awaited, or nothing."""
         while self._keys:
@@ -152,17 +161,10 @@ def current_task() -> object:
     return None
 
 
-def track(name: str, key: Hashable, steps: Steps[T]) -> Coroutine[Any, Any, T]:
-    """A coroutine that aborts a transaction unless it is awaited: that of the key, or else that of the task's block."""
+def track(name: str, key: Hashable) -> PendingCall:
+    """A call that aborts a transaction unless it is awaited: that of the key, or else that of the task's block."""
     own = PendingCalls.find(key)
     call = PendingCall(name, may_outlast=own is None)
     if calls := own or PendingCalls.find(id(current_task())):
         calls.add(call)
-    return start(call, steps)
-
-
-def start(call: PendingCall, steps: Steps[T]) -> Coroutine[Any, Any, T]:
-    coroutine: Any = call.run(steps)
-    # Python's warning names it.
-    coroutine.__qualname__ = call.name
-    return cast("Coroutine[Any, Any, T]", coroutine)
+    return call

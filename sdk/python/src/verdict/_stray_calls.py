@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ._calls import Steps, run, run_async
-from ._drivers import Asyncpg, Driver, Psycopg, Psycopg2
+from ._drivers import Asyncpg, Driver, Mysql, Psycopg, Psycopg2
 from ._patches import MUST_NOT_END, NOT_ENLISTED, EndHandler, Patches
 
 _DEFAULTS = [f"default_transaction_{name}" for name in ("isolation", "read_only", "deferrable")]
@@ -27,6 +27,8 @@ def intercept_end(driver: Driver, branch: EndHandler, patches: Patches) -> bool:
     if not hasattr(driver.raw, "__dict__"):
         return False
     _wrap_methods(driver, branch, patches)
+    if isinstance(driver, Mysql) and hasattr(driver.raw, "server_status"):
+        _wrap_reconnect(driver, branch, patches)
     return True
 
 
@@ -54,6 +56,21 @@ def _wrap_methods(driver: Driver, branch: EndHandler, patches: Patches) -> None:
     # Before PostgreSQL's connection closes, the branch finds out whether a statement has committed it.
     for steps in (commit, rollback, close) if isinstance(driver, Psycopg) else (commit, rollback):
         patches.replace(driver.raw, steps.__name__, wrap(steps, getattr(driver.raw, steps.__name__)))
+
+
+def _wrap_reconnect(driver: Mysql, branch: EndHandler, patches: Patches) -> None:
+    """After PyMySQL's `ping` has replaced a lost connection, autocommit would commit the rest of the work."""
+    original = driver.raw.connect
+
+    def connect(*arguments: Any, **options: Any) -> None:
+        # Some versions call `commit` after their `init_command`.
+        with Patches() as meanwhile:
+            meanwhile.replace(driver.raw, "commit", lambda: None)
+            original(*arguments, **options)
+        if branch.is_enlisted():
+            run(driver.begin())
+
+    patches.replace(driver.raw, "connect", connect)
 
 
 def _disarm_transaction(transaction: Any, patches: Patches) -> None:
@@ -105,7 +122,7 @@ def block_writes(driver: Driver, patches: Patches) -> None:
             patches.replace(driver.raw, "wait", _refuse_use)
     elif isinstance(driver, Asyncpg) and driver.commits_at_once():
         # It has slots, so only another class can replace a method.
-        connection = driver.identity()
+        connection: Any = driver.identity()
         patches.callback(setattr, connection, "__class__", kind := connection.__class__)
         connection.__class__ = _blocked_class(kind)
     elif isinstance(driver, Asyncpg):

@@ -11,7 +11,7 @@ from typing import Any
 from . import _awaiting, _saga, _sessions
 from . import _transaction as steps
 from ._calls import Calls, Channels, Router, Steps, T, run_async
-from .context import TransactionContext, _current
+from .context import TransactionContext, _current, _enlisting
 from .saga_handle import AsyncSagaHandle, find
 from .types import Decision, SagaStatus, Status, Tls
 from .watch import AsyncWatch
@@ -75,9 +75,12 @@ class AsyncClient:
     def enlist(
         self, resource: str, payload: bytes | str, *, context: TransactionContext | None = None
     ) -> Coroutine[Any, Any, None]:
-        """Like `Client.enlist`. A transaction of this process is aborted if the call is not awaited."""
+        """Like `Client.enlist`. If it is not awaited, a transaction of this process aborts, and `AsgiMiddleware` fails."""
         known = context or _current.get()
-        return _awaiting.track("AsyncClient.enlist", known and known.xid, steps.enlist(self._calls, resource, payload, context))
+        call = _awaiting.track("AsyncClient.enlist", known and known.xid)
+        if (enlisting := _enlisting.get()) is not None:
+            enlisting.append(lambda: call.has_started)
+        return call.coroutine(steps.enlist(self._calls, resource, payload, context))
 
     async def get(self, xid: uuid.UUID) -> Status:
         """Looks a transaction up."""
@@ -138,7 +141,8 @@ class AsyncTransaction(steps.BaseTransaction):
         call = _awaiting.PendingCall("AsyncTransaction.enlist_database")
         if not self._is_commit_sent and self._decision is None:
             session = call.connection = _sessions.resolve_scope(session)
-            call.blocked = _sessions.block_writes(session)
+            if not self._pending.is_enlisting(session):
+                call.blocked = _sessions.block_writes(session)
             self._pending.add(call)
             self._pending.register(id(session), session)
 
@@ -149,7 +153,7 @@ class AsyncTransaction(steps.BaseTransaction):
             call.blocked.close()
             yield from self._enlist_steps(resource, session, guard_commit)
 
-        return _awaiting.start(call, enlist())
+        return call.coroutine(enlist())
 
     def _commit_steps(self) -> Steps[Decision]:
         if name := (yield from self._pending.close()):
@@ -164,9 +168,12 @@ class AsyncTransaction(steps.BaseTransaction):
         """Commits in all participants or in none. Look at the result: a refused transaction is no exception."""
         return await _run_to_the_end(self._commit_steps())
 
-    async def rollback(self, reason: str = "") -> Decision:
+    @_awaiting.returns_coroutine
+    def rollback(self, reason: str = "") -> Coroutine[Any, Any, Decision]:
         """Aborts the transaction, unless it has committed."""
-        return await _run_to_the_end(self._rollback_steps(reason))
+        # The block does not commit even if this call is not awaited.
+        self._rollback_reason = reason or ""
+        return _run_to_the_end(self._rollback_steps(reason))
 
     async def __aenter__(self) -> AsyncTransaction:
         self._enter_block()

@@ -38,6 +38,8 @@ _UUID_FORMS = re.compile(rf"{_UUID}|[0-9a-f]{{32}}|{{{_UUID}}}|urn:uuid:{_UUID}"
 
 _current: ContextVar[TransactionContext | None] = ContextVar("verdict_transaction", default=None)
 _outgoing: ContextVar[OutgoingCalls | None] = ContextVar("verdict_outgoing_calls", default=None)
+# For each `AsyncClient.enlist` in the request that is being answered: whether it has started.
+_enlisting: ContextVar[list[Callable[[], bool]] | None] = ContextVar("verdict_enlisting", default=None)
 
 
 class NoTransaction(Exception):
@@ -177,8 +179,21 @@ class AsgiMiddleware:
             headers = [(b"content-type", b"text/plain"), (b"content-length", str(len(body)).encode())]
             await send({"type": "http.response.start", "status": 400, "headers": headers})
             return await send({"type": "http.response.body", "body": body})
-        with _serving(context):
-            await self._app(scope, receive, send)
+        enlisting: list[Callable[[], bool]] = []
+
+        async def send_if_enlisted(message: Any) -> None:
+            # The caller would take the response for success, and commit without this service's branch.
+            if message["type"] == "http.response.start" and not all(has_started() for has_started in enlisting):
+                enlisting.clear()
+                raise RuntimeError("AsyncClient.enlist was not awaited: put `await` before the call")
+            await send(message)
+
+        token = _enlisting.set(enlisting)
+        try:
+            with _serving(context):
+                await self._app(scope, receive, send_if_enlisted)
+        finally:
+            _enlisting.reset(token)
 
 
 class WsgiMiddleware:

@@ -64,7 +64,8 @@ class AsyncOutbox(BaseOutbox):
     ) -> Coroutine[Any, Any, uuid.UUID]:
         """Like `Outbox.add`. An `AsyncTransaction` is aborted if the call is made in it, and not awaited."""
         connection = resolve_scope(connection)
-        return track("AsyncOutbox.add", id(connection), self._add(connection, topic, key, payload, version, headers, xid))
+        call = track("AsyncOutbox.add", id(connection))
+        return call.coroutine(self._add(connection, topic, key, payload, version, headers, xid))
 
 
 class Inbox(BaseInbox):

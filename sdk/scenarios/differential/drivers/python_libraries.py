@@ -48,6 +48,7 @@ class Library:
         self.isolation_way, self.level = [setup.get("isolation", {}).get(name) for name in ("way", "level")]
         self.read_only_way = setup.get("read_only", {}).get("way")
         self.kinds = [step["do"] for step in request["steps"]]
+        self.statements = [step.get("text") for step in request["steps"]]
         # Both runs of a program get the same number.
         self.variant = zlib.crc32(json.dumps([self.kinds, setup, request["afterwards"][1]["end"]]).encode())
 
@@ -130,6 +131,13 @@ class Psycopg(Library):
         if self.autocommit or "nested" in self.kinds:
             return with_block(self.db.transaction(), lambda _: work)
         return super().transact(work)
+
+    def hand_over(self):
+        # psycopg loses count of its blocks if a statement ends the transaction in the outermost one.
+        if "nested" in self.kinds and {"COMMIT", "ROLLBACK"} & set(self.statements):
+            yield from self.close()
+            yield from self.open()
+        yield from super().hand_over()
 
 
 class PsycopgAsync(Psycopg):
