@@ -125,8 +125,7 @@ class DatabaseBranch(ABC):
         if self.message.vote:
             return
         self._is_doomed = True
-        # A pool of psycopg rolls back a connection that it has already taken back.
-        if self._has_connection() or self._driver.is_released():
+        if self._has_connection():
             with contextlib.suppress(Exception):
                 yield from self._roll_back()
                 yield from self._driver.reset()
@@ -147,7 +146,7 @@ class DatabaseBranch(ABC):
             self.error = error
             # SQLAlchemy wraps the driver's error.
             cause = getattr(error, "orig", None) or error
-            is_hook = step in _APPLICATION_STEPS and cause is error and not error_code(error)
+            is_hook = step in _HOOKS and cause is error and not error_code(error)
             retryable = not is_hook and self._is_retryable(cause)
             yield from self.refuse(Refusal(describe(cause), error_code(cause), retryable=retryable))
 
@@ -254,7 +253,7 @@ def _end_work(branch: DatabaseBranch) -> Steps[None]:
     return branch._end_work()
 
 
-_APPLICATION_STEPS = (_run_hooks_before_flush, _flush, _run_hooks_after_flush)
+_HOOKS = (_run_hooks_before_flush, _run_hooks_after_flush)
 
 
 def collect_votes(branches: list[DatabaseBranch]) -> Steps[None]:
@@ -271,7 +270,7 @@ def collect_votes(branches: list[DatabaseBranch]) -> Steps[None]:
     def attempt_each(step: Callable[[DatabaseBranch], Steps[None]]) -> Steps[None]:
         return for_each(lambda branch: branch.attempt(step))
 
-    for hooks in (_run_hooks_before_flush, _run_hooks_after_flush):
+    for hooks in _HOOKS:
         yield from attempt_each(hooks)
         # The hook of one session may add objects to another.
         for _ in range(_MAX_FLUSHES):

@@ -39,6 +39,8 @@ class Driver:
     placeholder = "%s"
     is_async = False
     can_prepare = False
+    is_returned = False
+    """Whether its pool is known to have taken it back."""
 
     def __init__(self, raw: Any):
         self.raw = raw
@@ -152,7 +154,6 @@ class Psycopg(Driver):
     def __init__(self, raw: Any):
         super().__init__(raw)
         self.is_async = hasattr(raw, "__aenter__")
-        self._pool = getattr(raw, "_pool", None)
 
     def execute(self, sql: str, *values: object) -> Steps[Result]:
         cursor = self.raw.cursor(row_factory=lambda _: tuple)
@@ -178,7 +179,7 @@ class Psycopg(Driver):
         return _begin_with(level and level.name.replace("_", " "), self.raw.read_only, self.raw.deferrable)
 
     def is_released(self) -> bool:
-        return (self.raw.closed and not self.raw.broken) or getattr(self.raw, "_pool", None) is not self._pool
+        return self.is_returned or (self.raw.closed and not self.raw.broken)
 
     def begin(self) -> Steps[None]:
         if getattr(self.raw, "_num_transactions", 0):

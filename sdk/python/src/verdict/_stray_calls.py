@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable
+import sys
 from typing import Any
 
 from ._calls import Steps, run, run_async
@@ -33,29 +33,38 @@ def intercept_end(driver: Driver, branch: EndHandler, patches: Patches) -> bool:
 
 
 def _wrap_methods(driver: Driver, branch: EndHandler, patches: Patches) -> None:
-    def commit(_original: Callable[[], Any]) -> Steps[None]:
+    raw, play = driver.raw, run_async if driver.is_async else run
+    commit, rollback, close = raw.commit, raw.rollback, raw.close
+
+    def refuse_commit() -> Steps[None]:
         yield from ()
         raise branch.refuse_commit()
 
-    def rollback(_original: Callable[[], Any]) -> Steps[None]:
+    def roll_back(is_by_pool: bool) -> Steps[None]:
         # It raises nothing: the application may be handling an error that matters more.
         yield from branch.roll_back_early()
-        if driver.is_released():
+        if is_by_pool or driver.is_released():
+            driver.is_returned = is_by_pool
             patches.close()
+            yield rollback()
         else:
             yield from branch.restart()
 
-    def close(original: Callable[[], Any]) -> Steps[None]:
+    def wrapped_rollback() -> Any:
+        # Nothing else shows that the connection is on its way to the pool's next user.
+        is_by_pool = sys._getframe(1).f_globals.get("__name__", "").startswith("psycopg_pool.")
+        return play(roll_back(is_by_pool)) if branch.is_enlisted() else rollback()
+
+    def roll_back_and_close() -> Steps[None]:
+        # The branch first finds out whether a statement has committed it.
         yield from branch.roll_back_early()
-        yield original()
+        yield close()
 
-    def wrap(steps: Callable[[Any], Steps[None]], original: Callable[[], Any]) -> Callable[[], Any]:
-        play = run_async if driver.is_async else run
-        return lambda: play(steps(original)) if branch.is_enlisted() else original()
-
-    # Before PostgreSQL's connection closes, the branch finds out whether a statement has committed it.
-    for steps in (commit, rollback, close) if isinstance(driver, Psycopg) else (commit, rollback):
-        patches.replace(driver.raw, steps.__name__, wrap(steps, getattr(driver.raw, steps.__name__)))
+    patches.replace(raw, "commit", lambda: play(refuse_commit()) if branch.is_enlisted() else commit())
+    patches.replace(raw, "rollback", wrapped_rollback)
+    # A pool may take its connection back on `close`, and then has to find the transaction.
+    if isinstance(driver, Psycopg) and not getattr(getattr(raw, "_pool", None), "close_returns", False):
+        patches.replace(raw, "close", lambda: play(roll_back_and_close()))
 
 
 def _wrap_reconnect(driver: Mysql, branch: EndHandler, patches: Patches) -> None:

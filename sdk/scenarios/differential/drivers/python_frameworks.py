@@ -101,6 +101,11 @@ class SqlAlchemyCore(Library):
         event.listen(*self.hooks[-1])
 
     def transact(self, work):
+        # Without a connection and its transaction, SQLAlchemy would call no hooks.
+        if self.is_orm:
+            yield self.db.connection()
+        elif not self.db.in_transaction():
+            yield self.db.begin()
         try:
             yield from super().transact(work)
         except Exception:
