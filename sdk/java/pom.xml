@@ -11,6 +11,7 @@
 
   <modules>
     <module>acceptance</module>
+    <module>differential-driver</module>
     <module>scenario-driver</module>
     <module>verdict-testing</module>
     <module>verdict-client</module>

@@ -1,0 +1,74 @@
+package dev.verdict.differential;
+
+import com.google.gson.Gson;
+import com.google.gson.JsonObject;
+import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.VerdictAutoConfiguration;
+import java.io.BufferedReader;
+import java.io.InputStreamReader;
+import java.io.PrintStream;
+import java.nio.charset.StandardCharsets;
+import java.util.List;
+import java.util.Map;
+import org.springframework.context.annotation.AnnotationConfigApplicationContext;
+import org.springframework.core.env.MapPropertySource;
+import org.springframework.transaction.jta.JtaTransactionManager;
+
+/** The driver for the Java SDK. sdk/scenarios/differential/README.md describes the protocol. */
+public final class Driver {
+    private static final Gson JSON = new Gson();
+
+    private record Arguments(List<String> nodes) {
+    }
+
+    private final Pools pools;
+    private final JtaTransactionManager spring;
+    private final HibernateRun.Factories factories;
+    private final Broker broker;
+
+    private Driver(List<String> nodes) {
+        AnnotationConfigApplicationContext starter = new AnnotationConfigApplicationContext();
+        starter.getEnvironment().getPropertySources()
+                .addFirst(new MapPropertySource("driver", Map.of("verdict.nodes", String.join(",", nodes))));
+        starter.register(VerdictAutoConfiguration.class);
+        starter.refresh();
+        VerdictTransactionManager manager = starter.getBean(VerdictTransactionManager.class);
+        spring = starter.getBean(JtaTransactionManager.class);
+        pools = new Pools(manager);
+        factories = new HibernateRun.Factories(manager);
+        broker = new Broker(manager);
+    }
+
+    public static void main(String[] arguments) throws Exception {
+        PrintStream replies = System.out;
+        System.setOut(System.err);
+        int status = 1;
+        try (BufferedReader input = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8))) {
+            Driver driver = new Driver(JSON.fromJson(arguments[0], Arguments.class).nodes());
+            for (String line = input.readLine(); line != null; line = input.readLine()) {
+                replies.println(JSON.toJson(driver.answer(JSON.fromJson(line, JsonObject.class))));
+            }
+            status = 0;
+        } catch (Exception | Error error) {
+            error.printStackTrace();
+        }
+        // The broker's threads would keep the process alive.
+        System.exit(status);
+    }
+
+    private Map<String, ?> answer(JsonObject line) throws Exception {
+        if (line.get("do").getAsString().equals("stacks")) {
+            return Map.of("jdbc", JdbcRun.ABILITIES, "hibernate", HibernateRun.ABILITIES,
+                    "spring", SpringRun.ABILITIES, "jms", JmsRun.ABILITIES);
+        }
+        Request request = JSON.fromJson(line, Request.class);
+        Run run = switch (request.stack()) {
+            case "jdbc" -> new JdbcRun(request, pools);
+            case "hibernate" -> new HibernateRun(request, pools, factories);
+            case "spring" -> new SpringRun(request, pools, spring);
+            case "jms" -> new JmsRun(request, pools, broker);
+            default -> throw new IllegalArgumentException("the Java driver has no stack " + request.stack());
+        };
+        return run.execute();
+    }
+}
