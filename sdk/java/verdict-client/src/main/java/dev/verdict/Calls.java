@@ -72,6 +72,12 @@ final class Calls {
      */
     <Q, R> R call(
             MethodDescriptor<Q, R> method, Q request, UUID xid, Duration limit, Duration work, Predicate<R> isAnswer) {
+        return call(method, request, xid, limit, work, isAnswer, null);
+    }
+
+    /** Unless {@code ifUnimplemented} is null, it stands for the reply of a node that lacks the call. */
+    <Q, R> R call(MethodDescriptor<Q, R> method, Q request, UUID xid, Duration limit, Duration work,
+            Predicate<R> isAnswer, R ifUnimplemented) {
         long by = nowMillis() + millis(limit);
         long attemptMs = FIRST_ATTEMPT_MS + millis(work);
         long pauseMs = 10;
@@ -92,6 +98,8 @@ final class Calls {
                     }
                     last = node + ": there is no outcome yet";
                     cause = null;
+                } else if (ifUnimplemented != null && attempt.failure.status().getCode() == Status.Code.UNIMPLEMENTED) {
+                    return ifUnimplemented;
                 } else {
                     retry = router.recordFailure(node, attempt.failure);
                     if (retry == Failure.Retry.NEVER) {

@@ -1,6 +1,9 @@
 package dev.verdict;
 
+import dev.verdict.v1.CheckDatabaseRequest;
+import dev.verdict.v1.CheckDatabaseResponse;
 import dev.verdict.v1.ClusterStatusRequest;
+import dev.verdict.v1.DatabasesGrpc;
 import dev.verdict.v1.OperatorGrpc;
 import io.grpc.Metadata;
 import io.grpc.StatusRuntimeException;
@@ -43,6 +46,19 @@ public final class ResourceCheck {
         if (last != null) {
             throw new UnknownOutcomeException(null, "could not check " + list + "; last error: " + last, null);
         }
+    }
+
+    /**
+     * Compares the database of a connection with that of a resource. For libraries that prepare branches themselves.
+     * An older node leaves it unchecked.
+     *
+     * @throws RefusedException if the resource is unknown
+     * @throws UnknownOutcomeException if no node has answered in time
+     */
+    public static CheckDatabaseResponse compareDatabase(Verdict client, CheckDatabaseRequest request, Duration limit) {
+        return client.calls.call(DatabasesGrpc.getCheckDatabaseMethod(), request, null, limit,
+                Duration.ofMillis(ATTEMPT_MS), reply -> true,
+                CheckDatabaseResponse.newBuilder().setUnchecked("the node runs an older release").build());
     }
 
     /** Returns why there is no answer, or null. */

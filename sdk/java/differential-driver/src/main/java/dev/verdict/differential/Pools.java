@@ -70,7 +70,10 @@ final class Pools {
 
     private DataSource openVerdict(Key key) throws SQLException {
         VerdictDataSource.Builder pool = VerdictDataSource.builder(manager, key.resource(), openDriver(key.url()));
-        return pool.maxSize(1).build();
+        if (key.isolation() != null) {
+            pool.isolation(key.isolation());
+        }
+        return pool.maxSize(1).guardCommit(key.guard()).build();
     }
 
     private static XADataSource openDriver(String url) throws SQLException {

@@ -19,7 +19,8 @@ import javax.transaction.xa.XAResource;
 
 /**
  * Prepares a branch without work, and has the cluster's agent find and commit it. An application settles its own
- * branches, so otherwise only its crash would show that the agent looks in another database, or lacks the right.
+ * branches, so otherwise only its crash would show that the agent lacks the right, or looks in another database
+ * although the cluster could not compare the two.
  */
 final class AgentProbe {
     private static final Logger LOG = System.getLogger(AgentProbe.class.getName());
@@ -59,6 +60,7 @@ final class AgentProbe {
         DatabaseSession session = sessions.open();
         try {
             DatabaseResource database = (DatabaseResource) session.getXAResource();
+            database.checkDatabase();
             database.startEmpty(xid);
             database.beforePrepare(xid);
             database.end(xid, XAResource.TMSUCCESS);

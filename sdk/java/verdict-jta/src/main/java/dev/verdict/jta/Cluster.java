@@ -11,11 +11,13 @@ import dev.verdict.Xids;
 import dev.verdict.v1.BeginRequest;
 import dev.verdict.v1.Branch;
 import dev.verdict.v1.BranchStatus;
+import dev.verdict.v1.CheckDatabaseRequest;
 import dev.verdict.v1.CommitRequest;
 import dev.verdict.v1.ErrorDetail;
 import dev.verdict.v1.ReportSettledRequest;
 import dev.verdict.v1.SettledBranch;
 import dev.verdict.v1.Settlement;
+import dev.verdict.v1.State;
 import dev.verdict.v1.TransactionStatus;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
@@ -41,6 +43,7 @@ final class Cluster implements AutoCloseable {
     private final boolean canStartInOutage;
     /** The resources that were refused after a start during an outage, with the reasons. */
     private final Map<String, String> refused = new ConcurrentHashMap<>();
+    private final DatabaseLocations locations = new DatabaseLocations(Duration.ofSeconds(10));
     private volatile boolean hadOutage;
 
     Cluster(Verdict client, String configuredId, Duration outcomeTimeout) {
@@ -86,6 +89,25 @@ final class Cluster implements AutoCloseable {
             }
             return !refused.containsKey(name);
         });
+    }
+
+    /** See {@link DatabaseLocations#check}. */
+    void checkDatabase(CheckDatabaseRequest location) {
+        locations.check(location,
+                request -> withoutInterrupt(() -> ResourceCheck.compareDatabase(client, request, outcomeTimeout)));
+    }
+
+    /** Without an answer the check is left for the first prepare. */
+    void checkDatabaseAtStart(CheckDatabaseRequest location) {
+        try {
+            if (!hadOutage) {
+                locations.check(location, request -> ResourceCheck.compareDatabase(client, request,
+                        canStartInOutage ? SHORT_ATTEMPT : START_LIMIT));
+            }
+        } catch (VerdictException error) {
+            LOG.log(Level.WARNING,
+                    "could not check the database of " + location.getResource() + " yet: " + error.getMessage());
+        }
     }
 
     boolean hadOutage() {
@@ -134,15 +156,21 @@ final class Cluster implements AutoCloseable {
      */
     TransactionStatus decide(UUID xid, List<Branch> votes) {
         CommitRequest request = CommitRequest.newBuilder().setXid(Xids.toBytes(xid)).addAllBranches(votes).build();
-        // The branches hold locks, so an interrupt that came during the work does not stop the commit.
-        boolean wasInterrupted = Thread.interrupted();
         try {
-            return commitOrRollBack(xid, request, outcomeTimeout);
+            return withoutInterrupt(() -> commitOrRollBack(xid, request, outcomeTimeout));
         } catch (VerdictException error) {
             if (!isFinal(error)) {
                 repeat(xid, request);
             }
             throw error;
+        }
+    }
+
+    /** The branches hold locks, so an interrupt that came during the work does not stop the commit. */
+    static <T> T withoutInterrupt(Supplier<T> call) {
+        boolean wasInterrupted = Thread.interrupted();
+        try {
+            return call.get();
         } finally {
             if (wasInterrupted) {
                 Thread.currentThread().interrupt();
@@ -188,6 +216,14 @@ final class Cluster implements AutoCloseable {
 
     TransactionStatus get(UUID xid) {
         return client.get(xid);
+    }
+
+    /** Unspecified while the cluster waits for the branch. An ended transaction no longer lists its branches. */
+    Settlement findSettlement(BranchXid branch) {
+        TransactionStatus status = get(branch.xid());
+        Settlement recorded = settlementOf(status, branch.number());
+        boolean hasEnded = status.getState() == State.ENDED;
+        return hasEnded && recorded == Settlement.SETTLEMENT_UNSPECIFIED ? Settlement.DONE : recorded;
     }
 
     static Settlement settlementOf(TransactionStatus status, int number) {

@@ -26,9 +26,9 @@ import javax.transaction.xa.XAResource;
  * The commit of one transaction, after its synchronizations have run.
  *
  * <pre>
- *   finish read-only branches ── one is left ──▶ commit it in one phase
- *      └─ end, prepare ── nothing is prepared ──▶ done
- *            └─ Commit at the cluster ──▶ settle, ReportSettled
+ *   set read-only branches aside ── one is left ──▶ commit it in one phase ──┐
+ *      └─ end, prepare ── nothing is prepared ───────────────────────────────┤
+ *            └─ Commit at the cluster ──▶ settle, ReportSettled ─────────────┴─▶ end the read-only branches
  * </pre>
  */
 final class Commit {
@@ -41,17 +41,32 @@ final class Commit {
             error.initCause(cause);
             return new Result(Status.STATUS_ROLLEDBACK, error);
         }
+
+        /** A rollback is not reported if a branch may have committed work before it. */
+        Result unlessDamaged(UUID xid, List<XaBranch> branches) {
+            List<String> damage = branches.stream().map(XaBranch::damage).filter(Objects::nonNull).toList();
+            if (damage.isEmpty()) {
+                return this;
+            }
+            HeuristicMixedException mixed = new HeuristicMixedException("transaction " + xid + " had to roll back, but "
+                    + String.join(", and ", damage) + ": that work may be committed");
+            mixed.initCause(error == null ? null : error.getCause());
+            return new Result(Status.STATUS_UNKNOWN, mixed);
+        }
     }
 
     private final UUID xid;
     private final List<XaBranch> branches;
     private final Cluster cluster;
     private final Consumer<Integer> onStatus;
+    private final List<XaBranch> writers = new ArrayList<>();
+    private final List<XaBranch> readers = new ArrayList<>();
     private boolean hasCalledCluster;
+    private boolean isDecidedToCommit;
 
     Commit(UUID xid, List<XaBranch> branches, Cluster cluster, Consumer<Integer> onStatus) {
         this.xid = xid;
-        this.branches = branches;
+        this.branches = branches.stream().filter(XaBranch::hasStarted).toList();
         this.cluster = cluster;
         this.onStatus = onStatus;
     }
@@ -61,27 +76,44 @@ final class Commit {
     }
 
     Result run() {
-        List<XaBranch> writers = new ArrayList<>();
+        Result result = commitWriters();
+        // Last, so that their advisory locks and notifications wait until the rows of the others are visible.
+        boolean commit = isDecidedToCommit || result.status() == Status.STATUS_COMMITTED;
+        readers.forEach(commit ? XaBranch::commitReadOnly : XaBranch::abandon);
+        return result.unlessDamaged(xid, branches);
+    }
+
+    private Result commitWriters() {
         XaBranch current = null;
         try {
             for (XaBranch branch : branches) {
                 current = branch;
-                if (branches.size() == 1 || !branch.finishIfReadOnly()) {
-                    writers.add(branch);
+                (branches.size() > 1 && branch.resource.isReadOnly(branch.xid) ? readers : writers).add(branch);
+            }
+            if (writers.isEmpty() && !readers.isEmpty()) {
+                // Its commit decides, so a failure is reported.
+                writers.add(readers.remove(0));
+            }
+            for (XaBranch branch : List.copyOf(writers)) {
+                current = branch;
+                if (writers.size() > 1) {
+                    branch.resource.checkDatabase();
+                    if (!branch.resource.beforePrepare(branch.xid)) {
+                        writers.remove(branch);
+                        readers.add(branch);
+                    }
                 }
             }
             for (XaBranch branch : writers) {
                 current = branch;
-                if (writers.size() > 1) {
-                    branch.resource.beforePrepare(branch.xid);
-                }
                 branch.end(XAResource.TMSUCCESS);
             }
         } catch (XAException | RuntimeException error) {
             abandonUnprepared();
             return refused(current, error);
         }
-        return writers.size() == 1 ? commitOnePhase(writers.get(0)) : commitTwoPhases(writers);
+        readers.forEach(XaBranch::voteReadOnly);
+        return writers.size() == 1 ? commitOnePhase(writers.get(0)) : commitTwoPhases();
     }
 
     private void abandonUnprepared() {
@@ -111,7 +143,7 @@ final class Commit {
         }
     }
 
-    private Result commitTwoPhases(List<XaBranch> writers) {
+    private Result commitTwoPhases() {
         Result refusal = null;
         for (XaBranch branch : writers) {
             if (!branch.prepare()) {
@@ -127,7 +159,7 @@ final class Commit {
         if (refusal == null) {
             onStatus.accept(Status.STATUS_PREPARED);
         }
-        List<Branch> votes = writers.stream().map(XaBranch::vote).filter(Objects::nonNull).toList();
+        List<Branch> votes = branches.stream().map(XaBranch::vote).filter(Objects::nonNull).toList();
         hasCalledCluster = true;
         TransactionStatus decided;
         try {
@@ -141,6 +173,7 @@ final class Commit {
         }
         Reason reason = decided.getReason();
         boolean commit = decided.getOutcome() == Outcome.COMMITTED;
+        isDecidedToCommit = commit;
         if (!commit && refusal == null) {
             refusal = Result.rolledBack(xid, reason.getText() + " (" + reason.getCode() + ")", null);
         }
@@ -160,9 +193,7 @@ final class Commit {
                 continue;
             }
             settlements.put(branch.xid, branch.settlement());
-            decided.getCredentialsList().stream().filter(each -> each.getNumber() == number).forEach(each ->
-                    report.add(SettledBranch.newBuilder().setNumber(number).setSettlement(branch.settlement())
-                            .setCredential(each.getCredential()).build()));
+            report.addAll(describeSettled(decided, number, branch.settlement()));
         }
         if (!report.isEmpty()) {
             cluster.reportSettled(xid, report);
@@ -171,8 +202,20 @@ final class Commit {
             if (branch.needsForget() && branch.resource.recovery != null) {
                 branch.resource.recovery.forgetOnceRecorded(branch.xid, branch.settlement());
             }
+            if (branch.isDoubtful() && settlements.get(branch.xid) == Settlement.SETTLEMENT_UNSPECIFIED) {
+                DoubtfulCommit doubt = new DoubtfulCommit(cluster, branch,
+                        found -> cluster.reportSettled(xid, describeSettled(decided, branch.xid.number(), found)));
+                settlements.put(branch.xid, Cluster.withoutInterrupt(doubt::resolve));
+            }
         }
         return settlements;
+    }
+
+    /** Empty if the cluster has sent no credential for the branch. */
+    private static List<SettledBranch> describeSettled(TransactionStatus decided, int number, Settlement settlement) {
+        return decided.getCredentialsList().stream().filter(each -> each.getNumber() == number)
+                .map(each -> SettledBranch.newBuilder().setNumber(number).setSettlement(settlement)
+                        .setCredential(each.getCredential()).build()).toList();
     }
 
     /** An unsettled branch counts as ending as decided, since the cluster repeats the decision. */

@@ -63,7 +63,6 @@ final class DatabaseChecks {
         refuseIf("sync_binlog", value -> "ON".equals(settings.get("log_bin")) && !value.equals("1"), durable);
         read("SELECT 'the database of the connection', COALESCE(DATABASE(), '(none)')");
         refuseIf("the database of the connection", "(none)"::equals, "name that of the resource in the URL");
-        createTable();
     }
 
     private static boolean isOldMysql(String version) {
@@ -72,7 +71,7 @@ final class DatabaseChecks {
         return number < (version.toLowerCase(Locale.ROOT).contains("mariadb") ? 1005 : 800);
     }
 
-    private void createTable() throws SQLException {
+    void createTable() throws SQLException {
         try {
             try {
                 statement.execute("SELECT 1 FROM verdict_branches LIMIT 0");

@@ -1,5 +1,6 @@
 package dev.verdict.jta;
 
+import dev.verdict.v1.CheckDatabaseRequest;
 import java.sql.SQLException;
 import javax.transaction.xa.XAException;
 import javax.transaction.xa.XAResource;
@@ -7,10 +8,42 @@ import javax.transaction.xa.XAResource;
 /** The XAResource of a pooled connection. Only the pool enlists it, and nothing delists it before the commit. */
 class DatabaseResource extends NamedResource {
     final DatabaseSession session;
+    /** Null for a resource of the kind xa. */
+    private final CheckDatabaseRequest location;
 
     DatabaseResource(String name, DatabaseSession session, XAResource driver, XaRecovery recovery) {
         super(name, driver, recovery);
         this.session = session;
+        location = null;
+    }
+
+    /** For a database that an agent of the cluster recovers. */
+    DatabaseResource(CheckDatabaseRequest location, DatabaseSession session, XAResource driver) {
+        super(location.getResource(), driver, null);
+        this.session = session;
+        this.location = location;
+    }
+
+    /** Whether the statements SAVEPOINT, ROLLBACK TO SAVEPOINT and RELEASE SAVEPOINT work in a branch. */
+    boolean hasSqlSavepoints() {
+        return location != null;
+    }
+
+    /** Whether the application's last statement has ended the branch. An XA branch refuses such statements. */
+    boolean hasEndedByStatement(boolean hasFailed) {
+        return false;
+    }
+
+    @Override
+    void checkDatabase() {
+        try {
+            if (location != null) {
+                session.manager.cluster.checkDatabase(location);
+            }
+        } catch (IllegalStateException mismatch) {
+            session.retire();
+            throw mismatch;
+        }
     }
 
     /** Starts a branch that can be prepared although it does no work. */

@@ -1,12 +1,13 @@
 package dev.verdict.jta;
 
 import io.agroal.api.transaction.TransactionAware;
+import jakarta.transaction.SystemException;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
-import java.util.Set;
+import java.util.regex.Pattern;
 import javax.sql.ConnectionEventListener;
 import javax.sql.StatementEventListener;
 import javax.sql.XAConnection;
@@ -19,18 +20,23 @@ import javax.transaction.xa.XAResource;
  */
 final class DatabaseSession implements XAConnection {
     private static final Logger LOG = System.getLogger(DatabaseSession.class.getName());
-    /** The pool also resets a connection that it is about to drop, and would log each failure. */
-    private static final Set<String> RESET_CALLS = Set.of("setAutoCommit", "getWarnings");
+    private static final Pattern BEGINS = Pattern.compile("(?i)\\s*(BEGIN|START)\\b");
 
     /** Without the checks: for the statements of the transaction manager. */
     final Connection connection;
+    final VerdictTransactionManager manager;
     private final XAConnection driver;
-    private final VerdictTransactionManager manager;
     private final DatabaseResource resource;
     private volatile JtaTransaction transaction;
     private volatile TransactionAware pooled;
+    private volatile XaBranch branch;
     private volatile Statement running;
     private volatile boolean isDisconnected;
+    /** Why the branch accepts no further statement, or null. */
+    private volatile String earlyEnd;
+    private volatile boolean mayHaveBegunInSql;
+    /** Saves the round trip of a rollback after each branch. */
+    private volatile boolean isBranchFinished;
 
     @FunctionalInterface
     interface ResourceFactory {
@@ -59,6 +65,68 @@ final class DatabaseSession implements XAConnection {
     void bind(JtaTransaction next, TransactionAware handle) {
         transaction = next;
         pooled = handle;
+        branch = null;
+        earlyEnd = null;
+    }
+
+    void startLater(XaBranch added) {
+        branch = added;
+    }
+
+    boolean hasStartedBranch() {
+        XaBranch own = branch;
+        return own != null && own.hasStarted();
+    }
+
+    /** Does nothing outside of a transaction, or if the branch has started. */
+    void startBranch() throws SQLException {
+        JtaTransaction own = transaction;
+        XaBranch added = branch;
+        if (own == null || added == null || added.hasStarted()) {
+            return;
+        }
+        try {
+            own.startBranch(added);
+        } catch (SystemException error) {
+            throw new SQLException(error.getMessage(), "25000", error);
+        }
+    }
+
+    boolean isDisconnected() {
+        return isDisconnected;
+    }
+
+    /** The pool drops the connection after the transaction. */
+    void retire() {
+        if (pooled != null) {
+            pooled.setFlushOnly();
+        }
+    }
+
+    /** A transaction that began with a statement is open although the connection reports auto-commit. */
+    void inspectSql(String sql) {
+        if (transaction == null && BEGINS.matcher(sql).lookingAt()) {
+            mayHaveBegunInSql = true;
+        }
+    }
+
+    /** Runs before the pool turns auto-commit on again, which would commit. Returns whether the session is clean. */
+    boolean rollBackLeftovers() {
+        try {
+            if (!isDisconnected && mayHaveBegunInSql && connection.getAutoCommit()) {
+                connection.setAutoCommit(false);
+                connection.rollback();
+                connection.setAutoCommit(true);
+            } else if (!isDisconnected && !isBranchFinished && !connection.getAutoCommit()) {
+                connection.rollback();
+            }
+        } catch (SQLException | RuntimeException error) {
+            LOG.log(Level.WARNING, "could not roll back what was left open at " + resource.name + ": " + error);
+            disconnect();
+        }
+        mayHaveBegunInSql = false;
+        isBranchFinished = false;
+        return !isDisconnected;
     }
 
     /** Returns the connection to the pool, which drops it if it is disconnected. */
@@ -69,6 +137,7 @@ final class DatabaseSession implements XAConnection {
         if (isDisconnected) {
             handle.setFlushOnly();
         }
+        isBranchFinished = hasStartedBranch();
         bind(null, null);
         try {
             handle.transactionEnd();
@@ -114,6 +183,8 @@ final class DatabaseSession implements XAConnection {
             problem = own.describeState();
         } else if (isDisconnected) {
             problem = "the connection was closed by the transaction manager";
+        } else if (earlyEnd != null) {
+            problem = earlyEnd;
         } else if (own == null && current != null) {
             problem = "the connection was taken before " + current + " began, and would commit by itself: take another";
         } else if (own != null && own != current && (current != null || own.threads.get() == 0)) {
@@ -124,35 +195,38 @@ final class DatabaseSession implements XAConnection {
         }
     }
 
-    @Override
-    public Connection getConnection() {
-        return Proxies.wrap(connection, (method, call) -> {
-            if (method.getName().equals("close")) {
-                // The pool closes its first handle. The driver's has to stay open.
-                return null;
+    /** Runs a statement of the application. */
+    Object run(Statement statement, Proxies.Call call) throws Throwable {
+        running = statement;
+        try {
+            checkTransaction();
+            startBranch();
+            Object result;
+            try {
+                result = call.proceed();
+            } catch (SQLException error) {
+                noticeEarlyEnd(error);
+                throw error;
             }
-            if (isDisconnected && RESET_CALLS.contains(method.getName())) {
-                return null;
-            }
-            Object result = call.proceed();
-            boolean isStatement = Statement.class.isAssignableFrom(method.getReturnType());
-            return isStatement ? guard((Statement) result, method.getReturnType()) : result;
-        }, Connection.class);
+            noticeEarlyEnd(null);
+            return result;
+        } finally {
+            running = null;
+        }
     }
 
-    private Object guard(Statement statement, Class<?> type) {
-        return Proxies.wrap(statement, (method, call) -> {
-            if (!method.getName().startsWith("execute")) {
-                return call.proceed();
-            }
-            running = statement;
-            try {
-                checkTransaction();
-                return call.proceed();
-            } finally {
-                running = null;
-            }
-        }, type);
+    /** Later statements would run in a transaction of their own, which a second COMMIT would commit. */
+    private void noticeEarlyEnd(SQLException failure) {
+        JtaTransaction own = transaction;
+        if (own != null && !isDisconnected && resource.hasEndedByStatement(failure != null)) {
+            earlyEnd = "the application must not end the transaction with a statement such as COMMIT";
+            own.doom(resource.name + ": " + earlyEnd, failure);
+        }
+    }
+
+    @Override
+    public Connection getConnection() {
+        return SessionConnection.wrap(this);
     }
 
     @Override

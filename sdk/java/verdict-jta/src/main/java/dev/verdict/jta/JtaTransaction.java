@@ -9,6 +9,7 @@ import jakarta.transaction.SystemException;
 import jakarta.transaction.Transaction;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
+import java.sql.Connection;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Collections;
@@ -32,6 +33,10 @@ import javax.transaction.xa.XAResource;
 final class JtaTransaction implements Transaction {
     private static final Logger LOG = System.getLogger(JtaTransaction.class.getName());
 
+    /** See {@link VerdictTransactionManager#configureConnections}. */
+    record ConnectionSettings(int isolation, boolean isReadOnly) {
+    }
+
     final UUID xid;
     final VerdictTransactionManager manager;
     /** The values of {@link TransactionSynchronizationRegistry#putResource}. */
@@ -49,6 +54,7 @@ final class JtaTransaction implements Transaction {
     private volatile String rollbackReason;
     private volatile Throwable rollbackCause;
     private volatile boolean isCompleted;
+    private volatile ConnectionSettings settings = new ConnectionSettings(Connection.TRANSACTION_NONE, false);
     private int lastNumber;
     private boolean isCompleting;
 
@@ -90,6 +96,24 @@ final class JtaTransaction implements Transaction {
     @Override
     public void setRollbackOnly() {
         markRollbackOnly("the application marked it for rollback", null);
+    }
+
+    /** Marks the transaction for rollback, unless it has begun to end. */
+    synchronized void doom(String reason, Throwable cause) {
+        if (isRunning()) {
+            markRollbackOnly(reason, cause);
+        }
+    }
+
+    synchronized void configureConnections(ConnectionSettings next) {
+        if (branches.stream().anyMatch(each -> each.resource instanceof DatabaseResource)) {
+            throw new IllegalStateException(this + " has a connection already: configure it before it takes one");
+        }
+        settings = next;
+    }
+
+    ConnectionSettings connectionSettings() {
+        return settings;
     }
 
     private synchronized void markRollbackOnly(String reason, Throwable cause) {
@@ -136,7 +160,7 @@ final class JtaTransaction implements Transaction {
         }
         XaBranch open = findOpen(named);
         if (open == null) {
-            addBranch(named);
+            addBranch(named, true);
             return true;
         }
         try {
@@ -147,12 +171,14 @@ final class JtaTransaction implements Transaction {
         }
     }
 
-    /** After a failure the resource is released. */
-    void addBranch(NamedResource resource) throws RollbackException, SystemException {
+    /** After a failure the resource is released. Unless it {@code startsNow}, call {@link #startBranch}. */
+    XaBranch addBranch(NamedResource resource, boolean startsNow) throws RollbackException, SystemException {
         XaBranch branch = new XaBranch(new BranchXid(manager.cluster.id, xid, nextNumber(), resource.name), resource);
         try {
             manager.cluster.requireAccepted(resource.name);
-            branch.start(timeout.toSeconds());
+            if (startsNow) {
+                branch.start(timeout.toSeconds());
+            }
         } catch (XAException | RuntimeException error) {
             branch.release();
             throw fail("could not start " + branch.xid + ": " + XaErrors.describe(error), error);
@@ -160,12 +186,28 @@ final class JtaTransaction implements Transaction {
         synchronized (this) {
             if (isRunning()) {
                 branches.add(branch);
-                return;
+                return branch;
             }
         }
         branch.interrupt();
         branch.release();
         throw new RollbackException(describeState());
+    }
+
+    void startBranch(XaBranch branch) throws SystemException {
+        branch.starting.lock();
+        try {
+            if (!isRunning()) {
+                throw new SystemException(describeState());
+            }
+            if (!branch.hasStarted()) {
+                branch.start(timeout.toSeconds());
+            }
+        } catch (XAException | RuntimeException error) {
+            throw fail("could not start " + branch.xid + ": " + XaErrors.describe(error), error);
+        } finally {
+            branch.starting.unlock();
+        }
     }
 
     private synchronized int nextNumber() {
@@ -224,7 +266,7 @@ final class JtaTransaction implements Transaction {
             if (error != null) {
                 LOG.log(Level.ERROR, "could not roll back " + this, error);
             }
-            finish(Status.STATUS_ROLLEDBACK, false);
+            finishRollback();
         });
     }
 
@@ -314,7 +356,7 @@ final class JtaTransaction implements Transaction {
 
     private Exception rollBackInsteadOfCommit() {
         rollBackBranches();
-        return Commit.Result.rolledBack(xid, rollbackReason, rollbackCause).error();
+        return judgeRollback().error();
     }
 
     @Override
@@ -327,6 +369,10 @@ final class JtaTransaction implements Transaction {
         } finally {
             complete();
         }
+        if (status == Status.STATUS_UNKNOWN) {
+            Exception mixed = judgeRollback().error();
+            throw new IllegalStateException(mixed.getMessage(), mixed);
+        }
     }
 
     private void rollBackBranches() {
@@ -336,10 +382,19 @@ final class JtaTransaction implements Transaction {
             try {
                 branches.forEach(XaBranch::abandon);
             } finally {
-                finish(Status.STATUS_ROLLEDBACK, false);
+                finishRollback();
             }
         }
         released.join();
+    }
+
+    private Commit.Result judgeRollback() {
+        return Commit.Result.rolledBack(xid, rollbackReason, rollbackCause).unlessDamaged(xid, branches);
+    }
+
+    private void finishRollback() {
+        boolean isDamaged = branches.stream().anyMatch(each -> each.damage() != null);
+        finish(isDamaged ? Status.STATUS_UNKNOWN : Status.STATUS_ROLLEDBACK, false);
     }
 
     private void finish(int last, boolean hasCalledCluster) {

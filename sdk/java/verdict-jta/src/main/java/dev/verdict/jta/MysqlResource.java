@@ -10,11 +10,13 @@ import javax.transaction.xa.Xid;
 
 /** Branches in MariaDB and MySQL: the driver's XAResource, and a row that proves later that the branch committed. */
 final class MysqlResource extends DatabaseResource {
+    private static final int READ_ONLY_TRANSACTION = 1792;
+
     private final String connectionId;
     private final String table;
 
     MysqlResource(String name, DatabaseSession session, XAResource driver) throws SQLException {
-        super(name, session, driver, null);
+        super(DatabaseLocations.locateMysql(name, session.connection), session, driver);
         // Read now: the application may change the session's database.
         try (Statement statement = session.connection.createStatement();
                 ResultSet row = statement.executeQuery("SELECT CONNECTION_ID(), DATABASE()")) {
@@ -30,7 +32,7 @@ final class MysqlResource extends DatabaseResource {
     }
 
     @Override
-    void beforePrepare(BranchXid xid) throws XAException {
+    boolean beforePrepare(BranchXid xid) throws XAException {
         HexFormat hex = HexFormat.of();
         // A driver that has reconnected is outside of the branch, and must not write the row.
         String insert = "INSERT INTO " + table + " (gtrid, bqual, connection_id) SELECT X'"
@@ -41,8 +43,27 @@ final class MysqlResource extends DatabaseResource {
                 session.disconnect();
                 throw new SQLException("the connection was lost, and the branch with it", "08006");
             }
+            return true;
         } catch (SQLException error) {
+            // MySQL's driver refuses the statement itself, without the server's code.
+            if (error.getErrorCode() == READ_ONLY_TRANSACTION || isReadOnlyTransaction(error)) {
+                return false;
+            }
             throw XaErrors.create(XAException.XA_RBROLLBACK, error.getMessage(), error);
+        }
+    }
+
+    /** The driver's flag proves nothing: the application may have set it after it wrote. So the server is asked. */
+    private boolean isReadOnlyTransaction(SQLException refusal) {
+        try {
+            if (!"S1009".equals(refusal.getSQLState()) || !session.connection.isReadOnly()) {
+                return false;
+            }
+            // The driver sends what it takes for a query. A read-only transaction cannot lock rows for an update.
+            session.execute("SELECT 1 FROM " + table + " WHERE FALSE FOR UPDATE");
+            return false;
+        } catch (SQLException error) {
+            return error.getErrorCode() == READ_ONLY_TRANSACTION;
         }
     }
 

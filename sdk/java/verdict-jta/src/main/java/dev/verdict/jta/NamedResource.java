@@ -22,13 +22,23 @@ class NamedResource implements XAResource {
         return recovery.identity(driver);
     }
 
-    /** Ends the branch if it is known to have written nothing, and returns whether it did. */
-    boolean finishIfReadOnly(BranchXid xid) throws XAException {
+    /** Whether the branch is known to have written nothing. It stays open, since its commit can have effects. */
+    boolean isReadOnly(BranchXid xid) throws XAException {
         return false;
     }
 
-    /** The last work of a branch that will be prepared. Runs before {@code end}. */
-    void beforePrepare(BranchXid xid) throws XAException {
+    /** Throws unless the cluster could settle a branch that this connection prepares. */
+    void checkDatabase() {
+    }
+
+    /** The last work of a branch that will be prepared, before {@code end}. Returns false if it proves read-only. */
+    boolean beforePrepare(BranchXid xid) throws XAException {
+        return true;
+    }
+
+    /** Whether the application may have committed work of the branch itself. Read after the rollback. */
+    boolean mayHaveCommitted() {
+        return false;
     }
 
     /** Closes the connection, even while another thread uses it. Returns false if that is not possible. */

@@ -2,9 +2,11 @@ package dev.verdict.jta;
 
 import io.agroal.api.transaction.TransactionAware;
 import io.agroal.api.transaction.TransactionIntegration;
+import io.agroal.pool.ConnectionHandler;
 import jakarta.transaction.RollbackException;
 import jakarta.transaction.Status;
 import jakarta.transaction.SystemException;
+import java.sql.Connection;
 import java.sql.SQLException;
 import javax.transaction.xa.XAResource;
 
@@ -39,23 +41,45 @@ final class PoolIntegration implements TransactionIntegration {
         database.session.bind(transaction, handle);
         try {
             handle.transactionStart();
-        } catch (SQLException error) {
+            // The session checks the transaction. Agroal would do that only for statements that hold their cursors.
+            handle.transactionCheckCallback(() -> true);
+            configure((ConnectionHandler) handle, transaction.connectionSettings());
+        } catch (SQLException | RuntimeException error) {
             database.disconnect();
             database.release();
             throw error;
         }
-        // The session checks the transaction. Agroal would do that only for statements that hold their cursors.
-        handle.transactionCheckCallback(() -> true);
         try {
-            transaction.addBranch(database);
+            database.session.startLater(transaction.addBranch(database, false));
         } catch (RollbackException | SystemException error) {
             throw new SQLException(error.getMessage(), "25000", error);
         }
         transaction.values.put(this, handle);
     }
 
+    private static void configure(ConnectionHandler handler, JtaTransaction.ConnectionSettings settings)
+            throws SQLException {
+        if (settings.isolation() != Connection.TRANSACTION_NONE) {
+            handler.getConnection().setTransactionIsolation(settings.isolation());
+        }
+        if (settings.isReadOnly()) {
+            EnlistedConnection.setReadOnly(handler, true);
+        }
+    }
+
+    /** Returns what the application gets for a connection that this thread has just taken. */
+    Connection wrap(Connection pooled) {
+        JtaTransaction transaction = manager.current();
+        return transaction == null ? pooled
+                : EnlistedConnection.wrap(pooled, (ConnectionHandler) transaction.values.get(this), transaction);
+    }
+
+    /** The pool calls this whenever it gets a connection back, before it resets it. */
     @Override
     public boolean disassociate(TransactionAware handle) {
+        if (!((DatabaseResource) ((ConnectionHandler) handle).getXaResource()).session.rollBackLeftovers()) {
+            handle.setFlushOnly();
+        }
         return true;
     }
 

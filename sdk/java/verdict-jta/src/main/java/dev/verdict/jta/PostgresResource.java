@@ -1,10 +1,13 @@
 package dev.verdict.jta;
 
+import java.lang.reflect.Method;
+import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.function.BooleanSupplier;
 import javax.transaction.xa.XAException;
 import javax.transaction.xa.XAResource;
 import javax.transaction.xa.Xid;
@@ -25,13 +28,47 @@ final class PostgresResource extends DatabaseResource {
                 (SELECT system_identifier FROM pg_control_system()),
                 ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8""";
     private static final String MARK = "SELECT current_setting('verdict.branch', true)";
+    /** A write to a foreign table takes no transaction number. With one, PREPARE refuses the branch. */
+    private static final String NUMBER_IF_FOREIGN_WRITE = """
+            SELECT pg_current_xact_id()::text::int8 WHERE EXISTS (SELECT FROM pg_foreign_table)
+                AND EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation
+                    WHERE pid = pg_backend_pid() AND mode NOT IN ('AccessShareLock', 'RowShareLock'))""";
+    /** A COMMIT has to run the query of such a cursor, fails with this text, and rolls back. */
+    private static final String GUARD = "DECLARE verdict_guard CURSOR WITH HOLD FOR "
+            + "SELECT current_setting('the application must not end the transaction')";
 
+    private final boolean isGuarded;
+    private final BooleanSupplier isIdle;
     /** Null until it is read. Empty if the branch has written nothing. */
     private String evidence;
+    /** Whether the mark was found after the application's last statement. */
+    private boolean isIntact;
     private boolean mayBePrepared;
+    private volatile boolean mayHaveCommitted;
 
-    PostgresResource(String name, DatabaseSession session, XAResource driver) {
-        super(name, session, driver, null);
+    PostgresResource(String name, DatabaseSession session, XAResource driver, boolean isGuarded) throws SQLException {
+        super(DatabaseLocations.locatePostgres(name, session.connection), session, driver);
+        this.isGuarded = isGuarded;
+        isIdle = watchTransactionState(session.connection);
+    }
+
+    /** The server sends its state with each reply. With another driver than pgJDBC, only the mark shows an end. */
+    private static BooleanSupplier watchTransactionState(Connection connection) {
+        try {
+            Class<?> type = Class.forName("org.postgresql.core.BaseConnection", false,
+                    connection.getClass().getClassLoader());
+            Object driver = connection.unwrap(type);
+            Method state = type.getMethod("getTransactionState");
+            return () -> {
+                try {
+                    return state.invoke(driver).toString().equals("IDLE");
+                } catch (ReflectiveOperationException error) {
+                    throw new IllegalStateException("could not read the state of a connection to PostgreSQL", error);
+                }
+            };
+        } catch (ReflectiveOperationException | SQLException error) {
+            return () -> false;
+        }
     }
 
     static String formatEvidence(String transaction, String system, String timeline) {
@@ -42,13 +79,20 @@ final class PostgresResource extends DatabaseResource {
         return ((BranchXid) xid).postgresGid();
     }
 
+    private static String afterCommit(Xid xid) {
+        return "after " + gid(xid);
+    }
+
     @Override
     public void start(Xid xid, int flags) throws XAException {
         evidence = null;
+        isIntact = false;
         mayBePrepared = false;
+        mayHaveCommitted = false;
         try {
-            // This setting is gone if the application ends the transaction itself.
-            session.execute("SET LOCAL verdict.branch = '" + gid(xid) + "'");
+            // The mark is gone if the application ends the transaction itself. Only a commit leaves the first value.
+            session.execute("SET verdict.branch = '" + afterCommit(xid) + "'; SET LOCAL verdict.branch = '" + gid(xid)
+                    + "'" + (isGuarded ? "; " + GUARD : ""));
         } catch (SQLException error) {
             throw XaErrors.create(XAException.XAER_RMFAIL, error.getMessage(), error);
         }
@@ -61,57 +105,89 @@ final class PostgresResource extends DatabaseResource {
         session.execute("SELECT pg_current_xact_id()");
     }
 
+    @Override
+    boolean hasEndedByStatement(boolean hasFailed) {
+        boolean hasEnded = isIdle.getAsBoolean();
+        // A COMMIT that fails rolls back. The rollback finds out whether an earlier one in the same text did not.
+        if (hasEnded && !hasFailed) {
+            mayHaveCommitted = true;
+        }
+        return hasEnded;
+    }
+
+    @Override
+    boolean mayHaveCommitted() {
+        return mayHaveCommitted;
+    }
+
     private void readEvidence(Xid xid) throws XAException {
-        if (evidence == null) {
+        if (evidence != null) {
+            return;
+        }
+        try {
             List<String> row = queryInBranch(EVIDENCE, xid);
-            evidence = row.get(1) == null ? "" : formatEvidence(row.get(1), row.get(2), row.get(3));
+            String number = row.get(1);
+            if (number == null) {
+                number = queryRow(NUMBER_IF_FOREIGN_WRITE).stream().findFirst().orElse(null);
+            }
+            evidence = number == null ? "" : formatEvidence(number, row.get(2), row.get(3));
+        } catch (SQLException error) {
+            throw XaErrors.create(XAException.XA_RBROLLBACK, error.getMessage(), error);
         }
     }
 
     /**
-     * Returns the row of a query whose first column is the mark. Fails if an earlier statement has failed. As a
-     * prepared statement it is planned once for each connection.
+     * Returns the row of a query whose first column is the mark, and lifts the guard. Fails if an earlier statement
+     * has failed.
      */
-    private List<String> queryInBranch(String sql, Xid xid) throws XAException {
+    private List<String> queryInBranch(String sql, Xid xid) throws SQLException {
+        List<String> row = queryRow(isGuarded ? "CLOSE verdict_guard; " + sql : sql);
+        if (!gid(xid).equals(row.get(0))) {
+            mayHaveCommitted = true;
+            throw new SQLException("the application ended the transaction itself", "25000");
+        }
+        isIntact = true;
+        return row;
+    }
+
+    /** Empty if there is no row. As a prepared statement the query is planned once for each connection. */
+    private List<String> queryRow(String sql) throws SQLException {
         try (PreparedStatement statement = session.connection.prepareStatement(sql)) {
             boolean hasRows = statement.execute();
             while (!hasRows && statement.getUpdateCount() != -1) {
                 hasRows = statement.getMoreResults();
             }
             ResultSet row = statement.getResultSet();
-            if (!row.next() || !gid(xid).equals(row.getString(1))) {
-                throw new SQLException("the application ended the transaction itself: its work may be committed",
-                        "25000");
-            }
             List<String> values = new ArrayList<>();
-            for (int column = 1; column <= row.getMetaData().getColumnCount(); column++) {
-                values.add(row.getString(column));
+            if (row.next()) {
+                for (int column = 1; column <= row.getMetaData().getColumnCount(); column++) {
+                    values.add(row.getString(column));
+                }
             }
             return values;
-        } catch (SQLException error) {
-            throw XaErrors.create(XAException.XA_RBROLLBACK, error.getMessage(), error);
         }
     }
 
     @Override
-    void beforePrepare(BranchXid xid) throws XAException {
-        readEvidence(xid);
+    boolean beforePrepare(BranchXid xid) throws XAException {
+        return !isReadOnly(xid);
     }
 
     @Override
-    boolean finishIfReadOnly(BranchXid xid) throws XAException {
+    boolean isReadOnly(BranchXid xid) throws XAException {
         readEvidence(xid);
-        if (evidence.isEmpty()) {
-            commit(xid, true);
-        }
         return evidence.isEmpty();
     }
 
     @Override
     public void end(Xid xid, int flags) throws XAException {
         // Without evidence the branch commits in one phase, and COMMIT would hide an earlier error.
-        if (flags == TMSUCCESS && evidence == null) {
-            queryInBranch(MARK, xid);
+        try {
+            if (flags == TMSUCCESS && !isIntact) {
+                queryInBranch(MARK, xid);
+            }
+        } catch (SQLException error) {
+            throw XaErrors.create(XAException.XA_RBROLLBACK, error.getMessage(), error);
         }
     }
 
@@ -143,6 +219,10 @@ final class PostgresResource extends DatabaseResource {
             return;
         }
         try {
+            if (!isIntact && queryRow("ROLLBACK; " + MARK).contains(afterCommit(xid))) {
+                mayHaveCommitted = true;
+            }
+            // It sends nothing if no transaction is open.
             session.connection.rollback();
         } catch (SQLException error) {
             throw XaErrors.create(XAException.XAER_RMFAIL, error.getMessage(), error);

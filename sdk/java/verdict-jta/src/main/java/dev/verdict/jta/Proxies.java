@@ -14,7 +14,8 @@ final class Proxies {
 
     @FunctionalInterface
     interface Interceptor {
-        Object intercept(Method method, Call call) throws Throwable;
+        /** {@code arguments} is null if there are none. */
+        Object intercept(Method method, Object[] arguments, Call call) throws Throwable;
     }
 
     private Proxies() {
@@ -28,7 +29,7 @@ final class Proxies {
             if (method.getName().equals("equals") && method.getDeclaringClass() == Object.class) {
                 return proxy == arguments[0];
             }
-            return interceptor.intercept(method, () -> {
+            return interceptor.intercept(method, arguments, () -> {
                 try {
                     return method.invoke(target, arguments);
                 } catch (InvocationTargetException error) {

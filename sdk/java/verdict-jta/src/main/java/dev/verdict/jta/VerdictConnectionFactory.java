@@ -67,7 +67,7 @@ public final class VerdictConnectionFactory {
         pool.setTransactionManager(manager);
         pool.setMaxConnections(maxConnections);
         pool.setMaxSessionsPerConnection(maxSessions);
-        pool.setConnectionFactory(Proxies.wrap(provider, (method, call) -> {
+        pool.setConnectionFactory(Proxies.wrap(provider, (method, arguments, call) -> {
             Object result = call.proceed();
             return result instanceof XAConnection connection ? wrap(connection, recovery) : result;
         }, XAConnectionFactory.class, ConnectionFactory.class));
@@ -86,7 +86,7 @@ public final class VerdictConnectionFactory {
     }
 
     private static XAConnection wrap(XAConnection connection, XaRecovery recovery) {
-        return Proxies.wrap(connection, (method, call) -> {
+        return Proxies.wrap(connection, (method, arguments, call) -> {
             Object result = call.proceed();
             return method.getName().equals("createXASession") ? wrap((XASession) result, recovery) : result;
         }, XAConnection.class);
@@ -107,7 +107,7 @@ public final class VerdictConnectionFactory {
             }
         };
         return Proxies.wrap(session,
-                (method, call) -> method.getName().equals("getXAResource") ? named : call.proceed(),
+                (method, arguments, call) -> method.getName().equals("getXAResource") ? named : call.proceed(),
                 XASession.class, QueueSession.class, TopicSession.class);
     }
 }

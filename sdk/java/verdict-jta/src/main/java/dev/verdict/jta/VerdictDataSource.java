@@ -1,5 +1,6 @@
 package dev.verdict.jta;
 
+import dev.verdict.v1.CheckDatabaseRequest;
 import io.agroal.api.AgroalDataSource;
 import io.agroal.api.AgroalDataSourceListener;
 import io.agroal.api.configuration.AgroalConnectionPoolConfiguration.ConnectionValidator;
@@ -18,7 +19,8 @@ import javax.sql.XAConnection;
 import javax.sql.XADataSource;
 
 /**
- * A pool whose connections take part in the thread's transaction. Outside of a transaction they commit each statement.
+ * A pool whose connections take part in the thread's transaction. Outside of a transaction they commit each statement,
+ * and {@code close} rolls back a local transaction that was left open.
  * The transaction manager closes the pool, after the last commit.
  *
  * <p>PostgreSQL, MariaDB and MySQL are resources of the kind {@code database}: the cluster settles what this process
@@ -28,9 +30,11 @@ public final class VerdictDataSource implements DataSource {
     private static final Logger LOG = System.getLogger(VerdictDataSource.class.getName());
 
     private final AgroalDataSource pool;
+    private final PoolIntegration integration;
 
-    private VerdictDataSource(AgroalDataSource pool) {
+    private VerdictDataSource(AgroalDataSource pool, PoolIntegration integration) {
         this.pool = pool;
+        this.integration = integration;
     }
 
     /** {@code resource} is the name of the database in the cluster. */
@@ -49,6 +53,8 @@ public final class VerdictDataSource implements DataSource {
         private Duration maxLifetime = Duration.ofMinutes(30);
         private String identity = "";
         private boolean probe = true;
+        private int isolation = Connection.TRANSACTION_NONE;
+        private boolean guardCommit;
 
         private Builder(VerdictTransactionManager manager, String resource, XADataSource source) {
             this.manager = Objects.requireNonNull(manager);
@@ -80,6 +86,26 @@ public final class VerdictDataSource implements DataSource {
             return this;
         }
 
+        /** The isolation level of all connections, as a constant of {@link Connection}. The default is the driver's. */
+        public Builder isolation(int level) {
+            if (level != Connection.TRANSACTION_READ_UNCOMMITTED && level != Connection.TRANSACTION_READ_COMMITTED
+                    && level != Connection.TRANSACTION_REPEATABLE_READ
+                    && level != Connection.TRANSACTION_SERIALIZABLE) {
+                throw new IllegalArgumentException(level + " is not an isolation level of java.sql.Connection");
+            }
+            isolation = level;
+            return this;
+        }
+
+        /**
+         * Whether COMMIT as a statement fails and rolls back in PostgreSQL, where it would commit a part of the
+         * transaction. SET TRANSACTION then fails too. Other databases always refuse it. The default is false.
+         */
+        public Builder guardCommit(boolean enabled) {
+            guardCommit = enabled;
+            return this;
+        }
+
         /** For a resource of the kind {@code xa}: see {@link VerdictTransactionManager#register}. */
         public Builder identity(String server) {
             identity = Objects.requireNonNull(server);
@@ -87,8 +113,8 @@ public final class VerdictDataSource implements DataSource {
         }
 
         /**
-         * Whether {@link #build} has the cluster commit an empty branch, which shows that it reaches the same database.
-         * The default is true.
+         * Whether {@link #build} has the cluster commit an empty branch, which shows that it may end the branches of
+         * this role. The default is true.
          */
         public Builder probe(boolean enabled) {
             probe = enabled;
@@ -103,20 +129,25 @@ public final class VerdictDataSource implements DataSource {
          */
         public VerdictDataSource build() throws SQLException {
             AgroalDataSourceConfigurationSupplier settings = new AgroalDataSourceConfigurationSupplier();
+            PoolIntegration integration = new PoolIntegration(manager);
             settings.metricsEnabled().connectionPoolConfiguration()
-                    .transactionIntegration(new PoolIntegration(manager)).recoveryEnable(false)
+                    .transactionIntegration(integration).recoveryEnable(false)
                     .initialSize(minSize).minSize(minSize).maxSize(maxSize)
                     .acquisitionTimeout(acquisitionTimeout).maxLifetime(maxLifetime).reapTimeout(Duration.ofMinutes(10))
                     .connectionValidator(ConnectionValidator.defaultValidatorWithTimeout(5))
                     .idleValidationTimeout(Duration.ofMillis(500))
                     .exceptionSorter(error -> error.getSQLState() != null && error.getSQLState().matches("(08|57P).*"))
                     .connectionFactoryConfiguration().connectionProviderClass(PoolSource.class);
+            if (isolation != Connection.TRANSACTION_NONE) {
+                settings.connectionPoolConfiguration().connectionFactoryConfiguration()
+                        .jdbcTransactionIsolation(isolation);
+            }
             DatabaseSession.ResourceFactory resources = inspect();
             PoolSource.NEXT.set(() -> DatabaseSession.open(manager, source, resources));
             try {
                 AgroalDataSource pool = AgroalDataSource.from(settings, new Warnings(resource));
                 manager.closeLast(pool);
-                return new VerdictDataSource(pool);
+                return new VerdictDataSource(pool, integration);
             } finally {
                 PoolSource.NEXT.remove();
             }
@@ -128,10 +159,15 @@ public final class VerdictDataSource implements DataSource {
                 switch (connection.getMetaData().getDatabaseProductName()) {
                     case "PostgreSQL" -> {
                         new DatabaseChecks(resource, statement).checkPostgres();
-                        return checkAgent((session, driver) -> new PostgresResource(resource, session, driver));
+                        checkName(DatabaseLocations.locatePostgres(resource, connection));
+                        boolean guard = guardCommit;
+                        return checkAgent((session, driver) -> new PostgresResource(resource, session, driver, guard));
                     }
                     case "MariaDB", "MySQL" -> {
-                        new DatabaseChecks(resource, statement).checkMysql();
+                        DatabaseChecks checks = new DatabaseChecks(resource, statement);
+                        checks.checkMysql();
+                        checkName(DatabaseLocations.locateMysql(resource, connection));
+                        checks.createTable();
                         return checkAgent((session, driver) -> new MysqlResource(resource, session, driver));
                     }
                     default -> {
@@ -144,9 +180,13 @@ public final class VerdictDataSource implements DataSource {
             }
         }
 
+        private void checkName(CheckDatabaseRequest location) {
+            manager.cluster.checkResource(resource, "database");
+            manager.cluster.checkDatabaseAtStart(location);
+        }
+
         private DatabaseSession.ResourceFactory checkAgent(DatabaseSession.ResourceFactory resources)
                 throws SQLException {
-            manager.cluster.checkResource(resource, "database");
             if (probe && !manager.cluster.hadOutage()) {
                 new AgentProbe(manager.cluster, resource, () -> DatabaseSession.open(manager, source, resources)).run();
             }
@@ -180,7 +220,7 @@ public final class VerdictDataSource implements DataSource {
 
     @Override
     public Connection getConnection() throws SQLException {
-        return pool.getConnection();
+        return integration.wrap(pool.getConnection());
     }
 
     @Override

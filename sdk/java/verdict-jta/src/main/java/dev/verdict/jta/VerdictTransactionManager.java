@@ -252,12 +252,24 @@ public final class VerdictTransactionManager implements TransactionManager, User
         }
     }
 
+    /**
+     * Sets the isolation level and the read-only flag of the connections that the thread's transaction takes from a
+     * {@link VerdictDataSource}. A connection's own setters override them until its first statement.
+     *
+     * @param isolation a constant of {@link java.sql.Connection}. {@code TRANSACTION_NONE} keeps the level of each pool
+     * @throws IllegalStateException if the thread has no transaction, or that has taken a connection
+     */
+    public void configureConnections(int isolation, boolean readOnly) {
+        requireCurrent().configureConnections(new JtaTransaction.ConnectionSettings(isolation, readOnly));
+    }
+
     @Override
     public void commit()
             throws RollbackException, HeuristicMixedException, HeuristicRollbackException, SystemException {
         requireCurrent().commit();
     }
 
+    /** @throws IllegalStateException also if work may be committed, as after COMMIT as a statement */
     @Override
     public void rollback() {
         requireCurrent().rollback();

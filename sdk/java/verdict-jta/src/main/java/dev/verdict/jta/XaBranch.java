@@ -7,6 +7,8 @@ import dev.verdict.v1.Vote;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.locks.Lock;
+import java.util.concurrent.locks.ReentrantLock;
 import javax.transaction.xa.XAException;
 import javax.transaction.xa.XAResource;
 
@@ -16,11 +18,13 @@ final class XaBranch {
     /** The resource's own timeout must not end a branch before the transaction's does. */
     private static final int TIMEOUT_MARGIN_SECONDS = 120;
 
-    private enum Phase { ACTIVE, SUSPENDED, IDLE, MAY_BE_PREPARED, FINISHED }
+    private enum Phase { NEW, ACTIVE, SUSPENDED, IDLE, MAY_BE_PREPARED, FINISHED }
 
     final BranchXid xid;
     final NamedResource resource;
-    private volatile Phase phase = Phase.IDLE;
+    /** Two threads may run the first statement of a connection. */
+    final Lock starting = new ReentrantLock();
+    private volatile Phase phase = Phase.NEW;
     private final AtomicBoolean isReleased = new AtomicBoolean();
     /** False after an error that leaves the state of the connection unknown. */
     private volatile boolean isReusable = true;
@@ -28,6 +32,8 @@ final class XaBranch {
     private Exception refusal;
     private Settlement settlement = Settlement.SETTLEMENT_UNSPECIFIED;
     private boolean needsForget;
+    private boolean isDoubtful;
+    private volatile String damage;
 
     XaBranch(BranchXid xid, NamedResource resource) {
         this.xid = xid;
@@ -44,6 +50,11 @@ final class XaBranch {
         resource.start(xid, XAResource.TMNOFLAGS);
         phase = Phase.ACTIVE;
         isReusable = true;
+    }
+
+    /** False for a connection that has run no statement. */
+    boolean hasStarted() {
+        return phase != Phase.NEW;
     }
 
     /** Whether the resource still works for this branch, or can be resumed. */
@@ -66,16 +77,28 @@ final class XaBranch {
         }
     }
 
-    boolean finishIfReadOnly() throws XAException {
-        if (resource.finishIfReadOnly(xid)) {
-            phase = Phase.FINISHED;
+    /** The branch is not prepared, and stays open until the outcome. */
+    void voteReadOnly() {
+        vote = newVote().setVote(Vote.READ_ONLY).build();
+    }
+
+    /** Commits after {@link #voteReadOnly}. A failure loses only notifications, and cannot change the outcome. */
+    void commitReadOnly() {
+        try {
+            end(XAResource.TMSUCCESS);
+            commitOnePhase();
+        } catch (XAException | RuntimeException error) {
+            LOG.log(Level.WARNING, "could not commit " + xid + ", which only read: " + XaErrors.describe(error));
         }
-        return phase == Phase.FINISHED;
+    }
+
+    private Branch.Builder newVote() {
+        return Branch.newBuilder().setNumber(xid.number()).setResource(xid.resource());
     }
 
     /** Sets the vote, and returns whether the transaction can still commit. */
     boolean prepare() {
-        Branch.Builder next = Branch.newBuilder().setNumber(xid.number()).setResource(xid.resource());
+        Branch.Builder next = newVote();
         try {
             next.setPayload(ByteString.copyFromUtf8(resource.payload()));
             phase = Phase.MAY_BE_PREPARED;
@@ -149,7 +172,12 @@ final class XaBranch {
             needsForget = XaErrors.isHeuristic(error);
             String failure = "could not " + (commit ? "commit " : "roll back ") + xid;
             if (settlement == Settlement.SETTLEMENT_UNSPECIFIED) {
-                LOG.log(Level.WARNING, failure + ", the cluster will: " + XaErrors.describe(error));
+                isDoubtful = commit && XaErrors.mayMeanRollback(error);
+                if (isDoubtful && resource.recovery != null) {
+                    resource.recovery.neverPresume(xid);
+                }
+                LOG.log(Level.WARNING, failure + (isDoubtful ? ", which may be rolled back: " : ", the cluster will: ")
+                        + XaErrors.describe(error));
                 return;
             }
             if (settlement != Settlement.DONE) {
@@ -163,13 +191,23 @@ final class XaBranch {
         return settlement;
     }
 
+    /** Whether the commit failed with an error that may mean a rollback. */
+    boolean isDoubtful() {
+        return isDoubtful;
+    }
+
+    /** Why work may be committed although the branch was never prepared and had to roll back, or null. */
+    String damage() {
+        return damage;
+    }
+
     boolean needsForget() {
         return needsForget;
     }
 
     /** Rolls back work that was never prepared. Does nothing to other branches. */
     void abandon() {
-        if (phase == Phase.FINISHED || mayBePrepared()) {
+        if (!hasStarted() || phase == Phase.FINISHED || mayBePrepared()) {
             return;
         }
         try {
@@ -183,10 +221,22 @@ final class XaBranch {
             resource.rollback(xid);
         } catch (XAException | RuntimeException error) {
             isReusable = false;
-            if (!XaErrors.isRolledBack(error) && !XaErrors.isUnknownBranch(error)) {
+            if (XaErrors.isHeuristic(error)) {
+                if (XaErrors.code(error) != XAException.XA_HEURRB) {
+                    damage = xid.resource() + " decided by itself: " + XaErrors.describe(error);
+                }
+                forgetNow();
+            } else if (!XaErrors.isRolledBack(error) && !XaErrors.isUnknownBranch(error)) {
                 LOG.log(Level.WARNING, "could not roll back " + xid + ", which is not prepared and cannot commit: "
                         + XaErrors.describe(error));
             }
+        }
+        noteEarlyCommit();
+    }
+
+    private void noteEarlyCommit() {
+        if (resource.mayHaveCommitted()) {
+            damage = "the application ended the transaction itself at " + xid.resource();
         }
     }
 
@@ -199,7 +249,11 @@ final class XaBranch {
             abandon();
             return;
         }
+        if (!hasStarted()) {
+            return;
+        }
         phase = Phase.FINISHED;
+        noteEarlyCommit();
         if (resource.recovery != null) {
             resource.recovery.rollBackUnprepared(xid);
         }
@@ -208,7 +262,7 @@ final class XaBranch {
     /** Gives the connection back. MariaDB lets nobody else settle a branch while its connection is open. */
     void release() {
         if (isReleased.compareAndSet(false, true)) {
-            if (!isReusable || phase != Phase.FINISHED) {
+            if (!isReusable || hasStarted() && phase != Phase.FINISHED) {
                 resource.disconnect();
             }
             resource.release();

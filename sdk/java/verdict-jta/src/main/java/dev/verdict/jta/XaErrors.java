@@ -6,6 +6,7 @@ import java.nio.charset.StandardCharsets;
 import java.sql.SQLException;
 import java.util.Optional;
 import javax.transaction.xa.XAException;
+import javax.transaction.xa.XAResource;
 
 /** What the errors of XA calls mean. A driver's unchecked exception counts as an error without a meaning. */
 final class XaErrors {
@@ -46,6 +47,21 @@ final class XaErrors {
             case XAException.XA_HEURMIX -> Optional.of(Settlement.HEURISTIC_MIXED);
             case XAException.XA_HEURHAZ -> Optional.of(Settlement.HEURISTIC_HAZARD);
             default -> Optional.empty();
+        };
+    }
+
+    /**
+     * Whether the resource may have rolled back a prepared branch whose commit failed without a certain result.
+     * XA says so of XAER_RMERR. Only XA_RETRY and a lost connection leave a branch prepared or committed.
+     */
+    static boolean mayMeanRollback(Exception error) {
+        boolean isLost = error.getCause() instanceof SQLException sql && sql.getSQLState() != null
+                && sql.getSQLState().startsWith("08");
+        return switch (code(error)) {
+            case XAException.XA_RETRY, XAException.XAER_RMFAIL -> false;
+            // MariaDB's driver has no code for a lost connection.
+            case XAResource.XA_OK -> !isLost;
+            default -> true;
         };
     }
 

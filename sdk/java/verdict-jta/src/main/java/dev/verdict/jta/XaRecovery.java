@@ -63,6 +63,8 @@ final class XaRecovery implements Participant, AutoCloseable {
      * nothing. Guarded by the session.
      */
     private final Map<BranchXid, SettleResponse> answered = new LinkedHashMap<>();
+    /** The branches whose commit failed with an error that may mean a rollback, oldest first. */
+    private final Map<BranchXid, Boolean> doubted = new LinkedHashMap<>();
 
     XaRecovery(String name, String identity, RecoveryConnection.Factory factory, Cluster cluster,
             MissingBranch policy) {
@@ -171,11 +173,21 @@ final class XaRecovery implements Participant, AutoCloseable {
                 }
                 LOG.log(Level.INFO, (commit ? "committed " : "rolled back ") + xid + " for the cluster");
                 answer = response(Settlement.DONE, null);
-            } catch (XAException error) {
+            } catch (XAException | RuntimeException error) {
                 if (XaErrors.isUnknownBranch(error)) {
                     return judgeMissing(resource, xid, payload, commit);
                 }
-                Settlement settlement = XaErrors.settlement(error, commit).orElseThrow(() -> error);
+                Settlement settlement = XaErrors.settlement(error, commit).orElse(null);
+                if (settlement == null) {
+                    if (commit && XaErrors.mayMeanRollback(error)) {
+                        neverPresume(xid);
+                        // At once, because the cluster may repeat its request at another instance.
+                        if (!scan(resource).contains(xid)) {
+                            return judgeMissing(resource, xid, payload, true);
+                        }
+                    }
+                    throw error;
+                }
                 if (XaErrors.isHeuristic(error)) {
                     forgetOnceRecorded(xid, settlement);
                 }
@@ -187,6 +199,31 @@ final class XaRecovery implements Participant, AutoCloseable {
             }
             return answer;
         });
+    }
+
+    /** If the branch is missing from now on, that is a hazard. */
+    void neverPresume(BranchXid xid) {
+        synchronized (doubted) {
+            remember(doubted, xid, true);
+        }
+    }
+
+    private boolean isDoubted(BranchXid xid) {
+        synchronized (doubted) {
+            return doubted.containsKey(xid);
+        }
+    }
+
+    /** Unspecified if the commit fails again, and the branch is still listed. */
+    Settlement retryCommit(BranchXid xid, ByteString payload) throws Exception {
+        try {
+            return settle(xid, payload, true).getSettlement();
+        } catch (XAException | NotAnswered | RuntimeException error) {
+            if (session.call(this::scan).contains(xid)) {
+                return Settlement.SETTLEMENT_UNSPECIFIED;
+            }
+            throw error;
+        }
     }
 
     /** Keeps the first value for a branch, and returns it. */
@@ -214,6 +251,11 @@ final class XaRecovery implements Participant, AutoCloseable {
         boolean hasIdentity = !identity(resource).isEmpty();
         if (hasIdentity && payload.isEmpty()) {
             throw new NotAnswered("the branch is not listed, and it is not known at which server it was prepared");
+        }
+        if (isDoubted(xid)) {
+            String text = "the branch is missing after an error that may mean a rollback";
+            LOG.log(Level.ERROR, "could not commit " + xid + ": " + text);
+            return response(Settlement.HEURISTIC_HAZARD, reason("HEURISTIC", text));
         }
         long firstScanEnded = remember(missingSince, xid, System.nanoTime());
         if (scanStarted - firstScanEnded < BETWEEN_SCANS.toNanos()) {

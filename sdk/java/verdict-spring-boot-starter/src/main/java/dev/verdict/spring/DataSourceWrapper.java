@@ -38,7 +38,7 @@ final class DataSourceWrapper implements XADataSourceWrapper {
             if (bean.equals(name + "DataSource")) {
                 VerdictProperties.FurtherDatasource settings = properties.datasources().get(name);
                 return VerdictAutoConfiguration.Jdbc.pool(manager, source, settings.identity(), settings.pool(),
-                        Objects.requireNonNullElse(settings.resource(), name));
+                        settings.guardCommit(), Objects.requireNonNullElse(settings.resource(), name));
             }
         }
         if (bean.equals("dataSource")) {
@@ -53,13 +53,17 @@ final class DataSourceWrapper implements XADataSourceWrapper {
         try {
             VerdictProperties.Datasource settings = properties.datasource();
             return VerdictAutoConfiguration.Jdbc.pool(manager, source, settings.identity(), settings.pool(),
-                    VerdictAutoConfiguration.require(
+                    settings.guardCommit(), VerdictAutoConfiguration.require(
                             settings.resource(), "verdict.datasource.resource", "the database's name in the cluster"));
         } catch (SQLException | RuntimeException error) {
             // Spring may try to make the bean again.
             defaultBean.set(null);
             throw error;
         }
+    }
+
+    boolean hasWrappedDefault() {
+        return defaultBean.get() != null;
     }
 
     private void refuseHikariSettings() {

@@ -57,7 +57,7 @@ final class FurtherDataSources implements ImportBeanDefinitionRegistrar {
             beans.registerDependentBean(manager.getBeanName(), name + "DataSource");
             return VerdictAutoConfiguration.Jdbc.pool(manager.getBeanInstance(),
                     createDriver("verdict.datasources." + name, settings), settings.identity(), settings.pool(),
-                    Objects.requireNonNullElse(settings.resource(), name));
+                    settings.guardCommit(), Objects.requireNonNullElse(settings.resource(), name));
         } catch (SQLException error) {
             throw new IllegalStateException(error.getMessage(), error);
         }

@@ -17,6 +17,8 @@ import java.util.stream.Stream;
 import javax.sql.DataSource;
 import javax.sql.XADataSource;
 import org.springframework.beans.factory.BeanFactory;
+import org.springframework.beans.factory.SmartInitializingSingleton;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
@@ -29,6 +31,7 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.context.annotation.Import;
 import org.springframework.core.env.Environment;
+import org.springframework.transaction.annotation.Isolation;
 import org.springframework.transaction.jta.JtaTransactionManager;
 import org.springframework.util.ClassUtils;
 
@@ -91,7 +94,7 @@ public class VerdictAutoConfiguration {
     @ConditionalOnMissingBean(org.springframework.transaction.TransactionManager.class)
     JtaTransactionManager transactionManager(VerdictTransactionManager manager, BeanFactory beans)
             throws ReflectiveOperationException {
-        JtaTransactionManager spring = new JtaTransactionManager(manager, manager);
+        JtaTransactionManager spring = new SpringTransactionManager(manager);
         spring.setTransactionSynchronizationRegistry(manager.synchronizationRegistry());
         ClassLoader loader = getClass().getClassLoader();
         for (String name : CUSTOMIZERS) {
@@ -105,6 +108,12 @@ public class VerdictAutoConfiguration {
             }
         }
         return spring;
+    }
+
+    /** Here, because the configuration for JMS is skipped if its classes are missing. */
+    @Bean
+    SmartInitializingSingleton verdictJmsCheck(ConfigurableListableBeanFactory beans, VerdictProperties properties) {
+        return new JmsCheck(beans, properties.jms().resource());
     }
 
     static <T> T require(T value, String property, String meaning) {
@@ -125,11 +134,21 @@ public class VerdictAutoConfiguration {
             return new DataSourceWrapper(manager, properties, environment);
         }
 
+        @Bean
+        SmartInitializingSingleton verdictDataSourceCheck(
+                ConfigurableListableBeanFactory beans, VerdictProperties properties) {
+            return new DataSourceCheck(beans, properties);
+        }
+
         static DataSource pool(VerdictTransactionManager manager, XADataSource source, String identity,
-                VerdictProperties.Pool pool, String resource) throws SQLException {
-            return VerdictDataSource.builder(manager, resource, source).identity(identity)
-                    .minSize(pool.minSize()).maxSize(pool.maxSize())
-                    .acquisitionTimeout(pool.acquisitionTimeout()).maxLifetime(pool.maxLifetime()).build();
+                VerdictProperties.Pool pool, boolean guardCommit, String resource) throws SQLException {
+            VerdictDataSource.Builder builder = VerdictDataSource.builder(manager, resource, source).identity(identity)
+                    .guardCommit(guardCommit).minSize(pool.minSize()).maxSize(pool.maxSize())
+                    .acquisitionTimeout(pool.acquisitionTimeout()).maxLifetime(pool.maxLifetime());
+            if (pool.isolation() != Isolation.DEFAULT) {
+                builder.isolation(pool.isolation().value());
+            }
+            return builder.build();
         }
     }
 

@@ -6,7 +6,9 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import org.springframework.boot.context.properties.ConfigurationProperties;
+import org.springframework.boot.context.properties.bind.ConstructorBinding;
 import org.springframework.boot.context.properties.bind.DefaultValue;
+import org.springframework.transaction.annotation.Isolation;
 
 /**
  * The properties under {@code verdict}. A misspelt one stops the start.
@@ -23,6 +25,7 @@ import org.springframework.boot.context.properties.bind.DefaultValue;
  * @param datasource The data source of spring.datasource.
  * @param datasources Further data sources by name. Each is a bean such as shopDataSource, injected with a qualifier.
  * @param jms The connection factory of spring.artemis or spring.activemq.
+ * @param nonTransactionalDataSources Names of DataSource beans that are meant to stay outside of transactions.
  */
 @ConfigurationProperties(value = "verdict", ignoreUnknownFields = false)
 public record VerdictProperties(
@@ -37,7 +40,21 @@ public record VerdictProperties(
         @DefaultValue("false") boolean recoveryOnly,
         @DefaultValue Datasource datasource,
         @DefaultValue Map<String, FurtherDatasource> datasources,
-        @DefaultValue Jms jms) {
+        @DefaultValue Jms jms,
+        @DefaultValue List<String> nonTransactionalDataSources) {
+
+    /** With all properties. */
+    @ConstructorBinding
+    public VerdictProperties {
+    }
+
+    /** With every data source in transactions. */
+    public VerdictProperties(List<String> nodes, String clusterId, String token, Path tokenFile, Tls tls,
+            Duration outcomeTimeout, Duration lifetime, MissingBranch missingBranch, boolean recoveryOnly,
+            Datasource datasource, Map<String, FurtherDatasource> datasources, Jms jms) {
+        this(nodes, clusterId, token, tokenFile, tls, outcomeTimeout, lifetime, missingBranch, recoveryOnly, datasource,
+                datasources, jms, List.of());
+    }
 
     /**
      * TLS to the nodes. Defaults to VERDICT_CA, VERDICT_CERT, VERDICT_KEY and VERDICT_SERVER_NAME.
@@ -57,12 +74,23 @@ public record VerdictProperties(
      * @param maxSize Largest number of connections. A suspended transaction keeps its connection.
      * @param acquisitionTimeout How long to wait for a free connection.
      * @param maxLifetime When a connection is replaced. Zero means never.
+     * @param isolation Isolation level of its connections. Defaults to that of the driver.
      */
     public record Pool(
             @DefaultValue("0") int minSize,
             @DefaultValue("10") int maxSize,
             @DefaultValue("30s") Duration acquisitionTimeout,
-            @DefaultValue("30m") Duration maxLifetime) {
+            @DefaultValue("30m") Duration maxLifetime,
+            @DefaultValue("default") Isolation isolation) {
+        /** With all properties. */
+        @ConstructorBinding
+        public Pool {
+        }
+
+        /** With the driver's isolation level. */
+        public Pool(int minSize, int maxSize, Duration acquisitionTimeout, Duration maxLifetime) {
+            this(minSize, maxSize, acquisitionTimeout, maxLifetime, Isolation.DEFAULT);
+        }
     }
 
     /**
@@ -71,8 +99,22 @@ public record VerdictProperties(
      * @param resource Name of the database in the cluster.
      * @param identity Name of the server, equal in all instances. Not for PostgreSQL, MariaDB and MySQL.
      * @param pool Its pool.
+     * @param guardCommit Whether COMMIT as a statement fails in PostgreSQL. SET TRANSACTION then fails too.
      */
-    public record Datasource(String resource, @DefaultValue("") String identity, @DefaultValue Pool pool) {
+    public record Datasource(
+            String resource,
+            @DefaultValue("") String identity,
+            @DefaultValue Pool pool,
+            @DefaultValue("false") boolean guardCommit) {
+        /** With all properties. */
+        @ConstructorBinding
+        public Datasource {
+        }
+
+        /** Without the guard. */
+        public Datasource(String resource, String identity, Pool pool) {
+            this(resource, identity, pool, false);
+        }
     }
 
     /**
@@ -86,6 +128,7 @@ public record VerdictProperties(
      * @param xaProperties Further properties of the XADataSource.
      * @param identity Name of the server, equal in all instances. Not for PostgreSQL, MariaDB and MySQL.
      * @param pool Its pool.
+     * @param guardCommit Whether COMMIT as a statement fails in PostgreSQL. SET TRANSACTION then fails too.
      */
     public record FurtherDatasource(
             String resource,
@@ -95,7 +138,19 @@ public record VerdictProperties(
             String xaDataSourceClassName,
             @DefaultValue Map<String, String> xaProperties,
             @DefaultValue("") String identity,
-            @DefaultValue Pool pool) {
+            @DefaultValue Pool pool,
+            @DefaultValue("false") boolean guardCommit) {
+        /** With all properties. */
+        @ConstructorBinding
+        public FurtherDatasource {
+        }
+
+        /** Without the guard. */
+        public FurtherDatasource(String resource, String url, String username, String password,
+                String xaDataSourceClassName, Map<String, String> xaProperties, String identity, Pool pool) {
+            this(resource, url, username, password, xaDataSourceClassName, xaProperties, identity, pool, false);
+        }
+
         /** Without the secrets. */
         @Override
         public String toString() {

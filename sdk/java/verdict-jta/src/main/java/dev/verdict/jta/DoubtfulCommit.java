@@ -1,0 +1,91 @@
+package dev.verdict.jta;
+
+import dev.verdict.VerdictException;
+import dev.verdict.v1.Settlement;
+import java.lang.System.Logger;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.Optional;
+import java.util.concurrent.locks.LockSupport;
+import java.util.function.Consumer;
+
+/** Finds out how a prepared branch ended whose commit failed with an error that may mean a rollback. */
+final class DoubtfulCommit {
+    private static final Logger LOG = System.getLogger(DoubtfulCommit.class.getName());
+    private static final Duration LIMIT = Duration.ofSeconds(5);
+    /** Another instance may have committed the branch for the cluster, which records that a moment later. */
+    private static final Duration RECORDING_LIMIT = Duration.ofSeconds(1);
+    private static final Duration PAUSE = Duration.ofMillis(100);
+    /** After that the cluster repeats the commit of a branch that is still prepared. */
+    private static final int ATTEMPTS = 3;
+
+    private final Cluster cluster;
+    private final XaBranch branch;
+    private final Consumer<Settlement> report;
+
+    /** {@code report} sends a settlement to the cluster. */
+    DoubtfulCommit(Cluster cluster, XaBranch branch, Consumer<Settlement> report) {
+        this.cluster = cluster;
+        this.branch = branch;
+        this.report = report;
+    }
+
+    /** What to tell the application. Unspecified if the branch is still prepared. */
+    Settlement resolve() {
+        if (branch.resource.recovery == null) {
+            // The agent has evidence. MariaDB lets it settle the branch only after this session has ended.
+            branch.resource.disconnect();
+            return awaitRecorded(LIMIT).orElse(Settlement.HEURISTIC_HAZARD);
+        }
+        long by = System.nanoTime() + LIMIT.toNanos();
+        int listed = 0;
+        do {
+            try {
+                Settlement settlement = retry();
+                if (settlement != Settlement.SETTLEMENT_UNSPECIFIED || ++listed == ATTEMPTS) {
+                    return settlement;
+                }
+            } catch (Exception error) {
+                LOG.log(Level.DEBUG, () -> "could not look for " + branch.xid, error);
+            }
+        } while (pause(by));
+        if (listed > 0) {
+            return Settlement.SETTLEMENT_UNSPECIFIED;
+        }
+        // Another instance does not know of the error, and would presume that a missing branch has committed.
+        cluster.retries.add("look for " + branch.xid, () -> retry() != Settlement.SETTLEMENT_UNSPECIFIED);
+        return Settlement.HEURISTIC_HAZARD;
+    }
+
+    private Settlement retry() throws Exception {
+        Settlement settlement = branch.resource.recovery.retryCommit(branch.xid, branch.vote().getPayload());
+        if (settlement == Settlement.HEURISTIC_HAZARD) {
+            settlement = awaitRecorded(RECORDING_LIMIT).orElse(settlement);
+        }
+        if (settlement != Settlement.SETTLEMENT_UNSPECIFIED) {
+            report.accept(settlement);
+        }
+        return settlement;
+    }
+
+    private Optional<Settlement> awaitRecorded(Duration limit) {
+        long by = System.nanoTime() + limit.toNanos();
+        try {
+            do {
+                Settlement recorded = cluster.findSettlement(branch.xid);
+                if (recorded != Settlement.SETTLEMENT_UNSPECIFIED) {
+                    return Optional.of(recorded);
+                }
+            } while (pause(by));
+        } catch (VerdictException error) {
+            LOG.log(Level.WARNING, "could not ask the cluster how " + branch.xid + " ended: " + error.getMessage());
+        }
+        return Optional.empty();
+    }
+
+    /** Returns whether there is time left. */
+    private static boolean pause(long by) {
+        LockSupport.parkNanos(PAUSE.toNanos());
+        return System.nanoTime() - by < 0;
+    }
+}

@@ -1,0 +1,138 @@
+package dev.verdict.jta;
+
+import io.agroal.pool.ConnectionHandler;
+import java.lang.reflect.Method;
+import java.sql.Connection;
+import java.sql.DatabaseMetaData;
+import java.sql.SQLException;
+import java.sql.Savepoint;
+import java.sql.Statement;
+import java.util.concurrent.atomic.AtomicInteger;
+
+/**
+ * The application's handle of a connection in a transaction, above the pool. The pool refuses the read-only flag and
+ * savepoints there, and lets a transaction commit after it has refused a rollback.
+ */
+final class EnlistedConnection {
+    private static final AtomicInteger SAVEPOINTS = new AtomicInteger();
+
+    /** {@code name} is null if the application gave none. */
+    private record SqlSavepoint(int id, String name, String identifier) implements Savepoint {
+        @Override
+        public int getSavepointId() throws SQLException {
+            if (name != null) {
+                throw new SQLException("the savepoint has a name, and no id");
+            }
+            return id;
+        }
+
+        @Override
+        public String getSavepointName() throws SQLException {
+            if (name == null) {
+                throw new SQLException("the savepoint has an id, and no name");
+            }
+            return name;
+        }
+    }
+
+    private final Connection pooled;
+    private final ConnectionHandler handler;
+    private final DatabaseResource resource;
+    private final JtaTransaction transaction;
+    private final Connection proxy;
+
+    private EnlistedConnection(Connection pooled, ConnectionHandler handler, JtaTransaction transaction) {
+        this.pooled = pooled;
+        this.handler = handler;
+        this.transaction = transaction;
+        resource = (DatabaseResource) handler.getXaResource();
+        proxy = Proxies.wrap(pooled, this::intercept, Connection.class);
+    }
+
+    static Connection wrap(Connection pooled, ConnectionHandler handler, JtaTransaction transaction) {
+        return new EnlistedConnection(pooled, handler, transaction).proxy;
+    }
+
+    /** The pool restores the flag when it gets the connection back. */
+    static void setReadOnly(ConnectionHandler handler, boolean isReadOnly) throws SQLException {
+        handler.setDirtyAttribute(ConnectionHandler.DirtyAttribute.READ_ONLY);
+        handler.rawConnection().setReadOnly(isReadOnly);
+    }
+
+    private Object intercept(Method method, Object[] arguments, Proxies.Call call) throws Throwable {
+        switch (method.getName()) {
+            case "commit" -> throw refuseEnd("commit()");
+            case "rollback" -> {
+                if (arguments == null || !(arguments[0] instanceof SqlSavepoint savepoint)) {
+                    throw refuseEnd("rollback()");
+                }
+                return execute("ROLLBACK TO SAVEPOINT " + savepoint.identifier);
+            }
+            case "setAutoCommit" -> {
+                if ((boolean) arguments[0]) {
+                    throw refuseEnd("setAutoCommit(true)");
+                }
+            }
+            case "setReadOnly" -> {
+                requireOpen();
+                setReadOnly(handler, (boolean) arguments[0]);
+                return null;
+            }
+            case "setSavepoint" -> {
+                if (resource.hasSqlSavepoints()) {
+                    return setSavepoint(arguments == null ? null : (String) arguments[0]);
+                }
+            }
+            case "releaseSavepoint" -> {
+                if (arguments[0] instanceof SqlSavepoint savepoint) {
+                    return execute("RELEASE SAVEPOINT " + savepoint.identifier);
+                }
+            }
+            default -> {
+                return adopt(call.proceed(), method.getReturnType());
+            }
+        }
+        return call.proceed();
+    }
+
+    /** Statements and metadata lead back to this handle. */
+    private Object adopt(Object result, Class<?> type) {
+        if (!Statement.class.isAssignableFrom(type) && type != DatabaseMetaData.class) {
+            return result;
+        }
+        return Proxies.wrap(result,
+                (method, arguments, call) -> method.getName().equals("getConnection") ? proxy : call.proceed(), type);
+    }
+
+    /** The connection of a closed handle may have another user. */
+    private void requireOpen() throws SQLException {
+        if (pooled.isClosed()) {
+            throw new SQLException(resource.name + ": the connection is closed", "08003");
+        }
+    }
+
+    /** The application may ignore the error, and its work would then end otherwise than it has asked for. */
+    private SQLException refuseEnd(String call) throws SQLException {
+        requireOpen();
+        SQLException error = new SQLException(resource.name + ": the application must not end the transaction with "
+                + "Connection." + call + ": leave that to the transaction manager", "2D000");
+        transaction.doom(error.getMessage(), error);
+        return error;
+    }
+
+    /** In SQL, because MySQL's driver refuses savepoints in a branch although its server has them. */
+    private Savepoint setSavepoint(String name) throws SQLException {
+        int id = SAVEPOINTS.incrementAndGet() & Integer.MAX_VALUE;
+        String quote = pooled.getMetaData().getIdentifierQuoteString();
+        String identifier = name == null ? "verdict_" + id : quote + name.replace(quote, quote + quote) + quote;
+        execute("SAVEPOINT " + identifier);
+        return new SqlSavepoint(id, name, identifier);
+    }
+
+    private Void execute(String sql) throws SQLException {
+        try (Statement statement = pooled.createStatement()) {
+            statement.execute(sql);
+            return null;
+        }
+    }
+}

@@ -1,0 +1,91 @@
+package dev.verdict.jta;
+
+import java.lang.reflect.Method;
+import java.sql.Connection;
+import java.sql.DatabaseMetaData;
+import java.sql.ResultSet;
+import java.sql.Statement;
+import java.util.Set;
+
+/**
+ * The connection that the pool sees. It passes each statement through its session, which starts the branch with the
+ * first one: until then the application can set the isolation level and the read-only flag.
+ */
+final class SessionConnection {
+    /** The pool also resets a connection that it is about to drop, and would log each failure. */
+    private static final Set<String> RESET_CALLS =
+            Set.of("setAutoCommit", "setTransactionIsolation", "setReadOnly", "getWarnings");
+    /** Any other call may do work, as {@code unwrap} does for COPY. */
+    private static final Set<String> CALLS_WITHOUT_WORK = Set.of("abort", "clearWarnings", "createStatement",
+            "getAutoCommit", "getCatalog", "getClientInfo", "getHoldability", "getMetaData", "getNetworkTimeout",
+            "getTransactionIsolation", "getTypeMap", "getWarnings", "hashCode", "isClosed", "isReadOnly", "isValid",
+            "isWrapperFor", "nativeSQL", "prepareCall", "prepareStatement", "setAutoCommit", "setCatalog",
+            "setHoldability", "setNetworkTimeout", "setReadOnly", "setTransactionIsolation", "setTypeMap", "toString");
+
+    private final DatabaseSession session;
+
+    private SessionConnection(DatabaseSession session) {
+        this.session = session;
+    }
+
+    static Connection wrap(DatabaseSession session) {
+        return Proxies.wrap(session.connection, new SessionConnection(session)::intercept, Connection.class);
+    }
+
+    private Object intercept(Method method, Object[] arguments, Proxies.Call call) throws Throwable {
+        String name = method.getName();
+        // The pool closes its first handle. The driver's has to stay open.
+        if (name.equals("close") || session.isDisconnected() && RESET_CALLS.contains(name)) {
+            return null;
+        }
+        // Libraries configure each handle that they take, and PostgreSQL's driver refuses that after a statement.
+        if (session.hasStartedBranch()
+                && (name.equals("setReadOnly") && arguments[0].equals(session.connection.isReadOnly())
+                || name.equals("setTransactionIsolation")
+                        && arguments[0].equals(session.connection.getTransactionIsolation()))) {
+            return null;
+        }
+        if (!CALLS_WITHOUT_WORK.contains(name)) {
+            session.startBranch();
+        }
+        Object result = call.proceed();
+        Class<?> type = method.getReturnType();
+        if (Statement.class.isAssignableFrom(type)) {
+            return guard((Statement) result, type, arguments);
+        }
+        return type == DatabaseMetaData.class ? guard((DatabaseMetaData) result) : result;
+    }
+
+    private Object guard(Statement statement, Class<?> type, Object[] creation) {
+        inspectSql(creation);
+        return Proxies.wrap(statement, (method, arguments, call) -> {
+            String name = method.getName();
+            if (name.startsWith("execute") || name.equals("addBatch")) {
+                inspectSql(arguments);
+            }
+            if (name.startsWith("execute")) {
+                return session.run(statement, call);
+            }
+            // PostgreSQL's driver writes large objects at once.
+            if (name.equals("unwrap") || name.endsWith("lob")) {
+                session.startBranch();
+            }
+            return call.proceed();
+        }, type);
+    }
+
+    private void inspectSql(Object[] arguments) {
+        if (arguments != null && arguments[0] instanceof String sql) {
+            session.inspectSql(sql);
+        }
+    }
+
+    private DatabaseMetaData guard(DatabaseMetaData metadata) {
+        return Proxies.wrap(metadata, (method, arguments, call) -> {
+            if (method.getReturnType() == ResultSet.class) {
+                session.startBranch();
+            }
+            return call.proceed();
+        }, DatabaseMetaData.class);
+    }
+}

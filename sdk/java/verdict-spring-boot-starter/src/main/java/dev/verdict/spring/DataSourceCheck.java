@@ -1,0 +1,108 @@
+package dev.verdict.spring;
+
+import dev.verdict.jta.VerdictDataSource;
+import java.sql.SQLException;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.Collection;
+import java.util.List;
+import java.util.Map;
+import javax.sql.DataSource;
+import org.springframework.beans.factory.SmartInitializingSingleton;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
+import org.springframework.boot.jdbc.XADataSourceWrapper;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
+import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
+import org.springframework.util.ClassUtils;
+
+/** Stops the start if a data source would stay outside of transactions, where a rollback does not undo its work. */
+final class DataSourceCheck implements SmartInitializingSingleton {
+    private static final boolean HAS_SPRING_JDBC = ClassUtils.isPresent(
+            "org.springframework.jdbc.datasource.DelegatingDataSource", DataSourceCheck.class.getClassLoader());
+
+    private final ConfigurableListableBeanFactory beans;
+    private final VerdictProperties properties;
+    private Map<String, DataSource> sources;
+
+    DataSourceCheck(ConfigurableListableBeanFactory beans, VerdictProperties properties) {
+        this.beans = beans;
+        this.properties = properties;
+    }
+
+    @Override
+    public void afterSingletonsInstantiated() {
+        sources = beans.getBeansOfType(DataSource.class, false, true);
+        List<String> joining = new ArrayList<>();
+        for (String name : sources.keySet()) {
+            if (properties.nonTransactionalDataSources().contains(name)) {
+                continue;
+            }
+            if (!isAccepted(sources.get(name))) {
+                throw new IllegalStateException("the data source " + name + " would stay outside of transactions, so a "
+                        + "rollback would not undo its work. Remove the bean and set spring.datasource, or make it "
+                        + "with the XADataSourceWrapper. If that is intended, add " + name
+                        + " to verdict.non-transactional-data-sources");
+            }
+            joining.add(name);
+        }
+        properties.datasources().keySet().forEach(further -> joining.remove(further + "DataSource"));
+        boolean isWrapperUsed = beans.getBeansOfType(XADataSourceWrapper.class).values().stream()
+                .anyMatch(each -> each instanceof DataSourceWrapper own && own.hasWrappedDefault());
+        if (properties.datasource().resource() != null && !isWrapperUsed && joining.isEmpty()) {
+            throw new IllegalStateException("no data source uses verdict.datasource.resource="
+                    + properties.datasource().resource() + ": set spring.datasource.url and remove any DataSource bean "
+                    + "that replaces Spring Boot's, or remove the property");
+        }
+    }
+
+    private boolean isAccepted(DataSource source) {
+        List<String> names = sources.keySet().stream().filter(name -> sources.get(name) == source).toList();
+        if (names.stream().anyMatch(properties.nonTransactionalDataSources()::contains)) {
+            return true;
+        }
+        Collection<DataSource> targets = HAS_SPRING_JDBC ? SpringJdbc.findTargets(source) : null;
+        if (targets != null) {
+            return targets.stream().allMatch(this::isAccepted);
+        }
+        return wrapsVerdict(source) || names.stream().anyMatch(this::isMadeFromVerdict);
+    }
+
+    private static boolean wrapsVerdict(DataSource source) {
+        try {
+            return source.isWrapperFor(VerdictDataSource.class);
+        } catch (SQLException | RuntimeException error) {
+            return false;
+        }
+    }
+
+    /** For wrappers that do not reveal their target. */
+    private boolean isMadeFromVerdict(String name) {
+        return Arrays.stream(beans.getDependenciesForBean(name)).anyMatch(other -> sources.containsKey(other)
+                ? wrapsVerdict(sources.get(other))
+                : beans.containsBean(other) && beans.isTypeMatch(other, XADataSourceWrapper.class));
+    }
+
+    /** Loaded only if spring-jdbc is present. */
+    private static final class SpringJdbc {
+        /** Null if the targets are not known. */
+        static Collection<DataSource> findTargets(DataSource source) {
+            if (source instanceof DelegatingDataSource wrapper && wrapper.getTargetDataSource() != null) {
+                return List.of(wrapper.getTargetDataSource());
+            }
+            if (!(source instanceof AbstractRoutingDataSource router)) {
+                return null;
+            }
+            List<DataSource> targets = new ArrayList<>();
+            try {
+                targets.addAll(router.getResolvedDataSources().values());
+            } catch (IllegalStateException unresolved) {
+                // A subclass finds its targets while the application runs.
+                return List.of();
+            }
+            if (router.getResolvedDefaultDataSource() != null) {
+                targets.add(router.getResolvedDefaultDataSource());
+            }
+            return targets;
+        }
+    }
+}
