@@ -76,5 +76,16 @@
 
   <build>
     <testSourceDirectory>../verdict-spring-boot-starter/src/test/java</testSourceDirectory>
+    <plugins>
+      <plugin>
+        <artifactId>maven-compiler-plugin</artifactId>
+        <configuration>
+          <!-- Spring Batch 6 has moved the classes that this test uses. -->
+          <testExcludes>
+            <testExclude>**/batch/*</testExclude>
+          </testExcludes>
+        </configuration>
+      </plugin>
+    </plugins>
   </build>
 </project>

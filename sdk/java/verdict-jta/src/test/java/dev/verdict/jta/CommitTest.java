@@ -182,6 +182,49 @@ class CommitTest extends ScriptedBase {
         }
     }
 
+    @ParameterizedTest
+    @CsvSource({"XAER_RMERR", "XAER_NOTA", "XAER_PROTO", "0"})
+    void branchThatIsMissingAfterDoubtfulErrorIsHazard(String error) throws Exception {
+        a.script.put("commit", () -> {
+            a.prepared.clear();
+            throw new XAException(Scripted.code(error));
+        });
+        UUID xid = begin(first, second);
+        assertEquals("HeuristicMixedException", commit());
+        Await.until("it is recorded", () -> Cluster.settlementOf(client.get(xid), 1) == Settlement.HEURISTIC_HAZARD);
+    }
+
+    @Test
+    void branchThatIsListedAfterDoubtfulErrorIsCommittedAgain() throws Exception {
+        a.fail("commit", XAException.XAER_RMERR);
+        UUID xid = begin(first, second);
+        assertEquals("returns", commit());
+        assertTrue(a.prepared.isEmpty());
+        awaitEnded(xid, Outcome.COMMITTED);
+    }
+
+    @Test
+    void doubtfulErrorInRecoveryIsNotPresumedDone() throws Exception {
+        a.fail("commit", XAException.XAER_RMFAIL);
+        recoveryOfA.script.put("commit", () -> {
+            a.prepared.clear();
+            recoveryOfA.script.clear();
+            throw new XAException(XAException.XAER_RMERR);
+        });
+        UUID xid = begin(first, second);
+        assertEquals("returns", commit());
+        Await.until("it is recorded", () -> Cluster.settlementOf(client.get(xid), 1) == Settlement.HEURISTIC_HAZARD);
+    }
+
+    @Test
+    void heuristicCommitOfUnpreparedBranchIsNoRollback() throws Exception {
+        a.fail("rollback", XAException.XA_HEURCOM);
+        begin(first);
+        manager.setRollbackOnly();
+        assertEquals("HeuristicMixedException", commit());
+        assertCalls("start fail rollback forget", a);
+    }
+
     @Test
     void abortAtTheClusterOvertakesPrepare() throws Exception {
         UUID xid = begin(first, second);

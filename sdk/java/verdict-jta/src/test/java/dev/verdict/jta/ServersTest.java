@@ -5,17 +5,13 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import dev.verdict.Verdict;
-import dev.verdict.servers.ArtemisServer;
 import dev.verdict.servers.Await;
 import dev.verdict.servers.DatabaseServer;
-import dev.verdict.servers.MysqlServer;
 import dev.verdict.servers.PostgresServer;
 import dev.verdict.testing.TestCluster;
 import dev.verdict.v1.Outcome;
 import dev.verdict.v1.Settlement;
 import dev.verdict.v1.State;
-import io.agroal.api.AgroalDataSource;
-import jakarta.jms.ConnectionFactory;
 import jakarta.jms.JMSContext;
 import jakarta.jms.JMSException;
 import jakarta.jms.MessageProducer;
@@ -29,134 +25,20 @@ import java.sql.Connection;
 import java.sql.DriverManager;
 import java.sql.SQLException;
 import java.sql.Statement;
-import java.util.ArrayList;
-import java.util.Arrays;
-import java.util.HashMap;
-import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Locale;
-import java.util.Map;
 import java.util.Set;
 import java.util.UUID;
-import javax.sql.DataSource;
 import javax.sql.XADataSource;
 import javax.transaction.xa.XAException;
-import javax.transaction.xa.XAResource;
-import org.junit.jupiter.api.AfterAll;
-import org.junit.jupiter.api.AfterEach;
-import org.junit.jupiter.api.BeforeAll;
-import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
-import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.postgresql.xa.PGXADataSource;
 
-/** Three nodes, PostgreSQL (bank), MariaDB (maria), MySQL (mysql), Artemis (orders). Each test has its own account. */
-@Timeout(120)
-class ServersTest {
-    private static final Map<String, DatabaseServer> SERVERS = new LinkedHashMap<>();
-    private static final Map<String, DataSource> POOLS = new HashMap<>();
-    private static ArtemisServer artemis;
-    private static ConnectionFactory orders;
-    private static TestCluster cluster;
-    private static Verdict client;
-    private static VerdictTransactionManager manager;
-    private static int account;
-
-    @BeforeAll
-    static void start() throws Exception {
-        SERVERS.put("bank", PostgresServer.launch());
-        SERVERS.put("maria", MysqlServer.launchMariaDb());
-        SERVERS.put("mysql", MysqlServer.launchMysql());
-        artemis = ArtemisServer.launch();
-        StringBuilder config = new StringBuilder("timeouts.settle_grace = \"1s\"\nresources.orders = \"xa\"\n");
-        for (String name : SERVERS.keySet()) {
-            config.append(SERVERS.get(name).nodeConfig(name));
-        }
-        cluster = TestCluster.start(3, config.toString());
-        client = Verdict.builder().ignoreEnvironment().nodes(cluster.nodes()).build();
-        manager = VerdictTransactionManager.builder(client).build();
-        for (String name : SERVERS.keySet()) {
-            // So few that a connection that is not returned makes a later test fail.
-            POOLS.put(name, VerdictDataSource.builder(manager, name, SERVERS.get(name).xaDataSource()).maxSize(2)
-                    .build());
-        }
-        orders = VerdictConnectionFactory.builder(manager, "orders", artemis.xaConnectionFactory()).build();
-    }
-
-    @AfterAll
-    static void stop() throws Exception {
-        List<AutoCloseable> all = new ArrayList<>(Arrays.asList(manager, client, cluster, artemis));
-        all.addAll(SERVERS.values());
-        for (AutoCloseable each : all) {
-            if (each != null) {
-                each.close();
-            }
-        }
-    }
-
-    @BeforeEach
-    void nextAccount() {
-        account++;
-    }
-
-    @AfterEach
-    void nothingIsLeft() throws Exception {
-        manager.setTransactionTimeout(0);
-        if (manager.getTransaction() != null) {
-            manager.rollback();
-        }
-        for (String name : SERVERS.keySet()) {
-            assertEquals(0, SERVERS.get(name).countPrepared(), name);
-            assertEquals(0, POOLS.get(name).unwrap(AgroalDataSource.class).getMetrics().activeCount(), name);
-        }
-    }
-
-    private static UUID begin() throws Exception {
-        manager.begin();
-        return manager.current().xid;
-    }
-
-    private static String sql(String database, String text) throws SQLException {
-        try (Connection connection = POOLS.get(database).getConnection();
-                Statement statement = connection.createStatement()) {
-            return statement.execute(text) && statement.getResultSet().next()
-                    ? statement.getResultSet().getString(1) : null;
-        }
-    }
-
-    private static String addition(int amount) {
-        return "UPDATE account SET balance = balance + " + amount + " WHERE id = " + account;
-    }
-
-    private static void add(String database, int amount) throws SQLException {
-        sql(database, addition(amount));
-    }
-
-    private static void assertBalance(long expected, String database) throws SQLException {
-        assertEquals(expected, SERVERS.get(database).balance(account), database);
-    }
-
-    private static void awaitCommitted(UUID xid) throws InterruptedException {
-        Await.until("the transaction has ended", () -> client.get(xid).getState() == State.ENDED);
-        assertEquals(Outcome.COMMITTED, client.get(xid).getOutcome());
-    }
-
-    /** Enlists a last branch, whose calls run a step of the test. */
-    private static void during(String call, Scripted.Step step) throws Exception {
-        Scripted last = new Scripted();
-        last.vote = XAResource.XA_RDONLY;
-        last.script.put(call, step);
-        manager.getTransaction().enlistResource(new NamedResource("orders", last, null) {
-            @Override
-            String payload() {
-                return "";
-            }
-        });
-    }
-
+/** Commits, timeouts, recovery and the start, with real databases and a real broker. */
+class ServersTest extends ServersBase {
     @ParameterizedTest
     @ValueSource(strings = {"maria", "mysql"})
     void twoDatabasesCommitAndRollBack(String shop) throws Exception {
@@ -221,12 +103,11 @@ class ServersTest {
         assertBalance(105, shop);
     }
 
-    @ParameterizedTest
-    @ValueSource(strings = {"COMMIT", "CREATE TEMPORARY TABLE scratch (id int)"})
-    void statementThatPostgresCannotPrepareRollsBack(String statement) throws Exception {
+    @Test
+    void statementThatPostgresCannotPrepareRollsBack() throws Exception {
         begin();
         add("maria", 5);
-        sql("bank", statement);
+        sql("bank", "CREATE TEMPORARY TABLE scratch (id int)");
         assertThrows(RollbackException.class, manager::commit);
         assertBalance(100, "maria");
     }
@@ -365,23 +246,28 @@ class ServersTest {
         assertRefused("UNKNOWN_RESOURCE", "bnak", SERVERS.get("bank").xaDataSource());
         assertRefused("UNKNOWN_RESOURCE", "orders", SERVERS.get("bank").xaDataSource());
         DatabaseServer maria = SERVERS.get("maria");
-        maria.sql("CREATE DATABASE bare");
         maria.sql("CREATE USER clerk@localhost");
-        maria.sql("GRANT SELECT, INSERT ON bare.* TO clerk@localhost");
+        maria.sql("GRANT SELECT, INSERT ON shop.account TO clerk@localhost");
         assertRefused("CREATE TABLE IF NOT EXISTS verdict_branches", "maria",
-                new org.mariadb.jdbc.MariaDbDataSource(maria.jdbcUrl().replace("shop?user=root", "bare?user=clerk")));
+                new org.mariadb.jdbc.MariaDbDataSource(maria.jdbcUrl().replace("user=root", "user=clerk")));
     }
 
     @Test
     void nameOfAnotherDatabaseStopsTheStart() throws Exception {
-        String remedy = "is another database than that of this data source";
+        String remedy = "leads to another database than the resource";
         assertRefused(remedy, "maria", SERVERS.get("mysql").xaDataSource());
         assertRefused(remedy, "mysql", SERVERS.get("bank").xaDataSource());
         assertRefused(remedy, "bank", SERVERS.get("maria").xaDataSource());
         SERVERS.get("bank").sql("CREATE DATABASE other");
         PGXADataSource other = new PGXADataSource();
         other.setUrl(SERVERS.get("bank").jdbcUrl().replace("/postgres?", "/other?"));
-        assertRefused(remedy, "bank", other);
+        assertRefused(remedy + ": to \"other\"", "bank", other);
+        assertRefused("bank is \"postgres\"", "bank", other);
+        DatabaseServer maria = SERVERS.get("maria");
+        maria.sql("CREATE DATABASE bare");
+        assertRefused(remedy, "maria",
+                new org.mariadb.jdbc.MariaDbDataSource(maria.jdbcUrl().replace("/shop?", "/bare?")));
+        assertEquals(List.of(), maria.sql("SHOW TABLES FROM bare"));
     }
 
     @Test

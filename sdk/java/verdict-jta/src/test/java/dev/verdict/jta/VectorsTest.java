@@ -59,6 +59,14 @@ class VectorsTest {
     }
 
     @Test
+    void databaseServers() throws IOException {
+        JsonObject servers = JsonParser.parseString(Files.readString(Path.of("../../vectors.json"))).getAsJsonObject()
+                .getAsJsonObject("database_servers");
+        assertEquals(servers.get("postgres").getAsString(), DatabaseLocations.POSTGRES_SERVER);
+        assertEquals(servers.get("mysql").getAsString(), DatabaseLocations.MYSQL_SERVER);
+    }
+
+    @Test
     void evidenceTable() throws IOException {
         String file = Files.readString(Path.of("../../../client/participant/src/mysql/verdict_branches.sql"));
         assertEquals(file.replaceAll("(?m)^--.*", "").strip(), DatabaseChecks.CREATE_TABLE);

@@ -1,0 +1,325 @@
+package dev.verdict.jta;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import dev.verdict.servers.DatabaseServer;
+import jakarta.transaction.HeuristicMixedException;
+import jakarta.transaction.RollbackException;
+import jakarta.transaction.Status;
+import jakarta.transaction.Transaction;
+import java.sql.Connection;
+import java.sql.DriverManager;
+import java.sql.ResultSet;
+import java.sql.SQLException;
+import java.sql.Savepoint;
+import java.sql.Statement;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.List;
+import javax.sql.DataSource;
+import javax.transaction.xa.XAException;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.postgresql.PGConnection;
+import org.postgresql.xa.PGXADataSource;
+
+/** A branch behaves like the driver's own transaction. */
+class BranchTest extends ServersBase {
+    private static final String SETTINGS =
+            "SELECT current_setting('transaction_isolation') || ' ' || current_setting('transaction_read_only')";
+
+    private static DatabaseServer bank() {
+        return SERVERS.get("bank");
+    }
+
+    private static Connection connect(String database) throws SQLException {
+        return POOLS.get(database).getConnection();
+    }
+
+    private static void refuse() throws XAException {
+        throw new XAException(XAException.XA_RBROLLBACK);
+    }
+
+    @Test
+    void foreignWriteCommitsOnlyAlone() throws Exception {
+        bank().sql("CREATE EXTENSION postgres_fdw; CREATE TABLE near (id int); "
+                + "CREATE SERVER own FOREIGN DATA WRAPPER postgres_fdw OPTIONS (host '127.0.0.1', port '"
+                + bank().sql("SHOW port").get(0) + "'); CREATE USER MAPPING FOR PUBLIC SERVER own; "
+                + "CREATE FOREIGN TABLE far (id int) SERVER own OPTIONS (table_name 'near')");
+        begin();
+        sql("bank", "INSERT INTO far VALUES (1)");
+        add("maria", 5);
+        assertTrue(assertThrows(RollbackException.class, manager::commit).getMessage().contains("cannot PREPARE"));
+        begin();
+        sql("bank", "SELECT * FROM far");
+        add("maria", 7);
+        manager.commit();
+        begin();
+        sql("bank", "INSERT INTO far VALUES (2)");
+        manager.commit();
+        assertEquals(List.of("2"), bank().sql("SELECT id FROM near"));
+        assertBalance(107, "maria");
+    }
+
+    @ParameterizedTest
+    @CsvSource({"onePhase, true", "onePhase, false", "prepare, true", "prepare, false"})
+    void branchThatOnlyReadsEndsWithTheOutcome(String call, boolean commits) throws Exception {
+        String isFree = "SELECT pg_try_advisory_xact_lock(7)";
+        try (Connection listener = DriverManager.getConnection(bank().jdbcUrl())) {
+            listener.createStatement().execute("LISTEN paid");
+            begin();
+            sql("bank", "SELECT pg_advisory_xact_lock(7), pg_notify('paid', '')");
+            if (call.equals("prepare")) {
+                add("maria", 5);
+            }
+            List<String> wasFree = new ArrayList<>();
+            during(call, () -> {
+                wasFree.addAll(bank().sql(isFree));
+                if (!commits) {
+                    refuse();
+                }
+            });
+            if (commits) {
+                manager.commit();
+            } else {
+                assertThrows(RollbackException.class, manager::commit);
+            }
+            assertEquals(List.of("f"), wasFree);
+            assertEquals(List.of("t"), bank().sql(isFree));
+            bank().sql("NOTIFY paid, 'last'");
+            List<String> received = new ArrayList<>();
+            while (!received.contains("last")) {
+                Arrays.stream(listener.unwrap(PGConnection.class).getNotifications(0))
+                        .forEach(each -> received.add(each.getParameter()));
+            }
+            assertEquals(commits ? List.of("", "last") : List.of("last"), received);
+        }
+    }
+
+    @Test
+    void branchThatOnlyReadsRollsBackIfTheOutcomeIsUnknown() throws Exception {
+        begin();
+        String number = sql("bank", "SELECT pg_backend_pid() FROM set_config('application_name', 'kept', false)");
+        during("onePhase", () -> {
+            throw new XAException(XAException.XAER_RMFAIL);
+        });
+        assertThrows(OutcomeUnknownException.class, manager::commit);
+        assertEquals(List.of("idle"), bank().sql(
+                "SELECT state FROM pg_stat_activity WHERE application_name <> 'kept' AND pid = " + number));
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"maria", "mysql"})
+    void readOnlyBranchOfMysqlKeepsItsLocks(String shop) throws Exception {
+        begin();
+        connect(shop).setReadOnly(true);
+        sql(shop, "SELECT 1 FROM account WHERE id = " + account + " LOCK IN SHARE MODE");
+        add("bank", 5);
+        during("prepare", () -> {
+            assertEquals(0, SERVERS.get(shop).countPrepared());
+            assertFalse(SERVERS.get(shop).isUnlocked(account));
+        });
+        manager.commit();
+        assertTrue(SERVERS.get(shop).isUnlocked(account));
+        assertBalance(105, "bank");
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"maria", "mysql"})
+    void flagAfterWriteDoesNotMakeBranchReadOnly(String shop) throws Exception {
+        begin();
+        add(shop, 5);
+        connect(shop).setReadOnly(true);
+        during("onePhase", () -> {
+            throw new AssertionError("the branch that wrote was not prepared");
+        });
+        boolean hasCommitted = true;
+        try {
+            manager.commit();
+        } catch (RollbackException refused) {
+            hasCommitted = false;
+        }
+        assertBalance(hasCommitted ? 105 : 100, shop);
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"bank", "maria", "mysql"})
+    void poolRollsBackWhatWasLeftOpen(String database) throws Exception {
+        try (Connection connection = connect(database)) {
+            connection.setAutoCommit(false);
+            connection.createStatement().execute(addition(-30));
+        }
+        assertTrue(SERVERS.get(database).isUnlocked(account));
+        try (Connection connection = connect(database)) {
+            connection.createStatement().execute("START TRANSACTION");
+            connection.createStatement().execute(addition(-20));
+        }
+        assertTrue(SERVERS.get(database).isUnlocked(account));
+        add(database, 1);
+        assertBalance(101, database);
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"bank", "maria", "mysql"})
+    void isolationLevelHoldsInTheBranchOnly(String database) throws Exception {
+        String read = "SELECT balance FROM account WHERE id = " + account;
+        boolean isRepeatableByDefault = !database.equals("bank");
+        for (String way : List.of("connection", "default", "transaction", "default")) {
+            int other = isRepeatableByDefault
+                    ? Connection.TRANSACTION_READ_COMMITTED : Connection.TRANSACTION_REPEATABLE_READ;
+            begin();
+            if (way.equals("transaction")) {
+                manager.configureConnections(other, false);
+            } else if (way.equals("connection")) {
+                connect(database).setTransactionIsolation(other);
+            }
+            String before = sql(database, read);
+            if (!way.equals("default")) {
+                // As a library does with each handle.
+                connect(database).setTransactionIsolation(other);
+            }
+            SERVERS.get(database).sql(addition(1));
+            assertEquals(isRepeatableByDefault == way.equals("default"), before.equals(sql(database, read)), way);
+            assertThrows(IllegalStateException.class, () -> manager.configureConnections(other, false));
+            manager.commit();
+        }
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"bank", "maria", "mysql"})
+    void readOnlyFlagHoldsInTheBranchOnly(String database) throws Exception {
+        begin();
+        connect(database).setReadOnly(true);
+        assertThrows(SQLException.class, () -> add(database, 5));
+        manager.rollback();
+        add(database, 1);
+        assertBalance(101, database);
+    }
+
+    @Test
+    void poolHasAnIsolationLevelAndSetTransactionOverridesIt() throws Exception {
+        DataSource strict = VerdictDataSource.builder(manager, "bank", bank().xaDataSource())
+                .isolation(Connection.TRANSACTION_SERIALIZABLE).maxSize(1).build();
+        for (String first : List.of("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY", "SELECT 1")) {
+            begin();
+            Statement statement = strict.getConnection().createStatement();
+            statement.execute(first);
+            ResultSet row = statement.executeQuery(SETTINGS);
+            assertTrue(row.next());
+            assertEquals(first.startsWith("SET") ? "repeatable read on" : "serializable off", row.getString(1));
+            manager.commit();
+        }
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"bank", "maria", "mysql"})
+    void savepointsWork(String database) throws Exception {
+        begin();
+        Connection connection = connect(database);
+        Savepoint kept = connection.setSavepoint();
+        add(database, 1);
+        connection.releaseSavepoint(kept);
+        Savepoint undone = connection.setSavepoint("it's \"odd`");
+        add(database, 20);
+        connection.rollback(undone);
+        during("prepare", () -> { });
+        manager.commit();
+        assertBalance(101, database);
+    }
+
+    @ParameterizedTest
+    @CsvSource({"bank, commit", "bank, rollback", "maria, autoCommit", "mysql, statement"})
+    void ignoredStrayEndPreventsTheCommit(String database, String call) throws Exception {
+        begin();
+        add(database, 5);
+        Connection connection = connect(database);
+        SQLException error = assertThrows(SQLException.class, () -> {
+            switch (call) {
+                case "commit" -> connection.commit();
+                case "rollback" -> connection.rollback();
+                case "autoCommit" -> connection.setAutoCommit(true);
+                default -> connection.createStatement().getConnection().rollback();
+            }
+        });
+        assertTrue(error.getMessage().contains("must not end the transaction"), error.getMessage());
+        assertThrows(RollbackException.class, manager::commit);
+        assertBalance(100, database);
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"COMMIT", "COMMIT AND CHAIN", "COMMIT; BEGIN; SELECT 1 / 0"})
+    void commitAsStatementIsNeverReportedAsRollback(String text) throws Exception {
+        for (boolean commits : List.of(true, false)) {
+            begin();
+            add("maria", 5);
+            add("bank", 5);
+            if (text.endsWith("0")) {
+                assertThrows(SQLException.class, () -> sql("bank", text));
+            } else {
+                sql("bank", text);
+            }
+            Transaction transaction = manager.getTransaction();
+            Exception error = commits ? assertThrows(HeuristicMixedException.class, manager::commit)
+                    : assertThrows(IllegalStateException.class, manager::rollback);
+            assertTrue(error.getMessage().contains("may be committed"), error.getMessage());
+            assertEquals(Status.STATUS_UNKNOWN, transaction.getStatus());
+        }
+        assertBalance(110, "bank");
+        assertBalance(100, "maria");
+    }
+
+    @Test
+    void guardStopsCommitAsStatement() throws Exception {
+        DataSource guarded = VerdictDataSource.builder(manager, "bank", bank().xaDataSource()).guardCommit(true)
+                .maxSize(1).build();
+        begin();
+        Statement statement = guarded.getConnection().createStatement();
+        statement.execute(addition(50));
+        assertThrows(SQLException.class, () -> statement.execute("COMMIT"));
+        assertThrows(SQLException.class, () -> statement.execute(addition(50) + "; COMMIT"));
+        assertThrows(RollbackException.class, manager::commit);
+        for (boolean isAlone : List.of(true, false)) {
+            begin();
+            guarded.getConnection().createStatement().execute(addition(1));
+            if (!isAlone) {
+                add("maria", 1);
+            }
+            manager.commit();
+        }
+        assertBalance(102, "bank");
+    }
+
+    @Test
+    void laterConnectionToAnotherDatabaseIsRefusedBeforePrepare() throws Exception {
+        bank().sql("CREATE DATABASE moved");
+        PGXADataSource source = (PGXADataSource) bank().xaDataSource();
+        DataSource pool = VerdictDataSource.builder(manager, "bank", source).maxSize(1).build();
+        source.setDatabaseName("moved");
+        begin();
+        add("maria", 5);
+        pool.getConnection().createStatement().execute("CREATE TABLE stray (id int)");
+        String text = assertThrows(RollbackException.class, manager::commit).getMessage();
+        assertTrue(text.contains("\"moved\"") && text.contains("\"postgres\""), text);
+        source.setDatabaseName("postgres");
+        begin();
+        add("maria", 1);
+        pool.getConnection().createStatement().execute(addition(1));
+        manager.commit();
+        assertBalance(101, "maria");
+    }
+
+    @Test
+    void branchThatWasRolledBackByHandIsReported() throws Exception {
+        begin();
+        add("bank", 5);
+        add("maria", 5);
+        during("prepare",
+                () -> bank().sql("ROLLBACK PREPARED '" + bank().sql("SELECT gid FROM pg_prepared_xacts").get(0) + "'"));
+        assertThrows(HeuristicMixedException.class, manager::commit);
+    }
+}
