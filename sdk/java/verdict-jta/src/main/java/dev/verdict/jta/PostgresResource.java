@@ -252,11 +252,31 @@ final class PostgresResource extends DatabaseResource {
         }
     }
 
+    /** The application's SET ROLE holds again after PREPARE, and that role may not end the branch. */
+    private void executeAsLoginRole(String sql) throws SQLException {
+        try {
+            session.execute(sql);
+        } catch (SQLException error) {
+            if (!"42501".equals(error.getSQLState())) {
+                throw error;
+            }
+            String role = queryRow("SELECT quote_ident(current_user)").get(0);
+            session.execute("SET ROLE NONE");
+            session.execute(sql);
+            try {
+                session.execute("SET ROLE " + role);
+            } catch (SQLException lost) {
+                // The branch has ended. The next user must not inherit the wrong role.
+                session.disconnect();
+            }
+        }
+    }
+
     private void settle(String verb, Xid xid) throws XAException {
         try {
             // The statement cannot run inside a transaction.
             session.connection.setAutoCommit(true);
-            session.execute(verb + " PREPARED '" + gid(xid) + "'");
+            executeAsLoginRole(verb + " PREPARED '" + gid(xid) + "'");
         } catch (SQLException error) {
             int code = "42704".equals(error.getSQLState()) ? XAException.XAER_NOTA : XAException.XAER_RMFAIL;
             throw XaErrors.create(code, error.getMessage(), error);

@@ -295,6 +295,22 @@ class BranchTest extends ServersBase {
     }
 
     @Test
+    void roleOfTheSessionDoesNotDelayTheCommit() throws Exception {
+        bank().sql("CREATE ROLE teller");
+        DataSource pool = VerdictDataSource.builder(manager, "bank", bank().xaDataSource()).maxSize(1).build();
+        begin();
+        pool.getConnection().createStatement().execute(addition(5) + "; SET ROLE teller");
+        add("maria", 5);
+        manager.commit();
+        assertBalance(105, "bank");
+        try (Connection next = pool.getConnection()) {
+            ResultSet row = next.createStatement().executeQuery("SELECT current_user");
+            assertTrue(row.next());
+            assertEquals("teller", row.getString(1));
+        }
+    }
+
+    @Test
     void laterConnectionToAnotherDatabaseIsRefusedBeforePrepare() throws Exception {
         bank().sql("CREATE DATABASE moved");
         PGXADataSource source = (PGXADataSource) bank().xaDataSource();
