@@ -171,12 +171,18 @@ export class Caller {
     }
   }
 
+  /** Like `call`, for a method that an older node lacks. Returns `otherwise` then. */
+  callIfOffered<Reply>(path: string, request: Message, otherwise: Reply): Promise<Reply> {
+    return this.call(path, request, 0, undefined, undefined, otherwise);
+  }
+
   /**
    * Sends a call that can be repeated until a node answers it. `withinMs` is how long the answer itself may take. `isAnswer`
    * returns whether a reply is the answer, and not only the present state.
    */
   async call<Reply>(
     path: string, request: Message, withinMs = 0, isAnswer: (reply: Reply) => boolean = () => true, turn?: Turn,
+    ifUnimplemented?: Reply,
   ): Promise<Reply> {
     const data = method(path).requestSerialize(request);
     const by = (turn?.askedAt ?? performance.now()) + this.deadlineMs + withinMs;
@@ -187,7 +193,8 @@ export class Caller {
       const attempt = this.#attempt<Reply>(node, path, data, Math.min(attemptMs, left));
       const failure = await attempt.then(
         (reply) => (isAnswer(reply) ? { reply } : NO_ANSWER),
-        (error: grpc.ServiceError) => this.recordFailure(node, error),
+        (error: grpc.ServiceError) =>
+          ifUnimplemented && error.code === grpc.status.UNIMPLEMENTED ? { reply: ifUnimplemented } : this.recordFailure(node, error),
       );
       if ("reply" in failure) return failure.reply;
       if (failure.refusal) throw failure.refusal;

@@ -7,6 +7,7 @@ import {
 } from "./api.js";
 import { Caller, type ConnectionOptions, Refused, hasOutcome } from "./call.js";
 import { runInScope } from "./context.js";
+import { DatabaseCheck } from "./database-check.js";
 import { checkText, diagnostic } from "./report.js";
 import { SagaHandle, type SagaStatus } from "./saga-handle.js";
 import { Saga, type SagaOptions } from "./saga.js";
@@ -54,11 +55,14 @@ export class Existing extends Error {
 export class Client {
   /** @internal */
   readonly caller: Caller;
+  /** @internal */
+  readonly databases: DatabaseCheck;
   #clusterId?: string;
   readonly #background = new Set<Promise<unknown>>();
 
   constructor(options: ConnectionOptions = {}) {
     this.caller = new Caller(options);
+    this.databases = new DatabaseCheck(this.caller);
   }
 
   /** Makes a transaction. Nothing is sent before the first call that needs the cluster. */

@@ -127,7 +127,7 @@ function fillIn(sql: string, parameter: (index: number) => string): string {
   return sql.replace(/`[^`]*`|"[^"]*"|\?/g, (token) => (token === "?" ? parameter(index++) : token));
 }
 
-function postgresDriver(db: Queryable): Driver {
+export function postgresDriver(db: Queryable): Driver {
   return {
     dialect: "postgres",
     async run(sql, values) {

@@ -7,6 +7,7 @@
 import { randomUUID } from "node:crypto";
 import { jsonBytes, xidBytes } from "./api.js";
 import { type Adapter, type AnyDatabase, type AsyncDatabase, type SqlValue, execute, runWith } from "./driver.js";
+import { writeJson } from "./json.js";
 import { hasErrno } from "./mysql-server.js";
 import { checkText, warnOnce } from "./report.js";
 import type { SqliteDatabase } from "./store-sqlite.js";
@@ -179,7 +180,7 @@ function rowOf(db: Adapter, topic: string, { key, payload, version, headers = {}
     // The relay publishes any other value as its JSON.
     if (typeof value === "string") checkText(`the header ${name}`, value);
   }
-  const text = JSON.stringify(headers ?? {});
+  const text = writeJson(headers ?? {});
   if (db.dialect === "mysql" && Buffer.byteLength(text) > MYSQL_MAX_HEADERS) {
     throw new RangeError(`the headers have more than ${MYSQL_MAX_HEADERS} bytes`);
   }

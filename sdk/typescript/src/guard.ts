@@ -2,66 +2,79 @@
  * The connection that the application gets within a transaction that this package ends.
  *
  * Libraries send BEGIN and COMMIT for their own transactions. That COMMIT would make the work durable before the outcome is
- * known. So such a transaction becomes a savepoint.
+ * known. So such a transaction becomes a savepoint. A savepoint has no isolation level, so a transaction that is the first
+ * thing in a branch passes its options to the branch, and its rollback begins the branch anew.
  */
 
 import { setImmediate } from "node:timers/promises";
+import type { Awaitable } from "./awaited.js";
 import { hasMethod } from "./driver.js";
 import { messageOf } from "./report.js";
+import { type Dialect, type Reading, readSql, sqlOf } from "./statements.js";
 
-export type Control = "begin" | "commit" | "rollback" | "unsupported";
 type Methods = Record<string | symbol, (...values: unknown[]) => unknown>;
 
+/** Rolls a branch back, and begins it again after these statements. All of that is queued before the function returns. */
+export type Restart = (settings: string[]) => Promise<unknown>;
+
 const SAVEPOINT = "SAVEPOINT verdict_nested";
-const COMMENTS = /\/\*[^]*?(?:\*\/|$)|--.*/g;
-const CONTROL = /^(begin|start\s+transaction|commit|end|rollback|abort|xa|prepare\s+transaction)\b(?:\s+(?:work|transaction)\b)?/i;
-const BEGIN_WITH_OPTIONS = /^\s*(begin|start)\s[^;]*(;\s*)?$/i;
-const VERBS: Record<string, Control> = {
-  begin: "begin", start: "begin", commit: "commit", end: "commit", rollback: "rollback", abort: "rollback",
-};
+/** Takes no snapshot, and fails in a transaction that has failed. */
+const POSTGRES_NO_OP = "SET LOCAL verdict.nested = 'first'";
+const TOO_LATE = "the isolation level and the access mode can only be set before the first statement of a branch";
 /** Methods of `mysql2` that stand for a statement. */
 const STATEMENTS = new Map([["beginTransaction", "BEGIN"], ["commit", "COMMIT"], ["rollback", "ROLLBACK"]]);
 const OWNERS_METHODS = ["release", "end", "destroy", "close", "reset", "changeUser"];
 
-/** What a statement does to the transaction. Undefined if it leaves it open. */
-export function controlOf(sql: string): Control | undefined {
-  const text = sql.replace(COMMENTS, " ").trim();
-  const found = CONTROL.exec(text);
-  if (!found) return undefined;
-  const rest = text.slice(found[0].length);
-  // ROLLBACK TO SAVEPOINT, and MariaDB's compound statement.
-  if (/^\s+(to|not\s+atomic)\b/i.test(rest)) return undefined;
-  const verb = VERBS[found[1]!.toLowerCase().split(/\s/)[0]!];
-  return verb && /^[\s;]*$/.test(rest) ? verb : "unsupported";
+const guards = new WeakMap<object, Guard<object>>();
+
+/** The guard whose `connection` this is. */
+export function guardOf(connection: unknown): Guard<object> | undefined {
+  return guards.get(connection as object);
 }
 
 export class Guard<Connection extends object> {
   /** Has the type and the methods of the driver's connection. */
   readonly connection: Connection;
   readonly #raw: Methods;
-  readonly #isMysql: boolean;
+  readonly #dialect: Dialect;
   readonly #running = new Set<Promise<unknown>>();
+  readonly #checks = new Map<Awaitable, string>();
   #isOpen = true;
   #isFinishing = false;
-  #isNested = false;
-  #mayStayNested = false;
+  /** Whether a restart would lose nothing. */
+  #isEmpty: boolean;
+  /** The library's transaction that is open. */
+  #nested: { isFirst: boolean; mayStayOpen: boolean; hasModes: boolean } | undefined;
+  /** The SET TRANSACTION statements that a restart has to repeat. */
+  #settings: string[] = [];
+  #hasNewDefaults = false;
+  #restarting: Promise<unknown> | undefined;
   #fault: string | undefined;
 
-  /** `owner` begins each error message. */
+  /** `owner` begins each error message. Without `restart`, the transaction has work of its owner in it. */
   constructor(
     raw: Connection,
     private readonly owner: string,
+    private readonly restart?: Restart,
   ) {
     this.#raw = raw as Methods;
-    this.#isMysql = hasMethod(raw, "escapeId");
+    this.#dialect = hasMethod(raw, "escapeId") ? "mysql" : "postgres";
+    this.#isEmpty = restart !== undefined;
     this.connection = new Proxy(raw, { get: (_raw, name) => this.#member(name) });
+    guards.set(this.connection, this);
+  }
+
+  /** The transaction must not commit, for the reason `fault`, unless the call is awaited before. */
+  requireAwait(call: Awaitable, fault: string): void {
+    this.#checks.set(call, fault);
   }
 
   /** Accepts no more statements. Returns why the transaction must not commit, if there is a reason. */
   close(): string | undefined {
     this.#isOpen = false;
-    const isUnfinished = this.#isNested && !this.#mayStayNested;
-    return this.#fault ?? (isUnfinished ? "a nested transaction is still open: await its end" : undefined);
+    const isUnfinished = this.#nested && !this.#nested.mayStayOpen;
+    const unawaited = [...this.#checks].find(([call]) => !call.isAwaited)?.[1];
+    return this.#fault ?? unawaited ?? (isUnfinished ? "a nested transaction is still open: await its end" : undefined);
   }
 
   /** Like `close`, after the statements that the application has not awaited. Otherwise a part of its work would commit. */
@@ -77,6 +90,8 @@ export class Guard<Connection extends object> {
 
   #member(name: string | symbol): unknown {
     const member = this.#raw[name];
+    // Both lead to statements that do not pass through here.
+    if (this.#dialect === "mysql" && (name === "connection" || name === "prepare")) this.#isEmpty = false;
     if (typeof member !== "function" || name === "constructor") return member;
     if (name === "query" || name === "execute") return (...values: unknown[]) => this.#call(name, values);
     const statement = STATEMENTS.get(String(name));
@@ -95,12 +110,14 @@ export class Guard<Connection extends object> {
     // A cursor or a stream of `pg`.
     if (hasMethod(values[0], "submit")) {
       this.#checkOpen();
+      if (readSql(sqlOf(values[0]), this.#dialect).control) this.#refuseControl();
+      this.#isEmpty = false;
       return this.#raw[method]!(...values);
     }
     const callback = values.at(-1);
     if (typeof callback !== "function") return this.#track(method, values);
     void this.#track(method, values.slice(0, -1)).then(
-      (result) => callback(null, ...(this.#isMysql ? (result as unknown[]) : [result])),
+      (result) => callback(null, ...(this.#dialect === "mysql" ? (result as unknown[]) : [result])),
       (error: unknown) => callback(error),
     );
     return undefined;
@@ -120,38 +137,76 @@ export class Guard<Connection extends object> {
   }
 
   async #run(method: string, values: unknown[]): Promise<unknown> {
+    // If the restart fails, a statement that was queued behind it would commit by itself.
+    while (this.#restarting) await this.#restarting;
     this.#checkOpen();
-    const statement = values[0] as string | { text?: string; sql?: string };
-    const control = controlOf(typeof statement === "string" ? statement : (statement.text ?? statement.sql ?? ""));
-    if (!control) return this.#raw[method]!(...values);
+    const reading = readSql(sqlOf(values[0]), this.#dialect);
+    if (reading.control === "unsupported") this.#refuseControl();
+    if (reading.control === "begin") return this.#begin(reading, values[0]);
+    if (reading.control) return this.#end(reading.control);
+    if (reading.setTransaction && this.#isEmpty && !this.#nested) {
+      return (await Promise.all([this.#restartWith([...this.#settings, reading.setTransaction]), this.#raw.query!("DO 0")]))[1];
+    }
+    this.#hasNewDefaults ||= Boolean(reading.setsDefaults);
+    this.#isEmpty = false;
+    return this.#raw[method]!(...values);
+  }
+
+  async #begin({ modes }: Reading, statement: unknown): Promise<unknown> {
+    const isPostgres = this.#dialect === "postgres";
     // PostgreSQL accepts a BEGIN within a transaction and applies its options, so programs may send one without a COMMIT.
     // Knex and Drizzle pass objects, not strings.
-    const isPlainPostgres = typeof statement === "string" && !this.#isMysql;
-    if (control === "unsupported") {
-      if (isPlainPostgres && !this.#isNested && BEGIN_WITH_OPTIONS.test(statement)) return this.#raw.query!(statement);
-      this.#fail("a nested transaction is a savepoint: send BEGIN, COMMIT and ROLLBACK alone and without options");
-    }
-    if (control === "begin") {
-      // With two at a time, the rollback of one would undo work of the other.
-      if (this.#isNested) this.#fail("a nested transaction is already open: await it, or nest the next one through it");
-      this.#isNested = true;
-      this.#mayStayNested = isPlainPostgres;
-      return this.#raw.query!(SAVEPOINT);
-    }
-    if (!this.#isNested) {
+    const mayStayOpen = isPostgres && typeof statement === "string";
+    if (this.#nested?.mayStayOpen && this.#nested.hasModes) [this.#nested, this.#isEmpty] = [undefined, false];
+    // With two at a time, the rollback of one would undo work of the other.
+    if (this.#nested) this.#fail("a nested transaction is already open: await it, or nest the next one through it");
+    if (this.#hasNewDefaults) this.#fail(`${TOO_LATE}: set those of the session when its pool connects`);
+    const isFirst = this.#isEmpty;
+    if (modes && !isFirst) return mayStayOpen ? this.#raw.query!(statement) : this.#fail(TOO_LATE);
+    this.#nested = { isFirst, mayStayOpen, hasModes: Boolean(modes) };
+    // SET TRANSACTION would fail within a savepoint.
+    if (isPostgres && isFirst) return this.#raw.query!(modes ? `SET TRANSACTION ${modes}` : POSTGRES_NO_OP);
+    const restarted = modes && this.#restartWith([...this.#settings, `SET TRANSACTION ${modes}`]);
+    return (await Promise.all([restarted, this.#raw.query!(SAVEPOINT)]))[1];
+  }
+
+  async #end(control: "commit" | "rollback"): Promise<unknown> {
+    const nested = this.#nested;
+    if (!nested) {
       if (control === "commit") this.#fail("COMMIT without a plain BEGIN: the application must not end the transaction");
       this.#fault ??= "the application rolled the transaction back itself";
       // A real ROLLBACK would let later statements commit one by one.
       return this.#raw.query!("SELECT 1");
     }
+    const isPostgres = this.#dialect === "postgres";
+    if (nested.isFirst && control === "rollback") {
+      [this.#nested, this.#isEmpty] = [undefined, true];
+      return (await Promise.all([this.#restartWith([]), this.#raw.query!(isPostgres ? POSTGRES_NO_OP : "DO 0")]))[1];
+    }
     const statements = [...(control === "rollback" ? [`ROLLBACK TO ${SAVEPOINT}`] : []), `RELEASE ${SAVEPOINT}`];
     let result: unknown;
-    for (const sql of statements) {
+    this.#isEmpty = false;
+    for (const sql of nested.isFirst && isPostgres ? [POSTGRES_NO_OP] : statements) {
       this.#checkOpen();
       result = await this.#raw.query!(sql);
     }
-    this.#isNested = false;
+    this.#nested = undefined;
     return result;
+  }
+
+  #restartWith(settings: string[]): Promise<unknown> {
+    this.#settings = settings;
+    const restarted = this.restart!(settings);
+    this.#restarting = restarted.then(undefined, (error: unknown) => {
+      this.#fault ??= `the branch could not begin anew: ${messageOf(error)}`;
+      this.#isOpen = false;
+    }).then(() => (this.#restarting = undefined));
+    return restarted;
+  }
+
+  #refuseControl(): never {
+    const advice = "a nested transaction is a savepoint: send BEGIN, COMMIT and ROLLBACK alone";
+    this.#fail(`${advice}, with no options but an isolation level and an access mode. The application must not end the transaction`);
   }
 
   #checkOpen(): void {

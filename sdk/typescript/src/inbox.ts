@@ -7,6 +7,7 @@ import {
 import type { Event } from "./events.js";
 import { type Applied, applyEvent, applyParked } from "./inbox-order.js";
 import { InboxTables, ORDERS, type Order } from "./inbox-tables.js";
+import { requireAwait } from "./inbox-watch.js";
 import { messageOf } from "./report.js";
 import type { SqliteDatabase } from "./store-sqlite.js";
 import { type Work, waitForHandler } from "./work.js";
@@ -39,7 +40,7 @@ export type EventHandler<Database> = (db: Database, event: Event) => unknown;
 
 /**
  * What a consumer has applied, in the database that it changes. Acknowledge a message after the commit, whatever a method has
- * returned. Roll back if one throws. With SQLite all methods are synchronous.
+ * returned. Roll back if one throws. A check that is not awaited fails the commit. With SQLite all methods are synchronous.
  */
 export class Inbox {
   private readonly windowUs: bigint | undefined;
@@ -62,12 +63,12 @@ export class Inbox {
   once(db: AsyncDatabase, event: Event): Promise<boolean>;
   once(db: SqliteDatabase, event: Event): boolean;
   once(db: AnyDatabase, event: Event): Promise<boolean> | boolean {
-    return this.#run(db, "warn if pg", (tables, counts) => count(counts, tables.remember(event)));
+    return this.#check("once", db, "warn if pg", (tables, counts) => count(counts, tables.remember(event)));
   }
 
   /** For events that hold the whole state. False if this version of the key, or a later one, was applied: then skip it. */
   newer<Database extends AnyDatabase>(db: Database, key: string, version: number | bigint): Returned<Database, boolean> {
-    return this.#run(db, "refuse", function* (tables, counts) {
+    return this.#check("newer", db, "refuse", function* (tables, counts) {
       const exact = exactInteger("the version", version);
       yield* tables.lockKey(key, exact - 1n);
       return yield* count(counts, tables.raiseVersion(key, exact));
@@ -78,7 +79,7 @@ export class Inbox {
   apply<Database extends AnyDatabase>(
     db: Database, event: Event, order: Order, handler: EventHandler<Database>,
   ): Returned<Database, Applied> {
-    return this.#run(db, "refuse", function* (tables, counts) {
+    return this.#check("apply", db, "refuse", function* (tables, counts) {
       if (!ORDERS.includes(order)) throw new TypeError(`the order must be one of ${ORDERS.join(", ")}`);
       yield* checkTransaction(db, tables.db, handler);
       const applied = yield* applyEvent(tables, event, order, countingHandler(counts, db, handler));
@@ -92,7 +93,7 @@ export class Inbox {
    * number. Call it from time to time, in a transaction of its own.
    */
   applyReleased<Database extends AnyDatabase>(db: Database, handler: EventHandler<Database>): Returned<Database, number> {
-    return this.#run(db, "refuse", function* (tables, counts) {
+    return this.#check("applyReleased", db, "refuse", function* (tables, counts) {
       yield* checkTransaction(db, tables.db, handler);
       const handle = countingHandler(counts, db, handler);
       let applied = 0;
@@ -103,7 +104,7 @@ export class Inbox {
 
   /** Records that an effect outside the database begins, such as a payment. Commit before you cause it. */
   beginEffect<Database extends AnyDatabase>(db: Database, event: Event): Returned<Database, Effect> {
-    return this.#run(db, "accept", function* (tables, counts): Work<Effect> {
+    return this.#check("beginEffect", db, "accept", function* (tables, counts): Work<Effect> {
       if (yield* count(counts, tables.remember(event, false))) return "new";
       return (yield* tables.isFinished(event)) ? "finished" : "interrupted";
     });
@@ -123,7 +124,9 @@ export class Inbox {
   advance<Database extends AnyDatabase>(
     db: Database, log: string, from: number | bigint, to: number | bigint,
   ): Returned<Database, boolean> {
-    return this.#run(db, "refuse", (tables) => tables.advance(log, exactInteger("from", from), exactInteger("to", to)));
+    return this.#check("advance", db, "refuse", (tables) => {
+      return tables.advance(log, exactInteger("from", from), exactInteger("to", to));
+    });
   }
 
   /**
@@ -154,6 +157,14 @@ export class Inbox {
       }
     }
     return text;
+  }
+
+  /** Runs a method whose result decides what the transaction may do. */
+  #check<Database, T>(
+    name: string, db: Database, pools: PoolRule, work: (tables: InboxTables, counts: InboxCounts) => Work<T>,
+  ): Returned<Database, T> {
+    const result = this.#run(db, pools, work);
+    return (result instanceof Promise ? requireAwait(db, name, result) : result) as Returned<Database, T>;
   }
 
   #run<Database, T>(

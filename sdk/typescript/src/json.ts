@@ -1,7 +1,7 @@
 /** JSON without rounded numbers. */
 
 import { randomUUID } from "node:crypto";
-import { warnOnce } from "./report.js";
+import { types } from "node:util";
 
 /** Marks a string that stands for a number: `JSON` of Node 20 gives no access to a number's text. */
 const MARK = randomUUID();
@@ -22,20 +22,53 @@ export function parseJson(text: string): unknown {
   });
 }
 
-/** Like `JSON.stringify`. A `bigint` is written with all its digits. */
+/**
+ * Like `JSON.stringify`, but throws where that would lose a value. A `bigint` is written with all its digits, a `Map` as an
+ * object, and a `Set` as an array.
+ */
 export function writeJson(value: unknown): string {
-  const text: string | undefined = JSON.stringify(value, (_name, field: unknown) => {
-    if (typeof field === "number" && !Number.isFinite(field)) {
-      warnOnce("VERDICT_NOT_JSON", `JSON has no ${field}, so it was written as null`);
+  // A collection that contains itself must come back as the same object, or the cycle is not noticed.
+  const converted = new Map<unknown, unknown>();
+  const text: string | undefined = JSON.stringify(value, function (this: Record<string, unknown>, name, field: unknown) {
+    const refuse = (what: string, advice: string): never => {
+      throw new TypeError(`${what}${name && ` in ${JSON.stringify(name)}`} cannot be written as JSON: ${advice}`);
+    };
+    // `toJSON` has already turned an invalid date into null, and the NaN of a decimal library into a string.
+    const original = field === null || field === "NaN" || field === "Infinity" || field === "-Infinity" ? this[name] : undefined;
+    if (types.isDate(original) && Number.isNaN(original.getTime())) refuse("an invalid Date", "pass a valid one, or null");
+    const plain = types.isNumberObject(field) || types.isBigIntObject(field) ? (field as object).valueOf() : field;
+    if ((typeof plain === "number" && !Number.isFinite(plain)) || (field !== null && isObject(original))) {
+      refuse(String(plain), "pass a finite number, a string or null");
     }
-    if (field instanceof Promise) throw new TypeError("a promise cannot be written as JSON: await it");
-    if (field instanceof Map || field instanceof Set) {
-      warnOnce("VERDICT_NOT_JSON", `JSON has no ${field.constructor.name}, so its entries were left out: pass an array`);
+    if (typeof plain === "bigint") return `${MARK}${plain}`;
+    if (types.isPromise(field)) refuse("a promise", "await it");
+    if (types.isSet(field) || types.isMap(field)) {
+      const entries = converted.get(field) ?? (types.isSet(field) ? [...field] : objectOf(field));
+      converted.set(field, entries);
+      return entries ?? refuse("a Map", "its keys must be strings or numbers that differ as strings");
     }
-    return typeof field === "bigint" ? `${MARK}${field}` : field;
+    if (hidesItsContent(field)) refuse(`this ${(field as object).constructor?.name ?? "object"}`, "pass its content as plain data");
+    return field;
   });
   if (text === undefined) throw new TypeError(`a ${typeof value} cannot be written as JSON`);
   return text.replace(MARKED, "$1");
+}
+
+function isObject(value: unknown): value is object {
+  return typeof value === "object" && value !== null;
+}
+
+function objectOf(map: Map<unknown, unknown>): object | undefined {
+  if (![...map.keys()].every((key) => typeof key === "string" || typeof key === "bigint" || Number.isFinite(key))) return undefined;
+  const object = Object.fromEntries(map) as object;
+  return Object.keys(object).length === map.size ? object : undefined;
+}
+
+/** Such as an Error, a RegExp, an ArrayBuffer or an iterator, which would be written as `{}`. */
+function hidesItsContent(value: unknown): boolean {
+  if (!isObject(value) || Array.isArray(value) || types.isBoxedPrimitive(value) || types.isTypedArray(value)) return false;
+  const isPlain = Object.prototype.toString.call(value) === "[object Object]" && !(Symbol.iterator in value);
+  return !isPlain && Object.keys(value).length === 0;
 }
 
 function fitsNumber(token: string): boolean {

@@ -10,6 +10,9 @@ export const LOCK_WAIT_TIMEOUT = 1205;
 export const DEADLOCK = 1213;
 const NO_SUCH_TABLE = 1146;
 
+/** With `completion_type`, the plain statements would begin the next transaction, or close the connection. */
+export const [COMMIT, ROLLBACK] = ["COMMIT AND NO CHAIN NO RELEASE", "ROLLBACK AND NO CHAIN NO RELEASE"];
+
 /** An error that the server has reported, as `mysql2` represents it. */
 export interface MysqlError extends Error {
   errno: number;

@@ -11,7 +11,7 @@ import { type SqlResult, type SqlValue, mysqlDriver } from "./driver.js";
 import { Guard } from "./guard.js";
 import { type Connect, type Lease, type MysqlPool, type MysqlPoolConnection, connectMysql, takeLive } from "./lease.js";
 import {
-  DEADLOCK, LOCK_WAIT_TIMEOUT, checkServer, createTables, hasErrno, isMysqlError, probe, sourceCodeOf,
+  COMMIT, DEADLOCK, LOCK_WAIT_TIMEOUT, checkServer, createTables, hasErrno, isMysqlError, probe, sourceCodeOf,
 } from "./mysql-server.js";
 import { messageOf } from "./report.js";
 import type { LocalBranch, LocalVote, Transaction } from "./transaction.js";
@@ -21,6 +21,7 @@ const FORMAT_ID = 0x56524454;
 /** A bqual has 64 bytes, of which the branch number takes four. */
 const MAX_RESOURCE = 60;
 const XAER_RMFAIL = 1399;
+const READ_ONLY_TRANSACTION = 1792;
 /** XA_RBROLLBACK, XA_RBTIMEOUT and XA_RBDEADLOCK. */
 const XA_ROLLED_BACK = [1402, 1613, 1614];
 
@@ -30,11 +31,28 @@ function xaKey(cluster: string, xid: string, number: number, resource: string): 
   return `X'${cluster}${xidBytes(xid).toString("hex")}',X'${bqual}'`;
 }
 
+/** The statements that begin a branch. `settings` are SET TRANSACTION statements. */
+function startStatements(key: string, readOnly: boolean, settings: string[] = []): string[] {
+  return [...settings, ...(readOnly ? ["SET TRANSACTION READ ONLY"] : []), `XA START ${key},${FORMAT_ID}`];
+}
+
+/** Queues all statements at once, so that no other comes between them. */
+function runAll(connection: MysqlPoolConnection, statements: string[]): Promise<unknown> {
+  return Promise.all(statements.map((statement) => mysqlDriver(connection).run(statement, [])));
+}
+
+function verifyDatabase(client: Client, resource: string, connection: MysqlPoolConnection): Promise<void> {
+  // A pool of `mysql2/promise` wraps the same connection anew each time.
+  const physical = (connection as { connection?: object }).connection ?? connection;
+  return client.databases.verify(resource, mysqlDriver(connection), physical);
+}
+
 /** A MariaDB or MySQL database that the cluster has as a resource. */
 export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolConnection> {
   private constructor(
     /** Its name in the cluster's configuration. */
     readonly resource: string,
+    private readonly client: Client,
     private readonly cluster: string,
     private readonly database: string,
     private readonly connect: Connect<Connection>,
@@ -55,27 +73,30 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
     const [lease, database] = await takeLive(connect, async (connection) => {
       const db = mysqlDriver(connection);
       const name = await checkServer(db, resource, true);
+      await verifyDatabase(client, resource, connection);
       if (!(await probe(db, "SELECT 1 FROM verdict_branches LIMIT 0"))) await createTables(db, "verdict_branches_mysql.sql");
       // Without autocommit, the query has begun a transaction.
-      await db.run("COMMIT", []);
+      await db.run(COMMIT, []);
       return name;
     });
     lease.end(true);
-    // A branch of an unknown resource could stay prepared for ever. The cluster checks the name when a branch registers.
+    // A branch of an unknown resource could stay prepared for ever. An older cluster checks the name only when a branch registers.
     const trial = client.transaction();
     await trial.enlist(resource, "");
     // If the rollback gets lost, the transaction's timeout has the same effect.
     await trial.rollback("a program has checked whether the resource is configured").catch(() => undefined);
-    return new MysqlResource(resource, cluster, database, connect);
+    return new MysqlResource(resource, client, cluster, database, connect);
   }
 
   /** Begins a branch in a session of the database. With `readOnly` the server rejects writes, and nothing is prepared. */
-  async enlist(transaction: Transaction, { readOnly = false } = {}): Promise<MysqlSession<Connection>> {
+  enlist(transaction: Transaction, { readOnly = false } = {}): Promise<MysqlSession<Connection>> {
     return transaction.beginLocal(this.resource, async (number) => {
-      const key = readOnly ? undefined : xaKey(this.cluster, transaction.xid, number, this.resource);
-      const begin = key ? `XA START ${key},${FORMAT_ID}` : "START TRANSACTION READ ONLY";
-      const [lease] = await takeLive(this.connect, (connection) => mysqlDriver(connection).run(begin, []));
-      return new MysqlSession(this.resource, lease, this.database, key);
+      const key = xaKey(this.cluster, transaction.xid, number, this.resource);
+      const [lease] = await takeLive(this.connect, async (connection) => {
+        await verifyDatabase(this.client, this.resource, connection);
+        await runAll(connection, startStatements(key, readOnly));
+      });
+      return new MysqlSession(this.resource, lease, this.database, key, readOnly);
     });
   }
 }
@@ -90,18 +111,18 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
   /** `execute` of `mysql2`, in the branch. */
   readonly execute: Connection["execute"];
   readonly #guard: Guard<Connection>;
-  /** "busy" while a statement of ours runs that ends or prepares the branch. */
-  #state: "open" | "busy" | "prepared" | "released" = "open";
+  /** "busy" while a statement of ours runs that ends or prepares the branch. "read-only" after that vote. */
+  #state: "open" | "busy" | "read-only" | "prepared" | "released" = "open";
 
   /** @internal */
   constructor(
     private readonly resource: string,
     private readonly lease: Lease<Connection>,
     private readonly database: string,
-    /** A read-only branch has no key, because it is a plain transaction. */
-    private readonly key: string | undefined,
+    private readonly key: string,
+    private readonly readOnly: boolean,
   ) {
-    this.#guard = new Guard(lease.connection, resource);
+    this.#guard = new Guard(lease.connection, resource, (settings) => this.#restart(settings));
     this.connection = this.#guard.connection;
     this.query = this.connection.query;
     this.execute = this.connection.execute;
@@ -122,14 +143,13 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     // The connection's number is for operators. The cluster reads it from the branch's row.
     const payload = String((this.lease.connection as { threadId?: number }).threadId ?? "");
     try {
-      if (!this.key) {
-        await this.#send("COMMIT");
-        this.#release(true);
-        return { vote: "READ_ONLY" };
-      }
-      await this.#send(`INSERT INTO ${this.database}.verdict_branches (gtrid, bqual, connection_id)
-        VALUES (${this.key}, CONNECTION_ID())`);
+      const hasEvidence = !this.readOnly && (await this.#writeEvidence());
       await this.#xa("END");
+      if (!hasEvidence) {
+        // It keeps its locks until the outcome.
+        if (this.#state === "busy") this.#state = "read-only";
+        return { vote: "READ_ONLY", staysOpen: true };
+      }
       await this.#xa("PREPARE");
       if (this.#state === "busy") this.#state = "prepared";
       return { vote: "PREPARED", payload };
@@ -137,7 +157,7 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
       const text = `${this.resource}: ${messageOf(error)}`;
       if (!isMysqlError(error) || !(await this.#rollBack())) {
         this.#release(false);
-        return { vote: "REFUSED", reason: { text, retryable: true }, mayBePrepared: Boolean(this.key), payload };
+        return { vote: "REFUSED", reason: { text, retryable: true }, mayBePrepared: !this.readOnly, payload };
       }
       const hadDeadlock = error.errno === XAER_RMFAIL && error.message.includes("ROLLBACK ONLY");
       const retryable = hadDeadlock || hasErrno(error, DEADLOCK, LOCK_WAIT_TIMEOUT, ...XA_ROLLED_BACK);
@@ -150,7 +170,8 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
   async settle(outcome: Outcome): Promise<Settlement | undefined> {
     this.#guard.close();
     const verb = outcome === "COMMITTED" ? "COMMIT" : "ROLLBACK";
-    const isDone = await (this.#state === "open" ? this.#rollBack() : this.#end(this.#xa(verb)));
+    const phases = this.#state === "read-only" && outcome === "COMMITTED" ? " ONE PHASE" : "";
+    const isDone = await (this.#state === "open" ? this.#rollBack() : this.#end(this.#xa(verb, phases)));
     // "No such branch" does not show how it ended. The cluster finds that out from the branch's row.
     return isDone ? "DONE" : undefined;
   }
@@ -160,8 +181,27 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     this.#release(false);
   }
 
+  /** False if the transaction is read-only. The server does not show that in another way. */
+  async #writeEvidence(): Promise<boolean> {
+    try {
+      await this.#send(`INSERT INTO ${this.database}.verdict_branches (gtrid, bqual, connection_id)
+        VALUES (${this.key}, CONNECTION_ID())`);
+      return true;
+    } catch (error) {
+      if (hasErrno(error, READ_ONLY_TRANSACTION)) return false;
+      throw error;
+    }
+  }
+
+  #restart(settings: string[]): Promise<unknown> {
+    const { connection } = this.lease;
+    const name = `${this.key},${FORMAT_ID}`;
+    // Fails in a branch that a deadlock has ended.
+    runAll(connection, [`XA END ${name}`]).catch(() => undefined);
+    return runAll(connection, [`XA ROLLBACK ${name}`, ...startStatements(this.key, this.readOnly, settings)]);
+  }
+
   async #rollBack(): Promise<boolean> {
-    if (!this.key) return this.#end(this.#send("ROLLBACK"));
     // Fails in a branch that a deadlock has ended.
     await this.#xa("END").catch(() => undefined);
     return this.#end(this.#xa("ROLLBACK"));
@@ -174,8 +214,8 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     return isDone;
   }
 
-  #xa(verb: string): Promise<void> {
-    return this.#send(`XA ${verb} ${this.key},${FORMAT_ID}`);
+  #xa(verb: string, option = ""): Promise<void> {
+    return this.#send(`XA ${verb} ${this.key},${FORMAT_ID}${option}`);
   }
 
   async #send(sql: string): Promise<void> {

@@ -7,9 +7,10 @@
 
 import type { Outcome, Settlement } from "./api.js";
 import type { Client } from "./client.js";
+import { postgresDriver } from "./driver.js";
 import { Guard } from "./guard.js";
 import { type Connect, type Lease, type PostgresPool, connectPostgres, takeLive } from "./lease.js";
-import { messageOf } from "./report.js";
+import { messageOf, warn } from "./report.js";
 import type { LocalBranch, LocalVote, Transaction } from "./transaction.js";
 
 /** What `query` of a PostgreSQL driver returns. */
@@ -56,6 +57,10 @@ const BEGIN = "BEGIN; SET LOCAL verdict.branch = 'open'";
 const BEFORE_PREPARE = `SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE;
   SELECT current_setting('verdict.branch', true) = 'open' AS open,
     pg_current_xact_id_if_assigned()::text AS transaction, ${SYSTEM}::text AS system, ${TIMELINE}::text AS timeline`;
+/** A write to a foreign table assigns no transaction number. This assigns one, so that PREPARE gets to refuse the branch. */
+const NUMBER_IF_FOREIGN_WRITE = `SELECT pg_current_xact_id()::text AS transaction WHERE EXISTS (SELECT FROM pg_foreign_table)
+  AND EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation
+    WHERE pid = pg_backend_pid() AND mode NOT IN ('AccessShareLock', 'RowShareLock'))`;
 
 /** The name of a prepared transaction. The cluster finds the branch by it. */
 export function nameOf(cluster: string, xid: string, branch: number): string {
@@ -84,10 +89,13 @@ export class PostgresResource<Connection extends PoolConnection = PoolConnection
    * Begins a branch of a transaction in a session of the database. Work in it with `query`, and do not end its transaction:
    * `commit` and `rollback` of `transaction` do.
    */
-  async enlist(transaction: Transaction): Promise<PostgresSession<Connection>> {
+  enlist(transaction: Transaction): Promise<PostgresSession<Connection>> {
     return transaction.beginLocal(this.resource, async (number) => {
       const cluster = await this.client.clusterId();
-      const [lease] = await takeLive(this.connect, (connection) => connection.query(BEGIN));
+      const [lease] = await takeLive(this.connect, async (connection) => {
+        await this.client.databases.verify(this.resource, postgresDriver(connection), connection);
+        await connection.query(BEGIN);
+      });
       return new PostgresSession(this.resource, lease, nameOf(cluster, transaction.xid, number));
     });
   }
@@ -98,8 +106,8 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
   /** The connection, for Knex, Drizzle and other libraries. Their transactions become savepoints. */
   readonly connection: Connection;
   readonly #guard: Guard<Connection>;
-  /** "busy" while a statement of ours runs that ends or prepares the branch. */
-  #state: "open" | "busy" | "prepared" | "released" = "open";
+  /** "busy" while a statement of ours runs that ends or prepares the branch. "read-only" after that vote. */
+  #state: "open" | "busy" | "read-only" | "prepared" | "released" = "open";
 
   /** @internal */
   constructor(
@@ -107,7 +115,7 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
     private readonly lease: Lease<Connection>,
     private readonly name: string,
   ) {
-    this.#guard = new Guard(lease.connection, resource);
+    this.#guard = new Guard(lease.connection, resource, () => lease.connection.query(`ROLLBACK; ${BEGIN}`));
     this.connection = this.#guard.connection;
   }
 
@@ -118,25 +126,30 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
 
   /** Called by `Transaction.commit`. */
   async prepare(): Promise<LocalVote> {
-    this.#state = "busy";
+    if (this.#state === "open") this.#state = "busy";
     const fault = await this.#guard.finish();
     if (fault) return this.#refuse(fault, "25000");
     let payload: string;
     try {
-      const results = (await this.lease.connection.query(BEFORE_PREPARE)) as unknown as QueryResult[];
+      const results = (await this.#send(BEFORE_PREPARE)) as unknown as QueryResult[];
       const { open, transaction, system, timeline } = results.at(-1)?.rows[0] ?? {};
       if (!open) {
         return await this.#refuse("the application ended the transaction itself: its work may be committed", "25000");
       }
-      if (transaction === null) return await this.#endReadOnly();
-      payload = evidenceOf(transaction, system, timeline);
+      const number = transaction ?? (await this.#send(NUMBER_IF_FOREIGN_WRITE)).rows[0]?.transaction;
+      if (number === undefined) {
+        // Its commit would deliver notifications and free locks, so it waits for the outcome.
+        if (this.#state === "busy") this.#state = "read-only";
+        return { vote: "READ_ONLY", staysOpen: true };
+      }
+      payload = evidenceOf(number, system, timeline);
     } catch (error) {
       return this.#refuse(error);
     }
     try {
-      const { command } = await this.lease.connection.query(`PREPARE TRANSACTION '${this.name}'`);
+      const { command } = await this.#send(`PREPARE TRANSACTION '${this.name}'`);
       if (command === "PREPARE") {
-        this.#state = "prepared";
+        if (this.#state === "busy") this.#state = "prepared";
         return { vote: "PREPARED", payload };
       }
       return await this.#refuse("a statement had failed, so PostgreSQL rolled back", "25P02");
@@ -149,24 +162,24 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
   /** Called by `Transaction.commit` and `Transaction.rollback`. */
   async settle(outcome: Outcome): Promise<Settlement | undefined> {
     this.#guard.close();
-    const wasOpen = this.#state === "open";
-    const verb = outcome === "COMMITTED" ? "COMMIT" : "ROLLBACK";
-    const isDone = await this.#end(wasOpen ? "ROLLBACK" : `${verb} PREPARED '${this.name}'`);
+    const [state, verb] = [this.#state, outcome === "COMMITTED" ? "COMMIT" : "ROLLBACK"];
+    const isDone = await this.#end(state === "open" ? "ROLLBACK" : state === "read-only" ? verb : `${verb} PREPARED '${this.name}'`);
+    if (!isDone && state === "read-only" && outcome === "COMMITTED") {
+      warn("VERDICT_SESSION_LOST", `${this.resource}: a branch that wrote no rows could not commit: its notifications may be lost`);
+    }
     // The cluster settles the branch, and finds out how it ended if it is no longer prepared.
     return isDone ? "DONE" : undefined;
   }
 
-  /** Called by `Transaction` if the outcome is unknown. The cluster settles the branch. */
+  /** Called by `Transaction` if the outcome is unknown. The cluster settles a prepared branch. Any other is rolled back. */
   release(): void {
     this.#release(this.#state !== "prepared");
   }
 
-  /** The branch has written nothing, so it needs no outcome. */
-  async #endReadOnly(): Promise<LocalVote> {
-    const { command } = await this.lease.connection.query("COMMIT");
-    if (command !== "COMMIT") return this.#refuse("a statement had failed, so PostgreSQL rolled back", "25P02");
-    this.#release(false);
-    return { vote: "READ_ONLY" };
+  /** After a release, the connection may belong to another user of the pool. */
+  async #send(sql: string): Promise<QueryResult> {
+    if (this.#state === "released") throw new Error("the session has ended");
+    return this.lease.connection.query(sql);
   }
 
   async #refuse(error: unknown, sourceCode = isServerError(error) ? error.code : ""): Promise<LocalVote> {

@@ -11,7 +11,7 @@ import { type Driver, type SqlValue, mysqlDriver } from "./driver.js";
 import { Guard } from "./guard.js";
 import { type Connect, type MysqlPool, type MysqlPoolConnection, connectMysql, takeLive } from "./lease.js";
 import {
-  DEADLOCK, LOCK_WAIT_TIMEOUT, checkServer, createTables, hasErrno, isMysqlError, probe, sourceCodeOf,
+  COMMIT, DEADLOCK, LOCK_WAIT_TIMEOUT, ROLLBACK, checkServer, createTables, hasErrno, isMysqlError, probe, sourceCodeOf,
 } from "./mysql-server.js";
 import type { BranchId, Stamp } from "./participant.js";
 import { messageOf } from "./report.js";
@@ -46,7 +46,7 @@ export class MysqlStore implements Store {
       const horizon = await probe(db, "SELECT 1 FROM verdict_horizon LEFT JOIN verdict_branch ON FALSE");
       // Each statement of the schema commits, and the horizon's row comes last: a creation may have stopped before it.
       if (!horizon || (horizon.length === 0 && !stamp?.cluster)) await createTables(db, "verdict_branch_mysql.sql");
-      await db.run("COMMIT", []);
+      await db.run(COMMIT, []);
       return name;
     });
     lease.end(true);
@@ -154,11 +154,11 @@ export class MysqlStore implements Store {
     let isClean = false;
     try {
       const value = await work(db, lease.connection);
-      await db.run("COMMIT", []);
+      await db.run(COMMIT, []);
       isClean = true;
       return value;
     } finally {
-      lease.end(isClean || (await db.run("ROLLBACK", []).then(() => true, () => false)));
+      lease.end(isClean || (await db.run(ROLLBACK, []).then(() => true, () => false)));
     }
   }
 }

@@ -4,6 +4,7 @@ import { warnIfUnread } from "./aborted.js";
 import {
   type Decision, type Outcome, type Settlement, type TransactionStatus, payloadBytes, readDecision, xidBytes,
 } from "./api.js";
+import { type Awaitable, WatchedPromise } from "./awaited.js";
 import { Refused, hasOutcome, within } from "./call.js";
 import type { Client, Session } from "./client.js";
 import { MAX_STEP, TransactionContext, type TransactionScope } from "./context.js";
@@ -26,6 +27,11 @@ export interface LocalVote {
   mayBePrepared?: boolean;
   /** Replaces the branch's payload. The cluster sends it to the resource with the outcome. */
   payload?: Uint8Array | string;
+  /**
+   * With READ_ONLY: the branch keeps its locks and notifications until `settle` or `release`.
+   * @internal
+   */
+  staysOpen?: boolean;
 }
 
 /**
@@ -68,6 +74,8 @@ export class Transaction implements TransactionScope {
   readonly work: Work = { hasBegun: false };
   readonly #branches: Branch[] = [];
   readonly #beginning = new Map<number, string>();
+  /** The calls that enlist a session, with their resources. */
+  readonly #enlists = new Map<Awaitable, string>();
   #lastNumber = 0;
   #lastResource?: number;
   #isEnding = false;
@@ -111,7 +119,21 @@ export class Transaction implements TransactionScope {
    * Adds a branch in a database session. If it fails to begin, the transaction can go on without it.
    * @internal
    */
-  async beginLocal<Local extends LocalBranch>(resource: string, begin: (number: number) => Promise<Local>): Promise<Local> {
+  beginLocal<Local extends LocalBranch>(resource: string, begin: (number: number) => Promise<Local>): Promise<Local> {
+    const enlisting = WatchedPromise.of(this.#beginLocal(resource, begin));
+    if (!this.#isEnding) {
+      this.#enlists.set(enlisting, resource);
+      enlisting.ignoreUnhandled();
+    }
+    // Knex takes a missing connection as a request for one of its own, and commits there.
+    return Object.defineProperty(enlisting, "connection", {
+      get() {
+        throw new TypeError(`${resource}: enlist returns a promise: await it`);
+      },
+    });
+  }
+
+  async #beginLocal<Local extends LocalBranch>(resource: string, begin: (number: number) => Promise<Local>): Promise<Local> {
     const number = this.#nextNumber();
     this.#beginning.set(number, resource);
     let local: Local;
@@ -155,7 +177,8 @@ export class Transaction implements TransactionScope {
    * cluster settles them. Call `commit` again for the outcome.
    */
   async commit(): Promise<Decision> {
-    const [missing] = this.#beginning.values();
+    const unawaited = [...this.#enlists].filter(([call]) => !call.isAwaited).map(([, resource]) => resource);
+    const [missing] = [...this.#beginning.values(), ...unawaited];
     if (missing !== undefined) {
       const decision = await this.rollback(`${missing}: enlist was not awaited before the commit`);
       warnIfUnread(this.xid, decision);
@@ -239,12 +262,13 @@ export class Transaction implements TransactionScope {
     return { number, resource, payload: payloadBytes(evidence), credential, vote, reason, mayBePrepared };
   }
 
-  /** Settles the prepared branches that the client drives, and reports that, so that the cluster need not call them. */
+  /** Ends the branches that the client drives, and reports the prepared ones, so that the cluster need not call them. */
   async #settle(outcome: Outcome): Promise<void> {
     const settled = this.#branches.map(async ({ number, credential, local, vote }) => {
-      if (!local || (await vote)?.vote !== "PREPARED") return undefined;
+      const voted = await vote;
+      if (!local || (voted?.vote !== "PREPARED" && !voted?.staysOpen)) return undefined;
       const settlement = await within(this.#voteTimeoutMs, local.settle(outcome), () => undefined);
-      return settlement && credential && { number, settlement, credential };
+      return voted.staysOpen ? undefined : settlement && credential && { number, settlement, credential };
     });
     const branches = (await Promise.all(settled)).filter((branch) => branch !== undefined);
     if (branches.length > 0) this.client.send("Branches/ReportSettled", { xid: xidBytes(this.xid), branches });
