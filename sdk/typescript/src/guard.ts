@@ -47,7 +47,8 @@ export class Guard<Connection extends object> {
   #nested: { isFirst: boolean; mayStayOpen: boolean; hasModes: boolean } | undefined;
   /** The SET TRANSACTION statements that a restart has to repeat. */
   #settings: string[] = [];
-  #hasNewDefaults = false;
+  /** Why a further transaction of a library would not get the options that it has without a branch. */
+  #conflict: string | undefined;
   #restarting: Promise<unknown> | undefined;
   #fault: string | undefined;
 
@@ -147,7 +148,7 @@ export class Guard<Connection extends object> {
     if (reading.setTransaction && this.#isEmpty && !this.#nested) {
       return (await Promise.all([this.#restartWith([...this.#settings, reading.setTransaction]), this.#raw.query!("DO 0")]))[1];
     }
-    this.#hasNewDefaults ||= Boolean(reading.setsDefaults);
+    if (reading.setsDefaults) this.#conflict = "set those of the session when its pool connects";
     this.#isEmpty = false;
     return this.#raw[method]!(...values);
   }
@@ -160,7 +161,7 @@ export class Guard<Connection extends object> {
     if (this.#nested?.mayStayOpen && this.#nested.hasModes) [this.#nested, this.#isEmpty] = [undefined, false];
     // With two at a time, the rollback of one would undo work of the other.
     if (this.#nested) this.#fail("a nested transaction is already open: await it, or nest the next one through it");
-    if (this.#hasNewDefaults) this.#fail(`${TOO_LATE}: set those of the session when its pool connects`);
+    if (this.#conflict) this.#fail(`${TOO_LATE}: ${this.#conflict}`);
     const isFirst = this.#isEmpty;
     if (modes && !isFirst) return mayStayOpen ? this.#raw.query!(statement) : this.#fail(TOO_LATE);
     this.#nested = { isFirst, mayStayOpen, hasModes: Boolean(modes) };
@@ -171,19 +172,21 @@ export class Guard<Connection extends object> {
   }
 
   async #end(control: "commit" | "rollback"): Promise<unknown> {
-    const nested = this.#nested;
+    const [nested, isPostgres] = [this.#nested, this.#dialect === "postgres"];
     if (!nested) {
       if (control === "commit") this.#fail("COMMIT without a plain BEGIN: the application must not end the transaction");
       this.#fault ??= "the application rolled the transaction back itself";
-      // A real ROLLBACK would let later statements commit one by one.
-      return this.#raw.query!("SELECT 1");
+      // A real ROLLBACK would let later statements commit one by one. PostgreSQL accepts an empty one after an error too.
+      return this.#raw.query!(isPostgres ? ";" : "SELECT 1");
     }
-    const isPostgres = this.#dialect === "postgres";
     if (nested.isFirst && control === "rollback") {
       [this.#nested, this.#isEmpty] = [undefined, true];
       return (await Promise.all([this.#restartWith([]), this.#raw.query!(isPostgres ? POSTGRES_NO_OP : "DO 0")]))[1];
     }
     const statements = [...(control === "rollback" ? [`ROLLBACK TO ${SAVEPOINT}`] : []), `RELEASE ${SAVEPOINT}`];
+    if (nested.isFirst && (nested.hasModes || this.#settings.some((each) => each.startsWith("set transaction")))) {
+      this.#conflict = "an earlier transaction has set them, so nest the next one through it";
+    }
     let result: unknown;
     this.#isEmpty = false;
     for (const sql of nested.isFirst && isPostgres ? [POSTGRES_NO_OP] : statements) {

@@ -61,6 +61,9 @@ const BEFORE_PREPARE = `SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORI
 const NUMBER_IF_FOREIGN_WRITE = `SELECT pg_current_xact_id()::text AS transaction WHERE EXISTS (SELECT FROM pg_foreign_table)
   AND EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation
     WHERE pid = pg_backend_pid() AND mode NOT IN ('AccessShareLock', 'RowShareLock'))`;
+const LEAVE_ROLE = "SELECT session_user AS login, current_setting('role') AS role; SET SESSION AUTHORIZATION DEFAULT; SET ROLE NONE";
+const RESTORE_ROLE = "SELECT set_config('session_authorization', $1, false), set_config('role', $2, false)";
+const INSUFFICIENT_PRIVILEGE = "42501";
 
 /** The name of a prepared transaction. The cluster finds the branch by it. */
 export function nameOf(cluster: string, xid: string, branch: number): string {
@@ -177,9 +180,9 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
   }
 
   /** After a release, the connection may belong to another user of the pool. */
-  async #send(sql: string): Promise<QueryResult> {
+  async #send(sql: string, values?: unknown[]): Promise<QueryResult> {
     if (this.#state === "released") throw new Error("the session has ended");
-    return this.lease.connection.query(sql);
+    return this.lease.connection.query(sql, values);
   }
 
   async #refuse(error: unknown, sourceCode = isServerError(error) ? error.code : ""): Promise<LocalVote> {
@@ -193,9 +196,25 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
   async #end(statement: string): Promise<boolean> {
     if (this.#state === "released") return false;
     this.#state = "busy";
-    const isDone = await this.lease.connection.query(statement).then(() => true, () => false);
-    this.#release(!isDone);
+    let [isDone, isClean] = [false, false];
+    try {
+      const role = await this.#send(statement).then(() => undefined, (error: unknown) => this.#repeatAsLogin(statement, error));
+      isDone = true;
+      if (role) await this.#send(RESTORE_ROLE, role);
+      isClean = true;
+    } catch {
+      // Closing the connection rolls back what is not prepared.
+    }
+    this.#release(!isClean);
     return isDone;
+  }
+
+  /** A role that was set without LOCAL is back after PREPARE, and may not end the branch. Returns what restores it. */
+  async #repeatAsLogin(statement: string, error: unknown): Promise<string[]> {
+    if (!isServerError(error) || error.code !== INSUFFICIENT_PRIVILEGE) throw error;
+    const [before] = (await this.#send(LEAVE_ROLE)) as unknown as QueryResult[];
+    await this.#send(statement);
+    return [before?.rows[0].login, before?.rows[0].role];
   }
 
   #release(destroy: boolean): void {

@@ -1,6 +1,8 @@
 /** The suites that share one PostgreSQL server, one MariaDB server and one node. */
 
 import "./databases/stacks.js";
+import "./databases/branches.js";
+import "./databases/resources.js";
 import "./databases/xa.js";
 import "./databases/events.js";
 import "./databases/tables.js";

@@ -2,14 +2,13 @@
 
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
-import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { Metadata, status } from "@grpc/grpc-js";
 import { errorDetail } from "#internal/api.js";
-import { controlOf } from "#internal/guard.js";
 import { parseJson, writeJson } from "#internal/json.js";
 import { findUnsafeSetting } from "#internal/mysql-server.js";
+import { readSql } from "#internal/statements.js";
 
 const bytesOf = (seed: number) => createHash("sha256").update(String(seed)).digest();
 
@@ -23,13 +22,33 @@ test("no number is rounded", () => {
   assert.throws(() => parseJson("{9007199254740993:1}"), SyntaxError);
 });
 
-test("a value that JSON would write as {} is reported", async () => {
+test("a value that JSON would write as {} is written with its content, or refused", () => {
   assert.throws(() => writeJson({ loan: Promise.resolve(1) }), /await it/);
-  for (const books of [new Map([[1, 2]]), new Set([1])]) {
-    const warning = once(process, "warning");
-    writeJson({ books });
-    assert.match((await warning)[0].message, /entries were left out/);
+  assert.equal(writeJson({ books: new Map<unknown, unknown>([[1, new Set([2n])], ["b", new Map()]]) }), '{"books":{"1":[2],"b":{}}}');
+  const cycle = new Set<unknown>();
+  assert.throws(() => writeJson(cycle.add(cycle)), /circular/);
+  const maps = [new Map([[{}, 1]]), new Map<unknown, number>([[1, 1], ["1", 2]])];
+  for (const books of [...maps, new WeakMap(), new Error("no"), /a/, new ArrayBuffer(1), [1].values(), new URLSearchParams("a=1")]) {
+    assert.throws(() => writeJson({ books }), /^TypeError: .* in "books" cannot be written as JSON/);
   }
+});
+
+test("NaN and infinities are refused in any form", () => {
+  const decimal = (text: string) => ({ toJSON: () => text });
+  for (const number of [NaN, Infinity, -Infinity]) {
+    const forms = [number, Object(number), new Date(number), new Float64Array([number]), new Set([number]), decimal(`${number}`)];
+    for (const form of [...forms, { toJSON: () => number }]) {
+      for (const value of [form, { a: [form] }]) assert.throws(() => writeJson(value), /^TypeError: .*cannot be written as JSON/);
+    }
+  }
+});
+
+test("dates, decimals and other values are written as before", () => {
+  const plain = [new Date(0), { toJSON: () => "1.10" }, { toJSON: () => null }, "NaN", Object(1), Object(""), Buffer.from("a"), {}];
+  for (const value of [...plain, new Uint8Array(0), new URL("http://localhost"), Object.create(null), { a: undefined }]) {
+    assert.equal(writeJson([value]), JSON.stringify([value]));
+  }
+  assert.equal(writeJson([2n ** 64n, Object(7n)]), "[18446744073709551616,7]");
 });
 
 test("JSON is read as it was written", () => {
@@ -74,7 +93,46 @@ test("statements that begin or end a transaction are recognized in any spelling"
       const choice = bytes[index % bytes.length]! % gaps.length;
       return character === " " ? gaps[choice]! : choice < 2 ? character.toUpperCase() : character;
     });
-    assert.equal(controlOf(spelled), expected, spelled);
+    assert.equal(readSql(spelled, "postgres").control, expected, spelled);
+  }
+});
+
+test("a COMMIT is found among other statements, and not within quotes or comments", () => {
+  const pieces = ["; commit", ";", "'", '"', "`", "$$", "$a$", "--", "#", "/*", "*/", "\n", " ", "ü", "\\"];
+  const double = (quote: string, text: string) => quote + text.replaceAll(quote, quote + quote) + quote;
+  const escape = (quote: string, text: string) => quote + text.replace(/[\\'"]/g, "\\$&") + quote;
+  const line = (start: string) => (text: string) => `${start} ${text.replaceAll("\n", "")}\n`;
+  const hiders: Record<"postgres" | "mysql", ((text: string) => string)[]> = {
+    postgres: [
+      (text) => double("'", text.replaceAll("\\", "")), (text) => double('"', text), (text) => `E${escape("'", text)}`,
+      (text) => `e''\n${escape("'", text)}`, (text) => `$tag$${text}$tag$`, line("--"), () => "a$b$", () => "1 # 2",
+      (text) => `/* /* */ ${text.replaceAll("*", "")} */`,
+    ],
+    mysql: [
+      (text) => escape("'", text), (text) => escape('"', text), (text) => double("`", text), line("--"), line("#"), () => "$$",
+      (text) => `/* /* ${text.replaceAll("*", "")} */`, () => "1--1",
+    ],
+  };
+  for (let seed = 0; seed < 4000; seed++) {
+    const [bytes, dialect] = [bytesOf(seed), seed % 2 ? "postgres" : "mysql"] as const;
+    const statements = [0, 8, 16].map((at) => {
+      const text = [...bytes.subarray(at + 1, at + 6)].map((byte) => pieces[byte % pieces.length]).join("");
+      return `SELECT ${hiders[dialect][bytes[at]! % hiders[dialect].length]!(text)}`;
+    });
+    assert.equal(readSql(statements.join(";"), dialect).control, undefined, statements.join(";"));
+    statements.splice(bytes[31]! % 4, 0, "Commit");
+    assert.deepEqual(readSql(statements.join(";"), dialect), { control: "unsupported", commits: true }, statements.join(";"));
+  }
+  for (const [sql, dialect, control] of [
+    ["CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT CASE WHEN true THEN 1 END; END", "postgres", undefined],
+    ["CREATE PROCEDURE p() BEGIN ATOMIC END; END", "postgres", "unsupported"],
+    ["SELECT 'a\\''; COMMIT", "postgres", "unsupported"],
+    ["SELECT 'C:\\', '; commit; '", "postgres", undefined],
+    ["BEGIN NOT ATOMIC DO 1; END", "mysql", undefined],
+    ["/*!50000 COMMIT */", "mysql", "commit"],
+    ["DO 1; COMMIT; SELECT '", "mysql", "unsupported"],
+  ] as const) {
+    assert.equal(readSql(sql, dialect).control, control, sql);
   }
 });
 

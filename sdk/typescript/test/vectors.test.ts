@@ -8,6 +8,7 @@ import { loadFileDescriptorSetFromBuffer } from "@grpc/proto-loader";
 import { isXid, postdatedXid } from "#internal/api.js";
 import { classify } from "#internal/call.js";
 import { nestedBranch } from "#internal/context.js";
+import { SERVERS } from "#internal/database-check.js";
 import { evidenceOf, nameOf } from "#internal/postgres.js";
 import { type Request, type Row, State, plan } from "#internal/rules.js";
 import { InvalidContext, type PrepareCall, TransactionContext } from "verdict-client";
@@ -24,6 +25,7 @@ interface Vectors {
   postdated_xids: { now_ms: number; time_limit_ms: number; random: string; xid: string | null }[];
   postgres: { cluster: string; xid: string; branch: number; name: string }[];
   evidence: { transaction: string; system: string; timeline: string; payload: string }[];
+  database_servers: Record<string, string>;
   context: {
     written: ContextVector[];
     read: ContextVector[];
@@ -50,6 +52,10 @@ test("names and evidence in PostgreSQL", () => {
   for (const { transaction, system, timeline, payload } of vectors.evidence) {
     assert.equal(evidenceOf(transaction, system, timeline), payload);
   }
+});
+
+test("the SQL that describes a database server", () => {
+  assert.deepEqual(SERVERS, vectors.database_servers);
 });
 
 test("transaction context", () => {

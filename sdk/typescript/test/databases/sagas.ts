@@ -125,6 +125,7 @@ for (const [kind, server] of [["postgres", bankUrl], ["mysql", shopUrl], ["sqlit
     void test("a cancel before the turn of the step calls nothing", async (t) => {
       const { provider, start, assertEnded } = await setUp(t);
       const handle = await start("step", { cents: 850 }, undefined, "");
+      await assert.rejects(handle.approve({ result: NaN }), /cannot be written as JSON/);
       await handle.cancel();
       assertEnded(await handle.wait(), "ABORTED", []);
       assert.deepEqual(provider.requests, []);

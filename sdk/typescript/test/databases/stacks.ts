@@ -122,6 +122,41 @@ function testStack<Connection>(
       await assertWritten(["a"]);
     });
 
+    test("a check of the inbox that is not awaited commits nothing", async () => {
+      const checks: Record<string, (db: AsyncDatabase) => unknown> = {
+        once: (db) => inbox.once(db, eventOf("k")),
+        newer: (db) => inbox.newer(db, "forgotten", 1),
+        advance: (db) => inbox.advance(db, "forgotten", 0, 1),
+        beginEffect: (db) => inbox.beginEffect(db, eventOf("k")),
+      };
+      for (const [method, check] of Object.entries(checks)) {
+        const job: Job = async (db, insert) => {
+          if (check(db)) await insert("a");
+          // The check's last statement has run before the end.
+          await inbox.position(db, "other");
+        };
+        const isReported = (error: Error) => `${error} ${error.cause}`.includes(`inbox.${method} was not awaited`);
+        await assert.rejects(alone(job), isReported);
+        await assert.rejects(client.atomic(async (order) => over((await resource.enlist(order)).connection, job)), isReported);
+        await assert.rejects((await server.table(async (db) => void (await over(db, job)))).prepare(stepCall()), isReported);
+        await assertWritten([]);
+      }
+      await alone(write("a"));
+      await assertWritten(["a"]);
+    });
+
+    test("a check of the inbox may be awaited later, or with others", async () => {
+      const job = (item: string): Job => async (db, insert) => {
+        const later = inbox.once(db, eventOf("k"));
+        await insert(item);
+        const others = await Promise.all([inbox.once(db, eventOf("k")), inbox.once(db, eventOf("k")).then((isNew) => isNew)]);
+        assert.deepEqual([await later, ...others], [true, true, true]);
+      };
+      await alone(job("a"));
+      await client.atomic(async (order) => over((await resource.enlist(order)).connection, job("b")));
+      assert.deepEqual(await items(url), ["a", "b"]);
+    });
+
     test("it works in a branch table, where a violated constraint refuses", async () => {
       const table = await server.table(async (db) => void (await over(db, write("a"))));
       assert.equal((await table.prepare(stepCall())).vote, "PREPARED");
