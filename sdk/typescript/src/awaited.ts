@@ -3,6 +3,7 @@
 /** A call whose result the application must wait for. */
 export interface Awaitable {
   readonly isAwaited: boolean;
+  ignoreUnhandled(): unknown;
 }
 
 /** `await` and `Promise.all` call `then` of a subclass. They skip it for a plain promise. */
@@ -35,8 +36,8 @@ export class WatchedPromise<T> extends Promise<T> implements Awaitable {
     this.#onAwait = listener;
   }
 
-  /** For a call whose transaction fails if it is not awaited: its rejection need not end the process too. */
-  ignoreUnhandled(): void {
-    void super.then(undefined, () => undefined);
+  /** For a call whose transaction fails anyway: its rejection need not end the process too. Resolves when the call has ended. */
+  ignoreUnhandled(): Promise<unknown> {
+    return super.then(undefined, () => undefined);
   }
 }

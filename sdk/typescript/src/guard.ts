@@ -14,7 +14,10 @@ import { type Dialect, type Reading, readSql, sqlOf } from "./statements.js";
 
 type Methods = Record<string | symbol, (...values: unknown[]) => unknown>;
 
-/** Rolls a branch back, and begins it again after these statements. All of that is queued before the function returns. */
+/**
+ * Rolls a branch back, and begins it again after these statements. All of that is queued before the function returns. The
+ * result is the driver's for a statement without rows.
+ */
 export type Restart = (settings: string[]) => Promise<unknown>;
 
 const SAVEPOINT = "SAVEPOINT verdict_nested";
@@ -74,8 +77,9 @@ export class Guard<Connection extends object> {
   close(): string | undefined {
     this.#isOpen = false;
     const isUnfinished = this.#nested && !this.#nested.mayStayOpen;
-    const unawaited = [...this.#checks].find(([call]) => !call.isAwaited)?.[1];
-    return this.#fault ?? unawaited ?? (isUnfinished ? "a nested transaction is still open: await its end" : undefined);
+    const unawaited = [...this.#checks].filter(([call]) => !call.isAwaited);
+    for (const [call] of unawaited) call.ignoreUnhandled();
+    return this.#fault ?? unawaited[0]?.[1] ?? (isUnfinished ? "a nested transaction is still open: await its end" : undefined);
   }
 
   /** Like `close`, after the statements that the application has not awaited. Otherwise a part of its work would commit. */
@@ -146,7 +150,7 @@ export class Guard<Connection extends object> {
     if (reading.control === "begin") return this.#begin(reading, values[0]);
     if (reading.control) return this.#end(reading.control);
     if (reading.setTransaction && this.#isEmpty && !this.#nested) {
-      return (await Promise.all([this.#restartWith([...this.#settings, reading.setTransaction]), this.#raw.query!("DO 0")]))[1];
+      return this.#restartWith([...this.#settings, reading.setTransaction]);
     }
     if (reading.setsDefaults) this.#conflict = "set those of the session when its pool connects";
     this.#isEmpty = false;
@@ -181,7 +185,7 @@ export class Guard<Connection extends object> {
     }
     if (nested.isFirst && control === "rollback") {
       [this.#nested, this.#isEmpty] = [undefined, true];
-      return (await Promise.all([this.#restartWith([]), this.#raw.query!(isPostgres ? POSTGRES_NO_OP : "DO 0")]))[1];
+      return this.#restartWith([]);
     }
     const statements = [...(control === "rollback" ? [`ROLLBACK TO ${SAVEPOINT}`] : []), `RELEASE ${SAVEPOINT}`];
     if (nested.isFirst && (nested.hasModes || this.#settings.some((each) => each.startsWith("set transaction")))) {

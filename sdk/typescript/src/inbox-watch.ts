@@ -40,19 +40,21 @@ function watch(db: Connection, check: WatchedPromise<unknown>, fault: string): v
   }
 }
 
-/** Replaces `query` of a connection for as long as one of its checks is not awaited. */
+/** Replaces the methods of a connection that run statements, for as long as one of its checks is not awaited. */
 class CommitWatch {
-  readonly #faults = new Map<object, string>();
-  readonly #ownQuery: PropertyDescriptor | undefined;
+  readonly #faults = new Map<WatchedPromise<unknown>, string>();
+  readonly #replaced = new Map<string, PropertyDescriptor | undefined>();
 
   constructor(
     private readonly connection: Connection,
     private readonly dialect: Dialect,
   ) {
-    const query = connection.query.bind(connection);
-    this.#ownQuery = Object.getOwnPropertyDescriptor(connection, "query");
-    const value = (statement: unknown, ...values: unknown[]) => query(this.#replace(statement, query), ...values);
-    Reflect.defineProperty(connection, "query", { value, configurable: true, writable: true });
+    for (const name of ["query", "execute"].filter((each) => hasMethod(connection, each))) {
+      const send = (connection[name] as Connection["query"]).bind(connection);
+      const value = (statement: unknown, ...values: unknown[]) => this.#intercept(statement, (text) => send(text, ...values));
+      this.#replaced.set(name, Object.getOwnPropertyDescriptor(connection, name));
+      Reflect.defineProperty(connection, name, { value, configurable: true, writable: true });
+    }
     watches.set(connection, this);
   }
 
@@ -63,28 +65,36 @@ class CommitWatch {
     });
   }
 
-  /** A commit becomes a rollback, and a statement that fails: so the error reaches each kind of caller as the driver's own. */
-  #replace(statement: unknown, query: Connection["query"]): unknown {
+  #intercept(statement: unknown, send: (statement: unknown) => unknown): unknown {
     const { control, commits } = readSql(sqlOf(statement), this.dialect);
-    const [fault] = this.#faults.values();
-    if (fault === undefined || !control) return statement;
-    // After a BEGIN too: the check may have run without a transaction, before the pool's next user.
+    const [checks, [fault]] = [[...this.#faults.keys()], this.#faults.values()];
+    if (fault === undefined || !control) return send(statement);
     this.#end();
-    if (!commits) return statement;
-    const text = `'${fault}, so the transaction was rolled back'`;
+    // After a BEGIN, the check ran without a transaction, perhaps for the pool's last user.
+    if (!commits && control !== "rollback") return send(statement);
+    // A check has several statements. After the end of the transaction, the rest would record the event as applied.
+    const ended = Promise.all(checks.map((check) => check.ignoreUnhandled()));
+    return ended.then(() => send(commits ? this.#rollBackAndFail(statement, fault) : statement));
+  }
+
+  /** Returns a statement that fails, so that the error reaches callbacks and promises as the driver's own. */
+  #rollBackAndFail(statement: unknown, fault: string): unknown {
+    const [text, options] = [`'${fault}, so the transaction was rolled back'`, typeof statement === "object" && statement];
     if (this.dialect === "mysql") {
-      query(ROLLBACK, () => undefined);
+      this.connection.query(ROLLBACK, () => undefined);
       const sql = `SIGNAL SQLSTATE '25000' SET MESSAGE_TEXT = ${text}`;
-      return typeof statement === "string" ? sql : Object.assign(hasMethod(statement, "start") ? statement! : { ...statement! }, { sql });
+      return options ? { ...options, sql } : sql;
     }
     const sql = `ROLLBACK; DO $$BEGIN RAISE SQLSTATE '25000' USING MESSAGE = ${text}; END$$`;
-    return typeof statement === "string" ? sql : { ...statement!, text: sql, name: undefined, queryMode: undefined };
+    return options ? { ...options, text: sql, name: undefined, queryMode: undefined } : sql;
   }
 
   #end(): void {
     this.#faults.clear();
     watches.delete(this.connection);
-    if (this.#ownQuery) Reflect.defineProperty(this.connection, "query", this.#ownQuery);
-    else Reflect.deleteProperty(this.connection, "query");
+    for (const [name, own] of this.#replaced) {
+      if (own) Reflect.defineProperty(this.connection, name, own);
+      else Reflect.deleteProperty(this.connection, name);
+    }
   }
 }

@@ -193,12 +193,13 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     }
   }
 
-  #restart(settings: string[]): Promise<unknown> {
+  async #restart(settings: string[]): Promise<unknown> {
     const { connection } = this.lease;
     const name = `${this.key},${FORMAT_ID}`;
     // Fails in a branch that a deadlock has ended.
     runAll(connection, [`XA END ${name}`]).catch(() => undefined);
-    return runAll(connection, [`XA ROLLBACK ${name}`, ...startStatements(this.key, this.readOnly, settings)]);
+    const rolledBack = connection.query({ sql: `XA ROLLBACK ${name}` });
+    return (await Promise.all([rolledBack, runAll(connection, startStatements(this.key, this.readOnly, settings))]))[0];
   }
 
   async #rollBack(): Promise<boolean> {

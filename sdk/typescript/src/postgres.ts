@@ -118,7 +118,9 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
     private readonly lease: Lease<Connection>,
     private readonly name: string,
   ) {
-    this.#guard = new Guard(lease.connection, resource, () => lease.connection.query(`ROLLBACK; ${BEGIN}`));
+    this.#guard = new Guard(lease.connection, resource, async () => {
+      return ((await this.#send(`ROLLBACK; ${BEGIN}`)) as unknown as QueryResult[])[0];
+    });
     this.connection = this.#guard.connection;
   }
 

@@ -123,7 +123,7 @@ export class Transaction implements TransactionScope {
     const enlisting = WatchedPromise.of(this.#beginLocal(resource, begin));
     if (!this.#isEnding) {
       this.#enlists.set(enlisting, resource);
-      enlisting.ignoreUnhandled();
+      void enlisting.ignoreUnhandled();
     }
     // Knex takes a missing connection as a request for one of its own, and commits there.
     return Object.defineProperty(enlisting, "connection", {

@@ -145,6 +145,19 @@ function testStack<Connection>(
       await assertWritten(["a"]);
     });
 
+    test("an event is not recorded by an apply that outlasts its transaction", async () => {
+      for (let statements = 0; statements < 8; statements++) {
+        const job: Job = async (db, insert) => {
+          void inbox.apply(db, eventOf("k"), "arrival", () => insert("a"));
+          for (let count = 0; count < statements; count++) await inbox.position(db, "other");
+          if (statements % 2) throw new Error("the consumer has failed");
+        };
+        await assert.rejects(alone(job));
+        await alone((db) => inbox.position(db, "other"));
+        await assertWritten([]);
+      }
+    });
+
     test("a check of the inbox may be awaited later, or with others", async () => {
       const job = (item: string): Job => async (db, insert) => {
         const later = inbox.once(db, eventOf("k"));
