@@ -74,7 +74,11 @@ class CommitWatch {
     if (!commits && control !== "rollback") return send(statement);
     // A check has several statements. After the end of the transaction, the rest would record the event as applied.
     const ended = Promise.all(checks.map((check) => check.ignoreUnhandled()));
-    return ended.then(() => send(commits ? this.#rollBackAndFail(statement, fault) : statement));
+    return ended.then(() => {
+      const result = send(commits ? this.#rollBackAndFail(statement, fault) : statement);
+      // This connection of `mysql2` replies by a callback, and the `then` of its result throws.
+      return this.dialect === "mysql" ? undefined : result;
+    });
   }
 
   /** Returns a statement that fails, so that the error reaches callbacks and promises as the driver's own. */
