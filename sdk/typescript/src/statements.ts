@@ -31,7 +31,7 @@ const CONTROL = /^(begin|start transaction|commit|end|rollback|abort|xa|prepare 
 const MODE = /isolation level (?:serializable|repeatable read|read (?:un)?committed)|read only|read write|(?:not )?deferrable/g;
 const DEFAULTS = {
   postgres: /^set (session characteristics|(session )?default_transaction_)/,
-  mysql: /^set ((session|local) transaction|.*\b(tx|transaction)_(isolation|read_only)\b)/,
+  mysql: /^set ((session|local) transaction|.*\b(tx|transaction)_(isolation|read_only) (: )?=)/,
 };
 
 /** The position after the closing quote, or -1. */
