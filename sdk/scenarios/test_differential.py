@@ -9,8 +9,8 @@ import contextlib
 import dataclasses
 import json
 import os
-import queue
 import shutil
+import signal
 import sys
 import tempfile
 import time
@@ -21,7 +21,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "python/tests"))
 from differential import compare, programs
-from differential.lanes import DRIVERS, Lane, Servers
+from differential.lanes import BUGS, DRIVERS, Lane, Servers
 from servers import ROOT
 
 IS_FULL = os.environ.get("VERDICT_TEST_FULL") == "1"
@@ -60,6 +60,22 @@ def list_programs(stacks, arguments):
         yield "a kill", writer.finish(["write"], ending)
 
 
+def run_twice(lane, language, program):
+    branch = lane.run_as_branch(language, program)
+    native = lane.run_natively(language, program, compare.native_end(program, branch))
+    found = compare.find_differences(program, native, branch, lambda: lane.run_natively(language, program, "rollback"))
+    return native, branch, found
+
+
+def is_found(lane, bug):
+    abilities, kinds = lane.driver(bug).ask(do="stacks")["psycopg"], set()
+    for program in programs.known_faults("psycopg", abilities, TURN):
+        kinds |= set(compare.excuse(program, run_twice(lane, bug, program)[2])[0])
+    lane.stop_drivers()
+    print(f"the seeded bug {bug} shows as: {', '.join(sorted(kinds))}")
+    return BUGS[bug] <= kinds
+
+
 class Check:
     def __init__(self, lanes, arguments):
         self.lanes, self.arguments = lanes, arguments
@@ -68,12 +84,11 @@ class Check:
 
     def run_program(self, lane, language, name, program):
         try:
-            branch = lane.run_as_branch(language, program)
-            native = lane.run_natively(language, program, compare.native_end(program, branch))
+            native, branch, found = run_twice(lane, language, program)
         except Exception:
             lane.stop_drivers()
             return self.fail(name, program, {"driver": traceback.format_exc()}, [])
-        left, used = compare.excuse(program, compare.find_differences(program, native, branch))
+        left, used = compare.excuse(program, found)
         self.used_rows |= used
         self.counts[program.stack].update(["killed" if branch.is_killed else branch.reply["outcome"]])
         self.counts[program.stack].update(["with an allowed difference"] if used else [])
@@ -93,18 +108,19 @@ class Check:
         stacks = {
             name: each for name, each in stacks.items() if name != "calls" and fnmatch(name, self.arguments.stack)
         }
-        waiting, began = queue.SimpleQueue(), time.monotonic()
-        for each in list_programs(stacks, self.arguments):
-            waiting.put(each)
+        waiting, began = collections.deque(list_programs(stacks, self.arguments)), time.monotonic()
 
         def work(lane):
-            with contextlib.suppress(queue.Empty):
+            with contextlib.suppress(IndexError):
                 while True:
-                    self.run_program(lane, language, *waiting.get_nowait())
+                    self.run_program(lane, language, *waiting.popleft())
             lane.stop_drivers()
 
         with ThreadPoolExecutor(len(self.lanes)) as pool:
-            list(pool.map(work, self.lanes))
+            try:
+                list(pool.map(work, self.lanes))
+            finally:
+                waiting.clear()
         for stack in stacks:
             print(f"{stack}: " + ", ".join(f"{n} {what}" for what, n in sorted(self.counts[stack].items())))
         print(f"{language} took {time.monotonic() - began:.0f} s", flush=True)
@@ -115,6 +131,7 @@ def main():
     if arguments.table:
         print(compare.table_for_the_manual(), end="")
         return 0
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     # The servers sync each commit, and none of them is killed.
     if Path("/dev/shm").is_dir() and shutil.disk_usage("/dev/shm").free > 2**32:
         tempfile.tempdir = "/dev/shm"
@@ -123,6 +140,9 @@ def main():
         check = Check([Lane(stack, servers, name) for name in LANES], arguments)
         for language in arguments.languages or DRIVERS:
             check.run_language(language)
+        for bug in BUGS if "python" in (arguments.languages or DRIVERS) and arguments.seed is None else []:
+            if not is_found(check.lanes[0], bug):
+                check.failures["a seeded bug was not found", bug] += 1
     if not arguments.languages and arguments.stack == "*":
         if compare.table_for_the_manual() not in (ROOT / "docs/branches.md").read_text(encoding="utf-8"):
             check.failures["docs/branches.md lacks the output of --table",] += 1

@@ -13,10 +13,12 @@ from pathlib import Path
 
 import grpc
 import verdict
+from psycopg.conninfo import conninfo_to_dict
 from verdict import _api, _rules
 from verdict._calls import Retry, classify
 from verdict._database_check import MYSQL_SERVER, POSTGRES_SERVER
 from verdict._databases import evidence, name_of
+from verdict._locations import locate, mysql_options
 from verdict._rules import Row, State
 from verdict.context import TransactionContext
 from verdict.types import new_xid, postdated_xid
@@ -29,6 +31,24 @@ class Vectors(unittest.TestCase):
         for vector in VECTORS["postdated_xids"]:
             xid = postdated_xid(vector["now_ms"], vector["time_limit_ms"], bytes.fromhex(vector["random"]))
             self.assertEqual(xid and str(xid), vector["xid"])
+
+    def test_a_connection_string_names_the_same_server_as_in_rust(self):
+        def read(text):
+            kind, text = locate(text)
+            if kind == "mysql":
+                options = mysql_options(text)
+                return [f"{options['host']} port {options['port']}"], options["database"]
+            options = conninfo_to_dict(text)
+            hosts, ports = options["host"].split(","), options.get("port", "").split(",")
+            ports *= len(hosts) // len(ports)
+            return [f"{host} port {port or 5432}" for host, port in zip(hosts, ports)], options["dbname"]
+
+        for vector in VECTORS["connection_strings"]:
+            with self.subTest(vector["text"]):
+                if "servers" in vector and vector.get("only") != "rust":
+                    self.assertEqual(read(vector["text"]), (vector["servers"], vector["database"]))
+                else:
+                    self.assertRaises(ValueError, read, vector["text"])
 
     def test_names_and_evidence_in_postgres(self):
         for vector in VECTORS["postgres"]:

@@ -17,8 +17,8 @@ def native_end(program, branch):
     return "rollback" if program.ending == "rollback" or is_imposed else "commit"
 
 
-def find_differences(program, native, branch):
-    """Maps each kind of difference to what was seen. differences.toml lists the kinds."""
+def find_differences(program, native, branch, run_rollback):
+    """Maps each kind of difference to what was seen. differences.toml lists those that it may allow."""
     outcome, found = branch.reply["outcome"], {}
     is_committed, has_native_committed = outcome == "committed", native.reply["outcome"] == "committed"
 
@@ -41,6 +41,9 @@ def find_differences(program, native, branch):
         compare("accepted", "committed", native.reply["outcome"])
     if branch.is_killed:
         return found
+    if branch.effects and outcome == "rolled back" and "may be committed" not in branch.reply.get("error", ""):
+        found["misreported"] = f"it was told {branch.reply.get('error')!r}"
+    compare("left to the cluster", [], branch.left_at_reply)
     if has_native_committed and not is_committed:
         found["refused"] = branch.reply.get("error", "")
     if program.wrong_resource and is_committed:
@@ -49,13 +52,17 @@ def find_differences(program, native, branch):
         if not re.search(WRONG_RESOURCE[program.wrong_resource], found["refused"], re.S):
             found["unnamed"] = found["refused"]
     compare_replies("reads", "saw")
-    compare_replies("afterwards", "afterwards")
-    compare("afterwards", native.later_rows, branch.later_rows)
+    afterwards = [(run.reply.get("afterwards", []), run.later_rows) for run in (native, branch)]
+    if "refused" in found and afterwards[0] != afterwards[1]:
+        # A refused branch may leave the session as a rollback does.
+        rolled_back = run_rollback()
+        afterwards[0] = rolled_back.reply.get("afterwards", []), rolled_back.later_rows
+    compare("afterwards", *afterwards)
     compare("after commit", native.reply.get("after_commit", []) * is_committed, branch.reply.get("after_commit", []))
     if is_committed:
         compare_replies("hooks", "before_commit")
     if is_committed == has_native_committed:
-        compare_replies("hooks", "after_rollback")
+        compare_replies("after rollback", "after_rollback")
     return found
 
 
@@ -73,7 +80,11 @@ def excuse(program, found):
     """Returns the differences that the table does not allow, and the numbers of the rows that allow the others."""
     left, used = dict(found), set()
     for number, row in enumerate(TABLE):
-        if applies(row, program, found) and (kinds := set(row["allows"]) & set(found)):
+        allowed = set(row["allows"])
+        if {"refused", "reads"} <= allowed:
+            # A branch that stops sooner than the native run has not registered its later hooks.
+            allowed.add("after rollback")
+        if applies(row, program, found) and (kinds := allowed & set(found)):
             used.add(number)
             left = {kind: text for kind, text in left.items() if kind not in kinds}
     return left, used

@@ -28,6 +28,13 @@ DRIVERS = {
     "rust": [BINARY.parent / "examples/differential_driver"],
     "java": [*JVM, ROOT / "sdk/java/differential-driver/target/differential-driver.jar"],
 }
+# The mistakes in drivers/seeded_bugs.py, each with the kinds of difference that have to show.
+BUGS = {
+    "commit_a_reader_with_its_vote": {"notifications", "ended early"},
+    "begin_without_settings": {"accepted"},
+    "let_a_stray_commit_pass": {"effects"},
+    "trust_each_connection": {"wrong database"},
+}
 # Seconds for the cluster to settle what a driver has left. Only a failing program waits this long.
 SETTLE_LIMIT = 20
 
@@ -111,6 +118,8 @@ class Run:
     has_second: bool = False
     before_decision: list = field(default_factory=list)
     """What showed before the decision that the branch had ended."""
+    left_at_reply: list = field(default_factory=list)
+    """Branches that were still prepared when the application was told the outcome."""
     left_over: list = field(default_factory=list)
 
 
@@ -124,9 +133,11 @@ class Lane:
         stack.callback(self.stop_drivers)
 
     def driver(self, language):
+        """`language` may also be one of `BUGS`."""
         if language not in self._drivers:
             stack = contextlib.ExitStack()
-            self._drivers[language] = stack, Driver(stack, DRIVERS[language], [self.servers.node.address])
+            command = DRIVERS.get(language) or [sys.executable, HERE / "drivers/seeded_bugs.py", language]
+            self._drivers[language] = stack, Driver(stack, command, [self.servers.node.address])
         return self._drivers[language][1]
 
     def stop_drivers(self):
@@ -216,29 +227,36 @@ class Lane:
         }
         return [sign for sign, is_seen in signs.items() if is_seen]
 
-    def _left_over(self, kind, number):
-        left = []
-        for server in {kind, "second"} & {"postgres", "second"}:
-            left += self._rows(
-                server,
-                """SELECT gid FROM pg_prepared_xacts WHERE database = current_database() UNION ALL
-                SELECT query FROM pg_stat_get_activity(NULL) WHERE state LIKE 'idle in%'
-                AND datid = (SELECT oid FROM pg_database WHERE datname = current_database())""",
-            )
+    def _in_postgres(self, kind, sql):
+        return [row for server in {kind, "second"} & {"postgres", "second"} for row in self._rows(server, sql)]
+
+    def _prepared(self, kind):
+        found = self._in_postgres(kind, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")
         if kind != "postgres":
             name = f"{kind}-{self.name}".encode().hex()
             listed = self._rows(kind, "XA RECOVER FORMAT='SQL'" if kind == "mariadb" else "XA RECOVER CONVERT XID")
-            left += [row for row in listed if name in str(row[3]).lower()]
+            found += [row for row in listed if name in str(row[3]).lower()]
+        return found
+
+    def _still_open(self, kind, number):
+        own = "datid = (SELECT oid FROM pg_database WHERE datname = current_database())"
+        found = self._in_postgres(
+            kind, f"SELECT query FROM pg_stat_get_activity(NULL) WHERE state ~ 'idle in' AND {own}"
+        )
+        if kind != "postgres":
             count = f"SELECT count(*) FROM item WHERE run = {number}"
             self._rows(kind, "SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
             if self._rows(kind, count) != self._rows(kind, count):
-                left.append("uncommitted rows")
-        return left
+                found.append("uncommitted rows")
+        return found
 
     def _observe(self, program, number, run):
         kind, by = program.database, time.monotonic() + SETTLE_LIMIT
-        while (left := self._left_over(kind, number)) and time.monotonic() < by:
+        run.left_at_reply = self._prepared(kind)
+        left = run.left_at_reply + self._still_open(kind, number)
+        while left and time.monotonic() < by:
             time.sleep(0.02)
+            left = self._prepared(kind) + self._still_open(kind, number)
         run.left_over = left
         rows = self._rows(kind, f"SELECT n, note FROM item WHERE run = {number} ORDER BY n")
         counts = ", ".join(f"(SELECT count(*) FROM {table} WHERE run = {number})" for table in ("receipt", "far"))

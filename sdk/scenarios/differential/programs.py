@@ -361,6 +361,7 @@ KNOWN = [
     (["guarded_commit"], "commit"),
     (["unawaited_enlist"], "commit"),
     (["unawaited_enlist"], "rollback"),
+    (["write", "session_role"], "commit"),
     (["write", "other_database"], "commit"),
     (["write", "other_kind"], "commit"),
     (["write", "participant"], "commit"),

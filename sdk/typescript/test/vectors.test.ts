@@ -123,3 +123,13 @@ test("what a call does to a branch", () => {
     assert.equal(run, vector.run, text);
   }
 });
+
+test("the drivers read a connection string as the nodes do", () => {
+  for (const { text, servers, database } of vectors.connection_strings.filter((each) => each.servers && !each.only)) {
+    // Neither connects before it is used.
+    const found = text.startsWith("mysql")
+      ? (mysql.createPool(text).config as unknown as { connectionConfig: mysql.ConnectionOptions }).connectionConfig
+      : new pg.Client(text);
+    assert.deepEqual([[`${found.host} port ${found.port}`], found.database], [servers, database], text);
+  }
+});
