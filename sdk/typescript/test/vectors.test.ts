@@ -5,6 +5,8 @@ import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import * as grpc from "@grpc/grpc-js";
 import { loadFileDescriptorSetFromBuffer } from "@grpc/proto-loader";
+import mysql from "mysql2";
+import pg from "pg";
 import { isXid, postdatedXid } from "#internal/api.js";
 import { classify } from "#internal/call.js";
 import { nestedBranch } from "#internal/context.js";
@@ -22,6 +24,7 @@ interface ContextVector {
 }
 
 interface Vectors {
+  connection_strings: { text: string; servers?: string[]; database?: string; only?: string }[];
   postdated_xids: { now_ms: number; time_limit_ms: number; random: string; xid: string | null }[];
   postgres: { cluster: string; xid: string; branch: number; name: string }[];
   evidence: { transaction: string; system: string; timeline: string; payload: string }[];
