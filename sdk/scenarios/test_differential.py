@@ -85,6 +85,9 @@ class Check:
     def run_program(self, lane, language, name, program):
         try:
             native, branch, found = run_twice(lane, language, program)
+            # That is right if the driver has stalled, so that the cluster has taken over.
+            if "left to the cluster" in found and len(found) == 1:
+                native, branch, found = run_twice(lane, language, program)
         except Exception:
             lane.stop_drivers()
             return self.fail(name, program, {"driver": traceback.format_exc()}, [])

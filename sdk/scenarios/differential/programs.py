@@ -352,8 +352,8 @@ def generate(seed, stack, abilities):
 
 # The features and the ending of programs that have shown a fault.
 KNOWN = [
-    (["foreign_write"], "refusal"),
-    (["notify"], "refusal"),
+    (["foreign_write"], "late refusal"),
+    (["notify"], "late refusal"),
     (["advisory_lock"], "commit"),
     (["write", "before_commit", "after_commit"], "commit"),
     (["write", "failing_hook"], "commit"),

@@ -97,9 +97,9 @@ class Driver:
         """Whether the application has closed the connection, or given it back to its pool."""
         return False
 
-    def execute_alone(self, sql: str) -> Steps[None]:
+    def execute_alone(self, sql: str, *values: object) -> Steps[Result]:
         """Runs a statement after PREPARE TRANSACTION, without a BEGIN before it."""
-        yield from self.execute(sql)
+        return self.execute(sql, *values)
 
     def reset(self) -> Steps[None]:
         """Corrects the library's own state after a statement has ended the transaction."""
@@ -186,11 +186,11 @@ class Psycopg(Driver):
             raise ValueError("end `with connection.transaction()` first: it would commit the branch")
         yield from super().begin()
 
-    def execute_alone(self, sql: str) -> Steps[None]:
+    def execute_alone(self, sql: str, *values: object) -> Steps[Result]:
         autocommit = self.raw.autocommit
         yield self.raw.set_autocommit(True)
         try:
-            yield from self.execute(sql)
+            return (yield from self.execute(sql, *values))
         finally:
             yield self.raw.set_autocommit(autocommit)
 

@@ -37,7 +37,8 @@ _EVIDENCE = f"""SELECT current_setting('verdict.branch', true) = ? AS is_open, c
 _NUMBER_FOREIGN_WRITE = """SELECT pg_current_xact_id()::text::int8 WHERE EXISTS (SELECT FROM pg_foreign_table)
     AND EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation
         WHERE pid = pg_backend_pid() AND mode NOT IN ('AccessShareLock', 'RowShareLock'))"""
-_IN_FAILED_TRANSACTION = "25P02"
+_RESTORE_ROLES = "SELECT set_config('session_authorization', ?, false) AS login, set_config('role', ?, false)"
+_IN_FAILED_TRANSACTION, _INSUFFICIENT_PRIVILEGE = "25P02", "42501"
 # Deadlocks, lack of resources and shutdowns: the same work may succeed in another transaction.
 _RETRYABLE = ("08", "40", "53", "57")
 
@@ -104,7 +105,27 @@ class PostgresBranch(DatabaseBranch):
         self._is_open = False
 
     def _finish(self, verb: str) -> Steps[None]:
-        yield from self._driver.execute_alone(f"{verb} PREPARED '{self._name}'")
+        statement = f"{verb} PREPARED '{self._name}'"
+        try:
+            yield from self._driver.execute_alone(statement)
+        except Exception as error:
+            if error_code(error) != _INSUFFICIENT_PRIVILEGE:
+                raise
+            yield from self._execute_as_login(statement)
+
+    def _execute_as_login(self, statement: str) -> Steps[None]:
+        """A role that was set without LOCAL is back after PREPARE, and may not end the branch."""
+        execute = self._driver.execute_alone
+        (roles,) = (yield from execute("SELECT session_user::text, current_setting('role')")).rows
+        try:
+            for each in ("SET SESSION AUTHORIZATION DEFAULT", "SET ROLE NONE", statement):
+                yield from execute(each)
+        finally:
+            try:
+                yield from execute(_RESTORE_ROLES, *map(as_text, roles))
+            except Exception:
+                # The connection's next user must not have the rights of the login.
+                yield from self._close()
 
     def _is_retryable(self, error: Exception) -> bool:
         code = error_code(error)
