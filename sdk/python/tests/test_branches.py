@@ -20,9 +20,11 @@ from databases import new_event
 from django.db import connections, transaction
 from libraries import all_libraries, for_each
 from psycopg_pool import ConnectionPool
+from servers import BINARY
 from sqlalchemy import event, orm
 from verdict import _api, _database_check
 from verdict._calls import with_block
+from verdict.testing import Node
 
 
 class Branches(BranchTest):
@@ -250,6 +252,19 @@ class Branches(BranchTest):
         prepare.assert_not_called()
         self.assertFalse(aborted.exception.decision.retryable)
         self.assertEqual(self.mariadb.sql("SHOW TABLES FROM other"), [])
+
+    def test_the_branch_that_creates_the_table_keeps_its_settings(self):
+        # This agent may not create the table.
+        for sql in ["CREATE DATABASE fresh", "CREATE USER agent", "GRANT SELECT, DELETE ON fresh.* TO agent"]:
+            self.mariadb.sql(sql)
+        node = Node({"fresh": self.mariadb.url.replace("root", "agent").replace("/shop", "/fresh")}, binary=BINARY)
+        with node, node.client() as client, pymysql.connect(**self.mariadb.login | {"database": "fresh"}) as db:
+            self.assertEqual(self.mariadb.sql("SHOW TABLES FROM fresh"), [])
+            db.cursor().execute("SET TRANSACTION READ ONLY")
+            with self.assertRaisesRegex(pymysql.OperationalError, "READ ONLY"), client.atomic() as order:
+                order.enlist_database("fresh", db)
+                db.cursor().execute(PAY.replace("account", "shop.account"))
+        self.assertEqual(self.mariadb.sql("SHOW TABLES FROM fresh"), [("verdict_branches",)])
 
 
 def failure(status):

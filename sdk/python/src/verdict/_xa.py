@@ -11,13 +11,14 @@ Names and rows are those of the Rust crate, so the cluster's agent can settle a 
 from __future__ import annotations
 
 import contextlib
+import inspect
 import uuid
 import weakref
 
 from ._calls import Steps
 from ._database_check import MYSQL_SERVER, find_mismatch
 from ._databases import DatabaseBranch
-from ._drivers import error_number
+from ._drivers import Mysql, error_number, libraries
 from ._mysql import DEADLOCK, LOCK_WAIT_TIMEOUT, NO_SUCH_TABLE, check_server, quote, read_statements
 from ._values import as_text
 from .contract import Refusal
@@ -91,18 +92,34 @@ class XaBranch(DatabaseBranch):
         except Exception as error:
             if error_number(error) != NO_SUCH_TABLE:
                 raise
-            # XA START has shown that the application has no open transaction, which CREATE TABLE would commit.
-            yield from self._roll_back()
             create = read_statements("mysql_xa.sql")[0].replace("verdict_branches", self._table)
             try:
-                yield from self._driver.execute(create)
+                yield from self._execute_outside(create)
             except Exception as refused:
                 if error_number(refused) != _READ_ONLY_TRANSACTION:
                     text = f"a table is missing ({refused}). Have an administrator run:\n{create}"
                     raise RuntimeError(text) from refused
-            yield from self._start()
         else:
             _checked.add(self._driver.raw)
+
+    def _execute_outside(self, sql: str) -> Steps[None]:
+        """A branch accepts no DDL. Beginning it anew loses an earlier SET TRANSACTION, so another session is better."""
+        raw = self._driver.raw
+        if "pymysql" in libraries(raw):
+            other = object.__new__(raw.__class__)
+            # The settings, without the socket and without the methods that guard the branch.
+            vars(other).update({name: value for name, value in vars(raw).items() if not inspect.isfunction(value)})
+            other._sock = other._rfile = None
+            other.connect()
+            with other:
+                yield from Mysql(other).execute(sql)
+        else:
+            # XA START has shown that the application has no open transaction, which DDL would commit.
+            yield from self._roll_back()
+            try:
+                yield from self._driver.execute(sql)
+            finally:
+                yield from self._start()
 
     def _prepare(self) -> Steps[bool]:
         # The row proves a commit. A driver that has reconnected is outside of the branch, and must not write it.
