@@ -116,7 +116,7 @@ def problems(folder: Path, today: set[str]) -> Iterator[str]:
 
 def check() -> None:
     today = public_api(ROOT)
-    commits = sorted({FIRST, "487a5e0", *(path.parent.name for path in HERE.glob("*/examples"))})
+    commits = sorted({FIRST, "487a5e0", "74d4b98", *(path.parent.name for path in HERE.glob("*/examples"))})
     if found := [problem for commit in commits for problem in problems(HERE / commit, today)]:
         sys.exit("\n".join([*found, "This breaks released Rust programs: see docs/upgrading-rust.md."]))
     print(f"the Rust API of {', '.join(commits)} is kept")

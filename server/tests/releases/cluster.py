@@ -15,6 +15,8 @@ from machine import ROOT, Machine, kill, wait_for
 from release import Release
 
 NODES = (1, 2, 3)
+# The former members of a recorded cluster: one left before its snapshot, and one after it.
+RETIRED = {"snapshot": 4, "log": 5}
 WALLETS = ("wallet", "late")
 CURRENT_VERSION = 5
 FREQUENT_SNAPSHOTS = {"VERDICT_LOG__SNAPSHOT_EVERY": "20", "VERDICT_LOG__KEEP_ENTRIES": "2"}
@@ -41,6 +43,8 @@ class Cluster:
         self.api, self._todays_api = Api(release.read_bytes("api.binpb")), Api(compile_descriptors(ROOT))
         self.addresses = {node: machine.address(f"node-{node}") for node in NODES}
         self.running: dict[int, subprocess.Popen[bytes]] = {}
+        # The nodes whose folders are copies, until they have replied.
+        self.copied: set[int] = set()
         # Variables override the addresses, so that recorded configuration files stay unchanged.
         self.variables = {f"VERDICT_NODES__{node}": address for node, address in self.addresses.items()}
         self.variables |= {f"VERDICT_RESOURCES__{name.upper()}": f"http://{machine.address(name)}" for name in WALLETS}
@@ -50,13 +54,26 @@ class Cluster:
             text = f'cluster = "releases"\nnode = {node}\ndata = "node-{node}"\n{tables}'
             (self.machine.folder / f"node-{node}.toml").write_text(text)
 
+    def configure_joiner(self, node: int) -> None:
+        """Gives a further node the configuration of node 1."""
+        text = (self.machine.folder / "node-1.toml").read_text()
+        text = text.replace('node = 1\ndata = "node-1"', f'node = {node}\ndata = "node-{node}"')
+        (self.machine.folder / f"node-{node}.toml").write_text(re.sub(r"(?m)^\d = .*\n", "", text))
+
+    def node_variables(self, node: int) -> dict[str, str]:
+        variables = self.variables | self.machine.clock()
+        if node not in NODES:
+            variables = {name: value for name, value in variables.items() if not name.startswith("VERDICT_NODES__")}
+            variables[f"VERDICT_NODES__{node}"] = self.machine.address(f"node-{node}")
+        if not self.release.is_first:
+            variables["VERDICT_HTTP"] = self.machine.address(f"http-{node}")
+        return variables
+
     def start(self, *nodes: int, binary: Path | None = None) -> None:
         for node in nodes or NODES:
-            variables = self.variables | self.machine.clock()
-            if not self.release.is_first:
-                variables["VERDICT_HTTP"] = self.machine.address(f"http-{node}")
             command = [binary or self.binary, "serve", "--config", f"node-{node}.toml"]
-            self.running[node] = self.machine.start(f"node-{node}", *command, env=variables)
+            command += ["--trust-folder"] if node in self.copied else []
+            self.running[node] = self.machine.start(f"node-{node}", *command, env=self.node_variables(node))
 
     def kill(self, *nodes: int) -> None:
         for node in nodes or list(self.running):
@@ -89,13 +106,15 @@ class Cluster:
     def ask(self, node: int, method: str, **fields: Any) -> Any:
         """The reply of one node, or None if it has none yet."""
         assert self.running[node].poll() is None, f"node {node} stopped: {self.machine.log(f'node-{node}')[-600:]}"
-        api = self._todays_api if method.startswith(("Cluster/", "Transactions/Watch")) else self.api
+        api = self._todays_api if method.startswith(("Cluster/", "Databases/", "Transactions/Watch")) else self.api
         try:
-            return api.call(self.addresses[node], method, **fields)
+            reply = api.call(self.addresses[node], method, **fields)
         except grpc.RpcError as error:
             if error.code() not in REPEATABLE:
                 raise
             return None
+        self.copied.discard(node)
+        return reply
 
     def _find_leader(self) -> int | None:
         for node in self.running:

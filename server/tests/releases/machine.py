@@ -68,6 +68,11 @@ class Machine(ExitStack):
         now_ms = int((time.time() + self.offset_seconds) * 1000)
         return uuid.UUID(int=now_ms << 80 | 7 << 76 | 2 << 62 | secrets.randbits(62)).bytes
 
+    def new_postdated_xid(self, exponent: int) -> bytes:
+        """For a saga with a time limit of at most 2^exponent hours."""
+        later_ms = int.from_bytes(self.new_xid()[:6], "big") + (3_600_000 << exponent)
+        return later_ms.to_bytes(6, "big") + bytes([0x7F, 0xE0 + exponent, 0xAD, 0xA7, 0xED]) + secrets.token_bytes(5)
+
     def clock(self) -> dict[str, str]:
         """The variables that give a process this machine's wall clock."""
         if not self.offset_seconds:

@@ -8,8 +8,10 @@ from pathlib import Path
 
 import surface
 from api import compile_descriptors
-from build import build, cargo, check_out
+from backups import restored_answers
+from build import build, build_java, cargo, check_out
 from cluster import Cluster
+from java_names import java_facts
 from machine import HERE, ROOT, Machine
 from recorded_cluster import RecordedCluster
 from release import OPENED_AT, RECORDED_AT, Release
@@ -46,13 +48,16 @@ def record_interfaces(machine: Machine, release: Release, binary: Path, sources:
     release.write("keys", surface.configuration_keys((sources / "examples/node.toml").read_text()))
     if release.is_first:
         return
-    release.pack("programs", sources, PROGRAMS)
+    release.pack("programs", sources, PROGRAMS if release.is_early else [*PROGRAMS, ".ci/ports.py"])
     python = sources / "sdk/python/src"
     modules = ["verdict", *sorted(f"verdict.{path.stem}" for path in python.glob("verdict/[a-z]*.py"))]
     facts = machine.run(sys.executable, "-B", HERE / "python_names.py", *modules, env={"PYTHONPATH": str(python)})
     release.write("python", {"modules": modules, "facts": set(facts.splitlines())})
     facts = machine.run("node", HERE / "typescript_names.mjs", sources / "sdk/typescript/src/index.ts")
     release.write("typescript", set(facts.splitlines()))
+    if not release.is_early:
+        build_java(sources)
+        release.write("java", java_facts(machine, sources))
 
 
 def main() -> None:
@@ -68,7 +73,7 @@ def main() -> None:
     sources = check_out(release.commit)
     binary = (arguments.binary or build(sources)).resolve()
     # The first two releases do not have this example. Their ledgers and Rust APIs are in the repository.
-    if release.commit not in ("3d1344c", "487a5e0"):
+    if not release.is_early:
         ledger = ROOT / f"server/protocol/tests/fixtures/{release.commit}.ledger"
         cargo(sources, "run", "-p", "verdict-protocol", "--example", "record_ledger", str(ledger))
         guard = ROOT / "client/compat/releases/guard.py"
@@ -84,6 +89,9 @@ def main() -> None:
         record_branch_tables(machine, release, sources)
     with Machine(OPENED_AT) as machine:
         record_answers(machine, release, binary)
+    if not release.is_early:
+        with Machine(OPENED_AT) as machine:
+            release.write("restored", restored_answers(RecordedCluster(machine, release, binary)))
     print(f"recorded {release.folder}")
 
 

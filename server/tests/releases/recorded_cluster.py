@@ -5,14 +5,17 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-from cluster import WALLETS, Cluster, debit
+from cluster import NODES, RETIRED, WALLETS, Cluster, debit
 from google.protobuf.json_format import MessageToDict
 from machine import Machine, wait_for
+from payments import payment_variables, serve_payments
 from release import Release
 from transfers import check_transfers, disconnect_databases, restore_transfers
+from workload import NOTE, refused_saga
 
 # These depend on the moment of the call, and are not stored.
 VOLATILE = {"ageMs", "lastError", "failedAttempts", "nextAttemptMs", "called"}
+LONG_SAGAS = ("to approve", "to reject", "with a timer", "with dropped results")
 
 
 def without_volatile(value: Any) -> Any:
@@ -28,8 +31,12 @@ class RecordedCluster(Cluster):
         disconnect_databases(machine)
         self.work = release.read("work")
         self.xids = {name: bytes.fromhex(xid) for name, xid in self.work["xids"].items()}
+        self.payments: set[str] = set()
+        if not release.is_early:
+            self.copied = set(NODES)
+            self.variables |= {**payment_variables(machine), "VERDICT_JOIN": ",".join(self.addresses.values())}
 
-    def _answer(self, method: str, **fields: Any) -> Any:
+    def answer(self, method: str, **fields: Any) -> Any:
         try:
             answer = without_volatile(MessageToDict(self.call(method, **fields)))
         except grpc.RpcError as error:
@@ -41,23 +48,47 @@ class RecordedCluster(Cluster):
     def answers(self, history_at: int = 1) -> dict[str, Any]:
         """All that a client can read while no participant runs."""
         self.catch_up()
-        ask, new_xid = self._answer, self.machine.new_xid
-        answers = {name: ask("Transactions/Get", xid=xid) for name, xid in self.xids.items()}
+        answers = self.ledger_answers() | self.key_answers()
+        for part in self.work["epochs"]:
+            xid, branches = self.xids[f"{part} active"], [debit(1, "wallet", f"{part} active")]
+            answers[f"credential {part}"] = self.answer("Transactions/Enlist", xid=xid, branches=branches)
+        if not self.release.is_first:
+            answers |= self._history_answers(history_at)
+        return answers if self.release.is_early else answers | self._member_answers()
+
+    def ledger_answers(self) -> dict[str, Any]:
+        answers = {name: self.answer("Transactions/Get", xid=xid) for name, xid in self.xids.items()}
         status = self.call("Operator/ClusterStatus")
         answers["cluster"] = [status.cluster.hex(), status.incarnation]
-        answers["open"] = sorted(found.xid.hex() for found in self.call("Transactions/List").transactions)
+        answers["open"] = sorted(found.xid.hex() for found in self.call("Transactions/List", limit=1000).transactions)
+        return answers if self.release.is_first else answers | self._operator_answers()
+
+    def key_answers(self) -> dict[str, Any]:
+        """Repeats calls with the recorded keys and sessions."""
+        ask, new_xid, answers = self.answer, self.machine.new_xid, {}
         for part, (fenced, _) in self.work["epochs"].items():
-            active = f"{part} active"
-            for key in (f"{part} committed", active):
+            for key in (f"{part} committed", f"{part} active"):
                 answers[f"key {key}"] = ask("Transactions/Begin", xid=new_xid(), key=key)
-            branches = [debit(1, "wallet", active)]
-            answers[f"credential {part}"] = ask("Transactions/Enlist", xid=self.xids[active], branches=branches)
             answers[f"session {part}"] = ask("Sessions/Open", name=part, instance=bytes([2] * 16))
             answers[f"fenced {part}"] = ask("Transactions/Begin", xid=new_xid(), session=dict(name=part, epoch=fenced))
-        return answers if self.release.is_first else answers | self._operator_answers(history_at)
+            if not self.release.is_early:
+                answers[f"kept abort {part}"] = ask("Sagas/Run", **refused_saga(new_xid(), f"{part} saga kept aborted"))
+                for key in (f"{part} saga {kind}" for kind in LONG_SAGAS):
+                    # Whether `transaction` has dropped results depends on what the leader has in memory.
+                    found = ask("Sagas/Find", key=key, details=True)
+                    answers[f"details {key}"] = {**found, "transaction": found["transaction"]["xid"]}
+        return answers
 
-    def _operator_answers(self, history_at: int) -> dict[str, Any]:
-        ask, answers, table = self._answer, {}, ""
+    def _member_answers(self) -> dict[str, Any]:
+        nodes = self.call("Operator/ClusterStatus").nodes
+        answers: dict[str, Any] = {"members": [[member.node, member.voter] for member in nodes]}
+        for node in RETIRED.values():
+            added = [{"node": node, "address": self.machine.address(f"node-{node}")}]
+            answers[f"adding node {node}"] = self.answer("Cluster/ChangeMembers", add=added, note=NOTE)
+        return answers
+
+    def _operator_answers(self) -> dict[str, Any]:
+        ask, answers, table = self.answer, {}, ""
         for name, token in self.work["tokens"].items():
             for part in self.work["epochs"]:
                 answers[f"token {name} {part}"] = ask("Transactions/Get", xid=self.xids[f"{part} tenant"], token=token)
@@ -65,8 +96,10 @@ class RecordedCluster(Cluster):
             table = line if line.startswith("[") else table
             if setting := re.fullmatch(r"([\w-]+) = (.*)", line):
                 answers[f"setting {table} {setting[1]}"] = setting[2]
-        answers |= {f"audit {record['index']}": record for record in ask("Operator/ListAudit")["records"]}
-        names = {xid: name for name, xid in self.xids.items()}
+        return answers | {f"audit {record['index']}": record for record in ask("Operator/ListAudit")["records"]}
+
+    def _history_answers(self, history_at: int) -> dict[str, Any]:
+        answers, names = {}, {xid: name for name, xid in self.xids.items()}
 
         def read_history() -> Any:
             rows = self.call("Operator/ListHistory", at=history_at, limit=1000).transactions
@@ -87,6 +120,10 @@ class RecordedCluster(Cluster):
                 toml = re.sub(rf'(?m)^{name} = "http.*', f'{name} = "http://{self.machine.address(name)}"', toml)
             self.call("Operator/ChangeSettings", version=settings.version, toml=toml, note=note)
         self.kill()
+        if not self.release.is_early:
+            # The recorded timers end within this time. One that began anew when the folders were opened does not.
+            self.machine.offset_seconds += 9000
+            self.payments = serve_payments(self.machine)
         for name in WALLETS:
             self.start_wallet(name)
         self.start()
@@ -94,11 +131,14 @@ class RecordedCluster(Cluster):
             name, session = f"{part} active", {"name": part, "epoch": epoch}
             branches = [debit(1, "wallet", name), debit(2, "late", name)]
             self.call("Transactions/Commit", xid=self.xids[name], branches=branches, session=session)
+            if not self.release.is_early:
+                self.call("Sagas/Signal", xid=self.xids[f"{part} saga to approve"], vote="PREPARED", result=b"late")
+                self.call("Sagas/Signal", xid=self.xids[f"{part} saga to reject"], vote="REFUSED", reason="too dear")
         branches = [debit(1, "wallet", "new"), debit(2, "late", "new")]
         self.xids["new"] = self.call("Transactions/Commit", xid=self.machine.new_xid(), branches=branches).xid
 
         def is_settled() -> bool:
-            remaining = self.call("Transactions/List").transactions
+            remaining = self.call("Transactions/List", limit=1000).transactions
             return all(branch.settlement for status in remaining for branch in status.branches)
 
         wait_for("all branches are settled", is_settled)
@@ -106,4 +146,4 @@ class RecordedCluster(Cluster):
 
     def results(self) -> dict[str, Any]:
         states = {name: self.state(xid) for name, xid in self.xids.items()}
-        return {**states, **{name: self.debits(name) for name in WALLETS}}
+        return {**states, **{name: self.debits(name) for name in WALLETS}, "payments": sorted(self.payments)}

@@ -29,6 +29,15 @@ class Release:
         """It has no sagas, settings, history, HTTP, outbox or SDKs, and its times are keys that end in `_ms`."""
         return self.commit == "3d1344c"
 
+    @property
+    def is_early(self) -> bool:
+        """It precedes cluster version 5, and has no long sagas, web steps, changes of members, backups or Java SDK."""
+        return self.commit in ("3d1344c", "487a5e0")
+
+    @property
+    def cluster_version(self) -> int:
+        return {"3d1344c": 1, "487a5e0": 4}.get(self.commit) or int(self.read("work")["cluster_version"])
+
     def read_bytes(self, name: str) -> bytes:
         return lzma.decompress((self.folder / f"{name}.xz").read_bytes())
 
@@ -59,6 +68,7 @@ class Release:
             archive.extractall(folder)
 
 
-FIRST, SECOND = Release("3d1344c"), Release("487a5e0")
-RELEASES = [Release(name) for name in sorted({FIRST.commit, SECOND.commit, *(p.name for p in HERE.glob("fixtures/*"))})]
+FIRST, SECOND, THIRD = Release("3d1344c"), Release("487a5e0"), Release("74d4b98")
+RELEASES = list(dict.fromkeys([FIRST, SECOND, THIRD, *(Release(p.name) for p in sorted(HERE.glob("fixtures/*")))]))
 LATER_RELEASES = [release for release in RELEASES if not release.is_first]
+RECENT_RELEASES = [release for release in RELEASES if not release.is_early]

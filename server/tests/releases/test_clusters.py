@@ -7,10 +7,11 @@ import time
 import unittest
 
 import surface
+from backups import restored_answers
 from cluster import ADVICE_TO_DISCARD, CURRENT_VERSION, FREQUENT_SNAPSHOTS, NODES
 from machine import FULL, PATIENCE_SECONDS, ROOT, Machine, binary_under_test, kill, wait_for
 from recorded_cluster import RecordedCluster
-from release import FIRST, OPENED_AT, RELEASES, SECOND
+from release import FIRST, LATER_RELEASES, OPENED_AT, RECENT_RELEASES, RELEASES
 
 BINARY = binary_under_test()
 TURN = int(os.environ.get("VERDICT_TEST_TURN", "0"))
@@ -41,8 +42,8 @@ class Clusters(unittest.TestCase):
                 if release == FIRST:
                     self.assertEqual(cluster.versions(), {CURRENT_VERSION})
                     self.assertIn("vote_ms", machine.log("node-1"), "a warning names the deprecated key")
-                if release == SECOND:
-                    self.assertEqual(cluster.versions(), {4})
+                else:
+                    self.assertEqual(cluster.versions(), {release.cluster_version})
                 cluster.run("cluster", "upgrade")
                 self.assertEqual(cluster.versions(), {CURRENT_VERSION})
                 cluster.compare_digests()
@@ -120,16 +121,23 @@ class Clusters(unittest.TestCase):
                     self.assertEqual(cluster.state(bytes.fromhex(cluster.work["tail"])), tail)
                     self.check("from a snapshot", release.read("answers"), cluster.answers(history_at=3 - absent))
 
+    def test_the_backup_of_each_release_is_restored(self):
+        for release in RECENT_RELEASES:
+            with self.subTest(release=release.commit), Machine(OPENED_AT) as machine:
+                cluster = RecordedCluster(machine, release, BINARY)
+                self.check("restored", release.read("restored"), restored_answers(cluster))
+
     def test_newer_data_is_refused_and_untouched(self):
-        with Machine(OPENED_AT) as machine:
-            cluster, data = RecordedCluster(machine, SECOND, BINARY), machine.folder / "node-1"
-            (data / "cluster-version").write_text(f"{CURRENT_VERSION + 1}\n")
-            before = hashes(data)
-            cluster.start(1)
-            self.assertGreater(cluster.running[1].wait(PATIENCE_SECONDS), 0)
-            self.assertEqual(hashes(data), before)
-            self.assertIn(f"version {CURRENT_VERSION + 1}", machine.log("node-1"))
-            self.assertNotRegex(machine.log("node-1"), ADVICE_TO_DISCARD)
+        for release in LATER_RELEASES:
+            with self.subTest(release=release.commit), Machine(OPENED_AT) as machine:
+                cluster, data = RecordedCluster(machine, release, BINARY), machine.folder / "node-1"
+                (data / "cluster-version").write_text(f"{CURRENT_VERSION + 1}\n")
+                before = hashes(data)
+                cluster.start(1)
+                self.assertGreater(cluster.running[1].wait(PATIENCE_SECONDS), 0)
+                self.assertEqual(hashes(data), before)
+                self.assertIn(f"version {CURRENT_VERSION + 1}", machine.log("node-1"))
+                self.assertNotRegex(machine.log("node-1"), ADVICE_TO_DISCARD)
 
     def test_no_text_advises_to_discard_data(self):
         self.assertRegex("then start the cluster with empty data folders", ADVICE_TO_DISCARD)

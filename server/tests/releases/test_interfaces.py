@@ -12,7 +12,7 @@ from api import compile_descriptors
 from cluster import Cluster
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from machine import ROOT, Machine, binary_under_test
-from release import FIRST, LATER_RELEASES, RELEASES, SECOND
+from release import FIRST, LATER_RELEASES, RELEASES
 
 BINARY = binary_under_test()
 
@@ -55,7 +55,8 @@ class Interfaces(unittest.TestCase):
         ]:
             changed = FileDescriptorSet.FromString(compile_descriptors(ROOT))
             change(named(changed.file, "verdict/v1/verdict.proto"))
-            self.assertTrue(lost_in_grpc(SECOND, changed.SerializeToString()))
+            for release in LATER_RELEASES:
+                self.assertTrue(lost_in_grpc(release, changed.SerializeToString()), release)
             self.assertEqual(bool(lost_in_grpc(FIRST, changed.SerializeToString())), is_on_the_wire)
 
     def test_bare_error_details_reach_a_client_of_the_first_release(self):
@@ -69,20 +70,21 @@ class Interfaces(unittest.TestCase):
         )
 
     def test_openapi(self):
-        self.start_one_node(SECOND)
+        self.start_one_node(LATER_RELEASES[-1])
         today = surface.openapi_facts(json.loads(surface.fetch(self.machine, 1, "/openapi.json")))
         for release in LATER_RELEASES:
             self.assertEqual(sorted(surface.openapi_facts(release.read("openapi")) - today), [], release)
 
     def test_a_change_of_openapi_is_noticed(self):
-        text, released = json.dumps(SECOND.read("openapi")), surface.openapi_facts(SECOND.read("openapi"))
-        for old, new in [
-            ('"post"', '"put"'),
-            ('"log_index"', '"index"'),
-            ('"integer"', '"string"'),
-            ('"required": [', '"required": ["more", '),
-        ]:
-            self.assertTrue(released - surface.openapi_facts(json.loads(text.replace(old, new))), old)
+        for document in [release.read("openapi") for release in LATER_RELEASES]:
+            text, released = json.dumps(document), surface.openapi_facts(document)
+            for old, new in [
+                ('"post"', '"put"'),
+                ('"log_index"', '"index"'),
+                ('"integer"', '"string"'),
+                ('"required": [', '"required": ["more", '),
+            ]:
+                self.assertTrue(released - surface.openapi_facts(json.loads(text.replace(old, new))), old)
 
     def test_commands_flags_and_variables(self):
         invented = {"tx none", "tx list --none", "tx list --none=", "tx list --output=none", "tx list --in-doubt="}
@@ -97,9 +99,10 @@ class Interfaces(unittest.TestCase):
         for changed in [{"notes": [{"at_ms": 1}]}, {"words": [{"at_ms": "1"}]}, {"words": []}]:
             self.assertTrue(released - surface.json_facts("tx", changed))
         catalog = self.machine.run(BINARY, "metrics", "list")
-        released = set(SECOND.read("metrics")) & surface.metric_facts(catalog, "")
-        for old in ("verdict_leads", "counter", "outcome"):
-            self.assertTrue(released - surface.metric_facts(catalog.replace(old, "other"), ""), old)
+        for release in LATER_RELEASES:
+            released = set(release.read("metrics")) & surface.metric_facts(catalog, "")
+            for old in ("verdict_leads", "counter", "outcome"):
+                self.assertTrue(released - surface.metric_facts(catalog.replace(old, "other"), ""), old)
 
     def refusal_of(self, keys, *, as_variables):
         """`resource check` reads the configuration as a node does. With a valid one it prints a report."""

@@ -2,21 +2,24 @@
 
 Each kind of transaction is made twice: once for the snapshot, and once for the log after it. The wallet `late` and the
 databases are out of the nodes' reach, which keeps transactions open. Node 1 ends with an entry that no other node has,
-and node 3 lacks committed entries.
+and node 3 lacks committed entries. From cluster version 5 on, the release also writes a backup.
 """
 
+import json
 import re
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import grpc
-from cluster import FREQUENT_SNAPSHOTS, NODES, Cluster, debit
-from machine import stop, wait_for
-from transfers import disconnect_databases, record_transfers
+import payments
+from cluster import FREQUENT_SNAPSHOTS, NODES, RETIRED, Cluster, debit
+from machine import PATIENCE_SECONDS, stop, wait_for
+from transfers import SYSTEM, disconnect_databases, record_transfers
 
 DAY_MS = 86_400_000
-OPEN_LIMIT = 32
+# So many waiting sagas of one hour get a section of their own in a snapshot.
+CROWD = 64
 TOO_MUCH = 1_000_000
 NOTE = {"who": "operator", "why": "the wallet was restored"}
 TABLES = f"""
@@ -41,7 +44,7 @@ max_vote_ms = {DAY_MS}
 transaction_ms = {DAY_MS}
 grace_ms = {2 * DAY_MS}
 [limits]
-open = {OPEN_LIMIT}
+open = OPEN_LIMIT
 [log]
 election_min_ms = 500
 election_max_ms = 1000
@@ -51,19 +54,43 @@ lifetime_ms = {DAY_MS}
 """
 
 
+def step(number: int, resource: str, payload: object = None) -> dict[str, object]:
+    """A step that follows the one before it. A text is sent as it is, anything else as JSON."""
+    text = payload if isinstance(payload, str) else json.dumps(payload)
+    return {"number": number, "resource": resource, "payload": text.encode(), "after": [number - 1][: number - 1]}
+
+
+def refused_saga(xid: bytes, key: str) -> dict[str, Any]:
+    """The request of a saga that is aborted, and keeps its key."""
+    saga = {"xid": xid, "key": key, "steps": [debit(1, "wallet", key, TOO_MUCH)], "reply_when": "END"}
+    return {"saga": saga, "keep_aborted": True}
+
+
 class Workload:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster, self.machine = cluster, cluster.machine
         self.xids: dict[str, bytes] = {}
         self.epochs: dict[str, list[int]] = {}
         self.tokens: dict[str, str] = {}
+        self.waiting: list[str] = []
+        self.open_limit = 32 if cluster.release.is_early else CROWD + 16
 
     def record(self, sources: Path) -> None:
         cluster, release = self.cluster, self.cluster.release
-        cluster.configure(TABLES if release.is_first else re.sub(r"_ms = (\d+)", r' = "\1ms"', TABLES))
+        tables = TABLES if release.is_first else re.sub(r"_ms = (\d+)", r' = "\1ms"', TABLES)
+        tables = tables.replace("OPEN_LIMIT", str(self.open_limit))
+        cluster.configure(tables)
         disconnect_databases(self.machine)
         cluster.variables |= FREQUENT_SNAPSHOTS
         cluster.restart()
+        if not release.is_early:
+            # A node with `join` founds no cluster, so the key comes after the first start.
+            cluster.catch_up()
+            cluster.configure(f'join = ["127.0.0.1:7401"]\n{tables}{payments.TABLE}')
+            cluster.variables |= payments.payment_variables(self.machine)
+            cluster.variables["VERDICT_JOIN"] = ",".join(cluster.addresses.values())
+            payments.serve_payments(self.machine)
+            cluster.restart()
         wallet = cluster.start_wallet("wallet")
         self.prepare_late_branches()
         self.add_work("snapshot")
@@ -80,12 +107,16 @@ class Workload:
         cluster.kill(3)
         self.reach_open_limit()
         stop(wallet)
-        unacknowledged = self.leave_unacknowledged_entry()
-        release.pack("cluster", self.machine.folder, ["*.toml", "*.db*", *(f"node-{node}/**/*" for node in NODES)])
         xids = {name: xid.hex() for name, xid in self.xids.items()}
-        release.write(
-            "work", {"xids": xids, "epochs": self.epochs, "tokens": self.tokens, "tail": unacknowledged.hex()}
-        )
+        work: dict[str, object] = {"xids": xids, "epochs": self.epochs, "tokens": self.tokens}
+        if not release.is_early:
+            self.check_folders()
+            work["cluster_version"] = cluster.call("Cluster/GetVersion").cluster_version
+            cluster.run("backup", "backup")
+            release.write_bytes("backup", (self.machine.folder / "backup").read_bytes())
+        release.write("work", {**work, "tail": self.leave_unacknowledged_entry().hex()})
+        folders = [pattern for node in NODES for pattern in (f"node-{node}.toml", f"node-{node}/**/*")]
+        release.pack("cluster", self.machine.folder, ["*.db*", *folders])
 
     def xid(self, name: str) -> bytes:
         return self.xids.setdefault(name, self.machine.new_xid())
@@ -133,6 +164,11 @@ class Workload:
         if not self.cluster.release.is_first:
             self.add_sagas(part)
             self.add_settings(part)
+        if not self.cluster.release.is_early:
+            self.add_resources(part)
+            self.add_long_sagas(part)
+            self.add_pack(part)
+            self.add_and_remove_node(RETIRED[part])
 
     def add_sagas(self, part: str) -> None:
         for kind, state, resource, step in [
@@ -157,11 +193,71 @@ class Workload:
         name = f"{part} tenant"
         self.send(name, "Commit", "ENDED COMMITTED", branches=[debit(1, "wallet", name)], token=self.tokens[part])
 
+    def add_resources(self, part: str) -> None:
+        for name, address in [("approval", "signal"), ("pause", "timer"), ("payments", "web"), (part, f"xa:{part}")]:
+            if part == "snapshot" or name == part:
+                self.cluster.run("resource", "add", name, address)
+        # What `verdict resource confirm` stores. The log corrects the snapshot, and matches the database of the tests.
+        identity = f"{SYSTEM}/{2 if part == 'snapshot' else 1}"
+        self.cluster.run("resource", "add", "accounts", f"database:{identity}")
+
+    def add_long_sagas(self, part: str) -> None:
+        call = self.cluster.call
+
+        def start(kind: str, *steps: dict[str, object]) -> bytes:
+            name = f"{part} saga {kind}"
+            xid = self.xids[name] = self.machine.new_postdated_xid(7)
+            saga = {"xid": xid, "key": name, "steps": steps, "time_limit_ms": 3 * DAY_MS, "reply_when": "SUBMITTED"}
+            call("Sagas/Run", saga=saga)
+            if kind == "with dropped results":
+                wait_for(f"{name} ends", lambda: self.cluster.state(xid) == "ENDED COMMITTED")
+                return xid
+            wait_for(f"{name} waits", lambda: call("Sagas/Find", xid=xid, details=True).steps[1].HasField("run"))
+            self.waiting.append(name)
+            return xid
+
+        # Before version 5, an input had at most 4 KiB and a result 1 KiB.
+        charge = step(1, "payments", {"id": f"charge-{part}", "note": "long " * 1000})
+        receipt = step(3, "payments", {"charge": {"$result": "1/id"}, "approval": {"$result": "2"}})
+        start("to approve", charge, step(2, "approval"), receipt)
+        start("to reject", charge, step(2, "approval"))
+        start("with dropped results", charge)
+        first, last = debit(1, "wallet", f"{part} saga with a timer"), step(4, "payments", {"$result": "3"})
+        xid = start("with a timer", first, step(2, "pause", "3h"), step(3, "approval"), last)
+        call("Sagas/Signal", xid=xid, vote="PREPARED", result=b'{"by": "an early approval"}')
+        for number in range(CROWD if part == "snapshot" else 0):
+            start(f"in a crowd {number}", step(1, "payments", {"id": number}), step(2, "pause", "3h"))
+        name = f"{part} saga kept aborted"
+        call("Sagas/Run", **refused_saga(self.xid(name), name))
+
+    def add_pack(self, part: str) -> None:
+        """One entry ends these transactions, so the history writes their rows into one pack."""
+        call, name = self.cluster.call, f"{part} pack"
+        session = {"name": name, "epoch": call("Sessions/Open", name=name, instance=bytes([1] * 16)).epoch}
+        for number in range(4):
+            self.send(f"{name} {number}", "Begin", "ACTIVE", session=session)
+        call("Sessions/Open", name=name, instance=bytes([2] * 16))
+
+    def check_folders(self) -> None:
+        for folder in (self.machine.folder / f"node-{node}" for node in NODES):
+            for section in ("open-part-", "remarks-part-", "raft.retired-"):
+                assert any(folder.glob(f"section-{section}*")), f"the snapshot of {folder.name} has no {section}"
+
+    def add_and_remove_node(self, node: int) -> None:
+        cluster = self.cluster
+        cluster.configure_joiner(node)
+        cluster.start(node)
+        process = cluster.running.pop(node)
+        cluster.run("cluster", "add", node, self.machine.address(f"node-{node}"))
+        cluster.run("cluster", "remove", node)
+        assert process.wait(PATIENCE_SECONDS) == 0
+
     def reach_open_limit(self) -> None:
         """The first release counts heuristic transactions. Later rules would commit what it aborts here (s132)."""
         call, fillers = self.cluster.call, []
-        uncounted = 0 if self.cluster.release.is_first else 2
-        for _ in range(OPEN_LIMIT + uncounted - len(call("Transactions/List").transactions)):
+        # Long sagas have a limit of their own.
+        uncounted = 0 if self.cluster.release.is_first else 2 + len(self.waiting)
+        for _ in range(self.open_limit + uncounted - len(call("Transactions/List", limit=1000).transactions)):
             fillers.append(call("Transactions/Begin", xid=self.machine.new_xid()).xid)
         xid = self.xid("over the limit")
         with suppress(grpc.RpcError):

@@ -1,0 +1,42 @@
+"""A web service for the steps of sagas. It replies with the body of the request."""
+
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from machine import Machine
+
+TABLE = """
+[web.payments]
+action = "http://127.0.0.1:7503/charges"
+undo = "DELETE http://127.0.0.1:7503/charges/{id}"
+"""
+
+
+def payment_variables(machine: Machine) -> dict[str, str]:
+    url = f"http://{machine.address('payments')}/charges"
+    return {"VERDICT_WEB__PAYMENTS__ACTION": url, "VERDICT_WEB__PAYMENTS__UNDO": f"DELETE {url}/{{id}}"}
+
+
+def serve_payments(machine: Machine) -> set[str]:
+    """Returns the set to which it adds each request."""
+    requests: set[str] = set()
+
+    class Handler(BaseHTTPRequestHandler):
+        def reply(self) -> None:
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            requests.add(f"{self.command} {self.path} {self.headers['Idempotency-Key']} {body.decode()}")
+            self.send_response(200)
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+        do_POST = do_DELETE = reply
+
+        def log_message(self, format: str, *args: object) -> None:
+            pass
+
+    host, port = machine.address("payments").split(":")
+    server = machine.enter_context(ThreadingHTTPServer((host, int(port)), Handler))
+    threading.Thread(target=server.serve_forever, args=[0.05], daemon=True).start()
+    machine.callback(server.shutdown)
+    return requests
