@@ -1,18 +1,36 @@
-"""The released Python and TypeScript programs run unchanged with today's SDKs and server."""
+"""The released Python and TypeScript programs run unchanged with today's SDKs and server. No SDK loses a name."""
 
 import sys
 import unittest
 
+import java_names
 from cluster import Cluster
 from machine import HERE, ROOT, Machine, binary_under_test
-from release import LATER_RELEASES
+from release import LATER_RELEASES, RECENT_RELEASES
 
 BINARY = binary_under_test()
 TYPESCRIPT = ROOT / "sdk/typescript"
+JAVAP = """
+public class a.Client<T> extends a.Hidden implements java.util.Map<T, T>, java.lang.AutoCloseable {
+  public static final int LIMIT;
+  public T get(int) throws java.io.IOException;
+  protected void reset();
+}
+public interface a.Client$Step {
+  public abstract void run();
+  public default void undo();
+}
+class a.Hidden {
+  public void internal();
+}
+public interface a.Hidden$Inner {
+  public void internal();
+}
+"""
 
 
-def lost_in_python(released, today):
-    """An argument may become optional. No other one may become required."""
+def lost_facts(released, today):
+    """An argument, or a method that subclasses implement, may become optional. No other one may become required."""
     required = {fact for fact in released | today if " requires " in fact}
     newly_required = {fact for fact in required - released if fact.split()[0] in released}
     return sorted(released - today - required | newly_required)
@@ -77,15 +95,54 @@ class Programs(unittest.TestCase):
         for release in LATER_RELEASES:
             with self.subTest(release=release.commit), Machine() as machine:
                 released = release.read("python")
-                self.assertEqual(
-                    lost_in_python(set(released["facts"]), python_facts(machine, *released["modules"])), []
-                )
+                self.assertEqual(lost_facts(set(released["facts"]), python_facts(machine, *released["modules"])), [])
 
     def test_the_names_of_typescript(self):
         with Machine() as machine:
             today = typescript_facts(machine, TYPESCRIPT / "dist/index.d.ts")
         for release in LATER_RELEASES:
             self.assertEqual(sorted(set(release.read("typescript")) - today), [], release)
+
+    def test_the_names_of_java(self):
+        with Machine() as machine:
+            today = java_names.java_facts(machine, ROOT)
+        for release in RECENT_RELEASES:
+            released = set(release.read("java"))
+            self.assertEqual(lost_facts(released, today), [], release)
+            for name in ("dev.verdict.Verdict", "dev.verdict.jta.", "dev.verdict.spring.", "dev.verdict.testing."):
+                self.assertTrue(lost_facts(released, {fact for fact in today if not fact.startswith(name)}), name)
+            self.assertEqual(lost_facts(released, today - {"property verdict.nodes"}), ["property verdict.nodes"])
+
+    def test_a_change_of_java_is_noticed(self):
+        def lost(old, new):
+            self.assertIn(old, JAVAP)
+            return lost_facts(java_names.class_facts(JAVAP), java_names.class_facts(JAVAP.replace(old, new)))
+
+        for old, new in [
+            ("public class", "class"),
+            ("public class", "public final class"),
+            ("public class", "public abstract class"),
+            (", java.lang.AutoCloseable", ""),
+            ("get(int)", "find(int)"),
+            ("get(int)", "get(long)"),
+            (" throws java.io.IOException", ""),
+            ("public T", "protected T"),
+            ("public T", "public static T"),
+            ("public T", "public final T"),
+            ("  protected void reset();\n", ""),
+            ("  public static final int LIMIT;\n", ""),
+            ("public default", "public abstract"),
+            ("run();", "run();\n  public abstract void more();"),
+        ]:
+            self.assertTrue(lost(old, new), new or old)
+        for old, new in [
+            ("protected void", "public synchronized void"),
+            ("public abstract", "public default"),
+            ("run();", "run();\n  public default void more();"),
+            ("Hidden", "Renamed"),
+            ("internal()", "other()"),
+        ]:
+            self.assertEqual(lost(old, new), [], new)
 
     def test_a_change_of_python_is_noticed(self):
         def facts(method):
@@ -94,9 +151,9 @@ class Programs(unittest.TestCase):
 
         with Machine() as machine:
             released = facts("get(a, b=0)")
-            self.assertFalse(lost_in_python(released, facts("get(a=0, b=0, c=0)")))
+            self.assertFalse(lost_facts(released, facts("get(a=0, b=0, c=0)")))
             for changed in ["find(a, b=0)", "get(a, c=0)", "get(a, b)", "get(a, *, b=0)", "get(a, b=0, *, c)"]:
-                self.assertTrue(lost_in_python(released, facts(changed)), changed)
+                self.assertTrue(lost_facts(released, facts(changed)), changed)
 
     def test_a_change_of_typescript_is_noticed(self):
         def facts(members):
