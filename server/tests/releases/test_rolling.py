@@ -1,4 +1,4 @@
-"""Nodes of release 487a5e0 and today's nodes in one cluster (s129, s130). Only in the full run."""
+"""Nodes of a release and today's nodes in one cluster (s129, s130). Only in the full run."""
 
 import itertools
 import json
@@ -8,11 +8,12 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import grpc
 import verdict
 from build import build, check_out
 from cluster import CURRENT_VERSION, FREQUENT_SNAPSHOTS, NODES, WALLETS, Cluster, debit
 from machine import FULL, PATIENCE_SECONDS, Machine, binary_under_test, stop, wait_for
-from release import SECOND
+from release import SECOND, THIRD
 
 NEW = binary_under_test()
 TABLES = """
@@ -76,13 +77,16 @@ class Load:
 
 
 @unittest.skipUnless(FULL, "needs the released program: set VERDICT_TEST_FULL=1")
-class Rolling(unittest.TestCase):
+class Rolling:
+    """The tests for each `release`. The environment variable `variable` may name its program."""
+
     @classmethod
     def setUpClass(cls):
-        cls.old = Path(os.environ.get("VERDICT_RELEASED_BINARY") or build(check_out(SECOND.commit))).resolve()
+        cls.old = Path(os.environ.get(cls.variable) or build(check_out(cls.release.commit))).resolve()
+        cls.old_version = cls.release.cluster_version
 
     def form(self, machine, *programs, variables=()):
-        cluster = Cluster(machine, SECOND, NEW)
+        cluster = Cluster(machine, self.release, NEW)
         cluster.configure(TABLES)
         cluster.variables.update(variables)
         for node, program in zip(NODES, programs, strict=True):
@@ -98,10 +102,12 @@ class Rolling(unittest.TestCase):
         cluster.catch_up()
 
     def upgrade(self, cluster, load):
-        self.assertEqual(cluster.versions(), {4})
+        self.assertEqual(cluster.versions(), {self.old_version})
         before = cluster.catch_up()
         cluster.run("cluster", "upgrade")
-        cluster.compare_digests(after=before)
+        # Only a change of the version makes the nodes compute a digest at once.
+        if self.old_version < CURRENT_VERSION:
+            cluster.compare_digests(after=before)
         load.finish()
         cluster.compare_ledgers()
         self.assertEqual(cluster.versions(), {CURRENT_VERSION})
@@ -131,7 +137,11 @@ class Rolling(unittest.TestCase):
                 # All stop at once, so that no further snapshot hides a difference.
                 cluster.variables["VERDICT_LOG__KEEP_ENTRIES"] = "1000000"
                 cluster.compare_ledgers()
-                self.assertEqual(cluster.versions(), {4})
+                self.assertEqual(cluster.versions(), {self.old_version})
+
+
+class FromSecond(Rolling, unittest.TestCase):
+    release, variable = SECOND, "VERDICT_RELEASED_BINARY"
 
     def test_s129_an_old_founder_keeps_the_cluster_at_version_4(self):
         for old in (1, 3):
@@ -183,6 +193,68 @@ class Rolling(unittest.TestCase):
                 load.finish()
                 cluster.compare_ledgers()
                 self.assertEqual(cluster.versions(), {CURRENT_VERSION})
+
+
+class FromThird(Rolling, unittest.TestCase):
+    """These hold whether or not today's program has a higher cluster version than the release."""
+
+    release, variable = THIRD, "VERDICT_RELEASED_BINARY_74D4B98"
+
+    def test_an_old_founder_keeps_the_cluster_at_its_version(self):
+        with Machine() as machine:
+            cluster = self.form(machine, NEW, NEW, self.old)
+            load = Load(cluster)
+            for leader in (1, 3):
+                cluster.lead(leader)
+                result = cluster.attempt("cluster", "upgrade")
+                if self.old_version == CURRENT_VERSION:
+                    self.assertEqual(result.returncode, 0, result)
+                elif leader == 1:
+                    # An old leader knows of no higher version, so only a new one has something to refuse.
+                    self.assertEqual(result.returncode, 1, result)
+                    self.assertRegex(result.stderr, "version|program")
+                load.proceed()
+                self.assertEqual(cluster.versions(), {self.old_version})
+            self.replace(cluster, 3, NEW)
+            self.upgrade(cluster, load)
+
+    def test_only_a_higher_cluster_version_closes_the_way_back(self):
+        with Machine() as machine:
+            cluster = self.form(machine, NEW, NEW, self.old, variables=FREQUENT_SNAPSHOTS)
+            self.replace(cluster, 3, NEW)
+            load = Load(cluster)
+            cluster.run("cluster", "upgrade")
+            load.proceed()
+            self.assertEqual(cluster.versions(), {CURRENT_VERSION})
+            stop(cluster.running.pop(3))
+            logged = len(machine.log("node-3"))
+            cluster.start(3, binary=self.old)
+            if self.old_version < CURRENT_VERSION:
+                self.assertGreater(cluster.running.pop(3).wait(PATIENCE_SECONDS), 0)
+                self.assertIn(f"version {CURRENT_VERSION}", machine.log("node-3")[logged:])
+                cluster.start(3)
+            cluster.lead(3)
+            load.finish()
+            cluster.compare_ledgers()
+            self.assertEqual(cluster.versions(), {CURRENT_VERSION})
+
+    def test_an_old_leader_leaves_a_database_unchecked(self):
+        def check(node):
+            return cluster.call("Databases/CheckDatabase", at=node, resource="wallet", database="shop", server="a")
+
+        with Machine() as machine:
+            cluster = self.form(machine, self.old, NEW, NEW)
+            load = Load(cluster)
+            for leader in (1, 3):
+                cluster.lead(leader)
+                reply = check(2)
+                # A new leader knows that the wallet is no database.
+                self.assertEqual((bool(reply.unchecked), bool(reply.mismatch)), (leader == 1, leader == 3), reply)
+                with self.assertRaises(grpc.RpcError) as refused:
+                    check(1)
+                self.assertEqual(refused.exception.code(), grpc.StatusCode.UNIMPLEMENTED)
+                load.proceed()
+            load.finish()
 
 
 if __name__ == "__main__":
