@@ -37,7 +37,7 @@ def record_answers(machine: Machine, release: Release, binary: Path) -> None:
     cluster.finish_work()
     release.write("results", cluster.results())
     if not release.is_first:
-        exposition = "".join(surface.fetch(machine, node, "/metrics") for node in cluster.running)
+        exposition = surface.scrape(cluster)
         release.write("metrics", surface.metric_facts(machine.run(binary, "metrics", "list"), exposition))
     release.write("outputs", surface.output_facts(cluster))
 

@@ -78,6 +78,12 @@ def fetch(machine: Machine, node: int, path: str) -> str:
         return str(reply.read().decode())
 
 
+def scrape(cluster: RecordedCluster) -> str:
+    """The metrics of all nodes. That of rejected calls appears only after the first such call."""
+    assert cluster.answer("Transactions/Commit", xid=b"short") == "INVALID_ARGUMENT"
+    return "".join(fetch(cluster.machine, node, "/metrics") for node in cluster.running)
+
+
 def metric_facts(catalog: str, exposition: str) -> set[str]:
     """From `verdict metrics list` and from /metrics."""
     facts = set(re.findall(r"(?m)^# TYPE .*", exposition))

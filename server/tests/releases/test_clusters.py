@@ -53,9 +53,8 @@ class Clusters(unittest.TestCase):
                 cluster.finish_work()
                 self.check("finished", release.read("results"), cluster.results())
                 if not release.is_first:
-                    exposition = "".join(surface.fetch(machine, node, "/metrics") for node in NODES)
                     catalog = machine.run(BINARY, "metrics", "list")
-                    self.check_facts("metrics", release, surface.metric_facts(catalog, exposition))
+                    self.check_facts("metrics", release, surface.metric_facts(catalog, surface.scrape(cluster)))
                 cluster.compare_ledgers()
                 self.assertEqual(cluster.versions(), {CURRENT_VERSION})
                 self.check("restarted", release.read("results"), cluster.results())
