@@ -15,6 +15,7 @@ import type {
   BranchCall, BranchId, OnePhaseCall, OnePhaseReply, Participant, PrepareCall, PrepareReply, SettleReply, StepContext,
 } from "./participant.js";
 import type { Pool, PoolConnection, Queryable } from "./postgres.js";
+import { messageOf } from "./report.js";
 import { type Fence, type Recorded, type Reply, type Request, type Row, type WorkResult, admit, afterWork, plan } from "./rules.js";
 import { MysqlStore } from "./store-mysql.js";
 import { PostgresStore } from "./store-postgres.js";
@@ -251,8 +252,8 @@ export class BranchTable implements Participant {
         return { vote, result: Buffer.alloc(0), noConfirm: false };
       }
       const value = yield* waitForHandler(handler.run(db, stepCall(branch, payload, step)));
-      const result = value === undefined ? Buffer.alloc(0) : jsonBytes(value);
-      if (result.length > MAX_RESULT) throw resultTooLong(result);
+      const result = encodeResult(value);
+      if (result instanceof Refusal) throw result;
       return { vote: "PREPARED", result, noConfirm: !handler.confirm };
     } catch (error) {
       if (error instanceof Refusal) return { vote: "REFUSED", reason: reasonOf(error.text, error.code, error.retryable) };
@@ -305,8 +306,18 @@ function isRefusable(request: Request, isTemporary: boolean): boolean {
   return !step || (!isTemporary && !step.retriable);
 }
 
-/** @internal */
-export function resultTooLong(result: Buffer): Refusal {
+/**
+ * Returns the bytes of a step's result, or why it cannot be kept.
+ * @internal
+ */
+export function encodeResult(value: unknown): Buffer | Refusal {
+  let result: Buffer;
+  try {
+    result = value === undefined ? Buffer.alloc(0) : jsonBytes(value);
+  } catch (error) {
+    return new Refusal(`its result is not JSON: ${messageOf(error)}`, "RESULT_NOT_JSON");
+  }
+  if (result.length <= MAX_RESULT) return result;
   return new Refusal(`its result has ${result.length} bytes, at most ${MAX_RESULT} are kept`, "RESULT_TOO_LONG");
 }
 

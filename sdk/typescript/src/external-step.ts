@@ -11,7 +11,7 @@
  */
 
 import { jsonBytes, method, readResult } from "./api.js";
-import { BranchTable, MAX_RESULT, Refusal, type StepCall, resultTooLong, stepCall } from "./branch-table.js";
+import { BranchTable, MAX_RESULT, Refusal, type StepCall, encodeResult, stepCall } from "./branch-table.js";
 import { Gates } from "./gates.js";
 import type { MysqlPool, PostgresPool } from "./lease.js";
 import type {
@@ -129,17 +129,16 @@ export class ExternalStep implements Participant {
   /** Returns the step's record. Another process may have written it meanwhile. */
   async #callProvider(call: BranchCall & Partial<OnePhaseCall>, intention: Row, isFinal: boolean): Promise<Row | undefined> {
     const step = await this.#readIntention(call, intention);
-    let answer: Row;
+    let value: unknown;
+    let refusal: Refusal | undefined;
     try {
-      const value = throwIfError(await this.handler.call(step));
-      const result = value === undefined ? EMPTY : jsonBytes(value);
-      answer = isFinal ? { state: State.Committed, result } : { state: State.Done, payload: intention.payload, result };
+      value = throwIfError(await this.handler.call(step));
     } catch (error) {
       if (!(error instanceof Refusal)) throw error;
       if (call.step?.retriable) throw new Error(`a retriable step cannot refuse, and is repeated: ${error.text}`, { cause: error });
-      answer = refusedRow(error);
+      refusal = error;
     }
-    if (answer.result && answer.result.length > MAX_RESULT) answer = await this.#dropResult(step, answer, answer.result);
+    const answer = refusal ? refusedRow(refusal) : await this.#keepResult(step, intention, value, isFinal);
     const row = await this.table.recordOnce(call, answer);
     if (row?.state === State.RolledBack && answer.state !== State.Refused) {
       throw new Error(`step ${step.key} took effect while it was finished by hand: check it at the provider`);
@@ -147,19 +146,22 @@ export class ExternalStep implements Participant {
     return row;
   }
 
-  /** The call has taken effect, so it can refuse only after its undo. */
-  async #dropResult(step: StepCall<unknown>, answer: Row, result: Buffer): Promise<Row> {
-    const tooLong = resultTooLong(result);
-    if (answer.state === State.Committed) {
-      warn("VERDICT_RESULT_TOO_LONG", `dropped the result of step ${step.key}, which cannot be undone: ${tooLong.text}`);
+  /** The call has taken effect. So if its result cannot be kept, it can refuse only after its undo. */
+  async #keepResult(step: StepCall<unknown>, { payload }: Row, value: unknown, isFinal: boolean): Promise<Row> {
+    const result = encodeResult(value);
+    if (!(result instanceof Refusal)) return isFinal ? { state: State.Committed, result } : { state: State.Done, payload, result };
+    if (isFinal) {
+      warn(`VERDICT_${result.code}`, `dropped the result of step ${step.key}, which cannot be undone: ${result.text}`);
       return { state: State.Committed };
     }
-    await this.#undo(step.branch, answer);
-    return refusedRow(tooLong);
+    if (result.code === "RESULT_TOO_LONG") await this.#undo(step.branch, { payload, result: jsonBytes(value) });
+    else await this.#undo(step.branch, { payload }, value);
+    return refusedRow(result);
   }
 
-  async #undo(branch: BranchId, { payload = EMPTY, result = EMPTY }: Row): Promise<void> {
-    const step = { ...stepCall(branch, payload, null), result: readResult(result), rawResult: result };
+  /** `value` stands for a result that has no bytes. */
+  async #undo(branch: BranchId, { payload = EMPTY, result = EMPTY }: Partial<Row>, value = readResult(result)): Promise<void> {
+    const step = { ...stepCall(branch, payload, null), result: value, rawResult: result };
     throwIfError(await this.handler.undo(step, `${step.key}/undo`, step.result));
   }
 }

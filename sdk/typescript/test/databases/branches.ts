@@ -142,7 +142,9 @@ describe("branches", LIMIT, () => {
     assert.throws(() => client.saga().step("steps", value), refused);
     const run = async (db: Session) => db.query(insert("a")).then(() => value);
     const table = await BranchTable.open(postgresPool(bankUrl), { run, undo: async () => undefined });
-    await assert.rejects(table.prepare(stepCall()), refused);
+    const { vote, reason } = await table.prepare(stepCall());
+    assert.equal(vote, "REFUSED");
+    assert.match(reason?.text ?? "", refused);
     for (const event of [{ payload: value }, { payload: {}, headers: value as never }]) {
       await assert.rejects(client.atomic(async (order) => new Outbox().add(await bank.enlist(order), "t", { key: "k", ...event })), refused);
     }

@@ -8,7 +8,7 @@ import { join } from "node:path";
 import { type TestContext, before, describe, test } from "node:test";
 import Database from "better-sqlite3";
 import {
-  BranchTable, ExternalStep, type Participant, Participants, type SagaHandle, type Status, type StepCall,
+  BranchTable, ExternalStep, type Participant, Participants, type Queryable, type SagaHandle, type Status, type StepCall,
 } from "verdict-client";
 import { type TestNode, startNode } from "verdict-client/testing";
 import { type Charge, Provider, payments } from "../payments.js";
@@ -158,6 +158,35 @@ for (const [kind, server] of [["postgres", bankUrl], ["mysql", shopUrl], ["sqlit
       const warnings = t.mock.method(process, "emitWarning", () => undefined);
       assertEnded(await (await start("pivot", { cents: 850, note: LONGEST })).wait(), "COMMITTED", [850, -850, 850]);
       assert.ok(warnings.mock.calls.some((call) => /dropped the result/.test(String(call.arguments[0]))));
+    });
+
+    void test("a charge whose result is not JSON is refunded, unless it is the pivot", async (t) => {
+      const { address, start, assertEnded } = await setUp(t, false);
+      const { call, undo } = payments(address);
+      const withRate = async (step: StepCall<Charge>) => ({ ...(await call(step)), rate: NaN });
+      await attach(t, await ExternalStep.open(database, { call: withRate, undo }));
+      const status = await (await start("step", { cents: 850 })).wait({ timeoutMs: 30_000 });
+      assertEnded(status, "ABORTED", [850, -850]);
+      assert.equal(status.decision?.sourceCode, "RESULT_NOT_JSON");
+      const warnings = t.mock.method(process, "emitWarning", () => undefined);
+      assertEnded(await (await start("pivot", { cents: 850 })).wait({ timeoutMs: 30_000 }), "COMMITTED", [850, -850, 850]);
+      assert.ok(warnings.mock.calls.some((each) => /dropped the result.*NaN/.test(String(each.arguments[0]))));
+    });
+
+    void test("a branch table refuses a result that is not JSON, and rolls its work back", async (t) => {
+      const own = sqlite(server ? ":memory:" : url);
+      const query = async (sql: string) => (server ? execute(url, sql) : own.prepare(sql)[sql.startsWith("SELECT") ? "all" : "run"]());
+      await query("CREATE TABLE rate (id int)");
+      const [insert, result] = ["INSERT INTO rate VALUES (1)", { rate: NaN }];
+      const run = server ? (db: Queryable) => db.query(insert).then(() => result) : (db: Database.Database) => db.exec(insert) && result;
+      await attach(t, await BranchTable.open(database as never, { run, undo: () => undefined } as never));
+      for (const as of ["step", "pivot"] as const) {
+        const saga = node.client.saga();
+        saga[as]("payments", null);
+        const { decision } = await (await saga.start()).wait({ timeoutMs: 30_000 });
+        assert.deepEqual([decision?.outcome, decision?.sourceCode], ["ABORTED", "RESULT_NOT_JSON"]);
+      }
+      assert.deepEqual(await query("SELECT id FROM rate"), []);
     });
 
     void test("late calls and steps that were finished by hand do not reach the provider", async (t) => {
