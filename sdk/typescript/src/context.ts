@@ -8,7 +8,9 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { isXid, payloadBytes, xidText } from "./api.js";
+import { WatchedPromise } from "./awaited.js";
 import type { Client } from "./client.js";
+import { HeldResponse } from "./held-response.js";
 
 /** How many branches and calls each caller can number. */
 export const MAX_STEP = 255;
@@ -30,6 +32,19 @@ export type HeaderSource =
 export class InvalidContext extends Error {
   override readonly name = "InvalidContext";
   readonly status = 400;
+}
+
+/** What has to wait for the enlists of a context: a response, or the commit of the transaction that has made the context. */
+interface EnlistOwner {
+  add(name: string, enlist: WatchedPromise<void>): unknown;
+}
+
+const owners = new WeakMap<TransactionContext, EnlistOwner>();
+
+/** @internal */
+export function ownedBy(owner: EnlistOwner | undefined, context: TransactionContext): TransactionContext {
+  if (owner) owners.set(context, owner);
+  return context;
 }
 
 /** The transaction that a call belongs to, and the branch number that is reserved for the called service. */
@@ -62,7 +77,13 @@ export class TransactionContext implements TransactionScope {
    *
    * After `Refused`, do nothing. After `Unknown`, reply with an error: the caller repeats its call or rolls back.
    */
-  async enlist(client: Client, resource: string, payload: Uint8Array | string): Promise<void> {
+  enlist(client: Client, resource: string, payload: Uint8Array | string): Promise<void> {
+    const call = WatchedPromise.of(this.#enlist(client, resource, payload));
+    owners.get(this)?.add(`${resource}: enlist`, call);
+    return call;
+  }
+
+  async #enlist(client: Client, resource: string, payload: Uint8Array | string): Promise<void> {
     await client.enlist(this.xid, { number: this.branch, resource, payload: payloadBytes(payload) });
   }
 
@@ -73,7 +94,7 @@ export class TransactionContext implements TransactionScope {
   callContext(): TransactionContext {
     const branch = nestedBranch(this.branch, this.#lastCall + 1);
     this.#lastCall += 1;
-    return new TransactionContext(this.xid, branch);
+    return ownedBy(owners.get(this), new TransactionContext(this.xid, branch));
   }
 }
 
@@ -92,10 +113,12 @@ export function runInScope<T>(scope: TransactionScope, work: () => T): T {
 /**
  * Makes middleware for Express and other frameworks with functions `(request, response, next)`. In the handlers behind it,
  * `currentTransaction` returns the `TransactionContext` of the request. A request with an invalid context is refused.
+ *
+ * The response waits for the request's enlists. If one that was not awaited fails, the caller gets an error instead.
  */
 export function transactionMiddleware() {
   return (
-    request: { headers: Record<string, string | string[] | undefined> }, _response: unknown, next: (error?: unknown) => void,
+    request: { headers: Record<string, string | string[] | undefined> }, response: unknown, next: (error?: unknown) => void,
   ): void => {
     let context: TransactionContext | undefined;
     try {
@@ -104,7 +127,7 @@ export function transactionMiddleware() {
       next(error);
       return;
     }
-    if (context) runInScope(context, () => next());
+    if (context) runInScope(ownedBy(HeldResponse.of(response), context), () => next());
     else next();
   };
 }

@@ -6,7 +6,9 @@
 
 import { randomUUID } from "node:crypto";
 import { jsonBytes, xidBytes } from "./api.js";
+import { WatchedPromise } from "./awaited.js";
 import { type Adapter, type AnyDatabase, type AsyncDatabase, type SqlValue, execute, runWith } from "./driver.js";
+import { findConnection } from "./guard.js";
 import { writeJson } from "./json.js";
 import { hasErrno } from "./mysql-server.js";
 import { checkText, warnOnce } from "./report.js";
@@ -121,7 +123,11 @@ export class Outbox {
   /** In SQLite, which is synchronous. */
   add(db: SqliteDatabase, topic: string, event: WrittenEvent): string;
   add(db: AnyDatabase, topic: string, event: WrittenEvent): Promise<string> | string {
-    return runWith(db, "warn if pg", (adapter) => this.#insert(adapter, rowOf(adapter, topic, event)));
+    const result = runWith(db, "warn if pg", (adapter) => this.#insert(adapter, rowOf(adapter, topic, event)));
+    if (typeof result === "string") return result;
+    const call = WatchedPromise.of(result);
+    findConnection(db, (_connection, guard) => void guard?.calls.add("outbox.add", call));
+    return call;
   }
 
   *#insert(db: Adapter, row: OutboxRow): Work<string> {

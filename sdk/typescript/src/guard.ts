@@ -7,10 +7,12 @@
  */
 
 import { setImmediate } from "node:timers/promises";
-import type { Awaitable } from "./awaited.js";
-import { hasMethod } from "./driver.js";
+import { type Awaitable, NeededCalls } from "./awaited.js";
+import { type KnexTransaction, hasMethod } from "./driver.js";
 import { messageOf } from "./report.js";
 import { type Dialect, type Reading, readSql, sqlOf } from "./statements.js";
+
+export type DriverConnection = Record<string, unknown> & { query(...values: unknown[]): unknown };
 
 type Methods = Record<string | symbol, (...values: unknown[]) => unknown>;
 
@@ -35,9 +37,28 @@ export function guardOf(connection: unknown): Guard<object> | undefined {
   return guards.get(connection as object);
 }
 
+/** Passes `use` the driver's connection beneath what the application has passed as its database, and its guard if it has one. */
+export function findConnection(database: unknown, use: (connection: DriverConnection, guard?: Guard<object>) => void): void {
+  const db = database as DriverConnection;
+  // The connection of a session, or the one with callbacks under a connection of `mysql2/promise`.
+  const guard = guardOf(db) ?? guardOf(db.connection);
+  if (guard) {
+    use(db, guard);
+  } else if (hasMethod(db, "$with")) {
+    findConnection((db.session as { client: unknown }).client, use);
+  } else if (hasMethod(db, "isCompleted")) {
+    // A transaction of Knex returns its own connection, which needs no release.
+    void (database as KnexTransaction).client.acquireConnection().then((taken) => findConnection(taken, use));
+  } else {
+    use(db);
+  }
+}
+
 export class Guard<Connection extends object> {
   /** Has the type and the methods of the driver's connection. */
   readonly connection: Connection;
+  /** Calls of this package with several statements, which can also fail between them. */
+  readonly calls = new NeededCalls();
   readonly #raw: Methods;
   readonly #dialect: Dialect;
   readonly #running = new Set<Promise<unknown>>();
@@ -79,14 +100,16 @@ export class Guard<Connection extends object> {
     const isUnfinished = this.#nested && !this.#nested.mayStayOpen;
     const unawaited = [...this.#checks].filter(([call]) => !call.isAwaited);
     for (const [call] of unawaited) call.ignoreUnhandled();
-    return this.#fault ?? unawaited[0]?.[1] ?? (isUnfinished ? "a nested transaction is still open: await its end" : undefined);
+    const fault = this.#fault ?? unawaited[0]?.[1] ?? this.calls.fault;
+    return fault ?? (isUnfinished ? "a nested transaction is still open: await its end" : undefined);
   }
 
   /** Like `close`, after the statements that the application has not awaited. Otherwise a part of its work would commit. */
   async finish(): Promise<string | undefined> {
     this.#isFinishing = true;
-    while (this.#running.size > 0) {
-      await Promise.allSettled(this.#running);
+    this.calls.markOverdue();
+    while (this.#running.size > 0 || this.calls.isRunning) {
+      await Promise.allSettled([...this.#running, this.calls.waitForAll()]);
       // Lets the caller send its next statement, as `Outbox.add` does.
       await setImmediate();
     }

@@ -6,38 +6,30 @@
  */
 
 import { WatchedPromise } from "./awaited.js";
-import { type KnexTransaction, hasMethod } from "./driver.js";
-import { guardOf } from "./guard.js";
+import { hasMethod } from "./driver.js";
+import { type DriverConnection as Connection, findConnection } from "./guard.js";
 import { ROLLBACK } from "./mysql-server.js";
 import { type Dialect, readSql, sqlOf } from "./statements.js";
-
-type Connection = Record<string, unknown> & { query(...values: unknown[]): unknown };
 
 const watches = new WeakMap<object, CommitWatch>();
 
 /** Returns the promise for the application. `db` is what it has passed to the inbox's method `name`. */
 export function requireAwait<T>(db: unknown, name: string, result: Promise<T>): Promise<T> {
   const check = WatchedPromise.of(result);
-  watch(db as Connection, check, `inbox.${name} was not awaited before the commit`);
+  const fault = `inbox.${name} was not awaited before the commit`;
+  findConnection(db, (connection, guard) => {
+    if (check.isAwaited) return;
+    if (guard) guard.requireAwait(check, fault);
+    else watch(connection, check, fault);
+  });
   return check;
 }
 
 function watch(db: Connection, check: WatchedPromise<unknown>, fault: string): void {
-  if (check.isAwaited) return;
-  // The connection of a session, or the one with callbacks under a connection of `mysql2/promise`.
-  const guard = guardOf(db) ?? guardOf(db.connection);
-  if (guard) {
-    guard.requireAwait(check, fault);
-  } else if (hasMethod(db, "$with")) {
-    watch((db.session as { client: Connection }).client, check, fault);
-  } else if (hasMethod(db, "isCompleted")) {
-    // A transaction of Knex returns its own connection, which needs no release.
-    void (db as unknown as KnexTransaction).client.acquireConnection().then((taken) => watch(taken as Connection, check, fault));
-  } else if (hasMethod(db, "query") && !("idleCount" in db) && !hasMethod(db, "getConnection")) {
-    const dialect = hasMethod(db, "escapeId") ? "mysql" : "postgres";
-    const connection = dialect === "mysql" && hasMethod(db.connection, "query") ? (db.connection as Connection) : db;
-    (watches.get(connection) ?? new CommitWatch(connection, dialect)).add(check, fault);
-  }
+  if (!hasMethod(db, "query") || "idleCount" in db || hasMethod(db, "getConnection")) return;
+  const dialect = hasMethod(db, "escapeId") ? "mysql" : "postgres";
+  const connection = dialect === "mysql" && hasMethod(db.connection, "query") ? (db.connection as Connection) : db;
+  (watches.get(connection) ?? new CommitWatch(connection, dialect)).add(check, fault);
 }
 
 /** Replaces the methods of a connection that run statements, for as long as one of its checks is not awaited. */

@@ -4,10 +4,10 @@ import { warnIfUnread } from "./aborted.js";
 import {
   type Decision, type Outcome, type Settlement, type TransactionStatus, payloadBytes, readDecision, xidBytes,
 } from "./api.js";
-import { type Awaitable, WatchedPromise } from "./awaited.js";
+import { type Awaitable, NeededCalls, WatchedPromise } from "./awaited.js";
 import { Refused, hasOutcome, within } from "./call.js";
 import type { Client, Session } from "./client.js";
-import { MAX_STEP, TransactionContext, type TransactionScope } from "./context.js";
+import { MAX_STEP, TransactionContext, type TransactionScope, ownedBy } from "./context.js";
 import type { Work } from "./pacing.js";
 
 /** Options of a transaction. */
@@ -76,6 +76,8 @@ export class Transaction implements TransactionScope {
   readonly #beginning = new Map<number, string>();
   /** The calls that enlist a session, with their resources. */
   readonly #enlists = new Map<Awaitable, string>();
+  /** The calls that enlist a participant. */
+  readonly #registrations = new NeededCalls();
   #lastNumber = 0;
   #lastResource?: number;
   #isEnding = false;
@@ -101,7 +103,12 @@ export class Transaction implements TransactionScope {
   }
 
   /** Adds a branch, and registers it at once: the cluster rolls it back if this client dies before it commits. */
-  async enlist(resource: string, payload: Uint8Array | string): Promise<number> {
+  enlist(resource: string, payload: Uint8Array | string): Promise<number> {
+    const call = this.#enlist(resource, payload);
+    return this.#isEnding ? call : this.#registrations.add(`${resource}: enlist`, WatchedPromise.of(call));
+  }
+
+  async #enlist(resource: string, payload: Uint8Array | string): Promise<number> {
     const number = this.add(resource, payload);
     const branch = this.#branch(number);
     this.work.hasBegun = true;
@@ -167,7 +174,7 @@ export class Transaction implements TransactionScope {
    */
   callContext(): TransactionContext {
     this.work.hasBegun = true;
-    return new TransactionContext(this.xid, this.#nextNumber());
+    return ownedBy(this.#registrations, new TransactionContext(this.xid, this.#nextNumber()));
   }
 
   /**
@@ -177,10 +184,15 @@ export class Transaction implements TransactionScope {
    * cluster settles them. Call `commit` again for the outcome.
    */
   async commit(): Promise<Decision> {
+    if (this.#registrations.isRunning) {
+      this.#registrations.markOverdue();
+      await this.#registrations.waitForAll();
+    }
     const unawaited = [...this.#enlists].filter(([call]) => !call.isAwaited).map(([, resource]) => resource);
     const [missing] = [...this.#beginning.values(), ...unawaited];
-    if (missing !== undefined) {
-      const decision = await this.rollback(`${missing}: enlist was not awaited before the commit`);
+    const fault = missing === undefined ? this.#registrations.fault : `${missing}: enlist was not awaited before the commit`;
+    if (fault !== undefined) {
+      const decision = await this.rollback(fault);
       warnIfUnread(this.xid, decision);
       return decision;
     }

@@ -2,6 +2,7 @@
 
 import "./databases/stacks.js";
 import "./databases/branches.js";
+import "./databases/awaiting.js";
 import "./databases/resources.js";
 import "./databases/xa.js";
 import "./databases/events.js";
