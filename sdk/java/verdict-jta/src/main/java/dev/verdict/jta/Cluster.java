@@ -209,9 +209,35 @@ final class Cluster implements AutoCloseable {
         return error instanceof RefusedException refusal && refusal.code() != ErrorDetail.Code.OVERLOADED;
     }
 
+    /** A lost report of damage is repeated: an instance that finds the branch missing would presume it done. */
     void reportSettled(UUID xid, List<SettledBranch> branches) {
-        client.reportSettled(
-                ReportSettledRequest.newBuilder().setXid(Xids.toBytes(xid)).addAllBranches(branches).build());
+        ReportSettledRequest report =
+                ReportSettledRequest.newBuilder().setXid(Xids.toBytes(xid)).addAllBranches(branches).build();
+        client.reportSettled(report);
+        for (SettledBranch branch : branches) {
+            if (branch.getSettlement() != Settlement.DONE) {
+                retries.add("report branch " + branch.getNumber() + " of transaction " + xid, () -> {
+                    boolean isAwaited = isSettlementAwaited(xid, branch.getNumber());
+                    if (isAwaited) {
+                        client.reportSettled(report);
+                    }
+                    return !isAwaited;
+                });
+            }
+        }
+    }
+
+    private boolean isSettlementAwaited(UUID xid, int number) {
+        try {
+            TransactionStatus status = get(xid);
+            return status.getState() == State.DECIDED
+                    && settlementOf(status, number) == Settlement.SETTLEMENT_UNSPECIFIED;
+        } catch (VerdictException error) {
+            if (isFinal(error)) {
+                return false;
+            }
+            throw error;
+        }
     }
 
     TransactionStatus get(UUID xid) {

@@ -49,7 +49,7 @@ final class DoubtfulCommit {
                 LOG.log(Level.DEBUG, () -> "could not look for " + branch.xid, error);
             }
         } while (pause(by));
-        if (listed > 0) {
+        if (listed > 0 && !branch.resource.recovery.mayBeRolledBack(branch.xid)) {
             return Settlement.SETTLEMENT_UNSPECIFIED;
         }
         // Another instance does not know of the error, and would presume that a missing branch has committed.

@@ -27,6 +27,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
+import java.util.concurrent.locks.LockSupport;
 import javax.transaction.xa.XAException;
 import javax.transaction.xa.XAResource;
 
@@ -39,6 +40,9 @@ final class XaRecovery implements Participant, AutoCloseable {
     private static final Logger LOG = System.getLogger(XaRecovery.class.getName());
     /** Artemis takes a branch off its list before it commits it, and may put it back after a crash. */
     private static final Duration BETWEEN_SCANS = Duration.ofSeconds(10);
+    /** How long a request waits for a scan after an error that may mean a rollback. */
+    private static final Duration LOOK_LIMIT = Duration.ofSeconds(3);
+    private static final Duration LOOK_PAUSE = Duration.ofMillis(100);
     private static final int MAX_REMEMBERED = 10_000;
     private static final String ARTEMIS_SESSION = "org.apache.activemq.artemis.core.client.impl.ClientSessionImpl";
 
@@ -63,7 +67,10 @@ final class XaRecovery implements Participant, AutoCloseable {
      * nothing. Guarded by the session.
      */
     private final Map<BranchXid, SettleResponse> answered = new LinkedHashMap<>();
-    /** The branches whose commit failed with an error that may mean a rollback, oldest first. */
+    /**
+     * The branches whose commit failed with an error that may mean a rollback, oldest first. True until a scan has
+     * listed the branch after its last such error.
+     */
     private final Map<BranchXid, Boolean> doubted = new LinkedHashMap<>();
 
     XaRecovery(String name, String identity, RecoveryConnection.Factory factory, Cluster cluster,
@@ -112,6 +119,9 @@ final class XaRecovery implements Participant, AutoCloseable {
         Set<BranchXid> listed = session.scan(resource, cluster.id);
         listed.forEach(missingSince::remove);
         listed.forEach(answered::remove);
+        synchronized (doubted) {
+            listed.forEach(xid -> doubted.replace(xid, false));
+        }
         return listed;
     }
 
@@ -162,6 +172,30 @@ final class XaRecovery implements Participant, AutoCloseable {
     }
 
     private SettleResponse settle(BranchXid xid, ByteString payload, boolean commit) throws Exception {
+        try {
+            return settleOnce(xid, payload, commit);
+        } catch (XAException | RuntimeException error) {
+            // Only this reply can carry the hazard. Another instance would presume that a missing branch has committed.
+            long by = System.nanoTime() + LOOK_LIMIT.toNanos();
+            while (commit && mayBeRolledBack(xid) && System.nanoTime() - by < 0) {
+                try {
+                    SettleResponse answer = session.call(resource -> {
+                        checkServer(resource, payload);
+                        return scan(resource).contains(xid) ? null : judgeMissing(resource, xid, payload, true);
+                    });
+                    if (answer != null) {
+                        return answer;
+                    }
+                } catch (Exception failure) {
+                    LOG.log(Level.DEBUG, () -> "could not look for " + xid, failure);
+                    LockSupport.parkNanos(LOOK_PAUSE.toNanos());
+                }
+            }
+            throw error;
+        }
+    }
+
+    private SettleResponse settleOnce(BranchXid xid, ByteString payload, boolean commit) throws Exception {
         return session.call(resource -> {
             checkServer(resource, payload);
             SettleResponse answer;
@@ -205,6 +239,14 @@ final class XaRecovery implements Participant, AutoCloseable {
     void neverPresume(BranchXid xid) {
         synchronized (doubted) {
             remember(doubted, xid, true);
+            doubted.replace(xid, true);
+        }
+    }
+
+    /** Whether no scan has listed the branch since its last error that may mean a rollback. */
+    boolean mayBeRolledBack(BranchXid xid) {
+        synchronized (doubted) {
+            return doubted.getOrDefault(xid, false);
         }
     }
 

@@ -217,6 +217,40 @@ class CommitTest extends ScriptedBase {
     }
 
     @Test
+    void listingDoesNotCountForLaterDoubtfulError() throws Exception {
+        a.fail("commit", XAException.XAER_RMERR);
+        Thread owner = Thread.currentThread();
+        List<Thread> attempts = new ArrayList<>();
+        recoveryOfA.script.put("commit", () -> {
+            if (Thread.currentThread() == owner && attempts.add(owner) && attempts.size() == 2) {
+                a.prepared.clear();
+                recoveryOfA.fail("recover", XAException.XAER_RMFAIL);
+            }
+            throw new XAException(XAException.XAER_RMERR);
+        });
+        UUID xid = begin(first, second);
+        assertEquals("HeuristicMixedException", commit());
+        recoveryOfA.script.clear();
+        Await.until("it is recorded", () -> Cluster.settlementOf(client.get(xid), 1) == Settlement.HEURISTIC_HAZARD);
+    }
+
+    @Test
+    void lostReportOfDamageIsRepeated() throws Exception {
+        recoveryOfA.fail("commit", XAException.XAER_RMFAIL);
+        a.script.put("commit", () -> {
+            cluster.kill(1);
+            throw new XAException(XAException.XA_RBROLLBACK);
+        });
+        UUID xid = begin(first, second);
+        try {
+            assertEquals("HeuristicMixedException", commit());
+        } finally {
+            cluster.restart(1);
+        }
+        Await.until("it is recorded", () -> Cluster.settlementOf(client.get(xid), 1) == Settlement.HEURISTIC_ROLLBACK);
+    }
+
+    @Test
     void heuristicCommitOfUnpreparedBranchIsNoRollback() throws Exception {
         a.fail("rollback", XAException.XA_HEURCOM);
         begin(first);

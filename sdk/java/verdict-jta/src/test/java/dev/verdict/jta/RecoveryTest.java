@@ -97,6 +97,19 @@ class RecoveryTest extends ScriptedBase {
     }
 
     @Test
+    void doubtfulErrorIsAnsweredWithHazardAlthoughItBreaksTheConnection() throws Exception {
+        XaRecovery recovery = new XaRecovery("c", "one", () -> new RecoveryConnection(a, a.script::clear),
+                manager.cluster, MissingBranch.PRESUME_DONE);
+        SettleRequest request = request(prepare(manager.cluster.id, "c"), "one");
+        a.fail("recover", XAException.XAER_RMFAIL);
+        a.script.put("commit", () -> {
+            a.prepared.clear();
+            throw new XAException(XAException.XAER_RMERR);
+        });
+        assertEquals(Settlement.HEURISTIC_HAZARD, recovery.commit(request).getSettlement());
+    }
+
+    @Test
     void anotherServerOrClusterGetsNoAnswer() {
         XaRecovery recovery = recovery("one", MissingBranch.PRESUME_DONE);
         UUID xid = prepare(manager.cluster.id, "c");
