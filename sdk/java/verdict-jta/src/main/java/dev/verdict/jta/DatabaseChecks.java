@@ -21,6 +21,7 @@ final class DatabaseChecks {
     private static final String MYSQL_SETTINGS = """
             SHOW GLOBAL VARIABLES WHERE Variable_name IN ('version', 'read_only', 'wsrep_on', 'innodb_force_recovery',
                 'innodb_flush_log_at_trx_commit', 'log_bin', 'sync_binlog')""";
+    private static final String READ_TABLE = "SELECT 1 FROM verdict_branches LIMIT 0";
     static final String CREATE_TABLE = """
             CREATE TABLE IF NOT EXISTS verdict_branches (
                 gtrid         BINARY(32)      NOT NULL,
@@ -73,20 +74,26 @@ final class DatabaseChecks {
 
     void createTable() throws SQLException {
         try {
-            try {
-                statement.execute("SELECT 1 FROM verdict_branches LIMIT 0");
-            } catch (SQLException error) {
-                if (error.getErrorCode() != NO_SUCH_TABLE) {
-                    throw error;
-                }
+            if (!hasTable()) {
                 statement.execute(CREATE_TABLE);
             }
+            statement.execute(READ_TABLE);
             // Inserts nothing, but needs the privilege.
             statement.execute("INSERT INTO verdict_branches (gtrid, bqual, connection_id) "
                     + "SELECT '', '', 0 FROM DUAL WHERE FALSE");
         } catch (SQLException error) {
             throw new SQLException(resource + ": the table verdict_branches cannot be used (" + error.getMessage()
                     + "). Have an administrator grant SELECT and INSERT on it, after:\n" + CREATE_TABLE, error);
+        }
+    }
+
+    /** True if the table cannot be read for another reason, which {@link #createTable} reports. */
+    boolean hasTable() {
+        try {
+            statement.execute(READ_TABLE);
+            return true;
+        } catch (SQLException error) {
+            return error.getErrorCode() != NO_SUCH_TABLE;
         }
     }
 

@@ -29,6 +29,15 @@ class DatabaseResource extends NamedResource {
         return location != null;
     }
 
+    /** Whether the text has a statement that the database would take for the commit of a branch. */
+    boolean wouldCommit(String sql) {
+        return false;
+    }
+
+    /** The application is about to run such a text. The connection may be lost before its result is known. */
+    void expectCommitByStatement() {
+    }
+
     /** Whether the application's last statement has ended the branch. An XA branch refuses such statements. */
     boolean hasEndedByStatement(boolean hasFailed) {
         return false;

@@ -103,11 +103,13 @@ final class DatabaseSession implements XAConnection {
         }
     }
 
-    /** A transaction that began with a statement is open although the connection reports auto-commit. */
-    void inspectSql(String sql) {
+    /** Returns whether the text would commit a branch. */
+    boolean inspectSql(String sql) {
+        // A transaction that began with a statement is open although the connection reports auto-commit.
         if (transaction == null && BEGINS.matcher(sql).lookingAt()) {
             mayHaveBegunInSql = true;
         }
+        return resource.wouldCommit(sql);
     }
 
     /** Runs before the pool turns auto-commit on again, which would commit. Returns whether the session is clean. */
@@ -195,12 +197,15 @@ final class DatabaseSession implements XAConnection {
         }
     }
 
-    /** Runs a statement of the application. */
-    Object run(Statement statement, Proxies.Call call) throws Throwable {
+    /** Runs a statement of the application. {@code hasCommit} is from {@link #inspectSql}. */
+    Object run(Statement statement, boolean hasCommit, Proxies.Call call) throws Throwable {
         running = statement;
         try {
             checkTransaction();
             startBranch();
+            if (hasCommit && transaction != null) {
+                resource.expectCommitByStatement();
+            }
             Object result;
             try {
                 result = call.proceed();

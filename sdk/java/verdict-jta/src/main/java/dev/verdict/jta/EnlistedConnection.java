@@ -4,6 +4,7 @@ import io.agroal.pool.ConnectionHandler;
 import java.lang.reflect.Method;
 import java.sql.Connection;
 import java.sql.DatabaseMetaData;
+import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Savepoint;
 import java.sql.Statement;
@@ -89,19 +90,46 @@ final class EnlistedConnection {
                 }
             }
             default -> {
-                return adopt(call.proceed(), method.getReturnType());
+                return adopt(proxy, null, method, arguments, call.proceed());
             }
         }
         return call.proceed();
     }
 
-    /** Statements and metadata lead back to this handle. */
-    private Object adopt(Object result, Class<?> type) {
-        if (!Statement.class.isAssignableFrom(type) && type != DatabaseMetaData.class) {
+    /**
+     * Makes the result of a call lead back to this handle. The pool's own objects lead to one that does not doom the
+     * transaction, and those of the driver to one that commits. {@code parent} has created {@code source}.
+     */
+    private Object adopt(Object source, Object parent, Method method, Object[] arguments, Object result) {
+        Class<?> type = method.getReturnType();
+        if (result == null || !type.isInterface() && type != Object.class) {
             return result;
         }
-        return Proxies.wrap(result,
-                (method, arguments, call) -> method.getName().equals("getConnection") ? proxy : call.proceed(), type);
+        if (method.getName().equals("unwrap")) {
+            return ((Class<?>) arguments[0]).isInstance(source) ? Proxies.combine(source, result) : result;
+        }
+        if (type == Connection.class) {
+            return proxy;
+        }
+        if (source instanceof ResultSet && result instanceof Statement statement) {
+            // Otherwise it is the driver's own, which the session does not know yet.
+            return parent instanceof Statement ? parent
+                    : lead(SessionConnection.guard(resource.session, statement), Statement.class, source);
+        }
+        if (Statement.class.isAssignableFrom(type) || type == DatabaseMetaData.class) {
+            return lead(result, type, source);
+        }
+        // Also a cursor that is the value of a column or a parameter.
+        boolean wantsDriverClass = arguments != null && arguments[arguments.length - 1] instanceof Class<?> wanted
+                && !wanted.isAssignableFrom(ResultSet.class);
+        return result instanceof ResultSet && !wantsDriverClass ? lead(result, ResultSet.class, source) : result;
+    }
+
+    private Object lead(Object target, Class<?> type, Object parent) {
+        Object[] own = new Object[1];
+        own[0] = Proxies.wrap(target,
+                (method, arguments, call) -> adopt(own[0], parent, method, arguments, call.proceed()), type);
+        return own[0];
     }
 
     /** The connection of a closed handle may have another user. */

@@ -14,9 +14,11 @@ final class MysqlResource extends DatabaseResource {
 
     private final String connectionId;
     private final String table;
+    private final BranchesTable branches;
 
-    MysqlResource(String name, DatabaseSession session, XAResource driver) throws SQLException {
+    MysqlResource(String name, DatabaseSession session, XAResource driver, BranchesTable branches) throws SQLException {
         super(DatabaseLocations.locateMysql(name, session.connection), session, driver);
+        this.branches = branches;
         // Read now: the application may change the session's database.
         try (Statement statement = session.connection.createStatement();
                 ResultSet row = statement.executeQuery("SELECT CONNECTION_ID(), DATABASE()")) {
@@ -39,6 +41,7 @@ final class MysqlResource extends DatabaseResource {
                 + hex.formatHex(xid.getGlobalTransactionId()) + "', X'" + hex.formatHex(xid.getBranchQualifier())
                 + "', CONNECTION_ID() FROM DUAL WHERE CONNECTION_ID() = " + connectionId;
         try (Statement statement = session.connection.createStatement()) {
+            branches.createIfMissing();
             if (statement.executeUpdate(insert) != 1) {
                 session.disconnect();
                 throw new SQLException("the connection was lost, and the branch with it", "08006");

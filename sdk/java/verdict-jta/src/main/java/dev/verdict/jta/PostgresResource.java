@@ -45,6 +45,9 @@ final class PostgresResource extends DatabaseResource {
     private boolean isIntact;
     private boolean mayBePrepared;
     private volatile boolean mayHaveCommitted;
+    /** From the start of a text with a COMMIT, until the mark has shown what it did. */
+    private volatile boolean isCommitSuspected;
+    private volatile Xid current;
 
     PostgresResource(String name, DatabaseSession session, XAResource driver, boolean isGuarded) throws SQLException {
         super(DatabaseLocations.locatePostgres(name, session.connection), session, driver);
@@ -89,6 +92,8 @@ final class PostgresResource extends DatabaseResource {
         isIntact = false;
         mayBePrepared = false;
         mayHaveCommitted = false;
+        isCommitSuspected = false;
+        current = xid;
         try {
             // The mark is gone if the application ends the transaction itself. Only a commit leaves the first value.
             session.execute("SET verdict.branch = '" + afterCommit(xid) + "'; SET LOCAL verdict.branch = '" + gid(xid)
@@ -106,18 +111,45 @@ final class PostgresResource extends DatabaseResource {
     }
 
     @Override
+    boolean wouldCommit(String sql) {
+        return PostgresText.hasCommit(sql);
+    }
+
+    @Override
+    void expectCommitByStatement() {
+        isCommitSuspected = true;
+    }
+
+    @Override
     boolean hasEndedByStatement(boolean hasFailed) {
         boolean hasEnded = isIdle.getAsBoolean();
-        // A COMMIT that fails rolls back. The rollback finds out whether an earlier one in the same text did not.
+        // A COMMIT that fails rolls back. The mark shows whether an earlier one in the same text did not.
         if (hasEnded && !hasFailed) {
             mayHaveCommitted = true;
+            return true;
         }
-        return hasEnded;
+        if (!isCommitSuspected) {
+            return hasEnded;
+        }
+        // After COMMIT AND CHAIN, or a BEGIN in the same text, the server reports an open transaction.
+        try {
+            String mark = queryRow(MARK).get(0);
+            boolean isMarkLost = !gid(current).equals(mark);
+            if (afterCommit(current).equals(mark) || isMarkLost && !hasFailed) {
+                mayHaveCommitted = true;
+            }
+            isCommitSuspected = false;
+            return isMarkLost;
+        } catch (SQLException error) {
+            // The transaction has failed or the connection is lost. Only a rollback can clear the suspicion.
+            return hasEnded;
+        }
     }
 
     @Override
     boolean mayHaveCommitted() {
-        return mayHaveCommitted;
+        // In this order: the suspicion is cleared after the other flag is set.
+        return isCommitSuspected || mayHaveCommitted;
     }
 
     private void readEvidence(Xid xid) throws XAException {
@@ -222,6 +254,7 @@ final class PostgresResource extends DatabaseResource {
             if (!isIntact && queryRow("ROLLBACK; " + MARK).contains(afterCommit(xid))) {
                 mayHaveCommitted = true;
             }
+            isCommitSuspected = false;
             // It sends nothing if no transaction is open.
             session.connection.rollback();
         } catch (SQLException error) {

@@ -6,6 +6,7 @@ import java.sql.DatabaseMetaData;
 import java.sql.ResultSet;
 import java.sql.Statement;
 import java.util.Set;
+import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
  * The connection that the pool sees. It passes each statement through its session, which starts the branch with the
@@ -56,15 +57,22 @@ final class SessionConnection {
         return type == DatabaseMetaData.class ? guard((DatabaseMetaData) result) : result;
     }
 
+    /** For a statement that the driver has created by itself. */
+    static Object guard(DatabaseSession session, Statement statement) {
+        return new SessionConnection(session).guard(statement, Statement.class, null);
+    }
+
     private Object guard(Statement statement, Class<?> type, Object[] creation) {
-        inspectSql(creation);
+        boolean isCommitPrepared = inspectSql(creation);
+        AtomicBoolean isCommitInBatch = new AtomicBoolean();
         return Proxies.wrap(statement, (method, arguments, call) -> {
             String name = method.getName();
-            if (name.startsWith("execute") || name.equals("addBatch")) {
-                inspectSql(arguments);
-            }
             if (name.startsWith("execute")) {
-                return session.run(statement, call);
+                boolean hasCommit = name.endsWith("Batch") ? isCommitInBatch.get() : inspectSql(arguments);
+                return session.run(statement, hasCommit || isCommitPrepared, call);
+            }
+            if (name.equals("addBatch") && inspectSql(arguments)) {
+                isCommitInBatch.set(true);
             }
             // PostgreSQL's driver writes large objects at once.
             if (name.equals("unwrap") || name.endsWith("lob")) {
@@ -74,10 +82,8 @@ final class SessionConnection {
         }, type);
     }
 
-    private void inspectSql(Object[] arguments) {
-        if (arguments != null && arguments[0] instanceof String sql) {
-            session.inspectSql(sql);
-        }
+    private boolean inspectSql(Object[] arguments) {
+        return arguments != null && arguments[0] instanceof String sql && session.inspectSql(sql);
     }
 
     private DatabaseMetaData guard(DatabaseMetaData metadata) {

@@ -4,13 +4,17 @@ import jakarta.jms.ConnectionFactory;
 import jakarta.jms.JMSException;
 import jakarta.jms.QueueSession;
 import jakarta.jms.TopicSession;
+import jakarta.jms.TransactionInProgressException;
 import jakarta.jms.XAConnection;
 import jakarta.jms.XAConnectionFactory;
 import jakarta.jms.XASession;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.util.Objects;
+import java.util.concurrent.atomic.AtomicReference;
+import javax.transaction.xa.XAException;
 import javax.transaction.xa.XAResource;
+import javax.transaction.xa.Xid;
 import org.messaginghub.pooled.jms.JmsPoolXAConnectionFactory;
 
 /**
@@ -85,15 +89,27 @@ public final class VerdictConnectionFactory {
         }
     }
 
-    private static XAConnection wrap(XAConnection connection, XaRecovery recovery) {
+    private XAConnection wrap(XAConnection connection, XaRecovery recovery) {
         return Proxies.wrap(connection, (method, arguments, call) -> {
             Object result = call.proceed();
             return method.getName().equals("createXASession") ? wrap((XASession) result, recovery) : result;
         }, XAConnection.class);
     }
 
-    private static XASession wrap(XASession session, XaRecovery recovery) {
+    private XASession wrap(XASession session, XaRecovery recovery) {
+        AtomicReference<JtaTransaction> enlistedIn = new AtomicReference<>();
         XAResource named = new NamedResource(recovery.name(), session.getXAResource(), recovery) {
+            @Override
+            public void start(Xid xid, int flags) throws XAException {
+                super.start(xid, flags);
+                enlistedIn.set(manager.current());
+            }
+
+            @Override
+            void release() {
+                enlistedIn.set(null);
+            }
+
             /** JMS lets any thread close a session. The pool drops it when it fails to reset it. */
             @Override
             boolean disconnect() {
@@ -106,8 +122,17 @@ public final class VerdictConnectionFactory {
                 }
             }
         };
-        return Proxies.wrap(session,
-                (method, arguments, call) -> method.getName().equals("getXAResource") ? named : call.proceed(),
-                XASession.class, QueueSession.class, TopicSession.class);
+        return Proxies.wrap(session, (method, arguments, call) -> {
+            String name = method.getName();
+            JtaTransaction transaction = enlistedIn.get();
+            if (transaction != null && (name.equals("commit") || name.equals("rollback"))) {
+                // The application may ignore the error, and its work would then end otherwise than it has asked for.
+                JMSException error = new TransactionInProgressException(resource + ": the application must not end "
+                        + "the transaction with Session." + name + "(): leave that to the transaction manager");
+                transaction.doom(error.getMessage(), error);
+                throw error;
+            }
+            return name.equals("getXAResource") ? named : call.proceed();
+        }, XASession.class, QueueSession.class, TopicSession.class);
     }
 }

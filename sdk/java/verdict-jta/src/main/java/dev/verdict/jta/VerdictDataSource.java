@@ -167,8 +167,12 @@ public final class VerdictDataSource implements DataSource {
                         DatabaseChecks checks = new DatabaseChecks(resource, statement);
                         checks.checkMysql();
                         checkName(DatabaseLocations.locateMysql(resource, connection));
-                        checks.createTable();
-                        return checkAgent((session, driver) -> new MysqlResource(resource, session, driver));
+                        BranchesTable table = new BranchesTable(resource, source);
+                        // During an outage it is not known yet whether this is the right database.
+                        if (!manager.cluster.hadOutage() || checks.hasTable()) {
+                            table.create(checks);
+                        }
+                        return checkAgent((session, driver) -> new MysqlResource(resource, session, driver, table));
                     }
                     default -> {
                         XaRecovery recovery = manager.startRecovery(resource, identity, this::openForRecovery);

@@ -2,14 +2,24 @@ package dev.verdict.jta;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertSame;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import dev.verdict.Verdict;
 import dev.verdict.servers.DatabaseServer;
+import dev.verdict.testing.TestCluster;
+import jakarta.jms.JMSContext;
+import jakarta.jms.Queue;
+import jakarta.jms.Session;
+import jakarta.jms.TransactionInProgressException;
+import jakarta.jms.TransactionInProgressRuntimeException;
 import jakarta.transaction.HeuristicMixedException;
 import jakarta.transaction.RollbackException;
 import jakarta.transaction.Status;
 import jakarta.transaction.Transaction;
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.sql.Connection;
 import java.sql.DriverManager;
 import java.sql.ResultSet;
@@ -18,10 +28,14 @@ import java.sql.Savepoint;
 import java.sql.Statement;
 import java.util.ArrayList;
 import java.util.Arrays;
+import java.util.HexFormat;
 import java.util.List;
+import java.util.Set;
 import javax.sql.DataSource;
+import javax.sql.XADataSource;
 import javax.transaction.xa.XAException;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
@@ -252,6 +266,122 @@ class BranchTest extends ServersBase {
     }
 
     @ParameterizedTest
+    @ValueSource(strings = {"bank", "maria", "mysql"})
+    void everyRouteToTheConnectionRefusesAnEnd(String database) throws Exception {
+        for (String route : List.of("rows", "keys", "metadata", "tables", "unwrap", "statement", "unwrapped rows")) {
+            begin();
+            add(database, 5);
+            Connection connection = connect(database);
+            Statement statement = connection.createStatement();
+            Connection reached = switch (route) {
+                case "rows" -> connection.prepareStatement("SELECT 1").executeQuery().getStatement().getConnection();
+                case "keys" -> {
+                    statement.executeUpdate(addition(1), Statement.RETURN_GENERATED_KEYS);
+                    Statement owner = statement.getGeneratedKeys().getStatement();
+                    assertSame(statement, owner);
+                    yield owner.getConnection();
+                }
+                case "metadata" -> connection.getMetaData().getConnection();
+                case "tables" -> {
+                    Statement own = connection.getMetaData().getTables(null, null, "account", null).getStatement();
+                    // JDBC lets a driver return none.
+                    assertTrue(own != null || !database.equals("bank"));
+                    yield own == null ? connection : own.getConnection();
+                }
+                case "unwrap" -> connection.unwrap(Connection.class);
+                case "statement" -> statement.unwrap(Statement.class).getConnection();
+                default -> statement.executeQuery("SELECT 1").unwrap(ResultSet.class).getStatement().getConnection();
+            };
+            String text = assertThrows(SQLException.class, reached::commit, route).getMessage();
+            assertTrue(text.contains("must not end the transaction"), route + ": " + text);
+            assertThrows(RollbackException.class, manager::commit, route);
+        }
+        assertBalance(100, database);
+    }
+
+    @Test
+    void unwrappedConnectionKeepsTheInterfacesOfItsDriver() throws Exception {
+        begin();
+        PGConnection driver = (PGConnection) connect("bank").unwrap(Connection.class);
+        assertEquals(sql("bank", "SELECT pg_backend_pid()"), Integer.toString(driver.getBackendPID()));
+        sql("bank", "DECLARE one CURSOR FOR SELECT 1");
+        ResultSet row = connect("bank").createStatement().executeQuery("SELECT 'one'::refcursor");
+        assertTrue(row.next());
+        assertThrows(SQLException.class, ((ResultSet) row.getObject(1)).getStatement().getConnection()::rollback);
+        assertThrows(RollbackException.class, manager::commit);
+    }
+
+    @ParameterizedTest
+    @CsvSource({"session, commit", "session, rollback", "context, commit", "context, rollback"})
+    void ignoredEndOfJmsSessionPreventsTheCommit(String api, String call) throws Exception {
+        for (boolean isStray : List.of(true, false)) {
+            begin();
+            add("bank", 5);
+            try (jakarta.jms.Connection connection = orders.createConnection();
+                    JMSContext context = orders.createContext()) {
+                Session session = connection.createSession();
+                Queue queue = session.createQueue("q" + account);
+                session.createProducer(queue).send(session.createTextMessage("session " + isStray));
+                context.createProducer().send(queue, "context " + isStray);
+                boolean commits = call.equals("commit");
+                if (isStray && api.equals("session")) {
+                    assertThrows(TransactionInProgressException.class, commits ? session::commit : session::rollback);
+                } else if (isStray) {
+                    assertThrows(TransactionInProgressRuntimeException.class,
+                            commits ? context::commit : context::rollback);
+                }
+            }
+            if (isStray) {
+                assertThrows(RollbackException.class, manager::commit);
+            } else {
+                manager.commit();
+            }
+        }
+        assertEquals(Set.of("session false", "context false"), Set.copyOf(artemis.drain("q" + account)));
+        assertBalance(105, "bank");
+    }
+
+    @ParameterizedTest
+    @CsvSource({"COMMIT AND CHAIN, timeout", "COMMIT AND CHAIN, loss", "END; BEGIN; SELECT 1 / 0, timeout",
+        "COMMIT; SELECT 1 / 0, loss", "COMMIT AND CHAIN; SELECT pg_sleep(60), running", "COMMIT AND CHAIN, batch"})
+    void commitAsStatementIsReportedAfterTheConnectionIsGone(String text, String end) throws Exception {
+        manager.setTransactionTimeout(end.equals("timeout") || end.equals("running") ? 3 : 0);
+        begin();
+        add("bank", 5);
+        String backend = sql("bank", "SELECT pg_backend_pid()");
+        if (end.equals("batch")) {
+            Statement statement = connect("bank").createStatement();
+            statement.addBatch(text);
+            statement.executeBatch();
+        } else if (text.contains("SELECT")) {
+            assertThrows(SQLException.class, () -> sql("bank", text));
+        } else {
+            connect("bank").prepareStatement(text).execute();
+            assertThrows(SQLException.class, () -> add("bank", 50));
+        }
+        if (end.equals("loss") || end.equals("batch")) {
+            bank().sql("SELECT pg_terminate_backend(" + backend + ", 30000)");
+        } else {
+            manager.current().released.join();
+        }
+        assertThrows(HeuristicMixedException.class, manager::commit);
+        assertBalance(105, "bank");
+    }
+
+    @Test
+    void textThatOnlyLooksLikeCommitDoesNoHarm() throws Exception {
+        begin();
+        add("bank", 5);
+        sql("bank", "CREATE FUNCTION one() RETURNS int BEGIN ATOMIC SELECT 1; END");
+        manager.commit();
+        begin();
+        add("bank", 50);
+        assertThrows(SQLException.class, () -> sql("bank", "SELECT 1 / 0; COMMIT"));
+        assertThrows(RollbackException.class, manager::commit);
+        assertBalance(105, "bank");
+    }
+
+    @ParameterizedTest
     @ValueSource(strings = {"COMMIT", "COMMIT AND CHAIN", "COMMIT; BEGIN; SELECT 1 / 0"})
     void commitAsStatementIsNeverReportedAsRollback(String text) throws Exception {
         for (boolean commits : List.of(true, false)) {
@@ -327,6 +457,41 @@ class BranchTest extends ServersBase {
         pool.getConnection().createStatement().execute(addition(1));
         manager.commit();
         assertBalance(101, "maria");
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"maria", "mysql"})
+    void startDuringAnOutageLeavesTheTableToTheFirstPrepare(String shop, @TempDir Path folder) throws Exception {
+        DatabaseServer server = SERVERS.get(shop);
+        server.sql("CREATE DATABASE late");
+        server.sql("CREATE TABLE late.item (id int)");
+        XADataSource source = server.xaDataSource();
+        source.getClass().getMethod("setUrl", String.class).invoke(source, server.jdbcUrl().replace("/shop", "/late"));
+        // An agent that can log in would create the table itself.
+        Path dsn = Files.writeString(folder.resolve("dsn"), server.dsn().replace("root@", "nobody:wrong@"));
+        String config = "resources.late = \"mysql\"\ndatabases.late = { dsn_file = \"" + dsn + "\" }\n";
+        try (TestCluster own = TestCluster.start(1, config + bank().nodeConfig("bank"));
+                Verdict nodes = Verdict.builder().ignoreEnvironment().nodes(own.nodes()).build();
+                VerdictTransactionManager late = VerdictTransactionManager.builder(nodes)
+                        .clusterId(HexFormat.of().formatHex(nodes.clusterId())).build()) {
+            own.kill(1);
+            DataSource pool = VerdictDataSource.builder(late, "late", source).build();
+            DataSource other = VerdictDataSource.builder(late, "bank", bank().xaDataSource()).build();
+            late.begin();
+            pool.getConnection().createStatement().execute("INSERT INTO item VALUES (1)");
+            late.commit();
+            assertEquals(List.of("item"), server.sql("SHOW TABLES FROM late"));
+            own.restart(1);
+            late.begin();
+            // The snapshot is older than the table.
+            pool.getConnection().createStatement().execute("SELECT * FROM item");
+            pool.getConnection().createStatement().execute("INSERT INTO item VALUES (2)");
+            other.getConnection().createStatement().execute(addition(2));
+            late.commit();
+        }
+        assertEquals(List.of("1", "2"), server.sql("SELECT id FROM late.item ORDER BY id"));
+        assertEquals(List.of("1"), server.sql("SELECT count(*) FROM late.verdict_branches"));
+        assertBalance(102, "bank");
     }
 
     @Test
