@@ -288,7 +288,7 @@ impl Driver {
         };
         match decision {
             Ok(decision) if decision.outcome == Outcome::Committed => ("committed", String::new()),
-            Ok(decision) => ("rolled back", error.unwrap_or_else(|| format!("{:?}", decision.reason))),
+            Ok(decision) => ("rolled back", format!("{} {:?}", error.unwrap_or_default(), decision.reason)),
             Err(error @ CallError::Refused { .. }) => ("rolled back", with_causes(&error)),
             Err(error) => ("unknown", with_causes(&error)),
         }

@@ -68,7 +68,7 @@ export class Guard<Connection extends object> {
   /** Whether a restart would lose nothing. */
   #isEmpty: boolean;
   /** The library's transaction that is open. */
-  #nested: { isFirst: boolean; mayStayOpen: boolean; hasModes: boolean } | undefined;
+  #nested: { isFirst: boolean; mayStayOpen: boolean; hasModes: boolean; lastError?: string } | undefined;
   /** The SET TRANSACTION statements that a restart has to repeat. */
   #settings: string[] = [];
   /** Why a further transaction of a library would not get the options that it has without a branch. */
@@ -101,18 +101,19 @@ export class Guard<Connection extends object> {
     const unawaited = [...this.#checks].filter(([call]) => !call.isAwaited);
     for (const [call] of unawaited) call.ignoreUnhandled();
     const fault = this.#fault ?? unawaited[0]?.[1] ?? this.calls.fault;
-    return fault ?? (isUnfinished ? "a nested transaction is still open: await its end" : undefined);
+    const advice = this.#nested?.lastError ? `its last statement has failed: ${this.#nested.lastError}` : "await its end";
+    return fault ?? (isUnfinished ? `a nested transaction is still open: ${advice}` : undefined);
   }
 
   /** Like `close`, after the statements that the application has not awaited. Otherwise a part of its work would commit. */
   async finish(): Promise<string | undefined> {
     this.#isFinishing = true;
     this.calls.markOverdue();
-    while (this.#running.size > 0 || this.calls.isRunning) {
+    do {
       await Promise.allSettled([...this.#running, this.calls.waitForAll()]);
-      // Lets the caller send its next statement, as `Outbox.add` does.
+      // Lets the caller send its next statement, as `Outbox.add` does, and a library its first.
       await setImmediate();
-    }
+    } while (this.#running.size > 0 || this.calls.isRunning);
     return this.close();
   }
 
@@ -158,6 +159,7 @@ export class Guard<Connection extends object> {
       return await running;
     } catch (error) {
       if (this.#isFinishing) this.#fault ??= `a statement that was not awaited has failed: ${messageOf(error)}`;
+      if (this.#nested) this.#nested.lastError = messageOf(error);
       throw error;
     } finally {
       this.#running.delete(running);
@@ -206,6 +208,7 @@ export class Guard<Connection extends object> {
       // A real ROLLBACK would let later statements commit one by one. PostgreSQL accepts an empty one after an error too.
       return this.#raw.query!(isPostgres ? ";" : "SELECT 1");
     }
+    if (this.#isFinishing && control === "rollback") this.#fault ??= "a nested transaction that was not awaited has rolled back";
     if (nested.isFirst && control === "rollback") {
       [this.#nested, this.#isEmpty] = [undefined, true];
       return this.#restartWith([]);

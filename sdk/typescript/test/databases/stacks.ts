@@ -244,6 +244,18 @@ describe("sessions", LIMIT, () => {
       assert.deepEqual(await items(url), []);
     });
 
+    test(`${resource.resource}: a library's transaction that is not awaited aborts if it rolls back`, async (context) => {
+      const knex = createKnex({ client: resource === bank ? "pg" : "mysql2", connection: url });
+      context.after(() => knex.destroy());
+      await assert.rejects(client.atomic(async (order) => {
+        const { connection } = await resource.enlist(order);
+        knex.transaction(async (trx) => {
+          await trx("item").insert({ name: "a" });
+          throw new Error("insufficient funds");
+        }, { connection }).catch(() => undefined);
+      }), /not awaited has rolled back/);
+    });
+
     test(`${resource.resource}: an enlist that is not awaited aborts`, async () => {
       const order = client.transaction();
       await (await bank.enlist(order)).query("INSERT INTO item VALUES ('a')");
