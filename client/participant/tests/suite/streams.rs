@@ -165,7 +165,8 @@ impl ResourceManager for Gated {
         self.inner.prepare(request).await
     }
     async fn commit(&self, _: Settle) -> Result<Settled, NotAnswered> {
-        panic!("a bug in the service")
+        // Without the hook, whose backtrace can take longer than the stream may be silent.
+        std::panic::resume_unwind(Box::new("a bug in the service"))
     }
     async fn rollback(&self, request: Settle) -> Result<Settled, NotAnswered> {
         self.inner.rollback(request).await

@@ -107,6 +107,10 @@ class PendingCall:
         self.blocked.close()
         if self.connection is not None and not self.has_started:
             with contextlib.suppress(Exception):
+                # After a failed flush, a session of SQLAlchemy hands out no connection.
+                if not getattr(self.connection, "is_active", True):
+                    yield self.connection.rollback()
+                    return
                 session = yield from open_session(self.connection, is_async=True, user="Client")
                 if not session.driver.commits_at_once():
                     yield from session.driver.execute("ROLLBACK")
