@@ -18,7 +18,20 @@ _MARKED_NUMBER = re.compile(f'"{_MARK}([^"]+)"')
 
 
 class _NotFinite(ValueError, TypeError):
-    """Programs catch either for a `Decimal`."""
+    """Programs catch either for a `Decimal`. A traceback shows the name that they should use."""
+
+    __module__, __qualname__ = "builtins", "ValueError"
+
+    def __reduce__(self) -> tuple[object, ...]:
+        # The module pickle would not find the class under that name.
+        return _not_finite, (), vars(self)
+
+
+_NotFinite.__name__ = "ValueError"
+
+
+def _not_finite() -> ValueError:
+    return _NotFinite(_NOT_FINITE)
 
 
 def encode(value: object) -> bytes:
@@ -54,7 +67,7 @@ def _write_json(value: object) -> bytes:
 def _to_text(value: object) -> str:
     if isinstance(value, Decimal):
         if not value.is_finite():
-            raise _NotFinite(_NOT_FINITE)
+            raise _not_finite()
         return f"{_MARK}{value}"
     if isinstance(value, uuid.UUID):
         return str(value)
