@@ -161,6 +161,16 @@ class Cases:
         with self.assertLogs("verdict", "ERROR"):
             self.assert_ended(self.start("pivot", note=65_535).wait(), "COMMITTED", [850, -850, 850])
 
+    def test_a_charge_whose_result_is_not_json_is_refunded_unless_it_is_the_pivot(self):
+        charge = self.payments.charge
+        self.payments.charge = lambda step: {**charge(step), "rate": float("nan")}
+        self.serve()
+        status = self.start().wait(timeout=30)
+        self.assert_ended(status, "ABORTED", [850, -850])
+        self.assertEqual(status.decision.source_code, "RESULT_NOT_JSON")
+        with self.assertLogs("verdict", "ERROR"):
+            self.assert_ended(self.start("pivot").wait(timeout=30), "COMMITTED", [850, -850, 850])
+
 
 class InSqlite(Cases, unittest.TestCase):
     kind = Sqlite

@@ -86,6 +86,20 @@ class Sizes(unittest.TestCase):
                 self.assertIn("65536 bytes, at most 65535", decision.reason)
                 self.assertEqual(undone, [(data, data[::-1])])
 
+    def test_a_result_that_is_not_json_refuses_and_rolls_back(self):
+        def pay(db, step):
+            db.execute("UPDATE account SET balance = 0")
+            return verdict.Done({"nan": [float("nan")], "set": {1}}[step.json()])
+
+        self.addCleanup((database := Sqlite()).stop)
+        self.addCleanup((table := verdict.BranchTable(database.url, pay, print, print)).close)
+        self.enterContext(verdict.Participants(self.client, {"mirror": table})).attach()
+        for kind, value in [("step", "nan"), ("step", "set"), ("pivot", "nan")]:
+            getattr(saga := self.client.saga(), kind)("mirror", value)
+            decision = saga.start().wait(timeout=30).decision
+            self.assertEqual((decision.outcome, decision.source_code), ("ABORTED", "RESULT_NOT_JSON"))
+        self.assertEqual(database.value("SELECT min(balance) FROM account"), 100)
+
     def test_longer_inputs_are_refused(self):
         saga, transaction = self.client.saga(), self.client.transaction()
         saga.step("mirror", bytes(LONGEST + 1))

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from numbers import Number
 
-from ._values import decode_result, encode
+from ._values import decode_result, describe, encode
 from .contract import Branch, Done, ReadOnly, Refusal, Settled
 
 
@@ -65,6 +65,7 @@ class Plan:
 
 # The most that a BLOB of MariaDB and MySQL holds.
 MAX_RESULT = 65_535
+NOT_JSON = "RESULT_NOT_JSON"
 _TOO_OLD = "the transaction is older than this participant's records"
 
 
@@ -146,9 +147,7 @@ def _on_by_hand(row: Row | None, fenced: Refusal) -> Plan:
 
 def after_reserve(answer: Done | ReadOnly | None, branch: Branch, *, one_phase: bool) -> Plan:
     """The row and the answer after the service's work."""
-    result = encode_result(answer)
-    if len(result) > MAX_RESULT:
-        raise result_too_long(result)
+    result = result_to_keep(answer)
     is_final = isinstance(answer, ReadOnly) or (isinstance(answer, Done) and not answer.confirm)
     if one_phase:
         return Plan(answer, Row(State.COMMITTED, result=result), "" if is_final else "confirm")
@@ -160,8 +159,15 @@ def after_reserve(answer: Done | ReadOnly | None, branch: Branch, *, one_phase: 
     return Plan(_output(row), row)
 
 
-def result_too_long(result: bytes) -> Refusal:
-    return Refusal(f"its result has {len(result)} bytes, at most {MAX_RESULT} are kept", "RESULT_TOO_LONG")
+def result_to_keep(answer: Answer) -> bytes:
+    """Raises `Refusal` for a result that can't be recorded. A repeat of the step would return it again."""
+    try:
+        result = encode_result(answer)
+    except (ValueError, TypeError, RecursionError) as error:
+        raise Refusal(f"its result is not JSON: {describe(error)}", NOT_JSON) from error
+    if len(result) > MAX_RESULT:
+        raise Refusal(f"its result has {len(result)} bytes, at most {MAX_RESULT} are kept", "RESULT_TOO_LONG")
+    return result
 
 
 def raise_if_error(answer: object) -> None:

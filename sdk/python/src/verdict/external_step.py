@@ -206,28 +206,33 @@ class _Step:
                 raise RuntimeError(f"a retriable step can't refuse, and is repeated: {refusal}") from refusal
             answer = Row(State.REFUSED, refusal=refusal)
         else:
-            result = _rules.encode_result(value if isinstance(value, Done) else Done(value))
-            answer = Row(State.COMMITTED, result=result) if is_final else Row(State.DONE, step.payload, result=result)
-            if len(result) > MAX_RESULT:
-                answer = yield from self._drop_result(step, answer)
+            done = value if isinstance(value, Done) else Done(value)
+            answer = yield from self._keep_result(step, done, is_final=is_final)
         row = yield from self._in_table(self._table.record_once(step, answer))
         if row is not None and row.state == State.ROLLED_BACK and answer.state != State.REFUSED:
             raise RuntimeError(f"step {step} took effect while it was finished by hand: check it at the provider")
         return row
 
-    def _drop_result(self, step: Branch, answer: Row) -> Steps[Row]:
-        """The call has taken effect, so it can refuse only after its undo."""
-        too_long = _rules.result_too_long(answer.result)
-        if answer.state == State.COMMITTED:
-            _log.error("dropped the result of step %s, which can't be undone: %s", step, too_long)
+    def _keep_result(self, step: Branch, done: Done, *, is_final: bool) -> Steps[Row]:
+        """The call has taken effect. So if its result can't be kept, it can refuse only after its undo."""
+        try:
+            result = _rules.result_to_keep(done)
+        except Refusal as error:
+            refusal = error
+        else:
+            return Row(State.COMMITTED, result=result) if is_final else Row(State.DONE, step.payload, result=result)
+        if is_final:
+            _log.error("dropped the result of step %s, which can't be undone: %s", step, refusal)
             return Row(State.COMMITTED)
-        yield from self._undo_call(step, answer)
-        return Row(State.REFUSED, refusal=too_long)
+        result = b"" if refusal.code == _rules.NOT_JSON else _rules.encode_result(done)
+        yield from self._undo_call(step, Row(State.DONE, step.payload, result=result), done.result)
+        return Row(State.REFUSED, refusal=refusal)
 
-    def _undo_call(self, branch: Branch, row: Row) -> Steps[None]:
+    def _undo_call(self, branch: Branch, row: Row, value: object = None) -> Steps[None]:
+        """`value` stands for a result that has no bytes."""
         step = replace(branch, payload=row.payload, results={branch.number: row.result}, is_step=True)
         try:
-            _rules.raise_if_error((yield self._undo(step, f"{step.key}/undo", step.result)))
+            _rules.raise_if_error((yield self._undo(step, f"{step.key}/undo", step.result if row.result else value)))
         except Refusal as refusal:
             raise RuntimeError(f"an undo can't refuse, and is repeated: {refusal}") from refusal
 
