@@ -159,16 +159,16 @@ class Psycopg(Driver):
         cursor = self.raw.cursor(row_factory=lambda _: tuple)
 
         def send(_: object = None) -> Steps[None]:
-            yield cursor.execute(*self._arguments(cursor, sql, values))
+            # Behind a pooler, the next transaction may get a session with other prepared statements.
+            yield cursor.execute(*self._arguments(cursor, sql, values), prepare=False)
 
         # In a pipeline the reply is read only at the end of a block.
         yield from with_block(self.raw.pipeline(), send) if self.raw.pgconn.pipeline_status else send()
         return _result(cursor, (yield cursor.fetchall()) if cursor.description else [])
 
     def execute_all(self, *statements: str) -> Steps[None]:
-        # The extended protocol takes one at a time.
-        is_extended = self.raw.pgconn.pipeline_status or self.raw.prepare_threshold == 0
-        for sql in statements if is_extended else ["; ".join(statements)]:
+        # A pipeline takes one at a time.
+        for sql in statements if self.raw.pgconn.pipeline_status else ["; ".join(statements)]:
             yield from self.execute(sql)
 
     def commits_at_once(self) -> bool:
@@ -195,10 +195,24 @@ class Psycopg(Driver):
             yield self.raw.set_autocommit(autocommit)
 
 
+class AdaptedPsycopg(Driver):
+    """SQLAlchemy's blocking adapter for psycopg's `AsyncConnection`. Its cursors have no option `prepare`."""
+
+    def execute(self, sql: str, *values: object) -> Steps[Result]:
+        connection = self.raw.driver_connection
+        threshold, connection.prepare_threshold = connection.prepare_threshold, None
+        try:
+            return (yield from super().execute(sql, *values))
+        finally:
+            connection.prepare_threshold = threshold
+
+
 class Psycopg2(Driver):
     can_prepare = True
     is_two_phase = False
     """Whether `tpc_begin` has begun the transaction."""
+    is_ended_by_framework = False
+    """Whether a framework has called `tpc_begin`, and will call `tpc_commit` or `tpc_rollback`."""
 
     def is_idle(self) -> bool:
         return bool(self.raw.status == _READY and self.raw.get_transaction_status() == _IDLE)
@@ -223,7 +237,8 @@ class Psycopg2(Driver):
         if self.raw.status != _READY:
             if self.raw.get_transaction_status() == _IDLE:
                 yield from self.execute("BEGIN")
-            (self.raw.tpc_rollback if self.is_two_phase else self.raw.rollback)()
+            if not self.is_ended_by_framework:
+                (self.raw.tpc_rollback if self.is_two_phase else self.raw.rollback)()
             self.is_two_phase = False
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from . import _sqlalchemy, _stray_calls
 from ._calls import Steps
 from ._django import DjangoSession, find_owner
-from ._drivers import Driver, driver_for, libraries, type_name
+from ._drivers import AdaptedPsycopg, driver_for, libraries, type_name
 from ._patches import Patches
 from ._session import DatabaseSession
 from ._sqlalchemy import SqlAlchemySession
@@ -34,7 +34,7 @@ def open_session(given: Any, *, is_async: bool, user: str) -> Steps[DatabaseSess
         pooled, given = given, getattr(given, "driver_connection", given)
         # Inside `run_sync`, a pooled connection makes psycopg's coroutines blocking. Elsewhere SQLAlchemy raises.
         if not is_async and hasattr(given, "pgconn") and driver_for(given).is_async:
-            return DatabaseSession(Driver(pooled))
+            return DatabaseSession(AdaptedPsycopg(pooled))
     if "django" in found and hasattr(given, "in_atomic_block"):
         require(False)
         return DjangoSession(given)

@@ -20,6 +20,8 @@ from .contract import Branch, Refusal, Stamp
 PURGE_BATCH = 256
 # PQTRANS_IDLE: the connection has no open transaction.
 _IDLE = 0
+# Prepared statements fail behind a pooler in transaction mode.
+_POSTGRES_OPTIONS: dict[str, Any] = {"autocommit": True, "prepare_threshold": None}
 _COLUMNS = "state, payload, reason, source_code, retryable, result"
 _IN_DOUBT = "SELECT xid, number FROM verdict_branch WHERE state = 0 ORDER BY xid, number LIMIT ?"
 
@@ -178,7 +180,7 @@ class Postgres:
             try:
                 db, is_new = self._idle.pop(), False
             except IndexError:
-                db, is_new = self._psycopg.connect(self._url, autocommit=True), True
+                db, is_new = self._psycopg.connect(self._url, **_POSTGRES_OPTIONS), True
                 db.isolation_level = self._psycopg.IsolationLevel.READ_COMMITTED
             with ExitStack() as stack:
                 stack.callback(self._put_back, db)
@@ -288,7 +290,7 @@ class AsyncPostgres(Postgres):
             try:
                 db, is_new = self._idle.pop(), False
             except IndexError:
-                db, is_new = await self._psycopg.AsyncConnection.connect(self._url, autocommit=True), True
+                db, is_new = await self._psycopg.AsyncConnection.connect(self._url, **_POSTGRES_OPTIONS), True
                 await db.set_isolation_level(self._psycopg.IsolationLevel.READ_COMMITTED)
             async with AsyncExitStack() as stack:
                 stack.push_async_callback(self._put_back, db)
