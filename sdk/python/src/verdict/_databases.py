@@ -93,6 +93,10 @@ class DatabaseBranch(ABC):
     @abstractmethod
     def _is_retryable(self, error: Exception) -> bool: ...
 
+    @property
+    def failed_work(self) -> str:
+        return self._session.failed_work
+
     def uses(self, session: DatabaseSession) -> bool:
         return self._driver.identity() is session.driver.identity()
 
@@ -148,7 +152,8 @@ class DatabaseBranch(ABC):
             cause = getattr(error, "orig", None) or error
             is_hook = step in _HOOKS and cause is error and not error_code(error)
             retryable = not is_hook and self._is_retryable(cause)
-            yield from self.refuse(Refusal(describe(cause), error_code(cause), retryable=retryable))
+            text = f"{self.failed_work}: {describe(cause)}" if self.failed_work else describe(cause)
+            yield from self.refuse(Refusal(text, error_code(cause), retryable=retryable))
 
     def check_database(self) -> Steps[None]:
         if mismatch := (yield from find_mismatch(self._calls, self.message.resource, *self._location)):
@@ -250,7 +255,8 @@ def _run_hooks_after_flush(branch: DatabaseBranch) -> Steps[None]:
 def _end_work(branch: DatabaseBranch) -> Steps[None]:
     if branch._session.needs_flush():
         raise Refusal(f"the session still has changes after {_MAX_FLUSHES} flushes: does a hook always add more?")
-    return branch._end_work()
+    yield from branch._session.check_local_work()
+    yield from branch._end_work()
 
 
 _HOOKS = (_run_hooks_before_flush, _run_hooks_after_flush)

@@ -21,6 +21,8 @@ class DatabaseSession:
 
     stops_commit = False
     """Whether the library's `commit` is stopped while the connection is enlisted."""
+    failed_work = ""
+    """Explains the last error, if it may come from work outside of the branch."""
 
     def __init__(self, driver: Driver):
         self.driver = driver
@@ -61,6 +63,10 @@ class DatabaseSession:
 
     def run_hooks_after_flush(self) -> Steps[None]:
         """The last thing that the framework does before it sends COMMIT."""
+        yield from ()
+
+    def check_local_work(self) -> Steps[None]:
+        """Raises if work that the framework commits outside of the branch is known to fail."""
         yield from ()
 
     def discard(self) -> Steps[None]:

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 from importlib import import_module
 from typing import Any
 
 from ._calls import Steps, run, run_async, with_block
-from ._drivers import Asyncpg, Driver, driver_for
+from ._drivers import Asyncpg, Driver, Psycopg2, driver_for
 from ._logs import log
 from ._patches import MUST_NOT_END, NOT_ENLISTED, EndHandler, Patches
 from ._session import DatabaseSession
@@ -30,6 +31,18 @@ def _state(name: str) -> Any:
     return import_module("sqlalchemy.orm.session").SessionTransactionState[name]
 
 
+def _owned_connections(session: Any) -> set[Any]:
+    """The connections on which the session's commit sends COMMIT. On others it at most releases a savepoint."""
+    entries = getattr(session.get_transaction(), "_connections", {}).values()
+    return {each for each, transaction, commits, _ in entries if commits and transaction is each.get_transaction()}
+
+
+def _describe_engines(engines: Iterable[Any]) -> str:
+    """A whole URL may contain a password."""
+    names = sorted({f"{engine.name} {engine.url.database or ''}".strip() for engine in engines})
+    return f"an engine of the session that is not enlisted ({', '.join(names)})"
+
+
 class SqlAlchemySession(DatabaseSession):
     """`owner` is what the application works with: a session of the ORM, or the connection itself."""
 
@@ -40,6 +53,7 @@ class SqlAlchemySession(DatabaseSession):
         self._owner, self._connection = owner, _blocking(connection)
         self._session = None if owner is connection else _blocking(owner)
         self._after_commit: Callable[[], object] | None = None
+        self._other_engines: set[Any] = set()
 
     @classmethod
     def open(cls, owner: Any, is_async: bool) -> Steps[DatabaseSession]:
@@ -81,42 +95,79 @@ class SqlAlchemySession(DatabaseSession):
             raise ValueError("enlist the session outside of `begin_nested()`: a branch is a whole transaction")
         # A session may choose an engine for each statement, as that of Flask-SQLAlchemy does.
         if self._session is not None:
+            self._require_own_transaction(session)
             self._patches.listen(session, "after_begin", lambda _session, _transaction, bind: self._check_engine(bind))
+            if session.twophase:
+                self._accept_two_phase(branch)
         self._intercept_end(branch)
+
+    def _require_own_transaction(self, session: Any) -> None:
+        if not any(connection is self._connection for connection in _owned_connections(session)):
+            raise ValueError(
+                "the session has joined an outer transaction of its connection, which the branch would commit: "
+                "enlist the Connection itself, or use a session that owns its transaction"
+            )
+
+    def _accept_two_phase(self, branch: EndHandler) -> None:
+        """The branch prepares the transaction. SQLAlchemy later ends its own record of it in one phase."""
+        if self.driver.dialect == "mysql":
+            raise ValueError(
+                "a session with `twophase=True` begins an XA transaction of its own, which can't become a branch: "
+                "create the session without that option"
+            )
+        if isinstance(self.driver, Psycopg2):
+            self.driver.is_ended_by_framework = True
+        prepare = self._connection._prepare_twophase_impl
+
+        def refuse_prepare(xid: object) -> None:
+            # The session rolls back after this error.
+            if branch.is_enlisted():
+                raise branch.refuse_commit()
+            prepare(xid)
+
+        self._patches.replace(self._connection, "_prepare_twophase_impl", refuse_prepare)
 
     def _check_engine(self, bind: Any) -> None:
         if bind.engine is not self._connection.engine:
+            self._other_engines.add(bind.engine)
             text = "the session has several engines, and only its default one is enlisted: use one session for each"
             warnings.warn(text, RuntimeWarning, stacklevel=7)
 
+    def _other_connections(self) -> list[Any]:
+        """The connections that the session commits locally, after the outcome."""
+        owned = () if self._session is None else _owned_connections(self._session)
+        return [connection for connection in owned if connection is not self._connection]
+
     def _intercept_end(self, branch: EndHandler) -> None:
-        """Each way to end a transaction leads to one of these two methods, before the listeners of its event."""
+        """Each way to end a transaction leads to one of these methods, before the listeners of its event."""
         connection, has_ended = self._connection, False
         commit, rollback = connection._commit_impl, connection._rollback_impl
+        rollback_two_phase = connection._rollback_twophase_impl
 
         def check(_connection: object) -> None:
             if branch.is_enlisted():
                 raise RuntimeError(_ROLLED_BACK)
 
-        def roll_back() -> None:
+        def roll_back(end: Callable[..., None], *arguments: object) -> None:
             nonlocal has_ended
             if branch.is_enlisted() and not has_ended:
                 has_ended = True
                 self._wait(branch.roll_back_early())
                 # A session would go on with another connection, and either might have autocommit.
                 _check_each_use(_blocking(self._owner), check, check, self._patches)
-            rollback()
+            end(*arguments)
 
         def refuse_commit() -> None:
             if not branch.is_enlisted():
                 commit()
                 return
             # After a failed commit SQLAlchemy sends no ROLLBACK.
-            roll_back()
+            roll_back(rollback)
             raise branch.refuse_commit()
 
         self._patches.replace(connection, "_commit_impl", refuse_commit)
-        self._patches.replace(connection, "_rollback_impl", roll_back)
+        self._patches.replace(connection, "_rollback_impl", partial(roll_back, rollback))
+        self._patches.replace(connection, "_rollback_twophase_impl", partial(roll_back, rollback_two_phase))
 
     def has_connection(self) -> bool:
         return not self._connection.closed and not self._connection.invalidated
@@ -133,13 +184,27 @@ class SqlAlchemySession(DatabaseSession):
     def flush(self) -> Steps[None]:
         # An event may be written by a listener of the flush.
         if self._session is not None and not self._session._flushing:
-            yield self._owner.flush()
+            try:
+                yield self._owner.flush()
+            except Exception:
+                if self._other_engines:
+                    self.failed_work = f"the flush failed, here or on {_describe_engines(self._other_engines)}"
+                raise
 
     def needs_flush(self) -> bool:
         return self._session is not None and not self._session._is_clean()
 
     def run_hooks_after_flush(self) -> Steps[None]:
         yield self._call(lambda: self._connection.dispatch.commit(self._connection))
+
+    def check_local_work(self) -> Steps[None]:
+        for connection in self._other_connections():
+            if connection.dialect.name == "postgresql":
+                try:
+                    yield self._call(partial(connection.exec_driver_sql, "SET CONSTRAINTS ALL IMMEDIATE"))
+                except Exception:
+                    self.failed_work = f"the work failed on {_describe_engines([connection.engine])}"
+                    raise
 
     def discard(self) -> Steps[None]:
         yield self._call(self._connection.invalidate)
@@ -172,8 +237,9 @@ class SqlAlchemySession(DatabaseSession):
         patches.replace(connection, f"_{verb}_impl", end)
 
     def _finish_commit(self) -> None:
-        """Only an error of the application's hooks is raised."""
+        """Only an error of the application's hooks, or of the commit on another engine, is raised."""
         root = None if self._session is None else self._session.get_transaction()
+        others = [connection.engine for connection in self._other_connections()]
         with Patches() as patches:
             self._end_without_event(patches, "commit")
             if root is not None:
@@ -182,6 +248,11 @@ class SqlAlchemySession(DatabaseSession):
                 _blocking(self._owner).commit()
             except Exception as error:
                 if root is not None and root._state is not _state("PREPARED"):
+                    raise
+                if others:
+                    self.failed_work = f"the local commit failed on {_describe_engines(others)}"
+                    with contextlib.suppress(Exception):
+                        _blocking(self._owner).close()
                     raise
                 log.warning("could not end a session whose branch has committed: %s", error)
                 _blocking(self._owner).close()

@@ -135,21 +135,24 @@ class BaseTransaction:
 
     def _run_commit_hooks(self) -> Steps[None]:
         """An error in one session's hook is raised after those of the other sessions have run."""
-        errors = []
+        errors: list[tuple[Exception, str]] = []
         for database in self._databases:
             try:
                 yield from database.run_commit_hooks()
             except Exception as error:
-                errors.append(error)
-        text = f"transaction {self.xid} has committed, and then a hook failed"
-        for later in errors[1:]:
-            log.error("%s", text, exc_info=later)
-        if errors and isinstance(errors[0], Aborted | Refused | Unknown):
+                text = f"transaction {self.xid} has committed, and then {database.failed_work or 'a hook failed'}"
+                # Lost work matters more than a hook's error.
+                errors.insert(0 if database.failed_work else len(errors), (error, text))
+        if not errors:
+            return
+        first, text = errors[0]
+        for later, later_text in errors[1:]:
+            log.error("%s", later_text, exc_info=later)
+        if isinstance(first, Aborted | Refused | Unknown):
             # It is about the hook's own transaction, and would be taken for the outcome of this one.
-            raise RuntimeError(f"{text}: {errors[0]}") from errors[0]
-        if errors:
-            _add_note(errors[0], text)
-            raise errors[0]
+            raise RuntimeError(f"{text}: {first}") from first
+        _add_note(first, text)
+        raise first
 
     def _decide(self) -> Steps[Decision]:
         try:

@@ -1,0 +1,176 @@
+"""Sessions that a branch does not have to itself: with several engines, an outer transaction, or a pooler.
+
+Usage: python test_sessions.py PATH_OF_THE_VERDICT_BINARY
+"""
+
+import asyncio
+import contextlib
+import unittest
+import warnings
+
+import psycopg
+import sqlalchemy
+import verdict
+from branches import PAY, Account, BranchTest
+from databases import new_event
+from libraries import SqlAlchemy, engine_for, for_each
+from sqlalchemy import event, orm, text
+from sqlalchemy.exc import IntegrityError
+from verdict._calls import with_block
+
+PREPARED = "SELECT statement FROM pg_prepared_statements"
+
+
+class Entry(orm.declarative_base()):
+    __tablename__ = "entry"
+    id = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)
+    code = sqlalchemy.Column(sqlalchemy.Integer)
+
+
+class Sessions(BranchTest):
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.postgres.sql("CREATE TABLE entry (id int PRIMARY KEY, code int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
+
+    def setUp(self):
+        super().setUp()
+        self.postgres.sql("DELETE FROM entry")
+        self.enterContext(warnings.catch_warnings())
+        warnings.filterwarnings("ignore", "the session has several engines")
+
+    def state(self):
+        return self.balances()[1], self.postgres.value("SELECT count(*) FROM entry")
+
+    def with_two_engines(self):
+        binds = {Entry: self.engine(self.postgres, "psycopg")}
+        return self.enterContext(orm.Session(self.engine(self.mariadb, "pymysql"), binds=binds))
+
+    def pay(self, db, *entries):
+        with self.client.atomic() as order:
+            order.enlist_database("shop", db)
+            db.get(Account, 1).balance -= 5
+            db.add_all(entries)
+
+    def test_another_engine_is_flushed_and_checked_before_prepare(self):
+        db = self.with_two_engines()
+        self.pay(db, Entry(id=1, code=1))
+        for entry, step in [({"id": 1, "code": 2}, "flush"), ({"id": 2, "code": 1}, "work")]:
+            with self.assert_aborted(rf"shop: the {step} failed.* not enlisted \(postgresql bank\): dupl") as raised:
+                self.pay(db, Entry(**entry))
+            self.assertIsInstance(raised.exception.__cause__, IntegrityError)
+            self.assertEqual(self.state(), (95, 1))
+
+    def test_another_engine_is_checked_with_asyncio(self):
+        def scenario(library):
+            other = engine_for(self.postgres, "asyncpg")
+            library.db.sync_session.bind_mapper(Entry, other.sync_engine)
+
+            def work(order):
+                yield order.enlist_database("bank", library.db)
+                yield library.add(-5)
+                library.db.add_all([Entry(id=1, code=1), Entry(id=2, code=1)])
+
+            with self.assert_aborted("not enlisted.*duplicate"):
+                yield from with_block(client := self.node.async_client(), lambda _: with_block(client.atomic(), work))
+            yield other.dispose()
+            self.assertEqual(self.balances(), (100, 100))
+
+        for_each(self, [SqlAlchemy("ORM", self.postgres, "asyncpg")], scenario)
+
+    def test_a_failed_commit_on_another_engine_is_raised(self):
+        def lose_connection(connection):
+            pid = connection.connection.driver_connection.info.backend_pid
+            self.postgres.sql(f"SELECT pg_terminate_backend({pid}, 20000)")
+
+        db = self.with_two_engines()
+        event.listen(db.get_bind(Entry), "commit", lose_connection, once=True)
+        with self.assertRaises(sqlalchemy.exc.OperationalError) as raised:
+            self.pay(db, Entry(id=1))
+        self.assertRegex(raised.exception.__notes__[0], "has committed, and then the local commit failed.*postgresql")
+        self.assertEqual(self.state(), (95, 0))
+        self.pay(db, Entry(id=1))
+        self.assertEqual(self.state(), (90, 1))
+
+    def test_a_session_in_an_outer_transaction_is_refused(self):
+        engine = self.engine(self.postgres, "psycopg")
+        modes = ["conditional_savepoint", "rollback_only", "create_savepoint"]
+        for mode, is_nested in [*[(mode, False) for mode in modes], (modes[0], True), ("control_fully", True)]:
+            with self.subTest(mode, is_nested=is_nested), engine.connect() as connection:
+                connection.execute(text(PAY))
+                if is_nested:
+                    connection.begin_nested()
+                with orm.Session(connection, join_transaction_mode=mode) as db:
+                    with self.assertRaisesRegex(ValueError, "outer transaction"), self.client.atomic() as order:
+                        order.enlist_database("bank", db)
+                    verdict.Outbox().add(db, "paid", key="1", payload={})
+                    self.assertTrue(verdict.Inbox("outer").once(db, new_event()))
+                    db.commit()
+                self.assertEqual(connection.scalar(text("SELECT min(balance) FROM account")), 95)
+                connection.rollback()
+                self.assertEqual(self.postgres.state(), (100, 0))
+
+    def test_a_session_that_owns_the_transaction_of_its_connection_commits(self):
+        with self.engine(self.postgres, "psycopg").connect() as connection:
+            for mode in ("conditional_savepoint", "rollback_only", "create_savepoint", "control_fully"):
+                if mode == "control_fully":
+                    connection.execute(text(PAY))
+                with orm.Session(connection, join_transaction_mode=mode) as db, self.client.atomic() as order:
+                    order.enlist_database("bank", db)
+                    db.get(Account, 1).balance -= 5
+        self.assertEqual(self.balances(), (75, 100))
+
+    def test_twophase_is_refused_with_xa(self):
+        with orm.Session(self.engine(self.mariadb, "pymysql"), twophase=True) as db:
+            self.assertRaisesRegex(ValueError, "twophase=True", self.pay, db)
+
+    def test_twophase_follows_the_outcome_in_postgres(self):
+        for driver in ("psycopg", "psycopg2"):
+            self.postgres.reset()
+            with self.subTest(driver), orm.Session(self.engine(self.postgres, driver), twophase=True) as db:
+                ends = [(lambda: 1 / 0, ZeroDivisionError), (db.commit, RuntimeError), (db.flush, None)]
+                for last, error in ends * 2:
+                    expected = self.assertRaises(error) if error else contextlib.nullcontext()
+                    with self.assertNoLogs("verdict", "WARNING"), expected, self.client.atomic() as order:
+                        order.enlist_database("bank", db)
+                        db.execute(text(PAY))
+                        last()
+                self.assertEqual((self.balances(), self.postgres.count_prepared()), ((90, 100), 0))
+
+    def test_nothing_is_prepared_on_the_applications_connection(self):
+        with psycopg.connect(self.postgres.url, prepare_threshold=0) as db:
+            with self.client.atomic() as order:
+                order.enlist_database("bank", db)
+                verdict.Outbox().add(db, "paid", key="1", payload={})
+                verdict.Inbox("pooled").once(db, new_event())
+            self.assertEqual(db.execute(PREPARED, prepare=False).fetchall(), [])
+
+    def test_nothing_is_prepared_inside_run_sync(self):
+        def add_events(connection):
+            for _ in range(8):
+                verdict.Outbox().add(connection.connection, "paid", key="1", payload={})
+            return connection.scalars(text(PREPARED)).all(), connection.connection.driver_connection.prepare_threshold
+
+        async def run():
+            async with (engine := engine_for(self.postgres, "psycopg_async")).begin() as connection:
+                found = await connection.run_sync(add_events)
+            await engine.dispose()
+            return found
+
+        self.assertEqual(asyncio.run(run()), ([], 5))
+
+    def test_a_branch_table_prepares_no_statement(self):
+        def reserve(db, _):
+            found.extend(db.execute(PREPARED).fetchall())
+
+        found = []
+        self.addCleanup((table := verdict.BranchTable(self.postgres.url, reserve, lambda *_: None, print)).close)
+        self.enterContext(verdict.Participants(self.client, {"seats": table})).attach()
+        for _ in range(20):
+            with self.client.atomic() as order:
+                order.add("seats", "7")
+        self.assertEqual(found, [])
+
+
+if __name__ == "__main__":
+    unittest.main()
