@@ -27,6 +27,8 @@ async fn a_branch_in_doubt_holds_back_its_own_event(entities: impl Entities) {
         publishes(&broker, 1 + batch * 20, Duration::from_secs(2)).await;
     }
     assert_eq!(broker.messages().len(), 201);
+    // By then a relay of MariaDB reads on above the branch's number.
+    tokio::time::sleep(Duration::from_secs(3)).await;
     in_doubt.await;
     publishes(&broker, 202, Duration::from_secs(2)).await;
     relay.stop().await;
