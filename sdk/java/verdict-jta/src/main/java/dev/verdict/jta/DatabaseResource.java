@@ -43,6 +43,21 @@ class DatabaseResource extends NamedResource {
         return false;
     }
 
+    /** Whether a statement may have turned auto-commit off although the driver reports that it is on. */
+    boolean hasLostAutoCommit() {
+        return false;
+    }
+
+    DatabaseSession.SavedSetting saveSchema() throws SQLException {
+        String schema = session.connection.getSchema();
+        return () -> session.connection.setSchema(schema);
+    }
+
+    DatabaseSession.SavedSetting saveCatalog() throws SQLException {
+        String catalog = session.connection.getCatalog();
+        return () -> session.connection.setCatalog(catalog);
+    }
+
     @Override
     void checkDatabase() {
         try {

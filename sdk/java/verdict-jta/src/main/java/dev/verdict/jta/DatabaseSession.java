@@ -7,6 +7,8 @@ import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.util.Map;
+import java.util.concurrent.ConcurrentSkipListMap;
 import java.util.regex.Pattern;
 import javax.sql.ConnectionEventListener;
 import javax.sql.StatementEventListener;
@@ -25,6 +27,10 @@ final class DatabaseSession implements XAConnection {
     /** Without the checks: for the statements of the transaction manager. */
     final Connection connection;
     final VerdictTransactionManager manager;
+    /** The flag of the connection. MySQL's driver would ask the server for it. */
+    volatile boolean isReadOnly;
+    /** By the name of the setter. The catalog comes first, because it contains the schema. */
+    private final Map<String, SavedSetting> savedSettings = new ConcurrentSkipListMap<>();
     private final XAConnection driver;
     private final DatabaseResource resource;
     private volatile JtaTransaction transaction;
@@ -41,6 +47,11 @@ final class DatabaseSession implements XAConnection {
     @FunctionalInterface
     interface ResourceFactory {
         DatabaseResource create(DatabaseSession session, XAResource driver) throws SQLException;
+    }
+
+    @FunctionalInterface
+    interface SavedSetting {
+        void restore() throws SQLException;
     }
 
     private DatabaseSession(VerdictTransactionManager manager, XAConnection driver, ResourceFactory resources)
@@ -112,23 +123,49 @@ final class DatabaseSession implements XAConnection {
         return resource.wouldCommit(sql);
     }
 
+    /** The application is about to call {@code setSchema} or {@code setCatalog}, which the pool does not undo. */
+    void saveSetting(String setter) throws SQLException {
+        if (!savedSettings.containsKey(setter)) {
+            savedSettings.put(setter, setter.equals("setSchema") ? resource.saveSchema() : resource.saveCatalog());
+        }
+    }
+
     /** Runs before the pool turns auto-commit on again, which would commit. Returns whether the session is clean. */
-    boolean rollBackLeftovers() {
+    boolean reset() {
         try {
-            if (!isDisconnected && mayHaveBegunInSql && connection.getAutoCommit()) {
-                connection.setAutoCommit(false);
-                connection.rollback();
-                connection.setAutoCommit(true);
-            } else if (!isDisconnected && !isBranchFinished && !connection.getAutoCommit()) {
-                connection.rollback();
+            if (!isDisconnected) {
+                rollBackLeftovers();
+                restoreSettings();
             }
         } catch (SQLException | RuntimeException error) {
-            LOG.log(Level.WARNING, "could not roll back what was left open at " + resource.name + ": " + error);
+            LOG.log(Level.WARNING, "could not reset a connection of " + resource.name + ": " + error);
             disconnect();
         }
+        savedSettings.clear();
         mayHaveBegunInSql = false;
         isBranchFinished = false;
         return !isDisconnected;
+    }
+
+    private void rollBackLeftovers() throws SQLException {
+        boolean isAutoCommit = connection.getAutoCommit();
+        if (isAutoCommit ? mayHaveBegunInSql || resource.hasLostAutoCommit() : !isBranchFinished) {
+            if (isAutoCommit) {
+                connection.setAutoCommit(false);
+            }
+            connection.rollback();
+            // The pool does that only if auto-commit was turned off through JDBC.
+            connection.setAutoCommit(true);
+        }
+    }
+
+    private void restoreSettings() throws SQLException {
+        for (SavedSetting each : savedSettings.values()) {
+            if (!connection.getAutoCommit()) {
+                connection.setAutoCommit(true);
+            }
+            each.restore();
+        }
     }
 
     /** Returns the connection to the pool, which drops it if it is disconnected. */

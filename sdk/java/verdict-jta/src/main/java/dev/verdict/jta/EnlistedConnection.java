@@ -65,7 +65,10 @@ final class EnlistedConnection {
             case "commit" -> throw refuseEnd("commit()");
             case "rollback" -> {
                 if (arguments == null || !(arguments[0] instanceof SqlSavepoint savepoint)) {
-                    throw refuseEnd("rollback()");
+                    SQLException error = refuseEnd("rollback()");
+                    // The application may ignore the error, and work that it has given up would then commit.
+                    transaction.doom(error.getMessage(), error);
+                    throw error;
                 }
                 return execute("ROLLBACK TO SAVEPOINT " + savepoint.identifier);
             }
@@ -139,13 +142,10 @@ final class EnlistedConnection {
         }
     }
 
-    /** The application may ignore the error, and its work would then end otherwise than it has asked for. */
     private SQLException refuseEnd(String call) throws SQLException {
         requireOpen();
-        SQLException error = new SQLException(resource.name + ": the application must not end the transaction with "
+        return new SQLException(resource.name + ": the application must not end the transaction with "
                 + "Connection." + call + ": leave that to the transaction manager", "2D000");
-        transaction.doom(error.getMessage(), error);
-        return error;
     }
 
     /** In SQL, because MySQL's driver refuses savepoints in a branch although its server has them. */

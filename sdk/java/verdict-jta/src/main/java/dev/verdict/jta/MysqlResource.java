@@ -1,9 +1,12 @@
 package dev.verdict.jta;
 
+import java.lang.reflect.Method;
+import java.sql.Connection;
 import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.HexFormat;
+import java.util.function.BooleanSupplier;
 import javax.transaction.xa.XAException;
 import javax.transaction.xa.XAResource;
 import javax.transaction.xa.Xid;
@@ -15,10 +18,12 @@ final class MysqlResource extends DatabaseResource {
     private final String connectionId;
     private final String table;
     private final BranchesTable branches;
+    private final BooleanSupplier isAutoCommitOnServer;
 
     MysqlResource(String name, DatabaseSession session, XAResource driver, BranchesTable branches) throws SQLException {
         super(DatabaseLocations.locateMysql(name, session.connection), session, driver);
         this.branches = branches;
+        isAutoCommitOnServer = findStatusFlag(session.connection);
         // Read now: the application may change the session's database.
         try (Statement statement = session.connection.createStatement();
                 ResultSet row = statement.executeQuery("SELECT CONNECTION_ID(), DATABASE()")) {
@@ -26,6 +31,45 @@ final class MysqlResource extends DatabaseResource {
             connectionId = row.getString(1);
             table = "`" + row.getString(2).replace("`", "``") + "`.verdict_branches";
         }
+    }
+
+    /** MariaDB's driver reports the server's flag in {@code getAutoCommit}. MySQL's reports what was set with JDBC. */
+    private static BooleanSupplier findStatusFlag(Connection connection) {
+        try {
+            Class<?> type = Class.forName("com.mysql.cj.jdbc.JdbcConnection", false,
+                    connection.getClass().getClassLoader());
+            Method getSession = type.getMethod("getSession");
+            Method getServer = getSession.getReturnType().getMethod("getServerSession");
+            Method flag = getServer.getReturnType().getMethod("isAutocommit");
+            Object driver = type.isInstance(connection) ? connection : connection.unwrap(type);
+            return () -> {
+                try {
+                    return (boolean) flag.invoke(getServer.invoke(getSession.invoke(driver)));
+                } catch (ReflectiveOperationException error) {
+                    throw new IllegalStateException("could not read the state of a connection to MySQL", error);
+                }
+            };
+        } catch (ReflectiveOperationException | SQLException error) {
+            return () -> true;
+        }
+    }
+
+    @Override
+    boolean hasLostAutoCommit() {
+        return !isAutoCommitOnServer.getAsBoolean();
+    }
+
+    @Override
+    public void start(Xid xid, int flags) throws XAException {
+        try {
+            // Some drivers, such as MariaDB's 3.5.7, do not send the flag. This holds for the next transaction only.
+            if (session.isReadOnly && flags == TMNOFLAGS) {
+                session.execute("SET TRANSACTION READ ONLY");
+            }
+        } catch (SQLException error) {
+            throw XaErrors.create(XAException.XAER_RMFAIL, error.getMessage(), error);
+        }
+        super.start(xid, flags);
     }
 
     @Override

@@ -77,7 +77,7 @@ final class PoolIntegration implements TransactionIntegration {
     /** The pool calls this whenever it gets a connection back, before it resets it. */
     @Override
     public boolean disassociate(TransactionAware handle) {
-        if (!((DatabaseResource) ((ConnectionHandler) handle).getXaResource()).session.rollBackLeftovers()) {
+        if (!((DatabaseResource) ((ConnectionHandler) handle).getXaResource()).session.reset()) {
             handle.setFlushOnly();
         }
         return true;

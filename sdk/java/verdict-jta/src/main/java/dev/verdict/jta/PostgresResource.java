@@ -5,6 +5,7 @@ import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
+import java.sql.Statement;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.function.BooleanSupplier;
@@ -38,6 +39,7 @@ final class PostgresResource extends DatabaseResource {
             + "SELECT current_setting('the application must not end the transaction')";
 
     private final boolean isGuarded;
+    private final String searchPath;
     private final BooleanSupplier isIdle;
     /** Null until it is read. Empty if the branch has written nothing. */
     private String evidence;
@@ -53,6 +55,23 @@ final class PostgresResource extends DatabaseResource {
         super(DatabaseLocations.locatePostgres(name, session.connection), session, driver);
         this.isGuarded = isGuarded;
         isIdle = watchTransactionState(session.connection);
+        try (Statement statement = session.connection.createStatement();
+                ResultSet row = statement.executeQuery("SHOW search_path")) {
+            row.next();
+            searchPath = row.getString(1);
+        }
+    }
+
+    /** {@code setSchema} replaces the whole search path, and {@code getSchema} returns only one of its entries. */
+    @Override
+    DatabaseSession.SavedSetting saveSchema() {
+        return () -> {
+            try (PreparedStatement statement =
+                    session.connection.prepareStatement("SELECT set_config('search_path', ?, false)")) {
+                statement.setString(1, searchPath);
+                statement.execute();
+            }
+        };
     }
 
     /** The server sends its state with each reply. With another driver than pgJDBC, only the mark shows an end. */

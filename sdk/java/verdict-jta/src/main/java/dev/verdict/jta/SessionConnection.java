@@ -49,7 +49,13 @@ final class SessionConnection {
         if (!CALLS_WITHOUT_WORK.contains(name)) {
             session.startBranch();
         }
+        if (name.equals("setSchema") || name.equals("setCatalog")) {
+            session.saveSetting(name);
+        }
         Object result = call.proceed();
+        if (name.equals("setReadOnly")) {
+            session.isReadOnly = (boolean) arguments[0];
+        }
         Class<?> type = method.getReturnType();
         if (Statement.class.isAssignableFrom(type)) {
             return guard((Statement) result, type, arguments);

@@ -126,10 +126,12 @@ public final class VerdictConnectionFactory {
             String name = method.getName();
             JtaTransaction transaction = enlistedIn.get();
             if (transaction != null && (name.equals("commit") || name.equals("rollback"))) {
-                // The application may ignore the error, and its work would then end otherwise than it has asked for.
                 JMSException error = new TransactionInProgressException(resource + ": the application must not end "
                         + "the transaction with Session." + name + "(): leave that to the transaction manager");
-                transaction.doom(error.getMessage(), error);
+                // The application may ignore the error, and work that it has given up would then commit.
+                if (name.equals("rollback")) {
+                    transaction.doom(error.getMessage(), error);
+                }
                 throw error;
             }
             return name.equals("getXAResource") ? named : call.proceed();

@@ -215,6 +215,82 @@ class BranchTest extends ServersBase {
         assertBalance(101, database);
     }
 
+    @ParameterizedTest
+    @ValueSource(strings = {"maria", "mysql"})
+    void readOnlyFlagHoldsIfTheDriverDoesNotSendIt(String shop) throws Exception {
+        XADataSource source = SERVERS.get(shop).xaDataSource();
+        source.getClass().getMethod("setUrl", String.class)
+                .invoke(source, SERVERS.get(shop).jdbcUrl() + "&readOnlyPropagatesToServer=false");
+        DataSource pool = VerdictDataSource.builder(manager, shop, source).maxSize(1).build();
+        // MySQL's driver refuses an UPDATE itself.
+        String write = shop.equals("maria") ? addition(50) : "SELECT * FROM account FOR UPDATE";
+        for (boolean isAlone : List.of(true, false)) {
+            begin();
+            if (!isAlone) {
+                add("bank", 1);
+            }
+            Connection connection = pool.getConnection();
+            connection.setReadOnly(true);
+            assertEquals("25006",
+                    assertThrows(SQLException.class, () -> connection.createStatement().execute(write)).getSQLState());
+            manager.commit();
+            begin();
+            pool.getConnection().createStatement().execute(addition(1));
+            manager.commit();
+        }
+        assertBalance(102, shop);
+        assertBalance(101, "bank");
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"maria", "mysql"})
+    void nextUserHasAutoCommitAfterStatementTurnedItOff(String shop) throws Exception {
+        DataSource pool = VerdictDataSource.builder(manager, shop, SERVERS.get(shop).xaDataSource()).maxSize(1).build();
+        try (Connection connection = pool.getConnection()) {
+            connection.createStatement().execute("SET autocommit = 0");
+            connection.createStatement().execute(addition(50));
+        }
+        try (Connection connection = pool.getConnection()) {
+            connection.createStatement().execute(addition(1));
+        }
+        assertBalance(101, shop);
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"bank", "maria", "mysql"})
+    void nextUserDoesNotInheritSchemaOrCatalog(String database) throws Exception {
+        SERVERS.get(database).sql("CREATE SCHEMA tenant");
+        DataSource pool =
+                VerdictDataSource.builder(manager, database, SERVERS.get(database).xaDataSource()).maxSize(1).build();
+        String query = database.equals("bank") ? "SELECT current_setting('search_path') || pg_backend_pid()"
+                : "SELECT CONCAT(DATABASE(), CONNECTION_ID())";
+        String before = read(pool.getConnection(), query);
+        for (boolean isBranch : List.of(false, true)) {
+            if (isBranch) {
+                begin();
+                add(database.equals("bank") ? "maria" : "bank", 1);
+            }
+            Connection connection = pool.getConnection();
+            connection.createStatement().execute(addition(1));
+            connection.setSchema("tenant");
+            connection.setCatalog("tenant");
+            assertTrue(read(connection, query).startsWith("tenant"));
+            if (isBranch) {
+                manager.commit();
+            }
+            assertEquals(before, read(pool.getConnection(), query));
+        }
+        assertBalance(102, database);
+    }
+
+    /** Closes the connection. */
+    private static String read(Connection connection, String query) throws SQLException {
+        try (connection; ResultSet row = connection.createStatement().executeQuery(query)) {
+            assertTrue(row.next());
+            return row.getString(1);
+        }
+    }
+
     @Test
     void poolHasAnIsolationLevelAndSetTransactionOverridesIt() throws Exception {
         DataSource strict = VerdictDataSource.builder(manager, "bank", bank().xaDataSource())
@@ -247,8 +323,9 @@ class BranchTest extends ServersBase {
     }
 
     @ParameterizedTest
-    @CsvSource({"bank, commit", "bank, rollback", "maria, autoCommit", "mysql, statement"})
-    void ignoredStrayEndPreventsTheCommit(String database, String call) throws Exception {
+    @CsvSource({"bank, commit, true", "mysql, commit, true", "maria, autoCommit, true", "bank, rollback, false",
+        "mysql, statement, false"})
+    void onlyIgnoredRollbackPreventsTheCommit(String database, String call, boolean commits) throws Exception {
         begin();
         add(database, 5);
         Connection connection = connect(database);
@@ -261,8 +338,14 @@ class BranchTest extends ServersBase {
             }
         });
         assertTrue(error.getMessage().contains("must not end the transaction"), error.getMessage());
-        assertThrows(RollbackException.class, manager::commit);
         assertBalance(100, database);
+        if (commits) {
+            add(database, 1);
+            manager.commit();
+        } else {
+            assertThrows(RollbackException.class, manager::commit);
+        }
+        assertBalance(commits ? 106 : 100, database);
     }
 
     @ParameterizedTest
@@ -294,6 +377,8 @@ class BranchTest extends ServersBase {
             };
             String text = assertThrows(SQLException.class, reached::commit, route).getMessage();
             assertTrue(text.contains("must not end the transaction"), route + ": " + text);
+            assertEquals(Status.STATUS_ACTIVE, manager.getStatus(), route);
+            assertThrows(SQLException.class, reached::rollback, route);
             assertThrows(RollbackException.class, manager::commit, route);
         }
         assertBalance(100, database);
@@ -313,7 +398,8 @@ class BranchTest extends ServersBase {
 
     @ParameterizedTest
     @CsvSource({"session, commit", "session, rollback", "context, commit", "context, rollback"})
-    void ignoredEndOfJmsSessionPreventsTheCommit(String api, String call) throws Exception {
+    void onlyIgnoredRollbackOfJmsSessionPreventsTheCommit(String api, String call) throws Exception {
+        boolean commits = call.equals("commit");
         for (boolean isStray : List.of(true, false)) {
             begin();
             add("bank", 5);
@@ -323,7 +409,6 @@ class BranchTest extends ServersBase {
                 Queue queue = session.createQueue("q" + account);
                 session.createProducer(queue).send(session.createTextMessage("session " + isStray));
                 context.createProducer().send(queue, "context " + isStray);
-                boolean commits = call.equals("commit");
                 if (isStray && api.equals("session")) {
                     assertThrows(TransactionInProgressException.class, commits ? session::commit : session::rollback);
                 } else if (isStray) {
@@ -331,14 +416,15 @@ class BranchTest extends ServersBase {
                             commits ? context::commit : context::rollback);
                 }
             }
-            if (isStray) {
+            if (isStray && !commits) {
                 assertThrows(RollbackException.class, manager::commit);
             } else {
                 manager.commit();
             }
         }
-        assertEquals(Set.of("session false", "context false"), Set.copyOf(artemis.drain("q" + account)));
-        assertBalance(105, "bank");
+        assertEquals(commits ? Set.of("session true", "context true", "session false", "context false")
+                : Set.of("session false", "context false"), Set.copyOf(artemis.drain("q" + account)));
+        assertBalance(commits ? 110 : 105, "bank");
     }
 
     @ParameterizedTest
