@@ -116,6 +116,12 @@ public class VerdictAutoConfiguration {
         return new JmsCheck(beans, properties.jms().resource());
     }
 
+    @Bean
+    SmartInitializingSingleton verdictManagerCheck(
+            ConfigurableListableBeanFactory beans, VerdictProperties properties) {
+        return new ManagerCheck(beans, properties);
+    }
+
     static <T> T require(T value, String property, String meaning) {
         if (value == null) {
             throw new IllegalStateException("set " + property + " to " + meaning);

@@ -26,6 +26,7 @@ import org.springframework.transaction.annotation.Isolation;
  * @param datasources Further data sources by name. Each is a bean such as shopDataSource, injected with a qualifier.
  * @param jms The connection factory of spring.artemis or spring.activemq.
  * @param nonTransactionalDataSources Names of DataSource beans that are meant to stay outside of transactions.
+ * @param localTransactionManagers Names of transaction manager beans that are meant to be used instead of Verdict's.
  */
 @ConfigurationProperties(value = "verdict", ignoreUnknownFields = false)
 public record VerdictProperties(
@@ -41,7 +42,8 @@ public record VerdictProperties(
         @DefaultValue Datasource datasource,
         @DefaultValue Map<String, FurtherDatasource> datasources,
         @DefaultValue Jms jms,
-        @DefaultValue List<String> nonTransactionalDataSources) {
+        @DefaultValue List<String> nonTransactionalDataSources,
+        @DefaultValue List<String> localTransactionManagers) {
 
     /** With all properties. */
     @ConstructorBinding
@@ -53,7 +55,7 @@ public record VerdictProperties(
             Duration outcomeTimeout, Duration lifetime, MissingBranch missingBranch, boolean recoveryOnly,
             Datasource datasource, Map<String, FurtherDatasource> datasources, Jms jms) {
         this(nodes, clusterId, token, tokenFile, tls, outcomeTimeout, lifetime, missingBranch, recoveryOnly, datasource,
-                datasources, jms, List.of());
+                datasources, jms, List.of(), List.of());
     }
 
     /**

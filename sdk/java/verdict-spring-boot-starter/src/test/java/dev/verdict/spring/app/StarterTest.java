@@ -15,11 +15,14 @@ import dev.verdict.spring.VerdictAutoConfiguration;
 import dev.verdict.testing.TestCluster;
 import dev.verdict.v1.Outcome;
 import io.agroal.api.AgroalDataSource;
+import jakarta.jms.ConnectionFactory;
 import jakarta.transaction.TransactionManager;
 import jakarta.transaction.TransactionSynchronizationRegistry;
 import jakarta.transaction.UserTransaction;
 import java.io.InputStream;
 import java.nio.charset.StandardCharsets;
+import java.sql.Connection;
+import java.sql.DriverManager;
 import java.sql.SQLException;
 import java.util.Arrays;
 import java.util.Collections;
@@ -41,7 +44,12 @@ import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.boot.builder.SpringApplicationBuilder;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.core.NestedExceptionUtils;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jms.core.JmsTemplate;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.UnexpectedRollbackException;
 import org.springframework.transaction.jta.JtaTransactionManager;
+import org.springframework.transaction.support.TransactionTemplate;
 
 /** A whole application, with TLS to its cluster. It runs on Spring Boot 3 and 4. */
 @Timeout(120)
@@ -124,6 +132,47 @@ class StarterTest {
         assertEquals("23514",
                 assertInstanceOf(SQLException.class, NestedExceptionUtils.getRootCause(error)).getSQLState());
         assertTransferred(2, 0);
+    }
+
+    @ParameterizedTest
+    @CsvSource({"23505, false", "23505, true", "40001, false", "40001, true"})
+    void errorAtCommitIsTheRootCause(String state, boolean hasTwoBranches) throws Exception {
+        bank.sql("DROP TABLE IF EXISTS seat; CREATE TABLE seat (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)");
+        JdbcTemplate jdbc = new JdbcTemplate(context.getBean("dataSource", DataSource.class));
+        TransactionTemplate template = new TransactionTemplate(context.getBean(JtaTransactionManager.class));
+        template.setIsolationLevel(TransactionDefinition.ISOLATION_SERIALIZABLE);
+        Exception error = assertThrows(UnexpectedRollbackException.class, () -> template.executeWithoutResult(own -> {
+            if (hasTwoBranches) {
+                context.getBean(JmsTemplate.class).convertAndSend("seats", "taken");
+            }
+            if (state.equals("23505")) {
+                jdbc.execute("INSERT INTO seat VALUES (1), (1)");
+                return;
+            }
+            jdbc.execute("INSERT INTO seat SELECT count(*) FROM seat");
+            try (Connection rival = DriverManager.getConnection(bank.jdbcUrl())) {
+                rival.setTransactionIsolation(Connection.TRANSACTION_SERIALIZABLE);
+                rival.createStatement().execute("INSERT INTO seat SELECT count(*) + 7 FROM seat");
+            } catch (SQLException failure) {
+                throw new IllegalStateException(failure);
+            }
+        }));
+        assertEquals(state,
+                assertInstanceOf(SQLException.class, NestedExceptionUtils.getRootCause(error)).getSQLState());
+    }
+
+    @Test
+    void transactedJmsTemplateJoinsTransactionThatSpringDidNotBegin() throws Exception {
+        JmsTemplate jms = new JmsTemplate(context.getBean(ConnectionFactory.class));
+        jms.setSessionTransacted(true);
+        UserTransaction transaction = context.getBean(UserTransaction.class);
+        transaction.begin();
+        jms.convertAndSend("transacted", "undone");
+        transaction.rollback();
+        transaction.begin();
+        jms.convertAndSend("transacted", "kept");
+        transaction.commit();
+        assertEquals(List.of("kept"), artemis.drain("transacted"));
     }
 
     @Test

@@ -4,16 +4,19 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import dev.verdict.jta.VerdictTransactionManager;
 import dev.verdict.servers.DatabaseServer;
 import dev.verdict.servers.PostgresServer;
 import dev.verdict.spring.VerdictAutoConfiguration;
 import dev.verdict.testing.TestCluster;
+import jakarta.persistence.EntityManagerFactory;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.Arrays;
 import java.util.List;
 import java.util.Map;
 import javax.sql.DataSource;
+import javax.sql.XADataSource;
 import org.apache.activemq.artemis.jms.client.ActiveMQConnectionFactory;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
@@ -27,18 +30,24 @@ import org.springframework.boot.builder.SpringApplicationBuilder;
 import org.springframework.boot.jdbc.XADataSourceWrapper;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Scope;
 import org.springframework.core.NestedExceptionUtils;
 import org.springframework.dao.DataAccessException;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.AbstractDataSource;
+import org.springframework.jdbc.datasource.DataSourceTransactionManager;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import org.springframework.jdbc.datasource.IsolationLevelDataSourceAdapter;
 import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
 import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
+import org.springframework.orm.jpa.JpaTransactionManager;
+import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
+import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
 import org.springframework.transaction.NestedTransactionNotSupportedException;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.UnexpectedRollbackException;
+import org.springframework.transaction.jta.JtaTransactionManager;
 import org.springframework.transaction.support.TransactionTemplate;
 
 /** Which data sources an application may have, and the settings of their transactions. */
@@ -95,6 +104,85 @@ class DataSourcesTest {
             AbstractRoutingDataSource router = route(dataSource);
             router.setDefaultTargetDataSource(new DriverManagerDataSource(bank.jdbcUrl()));
             return router;
+        }
+    }
+
+    static class PlainPrototype {
+        @Bean
+        @Scope("prototype")
+        DataSource exports() {
+            return new DriverManagerDataSource(bank.jdbcUrl());
+        }
+    }
+
+    static class JoiningPrototypes {
+        @Bean
+        @Scope("prototype")
+        DataSource view(@Qualifier("dataSource") DataSource dataSource) {
+            return new LazyConnectionDataSourceProxy(dataSource);
+        }
+
+        @Bean
+        @Scope("prototype")
+        DataSource tenant(XADataSource source, XADataSourceWrapper wrapper) throws Exception {
+            return wrapper.wrapDataSource(source);
+        }
+
+        @Bean
+        @Scope("prototype")
+        DataSource byUrl(String url) {
+            return new DriverManagerDataSource(url);
+        }
+    }
+
+    static class LocalManager {
+        @Bean
+        DataSourceTransactionManager batchTransactionManager(@Qualifier("dataSource") DataSource dataSource) {
+            return new DataSourceTransactionManager(new LazyConnectionDataSourceProxy(route(dataSource)));
+        }
+    }
+
+    static class OpaqueManager {
+        @Bean(defaultCandidate = false)
+        DataSourceTransactionManager opaqueManager(@Qualifier("opaque") DataSource opaque) {
+            return new DataSourceTransactionManager(opaque);
+        }
+    }
+
+    static class JpaManager {
+        @Bean
+        LocalContainerEntityManagerFactoryBean entityManagerFactory(DataSource dataSource) {
+            LocalContainerEntityManagerFactoryBean factory = new LocalContainerEntityManagerFactoryBean();
+            factory.setDataSource(dataSource);
+            factory.setPackagesToScan(getClass().getPackageName());
+            factory.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
+            return factory;
+        }
+
+        @Bean
+        JpaTransactionManager transactionManager(EntityManagerFactory factory) {
+            return new JpaTransactionManager(factory);
+        }
+    }
+
+    static class ReportsManager {
+        @Bean
+        DataSourceTransactionManager reportsManager(@Qualifier("reports") DataSource reports) {
+            return new DataSourceTransactionManager(reports);
+        }
+    }
+
+    static class SecondaryManager {
+        @Bean(defaultCandidate = false)
+        DataSourceTransactionManager reportsManager(@Qualifier("reports") DataSource reports) {
+            return new DataSourceTransactionManager(reports);
+        }
+    }
+
+    static class OwnJtaManager {
+        @Bean
+        JtaTransactionManager own(VerdictTransactionManager manager) {
+            return new JtaTransactionManager(manager, manager);
         }
     }
 
@@ -156,6 +244,35 @@ class DataSourcesTest {
                 "--verdict.non-transactional-data-sources=reports");
         assertRefused("no connection factory uses verdict.jms.resource", List.of(Joining.class, PlainBroker.class),
                 "--verdict.jms.resource=orders");
+    }
+
+    @Test
+    void prototypesAreChecked() {
+        assertRefused("exports would stay outside", List.of(Joining.class, PlainPrototype.class));
+        run(List.of(Joining.class, JoiningPrototypes.class, PlainPrototype.class),
+                "--verdict.non-transactional-data-sources=exports").close();
+    }
+
+    @Test
+    void localTransactionManagerStopsTheStart() {
+        assertRefused("batchTransactionManager would commit", List.of(Joining.class, LocalManager.class));
+        assertRefused("opaqueManager would commit", List.of(Joining.class, Wrappers.class, OpaqueManager.class));
+        assertRefused("transactionManager would commit", List.of(Joining.class, JpaManager.class));
+        assertRefused("reportsManager has replaced Verdict's",
+                List.of(Joining.class, Plain.class, ReportsManager.class),
+                "--verdict.non-transactional-data-sources=reports");
+    }
+
+    @Test
+    void intendedTransactionManagersAreAccepted() {
+        String reports = "--verdict.non-transactional-data-sources=reports";
+        run(List.of(Joining.class, LocalManager.class), "--verdict.local-transaction-managers=batchTransactionManager")
+                .close();
+        run(List.of(Joining.class, Plain.class, ReportsManager.class, OwnJtaManager.class), reports).close();
+        try (ConfigurableApplicationContext context =
+                run(List.of(Joining.class, Plain.class, SecondaryManager.class), reports)) {
+            assertTrue(context.getBean(PlatformTransactionManager.class) instanceof JtaTransactionManager);
+        }
     }
 
     @Test
