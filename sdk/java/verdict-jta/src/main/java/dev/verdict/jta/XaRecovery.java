@@ -191,6 +191,12 @@ final class XaRecovery implements Participant, AutoCloseable {
                     LockSupport.parkNanos(LOOK_PAUSE.toNanos());
                 }
             }
+            if (commit && mayBeRolledBack(xid)) {
+                // If the branch is still prepared, the leader's sweep commits it all the same.
+                String text = "the branches cannot be listed after an error that may mean a rollback";
+                LOG.log(Level.ERROR, "could not commit " + xid + ": " + text, error);
+                return response(Settlement.HEURISTIC_HAZARD, reason("HEURISTIC", text));
+            }
             throw error;
         }
     }

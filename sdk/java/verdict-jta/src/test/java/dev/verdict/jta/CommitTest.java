@@ -235,6 +235,21 @@ class CommitTest extends ScriptedBase {
     }
 
     @Test
+    void doubtfulErrorIsHazardIfNothingCanBeListedAndTheBranchStillCommits() throws Exception {
+        a.fail("commit", XAException.XAER_RMFAIL);
+        recoveryOfA.script.put("commit", () -> {
+            recoveryOfA.fail("recover", XAException.XAER_RMFAIL);
+            throw new XAException(XAException.XAER_RMERR);
+        });
+        UUID xid = begin(first, second);
+        assertEquals("returns", commit());
+        Await.until("it is recorded", () -> Cluster.settlementOf(client.get(xid), 1) == Settlement.HEURISTIC_HAZARD);
+        recoveryOfA.script.clear();
+        Await.until("the branch has ended", a.prepared::isEmpty);
+        assertTrue(!recoveryOfA.calls.contains("rollback"), recoveryOfA.calls.toString());
+    }
+
+    @Test
     void lostReportOfDamageIsRepeated() throws Exception {
         recoveryOfA.fail("commit", XAException.XAER_RMFAIL);
         a.script.put("commit", () -> {
