@@ -159,7 +159,7 @@ final class EnlistedConnection {
 
     private Void execute(String sql) throws SQLException {
         try (Statement statement = pooled.createStatement()) {
-            statement.execute(sql);
+            statement.executeUpdate(sql);
             return null;
         }
     }
