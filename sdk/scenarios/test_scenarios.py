@@ -33,7 +33,7 @@ DRIVERS = {
     "java": ["java", *SMALL_JVM, "-jar", HERE.parent / "java/scenario-driver/target/scenario-driver.jar"],
 }
 # These SDKs check deferred constraints before they prepare anything, and then prepare one branch after the other.
-CHECKS_FIRST = {"java"}
+CHECKS_FIRST = {"python", "asyncio", "java"}
 # These SDKs support no library for MariaDB, so the second branch of their transfers is in PostgreSQL too.
 ONLY_POSTGRES = {"asyncio"}
 
