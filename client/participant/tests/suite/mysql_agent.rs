@@ -151,11 +151,9 @@ async fn a_branch_that_an_operator_rolled_back_is_reported() {
     let mut root = server.root("").await;
     root.query_drop(format!("KILL {id}")).await.unwrap();
     let names: Vec<(u64, usize, usize, String)> = root.query("XA RECOVER FORMAT='SQL'").await.unwrap();
-    let by_hand = async {
-        // Fails until the killed session has released the branch.
-        while root.query_drop(format!("XA ROLLBACK {}", names[0].3)).await.is_err() {}
-    };
-    timeout(Duration::from_secs(5), by_hand).await.unwrap();
+    // While the session disconnects, MariaDB replies OK and rolls nothing back.
+    server.wait_for_disconnect(id).await;
+    root.query_drop(format!("XA ROLLBACK {}", names[0].3)).await.unwrap();
     gate.open();
     assert_eq!(committing.await.unwrap().unwrap().outcome, Outcome::Committed);
     assert_eq!(reported_settlements(&gate.node).await, [(1, v1::Settlement::HeuristicRollback)]);
