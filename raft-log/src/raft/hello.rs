@@ -36,8 +36,6 @@ pub(crate) struct PeerLogs(Arc<Mutex<BTreeMap<NodeId, PeerLog>>>);
 struct PeerLog {
     up_to: LogId,
     received_at: Instant,
-    /// Whether it was already logged that the peer lost these entries.
-    logged: bool,
 }
 
 impl PeerLogs {
@@ -45,7 +43,7 @@ impl PeerLogs {
     pub(crate) fn record(&self, peer: NodeId, up_to: LogId) {
         let mut all = self.0.lock();
         let up_to = all.get(&peer).map_or(up_to, |known| known.up_to.max(up_to));
-        all.insert(peer, PeerLog { up_to, received_at: Instant::now(), logged: false });
+        all.insert(peer, PeerLog { up_to, received_at: Instant::now() });
     }
 
     /// The peers that have sent or acknowledged an append since then.
@@ -53,19 +51,10 @@ impl PeerLogs {
         self.0.lock().iter().filter(|(_, log)| log.received_at >= since).map(|(peer, _)| *peer).collect()
     }
 
-    /// How far the peer's log is known to have been durable. Logs a warning if the log now ends before that, with
-    /// `last`.
-    fn acknowledged_by(&self, peer: NodeId, last: Option<LogId>) -> Option<LogId> {
-        let mut all = self.0.lock();
-        let known = all.get_mut(&peer)?;
-        if last < Some(known.up_to) && !std::mem::replace(&mut known.logged, true) {
-            tracing::warn!(
-                %peer, acknowledged = known.up_to.index, found = last.map(|last| last.index),
-                "a node restarted without log entries that it had acknowledged; it neither votes nor acknowledges \
-                 entries until it has them again"
-            );
-        }
-        Some(known.up_to)
+    /// How far the peer's log is known to have been durable. Only the peer can tell whether it has lost entries: a
+    /// running node sends `Hello` too, and its later acknowledgements may arrive first.
+    fn acknowledged_by(&self, peer: NodeId) -> Option<LogId> {
+        self.0.lock().get(&peer).map(|known| known.up_to)
     }
 }
 
@@ -94,7 +83,7 @@ pub(crate) fn reply(
             format_members(&hello.members)
         ));
     }
-    Ok(HelloReply { vote: store.vote(), last, acknowledged: peer_logs.acknowledged_by(from, hello.last) })
+    Ok(HelloReply { vote: store.vote(), last, acknowledged: peer_logs.acknowledged_by(from) })
 }
 
 fn check_member(options: &Options, roster: &Roster, from: NodeId) -> Result<(), String> {
