@@ -111,6 +111,8 @@ test("an invalid address gets a page that names the fault, with the menu", async
 
 test("the tab key reaches all links, buttons and fields", async () => {
   const { tab, context } = await openTab({ viewport: WIDE });
+  // A refresh would replace the elements that are numbered here.
+  await tab.route("**", (route) => (route.request().resourceType() === "fetch" ? undefined : route.continue()));
   for (const address of addresses()) {
     await tab.goto(address);
     const missed = new Set(await tab.evaluate(() => {
@@ -120,13 +122,31 @@ test("the tab key reaches all links, buttons and fields", async () => {
       document.activeElement.blur();
       return visible.map((element) => element.dataset.place);
     }));
-    // Parts of a page are replaced now and then, so there may be more steps than places.
+    // Wide tables and the browser itself take steps too.
     for (let steps = 3 * missed.size; steps > 0 && missed.size > 0; steps--) {
       await tab.keyboard.press("Tab");
       missed.delete(await tab.evaluate(() => document.activeElement.dataset.place));
     }
     assert.deepEqual([...missed], [], address);
   }
+  await context.close();
+});
+
+test("a link that gets the focus during a refresh keeps it", async () => {
+  const { tab, context } = await openTab({ viewport: WIDE });
+  await tab.goto("/");
+  const hasKeptFocus = await tab.evaluate(() => new Promise((resolve) => {
+    const fetchPage = window.fetch;
+    window.fetch = async (address) => {
+      const link = document.querySelector("[data-refresh] a[href]");
+      link.focus();
+      const page = await (await fetchPage(address)).text();
+      // The timer runs after the page's script has handled the reply.
+      setTimeout(() => resolve(document.activeElement === link));
+      return { text: async () => page };
+    };
+  }));
+  assert.ok(hasKeptFocus);
   await context.close();
 });
 

@@ -16,13 +16,17 @@ function replace(part, next) {
 // A part with data-refresh="2" is replaced every two seconds, unless nobody sees it or somebody uses it.
 for (const part of document.querySelectorAll("[data-refresh]")) {
   let shown = part;
+  const isUsed = () =>
+    (shown.contains(document.activeElement) && !document.activeElement.hasAttribute("tabindex")) ||
+    !document.getSelection().isCollapsed;
   const refresh = async () => {
-    const isUsed = shown.contains(document.activeElement) && !document.activeElement.hasAttribute("tabindex");
-    if (isUsed || document.hidden || !document.getSelection().isCollapsed) return;
+    if (isUsed() || document.hidden) return;
     try {
       const response = await fetch(location.href);
       if (response.redirected) return location.reload();
       const page = new DOMParser().parseFromString(await response.text(), "text/html");
+      // Somebody may have begun to use it while the reply was on its way.
+      if (isUsed()) return;
       const next = page.querySelector("[data-refresh]");
       document.body.classList.toggle("stale", !next);
       if (next) {
