@@ -258,17 +258,25 @@ class AsyncPostgresTable(PostgresTable):
         return psycopg.connect(self.server.bank)
 
     def test_a_cancelled_call_changes_nothing(self):
+        self.cancel_during("SELECT pg_sleep(60)")
+
+    def test_a_cancelled_call_frees_its_locks_although_its_statement_misses_the_first_cancel(self):
+        missed = "DO $$ BEGIN PERFORM pg_sleep(60); EXCEPTION WHEN query_canceled THEN PERFORM pg_sleep(60); END $$"
+        self.cancel_during(missed, after=0.5)
+
+    def cancel_during(self, statement, after=0):
         async def check():
             reserved = asyncio.Event()
 
             async def reserve(db, branch):
                 await db.execute("UPDATE seat SET held_by = 'nobody' WHERE name = 'A1'")
                 reserved.set()
-                await db.execute("SELECT pg_sleep(60)")
+                await db.execute(statement)
 
             table = verdict.AsyncBranchTable(self.server.bank, reserve, reserve, reserve)
             call = asyncio.ensure_future(table.prepare(branch()))
             await asyncio.wait_for(reserved.wait(), 20)
+            await asyncio.sleep(after)
             call.cancel()
             with self.assertRaises(asyncio.CancelledError):
                 await call
@@ -276,6 +284,7 @@ class AsyncPostgresTable(PostgresTable):
             await table.close()
 
         asyncio.run(check())
+        execute(self.server.bank, "LOCK TABLE seat; LOCK TABLE verdict_branch")
         self.assertEqual(self.seats(), [(False, 0), (False, 0)])
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import sqlite3
 import threading
@@ -14,6 +15,7 @@ from typing import Any
 from ._calls import Steps, run, run_async, with_block
 from ._connections import postgres_keepalive
 from ._formats import FORMAT, migrate, read_format
+from ._logs import log
 from ._rules import Row, State
 from .contract import Branch, Refusal, Stamp
 
@@ -300,8 +302,22 @@ class AsyncPostgres(Postgres):
                     if is_new or not db.closed:
                         raise
                     continue
-                yield db
+                cancel = db.pgconn.get_cancel()
+                try:
+                    yield db
+                except asyncio.CancelledError:
+                    # PostgreSQL ignores a cancel that overtakes its statement. psycopg then closes the connection, and
+                    # the statement would run on with the branch's locks.
+                    if db.closed:
+                        threading.Thread(target=self._cancel_again, args=[cancel], daemon=True).start()
+                    raise
                 return
+
+    def _cancel_again(self, cancel: Any) -> None:
+        try:
+            cancel.cancel()
+        except self._psycopg.Error as error:
+            log.warning("could not cancel the statement of a cancelled call: %s", error)
 
 
 def _schema(database: str) -> str:
