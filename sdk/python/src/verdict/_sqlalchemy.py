@@ -43,6 +43,13 @@ def _describe_engines(engines: Iterable[Any]) -> str:
     return f"an engine of the session that is not enlisted ({', '.join(names)})"
 
 
+def _commit_unless_enlisted(branch: EndHandler, commit: Callable[[], object]) -> object:
+    """For the connections beneath SQLAlchemy, which code for COPY often commits."""
+    if branch.is_enlisted():
+        raise branch.refuse_commit()
+    return commit()
+
+
 class SqlAlchemySession(DatabaseSession):
     """`owner` is what the application works with: a session of the ORM, or the connection itself."""
 
@@ -100,6 +107,9 @@ class SqlAlchemySession(DatabaseSession):
             if session.twophase:
                 self._accept_two_phase(branch)
         self._intercept_end(branch)
+        for raw in (self._connection.connection, self.driver.raw):
+            if hasattr(raw, "__dict__") and hasattr(raw, "commit"):
+                self._patches.replace(raw, "commit", partial(_commit_unless_enlisted, branch, raw.commit))
 
     def _require_own_transaction(self, session: Any) -> None:
         if not any(connection is self._connection for connection in _owned_connections(session)):
