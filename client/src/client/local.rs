@@ -70,10 +70,10 @@ pub trait LocalBranch: fmt::Debug + Send + Sync + 'static {
     /// effects. May be called twice, and for a branch with another vote. It is not called while the outcome is unknown.
     async fn end_read_only(&self, _: Outcome) {}
 
-    /// Whether the application has ended the branch's transaction itself, so that its work may be committed. The reason
-    /// of an abort then says so.
-    fn was_ended_by_application(&self) -> bool {
-        false
+    /// Why an abort may not undo all of the branch's work, as after the application's own commit. The reason of the
+    /// abort then says so.
+    fn doubt(&self) -> Option<&'static str> {
+        None
     }
 
     /// Commits or rolls back the branch. May be called twice. May be called without `prepare` if the client rolls back.
@@ -255,7 +255,7 @@ impl Transaction {
                 let settled = self.settle_driven(|branch| self.confirm_outcome(decision.outcome, branch));
                 let (settled, ()) = join(settled, self.end_read_only(decision.outcome)).await;
                 self.report_settled(settled);
-                Ok(self.disclose_own_ends(decision))
+                Ok(self.disclose_doubts(decision))
             }
             Err(unknown @ CallError::Unknown { .. }) => Err(unknown),
             Err(refused @ CallError::Refused { .. }) => {
@@ -289,7 +289,7 @@ impl Transaction {
                 self.report_settled(settled);
             }
         }
-        decision.map(|decision| self.disclose_own_ends(decision))
+        decision.map(|decision| self.disclose_doubts(decision))
     }
 
     async fn end_read_only(&self, outcome: Outcome) {
@@ -303,13 +303,13 @@ impl Transaction {
     }
 
     /// The cluster's reason is that of one branch, or of the application. It may hide that another one has committed.
-    fn disclose_own_ends(&self, mut decision: Decision) -> Decision {
-        const WARNING: &str = "its work may be committed";
-        let ended = self.driven.iter().find(|(_, driven)| driven.branch.was_ended_by_application());
-        if let (Some((number, _)), Some(reason)) = (ended, &mut decision.reason)
-            && !reason.text.contains(WARNING)
-        {
-            reason.text += &format!("; the application ended the transaction of branch {number} itself: {WARNING}");
+    fn disclose_doubts(&self, mut decision: Decision) -> Decision {
+        for (number, driven) in &self.driven {
+            if let (Some(doubt), Some(reason)) = (driven.branch.doubt(), &mut decision.reason)
+                && !reason.text.contains(doubt)
+            {
+                reason.text += &format!("; branch {number}: {doubt}");
+            }
         }
         decision
     }

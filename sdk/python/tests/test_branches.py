@@ -65,6 +65,22 @@ class Branches(BranchTest):
 
         self.for_each(scenario, lambda each: not each.name.startswith(("psycopg2", "asyncpg", "Django")))
 
+    def test_a_commit_of_the_connection_beneath_sqlalchemy_is_stopped(self):
+        for driver, is_drivers_own in [("psycopg", False), ("psycopg", True), ("psycopg2", False)]:
+            self.postgres.reset()
+            with self.subTest(driver, is_drivers_own=is_drivers_own), orm.Session(self.engine(self.postgres, driver)) as db:
+                with self.assert_aborted("its work is rolled back"), self.client.atomic() as order:
+                    order.enlist_database("bank", db)
+                    pooled = db.connection().connection
+                    raw = pooled.driver_connection if is_drivers_own else pooled
+                    raw.cursor().execute(PAY)
+                    with self.assertRaisesRegex(RuntimeError, "can't commit by itself"):
+                        raw.commit()
+                self.assertEqual(self.postgres.state(), (100, 0))
+                db.execute(sqlalchemy.text(PAY))
+                db.connection().connection.commit()
+                self.assertEqual(self.postgres.state(), (95, 0))
+
     def test_an_engine_with_autocommit_writes_nothing_after_a_stray_rollback(self):
         engine = self.engine(self.postgres, "psycopg").execution_options(isolation_level="AUTOCOMMIT")
         for connect in (engine.connect, lambda: orm.Session(engine)):
@@ -133,6 +149,27 @@ class Branches(BranchTest):
                     yield from with_block(order := client.transaction(), work)
                 self.assertIn("may be committed", raised.exception.__notes__[0])
                 self.assertIn("may be committed", order.decision.reason)
+
+        self.for_each(scenario, lambda each: each.server is self.postgres)
+
+    def test_a_lost_session_is_not_said_to_be_rolled_back_for_certain(self):
+        def scenario(library, client):
+            for end in ("commit", "rollback"):
+                order = client.transaction()
+                yield order.enlist_database("bank", library.db)
+                yield library.execute("SELECT 1")
+                self.assertNotIn("unless", (yield order.rollback()).reason)
+                order = client.transaction()
+                yield from lose(order, library)
+                self.assertRegex((yield getattr(order, end)()).reason, "unless the application ran COMMIT|may be committed")
+                yield from library.close()
+                yield from library.open()
+
+        def lose(order, library):
+            yield order.enlist_database("bank", library.db)
+            yield library.execute("COMMIT")
+            with self.assertRaisesRegex(Exception, "terminating|closed"):
+                yield library.execute("SELECT pg_terminate_backend(pg_backend_pid())")
 
         self.for_each(scenario, lambda each: each.server is self.postgres)
 

@@ -49,13 +49,10 @@ impl LeaderCall for CheckDatabaseRequest {
         if self.database.len().max(self.server.len()) > MAX_TEXT {
             return Err(ApiError::Invalid(format!("database and server have at most {MAX_TEXT} bytes each")));
         }
-        let given = Location { database: self.database, server: self.server };
+        let given = Location { database: self.database, server: self.server, ignores_case: false };
         Ok(match api.kind_of(&resource)? {
             DATABASE => match api.locate(&resource).await? {
-                // MariaDB and MySQL may ignore the case of a name.
-                Ok(own) if own.server == given.server && own.database.eq_ignore_ascii_case(&given.database) => {
-                    CheckDatabaseResponse::default()
-                }
+                Ok(own) if is_same(&own, &given) => CheckDatabaseResponse::default(),
                 Ok(own) => mismatch(format!(
                     "the connection leads to another database than the resource: to {given}, and {resource} is {own}. \
                      Correct the resource's name or a connection string"
@@ -99,6 +96,11 @@ impl Call<'_> {
             Err(_) => Err(format!("{resource} did not answer the leader within {LOCATE_TIMEOUT:?}")),
         })
     }
+}
+
+fn is_same(own: &Location, given: &Location) -> bool {
+    let name = |of: &Location| if own.ignores_case { of.database.to_lowercase() } else { of.database.clone() };
+    own.server == given.server && name(own) == name(given)
 }
 
 fn mismatch(mismatch: String) -> CheckDatabaseResponse {

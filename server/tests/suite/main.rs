@@ -52,6 +52,7 @@ mod sagas;
 mod sessions;
 mod settings;
 mod slow_steps;
+mod stray_commit;
 mod stream_conformance;
 mod stream_frames;
 mod streams;

@@ -3,8 +3,14 @@
 use std::{fs, path::Path};
 
 use verdict_client::{DatabaseCheck, Decision, Outcome, RefusalCode, Verdict, with_causes};
-use verdict_participant::postgres::{Connector, Postgres, Secret, pool, pool_with};
-use verdict_testkit::postgres::{APP, PostgresServer};
+use verdict_participant::{
+    mysql::{self, Mysql, mysql_async::prelude::Queryable},
+    postgres::{Connector, Postgres, Secret, pool, pool_with},
+};
+use verdict_testkit::{
+    mariadb::MariaDb,
+    postgres::{APP, PostgresServer},
+};
 
 use crate::support::{Cluster, database_tables, name};
 
@@ -83,4 +89,35 @@ async fn work_goes_on_if_the_leader_cannot_reach_the_database() {
     {
         assert_eq!(verdict.check_database(&name(resource), database, "").await.unwrap_err().code(), Some(code));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_case_of_a_name_counts_where_it_counts_for_the_server() {
+    let postgres = PostgresServer::start(PREPARES).await;
+    postgres.database("bank").await;
+    postgres.superuser("postgres").await.batch_execute(r#"CREATE DATABASE "Bank""#).await.unwrap();
+    let (exact, lenient) = (MariaDb::start().await, MariaDb::start_with(&["lower-case-table-names=1"]).await);
+    exact.root("").await.query_drop("CREATE DATABASE Bank").await.unwrap();
+    let resources = [
+        ("bank", "postgres", postgres.dsn_file("bank")),
+        ("exact", "mysql", exact.url_file()),
+        ("lenient", "mysql", lenient.url_file()),
+    ];
+    let cluster = Cluster::start_with_config(&database_tables(&resources, "")).await;
+    let verdict = cluster.client();
+    let open = async |resource, server: &MariaDb| {
+        Mysql::open(&verdict, name(resource), mysql::pool(&server.url("root", "Bank"), 1).unwrap()).await
+    };
+
+    let other = pool(&postgres.dsn(APP, "Bank"), 1).unwrap();
+    let errors = [
+        with_causes(&Postgres::open(&verdict, name("bank"), other).await.unwrap_err()),
+        with_causes(&open("exact", &exact).await.unwrap_err()),
+    ];
+    for error in errors {
+        assert!(error.contains(r#"to "Bank""#) && error.contains(r#"is "bank""#), "{error}");
+    }
+    let answer = verdict.check_database(&name("lenient"), "bank", "").await.unwrap();
+    assert!(matches!(answer, DatabaseCheck::Mismatch(_)), "the leader reads the database: {answer:?}");
+    open("lenient", &lenient).await.unwrap();
 }

@@ -1,6 +1,6 @@
 //! Which database a connection has reached.
 
-use mysql_async::{Conn, Result, Row, prelude::Queryable};
+use mysql_async::{Conn, Result, Row, from_row_opt, prelude::Queryable};
 
 use super::evidence::EvidenceTable;
 use crate::xa::Location;
@@ -11,13 +11,14 @@ const SERVER: &str = "CONCAT(@@hostname, ', port ', @@port, ', id ', RIGHT(UUID(
 
 /// `before` are statements for the same packet, each with its semicolon.
 pub(super) async fn locate(connection: &mut Conn, before: &str) -> Result<Location> {
-    let mut results = connection.query_iter(format!("{before}SELECT {SERVER}")).await?;
-    let mut server = None;
+    let mut results = connection.query_iter(format!("{before}SELECT {SERVER}, @@lower_case_table_names != 0")).await?;
+    let mut last = None;
     while !results.is_empty() {
-        server = results.collect::<Row>().await?.pop().and_then(|mut row| row.take_opt::<String, _>(0)?.ok());
+        last = results.collect::<Row>().await?.pop();
     }
+    let (server, ignores_case) = last.and_then(|row| from_row_opt(row).ok()).unwrap_or_default();
     let database = EvidenceTable::database(connection).unwrap_or_default().to_owned();
-    Ok(Location { database, server: server.unwrap_or_default() })
+    Ok(Location { database, server, ignores_case })
 }
 
 #[cfg(test)]

@@ -169,7 +169,7 @@ pub(super) async fn query_rows(client: &Client, query: &str) -> Result<Vec<Simpl
 pub(super) async fn locate(client: &Client) -> Result<Location, tokio_postgres::Error> {
     let rows = query_rows(client, &format!("SELECT current_database(), {SERVER}")).await?;
     let text = |column| rows.first().and_then(|row| row.get(column)).unwrap_or_default().to_owned();
-    Ok(Location { database: text(0), server: text(1) })
+    Ok(Location { database: text(0), server: text(1), ignores_case: false })
 }
 
 pub(super) async fn is_prepared(client: &Client, gid: Gid) -> Result<bool, tokio_postgres::Error> {

@@ -10,10 +10,7 @@
 use std::{
     fmt,
     ops::Deref,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, OnceLock},
 };
 
 use bytes::Bytes;
@@ -55,7 +52,8 @@ struct SessionBranch {
     gid: Gid,
     /// Set when the branch prepares, if it has written anything.
     evidence: OnceLock<Evidence>,
-    was_ended_by_application: AtomicBool,
+    /// Whether the application has left the transaction open. Not set until the session has shown it.
+    is_intact: OnceLock<bool>,
     state: Mutex<BranchState>,
 }
 
@@ -77,9 +75,12 @@ enum BranchStage {
     Detached,
 }
 
-/// This setting is gone if the application ends the transaction block itself.
-const BEGIN: &str = "BEGIN; SET LOCAL verdict.branch = 'open'";
-const IS_OPEN: &str = "current_setting('verdict.branch', true) = 'open'";
+/// This setting is [`OPEN`] until the application ends the transaction block itself. A commit leaves [`ended_mark`].
+const MARK: &str = "current_setting('verdict.branch', true)";
+const OPEN: &str = "open";
+const ENDED: &str = "the application ended the transaction itself: its work may be committed";
+const UNCHECKED: &str =
+    "its session did not answer: its work is rolled back, unless the application ran COMMIT or ROLLBACK as a statement";
 /// COMMIT runs the query of this cursor, which fails.
 const GUARD: &str =
     "DECLARE verdict_guard CURSOR WITH HOLD FOR SELECT current_setting('the application must not end the transaction')";
@@ -93,6 +94,11 @@ const NUMBER_OF_FOREIGN_WRITER: &str = "SELECT pg_current_xact_id() WHERE EXISTS
 const OWN_ROLE: &str = "SET CONSTRAINTS ALL IMMEDIATE; RESET SESSION AUTHORIZATION; RESET ROLE";
 /// When the server process started, in microseconds.
 const STARTED: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::int8";
+
+/// It names the branch, because a session may keep it.
+fn ended_mark(branch: BranchId) -> String {
+    format!("after {branch}")
+}
 
 /// A server process that accepts writes. Its system and timeline never change, and cost more to read than its start.
 #[derive(Clone, Debug)]
@@ -119,7 +125,8 @@ impl From<tokio_postgres::Error> for Obstacle {
 
 impl XaSession {
     pub(super) async fn begin(database: &Postgres, transaction: &mut Transaction) -> Result<Self, PostgresError> {
-        let connection = Self::begin_block(database).await?;
+        let connection =
+            Self::begin_block(database, BranchId { xid: transaction.xid(), number: transaction.next_number() }).await?;
         let branch = transaction.add(database.resource.clone(), Bytes::new()).map_err(PostgresError::Enlist)?;
         let gid = Gid(BranchName { cluster: database.cluster, branch });
         let state = Mutex::new(BranchState { connection, stage: BranchStage::Open });
@@ -127,7 +134,7 @@ impl XaSession {
             database: database.clone(),
             gid,
             evidence: OnceLock::new(),
-            was_ended_by_application: AtomicBool::new(false),
+            is_intact: OnceLock::new(),
             state,
         });
         transaction
@@ -137,11 +144,12 @@ impl XaSession {
     }
 
     /// Takes a connection from the pool and begins a transaction block.
-    async fn begin_block(database: &Postgres) -> Result<Lease, PostgresError> {
+    async fn begin_block(database: &Postgres, branch: BranchId) -> Result<Lease, PostgresError> {
         /// Each costs a timeout.
         const MAX_HUNG_CONNECTIONS: usize = 8;
         let (mut dead, mut hung) = (0, 0);
-        let begin = if database.guards_commit { &format!("{BEGIN}; {GUARD}") } else { BEGIN };
+        let (ended, guard) = (ended_mark(branch), if database.guards_commit { GUARD } else { "" });
+        let begin = &format!("BEGIN; SET verdict.branch = '{ended}'; SET LOCAL verdict.branch = '{OPEN}'; {guard}");
         loop {
             let connection = database.connect(Lease::take_for_application).await?;
             match timeout(CALL_TIMEOUT / 5, connection.batch_execute(begin)).await {
@@ -175,23 +183,39 @@ impl BranchState {
         self.stage = stage;
         self.connection.set_clean(stage == BranchStage::Detached);
     }
-
-    /// If it fails, the connection is closed, which also rolls back.
-    async fn roll_back(&mut self) {
-        if self.connection.batch_execute("ROLLBACK").await.is_ok() {
-            self.set_stage(BranchStage::Detached);
-        }
-    }
 }
 
 impl SessionBranch {
+    /// If it fails, the connection is closed, which also rolls back.
+    async fn roll_back(&self, state: &mut BranchState) {
+        let read = async |statements: &str| {
+            let rows = query_rows(&state.connection, statements).await?;
+            Ok::<_, tokio_postgres::Error>(rows.first().and_then(|row| row.get(0)).unwrap_or_default().to_owned())
+        };
+        let is_intact = match read(&format!("SELECT {MARK}; ROLLBACK")).await {
+            Err(error) if error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION) => {
+                // The failed block may be a later one. The chain keeps the server's session behind a pooler.
+                let mark = read(&format!("ROLLBACK AND CHAIN; SELECT {MARK}; ROLLBACK")).await;
+                mark.map(|mark| mark != ended_mark(self.gid.0.branch))
+            }
+            mark => mark.map(|mark| mark == OPEN),
+        };
+        if let Ok(is_intact) = is_intact {
+            self.is_intact.get_or_init(|| is_intact);
+            state.set_stage(BranchStage::Detached);
+        }
+    }
+
     fn refused(&self, text: &str, code: impl Into<String>, retryable: bool) -> Voted {
         Voted::refused(Reason::refused(format!("{}: {text}", self.database.resource), code, retryable))
     }
 
     /// The database has rejected PREPARE TRANSACTION, or a statement before it.
     async fn refuse(&self, state: &mut BranchState, error: tokio_postgres::Error) -> Voted {
-        state.roll_back().await;
+        self.roll_back(state).await;
+        if self.is_intact.get() == Some(&false) {
+            return self.refused(ENDED, "25000", false);
+        }
         let code = error.code().map(|code| code.code().to_owned()).unwrap_or_default();
         // Deadlocks, lack of resources, and shutdowns: the same work may succeed in another transaction.
         let retryable = ["", "08", "40", "53", "57"].iter().any(|class| code.get(..2).unwrap_or("") == *class);
@@ -216,7 +240,8 @@ impl SessionBranch {
         }
         let rows = query_rows(connection, &format!("SELECT {SYSTEM}, {TIMELINE}, {SERVER}")).await?;
         let server = rows.first().and_then(|row| {
-            let location = Arc::new(Location { database: database.to_owned(), server: row.get(2)?.to_owned() });
+            let (database, server) = (database.to_owned(), row.get(2)?.to_owned());
+            let location = Arc::new(Location { database, server, ignores_case: false });
             Some(Server { started, system: row.get(0)?.parse().ok()?, timeline: row.get(1)?.parse().ok()?, location })
         });
         self.database.server.lock().clone_from(&server);
@@ -226,11 +251,11 @@ impl SessionBranch {
     /// Ends the application's work. Returns the server, and the transaction's number if it has written anything.
     async fn finish_work(&self, connection: &Client) -> Result<(Server, Option<u64>), Obstacle> {
         let query =
-            format!("{OWN_ROLE}; SELECT {IS_OPEN}, pg_current_xact_id_if_assigned(), {STARTED}, current_database()");
+            format!("{OWN_ROLE}; SELECT {MARK}, pg_current_xact_id_if_assigned(), {STARTED}, current_database()");
         // Fails in a block in which a statement has failed.
         let reply = query_rows(connection, &query).await?;
         let column = |at| reply.first().and_then(|row| row.get(at));
-        if column(0) != Some("t") {
+        if !self.is_intact.get_or_init(|| column(0) == Some(OPEN)) {
             return Err(Obstacle::EndedByApplication);
         }
         let started = column(2).and_then(|started| started.parse().ok()).ok_or(Obstacle::Unreadable)?;
@@ -253,17 +278,14 @@ impl SessionBranch {
     async fn refuse_for(&self, state: &mut BranchState, obstacle: Obstacle) -> Voted {
         let voted = match obstacle {
             Obstacle::Database(error) => return self.refuse(state, error).await,
-            Obstacle::EndedByApplication => {
-                self.was_ended_by_application.store(true, Ordering::Release);
-                self.refused("the application ended the transaction itself: its work may be committed", "25000", false)
-            }
+            Obstacle::EndedByApplication => self.refused(ENDED, "25000", false),
             Obstacle::Location(LocationError::Mismatch(text)) => self.refused(&text, "", false),
             Obstacle::Location(LocationError::Cluster(error)) => {
                 self.refused(&format!("can't check the connection's database: {}", with_causes(&error)), "", true)
             }
             Obstacle::Unreadable => self.refused("can't read its transaction number", "", false),
         };
-        state.roll_back().await;
+        self.roll_back(state).await;
         voted
     }
 
@@ -353,15 +375,7 @@ impl LocalBranch for SessionBranch {
         let was_open = state.stage == BranchStage::Open;
         if was_open {
             state.set_stage(BranchStage::Unknown);
-            let is_open = format!("SELECT {IS_OPEN}");
-            // Both in one round trip. The query fails in a block in which a statement has failed.
-            let (reply, ended) =
-                join(query_rows(&state.connection, &is_open), state.connection.batch_execute("ROLLBACK")).await;
-            let had_ended = reply.is_ok_and(|rows| rows.first().and_then(|row| row.get(0)) != Some("t"));
-            self.was_ended_by_application.store(had_ended, Ordering::Release);
-            if ended.is_ok() {
-                state.set_stage(BranchStage::Detached);
-            }
+            self.roll_back(state).await;
         }
         was_open
     }
@@ -381,8 +395,8 @@ impl LocalBranch for SessionBranch {
         }
     }
 
-    fn was_ended_by_application(&self) -> bool {
-        self.was_ended_by_application.load(Ordering::Acquire)
+    fn doubt(&self) -> Option<&'static str> {
+        self.is_intact.get().map_or(Some(UNCHECKED), |is_intact| (!is_intact).then_some(ENDED))
     }
 
     /// Settles a branch that is no longer prepared as the resource's agent does.

@@ -67,6 +67,8 @@ pub struct Location {
     pub database: String,
     /// Describes the server process.
     pub server: String,
+    /// Whether names of databases that differ only in case mean the same database on that server.
+    pub ignores_case: bool,
 }
 
 impl fmt::Display for Location {

@@ -97,8 +97,12 @@ class PostgresBranch(DatabaseBranch):
         was_stopped_by_guard = self.has_guard and f'parameter "{MUST_NOT_END}"' in self._rollback_reason
         return mark != self._name and (mark == f"{self._name} has ended" or not was_stopped_by_guard)
 
+    @property
+    def is_unchecked(self) -> bool:
+        return self._is_open and not self._is_mark_read and not self.may_be_committed
+
     def _record_release(self) -> None:
-        self.may_be_committed |= self._is_open and not self._is_mark_read and not self._session.stops_commit
+        self.may_be_committed |= self.is_unchecked and not self._session.stops_commit
 
     def _end_unprepared(self, verb: str) -> Steps[None]:
         yield from self._driver.execute(verb)

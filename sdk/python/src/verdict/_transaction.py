@@ -13,7 +13,7 @@ from typing import Any
 
 from . import _api, _sessions
 from ._calls import Calls, Steps, millis
-from ._databases import MAY_BE_COMMITTED, DatabaseBranch, collect_votes
+from ._databases import MAY_BE_COMMITTED, UNCHECKED, DatabaseBranch, collect_votes
 from ._drivers import type_name
 from ._logs import log
 from ._pacing import Work
@@ -185,8 +185,14 @@ class BaseTransaction:
         resources = ", ".join(each.message.resource for each in self._databases if each.may_be_committed)
         return resources and f"{resources}: {MAY_BE_COMMITTED}"
 
+    def _unchecked(self) -> str:
+        resources = ", ".join(each.message.resource for each in self._databases if each.is_unchecked)
+        return resources and f"{resources}: {UNCHECKED}"
+
     def _with_doubt(self, outcome: Decision) -> Decision:
         """The cluster keeps only the first reason for an abort."""
+        if not outcome and (unchecked := self._unchecked()):
+            outcome = dataclasses.replace(outcome, reason=f"{outcome.reason}; {unchecked}")
         doubt = self._doubt()
         if outcome or not doubt:
             return outcome
@@ -194,6 +200,8 @@ class BaseTransaction:
         return dataclasses.replace(outcome, reason=reason, retryable=False)
 
     def _report_doubt(self, error: BaseException) -> None:
+        if unchecked := self._unchecked():
+            _add_note(error, unchecked)
         if doubt := self._doubt():
             _add_note(error, doubt)
             log.warning("rolled back transaction %s only in part: %s", self.xid, doubt)

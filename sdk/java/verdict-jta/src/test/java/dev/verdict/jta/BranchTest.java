@@ -490,6 +490,18 @@ class BranchTest extends ServersBase {
     }
 
     @Test
+    void commitAsStatementIsReportedAfterTheSessionIsLost() throws Exception {
+        begin();
+        add("maria", 5);
+        add("bank", 5);
+        assertThrows(SQLException.class, () -> sql("bank", "COMMIT; SELECT pg_terminate_backend(pg_backend_pid())"));
+        Exception error = assertThrows(HeuristicMixedException.class, manager::commit);
+        assertTrue(error.getMessage().contains("may be committed"), error.getMessage());
+        assertBalance(105, "bank");
+        assertBalance(100, "maria");
+    }
+
+    @Test
     void guardStopsCommitAsStatement() throws Exception {
         DataSource guarded = VerdictDataSource.builder(manager, "bank", bank().xaDataSource()).guardCommit(true)
                 .maxSize(1).build();
