@@ -1,4 +1,4 @@
-//! Runs tests of this program again, with the newest PostgreSQL and with MySQL. Only with `VERDICT_TEST_FULL=1`.
+//! Runs tests of this program again, with the newest PostgreSQL and with MySQL.
 #![cfg(all(feature = "postgres", feature = "mysql"))]
 
 use std::{env, process::Command};
@@ -6,16 +6,15 @@ use std::{env, process::Command};
 use verdict_testkit::database_server::NEWEST_SERVERS;
 
 fn run_again(names: &[&str]) {
-    if env::var("VERDICT_TEST_FULL").is_ok_and(|full| full == "1") {
-        let mut tests = Command::new(env::current_exe().unwrap());
-        let output = tests.args(["--exact", "--test-threads=1"]).args(names).env(NEWEST_SERVERS, "1").output().unwrap();
-        let report = String::from_utf8_lossy(&output.stdout);
-        // A test that was renamed would not run.
-        assert!(report.contains(&format!("test result: ok. {} passed", names.len())), "{report}");
-    }
+    let mut tests = Command::new(env::current_exe().unwrap());
+    let output = tests.args(["--exact", "--test-threads=1"]).args(names).env(NEWEST_SERVERS, "1").output().unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    // A test that was renamed would not run.
+    assert!(report.contains(&format!("test result: ok. {} passed", names.len())), "{report}");
 }
 
 #[test]
+#[ignore = "runs in `.ci/test full`"]
 fn events_keep_their_order_with_the_newest_postgresql() {
     run_again(&[
         "order::events_from_postgresql_keep_their_order",
@@ -26,6 +25,7 @@ fn events_keep_their_order_with_the_newest_postgresql() {
 }
 
 #[test]
+#[ignore = "runs in `.ci/test full`"]
 fn events_keep_their_order_with_mysql() {
     run_again(&[
         "order::events_from_mariadb_keep_their_order",

@@ -1,4 +1,4 @@
-//! Runs tests of this program again, with the newest PostgreSQL and with MySQL. Only with `VERDICT_TEST_FULL=1`.
+//! Runs tests of this program again, with the newest PostgreSQL and with MySQL.
 
 use std::{env, process::Command};
 
@@ -11,19 +11,19 @@ pub(crate) fn is_mysql() -> bool {
 }
 
 fn run_again(arguments: &[&str]) {
-    if env::var("VERDICT_TEST_FULL").is_ok_and(|full| full == "1") {
-        let mut tests = Command::new(env::current_exe().unwrap());
-        tests.args(arguments).args(["--skip", "newest_servers::"]).env(NEWEST_SERVERS, "1");
-        assert!(tests.status().unwrap().success());
-    }
+    let mut tests = Command::new(env::current_exe().unwrap());
+    tests.args(arguments).args(["--skip", "newest_servers::"]).env(NEWEST_SERVERS, "1");
+    assert!(tests.status().unwrap().success());
 }
 
 #[test]
+#[ignore = "runs in `.ci/test full`"]
 fn the_tests_of_postgresql_pass_with_its_newest_version() {
     run_again(&["postgres", "failover::"]);
 }
 
 #[test]
+#[ignore = "runs in `.ci/test full`"]
 fn the_tests_of_mariadb_pass_with_mysql() {
     run_again(&[
         "mysql::",
