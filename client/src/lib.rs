@@ -10,7 +10,7 @@
 //! use verdict_client::{CallError, Options, Outcome, Verdict};
 //!
 //! # async fn book() -> Result<(), Box<dyn std::error::Error>> {
-//! let verdict = Verdict::new(Options::new(["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]))?;
+//! let verdict = Verdict::new(Options::new(["127.0.0.1:7401", "127.0.0.1:7402", "127.0.0.1:7403"]))?;
 //!
 //! let mut booking = verdict.transaction();
 //! booking.add("seats".try_into()?, "bus 42, seat 7".into())?;
@@ -39,7 +39,7 @@
 //! use verdict_client::{BeginOnce, Options, Verdict};
 //!
 //! # async fn book() -> Result<(), Box<dyn std::error::Error>> {
-//! # let verdict = Verdict::new(Options::new(["127.0.0.1:7101"]))?;
+//! # let verdict = Verdict::new(Options::new(["127.0.0.1:7401"]))?;
 //! match verdict.begin_once("order 4711", Duration::from_secs(30)).await? {
 //!     BeginOnce::Started(booking) => { /* add branches, commit */ }
 //!     BeginOnce::Existing(status) => println!("already started as {}: {:?}", status.xid, status.decision),

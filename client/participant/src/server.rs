@@ -67,7 +67,7 @@ impl Default for ParticipantOptions {
 /// use verdict_client::{Options, Verdict};
 /// use verdict_participant::{ParticipantOptions, Participants};
 ///
-/// let verdict = Verdict::new(Options::new(["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]))?;
+/// let verdict = Verdict::new(Options::new(["127.0.0.1:7401", "127.0.0.1:7402", "127.0.0.1:7403"]))?;
 /// let mut participants =
 ///     Participants::start([("seats".try_into()?, Arc::new(manager) as _)], verdict, ParticipantOptions::default());
 /// participants.attach();
@@ -86,7 +86,7 @@ impl Default for ParticipantOptions {
 /// use verdict_participant::{ParticipantOptions, Participants};
 /// use verdict_proto::v1::participant_server::ParticipantServer;
 ///
-/// let verdict = Verdict::new(Options::new(["127.0.0.1:7101"]))?;
+/// let verdict = Verdict::new(Options::new(["127.0.0.1:7401"]))?;
 /// let participants =
 ///     Participants::start([("seats".try_into()?, Arc::new(manager) as _)], verdict, ParticipantOptions::default());
 /// tonic::transport::Server::builder()
