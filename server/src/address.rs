@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use verdict_protocol::internal::Endpoint;
+
 /// Returns the host in `host:port`: a name, an IPv4 address, or an IPv6 address, which has brackets in the text.
 pub fn parse_address(text: &str) -> Result<&str, String> {
     parse_host(text).ok_or_else(|| format!("{text:?} is not a valid address: write host:port, such as 127.0.0.1:7401"))
@@ -9,12 +11,7 @@ pub fn parse_address(text: &str) -> Result<&str, String> {
 
 /// Returns the host in `http://host:port` or `https://host:port`, for gRPC, or in `http+json://host:port/path`.
 pub fn parse_endpoint(text: &str) -> Result<&str, String> {
-    let address = text.split_once("://").and_then(|(scheme, rest)| match scheme {
-        "http" | "https" => Some(rest.trim_end_matches('/')),
-        "http+json" | "https+json" => rest.split('/').next(),
-        _ => None,
-    });
-    address.and_then(parse_host).ok_or_else(|| {
+    Endpoint::parse(text).authority().and_then(parse_host).ok_or_else(|| {
         format!(
             "{text:?} is not a valid endpoint: write http://host:port, such as http://127.0.0.1:7501, \
              http+json://host:port/path for a participant without gRPC, stream if the participant opens a stream itself, \

@@ -11,7 +11,7 @@ use verdict_client::{
 #[cfg(not(madsim))]
 use verdict_participant::JsonParticipant;
 use verdict_participant::{RemoteParticipant, ResourceManager, TraceSampling, xa::XaDatabase};
-use verdict_protocol::{ResourceName, Xid};
+use verdict_protocol::{ResourceName, Xid, internal};
 use verdict_raft_log::{
     NodeId, PeerLink,
     files::{Disk, RealDisk, Spawn},
@@ -89,16 +89,21 @@ impl Transport for GrpcTransport {
         resources
             .iter()
             .map(|(name, address)| {
-                #[cfg(not(madsim))]
-                if let Some((scheme, rest)) = address.split_once("+json://") {
-                    let url = format!("{scheme}://{rest}");
-                    let participant = JsonParticipant::new(name.clone(), &url, self.connector.clone(), MAX_CALL_TIME);
-                    let participant = participant.with_traces(self.traces);
-                    return Ok((name.clone(), Arc::new(participant) as Arc<dyn ResourceManager>));
-                }
-                let (host, connector) = match address.strip_prefix("https://") {
-                    Some(host) => (host, self.connector.clone()),
-                    None => (address.trim_start_matches("http://"), Connector::default()),
+                let (host, connector) = match internal::Endpoint::parse(address) {
+                    #[cfg(not(madsim))]
+                    internal::Endpoint::Json { scheme, rest } => {
+                        let url = format!("{scheme}://{rest}");
+                        let participant =
+                            JsonParticipant::new(name.clone(), &url, self.connector.clone(), MAX_CALL_TIME);
+                        let participant = participant.with_traces(self.traces);
+                        return Ok((name.clone(), Arc::new(participant) as Arc<dyn ResourceManager>));
+                    }
+                    #[cfg(madsim)]
+                    internal::Endpoint::Json { .. } => (address.as_str(), Connector::default()),
+                    internal::Endpoint::Grpc { tls: true, rest } => (rest, self.connector.clone()),
+                    internal::Endpoint::Grpc { tls: false, rest } | internal::Endpoint::Bare(rest) => {
+                        (rest, Connector::default())
+                    }
                 };
                 let endpoint = verdict_client::endpoint(host, CONNECT_TIMEOUT)
                     .ok_or_else(|| format!("{name}: {address:?} is no endpoint: write http://host:port"))?;

@@ -3,10 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use thiserror::Error;
-use verdict_protocol::{ClusterVersion, Limit, ResourceName, Rules, Settings, Timeouts};
+use verdict_protocol::{ClusterVersion, Limit, ResourceName, Rules, Settings, Timeouts, internal::ResourceKind};
 use verdict_raft_log::NodeId;
-
-use crate::settings::{DATABASE, STREAM};
 
 /// The options of a node. [`Options::new`] has defaults for three nodes in one data centre.
 #[derive(Clone, Debug)]
@@ -163,8 +161,8 @@ impl Options {
     pub(crate) fn initial_settings(&self) -> Settings {
         let address = |address: &ParticipantAddress| match address {
             ParticipantAddress::Endpoint(endpoint) => endpoint.clone(),
-            ParticipantAddress::Stream => STREAM.to_owned(),
-            ParticipantAddress::Database(_) => DATABASE.to_owned(),
+            ParticipantAddress::Stream => ResourceKind::Stream.name().to_owned(),
+            ParticipantAddress::Database(_) => ResourceKind::DATABASE.name().to_owned(),
         };
         let resources = self.resources.iter().map(|(name, options)| (name.clone(), address(options))).collect();
         Settings { rules: self.rules, resources, timeouts: self.timeouts, ..Settings::default() }

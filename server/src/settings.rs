@@ -25,7 +25,8 @@ use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 pub use verdict_protocol::parse_duration;
 use verdict_protocol::{
-    BuiltIn, Caller, Limit, ResourceName, Role, Rules, Settings, Tenant, TenantName, Timeouts, Token, format_duration,
+    Caller, Limit, ResourceName, Role, Rules, Settings, Tenant, TenantName, Timeouts, Token, format_duration,
+    internal::{Endpoint, ResourceKind},
 };
 
 use crate::address::{is_loopback, parse_endpoint};
@@ -33,40 +34,17 @@ use crate::address::{is_loopback, parse_endpoint};
 /// The longest document, in bytes.
 const MAX_DOCUMENT: usize = 256 << 10;
 
-/// The address of a participant that connects to the cluster.
-pub(crate) const STREAM: &str = "stream";
-/// The address of a database. Each node has its connection string in its own configuration.
-pub(crate) const DATABASE: &str = "database";
-
 /// The address of a database whose identity an operator has confirmed.
 #[must_use]
 pub fn database_address(identity: &str) -> String {
-    format!("{DATABASE}:{identity}")
-}
-
-pub(crate) fn confirmed_identity(address: &str) -> Option<&str> {
-    address.strip_prefix(DATABASE)?.strip_prefix(':').filter(|identity| identity.contains('/'))
-}
-
-pub(crate) fn is_database(address: &str) -> bool {
-    address == DATABASE || confirmed_identity(address).is_some()
+    format!("{}:{identity}", ResourceKind::DATABASE.name())
 }
 
 /// The clients that may serve a resource with the address `xa` or `xa:CLIENT,CLIENT`. None for other addresses.
 ///
 /// Such a resource is a stream whose prepared branches the leader lists and settles, as it does for a database.
 pub fn xa_clients(address: &str) -> Option<impl Iterator<Item = &str>> {
-    let names = if address == "xa" { "" } else { address.strip_prefix("xa:")? };
-    Some(names.split(',').map(str::trim).filter(|name| !name.is_empty()))
-}
-
-pub(crate) fn is_xa(address: &str) -> bool {
-    xa_clients(address).is_some()
-}
-
-/// Whether its participants connect to the cluster.
-pub(crate) fn is_stream(address: &str) -> bool {
-    address == STREAM || is_xa(address)
+    ResourceKind::parse(address).xa_clients()
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -246,7 +224,7 @@ fn check_tenants(settings: &Settings) -> Result<(), String> {
 
 /// Checks the address of a participant. Traffic beyond this machine has to be encrypted, unless plaintext is allowed.
 pub(crate) fn check_address(address: &str, has_tls: bool, allow_plaintext: bool) -> Result<(), String> {
-    if is_stream(address) || is_database(address) || BuiltIn::parse(address).is_some() {
+    if !ResourceKind::parse(address).has_endpoint() {
         return Ok(());
     }
     let host = parse_endpoint(address).map_err(|_| {
@@ -255,7 +233,7 @@ pub(crate) fn check_address(address: &str, has_tls: bool, allow_plaintext: bool)
              stream if the participant connects to the cluster, database, xa, web, signal or timer"
         )
     })?;
-    match address.starts_with("https") {
+    match Endpoint::parse(address).uses_tls() {
         true if !has_tls => Err("https needs certificates: see docs/security.md".to_owned()),
         false if !allow_plaintext && !is_loopback(host) => Err(format!(
             "traffic to {host} would not be encrypted: write https://, or set insecure = true in the configuration of each node"

@@ -15,6 +15,8 @@ from rust_api import Api
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 FIRST = "3d1344c"
+# Not offered to users, so any release may change it.
+INTERNAL = "verdict_protocol::internal::"
 # Two spellings of one type in recorded signatures: the released one, and today's.
 RESPELLED = [(r"MysqlResult<(.*)>", r"Result<\1, Error>")]
 
@@ -27,7 +29,7 @@ def public_api(sources: Path) -> set[str]:
             roots[name.replace("-", "_")] = lib
     if not roots:
         sys.exit(f"no library crates in {sources}")
-    return Api(roots).lines()
+    return {line for line in Api(roots).lines() if not line.startswith(INTERNAL)}
 
 
 def kept_of_first(released: set[str]) -> set[str]:

@@ -1,6 +1,7 @@
 """The guard of the Rust API reports breaking changes, and accepts compatible ones."""
 
 import random
+import re
 import shutil
 import sys
 import tempfile
@@ -79,6 +80,27 @@ class Guard(unittest.TestCase):
             choose = random.Random(seed).choice
             source = "".join(word + choose([" ", "\n", ' // " }\n', " /* ( ' */ "]) for word in SOURCE.split())
             self.assertEqual(lines(source), lines(SOURCE), seed)
+
+    def test_only_the_internal_module_of_the_core_is_not_recorded(self):
+        source = "pub mod internal { pub enum Live { One, } } pub mod internals { pub struct Kept; }"
+        with tempfile.TemporaryDirectory() as temporary:
+            for folder, name in [("server/protocol", "verdict-protocol"), ("client", "verdict-client")]:
+                Path(temporary, folder, "src").mkdir(parents=True)
+                Path(temporary, folder, "Cargo.toml").write_text(f'name = "{name}"')
+                Path(temporary, folder, "src/lib.rs").write_text(source)
+            names = {line.split()[0] for line in guard.public_api(Path(temporary))}
+        self.assertEqual(
+            {name for name in names if name.startswith("verdict_protocol")}, {"verdict_protocol::internals::Kept"}
+        )
+        self.assertIn("verdict_client::internal::Live", names)
+
+    def test_no_recorded_line_names_an_internal_type(self):
+        core = Api({"verdict_protocol": guard.ROOT / "server/protocol/src/lib.rs"})
+        internal = core.exports(core.lookup(core.crates["verdict_protocol"], "internal"))
+        self.assertIn("ResourceKind", internal)
+        pattern = re.compile(rf"\b({'|'.join(internal)})\b")
+        recorded = [line for line in guard.public_api(guard.ROOT) if line.startswith("verdict_protocol::")]
+        self.assertEqual([line for line in recorded if pattern.search(line)], [])
 
     def test_a_lost_name_and_an_edited_example_are_reported(self):
         with tempfile.TemporaryDirectory() as temporary:

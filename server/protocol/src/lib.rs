@@ -18,17 +18,19 @@ mod built_in;
 mod codec;
 mod command;
 mod coordinator;
-mod deprecated;
 mod duration;
+#[doc(hidden)]
+pub mod internal;
 mod ledger;
 mod log_clock;
 mod operation;
+mod released;
+mod resource;
 mod saga;
 mod secret;
 mod version;
 
 pub use backup::{Backup, BackupError};
-pub use built_in::BuiltIn;
 pub use codec::VersionedEntry;
 pub use command::{
     Answer, ClientVote, Command, DecodeError, Entry, ListedBranch, NewBranch, Refusal, SettledItem, decode_answers,
@@ -41,7 +43,6 @@ pub use coordinator::{
     scheduler::{MAX_BURST, MAX_RESUMED, MAX_UNANSWERED, MAX_WAITING},
     voting::{COLLECT_VOTES_AFTER_FAILOVER_MS, COLLECT_VOTES_MS},
 };
-pub use deprecated::*;
 pub use duration::{format_duration, parse_duration};
 pub use ledger::{
     Applied, Branch, Change, Instruction, Ledger, Limit, OpenTransaction, Phase, Recorded, Rules, Settings, Status,
@@ -55,6 +56,7 @@ pub use ledger::{
 };
 pub use log_clock::LogClock;
 pub use operation::Operation;
+pub use released::*;
 pub use saga::{PlannedStep, Saga, SagaPlan, StepOrder};
 pub use secret::Secret;
 pub use verdict_types::{

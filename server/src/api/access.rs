@@ -6,10 +6,9 @@
 use std::sync::Arc;
 
 use tonic::Request;
-use verdict_protocol::{Caller, RestoreStage, Role, Settings};
+use verdict_protocol::{Caller, RestoreStage, Role, Settings, internal::ResourceKind};
 
 use super::{context::ApiContext, error::ApiError, expectations::Expectations};
-use crate::settings::xa_clients;
 
 /// Whether callers with this role may call a method, such as `Transactions/Commit`. Nodes call each other through a service
 /// of their own.
@@ -163,7 +162,7 @@ pub(super) fn check_serving(settings: &Settings, caller: Option<&Caller>, resour
     };
     let is_listed = settings.resources.get_key_value(resource).is_some_and(|(name, address)| {
         settings.may_use(settings.tenant_of(client), name)
-            && xa_clients(address).is_some_and(|mut names| names.any(|name| name == client.name))
+            && ResourceKind::parse(address).xa_clients().is_some_and(|mut names| names.any(|name| name == client.name))
     });
     let what = format!("serve {resource}: a client may only serve a resource with the address xa:{}", client.name);
     if is_listed { Ok(()) } else { Err(ApiError::NotAllowed { caller: client.clone(), what }) }

@@ -7,12 +7,9 @@ use tonic::{Request, Response, Status};
 use verdict_client::with_causes;
 use verdict_participant::xa::Location;
 use verdict_proto::v1::{CheckDatabaseRequest, CheckDatabaseResponse, databases_server::Databases};
-use verdict_protocol::ResourceName;
+use verdict_protocol::{ResourceName, internal::ResourceKind};
 
-use super::{
-    access::Credentials, call::Call, context::ApiContext, error::ApiError, expectations::kind_of, routing::LeaderCall,
-};
-use crate::settings::DATABASE;
+use super::{access::Credentials, call::Call, context::ApiContext, error::ApiError, routing::LeaderCall};
 
 /// The time for the database to answer the leader.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,8 +47,8 @@ impl LeaderCall for CheckDatabaseRequest {
             return Err(ApiError::Invalid(format!("database and server have at most {MAX_TEXT} bytes each")));
         }
         let given = Location { database: self.database, server: self.server };
-        Ok(match api.kind_of(&resource)? {
-            DATABASE => match api.locate(&resource).await? {
+        Ok(match ResourceKind::parse(&api.address_of(&resource)?) {
+            ResourceKind::Database { .. } => match api.locate(&resource).await? {
                 // MariaDB and MySQL may ignore the case of a name.
                 Ok(own) if own.server == given.server && own.database.eq_ignore_ascii_case(&given.database) => {
                     CheckDatabaseResponse::default()
@@ -62,9 +59,17 @@ impl LeaderCall for CheckDatabaseRequest {
                 )),
                 Err(why) => unchecked(why),
             },
-            "stream" | "endpoint" if self.allow_participant => unchecked(format!("{resource} has an agent of its own")),
-            kind => mismatch(format!(
-                "the connection leads to {given}, but {resource} is not a database: it is of the kind {kind}"
+            ResourceKind::Stream | ResourceKind::Endpoint if self.allow_participant => {
+                unchecked(format!("{resource} has an agent of its own"))
+            }
+            kind @ (ResourceKind::Endpoint
+            | ResourceKind::Stream
+            | ResourceKind::Xa { .. }
+            | ResourceKind::Web
+            | ResourceKind::Signal
+            | ResourceKind::Timer) => mismatch(format!(
+                "the connection leads to {given}, but {resource} is not a database: it is of the kind {}",
+                kind.name()
             )),
         })
     }
@@ -72,11 +77,11 @@ impl LeaderCall for CheckDatabaseRequest {
 
 impl Call<'_> {
     /// Another tenant's resource looks as if it did not exist.
-    fn kind_of(&self, resource: &ResourceName) -> Result<&'static str, ApiError> {
+    fn address_of(&self, resource: &ResourceName) -> Result<String, ApiError> {
         self.check_resource(resource.as_str())?;
         let settings = self.settings();
         let is_allowed = !self.is_client() || settings.may_use(self.tenant.as_ref(), resource);
-        settings.resources.get(resource).filter(|_| is_allowed).map(|address| kind_of(address)).ok_or_else(|| {
+        settings.resources.get(resource).filter(|_| is_allowed).cloned().ok_or_else(|| {
             ApiError::NoSuchResource(format!(
                 "there is no resource {resource}: `verdict resource list` shows them, `verdict resource add` adds one"
             ))

@@ -2,10 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use verdict_protocol::ResourceName;
+use verdict_protocol::{ResourceName, internal::ResourceKind};
 
 use super::Services;
-use crate::settings::is_database;
 
 /// The state of a database, as one node sees it. Only the leader knows more than `is_configured`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -34,7 +33,7 @@ impl Services {
             stats
         };
         let settings = self.0.group.read(|ledger, _| ledger.settings().clone());
-        let databases = settings.resources.iter().filter(|(_, address)| is_database(address));
+        let databases = settings.resources.iter().filter(|(_, address)| ResourceKind::parse(address).is_database());
         databases.map(|(name, _)| (name.clone(), stats(name))).collect()
     }
 }

@@ -4,10 +4,9 @@
 //! leaves behind.
 
 use tonic::metadata::MetadataMap;
-use verdict_protocol::{BuiltIn, Caller, Role};
+use verdict_protocol::{Caller, Role, internal::ResourceKind};
 
 use super::{access::check_serving, context::ApiContext, error::ApiError};
-use crate::settings::{DATABASE, is_database, is_stream, is_xa};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Expectations {
@@ -48,29 +47,23 @@ impl ApiContext {
         let found = settings.resources.get_key_value(name);
         // Another tenant's resource looks as if it did not exist.
         let found = found.filter(|(name, _)| client.is_none_or(|it| settings.may_use(settings.tenant_of(it), name)));
-        let remedy = match (kind, client) {
-            (DATABASE, _) => {
-                format!("add it to each node's [databases], and run `verdict resource add {name} database`")
-            }
-            ("xa", Some(client)) => format!("run `verdict resource add {name} xa:{}`", client.name),
-            _ => format!("run `verdict resource add {name} {kind}`"),
-        };
-        let problem = match found.map(|(_, address)| kind_of(address)) {
+        let problem = match found.map(|(_, address)| ResourceKind::parse(address)) {
             None => format!("there is no resource {name}"),
-            Some(other) if other != kind => format!("resource {name} is of the kind {other}, not {kind}"),
-            Some("xa") => return check_serving(&settings, caller, name),
+            Some(other) if other.name() != kind => {
+                format!("resource {name} is of the kind {}, not {kind}", other.name())
+            }
+            Some(found) if found.xa_clients().is_some() => return check_serving(&settings, caller, name),
             Some(_) => return Ok(()),
         };
+        let remedy = match (ResourceKind::from_name(kind), client) {
+            (Some(expected), _) if expected.is_database() => {
+                format!("add it to each node's [databases], and run `verdict resource add {name} database`")
+            }
+            (Some(expected), Some(client)) if expected.xa_clients().is_some() => {
+                format!("run `verdict resource add {name} xa:{}`", client.name)
+            }
+            _ => format!("run `verdict resource add {name} {kind}`"),
+        };
         Err(ApiError::NoSuchResource(format!("{problem}: correct the name, or {remedy}")))
-    }
-}
-
-pub(super) fn kind_of(address: &str) -> &'static str {
-    match BuiltIn::parse(address) {
-        Some(kind) => kind.name(),
-        None if is_database(address) => DATABASE,
-        None if is_xa(address) => "xa",
-        None if is_stream(address) => "stream",
-        None => "endpoint",
     }
 }

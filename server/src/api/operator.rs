@@ -18,6 +18,7 @@ use verdict_proto::v1::{
 };
 use verdict_protocol::{
     self as protocol, BranchId, Caller, ClusterVersion, Instruction, Operation, Refusal, ResourceName, Role, State,
+    internal::ResourceKind,
 };
 use verdict_raft_log::NodeId;
 
@@ -30,7 +31,7 @@ use super::{
     routing::LeaderCall,
     wire,
 };
-use crate::{millis, participants::SweepResult, settings::is_database};
+use crate::{millis, participants::SweepResult};
 
 /// The state of a participant whose certificate is not accepted any more.
 const BLOCKED: &str = "the settings block this participant: see `blocked` in `verdict settings show`";
@@ -217,15 +218,17 @@ impl LeaderCall for ListResourcesRequest {
     async fn serve(self, api: &Call<'_>) -> Result<ListResourcesResponse, ApiError> {
         let settings = api.settings();
         let status = |(name, address): (&ResourceName, &String)| {
-            // Sagas may wait there for days, and nothing is wrong.
-            if settings.built_in(name).is_some_and(protocol::BuiltIn::waits) {
-                let unsettled = api.group.read(|ledger, _| ledger.unsettled_at(name));
-                return ResourceStatus { unsettled, ..resource_status(name, Some(Ok(()))) };
-            }
-            let status = match is_database(address) {
-                true => api.database_status(name),
-                false if crate::settings::is_xa(address) => api.xa_status(name),
-                false => resource_status(name, api.group.dispatcher.contact_status(name)),
+            let status = match ResourceKind::parse(address) {
+                // Sagas may wait there for days, and nothing is wrong.
+                ResourceKind::Signal | ResourceKind::Timer => {
+                    let unsettled = api.group.read(|ledger, _| ledger.unsettled_at(name));
+                    return ResourceStatus { unsettled, ..resource_status(name, Some(Ok(()))) };
+                }
+                ResourceKind::Database { .. } => api.database_status(name),
+                ResourceKind::Xa { .. } => api.xa_status(name),
+                ResourceKind::Endpoint | ResourceKind::Stream | ResourceKind::Web => {
+                    resource_status(name, api.group.dispatcher.contact_status(name))
+                }
             };
             let participant = Caller { role: Role::Participant, name: name.to_string() };
             let is_blocked = settings.blocked.contains(&participant);

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use verdict_client::wire::{FromWire as _, ToWire};
 use verdict_proto::v1::{self, RunSagaRequest, SagaRequest, TransactionStatus};
 use verdict_protocol::{
-    self as protocol, BuiltIn, ClusterVersion, NewBranch, PlannedStep, Refusal, Remark, ReplyWhen, ResourceName,
-    RetryPolicy, SagaPlan, Settings, StepKind, StepOrder, Xid, format_duration,
+    self as protocol, ClusterVersion, NewBranch, PlannedStep, Refusal, Remark, ReplyWhen, ResourceName, RetryPolicy,
+    SagaPlan, Settings, StepKind, StepOrder, Xid, format_duration,
+    internal::{ResourceKind, timer_delay_ms},
 };
 
 use super::{call::Call, error::ApiError, routing::LeaderCall, wire};
@@ -100,7 +101,11 @@ fn plan(api: &Call<'_>, xid: Xid, wire: RunSagaRequest) -> Result<SagaPlan, wire
         sender_commits: wire.sender_commits,
     };
     let settings = api.settings();
-    if plan.steps.iter().any(|step| settings.built_in(&step.branch.resource).is_some()) {
+    if plan
+        .steps
+        .iter()
+        .any(|step| ResourceKind::of(&step.branch.resource, &settings).is_some_and(ResourceKind::is_built_in))
+    {
         check_built_ins(&plan, &settings)?;
         check_web_payloads(api, &plan, &settings)?;
     }
@@ -109,7 +114,7 @@ fn plan(api: &Call<'_>, xid: Xid, wire: RunSagaRequest) -> Result<SagaPlan, wire
 
 fn check_web_payloads(api: &Call<'_>, plan: &SagaPlan, settings: &Settings) -> Result<(), wire::Invalid> {
     for PlannedStep { branch: NewBranch { number, resource, payload }, order } in &plan.steps {
-        let is_web = settings.built_in(resource) == Some(BuiltIn::Web);
+        let is_web = ResourceKind::of(resource, settings).is_some_and(ResourceKind::calls_web_service);
         let Some(service) = is_web.then(|| api.group.dispatcher.directory.web_service(resource)).flatten() else {
             continue;
         };
@@ -134,19 +139,31 @@ fn check_built_ins(plan: &SagaPlan, settings: &Settings) -> Result<(), wire::Inv
     let mut earliest_ends = BTreeMap::new();
     for PlannedStep { branch: NewBranch { number, resource, payload }, order } in steps {
         let invalid = |problem: &str| format!("step {number} ({resource}): {problem}");
-        let delay_ms = match (settings.built_in(resource), order.kind) {
-            (Some(BuiltIn::Timer), StepKind::Step) => BuiltIn::delay_ms(payload).map_err(|hint| invalid(&hint))?,
-            (Some(kind), StepKind::Pivot | StepKind::Retriable) if kind.waits() => {
+        let delay_ms = match (ResourceKind::of(resource, settings), order.kind) {
+            (Some(ResourceKind::Timer), StepKind::Step) => timer_delay_ms(payload).map_err(|hint| invalid(&hint))?,
+            (Some(kind @ (ResourceKind::Signal | ResourceKind::Timer)), StepKind::Pivot | StepKind::Retriable) => {
                 return Err(invalid(&format!("a {} can be neither the pivot nor retriable", kind.name())));
             }
-            (Some(BuiltIn::Signal), _) if order.retry.give_up_after_ms > plan.time_limit_ms => {
+            (Some(ResourceKind::Signal), _) if order.retry.give_up_after_ms > plan.time_limit_ms => {
                 let limit = format_duration(plan.time_limit_ms);
                 return Err(invalid(&format!(
                     "give_up_after would have no effect: raise the saga's time limit of {limit}"
                 )));
             }
-            (Some(_), StepKind::Pivot) if plan.sender_commits => return Err(invalid("a web service sends no message")),
-            _ => 0,
+            (Some(ResourceKind::Web), StepKind::Pivot) if plan.sender_commits => {
+                return Err(invalid("a web service sends no message"));
+            }
+            (Some(ResourceKind::Web | ResourceKind::Signal), _)
+            | (
+                Some(
+                    ResourceKind::Endpoint
+                    | ResourceKind::Stream
+                    | ResourceKind::Xa { .. }
+                    | ResourceKind::Database { .. },
+                )
+                | None,
+                _,
+            ) => 0,
         };
         let start: u64 = order.after.iter().filter_map(|before| earliest_ends.get(before).copied()).max().unwrap_or(0);
         let end = start.saturating_add(delay_ms);

@@ -6,7 +6,7 @@ use verdict_proto::v1::{
     ChangeSettingsRequest, ChangeSettingsResponse, ClusterSettings, GetSettingsRequest, ListAuditRequest,
     ListAuditResponse,
 };
-use verdict_protocol::{self as protocol, Reply};
+use verdict_protocol::{self as protocol, Reply, internal::ResourceKind};
 
 use super::{
     call::{Call, page_size},
@@ -39,18 +39,13 @@ impl LeaderCall for ChangeSettingsRequest {
         let wanted = settings::from_toml(&self.toml, &current).map_err(ApiError::Invalid)?;
         let is_new = |(name, address): &(&_, &String)| current.resources.get(*name) != Some(*address);
         for (name, address) in wanted.resources.iter().filter(is_new) {
-            // An older node would take the address for an endpoint.
-            if settings::confirmed_identity(address).is_some()
-                && api.group.read(|ledger, _| ledger.version()) < protocol::ClusterVersion::V5
-            {
+            let kind = ResourceKind::parse(address);
+            if api.group.read(|ledger, _| ledger.version()) < kind.first_version() {
+                let otherwise =
+                    if kind.is_database() { ", or set `identity` in each node's configuration" } else { "" };
                 return Err(ApiError::Invalid(format!(
-                    "resources.{name}: run `verdict cluster upgrade` first, or set `identity` in each node's configuration"
+                    "resources.{name}: run `verdict cluster upgrade` first{otherwise}"
                 )));
-            }
-            if (protocol::BuiltIn::parse(address).is_some() || settings::is_xa(address))
-                && api.group.read(|ledger, _| ledger.version()) < protocol::ClusterVersion::V5
-            {
-                return Err(ApiError::Invalid(format!("resources.{name}: run `verdict cluster upgrade` first")));
             }
             settings::check_address(address, api.options.has_tls, api.options.allow_plaintext)
                 .map_err(|problem| ApiError::Invalid(format!("resources.{name}: {problem}")))?;

@@ -6,7 +6,8 @@ use tonic::{Request, Response, Status};
 use verdict_client::{Voted, wire::FromWire as _};
 use verdict_proto::v1::{self, FindSagaRequest, PrepareResponse, SagaStatus, SignalRequest, sagas_server::Sagas};
 use verdict_protocol::{
-    self as protocol, BranchId, BranchNumber, BuiltIn, Key, Ledger, Phase, Reason, Refusal, ResourceName, Vote, Xid,
+    self as protocol, BranchId, BranchNumber, Key, Ledger, Phase, Reason, Refusal, ResourceName, Vote, Xid,
+    internal::ResourceKind,
 };
 
 use super::{
@@ -109,7 +110,8 @@ fn find_signal(
 ) -> Result<Option<(BranchNumber, ResourceName)>, wire::Invalid> {
     let Some(open) = ledger.transaction(xid) else { return Ok(None) };
     let mut signals = open.branches.iter().filter(|(number, step)| {
-        ledger.settings().built_in(&step.resource) == Some(BuiltIn::Signal) && wanted.is_none_or(|it| it == **number)
+        ResourceKind::of(&step.resource, ledger.settings()).is_some_and(ResourceKind::takes_signals)
+            && wanted.is_none_or(|it| it == **number)
     });
     match (signals.next(), signals.next(), wanted) {
         (None, _, None) => Err("the saga has no signal".to_owned()),

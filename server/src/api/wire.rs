@@ -5,7 +5,7 @@ use verdict_proto::v1;
 use verdict_protocol::{
     Blocker, Branch, BranchId, ClientVote, Coordinator, Credential, Instance, Instruction, Key, Ledger, ListedBranch,
     LogTime, NewBranch, OpenTransaction, OperatorNote, Outcome, Recorded, Resolution, ResourceName, Rules, SessionName,
-    SessionRef, Settlement, State, Step, StepKind, Transition, Xid,
+    SessionRef, Settlement, State, Step, StepKind, Transition, Xid, internal::ResourceKind,
 };
 
 use super::call::Call;
@@ -56,7 +56,10 @@ pub(super) fn listed_branches(api: &Call<'_>, xid: Xid, wire: Vec<v1::Branch>) -
                 return Err(format!("branch {number}: the payload has {len} bytes, at most {max} are taken"));
             }
             api.check_use(xid, &branch.resource).map_err(|problem| format!("branch {number}: {problem}"))?;
-            if let Some(kind) = api.settings().built_in(&branch.resource).map(verdict_protocol::BuiltIn::name) {
+            if let Some(kind) = ResourceKind::of(&branch.resource, &api.settings())
+                .filter(|it| it.is_built_in())
+                .map(ResourceKind::name)
+            {
                 return Err(format!(
                     "branch {number}: {} is a {kind} resource, which only sagas can use",
                     branch.resource

@@ -4,11 +4,12 @@ use std::{mem, sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 use tracing::warn;
-use verdict_protocol::{ClusterId, ClusterVersion, Command, Limit, ProposalId, Secret, Settings, Timeouts};
+use verdict_protocol::{
+    ClusterId, ClusterVersion, Command, Limit, ProposalId, Secret, Settings, Timeouts, internal::ResourceKind,
+};
 use verdict_raft_log::Replica;
 
 use super::Group;
-use crate::settings::is_database;
 
 /// How often a leader checks whether its cluster is initialized.
 const CHECK_EVERY: Duration = Duration::from_millis(50);
@@ -67,6 +68,7 @@ pub(crate) async fn compare_settings(group: Arc<Group>, replica: Replica, own: S
         let (value, here) = (in_force.rules.limit(limit), own.rules.limit(limit));
         (value != here).then(|| format!("{} is {value}, not {here}", limit.name()))
     });
+    let is_database = |address| ResourceKind::parse(address).is_database();
     let resources = own.resources.iter().filter_map(|(name, here)| match in_force.resources.get(name) {
         Some(address) if address == here || (is_database(address) && is_database(here)) => None,
         Some(address) => Some(format!("resource {name} is at {address}, not at {here}")),

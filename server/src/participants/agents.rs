@@ -21,7 +21,9 @@ use verdict_participant::{
     Inquirer, InquiryError, InquiryOptions, ResourceManager, Settle, Settled, Sweep, settle,
     xa::{Agent, CheckResult, Severity, XaDatabase},
 };
-use verdict_protocol::{self as protocol, BranchId, Event, Outcome, Reply, Request, ResourceName, Xid};
+use verdict_protocol::{
+    self as protocol, BranchId, Event, Outcome, Reply, Request, ResourceName, Xid, internal::ResourceKind,
+};
 use verdict_raft_log::Replica;
 
 use crate::{
@@ -29,7 +31,6 @@ use crate::{
     group::Group,
     millis,
     options::{DatabaseOptions, Options, ParticipantAddress},
-    settings::confirmed_identity,
     tasks::Tasks,
 };
 
@@ -163,8 +164,9 @@ async fn run_sweeps(
                 Err(_) => probe_at = Instant::now() + PROBE_EVERY,
             }
         }
-        let address = group.read(|ledger, _| ledger.settings().resources.get(&name).cloned());
-        agent.set_confirmed_identity(address.as_deref().and_then(confirmed_identity).map(str::to_owned));
+        let identity =
+            group.read(|ledger, _| ResourceKind::of(&name, ledger.settings())?.confirmed_identity().map(str::to_owned));
+        agent.set_confirmed_identity(identity);
         if let Some(cluster) = group.read(|ledger, coordinator| ledger.cluster().filter(|_| coordinator.leads())) {
             if let Err(error) = agent.bind_to_cluster(cluster) {
                 error!(resource = %name, %error, "the database's agent belongs to another cluster");

@@ -158,7 +158,7 @@ impl Call {
 
     /// A web service gets no copy of an open request. The request has a timeout of its own.
     fn may_send(&self) -> bool {
-        self.open.is_empty() || self.participant.built_in().is_none()
+        self.open.is_empty() || !self.participant.kind().is_built_in()
     }
 
     fn send(&mut self, manager: Arc<dyn ResourceManager>, at: Instant) {

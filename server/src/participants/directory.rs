@@ -9,7 +9,7 @@ use std::{
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use verdict_participant::ResourceManager;
-use verdict_protocol::{BuiltIn, ResourceName};
+use verdict_protocol::{ResourceName, internal::ResourceKind};
 
 use super::{
     contacts::Contact,
@@ -20,7 +20,6 @@ use super::{
 use crate::{
     environment::{Participants, Transport},
     group::Group,
-    settings::{STREAM, is_database, is_stream, is_xa},
 };
 
 /// How often a lost endpoint gets a new connection. Pings would find a dead one too, but gRPC servers forbid frequent ones.
@@ -48,13 +47,8 @@ pub(super) struct Participant {
 }
 
 impl Participant {
-    /// Whether this node connects to it.
-    pub(super) fn has_endpoint(&self) -> bool {
-        !is_stream(&self.address) && !is_database(&self.address) && self.built_in().is_none()
-    }
-
-    pub(super) fn built_in(&self) -> Option<BuiltIn> {
-        BuiltIn::parse(&self.address)
+    pub(super) fn kind(&self) -> ResourceKind<'_> {
+        ResourceKind::parse(&self.address)
     }
 }
 
@@ -74,7 +68,10 @@ impl Directory {
 
     /// Uses these participants from now on. Those that had the same address before keep their connection.
     pub(crate) fn update(&self, resources: &BTreeMap<ResourceName, String>) {
-        let by_stream = resources.iter().filter(|(_, address)| is_stream(address)).map(|(name, _)| name.clone());
+        let by_stream = resources
+            .iter()
+            .filter(|(_, address)| ResourceKind::parse(address).uses_streams())
+            .map(|(name, _)| name.clone());
         self.streams.declare(by_stream.collect());
         let mut participants = self.participants.write();
         participants.retain(|name, participant| resources.get(name) == Some(&participant.address));
@@ -89,7 +86,7 @@ impl Directory {
 
     /// The connection for the next message. Open messages keep theirs.
     pub(super) fn manager(&self, participant: &Participant) -> Manager {
-        let is_silent = participant.has_endpoint() && participant.contact.is_silent();
+        let is_silent = participant.kind().has_endpoint() && participant.contact.is_silent();
         let (manager, since) = &mut *participant.manager.lock();
         if is_silent && since.elapsed() >= RECONNECT_EVERY {
             (*manager, *since) = (self.connect(&participant.contact.resource, &participant.address), Instant::now());
@@ -99,7 +96,7 @@ impl Directory {
 
     /// Fails for a participant that should have a stream and has none.
     pub(super) fn check_attached(&self, participant: &Participant) -> Result<(), String> {
-        if is_stream(&participant.address) {
+        if participant.kind().uses_streams() {
             self.streams.check_attached(&participant.contact.resource)
         } else {
             Ok(())
@@ -107,23 +104,23 @@ impl Directory {
     }
 
     fn connect(&self, name: &ResourceName, address: &str) -> Manager {
-        match address {
-            STREAM => Ok(self.transport.stream(name, self.streams.participant(name.clone()))),
-            _ if is_xa(address) => {
+        match ResourceKind::parse(address) {
+            ResourceKind::Stream => Ok(self.transport.stream(name, self.streams.participant(name.clone()))),
+            ResourceKind::Xa { .. } => {
                 let group = self.group.get().cloned().unwrap_or_default();
                 let instances = self.streams.participant(name.clone());
                 Ok(self.transport.stream(name, Arc::new(XaResource { instances, group })))
             }
-            _ if is_database(address) => self.databases.get(name).cloned().ok_or_else(|| {
+            ResourceKind::Database { .. } => self.databases.get(name).cloned().ok_or_else(|| {
                 format!("{name} is a database, and this node has no connection string for it: add it to [databases]")
             }),
-            _ if BuiltIn::parse(address) == Some(BuiltIn::Web) => {
+            ResourceKind::Web => {
                 let service = self.transport.web_service(name).ok_or("this node cannot call web services")?;
                 let group = self.group.get().cloned().unwrap_or_default();
                 Ok(self.transport.stream(name, Arc::new(WebParticipant { service, group })))
             }
-            _ if BuiltIn::parse(address).is_some() => Err(format!("{name} is a {address}, and cannot be called")),
-            _ => {
+            ResourceKind::Signal | ResourceKind::Timer => Err(format!("{name} is a {address}, and cannot be called")),
+            ResourceKind::Endpoint => {
                 let one = BTreeMap::from([(name.clone(), address.to_owned())]);
                 let connected = self.transport.participants(&one)?.remove(name);
                 connected.ok_or_else(|| format!("{name}: {address:?} is no endpoint"))

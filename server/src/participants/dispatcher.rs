@@ -60,7 +60,8 @@ impl Dispatcher {
 
     /// Calls all participants that have an endpoint, and returns those that reply.
     pub(crate) async fn reached_endpoints(&self) -> Vec<ResourceName> {
-        let participants = self.directory.all().into_iter().filter(|(_, participant)| participant.has_endpoint());
+        let participants =
+            self.directory.all().into_iter().filter(|(_, participant)| participant.kind().has_endpoint());
         let probes =
             participants.map(|(name, participant)| async move { self.probe(&participant).await.then_some(name) });
         join_all(probes).await.into_iter().flatten().collect()

@@ -31,7 +31,7 @@ impl Survey {
         let born = group.read(|ledger, _| ledger.frozen_before().minus(1));
         let invented = BranchId { xid: Xid::new(born, Xid::MAX_GROUP, stamp.incarnation), number: 1 };
         // Built-in resources can neither be fenced nor read.
-        let participants = group.dispatcher.directory.all().into_iter().filter(|(_, it)| it.built_in().is_none());
+        let participants = group.dispatcher.directory.all().into_iter().filter(|(_, it)| !it.kind().is_built_in());
         let calls = participants.map(|(resource, participant)| async move {
             let listed = within_time(async {
                 let manager = group.dispatcher.directory.manager(&participant).map_err(NotAnswered::unavailable)?;

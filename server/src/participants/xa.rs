@@ -14,14 +14,14 @@ use parking_lot::Mutex;
 use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
 use verdict_participant::{Inquirer as _, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
-use verdict_protocol::{BranchId, Conclusion, ReasonCode, ResourceName, Settlement};
+use verdict_protocol::{BranchId, Conclusion, ReasonCode, ResourceName, Settlement, internal::ResourceKind};
 use verdict_raft_log::Replica;
 
 use super::{
     Streams, SweepResults,
     agents::{LocalInquirer, new_sweep},
 };
-use crate::{DatabaseOptions, group::Group, settings::is_xa};
+use crate::{DatabaseOptions, group::Group};
 
 /// An instance whose driver hangs delays the next sweep by at most this time.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -111,5 +111,5 @@ impl XaSweeps {
 }
 
 fn has_kind_xa(group: &Group, name: &ResourceName) -> bool {
-    group.read(|ledger, _| ledger.settings().resources.get(name).is_some_and(|address| is_xa(address)))
+    group.read(|ledger, _| ResourceKind::of(name, ledger.settings()).and_then(ResourceKind::xa_clients).is_some())
 }

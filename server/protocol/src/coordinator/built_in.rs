@@ -1,4 +1,4 @@
-//! The steps of [built-in resources](BuiltIn): waiting for signals and timers, and which calls a web service needs.
+//! The steps of built-in resources: waiting for signals and timers, and which calls a web service needs.
 
 use super::{
     Coordinator, Effect,
@@ -6,7 +6,8 @@ use super::{
     timers::Timers,
 };
 use crate::{
-    BranchId, BuiltIn, Ledger, LogTime, OpenTransaction, Outcome, Reason, Settlement, StepKind, StepOutput, Vote, Xid,
+    BranchId, Ledger, LogTime, OpenTransaction, Outcome, Reason, Settlement, StepKind, StepOutput, Vote, Xid,
+    built_in::timer_delay_ms, resource::ResourceKind,
 };
 
 /// How often the ledger is polled for a signal whose proposal has an unknown result, in milliseconds.
@@ -32,7 +33,7 @@ impl Coordinator {
 
 fn has_built_ins(xid: Xid, ledger: &Ledger) -> bool {
     let saga = ledger.transaction(xid).filter(|open| open.saga.is_some());
-    saga.is_some_and(|open| open.branches.values().any(|step| ledger.settings().built_in(&step.resource).is_some()))
+    saga.is_some_and(|open| open.branches.values().any(|step| ledger.is_built_in(&step.resource)))
 }
 
 impl TxnProgress {
@@ -52,7 +53,7 @@ impl TxnProgress {
         timers: &mut Timers,
     ) -> bool {
         let call = self.prepare_calls.get_or_default(step.number);
-        let (vote, reason) = match BuiltIn::delay_ms(payload).map(|delay| since.plus(delay)) {
+        let (vote, reason) = match timer_delay_ms(payload).map(|delay| since.plus(delay)) {
             Ok(due) if now < due => {
                 call.wait_until(step, due, timers);
                 return false;
@@ -79,7 +80,9 @@ pub(super) fn settlement_without_call(
     ledger: &Ledger,
 ) -> Option<Settlement> {
     let (saga, number) = (open.saga.as_ref()?, step.number);
-    if ledger.settings().built_in(&open.branches.get(&number)?.resource)?.waits() || saga.is_by_hand(number) {
+    let kind =
+        ResourceKind::of(&open.branches.get(&number)?.resource, ledger.settings()).filter(|it| it.is_built_in())?;
+    if kind.only_waits() || saga.is_by_hand(number) {
         return Some(Settlement::Done);
     }
     match (saga.kind(number), outcome) {

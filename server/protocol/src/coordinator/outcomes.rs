@@ -45,7 +45,7 @@ impl Coordinator {
         let saga = ledger.transaction(branch.xid).and_then(|open| open.saga.as_ref());
         if !call.by_hand && saga.is_some_and(|saga| saga.is_by_hand(branch.number)) {
             // The service has finished the step after people had. The next call finds that out, if it can be asked.
-            if record.is_none_or(|record| ledger.settings().built_in(&record.resource).is_none()) {
+            if record.is_none_or(|record| !ledger.is_built_in(&record.resource)) {
                 call.in_flight = false;
                 return self.send_outcome(now, branch, ledger, effects);
             }

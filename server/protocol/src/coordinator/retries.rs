@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use super::{CallToken, Coordinator, Effect, Pending, Reply, progress::TxnProgress, scheduler::Scheduler};
 use crate::{
-    BranchId, BranchNumber, BuiltIn, Command, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode,
-    ResourceName, Xid,
+    BranchId, BranchNumber, Command, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode, ResourceName, Xid,
+    resource::ResourceKind,
 };
 
 /// How long the coordinator waits for a proposed decision before it proposes again, in milliseconds.
@@ -84,7 +84,9 @@ impl Coordinator {
         match &open.phase {
             Phase::Active { .. } => {}
             Phase::Delegated { .. } => self.ask_delegate(now, branch.xid, ledger, effects),
-            Phase::Voting { .. } if ledger.settings().built_in(&record.resource).is_some_and(BuiltIn::waits) => {
+            Phase::Voting { .. }
+                if ResourceKind::of(&record.resource, ledger.settings()).is_some_and(ResourceKind::only_waits) =>
+            {
                 self.resume_built_ins(now, branch.xid, ledger, effects);
             }
             Phase::Voting { .. } => {

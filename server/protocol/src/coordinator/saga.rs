@@ -12,8 +12,8 @@ use super::{
     outcomes::RESEND_OUTCOME_MS, progress::ParticipantCall,
 };
 use crate::{
-    BranchId, BranchNumber, BuiltIn, Command, Ledger, LogTime, OpenTransaction, Outcome, Phase, Reason, Recorded,
-    RetryPolicy, SagaPlan, SettledItem, Settlement, StepKind, StepResult, TenantName, Vote, Xid,
+    BranchId, BranchNumber, Command, Ledger, LogTime, OpenTransaction, Outcome, Phase, Reason, Recorded, RetryPolicy,
+    SagaPlan, SettledItem, Settlement, StepKind, StepResult, TenantName, Vote, Xid, resource::ResourceKind,
 };
 
 impl Coordinator {
@@ -63,23 +63,33 @@ impl Coordinator {
             saga.runnable(StepKind::Step, |number| is_recorded(number) || progress.votes.contains_key(&number))
         {
             let Some(branch) = open.branches.get(&number) else { continue };
-            let (id, built_in) = (BranchId { xid, number }, ledger.settings().built_in(&branch.resource));
-            let since = match built_in {
-                Some(_) => saga.recorded_since(number, open.began_at),
-                None => saga.ready_since(number, open.began_at).or(Some(now)),
+            let (id, kind) = (BranchId { xid, number }, ResourceKind::of(&branch.resource, ledger.settings()));
+            let since = match kind {
+                Some(kind) if kind.is_built_in() => saga.recorded_since(number, open.began_at),
+                Some(_) | None => saga.ready_since(number, open.began_at).or(Some(now)),
             };
             let Some(since) = since else {
                 progress.propose_partial = true;
                 continue;
             };
             let since = *progress.saga.ready_since.get_or_insert_with(number, || since);
-            if built_in == Some(BuiltIn::Signal) {
-                progress.await_signal(now, id, &mut self.timers);
-                continue;
-            }
-            if built_in == Some(BuiltIn::Timer) {
-                has_timer_voted |= progress.await_timer((now, since), id, &branch.payload, &mut self.timers);
-                continue;
+            match kind {
+                Some(ResourceKind::Signal) => {
+                    progress.await_signal(now, id, &mut self.timers);
+                    continue;
+                }
+                Some(ResourceKind::Timer) => {
+                    has_timer_voted |= progress.await_timer((now, since), id, &branch.payload, &mut self.timers);
+                    continue;
+                }
+                Some(
+                    ResourceKind::Endpoint
+                    | ResourceKind::Stream
+                    | ResourceKind::Xa { .. }
+                    | ResourceKind::Database { .. }
+                    | ResourceKind::Web,
+                )
+                | None => {}
             }
             progress.prepare_calls.get_or_insert_with(number, || {
                 let results = saga.before(number).into_iter().filter_map(|number| {
@@ -162,7 +172,7 @@ impl Coordinator {
         }
         for (number, branch) in open.unsettled() {
             // Never skip a web step: the next leader could still call it, after the steps before it were undone.
-            let is_built_in = ledger.settings().built_in(&branch.resource).is_some();
+            let is_built_in = ledger.is_built_in(&branch.resource);
             if branch.vote.is_none() && !progress.prepare_calls.contains_key(&number) && !is_built_in {
                 let branch = BranchId { xid, number };
                 effects.push(Effect::ProposeLater { item: SettledItem { branch, settlement: Settlement::Done } });

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{Ledger, OpenTransaction, Phase, Settings, XidMap};
-use crate::{BranchNumber, BuiltIn, LogTime, Reason, ReasonCode, StepKind, Xid};
+use crate::{BranchNumber, LogTime, Reason, ReasonCode, StepKind, Xid, resource::ResourceKind};
 
 /// The log stores variants by position: add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,7 +98,7 @@ impl SagaRecord {
 
     fn wait(&self, step: BranchNumber) -> Option<StepCall> {
         let (open, saga) = (&self.transaction, self.transaction.saga.as_ref()?);
-        self.settings.built_in(&open.branches.get(&step)?.resource).filter(|kind| BuiltIn::waits(*kind))?;
+        ResourceKind::of(&open.branches.get(&step)?.resource, &self.settings).filter(|kind| kind.only_waits())?;
         let done_at = saga.outputs.get(&step).map(|(at, _)| *at);
         // A signal may arrive before its turn.
         let started_at = self.turn(step).into_iter().chain(done_at).min()?;

@@ -19,6 +19,7 @@ mod operators;
 mod oracle;
 mod properties;
 mod releases;
+mod resources;
 mod restore;
 mod saga_model;
 mod sessions;

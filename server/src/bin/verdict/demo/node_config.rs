@@ -6,6 +6,7 @@ use std::{
 };
 
 use verdict_client::ResourceName;
+use verdict_protocol::internal::ResourceKind;
 use verdict_testkit::database_server::write_private_file;
 
 use super::{processes::ProcessError, services::Kind};
@@ -41,7 +42,7 @@ impl ResourceConfig {
 impl ResourceConfig {
     /// The name, and the value in the settings of the cluster.
     pub(super) fn setting(&self) -> (String, String) {
-        let value = if self.dsn.is_some() { "database" } else { &self.value };
+        let value = if self.dsn.is_some() { ResourceKind::DATABASE.name() } else { &self.value };
         (self.name.clone(), value.to_owned())
     }
 }

@@ -24,6 +24,7 @@ use verdict_participant::{
     StreamStatus, Voted,
 };
 use verdict_proto::v1::participant_server::ParticipantServer;
+use verdict_protocol::internal::ResourceKind;
 
 use crate::{
     admin::{
@@ -169,7 +170,7 @@ impl Services {
     ) -> Result<Self, ClientError> {
         let managers = resources.iter().map(|name| (name.clone(), Arc::new(NoWork) as Arc<dyn ResourceManager>));
         let mut participants = Participants::start(managers, verdict.clone(), ParticipantOptions::default());
-        let (mut server, mut address) = (JoinSet::new(), "stream".to_owned());
+        let (mut server, mut address) = (JoinSet::new(), ResourceKind::Stream.name().to_owned());
         if let Some(listen) = listen {
             let listening = listener::listen(listen, None).await;
             let (incoming, local) = listening.map_err(|error| ClientError::Settings(format!("--listen: {error}")))?;

@@ -20,7 +20,10 @@ use verdict_client::{
     tls::{Identity, Tls},
 };
 use verdict_participant::xa::XaDatabase;
-use verdict_protocol::{BuiltIn, Limit, ResourceName};
+use verdict_protocol::{
+    Limit, ResourceName,
+    internal::{Endpoint, ResourceKind},
+};
 use verdict_raft_log::NodeId;
 use verdict_server::{
     Compatibility, Membership, Options, ParticipantAddress,
@@ -240,28 +243,29 @@ impl Settings {
         for (name, text) in &self.resources {
             let key = format!("resources.{name}");
             let resource = ResourceName::try_from(name.as_str()).map_err(|error| sources.error(&key, error))?;
-            let address = match text.as_str() {
-                "stream" => ParticipantAddress::Stream,
-                "web" if !web.contains_key(&resource) => {
+            let address = match ResourceKind::parse(text) {
+                ResourceKind::Stream => ParticipantAddress::Stream,
+                ResourceKind::Web if !web.contains_key(&resource) => {
                     return Err(sources.error(&key, format!("needs the table [web.{name}] with `action` and `undo`")));
                 }
-                _ if BuiltIn::parse(text).is_some() || verdict_server::settings::xa_clients(text).is_some() => {
+                ResourceKind::Xa { .. } | ResourceKind::Web | ResourceKind::Signal | ResourceKind::Timer => {
                     ParticipantAddress::Endpoint(text.clone())
                 }
-                "postgres" | "mariadb" | "mysql" => {
+                // A configuration names the product where the settings have `database`.
+                ResourceKind::Endpoint if ["postgres", "mariadb", "mysql"].contains(&text.as_str()) => {
                     let settings = self.databases.remove(name).unwrap_or_default();
                     let (options, database) = settings.open(&resource, text, sources, folder, self.insecure)?;
                     databases.insert(resource.clone(), database);
                     ParticipantAddress::Database(options)
                 }
-                _ if text.starts_with("https") => {
+                ResourceKind::Endpoint if Endpoint::parse(text).uses_tls() => {
                     parse_endpoint(text).map_err(|problem| sources.error(&key, problem))?;
                     if tls.is_none() {
                         return Err(sources.error(&key, "https needs certificates: add the table [tls]"));
                     }
                     ParticipantAddress::Endpoint(text.clone())
                 }
-                _ => {
+                ResourceKind::Endpoint | ResourceKind::Database { .. } => {
                     check_host(&key, parse_endpoint(text))?;
                     ParticipantAddress::Endpoint(text.clone())
                 }
@@ -309,7 +313,8 @@ impl Settings {
         for (name, table) in std::mem::take(&mut self.web) {
             let key = format!("web.{name}");
             let resource = ResourceName::try_from(name.as_str()).map_err(|error| sources.error(&key, error))?;
-            if self.resources.entry(name).or_insert_with(|| BuiltIn::Web.name().to_owned()) != BuiltIn::Web.name() {
+            let address = self.resources.entry(name).or_insert_with(|| ResourceKind::Web.name().to_owned());
+            if !ResourceKind::parse(address).calls_web_service() {
                 return Err(sources.error(&key, "has another address in [resources]: remove one of them"));
             }
             let endpoint = table.open(folder, self.insecure);

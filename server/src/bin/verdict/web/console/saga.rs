@@ -4,7 +4,7 @@ use axum::{extract::Path, response::Redirect};
 use maud::{Markup, html};
 use serde::Deserialize;
 use verdict_client::{SagaStatus, Signal, State};
-use verdict_protocol::BuiltIn;
+use verdict_protocol::internal::ResourceKind;
 
 use super::{
     page::{Failure, Form, Page, Query},
@@ -45,10 +45,11 @@ pub(super) async fn signal_forms(page: &Page, saga: &SagaStatus) -> Result<Marku
         return Ok(html! {});
     }
     let settings = page.visitor.cluster.settings().await?.toml.parse::<toml::Table>().unwrap_or_default();
-    let kind = |resource: &str| BuiltIn::parse(settings.get("resources")?.get(resource)?.as_str()?);
+    let address = |resource: &str| settings.get("resources")?.get(resource)?.as_str();
+    let is_signal = |resource: &str| address(resource).is_some_and(|it| ResourceKind::parse(it).takes_signals());
     let steps = saga.transaction.branches.iter();
     Ok(html! {
-        @for step in steps.filter(|step| step.vote.is_none() && kind(step.resource.as_str()) == Some(BuiltIn::Signal)) {
+        @for step in steps.filter(|step| step.vote.is_none() && is_signal(step.resource.as_str())) {
             form.filters method="post" action={ "/transactions/" (saga.transaction.xid) "/signal" } {
                 input type="hidden" name="step" value=(step.number);
                 // In an `input`, Enter would press the first button.

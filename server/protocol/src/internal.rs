@@ -1,0 +1,7 @@
+//! The types that the crates of Verdict share among themselves. They are not offered to users: any release may change
+//! or remove them.
+
+pub use crate::{
+    built_in::timer_delay_ms,
+    resource::{Endpoint, ResourceKind},
+};
