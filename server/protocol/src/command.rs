@@ -7,7 +7,7 @@ use thiserror::Error;
 use crate::{
     BranchId, BranchNumber, ClusterId, ClusterVersion, Conclusion, Instance, Key, Limit, LogTime, OperatorNote,
     PlannedStep, Reason, Resolution, ResourceName, SagaPlan, Secret, SessionName, SessionRef, Settings, Settlement,
-    StepOutput, TenantName, VersionedEntry, Vote, Xid, codec,
+    StepOutput, TenantName, VersionedEntry, Vote, Xid, formats::codec,
 };
 
 /// A change of the ledger. It takes effect when it is applied, and not before.

@@ -2,6 +2,6 @@
 //! or remove them.
 
 pub use crate::{
-    built_in::timer_delay_ms,
     resource::{Endpoint, ResourceKind},
+    saga::built_in::timer_delay_ms,
 };

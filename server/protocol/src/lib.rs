@@ -12,13 +12,11 @@
 //! Nothing here awaits, reads a clock, draws a random number or does I/O, and there are no floating-point numbers and
 //! no hash maps. Two ledgers that applied the same entries are equal to the byte.
 
-mod backup;
 mod branch_map;
-mod built_in;
-mod codec;
 mod command;
 mod coordinator;
 mod duration;
+mod formats;
 #[doc(hidden)]
 pub mod internal;
 mod ledger;
@@ -26,12 +24,10 @@ mod log_clock;
 mod operation;
 mod released;
 mod resource;
+mod restore;
 mod saga;
 mod secret;
-mod version;
 
-pub use backup::{Backup, BackupError};
-pub use codec::VersionedEntry;
 pub use command::{
     Answer, ClientVote, Command, DecodeError, Entry, ListedBranch, NewBranch, Refusal, SettledItem, decode_answers,
     encode_answers,
@@ -44,20 +40,28 @@ pub use coordinator::{
     voting::{COLLECT_VOTES_AFTER_FAILOVER_MS, COLLECT_VOTES_MS},
 };
 pub use duration::{format_duration, parse_duration};
+pub use formats::{
+    codec::VersionedEntry,
+    digest::Digester,
+    snapshot::{DecodedSnapshot, LedgerSnapshot, SectionBody, SnapshotError},
+    version::ClusterVersion,
+};
 pub use ledger::{
     Applied, Branch, Change, Instruction, Ledger, Limit, OpenTransaction, Phase, Recorded, Rules, Settings, Status,
-    Step, Tenant, Timeouts, Token, Transition,
-    digest::Digester,
-    fingerprint::Fingerprint,
-    remarks::{Remark, SagaRecord, StepCall},
-    restore::{RestoreError, RestorePlan, RestoreStage},
-    snapshot::{DecodedSnapshot, LedgerSnapshot, SectionBody, SnapshotError},
-    thaw::{Evidence, FoundBranches, Thaw},
+    Step, Tenant, Timeouts, Token, Transition, fingerprint::Fingerprint,
 };
 pub use log_clock::LogClock;
 pub use operation::Operation;
 pub use released::*;
-pub use saga::{PlannedStep, Saga, SagaPlan, StepOrder};
+pub use restore::{
+    backup::{Backup, BackupError},
+    ledger::{RestoreError, RestorePlan, RestoreStage},
+    thaw::{Evidence, FoundBranches, Thaw},
+};
+pub use saga::{
+    plan::{PlannedStep, Saga, SagaPlan, StepOrder},
+    remarks::{Remark, SagaRecord, StepCall},
+};
 pub use secret::Secret;
 pub use verdict_types::{
     AuditRecord, BranchId, BranchNumber, Caller, ClusterId, Conclusion, Credential, EndedTransaction, IdError,
@@ -65,4 +69,3 @@ pub use verdict_types::{
     SessionName, SessionRef, Settlement, State, StepContext, StepKind, StepOutput, StepResult, TenantName, Vote, Xid,
     shorten,
 };
-pub use version::ClusterVersion;

@@ -5,7 +5,7 @@ use crate::{Instance, Ledger, Refusal, SessionName, Xid};
 
 /// An instance that opened a session, and waits until all transactions of its predecessors are decided.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct SessionRequest {
+pub(crate) struct SessionRequest {
     pub(super) token: CallToken,
     pub(super) name: SessionName,
     pub(super) instance: Instance,
@@ -28,7 +28,7 @@ impl Coordinator {
     }
 
     /// Replies as the client of a saga has asked for.
-    pub(super) fn await_saga(
+    pub(crate) fn await_saga(
         &mut self,
         token: CallToken,
         xid: Xid,

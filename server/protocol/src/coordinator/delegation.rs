@@ -8,7 +8,7 @@ impl Coordinator {
     /// Asks the delegate, unless an attempt is under way, a retry is scheduled, or the answer is there.
     ///
     /// After the deadline the delegate is fenced: it must make sure that it never commits, if it has not done so.
-    pub(super) fn ask_delegate(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
+    pub(crate) fn ask_delegate(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
         let Some(open) = ledger.transaction(xid) else { return };
         let Phase::Delegated { deadline, delegate, .. } = open.phase else { return };
         let Some(record) = open.branches.get(&delegate) else { return };

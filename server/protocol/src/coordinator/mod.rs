@@ -10,19 +10,16 @@
 //! ```
 
 pub(crate) mod backoff;
-mod built_in;
 mod callers;
 mod delegation;
-mod frozen;
 mod message;
-mod outcomes;
-mod progress;
-mod proposals;
+pub(crate) mod outcomes;
+pub(crate) mod progress;
+pub(crate) mod proposals;
 mod retries;
-mod saga;
 pub(crate) mod scheduler;
 mod stats;
-mod timers;
+pub(crate) mod timers;
 pub(crate) mod voting;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,8 +45,8 @@ pub const KEEP_EARLY_VOTES_MS: u64 = 1_000;
 pub struct Coordinator {
     leads: bool,
     /// Boxed, because a map moves its values and leaves half of its room unused.
-    progress: BTreeMap<Xid, Box<TxnProgress>>,
-    timers: Timers,
+    pub(crate) progress: BTreeMap<Xid, Box<TxnProgress>>,
+    pub(crate) timers: Timers,
     /// The time of the last [`Effect::WakeAt`].
     wake_at: Option<LogTime>,
     pending: BTreeMap<ProposalId, Pending>,
@@ -59,7 +56,7 @@ pub struct Coordinator {
     disconnected: BTreeSet<CallToken>,
     last_proposal: u64,
     /// When each frozen branch inquired last.
-    frozen_inquiries: BTreeMap<BranchId, LogTime>,
+    pub(crate) frozen_inquiries: BTreeMap<BranchId, LogTime>,
 }
 
 impl Coordinator {

@@ -4,7 +4,7 @@ use super::{Anomaly, Coordinator, Effect, Reply};
 use crate::{BranchId, Ledger, LogTime, Outcome, Phase, Recorded, SettledItem, Settlement, Vote, Xid};
 
 /// If an acknowledgement is not in the log after this time, the outcome is sent again, in milliseconds.
-pub(super) const RESEND_OUTCOME_MS: u64 = 5_000;
+pub(crate) const RESEND_OUTCOME_MS: u64 = 5_000;
 
 impl Coordinator {
     pub(super) fn handle_decided(
@@ -26,7 +26,7 @@ impl Coordinator {
     }
 
     /// Proposes to record the settlement. If it was proposed before, the log may have lost it, so it is proposed again.
-    pub(super) fn handle_acknowledgement(
+    pub(crate) fn handle_acknowledgement(
         &mut self,
         now: LogTime,
         branch: BranchId,
@@ -85,7 +85,7 @@ impl Coordinator {
 
     /// COMMIT is sent only to branches whose PREPARED counted. A branch that voted READ_ONLY first has nothing to
     /// commit.
-    pub(super) fn send_outcome(&mut self, now: LogTime, branch: BranchId, ledger: &Ledger, effects: &mut Vec<Effect>) {
+    pub(crate) fn send_outcome(&mut self, now: LogTime, branch: BranchId, ledger: &Ledger, effects: &mut Vec<Effect>) {
         let Some(outcome) = ledger.outcome(branch.xid) else { return };
         let Some(open) = ledger.transaction(branch.xid) else { return };
         let Some(record) = open.branches.get(&branch.number) else { return };

@@ -16,80 +16,80 @@ use crate::{
 };
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct TxnProgress {
+pub(crate) struct TxnProgress {
     /// Calls that wait for the outcome.
-    pub(super) callers: Vec<CallToken>,
+    pub(crate) callers: Vec<CallToken>,
     /// Calls that wait until every branch is settled.
     pub(super) end_callers: Vec<CallToken>,
     /// When voting ends, according to this leader.
     pub(super) deadline: LogTime,
     /// When the transaction's own timer fires.
-    pub(super) timer: Option<LogTime>,
+    pub(crate) timer: Option<LogTime>,
     /// Calls that ask a branch to prepare, or the delegate to decide.
-    pub(super) prepare_calls: BranchMap<ParticipantCall>,
+    pub(crate) prepare_calls: BranchMap<ParticipantCall>,
     /// Calls that send a branch its outcome.
-    pub(super) outcome_calls: BranchMap<ParticipantCall>,
+    pub(crate) outcome_calls: BranchMap<ParticipantCall>,
     /// Branches that were asked to prepare before their list was in the log.
     pub(super) early_prepares: BranchMap<(ResourceName, Bytes)>,
     /// Answers to prepare that are not in the log yet.
-    pub(super) votes: BranchMap<BranchVote>,
+    pub(crate) votes: BranchMap<BranchVote>,
     /// What the delegate has decided.
     pub(super) conclusion: Option<Conclusion>,
     pub(super) votes_proposed: bool,
     /// Whether votes are proposed as they arrive. Otherwise they are proposed together, once they decide.
-    pub(super) propose_partial: bool,
-    pub(super) abort_proposed: bool,
+    pub(crate) propose_partial: bool,
+    pub(crate) abort_proposed: bool,
     /// Only for a saga.
-    pub(super) saga: SagaProgress,
+    pub(crate) saga: SagaProgress,
 }
 
 /// A participant's answer to prepare.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct BranchVote {
-    pub(super) vote: Vote,
-    pub(super) reason: Option<Reason>,
-    pub(super) output: StepOutput,
+pub(crate) struct BranchVote {
+    pub(crate) vote: Vote,
+    pub(crate) reason: Option<Reason>,
+    pub(crate) output: StepOutput,
 }
 
 /// What the leader knows about a saga beyond the ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct SagaProgress {
+pub(crate) struct SagaProgress {
     /// Since when each step could run.
-    pub(super) ready_since: BranchMap<LogTime>,
+    pub(crate) ready_since: BranchMap<LogTime>,
     /// This leader logged the list, so no other one has called a step.
-    pub(super) knows_all_calls: bool,
+    pub(crate) knows_all_calls: bool,
     /// Why the client cancelled while the pivot was deciding.
-    pub(super) cancelled: Option<Reason>,
+    pub(crate) cancelled: Option<Reason>,
     /// The client has committed the pivot itself, or never will.
-    pub(super) sender_is_done: bool,
+    pub(crate) sender_is_done: bool,
     /// A proposed signal has an unknown result, so the ledger is polled for it.
-    pub(super) looks_for_signals: bool,
+    pub(crate) looks_for_signals: bool,
     /// Steps whose acknowledgement is not in the log yet.
-    pub(super) acknowledged: BTreeSet<BranchNumber>,
+    pub(crate) acknowledged: BTreeSet<BranchNumber>,
 }
 
 /// A call to one participant, with all its retries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct ParticipantCall {
-    pub(super) in_flight: bool,
-    pub(super) attempt: u32,
+pub(crate) struct ParticipantCall {
+    pub(crate) in_flight: bool,
+    pub(crate) attempt: u32,
     /// When the next attempt is due, if one is scheduled.
-    pub(super) due: Option<LogTime>,
-    pub(super) last_error: Option<String>,
+    pub(crate) due: Option<LogTime>,
+    pub(crate) last_error: Option<String>,
     /// Where the scheduler lets this call wait.
-    pub(super) waits_for: Option<Place>,
+    pub(crate) waits_for: Option<Place>,
     /// For a step of a saga: the results of the steps before it.
-    pub(super) results: Option<Vec<StepResult>>,
-    pub(super) retry: RetryPolicy,
+    pub(crate) results: Option<Vec<StepResult>>,
+    pub(crate) retry: RetryPolicy,
     /// For a step of a saga: the last call told that people have done or undone it.
-    pub(super) by_hand: bool,
+    pub(crate) by_hand: bool,
     /// It carries the outcome of a two-phase commit.
-    pub(super) holds_locks: bool,
+    pub(crate) holds_locks: bool,
 }
 
 impl ParticipantCall {
     /// Begins an attempt. Returns false if one is under way, or if the scheduler delays it.
-    pub(super) fn start(
+    pub(crate) fn start(
         &mut self,
         now: LogTime,
         branch: BranchId,
@@ -102,7 +102,7 @@ impl ParticipantCall {
     }
 
     /// Cancels the next attempt.
-    pub(super) fn cancel_retry(&mut self, branch: BranchId, timers: &mut Timers) {
+    pub(crate) fn cancel_retry(&mut self, branch: BranchId, timers: &mut Timers) {
         timers.clear(branch.xid, Some(branch.number), &mut self.due);
         timers.scheduler.stop_waiting(branch, self);
     }
@@ -115,7 +115,7 @@ impl ParticipantCall {
         self.wait_until(branch, now.plus(delay), timers);
     }
 
-    pub(super) fn wait_until(&mut self, branch: BranchId, due: LogTime, timers: &mut Timers) {
+    pub(crate) fn wait_until(&mut self, branch: BranchId, due: LogTime, timers: &mut Timers) {
         self.in_flight = false;
         self.cancel_retry(branch, timers);
         timers.set(branch.xid, Some(branch.number), &mut self.due, due);
@@ -124,7 +124,7 @@ impl ParticipantCall {
 
 impl TxnProgress {
     /// Asks the branch to prepare, unless an attempt is under way or scheduled.
-    pub(super) fn prepare(
+    pub(crate) fn prepare(
         &mut self,
         now: LogTime,
         branch: BranchId,

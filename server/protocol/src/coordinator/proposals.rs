@@ -7,7 +7,7 @@ use crate::{Answer, BranchId, Command, Instruction, Ledger, LogTime, Xid};
 
 /// Who waits for the answer to a proposal, and for what.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Pending {
+pub(crate) enum Pending {
     Commit { token: CallToken, xid: Xid },
     Saga { token: CallToken, xid: Xid, reply_when: ReplyWhen },
     Change { token: CallToken, xid: Xid },
@@ -133,7 +133,7 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn propose(&mut self, pending: Pending, commands: Vec<Command>, effects: &mut Vec<Effect>) {
+    pub(crate) fn propose(&mut self, pending: Pending, commands: Vec<Command>, effects: &mut Vec<Effect>) {
         self.last_proposal += 1;
         let proposal = ProposalId(self.last_proposal);
         self.pending.insert(proposal, pending);

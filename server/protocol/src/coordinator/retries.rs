@@ -144,7 +144,7 @@ impl Coordinator {
     }
 
     /// Sets the transaction's own timer, and replaces the one that was set before.
-    pub(super) fn set_timer(&mut self, xid: Xid, at: LogTime) {
+    pub(crate) fn set_timer(&mut self, xid: Xid, at: LogTime) {
         let progress = self.progress.entry(xid).or_default();
         self.timers.set(xid, None, &mut progress.timer, at);
     }

@@ -40,7 +40,7 @@ const BACKLOG: usize = 0;
 const SLOT_MS: u64 = 250;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Scheduler {
+pub(crate) struct Scheduler {
     participants: BTreeMap<ResourceName, Participant>,
     /// The participants that calls wait for.
     awaited: BTreeSet<ResourceName>,
@@ -68,7 +68,7 @@ struct Lane {
 
 /// Where a call waits.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Place {
+pub(crate) struct Place {
     pub(super) resource: ResourceName,
     lane: usize,
     since: LogTime,
@@ -189,7 +189,7 @@ impl Scheduler {
     }
 
     /// A refusal if the participant is silent and too many calls wait for it.
-    pub(super) fn overload_refusal(&self, now: LogTime, resource: &ResourceName) -> Option<Refusal> {
+    pub(crate) fn overload_refusal(&self, now: LogTime, resource: &ResourceName) -> Option<Refusal> {
         let is_full = |participant: &&Participant| participant.is_silent(now) && participant.waiting() >= MAX_WAITING;
         let participant = self.participants.get(resource).filter(is_full)?;
         let error = participant.last_error.clone().unwrap_or_else(|| "no answer yet".to_owned());

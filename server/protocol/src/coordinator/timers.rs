@@ -6,11 +6,11 @@ use super::scheduler::Scheduler;
 use crate::{BranchNumber, LogTime, Xid};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Timers {
+pub(crate) struct Timers {
     /// The branch number is `None` for a transaction's own timer.
     due: BTreeSet<(LogTime, Xid, Option<BranchNumber>)>,
     /// Calls without a timer of their own, because they wait for a participant.
-    pub(super) scheduler: Scheduler,
+    pub(crate) scheduler: Scheduler,
 }
 
 impl Timers {

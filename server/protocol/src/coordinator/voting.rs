@@ -114,7 +114,7 @@ impl Coordinator {
 
     /// Proposes the votes once they decide: a refusal at once, otherwise all votes in one entry. If voting is slow, it
     /// proposes the votes that it has, so that a new leader need not ask for them again.
-    pub(super) fn propose_votes(&mut self, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
+    pub(crate) fn propose_votes(&mut self, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
         let Some(transaction) = ledger.transaction(xid) else { return };
         let Some(progress) = self.progress.get_mut(&xid) else { return };
         if progress.votes_proposed || !matches!(transaction.phase, Phase::Voting { .. }) {

@@ -12,7 +12,7 @@ const MAX_RECORDS: usize = 10_000;
 const REPEATED_MS: u64 = 10_000;
 
 /// The latest records, the oldest first.
-pub(super) type Audit = Arc<VecDeque<AuditRecord>>;
+pub(crate) type Audit = Arc<VecDeque<AuditRecord>>;
 
 impl Ledger {
     /// What operators and admins have done lately, the latest first.
@@ -28,7 +28,7 @@ impl Ledger {
         }
     }
 
-    pub(super) fn record_action(&mut self, note: &OperatorNote, action: String) {
+    pub(crate) fn record_action(&mut self, note: &OperatorNote, action: String) {
         let record = AuditRecord { index: self.index, at: self.at, note: note.clone(), action };
         self.actions.push(record.clone());
         let audit = Arc::make_mut(&mut self.audit);

@@ -11,8 +11,7 @@ use serde::{
     ser::SerializeMap as _,
 };
 
-use super::saga::KeptResults;
-use crate::{BranchNumber, Outcome, Reason, TenantName, Xid};
+use crate::{BranchNumber, Outcome, Reason, TenantName, Xid, saga::ledger::KeptResults};
 
 /// The most outcomes in a chunk.
 const CHUNK: usize = 512;
@@ -21,7 +20,7 @@ const RECENT: usize = 16;
 
 /// What is kept of a decided transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct OutcomeRecord {
+pub(crate) struct OutcomeRecord {
     pub outcome: Outcome,
     pub reason: Option<Box<Reason>>,
     /// The index of the log entry that decided it.
@@ -37,7 +36,7 @@ pub(super) struct OutcomeRecord {
 
 /// What only some transactions have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Extra {
+pub(crate) struct Extra {
     /// The results of a saga's steps, if they are short.
     pub results: KeptResults,
     pub tenant: Option<TenantName>,
@@ -45,7 +44,7 @@ pub(super) struct Extra {
 
 /// An [`OutcomeRecord`] in memory.
 #[derive(Clone, Debug)]
-pub(super) struct KeptOutcome {
+pub(crate) struct KeptOutcome {
     pub index: u64,
     pub list: u64,
     details: Arc<Details>,
@@ -53,7 +52,7 @@ pub(super) struct KeptOutcome {
 
 /// The fields of an [`OutcomeRecord`] that many outcomes have in common.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Details {
+pub(crate) struct Details {
     pub outcome: Outcome,
     pub reason: Option<Box<Reason>>,
     pub prepared: Box<[BranchNumber]>,
@@ -78,7 +77,7 @@ impl Details {
 type Chunk = Vec<(Xid, KeptOutcome)>;
 
 #[derive(Clone, Default)]
-pub(super) struct Bucket {
+pub(crate) struct Bucket {
     /// In order. None is empty.
     chunks: Vec<Arc<Chunk>>,
     len: usize,
@@ -91,11 +90,11 @@ impl Bucket {
         self.len
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (Xid, &KeptOutcome)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Xid, &KeptOutcome)> {
         self.chunks.iter().flat_map(|chunk| chunk.iter()).map(|(xid, kept)| (*xid, kept))
     }
 
@@ -140,7 +139,7 @@ impl Bucket {
         }
     }
 
-    pub(super) fn remove(&mut self, xid: Xid) {
+    pub(crate) fn remove(&mut self, xid: Xid) {
         let (chunk, Ok(place)) = self.find(xid) else { return };
         Arc::make_mut(&mut self.chunks[chunk]).remove(place);
         self.chunks.retain(|chunk| !chunk.is_empty());
@@ -208,7 +207,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::{ClusterVersion, LogTime, codec};
+    use crate::{ClusterVersion, LogTime, formats::codec};
 
     fn record(n: u64, kinds: u64) -> OutcomeRecord {
         let prepared = [u32::try_from(n % kinds).expect("it is small")].into();

@@ -13,7 +13,7 @@ use super::{
 use crate::{ClusterVersion, Command, LogTime, Xid};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Clocks {
+pub(crate) struct Clocks {
     /// Log time when the cluster was initialized.
     pub initialized_at: LogTime,
     /// How far the clocks of the majority are ahead of log time, in milliseconds; negative if they are behind.
@@ -24,7 +24,7 @@ pub(super) struct Clocks {
 
 impl Clocks {
     /// The horizon does not move back before this time.
-    pub(super) fn keep_horizon(&mut self, horizon: LogTime) {
+    pub(crate) fn keep_horizon(&mut self, horizon: LogTime) {
         self.horizon = self.horizon.max(horizon);
     }
 }
@@ -105,7 +105,7 @@ impl Ledger {
         }
     }
 
-    pub(super) fn majority_time(&self) -> LogTime {
+    pub(crate) fn majority_time(&self) -> LogTime {
         LogTime::from_millis(self.at.as_millis().saturating_add_signed(self.clocks.offset_ms))
     }
 }

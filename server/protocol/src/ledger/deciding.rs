@@ -227,7 +227,7 @@ impl Ledger {
 
     /// Decides, or delegates the decision, if the votes allow it. Returns whether it did. One refusal aborts at once;
     /// COMMITTED needs a closed list and the vote of every branch in it.
-    pub(super) fn count_votes(&mut self, xid: Xid, changes: &mut Vec<Change>) -> bool {
+    pub(crate) fn count_votes(&mut self, xid: Xid, changes: &mut Vec<Change>) -> bool {
         let Some(transaction) = self.transaction(xid) else { return false };
         if let Some((number, branch)) = transaction.first_refused() {
             let reason = refusal_reason(number, branch);
@@ -251,7 +251,7 @@ impl Ledger {
     }
 
     /// Fixes the outcome.
-    pub(super) fn decide(&mut self, xid: Xid, outcome: Outcome, reason: Option<Reason>, changes: &mut Vec<Change>) {
+    pub(crate) fn decide(&mut self, xid: Xid, outcome: Outcome, reason: Option<Reason>, changes: &mut Vec<Change>) {
         let (at, index) = (self.at, self.index);
         if outcome == Outcome::Aborted {
             self.record_refusals(xid);

@@ -49,7 +49,7 @@ impl Ledger {
     }
 
     /// The answer to a decision whose transaction has changed. If the reply was lost, the decision itself changed it.
-    pub(super) fn answer_outdated(&self, xid: Xid, resolution: Resolution, note: &OperatorNote) -> Answer {
+    pub(crate) fn answer_outdated(&self, xid: Xid, resolution: Resolution, note: &OperatorNote) -> Answer {
         let Some(outcome) = self.outcome(xid).map(|outcome| outcome.value()) else { return Err(Refusal::Mismatch) };
         let action = match resolution {
             Resolution::Decide(wanted) if wanted == outcome => format!("decided {xid}"),

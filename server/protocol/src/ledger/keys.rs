@@ -19,16 +19,16 @@ pub(super) type Bucket = BTreeMap<Key, (Xid, u64)>;
 pub(super) const ABORTED: u64 = 0;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Keys {
-    pub(super) open: BTreeMap<Key, Xid>,
-    pub(super) committed: BTreeMap<u64, Arc<Bucket>>,
+pub(crate) struct Keys {
+    pub(crate) open: BTreeMap<Key, Xid>,
+    pub(crate) committed: BTreeMap<u64, Arc<Bucket>>,
     /// How many keys each tenant has. No count is 0.
     tenants: BTreeMap<String, u64>,
 }
 
 impl Keys {
     /// The transaction that holds the key, and the log index of its decision if it has committed.
-    pub(super) fn holder(&self, key: &Key) -> Option<(Xid, Option<u64>)> {
+    pub(crate) fn holder(&self, key: &Key) -> Option<(Xid, Option<u64>)> {
         let committed = || self.committed.values().rev().find_map(|bucket| bucket.get(key).copied());
         match self.open.get(key) {
             Some(xid) => Some((*xid, None)),
@@ -37,16 +37,16 @@ impl Keys {
     }
 
     /// A cheap copy without what is derived from the open transactions.
-    pub(super) fn stored(&self) -> Self {
+    pub(crate) fn stored(&self) -> Self {
         Self { committed: self.committed.clone(), ..Self::default() }
     }
 
-    pub(super) fn of_tenant(&self, tenant: &TenantName) -> u64 {
+    pub(crate) fn of_tenant(&self, tenant: &TenantName) -> u64 {
         self.tenants.get(tenant.as_str()).copied().unwrap_or(0)
     }
 
     /// Lets an open transaction hold a key.
-    pub(super) fn hold(&mut self, key: Key, xid: Xid) {
+    pub(crate) fn hold(&mut self, key: Key, xid: Xid) {
         if self.holder(&key).is_none() {
             self.add(&key);
         }
@@ -73,7 +73,7 @@ impl Keys {
     }
 
     /// Counts the keys again after a snapshot was read.
-    pub(super) fn count_tenants(&mut self) {
+    pub(crate) fn count_tenants(&mut self) {
         self.tenants.clear();
         let committed = self.committed.values().flat_map(|bucket| bucket.keys());
         for tenant in self.open.keys().chain(committed).filter_map(Key::tenant) {
@@ -108,7 +108,7 @@ impl Keys {
         }
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.open.len() + self.committed.values().map(|bucket| bucket.len()).sum::<usize>()
     }
 }
@@ -117,6 +117,6 @@ fn number(at: LogTime, rules: &Rules) -> u64 {
     at.as_millis() / width_ms(rules)
 }
 
-pub(super) fn width_ms(rules: &Rules) -> u64 {
+pub(crate) fn width_ms(rules: &Rules) -> u64 {
     rules.bucket_ms.saturating_mul(WIDTH_FACTOR)
 }

@@ -5,34 +5,26 @@
 //! nothing by itself: it makes the leader propose an `Abort`, and the order of the log determines which command comes
 //! first.
 
-mod audit;
-mod bucket;
-mod clocks;
+pub(crate) mod audit;
+pub(crate) mod bucket;
+pub(crate) mod clocks;
 mod deciding;
-pub(crate) mod digest;
 mod ended;
 pub(crate) mod fingerprint;
-pub(crate) mod format1;
-mod keys;
+pub(crate) mod keys;
 mod outcomes;
 mod query;
 mod recorded;
-pub(crate) mod remarks;
-pub(crate) mod restore;
 mod rules;
-mod saga;
-mod sessions;
+pub(crate) mod sessions;
 mod settings;
 mod settling;
-pub(crate) mod snapshot;
 mod steps;
 mod tenants;
-pub(crate) mod thaw;
-mod transaction;
-mod transition;
-mod upgrade;
-mod usage;
-mod xid_map;
+pub(crate) mod transaction;
+pub(crate) mod transition;
+pub(crate) mod usage;
+pub(crate) mod xid_map;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -56,46 +48,46 @@ use xid_map::XidMap;
 
 use crate::{
     Answer, AuditRecord, BranchId, BranchNumber, ClusterId, ClusterVersion, Command, EndedTransaction, Entry, Key,
-    ListedBranch, LogTime, NewBranch, Outcome, Reason, ReasonCode, Refusal, Secret, SessionRef, StepResult, TenantName,
-    Xid,
+    ListedBranch, LogTime, NewBranch, Outcome, Reason, ReasonCode, Refusal, SagaRecord, Secret, SessionRef, StepResult,
+    TenantName, Xid, restore::ledger::Restore, saga::remarks::Remarks,
 };
 
 /// The state that all nodes share.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     /// Log time of the last applied entry.
-    at: LogTime,
+    pub(crate) at: LogTime,
     /// Index of the last applied entry.
-    index: u64,
-    version: ClusterVersion,
-    cluster: Option<ClusterId>,
-    secret: Option<Secret>,
-    settings: Arc<Settings>,
-    settings_version: u64,
-    audit: Audit,
-    clocks: Clocks,
-    open: XidMap<OpenTransaction>,
+    pub(crate) index: u64,
+    pub(crate) version: ClusterVersion,
+    pub(crate) cluster: Option<ClusterId>,
+    pub(crate) secret: Option<Secret>,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings_version: u64,
+    pub(crate) audit: Audit,
+    pub(crate) clocks: Clocks,
+    pub(crate) open: XidMap<OpenTransaction>,
     /// The number of open transactions with a branch in doubt.
-    in_doubt: u64,
-    outcomes: Outcomes,
-    keys: Keys,
-    sessions: Sessions,
-    remarks: remarks::Remarks,
+    pub(crate) in_doubt: u64,
+    pub(crate) outcomes: Outcomes,
+    pub(crate) keys: Keys,
+    pub(crate) sessions: Sessions,
+    pub(crate) remarks: Remarks,
     /// None unless the cluster was restored from a backup.
-    restored: Option<Arc<restore::Restore>>,
+    pub(crate) restored: Option<Arc<Restore>>,
     /// Transactions whose list of branches is not closed: any resource may still join them.
-    active: BTreeSet<Xid>,
-    usage: Usage,
+    pub(crate) active: BTreeSet<Xid>,
+    pub(crate) usage: Usage,
     /// Steps made so far by the entry that is being applied; empty between entries.
-    transitions: Vec<Transition>,
+    pub(crate) transitions: Vec<Transition>,
     /// Transactions ended so far by the entry that is being applied; empty between entries.
-    ended: Vec<EndedTransaction>,
+    pub(crate) ended: Vec<EndedTransaction>,
     /// Actions recorded so far by the entry that is being applied; empty between entries.
-    actions: Vec<AuditRecord>,
+    pub(crate) actions: Vec<AuditRecord>,
     /// Results that the last entry did not keep with their outcomes. They are not part of the replicated state.
-    long_results: Vec<(Xid, Vec<StepResult>)>,
+    pub(crate) long_results: Vec<(Xid, Vec<StepResult>)>,
     /// Sagas that the last entry ended. They are not part of the replicated state either.
-    ended_sagas: Vec<(Xid, remarks::SagaRecord)>,
+    pub(crate) ended_sagas: Vec<(Xid, SagaRecord)>,
 }
 
 /// The result of applying one entry.
@@ -151,7 +143,7 @@ impl Ledger {
         self.end_entry(applied)
     }
 
-    fn begin_entry(&mut self, index: u64, at: LogTime) {
+    pub(crate) fn begin_entry(&mut self, index: u64, at: LogTime) {
         debug_assert!(index > self.index, "entries are applied in order: {index} after {}", self.index);
         self.index = index;
         self.at = self.at.max(at);
@@ -159,7 +151,7 @@ impl Ledger {
         self.ended_sagas.clear();
     }
 
-    fn end_entry(&mut self, mut applied: Applied) -> Applied {
+    pub(crate) fn end_entry(&mut self, mut applied: Applied) -> Applied {
         self.outcomes.forget_before(self.horizon(), &self.settings.rules);
         if self.held_horizon().is_none() {
             self.keys.forget_before(self.at.minus(self.settings.rules.key_retention_ms), &self.settings.rules);
@@ -285,7 +277,11 @@ impl Ledger {
 
     /// Compares branches with the registered ones and with each other, and checks the limits. Only the branch numbers
     /// are kept of a transaction that has ended.
-    fn match_branches<'a>(&self, xid: Xid, mut branches: impl Iterator<Item = &'a NewBranch> + Clone) -> ListMatch {
+    pub(crate) fn match_branches<'a>(
+        &self,
+        xid: Xid,
+        mut branches: impl Iterator<Item = &'a NewBranch> + Clone,
+    ) -> ListMatch {
         let open = self.transaction(xid);
         if open.is_none()
             && let Some(record) = self.outcomes.get(xid, &self.settings.rules)
@@ -361,7 +357,12 @@ impl Ledger {
     }
 
     /// Adds a transaction to the open ones, unless it is there.
-    fn open_transaction(&mut self, xid: Xid, expires_at: LogTime, tenant: Option<&TenantName>) -> &mut OpenTransaction {
+    pub(crate) fn open_transaction(
+        &mut self,
+        xid: Xid,
+        expires_at: LogTime,
+        tenant: Option<&TenantName>,
+    ) -> &mut OpenTransaction {
         self.usage.insert_transaction(xid, tenant);
         let new = || Arc::new(OpenTransaction { tenant: tenant.cloned(), ..OpenTransaction::new(self.at, expires_at) });
         Arc::make_mut(self.open.get_or_insert_with(xid, new))
@@ -391,7 +392,7 @@ impl Ledger {
         }
     }
 
-    fn txn_state(&self, xid: Xid) -> TxnState {
+    pub(crate) fn txn_state(&self, xid: Xid) -> TxnState {
         if let Some(transaction) = self.transaction(xid) {
             return match &transaction.phase {
                 Phase::Active { .. } => TxnState::Active,
@@ -423,7 +424,7 @@ impl Ledger {
         }
     }
 
-    fn closed_list_digest(&self, xid: Xid) -> Option<u64> {
+    pub(crate) fn closed_list_digest(&self, xid: Xid) -> Option<u64> {
         match self.transaction(xid).map(|transaction| &transaction.phase) {
             Some(Phase::Active { .. }) => None,
             Some(Phase::Voting { list, .. } | Phase::Delegated { list, .. } | Phase::Decided { list, .. }) => {

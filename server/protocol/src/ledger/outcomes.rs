@@ -15,7 +15,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::bucket::KeptOutcome;
-pub(super) use super::bucket::{Bucket, Extra, OutcomeRecord};
+pub(super) use super::bucket::{Bucket, OutcomeRecord};
 use crate::{LogTime, Rules, Xid};
 
 /// The maximum number of outcomes of xids that were created too far ahead of log time. All nodes must use the same
@@ -23,14 +23,14 @@ use crate::{LogTime, Rules, Xid};
 const MAX_AHEAD: usize = 10_000;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Outcomes {
-    pub(super) buckets: BTreeMap<u64, Arc<Bucket>>,
+pub(crate) struct Outcomes {
+    pub(crate) buckets: BTreeMap<u64, Arc<Bucket>>,
     /// Outcomes of xids that were created too far ahead of the clocks to begin.
-    pub(super) ahead: Arc<Bucket>,
+    pub(crate) ahead: Arc<Bucket>,
 }
 
 impl Outcomes {
-    pub(super) fn get(&self, xid: Xid, rules: &Rules) -> Option<&KeptOutcome> {
+    pub(crate) fn get(&self, xid: Xid, rules: &Rules) -> Option<&KeptOutcome> {
         // An outcome is never in a bucket before the creation time of its xid, and usually in the one of that time.
         let first = xid.begun_at().as_millis() / rules.bucket_ms;
         self.buckets.range(first..).find_map(|(_, bucket)| bucket.get(xid)).or_else(|| self.ahead.get(xid))

@@ -190,6 +190,10 @@ impl Ledger {
         }
     }
 
+    pub(crate) fn thawed_outcome(&self, xid: Xid) -> Option<Recorded<Outcome>> {
+        self.thawed(xid).map(|thawed| Recorded::new(thawed.outcome, thawed.index))
+    }
+
     #[must_use]
     pub fn status(&self, xid: Xid) -> Status<'_> {
         let state = match self.txn_state(xid) {

@@ -15,7 +15,7 @@ use crate::{Answer, Instance, Key, LogTime, Outcome, Reason, ReasonCode, Refusal
 const MAX_PAST: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Session {
+pub(crate) struct Session {
     pub(super) epoch: u64,
     instance: Instance,
     /// Predecessors, the oldest first.
@@ -23,10 +23,10 @@ pub(super) struct Session {
     touched: LogTime,
     /// Its undecided transactions.
     #[serde(skip)]
-    pub(super) undecided: BTreeSet<Xid>,
+    pub(crate) undecided: BTreeSet<Xid>,
 }
 
-pub(super) type Sessions = BTreeMap<SessionName, Session>;
+pub(crate) type Sessions = BTreeMap<SessionName, Session>;
 
 impl Ledger {
     pub(super) fn open_session(&mut self, name: &SessionName, instance: Instance, changes: &mut Vec<Change>) -> Answer {
@@ -69,7 +69,7 @@ impl Ledger {
     }
 
     /// Takes every session from its instance, which a lost cluster may have replaced.
-    pub(super) fn fence_sessions(&mut self, epoch: u64) {
+    pub(crate) fn fence_sessions(&mut self, epoch: u64) {
         for session in self.sessions.values_mut() {
             session.past.push(std::mem::replace(&mut session.instance, Instance([0; 16])));
             session.epoch = epoch;

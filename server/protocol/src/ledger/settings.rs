@@ -203,7 +203,7 @@ impl Ledger {
         Ok(())
     }
 
-    pub(super) fn replace_settings(&mut self, settings: Settings) {
+    pub(crate) fn replace_settings(&mut self, settings: Settings) {
         // A longer retention does not bring back what has been dropped.
         let horizon = self.has_forgotten_outcomes().then(|| self.horizon());
         self.settings = Arc::new(settings);

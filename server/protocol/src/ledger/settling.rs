@@ -31,7 +31,7 @@ impl Ledger {
 
     /// Ends a transaction once all its branches are settled. One with a heuristic settlement is kept for an operator to
     /// see.
-    pub(super) fn end_if_settled(&mut self, xid: Xid, changes: &mut Vec<Change>) {
+    pub(crate) fn end_if_settled(&mut self, xid: Xid, changes: &mut Vec<Change>) {
         let Some(transaction) = self.transaction(xid) else {
             self.end(xid, changes);
             return;
@@ -79,14 +79,14 @@ impl Ledger {
     }
 
     /// Removes the branch from the unsettled ones if it needs no outcome any more.
-    pub(super) fn release_if_settled(&mut self, id: BranchId) {
+    pub(crate) fn release_if_settled(&mut self, id: BranchId) {
         let Some(open) = self.open.get(&id.xid) else { return };
         if let Some(branch) = open.branches.get(&id.number).filter(|branch| !self.version.counts_branch(branch)) {
             self.usage.remove_branch(id, &branch.resource, open.tenant.as_ref());
         }
     }
 
-    pub(super) fn update_in_doubt_count(&mut self, xid: Xid, was_in_doubt: bool) {
+    pub(crate) fn update_in_doubt_count(&mut self, xid: Xid, was_in_doubt: bool) {
         let is_in_doubt = self.transaction(xid).is_some_and(OpenTransaction::is_in_doubt);
         match (was_in_doubt, is_in_doubt) {
             (false, true) => self.in_doubt += 1,
@@ -96,7 +96,7 @@ impl Ledger {
     }
 
     /// Resolves a transaction or a branch by hand. Whatever may break atomicity needs `force`.
-    pub(super) fn resolve(
+    pub(crate) fn resolve(
         &mut self,
         xid: Xid,
         resolution: Resolution,
@@ -221,7 +221,7 @@ impl Ledger {
     }
 
     /// Records an operator's change of a transaction, with the transaction and in the audit.
-    pub(super) fn record_intervention(&mut self, xid: Xid, note: &OperatorNote, action: String) {
+    pub(crate) fn record_intervention(&mut self, xid: Xid, note: &OperatorNote, action: String) {
         self.record_action(note, action);
         let at = self.at;
         if let Some(open) = self.open.get_mut(&xid)

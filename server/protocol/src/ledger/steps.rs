@@ -45,7 +45,7 @@ impl Transition {
 }
 
 impl Ledger {
-    pub(super) fn record_step(&mut self, xid: Xid, step: Step) {
+    pub(crate) fn record_step(&mut self, xid: Xid, step: Step) {
         let resources = self.resources_of(xid);
         self.push_transition(xid, resources, step);
     }

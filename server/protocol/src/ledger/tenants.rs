@@ -97,7 +97,7 @@ impl Ledger {
     }
 
     /// Refuses one more if the tenant has a quota and has used it up.
-    pub(super) fn check_quota(&self, tenant: &TenantName, of: Limit, used: impl FnOnce() -> u64) -> Answer {
+    pub(crate) fn check_quota(&self, tenant: &TenantName, of: Limit, used: impl FnOnce() -> u64) -> Answer {
         let quota = self.settings.tenants.get(tenant).and_then(|tenant| tenant.quotas.get(&of).copied());
         match quota {
             Some(limit) if used() >= limit => {

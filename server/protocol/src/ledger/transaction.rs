@@ -141,12 +141,12 @@ impl OpenTransaction {
         }
     }
 
-    pub(super) fn result_bytes(&self) -> usize {
+    pub(crate) fn result_bytes(&self) -> usize {
         self.saga.iter().flat_map(|saga| saga.outputs.values()).map(|(_, output)| output.result.len()).sum()
     }
 
     /// The length of its payloads and results.
-    pub(super) fn data_bytes(&self) -> usize {
+    pub(crate) fn data_bytes(&self) -> usize {
         self.branches.values().map(|branch| branch.payload.len()).sum::<usize>() + self.result_bytes()
     }
 
@@ -155,7 +155,7 @@ impl OpenTransaction {
     }
 
     /// Adds a branch, unless it is there, and adds it to the unsettled branches of its resource.
-    pub(super) fn register(&mut self, xid: Xid, new: &NewBranch, usage: &mut Usage) {
+    pub(crate) fn register(&mut self, xid: Xid, new: &NewBranch, usage: &mut Usage) {
         self.branches.entry(new.number).or_insert_with(|| {
             usage.insert_branch(BranchId { xid, number: new.number }, &new.resource, self.tenant.as_ref());
             usage.bytes += new.payload.len();
@@ -212,14 +212,14 @@ pub(super) fn find_forbidden_vote(
 }
 
 /// The hash function FNV-1a: continues `digest` with the length of `bytes` and `bytes`.
-pub(super) fn fnv(digest: u64, bytes: &[u8]) -> u64 {
+pub(crate) fn fnv(digest: u64, bytes: &[u8]) -> u64 {
     const PRIME: u64 = 0x0100_0000_01b3;
     let length = (bytes.len() as u64).to_be_bytes();
     length.iter().chain(bytes).fold(digest, |digest, byte| (digest ^ u64::from(*byte)).wrapping_mul(PRIME))
 }
 
 /// The digest of nothing, with which [`fnv`] begins.
-pub(super) const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
+pub(crate) const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
 
 /// Identifies the list of a Prepare by its branches and the delegate, without the votes.
 pub(super) fn list_digest(branches: &[ListedBranch], delegate: Option<BranchNumber>) -> u64 {

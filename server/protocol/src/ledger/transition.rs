@@ -5,7 +5,7 @@ use crate::{Answer, BranchNumber, Outcome, Refusal, Vote};
 
 /// The state of a transaction when a command for it is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TxnState {
+pub(crate) enum TxnState {
     /// Neither open nor among the kept outcomes.
     Unknown(Admission),
     Active,
@@ -20,7 +20,7 @@ pub(super) enum TxnState {
 
 /// Whether an unknown transaction may begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Admission {
+pub(crate) enum Admission {
     Allowed,
     /// Its xid is older than the horizon: it may have been decided and forgotten.
     Expired,
@@ -48,7 +48,7 @@ impl Admission {
 
 /// A command, reduced to what the state machine needs to know about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Input {
+pub(crate) enum Input {
     Begin,
     Enlist(ListMatch),
     Prepare(ListMatch),
@@ -69,7 +69,7 @@ pub(super) enum Input {
 
 /// The branches of a command, compared with those that are registered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ListMatch {
+pub(crate) enum ListMatch {
     /// All are registered already. For Prepare on a closed list: it is the same list.
     Same,
     /// Some are new, and none conflicts.
@@ -99,7 +99,7 @@ impl ListMatch {
 
 /// What applying the command does.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(crate) enum Action {
     /// Open the transaction if it is unknown, and register the command's branches.
     Register,
     /// Open the transaction if it is unknown, register the branches, close the list and count the votes.
@@ -126,7 +126,7 @@ pub(super) enum Action {
 
 impl Action {
     /// The answer to a command that changes nothing.
-    pub(super) fn into_answer(self) -> Answer {
+    pub(crate) fn into_answer(self) -> Answer {
         match self {
             Self::Refuse(refusal) => Err(refusal),
             Self::NoChange => Ok(()),
@@ -144,7 +144,7 @@ impl Action {
 }
 
 /// The transition table. The first row that matches applies.
-pub(super) fn next_action(state: TxnState, input: Input) -> Action {
+pub(crate) fn next_action(state: TxnState, input: Input) -> Action {
     use Action::{
         Abort, AbortAndRefuse, AcceptConclusion, CloseList, NoChange, RecordSettlement, RecordVote, Refuse, Register,
         ReportBrokenPromise, ResendOutcome,

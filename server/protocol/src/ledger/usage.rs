@@ -6,16 +6,16 @@ use super::Ledger;
 use crate::{BranchId, ClusterVersion, ResourceName, TenantName, Xid};
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Usage {
+pub(crate) struct Usage {
     /// Open transactions that are undecided or have an unsettled branch. The others are kept until an operator has seen
     /// them.
-    pub(super) unfinished: BTreeSet<Xid>,
+    pub(crate) unfinished: BTreeSet<Xid>,
     /// By resource: branches that have not voted, or have not acknowledged the outcome. No set is empty.
     pub(super) unsettled: BTreeMap<ResourceName, BTreeSet<BranchId>>,
     /// How many of both have a postdated xid: transactions under no resource, and branches under theirs. No count is 0.
     postdated: BTreeMap<Option<ResourceName>, u64>,
     /// The payloads and results of all open transactions.
-    pub(super) bytes: usize,
+    pub(crate) bytes: usize,
     /// For each tenant its unfinished transactions, under no resource, and its unsettled branches at each resource. No
     /// count is 0.
     tenants: BTreeMap<(TenantName, Option<ResourceName>), u64>,
@@ -26,7 +26,7 @@ impl Usage {
         self.tenants.get(&(tenant.clone(), resource.cloned())).copied().unwrap_or(0)
     }
 
-    pub(super) fn insert_transaction(&mut self, xid: Xid, tenant: Option<&TenantName>) {
+    pub(crate) fn insert_transaction(&mut self, xid: Xid, tenant: Option<&TenantName>) {
         if self.unfinished.insert(xid) {
             self.add(xid, tenant, None);
         }
@@ -38,7 +38,7 @@ impl Usage {
         }
     }
 
-    pub(super) fn insert_branch(&mut self, branch: BranchId, resource: &ResourceName, tenant: Option<&TenantName>) {
+    pub(crate) fn insert_branch(&mut self, branch: BranchId, resource: &ResourceName, tenant: Option<&TenantName>) {
         if self.unsettled.entry(resource.clone()).or_default().insert(branch) {
             self.add(branch.xid, tenant, Some(resource));
         }

@@ -14,14 +14,13 @@ use bytes::Bytes;
 use serde::{Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
 
-use super::snapshot::SectionBody;
-use crate::{ClusterVersion, LogTime, Xid, codec};
+use crate::{ClusterVersion, LogTime, SectionBody, Xid, formats::codec};
 
 const HOUR_MS: u64 = 3_600_000;
 /// A smaller part is not worth a file. Nodes compare their sections, so a change needs a new cluster version.
 const MIN_SECTION_ENTRIES: usize = 64;
 
-pub(super) struct XidMap<V: ?Sized> {
+pub(crate) struct XidMap<V: ?Sized> {
     /// Ordered by hour. None is empty.
     parts: Vec<(u64, Arc<Part<V>>)>,
     len: usize,
@@ -42,19 +41,19 @@ impl<V: ?Sized> XidMap<V> {
         self.parts.binary_search_by_key(&hour(xid.created_at()), |(hour, _)| *hour)
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    pub(super) fn contains_key(&self, xid: &Xid) -> bool {
+    pub(crate) fn contains_key(&self, xid: &Xid) -> bool {
         self.get(xid).is_some()
     }
 
-    pub(super) fn get(&self, xid: &Xid) -> Option<&Arc<V>> {
+    pub(crate) fn get(&self, xid: &Xid) -> Option<&Arc<V>> {
         self.parts[self.find(*xid).ok()?].1.entries.get(xid)
     }
 
-    pub(super) fn get_mut(&mut self, xid: &Xid) -> Option<&mut Arc<V>> {
+    pub(crate) fn get_mut(&mut self, xid: &Xid) -> Option<&mut Arc<V>> {
         let place = self.find(*xid).ok()?;
         change(&mut self.parts[place].1).get_mut(xid)
     }
@@ -71,12 +70,12 @@ impl<V: ?Sized> XidMap<V> {
         })
     }
 
-    pub(super) fn insert(&mut self, xid: Xid, value: Arc<V>) {
+    pub(crate) fn insert(&mut self, xid: Xid, value: Arc<V>) {
         let place = self.get_or_insert_with(xid, || Arc::clone(&value));
         *place = value;
     }
 
-    pub(super) fn remove(&mut self, xid: &Xid) -> Option<Arc<V>> {
+    pub(crate) fn remove(&mut self, xid: &Xid) -> Option<Arc<V>> {
         let place = self.find(*xid).ok()?;
         let entries = change(&mut self.parts[place].1);
         let value = entries.remove(xid)?;
@@ -94,26 +93,26 @@ impl<V: ?Sized> XidMap<V> {
         self.parts[first..].iter().flat_map(move |(_, part)| part.entries.range(range))
     }
 
-    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (&Xid, &Arc<V>)> {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (&Xid, &Arc<V>)> {
         self.after(None)
     }
 
-    pub(super) fn keys(&self) -> impl Iterator<Item = &Xid> {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Xid> {
         self.iter().map(|(xid, _)| xid)
     }
 
-    pub(super) fn values(&self) -> impl Iterator<Item = &Arc<V>> {
+    pub(crate) fn values(&self) -> impl Iterator<Item = &Arc<V>> {
         self.iter().map(|(_, value)| value)
     }
 
-    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Arc<V>> {
+    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut Arc<V>> {
         self.parts.iter_mut().flat_map(|(_, part)| change(part).values_mut())
     }
 }
 
 impl<V: ?Sized + Serialize + Send + Sync + 'static> XidMap<V> {
     /// Moves the large parts of other hours than the present one into sections, each named by the hash of its contents.
-    pub(super) fn take_sections(
+    pub(crate) fn take_sections(
         &mut self,
         prefix: &str,
         at: LogTime,

@@ -1,6 +1,6 @@
 //! The released view of the kinds of resources.
 
-use crate::{ResourceName, Settings, built_in::timer_delay_ms, resource::ResourceKind};
+use crate::{ResourceName, Settings, resource::ResourceKind, saga::built_in::timer_delay_ms};
 
 /// The kind of a resource that has no participant. Its name is the resource's address in the settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,17 +7,17 @@
 //!   Decided COMMITTED ─▶ confirm; run the retriable steps in order
 //! ```
 
-use super::{
-    CallToken, Coordinator, Effect, Pending, Reply, ReplyWhen, built_in::settlement_without_call,
-    outcomes::RESEND_OUTCOME_MS, progress::ParticipantCall,
-};
+use super::built_in::settlement_without_call;
 use crate::{
-    BranchId, BranchNumber, Command, Ledger, LogTime, OpenTransaction, Outcome, Phase, Reason, Recorded, RetryPolicy,
-    SagaPlan, SettledItem, Settlement, StepKind, StepResult, TenantName, Vote, Xid, resource::ResourceKind,
+    BranchId, BranchNumber, CallToken, Command, Coordinator, Effect, Ledger, LogTime, OpenTransaction, Outcome, Phase,
+    Reason, Recorded, Reply, ReplyWhen, RetryPolicy, SagaPlan, SettledItem, Settlement, StepKind, StepResult,
+    TenantName, Vote, Xid,
+    coordinator::{outcomes::RESEND_OUTCOME_MS, progress::ParticipantCall, proposals::Pending},
+    resource::ResourceKind,
 };
 
 impl Coordinator {
-    pub(super) fn submit(
+    pub(crate) fn submit(
         &mut self,
         now: LogTime,
         (token, reply_when): (CallToken, ReplyWhen),
@@ -50,7 +50,7 @@ impl Coordinator {
 
     /// Calls the steps that can run now. The steps before them are done, but that need not be in the log yet: a new
     /// leader gets the same replies by calling them again. Only a built-in step waits for the log.
-    pub(super) fn run_steps(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
+    pub(crate) fn run_steps(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
         let Some(open) = ledger.transaction(xid) else { return };
         let (Some(saga), Phase::Voting { .. }) = (&open.saga, &open.phase) else { return };
         let progress = self.progress.entry(xid).or_default();
@@ -119,7 +119,7 @@ impl Coordinator {
     }
 
     /// The running step whose own time ends first, and when.
-    pub(super) fn next_to_give_up(&self, xid: Xid, open: &OpenTransaction) -> Option<(LogTime, BranchNumber)> {
+    pub(crate) fn next_to_give_up(&self, xid: Xid, open: &OpenTransaction) -> Option<(LogTime, BranchNumber)> {
         let (saga, progress) = (open.saga.as_ref()?, self.progress.get(&xid)?);
         let is_running = |number: &BranchNumber| {
             !progress.votes.contains_key(number)
@@ -135,7 +135,7 @@ impl Coordinator {
 
     /// The client cancels a saga while its pivot decides: asks the pivot not to commit, and replies with the outcome.
     /// Returns false if the pivot is not deciding.
-    pub(super) fn cancel_pivot(
+    pub(crate) fn cancel_pivot(
         &mut self,
         now: LogTime,
         (token, reason): (CallToken, &Reason),
@@ -157,7 +157,7 @@ impl Coordinator {
 
     /// After an abort: records the steps that were never called as settled, so that nothing waits for their
     /// participants. Only the leader that logged the list knows them.
-    pub(super) fn skip_uncalled_steps(
+    pub(crate) fn skip_uncalled_steps(
         &mut self,
         now: LogTime,
         xid: Xid,
@@ -184,7 +184,7 @@ impl Coordinator {
     }
 
     /// Sends the outcome to the steps whose turn has come, unless that is under way.
-    pub(super) fn settle_steps(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
+    pub(crate) fn settle_steps(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
         let Some(open) = ledger.transaction(xid) else { return };
         let progress = self.progress.entry(xid).or_default();
         let mut due = open.due_branches(&progress.saga.acknowledged);
@@ -195,7 +195,7 @@ impl Coordinator {
     }
 
     /// Undoes, confirms or runs a step of a decided saga, if its turn has come.
-    pub(super) fn settle_step(
+    pub(crate) fn settle_step(
         &mut self,
         now: LogTime,
         branch: BranchId,

@@ -1,7 +1,7 @@
 //! The formats of log entries. The first byte of an entry selects its decoder.
 //!
 //! ```text
-//!   1 · see ledger/format1
+//!   1 · see format1
 //!   4 · postcard(at, commands)
 //!   5 · postcard(at, commands, optional SetVersion, optional Operation, remarks)
 //! ```
@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use super::format1;
 use crate::{
     ClusterVersion, DecodeError, Entry, LogTime, Operation, OperatorNote, Remark, ResourceName, Timeouts, Xid,
-    ledger::format1,
 };
 
 /// An entry together with the format in which the log stores it.

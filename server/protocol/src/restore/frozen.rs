@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Coordinator, Reply, Request};
-use crate::{BranchId, Instruction, Ledger, LogTime, Refusal, Xid};
+use crate::{BranchId, Coordinator, Instruction, Ledger, LogTime, Refusal, Reply, Request, Xid};
 
 /// Frozen branches that are remembered because they inquired. They only serve to alert operators.
 const MAX_INQUIRIES: usize = 10_000;
@@ -21,7 +20,7 @@ impl Coordinator {
     }
 
     /// Returns the reply if a restore holds the request back.
-    pub(super) fn answer_frozen(&mut self, now: LogTime, request: &Request, ledger: &Ledger) -> Option<Reply> {
+    pub(crate) fn answer_frozen(&mut self, now: LogTime, request: &Request, ledger: &Ledger) -> Option<Reply> {
         let xid = match request {
             // An error would stall the participant's sweep of its other branches.
             Request::Inquire { branch, .. } => {

@@ -15,9 +15,10 @@ use std::{
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{Change, Ledger, Settings, thaw::Thawed};
+use super::thaw::Thawed;
 use crate::{
-    Answer, BranchNumber, ClusterVersion, Command, Key, LogTime, OperatorNote, Outcome, Refusal, Secret, State, Xid,
+    Answer, BranchNumber, Change, ClusterVersion, Command, Key, Ledger, LogTime, OperatorNote, Outcome, Refusal,
+    Secret, Settings, State, Xid,
 };
 
 /// How far a restore has come. The log stores the position of the variants.
@@ -35,7 +36,7 @@ pub enum RestoreStage {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Restore {
+pub(crate) struct Restore {
     incarnation: u64,
     stage: RestoreStage,
     frozen_before: LogTime,
@@ -194,7 +195,7 @@ impl Ledger {
     }
 
     /// Comes before all other checks, because some refusals record ABORTED.
-    pub(super) fn check_not_frozen(&self, command: &Command) -> Answer {
+    pub(crate) fn check_not_frozen(&self, command: &Command) -> Answer {
         let is_frozen = match command {
             Command::Begin { xid, key, .. } | Command::Submit { xid, plan: crate::SagaPlan { key, .. }, .. } => {
                 self.is_held(*xid) || key.as_ref().is_some_and(|key| self.is_frozen_key(key))
@@ -217,13 +218,13 @@ impl Ledger {
     }
 
     /// The state that clients see of a frozen transaction without an outcome. UNKNOWN would mean that it never committed.
-    pub(super) fn frozen_state(&self, xid: Xid) -> Option<State> {
+    pub(crate) fn frozen_state(&self, xid: Xid) -> Option<State> {
         let state = if self.awaits_stage(RestoreStage::Closed) { State::Voting } else { State::Expired };
         (self.is_frozen(xid) && self.outcome(xid).is_none()).then_some(state)
     }
 
     /// Until the restore is closed, participants must keep their records as evidence.
-    pub(super) fn held_horizon(&self) -> Option<LogTime> {
+    pub(crate) fn held_horizon(&self) -> Option<LogTime> {
         self.restored.as_ref().filter(|restore| restore.stage < RestoreStage::Closed).map(|restore| restore.horizon)
     }
 
@@ -241,7 +242,7 @@ impl Ledger {
         }
     }
 
-    pub(super) fn advance_restore(
+    pub(crate) fn advance_restore(
         &mut self,
         stage: RestoreStage,
         note: &OperatorNote,

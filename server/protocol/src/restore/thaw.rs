@@ -8,10 +8,9 @@ use std::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Change, Instruction, Ledger, Phase, Recorded};
 use crate::{
-    Answer, BranchId, BranchNumber, Key, NewBranch, OperatorNote, Outcome, Reason, ReasonCode, Refusal, ResourceName,
-    RestoreError, RestoreStage, Settlement, StepKind, TenantName, Vote, Xid,
+    Answer, BranchId, BranchNumber, Change, Instruction, Key, Ledger, NewBranch, OperatorNote, Outcome, Phase, Reason,
+    ReasonCode, Refusal, ResourceName, RestoreError, RestoreStage, Settlement, StepKind, TenantName, Vote, Xid,
 };
 
 /// What a resource shows of a branch. The log stores the position of the variants.
@@ -51,9 +50,9 @@ impl Thaw {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Thawed {
-    outcome: Outcome,
-    index: u64,
+pub(crate) struct Thawed {
+    pub(crate) outcome: Outcome,
+    pub(crate) index: u64,
     /// The branches that are sent the outcome. Of a commit, only those that count as prepared.
     branches: BTreeSet<BranchNumber>,
     /// The backup had the closed list, so no other branch belongs to the transaction.
@@ -61,12 +60,8 @@ pub(super) struct Thawed {
 }
 
 impl Ledger {
-    fn thawed(&self, xid: Xid) -> Option<&Thawed> {
+    pub(crate) fn thawed(&self, xid: Xid) -> Option<&Thawed> {
         self.restored.as_ref()?.thawed.get(&xid)
-    }
-
-    pub(super) fn thawed_outcome(&self, xid: Xid) -> Option<Recorded<Outcome>> {
-        self.thawed(xid).map(|thawed| Recorded::new(thawed.outcome, thawed.index))
     }
 
     /// Whether the branch waits for a thaw. So does one that is found after its transaction was thawed as COMMITTED,
@@ -80,13 +75,13 @@ impl Ledger {
     }
 
     /// The instruction, if a restore determines it.
-    pub(super) fn instruction_after_restore(&self, branch: BranchId) -> Option<Instruction> {
+    pub(crate) fn instruction_after_restore(&self, branch: BranchId) -> Option<Instruction> {
         if self.awaits_stage(RestoreStage::Resumed) || self.is_frozen_branch(branch) {
             return Some(Instruction::Wait);
         }
         let thawed = self.thawed(branch.xid)?;
         let commits = thawed.outcome == Outcome::Committed && thawed.branches.contains(&branch.number);
-        commits.then(|| Instruction::Commit(Recorded::new(thawed.outcome, thawed.index)))
+        self.thawed_outcome(branch.xid).filter(|_| commits).map(Instruction::Commit)
     }
 
     /// Whether the backup has the closed list of this frozen or thawed transaction.
@@ -174,7 +169,7 @@ impl Ledger {
         unknown.map_or(Ok(()), |number| Err(RestoreError::Branch(*number)))
     }
 
-    pub(super) fn apply_thaw(&mut self, thaw: &Thaw, changes: &mut Vec<Change>) -> Answer {
+    pub(crate) fn apply_thaw(&mut self, thaw: &Thaw, changes: &mut Vec<Change>) -> Answer {
         if !self.check_thaw(thaw).map_err(|_| Refusal::Closed)? {
             return Ok(());
         }

@@ -1,7 +1,7 @@
 //! The cluster version in the ledger: the first entry sets it, and `SetVersion` raises it.
 
-use super::{Applied, Change, Ledger};
-use crate::{Answer, ClusterVersion, Operation, Refusal, VersionedEntry, codec::SetVersion};
+use super::codec::SetVersion;
+use crate::{Answer, Applied, Change, ClusterVersion, Ledger, Operation, Refusal, VersionedEntry};
 
 impl Ledger {
     /// The cluster version in force. It has no meaning before the cluster is initialized.

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use crate::{
     BranchId, BranchNumber, ClientVote, ClusterId, Command, Conclusion, Entry, Instance, Key, ListedBranch, LogTime,
     NewBranch, OperatorNote, Reason, Resolution, Rules, Secret, SessionName, SessionRef, Settings, SettledItem,
-    StepOutput, Vote, Xid, codec::decode_whole,
+    StepOutput, Vote, Xid, formats::codec::decode_whole,
 };
 
 #[derive(Deserialize)]

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
-use crate::{ClusterVersion, DecodedSnapshot, Ledger, SnapshotError, codec::decode_whole};
+use crate::{ClusterVersion, DecodedSnapshot, Ledger, SnapshotError, formats::codec::decode_whole};
 
 const MAGIC: &[u8] = b"verdict backup\n";
 const FORMAT: u8 = 1;

@@ -3,26 +3,25 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{
-    Change, Ledger, Limit, OpenTransaction, Phase, Step,
-    outcomes::Extra,
-    transaction::{FNV_OFFSET, fnv},
-    transition::{Action, Input, ListMatch, next_action},
-};
 use crate::{
-    Answer, BranchId, BranchNumber, ClusterVersion, Key, Outcome, Reason, ReasonCode, Refusal, Saga, SagaPlan,
-    Settlement, StepKind, StepResult, TenantName, Xid,
+    Answer, BranchId, BranchNumber, Change, ClusterVersion, Key, Ledger, Limit, OpenTransaction, Outcome, Phase,
+    Reason, ReasonCode, Refusal, Saga, SagaPlan, Settlement, Step, StepKind, StepResult, TenantName, Xid,
+    ledger::{
+        bucket::Extra,
+        transaction::{FNV_OFFSET, fnv},
+        transition::{Action, Input, ListMatch, next_action},
+    },
 };
 
 /// Results are kept with the outcome of an ended saga if they have at most this many bytes together.
 const MAX_KEPT_RESULTS: usize = 256;
 
 /// The results of the steps that are kept with an outcome. From version 5, one empty result records that they were dropped.
-pub(super) type KeptResults = Box<[(BranchNumber, Vec<u8>)]>;
+pub(crate) type KeptResults = Box<[(BranchNumber, Vec<u8>)]>;
 
 impl Ledger {
     /// Registers the steps of a saga and closes its list.
-    pub(super) fn submit(
+    pub(crate) fn submit(
         &mut self,
         xid: Xid,
         plan: &SagaPlan,
@@ -70,7 +69,7 @@ impl Ledger {
     }
 
     /// Why a saga must be aborted if its results are too long together. They would not fit into a message.
-    pub(super) fn excess_of_results(&self, xid: Xid) -> Option<Reason> {
+    pub(crate) fn excess_of_results(&self, xid: Xid) -> Option<Reason> {
         let (bytes, limit) = (self.transaction(xid)?.result_bytes(), SagaPlan::MAX_DATA);
         (bytes > limit && self.version >= ClusterVersion::V5).then(|| {
             let text =
@@ -97,7 +96,7 @@ impl Ledger {
 
     /// Marks the steps that need no message about the outcome: after COMMITTED those without a confirm, after ABORTED
     /// those that were never called, because they run only after COMMITTED or after all steps.
-    pub(super) fn release_steps(&mut self, xid: Xid, outcome: Outcome, was_delegated: bool) {
+    pub(crate) fn release_steps(&mut self, xid: Xid, outcome: Outcome, was_delegated: bool) {
         let Some(open) = self.open.get_mut(&xid) else { return };
         let Some(saga) = open.saga.clone() else { return };
         let mut released = Vec::new();
@@ -144,7 +143,7 @@ impl Ledger {
     }
 
     /// The results and the tenant to keep with the outcome.
-    pub(super) fn extra_to_keep(&mut self, xid: Xid) -> Option<Box<Extra>> {
+    pub(crate) fn extra_to_keep(&mut self, xid: Xid) -> Option<Box<Extra>> {
         let mut results = self.results(xid);
         if results.iter().map(|(_, value)| value.len()).sum::<usize>() > MAX_KEPT_RESULTS {
             let long = self.transaction(xid).into_iter().flat_map(OpenTransaction::results).collect();
@@ -159,7 +158,7 @@ impl Ledger {
     }
 
     /// Checks that no other transaction holds the key, and that there is room for it.
-    pub(super) fn check_key(&self, key: &Key, xid: Xid) -> Answer {
+    pub(crate) fn check_key(&self, key: &Key, xid: Xid) -> Answer {
         let limit = self.settings.rules.max_keys;
         let tenant = key.tenant().and_then(|tenant| self.settings.tenants.get_key_value(tenant));
         match self.keys.holder(key) {

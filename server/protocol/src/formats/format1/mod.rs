@@ -11,11 +11,13 @@ mod snapshot;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-pub(crate) use entry::decode_entry;
+pub(super) use entry::decode_entry;
 pub(super) use snapshot::{decode_bucket, decode_open};
 
-use super::{Ledger, Phase, Settings, Timeouts, audit::Audit, usage::Usage};
-use crate::ResourceName;
+use crate::{
+    Ledger, Phase, ResourceName, Settings, Timeouts,
+    ledger::{audit::Audit, usage::Usage},
+};
 
 impl Ledger {
     /// Removes what a replay adds and a snapshot of format 1 lacks. Otherwise the ledger would depend on the snapshot that

@@ -1,21 +1,42 @@
-//! The steps of built-in resources: waiting for signals and timers, and which calls a web service needs.
+//! The steps of resources that have no participant: waiting for signals and timers, and which calls a web service needs.
+//!
+//! These resources keep no state that a new leader could query. So such a step begins only when the steps before it are in
+//! the log. The log then shows since when a timer runs, and whether a web service may have been called.
 
-use super::{
-    Coordinator, Effect,
-    progress::{BranchVote, TxnProgress},
-    timers::Timers,
-};
 use crate::{
-    BranchId, Ledger, LogTime, OpenTransaction, Outcome, Reason, Settlement, StepKind, StepOutput, Vote, Xid,
-    built_in::timer_delay_ms, resource::ResourceKind,
+    BranchId, Coordinator, Effect, Ledger, LogTime, OpenTransaction, Outcome, Reason, ResourceName, Settlement,
+    StepKind, StepOutput, Vote, Xid,
+    coordinator::{
+        progress::{BranchVote, TxnProgress},
+        timers::Timers,
+    },
+    parse_duration,
+    resource::ResourceKind,
 };
 
 /// How often the ledger is polled for a signal whose proposal has an unknown result, in milliseconds.
 const LOOK_AGAIN_MS: u64 = 1_000;
 
+/// Reads the payload of a timer: `3d`, as text or as a JSON string.
+///
+/// # Errors
+/// A hint for people.
+pub fn timer_delay_ms(payload: &[u8]) -> Result<u64, String> {
+    let text = str::from_utf8(payload).unwrap_or_default();
+    let text = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text);
+    let delay = parse_duration(text).map_err(|hint| format!("the payload of a timer is its time: {hint}"))?;
+    Ok(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX))
+}
+
+impl Ledger {
+    pub(crate) fn is_built_in(&self, resource: &ResourceName) -> bool {
+        ResourceKind::of(resource, self.settings()).is_some_and(ResourceKind::is_built_in)
+    }
+}
+
 impl Coordinator {
     /// Goes on with the steps that may have waited for the log or for the time.
-    pub(super) fn resume_built_ins(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
+    pub(crate) fn resume_built_ins(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
         if has_built_ins(xid, ledger) {
             self.run_steps(now, xid, ledger, effects);
             self.propose_votes(xid, ledger, effects);
@@ -23,7 +44,7 @@ impl Coordinator {
     }
 
     /// Starts polling after the result of a proposed vote was lost. The vote may be a signal that is applied later.
-    pub(super) fn expect_lost_signal(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
+    pub(crate) fn expect_lost_signal(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
         if let Some(progress) = self.progress.get_mut(&xid).filter(|_| has_built_ins(xid, ledger)) {
             progress.saga.looks_for_signals = true;
             self.resume_built_ins(now, xid, ledger, effects);
@@ -93,5 +114,19 @@ pub(super) fn settlement_without_call(
             Some(Settlement::HeuristicHazard)
         }
         (StepKind::Step | StepKind::Pivot | StepKind::Retriable, _) => Some(Settlement::Done),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_delay_is_text_or_a_json_string() {
+        assert_eq!([&b"90s"[..], b"\"90s\""].map(timer_delay_ms), [Ok(90_000), Ok(90_000)]);
+        assert_eq!(timer_delay_ms(b"18446744073709551615d"), Ok(u64::MAX));
+        for wrong in [&b""[..], b"\"", b"\"90s", b"90", b"-1s", b"1.5h", b"{\"s\":1}", b"\xff"] {
+            assert!(timer_delay_ms(wrong).is_err(), "{wrong:?}");
+        }
     }
 }

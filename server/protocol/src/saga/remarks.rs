@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Ledger, OpenTransaction, Phase, Settings, XidMap};
-use crate::{BranchNumber, LogTime, Reason, ReasonCode, StepKind, Xid, resource::ResourceKind};
+use crate::{
+    BranchNumber, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode, Settings, StepKind, Xid,
+    ledger::xid_map::XidMap, resource::ResourceKind,
+};
 
 /// The log stores variants by position: add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +34,7 @@ pub struct StepCall {
 }
 
 /// By open transaction. No list is empty.
-pub(super) type Remarks = XidMap<[Remark]>;
+pub(crate) type Remarks = XidMap<[Remark]>;
 
 /// All that the ledger has of a saga, open or just ended. A copy is cheap.
 #[derive(Clone, Debug)]
@@ -120,7 +122,7 @@ impl SagaRecord {
 
 impl Ledger {
     /// They are applied before the commands of their entry, which may begin or end their transactions.
-    pub(super) fn add_remarks(&mut self, remarks: &[(Xid, Remark)]) {
+    pub(crate) fn add_remarks(&mut self, remarks: &[(Xid, Remark)]) {
         for (xid, remark) in remarks {
             let all = with_remark(self.remarks_on(*xid), remark);
             self.remarks.insert(*xid, all);
@@ -128,7 +130,7 @@ impl Ledger {
     }
 
     /// Drops those whose transaction is not open after their entry.
-    pub(super) fn drop_stray_remarks(&mut self, remarks: &[(Xid, Remark)]) {
+    pub(crate) fn drop_stray_remarks(&mut self, remarks: &[(Xid, Remark)]) {
         for (xid, _) in remarks.iter().filter(|(xid, _)| !self.open.contains_key(xid)) {
             self.remarks.remove(xid);
         }
@@ -153,7 +155,7 @@ impl Ledger {
 
     /// The mark in the history of a committed transaction with branches that are only presumed done. Its source code lists
     /// their resources.
-    pub(super) fn presumed_reason(&self, xid: Xid, open: &OpenTransaction) -> Option<Reason> {
+    pub(crate) fn presumed_reason(&self, xid: Xid, open: &OpenTransaction) -> Option<Reason> {
         let presumed = self.remarks_on(xid).iter().filter_map(|remark| match remark {
             Remark::PresumedDone { number } => Some((number, open.branches.get(number)?.resource.as_str())),
             _ => None,

@@ -23,10 +23,14 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{Ledger, OpenTransaction, Phase, Settings, clocks::Clocks, format1, keys, sessions::Sessions};
-use crate::{
-    BranchId, ClusterId, ClusterVersion, Entry, LogTime, Outcome, Remark, Secret, Xid,
+use super::{
     codec::{self, advise, decode_whole},
+    format1,
+};
+use crate::{
+    BranchId, ClusterId, ClusterVersion, Entry, Ledger, LogTime, OpenTransaction, Outcome, Phase, Remark, Secret,
+    Settings, Xid,
+    ledger::{clocks::Clocks, keys, sessions::Sessions},
 };
 
 const HIGHEST: ClusterVersion = ClusterVersion::HIGHEST;

@@ -1,0 +1,9 @@
+//! What nodes store and compare: the layouts of entries and snapshots, the digests, and the cluster version that
+//! selects among them. A released layout never changes.
+
+pub(crate) mod codec;
+pub(crate) mod digest;
+mod format1;
+pub(crate) mod snapshot;
+mod upgrade;
+pub(crate) mod version;
