@@ -1,10 +1,12 @@
-//! Digests of the whole ledger, by which nodes find out whether they have computed the same state.
+//! Digests: of the whole ledger, by which nodes find out whether they have computed the same state, and of a
+//! transaction's list or plan, by which the ledger recognizes a repeated call. The ledger stores the latter, so their input
+//! is a released layout too.
 
 use std::{collections::BTreeMap, mem};
 
 use sha2::{Digest as _, Sha256};
 
-use crate::LedgerSnapshot;
+use crate::{BranchNumber, LedgerSnapshot, ListedBranch, NewBranch, SagaPlan};
 
 /// Computes digests of one ledger. A section that has not changed since the last digest is not encoded again.
 #[derive(Debug, Default)]
@@ -24,4 +26,37 @@ impl Digester {
         }
         whole.finalize().into()
     }
+}
+
+/// The hash function FNV-1a: continues `digest` with the length of `bytes` and `bytes`.
+pub(crate) fn fnv(digest: u64, bytes: &[u8]) -> u64 {
+    const PRIME: u64 = 0x0100_0000_01b3;
+    let length = (bytes.len() as u64).to_be_bytes();
+    length.iter().chain(bytes).fold(digest, |digest, byte| (digest ^ u64::from(*byte)).wrapping_mul(PRIME))
+}
+
+/// The digest of nothing, with which [`fnv`] begins.
+pub(crate) const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
+
+/// Identifies the list of a Prepare by its branches and the delegate, without the votes.
+pub(crate) fn list_digest(branches: &[ListedBranch], delegate: Option<BranchNumber>) -> u64 {
+    let ordered: BTreeMap<BranchNumber, &NewBranch> =
+        branches.iter().map(|listed| (listed.branch.number, &listed.branch)).collect();
+    let mut digest = FNV_OFFSET;
+    let mut feed = |bytes: &[u8]| digest = fnv(digest, bytes);
+    for (number, branch) in ordered {
+        feed(&number.to_be_bytes());
+        feed(branch.resource.as_str().as_bytes());
+        feed(&branch.payload);
+    }
+    if let Some(number) = delegate {
+        feed(&number.to_be_bytes());
+    }
+    digest
+}
+
+/// Identifies a saga: equal for a repeated call, whatever its time limit.
+pub(crate) fn plan_digest(plan: &SagaPlan) -> u64 {
+    let steps = postcard::to_allocvec(&(&plan.steps, plan.undo_at_once, plan.sender_commits, &plan.key));
+    fnv(FNV_OFFSET, &steps.expect("a plan has no unserializable value"))
 }

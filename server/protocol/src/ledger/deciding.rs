@@ -5,12 +5,12 @@ use std::sync::Arc;
 use super::{
     Change, Ledger, OpenTransaction, Phase, Recorded, Step,
     outcomes::OutcomeRecord,
-    transaction::{Branch, list_digest},
+    transaction::Branch,
     transition::{Action, Input, next_action},
 };
 use crate::{
     Answer, BranchId, BranchNumber, ClientVote, Conclusion, ListedBranch, Outcome, Reason, ReasonCode, Refusal,
-    SessionRef, Settlement, StepOutput, Vote, Xid,
+    SessionRef, Settlement, StepOutput, Vote, Xid, formats::digest::list_digest,
 };
 
 impl Ledger {

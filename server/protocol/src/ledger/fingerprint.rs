@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Ledger,
-    transaction::{FNV_OFFSET, fnv},
+use super::Ledger;
+use crate::{
+    Answer, BranchNumber, OperatorNote, Outcome, Refusal, Resolution, Settlement, State, Vote, Xid,
+    formats::digest::{FNV_OFFSET, fnv},
 };
-use crate::{Answer, BranchNumber, OperatorNote, Outcome, Refusal, Resolution, Settlement, State, Vote, Xid};
 
 /// Identifies what has happened to a transaction so far. The log stores it, so its computation never changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

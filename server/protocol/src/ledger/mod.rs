@@ -21,7 +21,7 @@ mod settings;
 mod settling;
 mod steps;
 mod tenants;
-pub(crate) mod transaction;
+mod transaction;
 pub(crate) mod transition;
 pub(crate) mod usage;
 pub(crate) mod xid_map;
@@ -41,7 +41,7 @@ use clocks::Clocks;
 use keys::Keys;
 use outcomes::Outcomes;
 use sessions::Sessions;
-use transaction::{compare_branches, find_forbidden_vote, list_digest};
+use transaction::{compare_branches, find_forbidden_vote};
 use transition::{Action, Admission, Input, ListMatch, TxnState, next_action};
 use usage::Usage;
 use xid_map::XidMap;
@@ -49,7 +49,7 @@ use xid_map::XidMap;
 use crate::{
     Answer, AuditRecord, BranchId, BranchNumber, ClusterId, ClusterVersion, Command, EndedTransaction, Entry, Key,
     ListedBranch, LogTime, NewBranch, Outcome, Reason, ReasonCode, Refusal, SagaRecord, Secret, SessionRef, StepResult,
-    TenantName, Xid, restore::ledger::Restore, saga::remarks::Remarks,
+    TenantName, Xid, formats::digest::list_digest, restore::ledger::Restore, saga::remarks::Remarks,
 };
 
 /// The state that all nodes share.

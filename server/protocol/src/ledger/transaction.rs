@@ -210,30 +210,3 @@ pub(super) fn find_forbidden_vote(
     let mut numbers = listed.map(|listed| listed.branch.number);
     numbers.find(|number| registered.branches.contains_key(number)).map(|number| ListMatch::Forbidden { number })
 }
-
-/// The hash function FNV-1a: continues `digest` with the length of `bytes` and `bytes`.
-pub(crate) fn fnv(digest: u64, bytes: &[u8]) -> u64 {
-    const PRIME: u64 = 0x0100_0000_01b3;
-    let length = (bytes.len() as u64).to_be_bytes();
-    length.iter().chain(bytes).fold(digest, |digest, byte| (digest ^ u64::from(*byte)).wrapping_mul(PRIME))
-}
-
-/// The digest of nothing, with which [`fnv`] begins.
-pub(crate) const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
-
-/// Identifies the list of a Prepare by its branches and the delegate, without the votes.
-pub(super) fn list_digest(branches: &[ListedBranch], delegate: Option<BranchNumber>) -> u64 {
-    let ordered: BTreeMap<BranchNumber, &NewBranch> =
-        branches.iter().map(|listed| (listed.branch.number, &listed.branch)).collect();
-    let mut digest = FNV_OFFSET;
-    let mut feed = |bytes: &[u8]| digest = fnv(digest, bytes);
-    for (number, branch) in ordered {
-        feed(&number.to_be_bytes());
-        feed(branch.resource.as_str().as_bytes());
-        feed(&branch.payload);
-    }
-    if let Some(number) = delegate {
-        feed(&number.to_be_bytes());
-    }
-    digest
-}

@@ -6,9 +6,9 @@ use std::{collections::BTreeSet, sync::Arc};
 use crate::{
     Answer, BranchId, BranchNumber, Change, ClusterVersion, Key, Ledger, Limit, OpenTransaction, Outcome, Phase,
     Reason, ReasonCode, Refusal, Saga, SagaPlan, Settlement, Step, StepKind, StepResult, TenantName, Xid,
+    formats::digest::plan_digest,
     ledger::{
         bucket::Extra,
-        transaction::{FNV_OFFSET, fnv},
         transition::{Action, Input, ListMatch, next_action},
     },
 };
@@ -215,10 +215,4 @@ impl OpenTransaction {
             }
         }
     }
-}
-
-/// Identifies a saga: equal for a repeated call, whatever its time limit.
-fn plan_digest(plan: &SagaPlan) -> u64 {
-    let steps = postcard::to_allocvec(&(&plan.steps, plan.undo_at_once, plan.sender_commits, &plan.key));
-    fnv(FNV_OFFSET, &steps.expect("a plan has no unserializable value"))
 }
