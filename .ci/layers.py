@@ -1,17 +1,25 @@
-"""Checks that imports between the folders of the `verdict` binary point down only. Tests itself first."""
+"""Checks that imports between the folders of the `verdict` binary point down only, and that the product and the
+simulation do not use the released edge of the core. Tests itself first."""
 
 import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path, PurePath
 
-BINARY = Path(__file__).resolve().parent.parent / "server/src/bin/verdict"
+ROOT = Path(__file__).resolve().parent.parent
+BINARY = ROOT / "server/src/bin/verdict"
 # From top to bottom. A module may import those to its right.
 LAYERS = {
     (): ["main", "failure", "cli", "demo", "node", "web", "admin", "telemetry", "support"],
     ("web",): ["api", "console", "node", "common"],
 }
 WITHOUT_CLAP = {"web", "admin"}
+
+CORE = PurePath("server/protocol/src")
+WITHOUT_RELEASED = [CORE, PurePath("server/src"), PurePath("sim-tests/src"), PurePath("sim-tests/tests")]
+EDGES = [CORE / "lib.rs", CORE / "released", PurePath("server/src/released.rs")]
+# The released entries are also the layouts of the log, which only `formats/` converts.
+LAYOUTS = ("crate", "formats", "layout")
 
 COMMENT_OR_LITERAL = re.compile(r"""//[^\n]*|/\*.*?\*/|\bb?r(#*)".*?"\1|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])'""", re.S)
 
@@ -48,8 +56,12 @@ def paths(module: Module, source: str) -> Iterator[Module]:
             path = (*path, token) if token.isidentifier() or token == "*" else ()
 
 
+def module_of(file: PurePath) -> Module:
+    return tuple(part for part in file.with_suffix("").parts if part != "mod")
+
+
 def problems(file: PurePath, source: str) -> Iterator[str]:
-    module = tuple(part for part in file.with_suffix("").parts if part != "mod")
+    module = module_of(file)
     used = sorted(set(paths(module, source)))
     if module[0] in WITHOUT_CLAP and any(path[0] == "clap" for path in used):
         yield f"{file}: uses clap: move the flags to cli"
@@ -66,7 +78,43 @@ def problems(file: PurePath, source: str) -> Iterator[str]:
                 yield f"{file}: imports {'::'.join(path)} from above: move what both need down"
 
 
+def released_names() -> set[str]:
+    """The names that the core's root exports from `released/`, apart from the deprecated ones."""
+    source = (ROOT / CORE / "released/mod.rs").read_text("utf-8")
+    return {path[-1] for path in paths(("released",), source)} - {"*"}
+
+
+def released_uses(file: PurePath, source: str, names: set[str]) -> Iterator[str]:
+    if any(file.is_relative_to(edge) for edge in EDGES):
+        return
+    is_core = file.is_relative_to(CORE)
+    module = module_of(file.relative_to(CORE)) if is_core else ()
+    aliases = re.findall(r"\bverdict_protocol(?:::\{[^;]*?\bself)? as (\w+)", source)
+    roots = {"crate"} if is_core else {"verdict_protocol", *aliases}
+    for path in sorted(set(paths(module, source))):
+        is_layout = is_core and path[:3] == LAYOUTS and module[0] != "formats"
+        if is_layout or (path[0] in roots and path[1] in {*names, "released", "*"}):
+            yield f"{file}: uses {'::'.join(path)}, which is for released programs: take the live type from `internal`"
+
+
 def test_self() -> None:
+    for file, source, expected in [
+        ("server/protocol/src/saga/a.rs", "use crate::{Xid, internal::{Command, Refusal}};", 0),
+        ("server/protocol/src/saga/a.rs", "use crate::{Command, released::BuiltIn};", 2),
+        ("server/protocol/src/a.rs", "use super::*; fn f() { crate::Refusal::Closed; }", 2),
+        ("server/protocol/src/saga/a.rs", "use crate::formats::layout::Command;", 1),
+        ("server/protocol/src/formats/a.rs", "use super::layout::Command;", 0),
+        ("server/protocol/src/released/a.rs", "use crate::Command;", 0),
+        ("server/src/a.rs", "use verdict_protocol::{internal::Command}; use crate::Refusal;", 0),
+        ("server/src/a.rs", "use verdict_protocol::{self as core, Xid}; fn f(_: core::Command) {}", 1),
+        ("server/src/released.rs", "use verdict_protocol::Command;", 0),
+        ("sim-tests/src/a.rs", "use verdict_protocol::{Command as Old, Xid};", 1),
+    ]:
+        found = list(released_uses(PurePath(file), source, {"Command", "Refusal"}))
+        if len(found) != expected:
+            sys.exit(f"the check of the edge is broken: expected {expected} problems in {source!r}, got {found}")
+    if not {"Command", "Coordinator", "Refusal"} <= released_names():
+        sys.exit("the check of the edge is broken: it does not find the exports of released/mod.rs")
     for file, source, expected in [
         ("web/mod.rs", "use crate::{admin::{cli, node as n}, support as s,};", 0),
         ("web/mod.rs", "use crate::{admin::{a, b}, cli::{self, Tx}};", 2),
@@ -92,9 +140,12 @@ def main() -> None:
     if not files:
         sys.exit(f"no source files in {BINARY}")
     found = [text for file in files for text in problems(file.relative_to(BINARY), file.read_text("utf-8"))]
+    names = released_names()
+    live = sorted(file for folder in WITHOUT_RELEASED for file in (ROOT / folder).rglob("*.rs"))
+    found += [text for file in live for text in released_uses(file.relative_to(ROOT), file.read_text("utf-8"), names)]
     if found:
         sys.exit("\n".join(found))
-    print(f"imports point down in {len(files)} files")
+    print(f"imports point down in {len(files)} files, and {len(live)} files keep to the live core")
 
 
 if __name__ == "__main__":

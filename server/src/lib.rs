@@ -24,11 +24,15 @@ mod congestion;
 mod deprecated;
 mod environment;
 mod group;
+#[doc(hidden)]
+pub mod internal;
 mod node;
 mod options;
 mod participants;
+mod released;
 mod saga_details;
 pub mod settings;
+mod survivor;
 mod tasks;
 
 use verdict_client::wire::millis;

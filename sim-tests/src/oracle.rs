@@ -9,8 +9,9 @@ mod time;
 use std::collections::BTreeMap;
 
 use verdict_protocol::{
-    BranchId, ClientVote, Command, Conclusion, Entry, Instance, Key, ListedBranch, NewBranch, Outcome, Resolution,
-    Rules, SagaPlan, SessionName, SessionRef, Settlement, StepKind, StepOrder, Vote, Xid,
+    BranchId, ClientVote, Conclusion, Instance, Key, ListedBranch, NewBranch, Outcome, Resolution, Rules, SagaPlan,
+    SessionName, SessionRef, Settlement, StepKind, StepOrder, Vote, Xid,
+    internal::{Command, VersionedEntry},
 };
 
 use self::time::Time;
@@ -104,8 +105,9 @@ impl Oracle {
         let mut oracle = Self::default();
         for (index, applied) in log {
             let Some(command) = &applied.command else { continue };
-            let entry =
-                Entry::decode(command).map_err(|error| format!("the entry at {index} cannot be decoded: {error}"))?;
+            let entry = VersionedEntry::decode(command)
+                .map_err(|error| format!("the entry at {index} cannot be decoded: {error}"))?
+                .entry;
             oracle.time.advance(entry.at.as_millis());
             // The first byte is the format. An entry in the new one begins or upgrades the cluster.
             if command[0] >= 5 {
@@ -200,7 +202,7 @@ impl Oracle {
                     self.conclude(branch.xid, matches!(conclusion, Conclusion::Committed(_)));
                 }
             }
-            Command::Resolve { xid, resolution: Resolution::Decide(outcome), force, .. } => {
+            Command::Resolve { xid, resolution: Resolution::Decide(outcome), force, seen: None, .. } => {
                 let known = self.transactions.contains_key(xid);
                 if *force {
                     self.conclude(*xid, *outcome == Outcome::Committed);
@@ -209,7 +211,11 @@ impl Oracle {
                     self.decide(*xid, Outcome::Aborted);
                 }
             }
-            Command::Resolve { .. } => {}
+            Command::Resolve { .. }
+            | Command::AdvanceRestore { .. }
+            | Command::Thaw(_)
+            | Command::SetVersion { .. }
+            | Command::Remark { .. } => {}
             Command::PresumeAbort { xid } => {
                 if !self.transactions.contains_key(xid) && !self.is_expired(*xid) {
                     self.transaction(*xid).presumed = true;

@@ -15,8 +15,8 @@ from rust_api import Api
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 FIRST = "3d1344c"
-# Not offered to users, so any release may change it.
-INTERNAL = "verdict_protocol::internal::"
+# Not offered to users, so any release may change them.
+INTERNAL = ("verdict_protocol::internal::", "verdict_server::internal::")
 # Two spellings of one type in recorded signatures: the released one, and today's.
 RESPELLED = [(r"MysqlResult<(.*)>", r"Result<\1, Error>")]
 

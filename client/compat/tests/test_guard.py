@@ -1,5 +1,7 @@
 """The guard of the Rust API reports breaking changes, and accepts compatible ones."""
 
+import json
+import lzma
 import random
 import re
 import shutil
@@ -81,26 +83,29 @@ class Guard(unittest.TestCase):
             source = "".join(word + choose([" ", "\n", ' // " }\n', " /* ( ' */ "]) for word in SOURCE.split())
             self.assertEqual(lines(source), lines(SOURCE), seed)
 
-    def test_only_the_internal_module_of_the_core_is_not_recorded(self):
+    def test_only_the_internal_modules_of_the_core_and_the_server_are_not_recorded(self):
         source = "pub mod internal { pub enum Live { One, } } pub mod internals { pub struct Kept; }"
         with tempfile.TemporaryDirectory() as temporary:
-            for folder, name in [("server/protocol", "verdict-protocol"), ("client", "verdict-client")]:
+            crates = {"server/protocol": "verdict-protocol", "server": "verdict-server", "client": "verdict-client"}
+            for folder, name in crates.items():
                 Path(temporary, folder, "src").mkdir(parents=True)
                 Path(temporary, folder, "Cargo.toml").write_text(f'name = "{name}"')
                 Path(temporary, folder, "src/lib.rs").write_text(source)
             names = {line.split()[0] for line in guard.public_api(Path(temporary))}
         self.assertEqual(
-            {name for name in names if name.startswith("verdict_protocol")}, {"verdict_protocol::internals::Kept"}
+            {name for name in names if not name.startswith("verdict_client")},
+            {"verdict_protocol::internals::Kept", "verdict_server::internals::Kept"},
         )
         self.assertIn("verdict_client::internal::Live", names)
 
-    def test_no_recorded_line_names_an_internal_type(self):
+    def test_no_new_line_names_an_internal_type_or_its_released_twin(self):
         core = Api({"verdict_protocol": guard.ROOT / "server/protocol/src/lib.rs"})
         internal = core.exports(core.lookup(core.crates["verdict_protocol"], "internal"))
         self.assertIn("ResourceKind", internal)
-        pattern = re.compile(rf"\b({'|'.join(internal)})\b")
-        recorded = [line for line in guard.public_api(guard.ROOT) if line.startswith("verdict_protocol::")]
-        self.assertEqual([line for line in recorded if pattern.search(line)], [])
+        pattern = re.compile(rf" .*\b({'|'.join(internal)})\b")
+        released = json.loads(lzma.decompress((guard.HERE / "74d4b98/recorded.json.xz").read_bytes()))["api"]
+        new = [line for line in guard.public_api(guard.ROOT) - set(released) if line.startswith("verdict_protocol::")]
+        self.assertEqual([line for line in new if pattern.search(line)], [])
 
     def test_a_lost_name_and_an_edited_example_are_reported(self):
         with tempfile.TemporaryDirectory() as temporary:

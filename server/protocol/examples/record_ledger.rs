@@ -6,7 +6,10 @@
 use std::{env, error::Error, fs};
 
 use sha2::{Digest as _, Sha256};
-use verdict_protocol::*;
+use verdict_protocol::{
+    internal::{Command, Entry, VersionedEntry, apply_versioned, encode_response},
+    *,
+};
 
 const ENTRIES: u64 = 100;
 const SNAPSHOT_EVERY: u64 = 10;
@@ -20,11 +23,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         let mut log = Vec::new();
         for index in 1..=ENTRIES {
             let entry = VersionedEntry::new(ClusterVersion::HIGHEST, author.entry());
-            let applied = author.ledger.apply_versioned(index, &entry);
+            let applied = apply_versioned(&mut author.ledger, index, &entry);
             let sections = author.ledger.snapshot().sections().into_iter().filter(|_| index % SNAPSHOT_EVERY == 0);
             let sections: Vec<_> = sections.map(|(id, body)| (id, body())).collect();
             let events = Sha256::digest(format!("{applied:?}"))[..4].to_vec();
-            log.push((entry.encode(), encode_answers(&applied.answers), events, sections));
+            log.push((entry.encode(), encode_response(&applied.answers), events, sections));
         }
         logs.push(log);
     }
@@ -224,9 +227,9 @@ impl Author {
                 let decide =
                     self.rarely(|author| Resolution::Decide(author.pick(&[Outcome::Committed, Outcome::Aborted])));
                 let resolution = decide.unwrap_or(Resolution::Settle { number, settlement: self.settlement() });
-                Command::Resolve { xid, resolution, note, force }
+                Command::Resolve { xid, resolution, note, force, seen: None }
             }
-            38..40 => Command::Submit { xid: self.xid(8), plan: self.plan(), tenant },
+            38..40 => Command::Submit { xid: self.xid(8), plan: self.plan(), tenant, keep_aborted: false },
             40 => Command::RecordClockOffset { offset_ms: self.pick(&[0, 0, 6_000, -6_000]) },
             41 => {
                 let based_on = if force { self.ledger.settings_version() } else { 0 };

@@ -1,17 +1,20 @@
 //! The contents of the replicated log: entries of commands, and the answers that result from applying them.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::{
-    BranchId, BranchNumber, ClusterId, ClusterVersion, Conclusion, Instance, Key, Limit, LogTime, OperatorNote,
-    PlannedStep, Reason, Resolution, ResourceName, SagaPlan, Secret, SessionName, SessionRef, Settings, Settlement,
-    StepOutput, TenantName, VersionedEntry, Vote, Xid, formats::codec,
+    BranchId, BranchNumber, ClusterId, Conclusion, Fingerprint, Instance, Key, Limit, LogTime, OperatorNote,
+    PlannedStep, Reason, Remark, Resolution, ResourceName, RestoreStage, SagaPlan, Secret, SessionName, SessionRef,
+    Settings, Settlement, StepOutput, TenantName, Thaw, Timeouts, Vote, Xid, formats::codec,
 };
 
-/// A change of the ledger. It takes effect when it is applied, and not before.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A change of the ledger. It takes effect when it is applied, and not before. `formats/codec.rs` gives each its place in
+/// the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Sets the cluster's id, secret and settings: the first entry of a cluster. If it is repeated, it changes nothing.
     InitCluster { cluster: ClusterId, secret: Secret, settings: Settings },
@@ -30,8 +33,9 @@ pub enum Command {
         session: Option<SessionRef>,
         tenant: Option<TenantName>,
     },
-    /// Begins a saga: registers its steps and closes the list. Refused if another transaction holds its key.
-    Submit { xid: Xid, plan: SagaPlan, tenant: Option<TenantName> },
+    /// Begins a saga: registers its steps and closes the list. Refused if another transaction holds its key. With
+    /// `keep_aborted`, which needs cluster version 5, the saga keeps its key after ABORTED too.
+    Submit { xid: Xid, plan: SagaPlan, tenant: Option<TenantName>, keep_aborted: bool },
     /// Records a branch's vote, or that a step of a saga is done. Never begins a transaction.
     Vote { branch: BranchId, vote: Vote, reason: Option<Reason>, output: StepOutput },
     /// Aborts the transaction, unless it is decided or the decision is delegated.
@@ -46,7 +50,10 @@ pub enum Command {
     /// Records what the delegate has decided.
     Conclude { branch: BranchId, conclusion: Conclusion },
     /// Resolves a transaction or a branch by hand. Whatever may break atomicity needs `force`.
-    Resolve { xid: Xid, resolution: Resolution, note: OperatorNote, force: bool },
+    ///
+    /// With `seen`, it is refused with [`Refusal::Mismatch`] if the transaction is in another state, unless it repeats a
+    /// decision that took effect. That needs cluster version 5 and an entry of its own.
+    Resolve { xid: Xid, resolution: Resolution, note: OperatorNote, force: bool, seen: Option<Fingerprint> },
     /// Removes a decided transaction that an operator has seen.
     Forget { xid: Xid, note: OperatorNote, force: bool },
     /// Records how far the clocks of the majority are ahead of log time; negative if they are behind.
@@ -55,9 +62,26 @@ pub enum Command {
     ChangeSettings { based_on: u64, settings: Settings, note: OperatorNote, summary: String },
     /// Records an action of an operator or admin that is not in the log otherwise.
     Audit { note: OperatorNote, action: String },
+    /// Takes a restore to its next stage. [`Ledger::check_stage`](crate::Ledger::check_stage) explains a refusal. It needs
+    /// cluster version 5 and an entry of its own.
+    AdvanceRestore { stage: RestoreStage, note: OperatorNote, summary: String },
+    /// Decides a frozen transaction. [`Ledger::check_thaw`](crate::Ledger::check_thaw) explains a refusal. It needs cluster
+    /// version 5 and an entry of its own.
+    Thaw(Thaw),
+    /// Raises the cluster version to the format of its entry. A program that does not support the version cannot decode the
+    /// entry, and stops there. A cluster of version 1 takes its resources and timeouts from `configured`.
+    SetVersion { note: OperatorNote, configured: Option<(BTreeMap<ResourceName, String>, Timeouts)> },
+    /// Adds a remark to an open transaction. It takes effect before the other commands of its entry, which may begin or end
+    /// the transaction. An entry for a cluster version before 5 is encoded without it.
+    Remark { xid: Xid, remark: Remark },
 }
 
 impl Command {
+    /// Whether it has a place among the answers of its entry.
+    pub(crate) fn has_answer(&self) -> bool {
+        !matches!(self, Self::SetVersion { .. } | Self::Remark { .. })
+    }
+
     /// An upper bound of its size in an entry, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
@@ -99,6 +123,18 @@ impl Command {
                 Self::Conclude { conclusion: Conclusion::Committed(result), .. } => result.len(),
                 Self::Conclude { conclusion: Conclusion::Fenced(None), .. } => 0,
                 Self::Resolve { note, .. } | Self::Forget { note, .. } => note.who.len() + note.why.len(),
+                Self::AdvanceRestore { note, summary, .. } => note.who.len() + note.why.len() + summary.len(),
+                Self::Thaw(Thaw { branches, finished, note, .. }) => {
+                    let found: usize = branches.keys().map(|(_, resource)| FIXED + resource.as_str().len()).sum();
+                    Key::MAX_LEN + found + finished.len() * FIXED + note.who.len() + note.why.len()
+                }
+                Self::SetVersion { note, configured } => {
+                    let resources = configured.iter().flat_map(|(resources, _)| resources);
+                    let listed: usize =
+                        resources.map(|(name, address)| FIXED + name.as_str().len() + address.len()).sum();
+                    FIXED + listed + note.who.len() + note.why.len()
+                }
+                Self::Remark { remark, .. } => remark.size(),
             }
     }
 }
@@ -139,7 +175,7 @@ pub struct SettledItem {
 }
 
 /// A log entry: commands that are appended together. They are applied in order, at the same log time.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// The leader's log time when it created the entry. If an earlier entry has a later time, that time is used.
     pub at: LogTime,
@@ -217,6 +253,10 @@ pub enum Refusal {
     SagaTooLarge { what: String, limit: u64 },
     #[error("saga {holder} holds this idempotency key, and has other steps: use another key, or the same steps")]
     KeyMismatch { holder: Xid },
+    #[error(
+        "FROZEN: the cluster was restored from a backup, and this work waits for an admin: see `verdict restore status`"
+    )]
+    Frozen,
 }
 
 /// An entry that cannot be decoded.
@@ -231,31 +271,27 @@ pub enum DecodeError {
 }
 
 impl Entry {
-    /// The format version that [`Entry::encode`] writes.
-    pub const VERSION: u8 = 4;
-
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        codec::encode(ClusterVersion::V4, self)
-    }
-
-    /// Reads the time and the commands of an entry of any format. To apply it, use [`VersionedEntry::decode`].
-    ///
-    /// # Errors
-    /// A [`DecodeError`] if the entry has a newer format version or is malformed.
-    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        VersionedEntry::decode(bytes).map(|versioned| versioned.entry)
+    /// Its remarks in the order in which they are stored and applied: `keep_aborted` comes last.
+    pub(crate) fn remarks(&self) -> impl Iterator<Item = (Xid, &Remark)> {
+        let remarks = self.commands.iter().filter_map(|command| match command {
+            Command::Remark { xid, remark } => Some((*xid, remark)),
+            _ => None,
+        });
+        remarks.chain(self.commands.iter().filter_map(|command| match command {
+            Command::Submit { xid, keep_aborted: true, .. } => Some((*xid, &Remark::KeepAborted)),
+            _ => None,
+        }))
     }
 }
 
-/// Encodes the answers to the commands of an entry, in order.
+/// Encodes the answers of an entry for its proposer, which runs in the same process. They are never stored or sent.
 #[must_use]
-pub fn encode_answers(answers: &[Answer]) -> Bytes {
+pub fn encode_response(answers: &[Answer]) -> Bytes {
     postcard::to_allocvec(answers).expect("answers have no unserializable value").into()
 }
 
 /// # Errors
-/// A [`DecodeError`] for bytes that [`encode_answers`] did not write.
-pub fn decode_answers(bytes: &[u8]) -> Result<Vec<Answer>, DecodeError> {
+/// A [`DecodeError`] for bytes that [`encode_response`] did not write.
+pub fn decode_response(bytes: &[u8]) -> Result<Vec<Answer>, DecodeError> {
     Ok(postcard::from_bytes(bytes)?)
 }

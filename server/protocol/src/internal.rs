@@ -1,7 +1,11 @@
 //! The types that the crates of Verdict share among themselves. They are not offered to users: any release may change
-//! or remove them.
+//! or remove them. Where the crate's root has a type of the same name, that one is a frozen copy for released programs.
 
 pub use crate::{
+    command::{Answer, Command, Entry, Refusal, decode_response, encode_response},
+    coordinator::{Coordinator, Effect, Event, Reply, Request},
+    formats::{codec::VersionedEntry, upgrade::apply_versioned},
+    ledger::{Applied, apply, refusal_of_new},
     resource::{Endpoint, ResourceKind},
     saga::built_in::timer_delay_ms,
 };

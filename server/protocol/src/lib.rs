@@ -21,37 +21,30 @@ mod formats;
 pub mod internal;
 mod ledger;
 mod log_clock;
-mod operation;
 mod released;
 mod resource;
 mod restore;
 mod saga;
 mod secret;
 
-pub use command::{
-    Answer, ClientVote, Command, DecodeError, Entry, ListedBranch, NewBranch, Refusal, SettledItem, decode_answers,
-    encode_answers,
-};
+pub use command::{ClientVote, DecodeError, ListedBranch, NewBranch, SettledItem};
 pub use coordinator::{
-    Anomaly, Blocker, CallToken, Coordinator, CoordinatorStats, Effect, Event, KEEP_EARLY_VOTES_MS, ProposalId, Reply,
-    ReplyWhen, Request,
+    Anomaly, Blocker, CallToken, CoordinatorStats, KEEP_EARLY_VOTES_MS, ProposalId, ReplyWhen,
     backoff::{Backoff, FIRST_RETRY_MS, MAX_RETRY_MS},
     scheduler::{MAX_BURST, MAX_RESUMED, MAX_UNANSWERED, MAX_WAITING},
     voting::{COLLECT_VOTES_AFTER_FAILOVER_MS, COLLECT_VOTES_MS},
 };
 pub use duration::{format_duration, parse_duration};
 pub use formats::{
-    codec::VersionedEntry,
     digest::Digester,
     snapshot::{DecodedSnapshot, LedgerSnapshot, SectionBody, SnapshotError},
     version::ClusterVersion,
 };
 pub use ledger::{
-    Applied, Branch, Change, Instruction, Ledger, Limit, OpenTransaction, Phase, Recorded, Rules, Settings, Status,
-    Step, Tenant, Timeouts, Token, Transition, fingerprint::Fingerprint,
+    Branch, Change, Instruction, Ledger, Limit, OpenTransaction, Phase, Recorded, Rules, Settings, Status, Step,
+    Tenant, Timeouts, Token, Transition, fingerprint::Fingerprint,
 };
 pub use log_clock::LogClock;
-pub use operation::Operation;
 pub use released::*;
 pub use restore::{
     backup::{Backup, BackupError},

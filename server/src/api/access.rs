@@ -6,7 +6,10 @@
 use std::sync::Arc;
 
 use tonic::Request;
-use verdict_protocol::{Caller, RestoreStage, Role, Settings, internal::ResourceKind};
+use verdict_protocol::{
+    Caller, RestoreStage, Role, Settings,
+    internal::{Refusal, ResourceKind},
+};
 
 use super::{context::ApiContext, error::ApiError, expectations::Expectations};
 
@@ -136,7 +139,7 @@ impl ApiContext {
         } else if caller.role != Role::Admin && self.group.read(|ledger, _| ledger.awaits_stage(RestoreStage::Resumed))
         {
             // The caller may have been blocked after the backup.
-            return Err(ApiError::Frozen);
+            return Err(Refusal::Frozen.into());
         } else {
             return Ok(());
         };

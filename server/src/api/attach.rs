@@ -10,7 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 use tracing::{debug, info, warn};
 use verdict_proto::v1::{Down, Up, Welcome};
-use verdict_protocol::{Event, ResourceName, Role};
+use verdict_protocol::{ResourceName, Role, internal::Event};
 
 use super::{
     access::{self, Credentials},

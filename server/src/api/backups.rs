@@ -10,7 +10,10 @@ use verdict_proto::v1::{
     AdvanceRestoreRequest, BackupChunk, BackupRequest, GetRestoreRequest, ListFrozenRequest, ListFrozenResponse,
     ResourceError, RestoreStatus, ThawRequest, backups_server::Backups, restore_status::Stage,
 };
-use verdict_protocol::{Backup, Ledger, Operation, Refusal, RestoreError, RestoreStage};
+use verdict_protocol::{
+    Backup, Ledger, RestoreError, RestoreStage,
+    internal::{Command, Refusal},
+};
 use verdict_raft_log::spawn_blocking;
 
 use super::{Services, access::Credentials, call::Call, context::ApiContext, error::ApiError, routing::LeaderCall};
@@ -109,7 +112,7 @@ impl LeaderCall for AdvanceRestoreRequest {
                     summary += &format!(", wrote off {resource}");
                 }
             }
-            api.operate(Operation::AdvanceRestore { stage, note, summary }, |ledger| ledger.check_stage(stage)).await?;
+            api.operate(Command::AdvanceRestore { stage, note, summary }, |ledger| ledger.check_stage(stage)).await?;
         }
         let unread = if stage == RestoreStage::Resumed { unread(api.survey().await?.0) } else { Vec::new() };
         Ok(RestoreStatus { unread, ..api.restore_status() })
@@ -184,11 +187,11 @@ impl ApiContext {
     /// The ledger's refusals have no text for a restore, so `check` explains them.
     pub(super) async fn operate(
         &self,
-        operation: Operation,
+        command: Command,
         check: impl Fn(&Ledger) -> Result<(), RestoreError>,
     ) -> Result<(), ApiError> {
         self.group.read(|ledger, _| check(ledger))?;
-        if self.group.propose_operation(&self.replica, operation).await == Some(Ok(())) {
+        if self.group.propose_alone(&self.replica, command).await == Some(Ok(())) {
             return Ok(());
         }
         self.group.read(|ledger, _| check(ledger))?;

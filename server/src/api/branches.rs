@@ -11,7 +11,10 @@ use verdict_proto::v1::{
     BranchInstruction, InquireRequest, PrepareResponse, ReportSettledRequest, ReportSettledResponse, Up, VoteRequest,
     branches_server::Branches,
 };
-use verdict_protocol::{self as protocol, BranchId, Instruction, OpenTransaction, Phase, Refusal, Reply};
+use verdict_protocol::{
+    BranchId, Instruction, OpenTransaction, Phase,
+    internal::{self, Refusal, Reply},
+};
 
 use super::{
     access::Credentials, attach::CallStream, call::Call, context::ApiContext, error::ApiError, routing::LeaderCall,
@@ -62,7 +65,7 @@ impl LeaderCall for VoteRequest {
         let voted = Voted::from_wire(PrepareResponse { vote, reason, result, no_confirm });
         let Voted { vote, reason, output } = voted.map_err(|error| ApiError::Invalid(error.to_string()))?;
         api.check_credential(branch, &credential)?;
-        api.instruct(branch, protocol::Request::Vote { branch, vote, reason, output }).await
+        api.instruct(branch, internal::Request::Vote { branch, vote, reason, output }).await
     }
 }
 
@@ -85,7 +88,7 @@ impl LeaderCall for ReportSettledRequest {
         if api.group.read(|ledger, _| ledger.outcome(xid)).is_none() {
             api.read_barrier().await?;
         }
-        let reply = api.request(protocol::Request::ReportSettled { xid, branches }).await?;
+        let reply = api.request(internal::Request::ReportSettled { xid, branches }).await?;
         if matches!(reply, Reply::Done { .. }) { Ok(ReportSettledResponse {}) } else { Err(ApiError::Interrupted) }
     }
 }
@@ -103,7 +106,7 @@ impl LeaderCall for InquireRequest {
         }
         // Afterwards, because a former leader may not know whose branch it is.
         api.check_branch(branch)?;
-        api.instruct(branch, protocol::Request::Inquire { branch, held_ms: self.held_ms }).await
+        api.instruct(branch, internal::Request::Inquire { branch, held_ms: self.held_ms }).await
     }
 }
 
@@ -121,7 +124,7 @@ impl ApiContext {
     }
 
     /// Returns what the branch has to do after the request.
-    async fn instruct(&self, branch: BranchId, request: protocol::Request) -> Result<BranchInstruction, ApiError> {
+    async fn instruct(&self, branch: BranchId, request: internal::Request) -> Result<BranchInstruction, ApiError> {
         let Reply::Instruction { order, .. } = self.request(request).await? else { return Err(ApiError::Interrupted) };
         // The leader sends a step its outcome. So one that waits in a long saga has no reason to ask often.
         let now = self.group.now();

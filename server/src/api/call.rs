@@ -6,8 +6,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use verdict_proto::v1;
 use verdict_protocol::{
-    self as protocol, BranchId, Caller, Key, OperatorNote, Refusal, ResourceName, Role, SessionRef, Tenant, TenantName,
+    self as protocol, BranchId, Caller, Key, OperatorNote, ResourceName, Role, SessionRef, Tenant, TenantName,
     Timeouts, Xid,
+    internal::{self, Refusal},
 };
 
 use super::{access, context::ApiContext, error::ApiError, wire};
@@ -225,7 +226,7 @@ impl<'a> Call<'a> {
     pub(super) async fn record_action(&self, action: String) {
         let who = self.caller.map_or_else(|| "somebody without a certificate".to_owned(), Caller::to_string);
         let note = OperatorNote { who, why: String::new() };
-        drop(timeout(AUDIT_TIMEOUT, self.request(protocol::Request::Audit { note, action })).await);
+        drop(timeout(AUDIT_TIMEOUT, self.request(internal::Request::Audit { note, action })).await);
     }
 
     /// Records that an operator or admin did what clients do too.

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::sync::Semaphore;
-use verdict_protocol::{Refusal, Remark, Reply, Request};
+use verdict_protocol::internal::{Reply, Request};
 use verdict_raft_log::{NodeId, Replica};
 
 use super::{call::TenantCalls, error::ApiError, peer::RefusedNodes, readiness::Readiness};
@@ -44,10 +44,6 @@ pub(crate) struct ApiContext {
 impl ApiContext {
     /// Gives a request to the coordinator and waits for the reply. Refusals and lost leadership are errors.
     pub(super) async fn request(&self, request: Request) -> Result<Reply, ApiError> {
-        self.request_with(request, None).await
-    }
-
-    pub(super) async fn request_with(&self, request: Request, remark: Option<Remark>) -> Result<Reply, ApiError> {
         let refuse = |busy| match busy {
             Busy::Calls => self.too_many_calls(),
             Busy::Log => ApiError::Congested("the cluster".to_owned()),
@@ -55,10 +51,7 @@ impl ApiContext {
             Busy::Bytes(limit) => ApiError::TooManyBytes { limit },
             Busy::Result(problem) => ApiError::Invalid(format!("the step is not recorded as done: {problem}")),
         };
-        match self.group.request_with(request, remark).await.map_err(refuse)? {
-            Reply::Refused(Refusal::FROZEN) if self.group.read(|ledger, _| ledger.restore_stage().is_some()) => {
-                Err(ApiError::Frozen)
-            }
+        match self.group.request(request).await.map_err(refuse)? {
             Reply::Refused(refusal) => Err(ApiError::Refused(refusal)),
             Reply::Interrupted => Err(self.stopped().unwrap_or(ApiError::Interrupted)),
             Reply::NotLeader => Err(self.no_leader()),

@@ -4,7 +4,7 @@ use thiserror::Error;
 use tonic::{Code, Status};
 use verdict_client::{Caller, wire};
 use verdict_proto::v1::{ErrorDetail, error_detail::Code as Detail};
-use verdict_protocol::{MAX_RETRY_MS, Refusal, SessionName, TenantName, Xid};
+use verdict_protocol::{MAX_RETRY_MS, SessionName, TenantName, Xid, internal::Refusal};
 use verdict_raft_log::{NodeId, ReadError, TransferError};
 
 /// When a client should call again during an election, in milliseconds.
@@ -19,10 +19,6 @@ pub(crate) enum ApiError {
     NoLeader,
     #[error("the leader was lost during this call, which may or may not have taken effect: call again")]
     Interrupted,
-    #[error(
-        "FROZEN: the cluster was restored from a backup, and this work waits for an admin: see `verdict restore status`"
-    )]
-    Frozen,
     #[error("{0}")]
     Invalid(String),
     #[error(transparent)]
@@ -115,7 +111,6 @@ impl ApiError {
             | Self::NoSuchResource(_)
             | Self::NoHello
             | Self::OutdatedPreview
-            | Self::Frozen
             | Self::NotAllowed { .. }
             | Self::TooManyStreams { .. } => false,
         }
@@ -133,8 +128,6 @@ impl ApiError {
             Self::NoLeader => (Code::Unavailable, Detail::NotLeader, ELECTION_MS),
             Self::Interrupted => (Code::Unavailable, Detail::Interrupted, 0),
             Self::SessionWaits { .. } => (Code::FailedPrecondition, Detail::Interrupted, OVERLOAD_MS),
-            // Clients must assume that the call may have taken effect: in the lost cluster.
-            Self::Frozen => (Code::Unavailable, Detail::Interrupted, OVERLOAD_MS),
             Self::Invalid(_) => (Code::InvalidArgument, Detail::Invalid, 0),
             Self::Refused(refusal) => refused(&refusal),
             Self::Congested(_)
@@ -170,6 +163,8 @@ fn refused(refusal: &Refusal) -> (Code, Detail, u64) {
         Refusal::UnknownTransaction => (Code::NotFound, Detail::UnknownTransaction, 0),
         Refusal::UnknownBranch => (Code::NotFound, Detail::UnknownBranch, 0),
         Refusal::NotInitialized => (Code::Unavailable, Detail::NotLeader, ELECTION_MS),
+        // Clients must assume that the call may have taken effect: in the lost cluster.
+        Refusal::Frozen => (Code::Unavailable, Detail::Interrupted, OVERLOAD_MS),
         Refusal::Forbidden { .. } => (Code::PermissionDenied, Detail::Forbidden, 0),
         Refusal::InvalidStep { .. } | Refusal::SenderNeedsPivot | Refusal::SagaTooLarge { .. } => {
             (Code::InvalidArgument, Detail::Invalid, 0)

@@ -7,7 +7,7 @@ use verdict_proto::{
     peer::v1::MemberState,
     v1::{ChangeMembersRequest, ChangeMembersResponse, NodeAddress},
 };
-use verdict_protocol::{ClusterVersion, OperatorNote, Request};
+use verdict_protocol::{ClusterVersion, OperatorNote, internal::Request};
 use verdict_raft_log::{MemberChange, MembersError, NodeId};
 
 use super::{call::Call, context::ApiContext, error::ApiError, routing::LeaderCall};

@@ -17,8 +17,8 @@ use verdict_proto::v1::{
     TransactionStatus, TransferLeaderRequest, TransferLeaderResponse, operator_server::Operator,
 };
 use verdict_protocol::{
-    self as protocol, BranchId, Caller, ClusterVersion, Instruction, Operation, Refusal, ResourceName, Role, State,
-    internal::ResourceKind,
+    self as protocol, BranchId, Caller, ClusterVersion, Instruction, ResourceName, Role, State,
+    internal::{self, Command, Refusal, ResourceKind},
 };
 use verdict_raft_log::NodeId;
 
@@ -144,7 +144,7 @@ impl LeaderCall for ResolveRequest {
         let word = api.note(self.word)?;
         let resolution = wire::resolution(self.resolution).map_err(ApiError::Invalid)?;
         warn!(%xid, ?resolution, %word, force = self.force, "an operator asked to resolve a transaction");
-        api.change(xid, protocol::Request::Resolve { xid, resolution, note: word, force: self.force }).await
+        api.change(xid, internal::Request::Resolve { xid, resolution, note: word, force: self.force }).await
     }
 }
 
@@ -165,10 +165,12 @@ impl LeaderCall for ResolveUnchangedRequest {
         }
         let _permit = api.calls.try_acquire().map_err(|_| api.too_many_calls())?;
         warn!(%xid, ?resolution, word = %note, force, "an operator asked to resolve a transaction");
-        let operation = Operation::Resolve { xid, resolution, note, force, seen: self.seen.into() };
-        match api.group.propose_operation(&api.replica, operation).await.ok_or(ApiError::Interrupted)? {
+        let command = Command::Resolve { xid, resolution, note, force, seen: Some(self.seen.into()) };
+        match api.group.propose_alone(&api.replica, command).await.ok_or(ApiError::Interrupted)? {
             Ok(()) => Ok(api.status(xid)),
             Err(Refusal::Mismatch) => Err(ApiError::OutdatedPreview),
+            // This call reports a frozen transaction as the released nodes do.
+            Err(Refusal::Frozen) => Err(Refusal::NotInitialized.into()),
             Err(refusal) => Err(refusal.into()),
         }
     }
@@ -183,7 +185,7 @@ impl LeaderCall for ForgetRequest {
         let xid = wire::xid(&self.xid).map_err(ApiError::Invalid)?;
         let word = api.note(self.word)?;
         warn!(%xid, %word, force = self.force, "an operator asked to forget a transaction");
-        api.change(xid, protocol::Request::Forget { xid, note: word, force: self.force }).await
+        api.change(xid, internal::Request::Forget { xid, note: word, force: self.force }).await
     }
 }
 
@@ -195,7 +197,7 @@ impl LeaderCall for RetryRequest {
     async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
         let xid = wire::xid(&self.xid).map_err(ApiError::Invalid)?;
         api.record_action(format!("retried {xid}")).await;
-        api.change(xid, protocol::Request::Retry { xid }).await
+        api.change(xid, internal::Request::Retry { xid }).await
     }
 }
 

@@ -11,7 +11,7 @@ use verdict_client::{
     wire::{self, LEADER, LEADER_ADDRESS},
 };
 use verdict_proto::peer::v1::{ForwardError, ForwardReply, forward_reply};
-use verdict_protocol::Refusal;
+use verdict_protocol::internal::Refusal;
 use verdict_raft_log::NodeId;
 
 use super::{access::Credentials, call::Call, context::ApiContext, error::ApiError};

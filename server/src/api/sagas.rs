@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use verdict_client::wire::{FromWire as _, ToWire};
 use verdict_proto::v1::{self, RunSagaRequest, SagaRequest, TransactionStatus};
 use verdict_protocol::{
-    self as protocol, ClusterVersion, NewBranch, PlannedStep, Refusal, Remark, ReplyWhen, ResourceName, RetryPolicy,
-    SagaPlan, Settings, StepKind, StepOrder, Xid, format_duration,
-    internal::{ResourceKind, timer_delay_ms},
+    ClusterVersion, NewBranch, PlannedStep, ReplyWhen, ResourceName, RetryPolicy, SagaPlan, Settings, StepKind,
+    StepOrder, Xid, format_duration,
+    internal::{self, Refusal, ResourceKind, timer_delay_ms},
 };
 
 use super::{call::Call, error::ApiError, routing::LeaderCall, wire};
@@ -21,7 +21,7 @@ impl LeaderCall for RunSagaRequest {
     type Reply = TransactionStatus;
 
     async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
-        run(api, self, None).await
+        run(api, self, false).await
     }
 }
 
@@ -38,11 +38,11 @@ impl LeaderCall for SagaRequest {
         if self.keep_aborted && api.group.version() < ClusterVersion::V5 {
             return Err(ApiError::NeedsUpgrade("keep_aborted: run `verdict cluster upgrade` first".to_owned()));
         }
-        run(api, saga, self.keep_aborted.then_some(Remark::KeepAborted)).await
+        run(api, saga, self.keep_aborted).await
     }
 }
 
-async fn run(api: &Call<'_>, wire: RunSagaRequest, remark: Option<Remark>) -> Result<TransactionStatus, ApiError> {
+async fn run(api: &Call<'_>, wire: RunSagaRequest, keep_aborted: bool) -> Result<TransactionStatus, ApiError> {
     let xid = wire::xid(&wire.xid).map_err(ApiError::Invalid)?;
     let reply_when = match v1::ReplyWhen::try_from(wire.reply_when) {
         Ok(v1::ReplyWhen::Decision) => ReplyWhen::Decided,
@@ -53,10 +53,10 @@ async fn run(api: &Call<'_>, wire: RunSagaRequest, remark: Option<Remark>) -> Re
     let plan = plan(api, xid, wire).map_err(ApiError::Invalid)?;
     let key = plan.key.clone();
     let tenant = api.tenant.clone();
-    match api.change_with(xid, protocol::Request::Submit { xid, plan, tenant, reply_when }, remark).await {
+    match api.change(xid, internal::Request::Submit { xid, plan, tenant, keep_aborted, reply_when }).await {
         // The same saga, submitted earlier under another xid.
         Err(ApiError::Refused(Refusal::KeyTaken { holder })) => {
-            match api.request(protocol::Request::Await { xid: holder, reply_when }).await {
+            match api.request(internal::Request::Await { xid: holder, reply_when }).await {
                 // The key is kept longer than the outcome.
                 Ok(_) | Err(ApiError::Refused(Refusal::Expired)) => {
                     Ok(with_long_results(api, holder, api.status_of_key(key.as_ref(), holder)))

@@ -5,7 +5,10 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 use verdict_proto::v1::{OpenSessionRequest, OpenSessionResponse, sessions_server::Sessions};
-use verdict_protocol::{self as protocol, BranchId, Reply, SessionName};
+use verdict_protocol::{
+    BranchId, SessionName,
+    internal::{self, Reply},
+};
 
 use super::{call::Call, context::ApiContext, error::ApiError, routing::LeaderCall, wire};
 
@@ -34,7 +37,7 @@ impl LeaderCall for OpenSessionRequest {
         let name = SessionName::try_from(self.name).map_err(|error| ApiError::Invalid(format!("name: {error}")))?;
         let name = api.session_name(name);
         let instance = wire::instance(&self.instance).map_err(ApiError::Invalid)?;
-        let request = api.request(protocol::Request::OpenSession { name: name.clone(), instance });
+        let request = api.request(internal::Request::OpenSession { name: name.clone(), instance });
         let Ok(reply) = timeout(MAX_WAIT, request).await else { return Err(api.session_waits(&name)) };
         let Reply::Session { epoch } = reply? else { return Err(ApiError::Interrupted) };
         Ok(OpenSessionResponse { epoch })

@@ -6,7 +6,7 @@ use verdict_proto::v1::{
     ChangeSettingsRequest, ChangeSettingsResponse, ClusterSettings, GetSettingsRequest, ListAuditRequest,
     ListAuditResponse,
 };
-use verdict_protocol::{self as protocol, Reply, internal::ResourceKind};
+use verdict_protocol::internal::{self, Reply, ResourceKind};
 
 use super::{
     call::{Call, page_size},
@@ -61,7 +61,7 @@ impl LeaderCall for ChangeSettingsRequest {
             });
         }
         let summary = changes.join("; ");
-        let request = protocol::Request::ChangeSettings {
+        let request = internal::Request::ChangeSettings {
             based_on: self.version,
             settings: Box::new(wanted),
             note: note.clone(),

@@ -4,7 +4,9 @@ use verdict_client::wire::{FromWire as _, ToWire as _};
 use verdict_proto::v1::{
     FrozenBranch, FrozenTransaction, ListFrozenRequest, ListFrozenResponse, RestoreStatus, ThawRequest, frozen_branch,
 };
-use verdict_protocol::{Evidence, FoundBranches, Ledger, Operation, Outcome, ResourceName, RestoreError, Thaw, Xid};
+use verdict_protocol::{
+    Evidence, FoundBranches, Ledger, Outcome, ResourceName, RestoreError, Thaw, Xid, internal::Command,
+};
 
 use super::{backups::unread, call::Call, error::ApiError, routing::LeaderCall, wire};
 use crate::participants::keep_only_at;
@@ -87,7 +89,7 @@ impl LeaderCall for ThawRequest {
                 return Err(ApiError::Invalid(text));
             }
         }
-        api.operate(Operation::Thaw(thaw.clone()), |ledger| ledger.check_thaw(&thaw).map(drop)).await?;
+        api.operate(Command::Thaw(thaw.clone()), |ledger| ledger.check_thaw(&thaw).map(drop)).await?;
         Ok(RestoreStatus { unread: unread(survey), ..api.restore_status() })
     }
 }

@@ -10,8 +10,8 @@ use verdict_proto::v1::{
     RollbackRequest, RunSagaRequest, TransactionStatus, WatchRequest, transactions_server::Transactions,
 };
 use verdict_protocol::{
-    self as protocol, BranchId, BranchNumber, Key, Ledger, OpenTransaction, Reason, ReasonCode, Refusal, ResourceName,
-    Xid,
+    self as protocol, BranchId, BranchNumber, Key, Ledger, OpenTransaction, Reason, ReasonCode, ResourceName, Xid,
+    internal::{self, Refusal},
 };
 
 use super::{
@@ -81,7 +81,7 @@ impl LeaderCall for BeginRequest {
         let key = api.key(self.key).map_err(ApiError::Invalid)?;
         let session = api.session(self.session).map_err(ApiError::Invalid)?;
         let tenant = api.tenant.clone();
-        let begin = protocol::Request::Begin { xid, timeout_ms, key: key.clone(), session, tenant };
+        let begin = internal::Request::Begin { xid, timeout_ms, key: key.clone(), session, tenant };
         match api.change(xid, begin).await {
             Err(ApiError::Refused(Refusal::KeyTaken { holder })) => Ok(api.status_of_key(key.as_ref(), holder)),
             result => result,
@@ -107,7 +107,7 @@ impl LeaderCall for EnlistRequest {
         let timeout_ms = api.timeout_ms(0)?;
         let numbers: Vec<_> = branches.iter().map(|branch| branch.number).collect();
         let status = api
-            .change(xid, protocol::Request::Enlist { xid, branches, timeout_ms, tenant: api.tenant_for(xid) })
+            .change(xid, internal::Request::Enlist { xid, branches, timeout_ms, tenant: api.tenant_for(xid) })
             .await?;
         Ok(api.with_credentials(status, xid, numbers))
     }
@@ -138,8 +138,9 @@ impl LeaderCall for CommitRequest {
         {
             return Err(api.abort_refused(xid, refusal).await);
         }
-        let find_refusal =
-            |ledger: &Ledger, _: &_| ledger.refusal_of_new(xid, &branches, session.as_ref(), tenant.as_ref());
+        let find_refusal = |ledger: &Ledger, _: &_| {
+            internal::refusal_of_new(ledger, xid, &branches, session.as_ref(), tenant.as_ref())
+        };
         if let Some(refusal) = api.group.read(find_refusal) {
             let error = api.abort_refused(xid, refusal.clone()).await;
             let is_recorded = matches!(&error, ApiError::Refused(recorded) if *recorded == refusal);
@@ -148,7 +149,7 @@ impl LeaderCall for CommitRequest {
                 return Err(error);
             }
         }
-        let commit = protocol::Request::Commit { xid, branches, vote_timeout_ms, delegate, session, tenant };
+        let commit = internal::Request::Commit { xid, branches, vote_timeout_ms, delegate, session, tenant };
         let status = api.change(xid, commit).await?;
         Ok(api.with_credentials(status, xid, with_vote))
     }
@@ -165,7 +166,7 @@ impl LeaderCall for RollbackRequest {
         api.record_intervention(|| format!("asked to cancel {xid}")).await;
         let text = if self.reason.is_empty() { "the client rolled back".to_owned() } else { self.reason };
         let reason = Reason::new(ReasonCode::Rollback, text);
-        api.change(xid, protocol::Request::Rollback { xid, reason }).await
+        api.change(xid, internal::Request::Rollback { xid, reason }).await
     }
 }
 
@@ -178,7 +179,7 @@ impl LeaderCall for GetRequest {
         let xid = wire::xid(&self.xid).map_err(ApiError::Invalid)?;
         api.read_barrier().await?;
         if api.group.read(|ledger, _| ledger.has_unrecorded_expiry(xid)) {
-            api.request(protocol::Request::Inquire { branch: BranchId { xid, number: 0 }, held_ms: 0 }).await?;
+            api.request(internal::Request::Inquire { branch: BranchId { xid, number: 0 }, held_ms: 0 }).await?;
         }
         if api.is_foreign(xid) {
             let state = wire::state(protocol::State::Unknown).into();
@@ -252,18 +253,9 @@ impl LeaderCall for ListRequest {
 
 impl Call<'_> {
     /// Requests a change and returns the transaction's status after it.
-    pub(super) async fn change(&self, xid: Xid, request: protocol::Request) -> Result<TransactionStatus, ApiError> {
-        self.change_with(xid, request, None).await
-    }
-
-    pub(super) async fn change_with(
-        &self,
-        xid: Xid,
-        request: protocol::Request,
-        remark: Option<protocol::Remark>,
-    ) -> Result<TransactionStatus, ApiError> {
-        let enlists = matches!(request, protocol::Request::Enlist { .. });
-        match self.request_with(request, remark).await {
+    pub(super) async fn change(&self, xid: Xid, request: internal::Request) -> Result<TransactionStatus, ApiError> {
+        let enlists = matches!(request, internal::Request::Enlist { .. });
+        match self.request(request).await {
             // The ledger takes an aborted transaction without a tenant for that of another one.
             Err(ApiError::Refused(Refusal::UnknownTransaction))
                 if self.tenant.is_some() && self.group.read(|ledger, _| ledger.is_unclaimed(xid)) =>
@@ -298,7 +290,7 @@ impl Call<'_> {
         }
         let code = if refusal == Refusal::Fenced { ReasonCode::Fenced } else { ReasonCode::Limit };
         let reason = Reason::new(code, refusal.to_string());
-        self.request(protocol::Request::Rollback { xid, reason }).await.err().unwrap_or(refusal.into())
+        self.request(internal::Request::Rollback { xid, reason }).await.err().unwrap_or(refusal.into())
     }
 }
 

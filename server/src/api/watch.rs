@@ -9,7 +9,7 @@ use tokio::{
 };
 use tonic::{Response, Status};
 use verdict_proto::v1::{Gap, Mark, WatchEvent, WatchRequest, watch_event::Event};
-use verdict_protocol::{Refusal, Role, TenantName, Transition};
+use verdict_protocol::{Role, TenantName, Transition, internal::Refusal};
 
 use super::{
     access::Credentials,

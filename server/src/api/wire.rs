@@ -3,9 +3,10 @@
 use verdict_client::wire::{FromWire as _, ToWire as _};
 use verdict_proto::v1;
 use verdict_protocol::{
-    Blocker, Branch, BranchId, ClientVote, Coordinator, Credential, Instance, Instruction, Key, Ledger, ListedBranch,
-    LogTime, NewBranch, OpenTransaction, OperatorNote, Outcome, Recorded, Resolution, ResourceName, Rules, SessionName,
-    SessionRef, Settlement, State, Step, StepKind, Transition, Xid, internal::ResourceKind,
+    Blocker, Branch, BranchId, ClientVote, Credential, Instance, Instruction, Key, Ledger, ListedBranch, LogTime,
+    NewBranch, OpenTransaction, OperatorNote, Outcome, Recorded, Resolution, ResourceName, Rules, SessionName,
+    SessionRef, Settlement, State, Step, StepKind, Transition, Xid,
+    internal::{Coordinator, ResourceKind},
 };
 
 use super::call::Call;

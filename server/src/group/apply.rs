@@ -4,7 +4,8 @@ use std::{mem, sync::Arc};
 
 use bytes::Bytes;
 use verdict_protocol::{
-    Applied, DecodedSnapshot, Event, LedgerSnapshot, LogTime, SagaRecord, VersionedEntry, Xid, encode_answers,
+    DecodedSnapshot, LedgerSnapshot, LogTime, SagaRecord, Xid,
+    internal::{Applied, Event, VersionedEntry, apply_versioned, encode_response},
 };
 use verdict_raft_log::{DecodeError, Position, Section, StateMachine};
 
@@ -30,7 +31,7 @@ impl Group {
         let mut state = self.lock();
         let (was_initialized, version) = (state.ledger.cluster().is_some(), state.ledger.settings_version());
         let (cluster_version, period) = (state.ledger.version(), digests::period(&state.ledger));
-        let mut applied = state.ledger.apply_versioned(position.index, entry);
+        let mut applied = apply_versioned(&mut state.ledger, position.index, entry);
         for (xid, results) in state.ledger.take_long_results() {
             state.long_results.insert(xid, results);
         }
@@ -71,7 +72,7 @@ impl StateMachine for LedgerStateMachine {
             sagas.iter().for_each(|(xid, saga)| history.record_saga(*xid, saga_details::for_history(saga)));
             history.record(position.index, at, applied.ended, applied.actions);
         }
-        Ok(encode_answers(&applied.answers))
+        Ok(encode_response(&applied.answers))
     }
 
     fn snapshot(&mut self) -> Self::Snapshot {

@@ -5,7 +5,10 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::MutexGuard;
 use tracing::{error, warn};
 use verdict_participant::{OnePhase, Prepare, Settle};
-use verdict_protocol::{Anomaly, ClusterVersion, Coordinator, Effect, Event, StepContext};
+use verdict_protocol::{
+    Anomaly, ClusterVersion, StepContext,
+    internal::{Coordinator, Effect, Event},
+};
 
 use super::{Group, GroupState};
 use crate::participants::Message;

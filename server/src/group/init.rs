@@ -5,7 +5,8 @@ use std::{mem, sync::Arc, time::Duration};
 use tokio::time::sleep;
 use tracing::warn;
 use verdict_protocol::{
-    ClusterId, ClusterVersion, Command, Limit, ProposalId, Secret, Settings, Timeouts, internal::ResourceKind,
+    ClusterId, ClusterVersion, Limit, ProposalId, Secret, Settings, Timeouts,
+    internal::{Command, ResourceKind},
 };
 use verdict_raft_log::Replica;
 

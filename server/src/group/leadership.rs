@@ -4,7 +4,7 @@ use std::{mem, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
-use verdict_protocol::{Event, Settings};
+use verdict_protocol::{Settings, internal::Event};
 use verdict_raft_log::{NodeId, Replica};
 
 use super::Group;

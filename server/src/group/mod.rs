@@ -37,8 +37,9 @@ use tokio::{
 };
 use verdict_client::Stamp;
 use verdict_protocol::{
-    BranchId, CallToken, ClusterVersion, Coordinator, Ledger, LogClock, LogTime, Reply, ResourceName, RestoreStage,
-    Settlement, StepResult, Xid,
+    BranchId, CallToken, ClusterVersion, Ledger, LogClock, LogTime, ResourceName, RestoreStage, Settlement, StepResult,
+    Xid,
+    internal::{Coordinator, Reply},
 };
 use verdict_raft_log::NodeId;
 
@@ -100,7 +101,7 @@ struct GroupState {
     remarks: Remarks,
     /// How many bytes of payloads and results open transactions may have before new work is refused.
     max_open_bytes: usize,
-    /// When the coordinator wants an [`Event::TimerFired`](verdict_protocol::Event::TimerFired).
+    /// When the coordinator wants an [`Event::TimerFired`](verdict_protocol::internal::Event::TimerFired).
     wake_at: Option<LogTime>,
 }
 

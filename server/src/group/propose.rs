@@ -6,8 +6,8 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{debug, error};
 use verdict_protocol::{
-    Answer, ClusterVersion, Command, Entry, Event, LogTime, ProposalId, Remark, SettledItem, VersionedEntry, Xid,
-    decode_answers,
+    ClusterVersion, LogTime, ProposalId, Remark, SettledItem, Xid,
+    internal::{Answer, Command, Entry, Event, VersionedEntry, decode_response},
 };
 use verdict_raft_log::{ProposeError, Replica};
 
@@ -75,10 +75,7 @@ impl Group {
         settlements.sort_by_key(|(order, _)| *order);
         let settlements = settlements.into_iter().map(|(_, item)| item).collect();
         let initial = state.initial_version.filter(|_| state.ledger.cluster().is_none());
-        let remarks = state.remarks.take(|wanted| {
-            let mut later = state.proposals.iter().flat_map(|proposal| &proposal.commands);
-            later.any(|command| matches!(command, Command::Submit { xid, .. } if *xid == wanted))
-        });
+        let remarks = state.remarks.take();
         let version = initial.unwrap_or(state.ledger.version());
         Some(Batch { version, at: state.now(), proposals, settlements, remarks })
     }
@@ -137,14 +134,15 @@ async fn propose(group: Arc<Group>, replica: Replica, batch: Batch) {
         commands.push(Command::Settled { items: settlements });
     }
     let (count, began) = (commands.len(), Instant::now());
-    let entry = VersionedEntry::new(version, Entry { at, commands }).with_remarks(remarks).encode();
+    commands.extend(remarks.into_iter().map(|(xid, remark)| Command::Remark { xid, remark }));
+    let entry = VersionedEntry::new(version, Entry { at, commands }).encode();
     let applied = timeout(PROPOSE_TIMEOUT, replica.propose(entry)).await;
     if let Some(observer) = group.append_observer.lock().as_ref() {
         observer.record_append(count, began.elapsed());
     }
     let answers = match applied {
         Err(_) => Err(format!("no majority stored the entry within {PROPOSE_TIMEOUT:?}")),
-        Ok(Ok(applied)) => decode_answers(&applied.response).map_err(|error| error.to_string()),
+        Ok(Ok(applied)) => decode_response(&applied.response).map_err(|error| error.to_string()),
         Ok(Err(error @ (ProposeError::NotLeader { .. } | ProposeError::Interrupted))) => Err(error.to_string()),
         Ok(Err(error @ (ProposeError::TooLarge { .. } | ProposeError::Stopped { .. }))) => {
             error!(%error, "could not append an entry to the log");

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use verdict_protocol::{
-    BranchId, BranchNumber, Change, ClusterVersion, Command, Coordinator, Event, Ledger, LogTime, Remark, SagaRecord,
-    StepCall, Vote, Xid, shorten,
+    BranchId, BranchNumber, Change, ClusterVersion, Ledger, LogTime, Remark, SagaRecord, StepCall, Vote, Xid,
+    internal::{Command, Coordinator, Event},
+    shorten,
 };
 
 use super::Group;
-use crate::STILL_RUNNING;
 
 /// Above this size, remarks that only inform people are dropped. They share an entry with its commands.
 const MAX_PENDING_BYTES: usize = 1 << 20;
@@ -47,14 +47,10 @@ impl Remarks {
         }
     }
 
-    /// Takes the remarks for the next entry. That a saga keeps its key stays until `is_later` denies that it is submitted later.
-    pub(super) fn take(&mut self, is_later: impl Fn(Xid) -> bool) -> Vec<(Xid, Remark)> {
-        let taken = std::mem::take(&mut self.pending);
+    /// Takes the remarks for the next entry.
+    pub(super) fn take(&mut self) -> Vec<(Xid, Remark)> {
         self.pending_bytes = 0;
-        for (xid, _) in taken.iter().filter(|(xid, remark)| *remark == Remark::KeepAborted && is_later(*xid)) {
-            self.push(*xid, Remark::KeepAborted);
-        }
-        taken
+        std::mem::take(&mut self.pending)
     }
 
     /// A message for a branch is being sent.
@@ -92,7 +88,6 @@ impl Remarks {
             running.settles && !matches!(event, Event::Acknowledged { .. } | Event::OutcomeNotDelivered { .. });
         match error {
             _ if is_late => return,
-            Some(error) if error.starts_with(STILL_RUNNING) => return,
             Some(error) => {
                 (running.has_failed, running.call.last_error) = (true, shorten(error, MAX_ERROR_BYTES).into());
                 // A step may fail for days.

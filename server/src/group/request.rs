@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use tokio::{sync::oneshot, time::Instant};
-use verdict_protocol::{CallToken, Event, Remark, Reply, Request, ResourceName, State, Xid};
+use verdict_protocol::{
+    CallToken, Remark, ResourceName, State, Xid,
+    internal::{Event, Reply, Request},
+};
 
 use super::{Group, GroupState};
 
@@ -28,15 +31,6 @@ impl Group {
     /// Dropping the future gives up the reply, not the request: until the request is in the log, it still counts as
     /// waiting.
     pub(crate) async fn request(self: &Arc<Self>, request: Request) -> Result<Reply, Busy> {
-        self.request_with(request, None).await
-    }
-
-    /// As [`Self::request`]. The remark on the request's transaction is in the same entry as its command.
-    pub(crate) async fn request_with(
-        self: &Arc<Self>,
-        request: Request,
-        remark: Option<Remark>,
-    ) -> Result<Reply, Busy> {
         let max_requests = match request {
             Request::Begin { .. }
             | Request::Enlist { .. }
@@ -69,8 +63,12 @@ impl Group {
             }
             self.check_congestion(&state, &request)?;
             state.check_room(&request)?;
-            if let Some((xid, remark)) = xid.zip(remark).filter(|_| state.coordinator.leads()) {
-                state.remarks.push(xid, remark);
+            // A repeated call for an open saga proposes no command that could carry `keep_aborted`.
+            if let Request::Submit { xid, keep_aborted: true, .. } = request
+                && state.coordinator.leads()
+                && state.ledger.transaction(xid).is_some()
+            {
+                state.remarks.push(xid, Remark::KeepAborted);
             }
             state.last_token += 1;
             let token = CallToken(state.last_token);

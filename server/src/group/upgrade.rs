@@ -1,8 +1,9 @@
-//! Raises the cluster version, and proposes the operations that version 5 adds.
+//! Raises the cluster version, and proposes the commands that need an entry of their own.
 
 use tokio::time::timeout;
 use verdict_protocol::{
-    Answer, ClusterVersion, Operation, OperatorNote, Refusal, Settings, VersionedEntry, decode_answers,
+    ClusterVersion, OperatorNote, Settings,
+    internal::{Answer, Command, Entry, Refusal, VersionedEntry, decode_response},
 };
 use verdict_raft_log::Replica;
 
@@ -45,15 +46,15 @@ impl Group {
         self.raise_version(replica, note, Some(configured)).await
     }
 
-    /// Appends an operation in an entry of its own, and returns its answer. Without an answer it may still be applied.
+    /// Appends a command in an entry of its own, and returns its answer. Without an answer it may still be applied.
     /// Before cluster version 5 nothing is appended, because older programs would stop at the entry.
-    pub(crate) async fn propose_operation(&self, replica: &Replica, operation: Operation) -> Option<Answer> {
+    pub(crate) async fn propose_alone(&self, replica: &Replica, command: Command) -> Option<Answer> {
         if self.version() < ClusterVersion::V5 {
             return Some(Err(Refusal::NotInitialized));
         }
-        let entry = VersionedEntry::operation(self.now(), operation).encode();
+        let entry = VersionedEntry::new(self.version(), Entry { at: self.now(), commands: vec![command] }).encode();
         let applied = timeout(PROPOSE_TIMEOUT, replica.propose(entry)).await.ok()?.ok()?;
-        decode_answers(&applied.response).ok()?.pop()
+        decode_response(&applied.response).ok()?.pop()
     }
 
     /// Appends `SetVersion` in an entry of its own. Returns whether it was applied; if not, it may still be.
@@ -64,7 +65,8 @@ impl Group {
         configured: Option<&Settings>,
     ) -> bool {
         let configured = configured.map(|settings| (settings.resources.clone(), settings.timeouts));
-        let entry = VersionedEntry::set_version(self.now(), note, configured);
+        let commands = vec![Command::SetVersion { note, configured }];
+        let entry = VersionedEntry::new(ClusterVersion::HIGHEST, Entry { at: self.now(), commands });
         matches!(timeout(PROPOSE_TIMEOUT, replica.propose(entry.encode())).await, Ok(Ok(_)))
     }
 }

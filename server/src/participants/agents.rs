@@ -22,7 +22,8 @@ use verdict_participant::{
     xa::{Agent, CheckResult, Severity, XaDatabase},
 };
 use verdict_protocol::{
-    self as protocol, BranchId, Event, Outcome, Reply, Request, ResourceName, Xid, internal::ResourceKind,
+    self as protocol, BranchId, Outcome, ResourceName, Xid,
+    internal::{Event, Reply, Request, ResourceKind},
 };
 use verdict_raft_log::Replica;
 

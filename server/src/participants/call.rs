@@ -16,7 +16,10 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 use verdict_participant::{NotAnswered, ResourceManager};
-use verdict_protocol::{BranchId, Event};
+use verdict_protocol::{
+    BranchId,
+    internal::{Coordinator, Event},
+};
 
 use super::{contacts::Failure, directory::Participant, message::Message};
 use crate::group::Group;
@@ -62,7 +65,9 @@ impl Call {
             let (_, resource, stamp) = message.head();
             let participant = match group.dispatcher.participant(resource) {
                 Ok(participant) => participant,
-                Err(error) => return group.report(stamp.term, |leads| leads.map(|_| message.failure(error))),
+                Err(error) => {
+                    return group.report(stamp.term, |leads| leads.map(|_| message.failure(Failure::Unreached(error))));
+                }
             };
             let (group, began) = (Arc::clone(&group), Instant::now());
             participant.contact.begin_call(message.is_step());
@@ -148,7 +153,7 @@ impl Call {
         }
         let waited = Duration::from_millis(verdict_client::wire::millis(end - self.began));
         if error.is_none() && self.message.is_step() && self.participant.contact.has_replied_lately() {
-            return Err(Failure::Unreached(format!(
+            return Err(Failure::StillRunning(format!(
                 "{STILL_RUNNING}: no {} within {waited:?}",
                 self.message.expected()
             )));
@@ -193,11 +198,11 @@ impl Call {
         result
     }
 
-    fn event(&self, result: Result<Event, Failure>, coordinator: &mut verdict_protocol::Coordinator) -> Event {
-        if !matches!(result, Err(Failure::Unreached(_))) {
+    fn event(&self, result: Result<Event, Failure>, coordinator: &mut Coordinator) -> Event {
+        if matches!(result, Ok(_) | Err(Failure::Replied(_))) {
             coordinator.record_sign_of_life(self.message.head().1);
         }
-        result.unwrap_or_else(|(Failure::Unreached(error) | Failure::Replied(error))| self.message.failure(error))
+        result.unwrap_or_else(|failure| self.message.failure(failure))
     }
 
     /// Reports a failed attempt. Returns the channel of the next one, unless none will come.
@@ -216,7 +221,7 @@ impl Call {
         attempts
     }
 
-    fn is_wanted(&self, coordinator: &verdict_protocol::Coordinator) -> bool {
+    fn is_wanted(&self, coordinator: &Coordinator) -> bool {
         let branch = self.message.head().0;
         match self.message {
             Message::Prepare(_) | Message::Decide(_) => coordinator.awaits_vote(branch),

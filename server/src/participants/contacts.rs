@@ -28,6 +28,8 @@ pub(super) enum Failure {
     /// The participant is alive, and replied with this error.
     Replied(String),
     Unreached(String),
+    /// The participant is alive, and has not replied to a step or an undo yet.
+    StillRunning(String),
 }
 
 #[derive(Debug)]
@@ -104,7 +106,7 @@ impl Contact {
                 self.state.lock().replied_at = Some(Instant::now());
                 self.record_failure(error);
             }
-            Err(Failure::Unreached(error)) => self.record_failure(error),
+            Err(Failure::Unreached(error) | Failure::StillRunning(error)) => self.record_failure(error),
         }
         result
     }

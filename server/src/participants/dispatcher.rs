@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
-use verdict_protocol::{Event, ResourceName};
+use verdict_protocol::{ResourceName, internal::Event};
 
 use super::{
     call::{Call, IdleCalls},

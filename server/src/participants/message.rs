@@ -3,7 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Stamp, Voted};
-use verdict_protocol::{BranchId, Conclusion, Event, Outcome, Recorded, ResourceName, Settlement};
+use verdict_protocol::{BranchId, Conclusion, Outcome, Recorded, ResourceName, Settlement, internal::Event};
+
+use super::contacts::Failure;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Message {
@@ -72,11 +74,18 @@ impl Message {
         }
     }
 
-    pub(super) fn failure(&self, error: String) -> Event {
+    pub(super) fn failure(&self, failure: Failure) -> Event {
         let branch = self.head().0;
-        match self {
-            Self::Prepare(_) | Self::Decide(_) => Event::PrepareFailed { branch, error },
-            Self::SettleStep(_) | Self::Settle { .. } => Event::OutcomeNotDelivered { branch, error },
+        let follows_decision = match self {
+            Self::Prepare(_) | Self::Decide(_) => false,
+            Self::SettleStep(_) | Self::Settle { .. } => true,
+        };
+        match failure {
+            Failure::StillRunning(error) => Event::StillRunning { branch, follows_decision, error },
+            Failure::Unreached(error) | Failure::Replied(error) if follows_decision => {
+                Event::OutcomeNotDelivered { branch, error }
+            }
+            Failure::Unreached(error) | Failure::Replied(error) => Event::PrepareFailed { branch, error },
         }
     }
 

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use verdict_participant::{ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
-use verdict_protocol::{BranchId, BranchNumber, Conclusion, Reason, Request, StepOutput, StepResult};
+use verdict_protocol::{BranchId, BranchNumber, Conclusion, Reason, StepOutput, StepResult, internal::Request};
 
 use crate::group::Group;
 

@@ -22,7 +22,7 @@ use verdict_raft_log::{
     NodeId,
     files::{Disk, testing::SimDisk},
 };
-use verdict_server::backup::{read_survivor, restore_node};
+use verdict_server::{backup::restore_node, internal::read_survivor};
 
 use self::machines::{Answers, Bookings, GRACE_MS, RESTORED, SKEW_MS, book};
 use crate::{

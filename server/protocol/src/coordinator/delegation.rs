@@ -2,7 +2,7 @@
 //! delegate answers.
 
 use super::{Coordinator, Effect, Pending};
-use crate::{BranchId, Command, Conclusion, Ledger, LogTime, Phase, Xid};
+use crate::{BranchId, Conclusion, Ledger, LogTime, Phase, Xid, internal::Command};
 
 impl Coordinator {
     /// Asks the delegate, unless an attempt is under way, a retry is scheduled, or the answer is there.

@@ -3,9 +3,10 @@
 use bytes::Bytes;
 
 use crate::{
-    Answer, BranchId, BranchNumber, Change, Command, Conclusion, Instance, Instruction, Key, ListedBranch, NewBranch,
-    OperatorNote, Outcome, Reason, Recorded, Refusal, Resolution, ResourceName, SagaPlan, SessionName, SessionRef,
-    Settings, SettledItem, Settlement, StepOutput, StepResult, TenantName, Vote, Xid,
+    BranchId, BranchNumber, Change, Conclusion, Instance, Instruction, Key, ListedBranch, NewBranch, OperatorNote,
+    Outcome, Reason, Recorded, Resolution, ResourceName, SagaPlan, SessionName, SessionRef, Settings, SettledItem,
+    Settlement, StepOutput, StepResult, TenantName, Vote, Xid,
+    internal::{Answer, Command, Refusal},
 };
 
 /// Identifies a waiting call. The server creates it, receives it back with the reply, and never uses it again.
@@ -46,6 +47,8 @@ pub enum Request {
         xid: Xid,
         plan: SagaPlan,
         tenant: Option<TenantName>,
+        /// The saga keeps its key after ABORTED too.
+        keep_aborted: bool,
         reply_when: ReplyWhen,
     },
     /// Waits for a saga that another call has submitted.
@@ -175,6 +178,13 @@ pub enum Event {
     /// A call to commit or to roll back failed.
     OutcomeNotDelivered {
         branch: BranchId,
+        error: String,
+    },
+    /// A step or an undo has had no reply yet from a participant that is alive. The coordinator treats it as
+    /// [`Event::OutcomeNotDelivered`] if the call follows the decision, and otherwise as [`Event::PrepareFailed`].
+    StillRunning {
+        branch: BranchId,
+        follows_decision: bool,
         error: String,
     },
     /// A participant connected. It may have been unreachable before.

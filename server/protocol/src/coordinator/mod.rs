@@ -33,7 +33,10 @@ use proposals::Pending;
 use timers::Timers;
 use voting::CommitList;
 
-use crate::{BranchId, Change, Command, Instruction, Ledger, LogTime, Outcome, Phase, Refusal, State, Xid};
+use crate::{
+    BranchId, Change, Instruction, Ledger, LogTime, Outcome, Phase, State, Xid,
+    internal::{Command, Refusal},
+};
 
 /// How long the answers to early prepares are kept if their list did not get into the log, in milliseconds. Clients of
 /// the SDK retry within this time. After it the branches are asked again.
@@ -92,7 +95,7 @@ impl Coordinator {
                 self.record_answer(branch, ledger);
                 self.handle_vote(now, branch, BranchVote { vote, reason, output }, ledger, &mut effects);
             }
-            Event::PrepareFailed { branch, error } => {
+            Event::PrepareFailed { branch, error } | Event::StillRunning { branch, follows_decision: false, error } => {
                 self.record_failure(branch, &error, ledger);
                 if let Some(progress) = self.progress.get_mut(&branch.xid)
                     && let Some(call) = progress.prepare_calls.get_mut(&branch.number)
@@ -104,7 +107,8 @@ impl Coordinator {
                 self.record_answer(branch, ledger);
                 self.handle_acknowledgement(now, branch, settlement, ledger, &mut effects);
             }
-            Event::OutcomeNotDelivered { branch, error } => {
+            Event::OutcomeNotDelivered { branch, error }
+            | Event::StillRunning { branch, follows_decision: true, error } => {
                 self.record_failure(branch, &error, ledger);
                 if let Some(progress) = self.progress.get_mut(&branch.xid)
                     && let Some(call) = progress.outcome_calls.get_mut(&branch.number)
@@ -211,8 +215,8 @@ impl Coordinator {
                 let command = Command::Prepare { xid, branches, vote_timeout_ms, delegate, session, tenant };
                 self.propose(Pending::Commit { token, xid }, vec![command], effects);
             }
-            Request::Submit { xid, plan, tenant, reply_when } => {
-                self.submit(now, (token, reply_when), xid, (plan, tenant), ledger, effects);
+            Request::Submit { xid, plan, tenant, keep_aborted, reply_when } => {
+                self.submit(now, (token, reply_when), xid, (plan, tenant, keep_aborted), ledger, effects);
             }
             Request::Await { xid, reply_when } => self.await_saga(token, xid, reply_when, ledger, effects),
             Request::Rollback { xid, ref reason } if self.cancel_pivot(now, (token, reason), xid, ledger, effects) => {}
@@ -233,7 +237,7 @@ impl Coordinator {
                 self.propose(Pending::Session(SessionRequest { token, name, instance }), vec![command], effects);
             }
             Request::Resolve { xid, resolution, note, force } => {
-                let command = Command::Resolve { xid, resolution, note, force };
+                let command = Command::Resolve { xid, resolution, note, force, seen: None };
                 self.propose(Pending::Change { token, xid }, vec![command], effects);
             }
             Request::Retry { xid } => self.retry_now(now, token, xid, ledger, effects),

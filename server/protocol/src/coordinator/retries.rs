@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use super::{CallToken, Coordinator, Effect, Pending, Reply, progress::TxnProgress, scheduler::Scheduler};
 use crate::{
-    BranchId, BranchNumber, Command, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode, ResourceName, Xid,
-    resource::ResourceKind,
+    BranchId, BranchNumber, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode, ResourceName, Xid,
+    internal::Command, resource::ResourceKind,
 };
 
 /// How long the coordinator waits for a proposed decision before it proposes again, in milliseconds.

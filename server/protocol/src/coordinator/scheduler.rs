@@ -21,7 +21,7 @@ use super::{
     Coordinator, Effect,
     progress::{ParticipantCall, TxnProgress},
 };
-use crate::{BranchId, Ledger, ListedBranch, LogTime, OpenTransaction, Refusal, ResourceName, Xid};
+use crate::{BranchId, Ledger, ListedBranch, LogTime, OpenTransaction, ResourceName, Xid, internal::Refusal};
 
 /// A participant is silent if this many calls have started since its last reply, and it still has not replied a quarter
 /// of a second later.

@@ -1,7 +1,9 @@
 //! Asking the branches to prepare, and proposing their votes.
 
 use super::{Coordinator, Effect, Pending, progress::BranchVote};
-use crate::{BranchId, BranchNumber, Command, Ledger, ListedBranch, LogTime, Outcome, Phase, SagaPlan, Vote, Xid};
+use crate::{
+    BranchId, BranchNumber, Ledger, ListedBranch, LogTime, Outcome, Phase, SagaPlan, Vote, Xid, internal::Command,
+};
 
 /// How long a leader waits for all votes, so that they are recorded in one entry, in milliseconds. After that it
 /// records the votes that it has. Most transactions are decided long before.

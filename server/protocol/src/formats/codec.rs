@@ -1,21 +1,12 @@
-//! The formats of log entries. The first byte of an entry selects its decoder.
-//!
-//! ```text
-//!   1 · see format1
-//!   4 · postcard(at, commands)
-//!   5 · postcard(at, commands, optional SetVersion, optional Operation, remarks)
-//! ```
-//!
-//! Postcard stores fields and variants by position, so a released layout never changes.
-
-use std::collections::BTreeMap;
+//! Encodes and decodes log entries: splits the list of commands into the parts of a [`layout`], and joins them again.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Serialize, de::DeserializeOwned};
 
-use super::format1;
+use super::layout::{self, Command as Stored, Operation, SetVersion};
 use crate::{
-    ClusterVersion, DecodeError, Entry, LogTime, Operation, OperatorNote, Remark, ResourceName, Timeouts, Xid,
+    ClusterVersion, DecodeError, Remark,
+    internal::{Command, Entry},
 };
 
 /// An entry together with the format in which the log stores it.
@@ -23,74 +14,158 @@ use crate::{
 pub struct VersionedEntry {
     pub(crate) format: ClusterVersion,
     pub entry: Entry,
-    pub(crate) set_version: Option<SetVersion>,
-    pub(crate) operation: Option<Operation>,
-    pub(crate) remarks: Vec<(Xid, Remark)>,
-}
-
-/// Raises the cluster version to the format of its entry. A program that does not support the version cannot decode the
-/// entry, and stops there.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SetVersion {
-    pub(crate) note: OperatorNote,
-    /// Version 1 kept these settings in the configuration of each node. Upgrades from later versions ignore them.
-    pub(crate) configured: Option<(BTreeMap<ResourceName, String>, Timeouts)>,
 }
 
 impl VersionedEntry {
     /// Commands for a cluster of this version. The entry that initializes a cluster sets its version.
     #[must_use]
     pub fn new(version: ClusterVersion, entry: Entry) -> Self {
-        Self { format: version.max(ClusterVersion::V4), entry, set_version: None, operation: None, remarks: Vec::new() }
-    }
-
-    /// Adds remarks. An entry for a cluster version before 5 is encoded without them.
-    #[must_use]
-    pub fn with_remarks(self, remarks: Vec<(Xid, Remark)>) -> Self {
-        Self { remarks, ..self }
-    }
-
-    /// An entry with one operation, which has one answer. Append it only if cluster version 5 is in force.
-    #[must_use]
-    pub fn operation(at: LogTime, operation: Operation) -> Self {
-        Self { operation: Some(operation), ..Self::new(ClusterVersion::V5, Entry { at, commands: Vec::new() }) }
-    }
-
-    /// The entry that raises the cluster version to [`ClusterVersion::HIGHEST`]. A cluster of version 1 takes its resources
-    /// and timeouts from `configured`.
-    #[must_use]
-    pub fn set_version(
-        at: LogTime,
-        note: OperatorNote,
-        configured: Option<(BTreeMap<ResourceName, String>, Timeouts)>,
-    ) -> Self {
-        let entry = Entry { at, commands: Vec::new() };
-        Self { set_version: Some(SetVersion { note, configured }), ..Self::new(ClusterVersion::HIGHEST, entry) }
+        Self { format: version.max(ClusterVersion::V4), entry }
     }
 
     /// # Panics
-    /// If the entry was decoded from format 1, which is only read.
+    /// If the format cannot hold the commands, or is format 1, which is only read.
     #[must_use]
-    pub fn encode(&self) -> Bytes {
-        match self.format {
-            ClusterVersion::V1 => panic!("format 1 is only read"),
-            ClusterVersion::V4 => self.entry.encode(),
-            format => encode(format, &(&self.entry, &self.set_version, &self.operation, &self.remarks)),
-        }
+    pub fn encode(self) -> Bytes {
+        self.split().encode()
     }
 
     /// # Errors
     /// A [`DecodeError`] if this program does not support the format, or cannot read all of the entry.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (&found, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
-        let unsupported = DecodeError::Version { found, known: ClusterVersion::HIGHEST.byte() };
-        let format = ClusterVersion::new(found.into()).ok_or(unsupported)?;
-        let (entry, set_version, operation, remarks) = match format {
-            ClusterVersion::V1 => (format1::decode_entry(body)?, None, None, Vec::new()),
-            ClusterVersion::V4 => (decode_whole(body)?, None, None, Vec::new()),
-            _ => decode_whole(body)?,
+        layout::VersionedEntry::decode(bytes).map(Self::join)
+    }
+
+    pub(crate) fn split(self) -> layout::VersionedEntry {
+        let Self { format, entry } = self;
+        let (count, remarks) = (entry.commands.len(), entry.remarks().map(|(xid, it)| (xid, it.clone())).collect());
+        let (mut commands, mut set_version, mut operation) = (Vec::with_capacity(count), None, None);
+        for command in entry.commands {
+            match place(command) {
+                Place::List(command) => commands.push(command),
+                Place::SetVersion(raise) => set_version = Some(raise),
+                Place::Operation(rare) => operation = Some(rare),
+                Place::Remarks => {}
+            }
+        }
+        // Nodes would skip a part of such an entry.
+        assert!(
+            set_version.is_none() && operation.is_none() || count == 1 && format >= ClusterVersion::V5,
+            "this command needs an entry of its own, and cluster version 5"
+        );
+        layout::VersionedEntry {
+            format,
+            entry: layout::Entry { at: entry.at, commands },
+            set_version,
+            operation,
+            remarks,
+        }
+    }
+
+    pub(crate) fn join(stored: layout::VersionedEntry) -> Self {
+        let layout::VersionedEntry { format, entry, set_version, operation, mut remarks } = stored;
+        let mut commands: Vec<Command> = match operation {
+            // Version 5 ignores the commands and remarks beside an operation.
+            Some(operation) => {
+                remarks.clear();
+                vec![read_operation(operation)]
+            }
+            None => entry.commands.into_iter().map(read_command).collect(),
         };
-        Ok(Self { format, entry, set_version, operation, remarks })
+        // The order of remarks is part of the ledger, so only those at the end can move into their commands.
+        for command in commands.iter_mut().rev() {
+            if let Command::Submit { xid, keep_aborted, .. } = command {
+                *keep_aborted = remarks.pop_if(|last| *last == (*xid, Remark::KeepAborted)).is_some();
+            }
+        }
+        commands.extend(set_version.map(|SetVersion { note, configured }| Command::SetVersion { note, configured }));
+        commands.extend(remarks.into_iter().map(|(xid, remark)| Command::Remark { xid, remark }));
+        Self { format, entry: Entry { at: entry.at, commands } }
+    }
+}
+
+/// The part of an entry that holds a command.
+enum Place {
+    List(Stored),
+    SetVersion(SetVersion),
+    Operation(Operation),
+    Remarks,
+}
+
+fn place(command: Command) -> Place {
+    Place::List(match command {
+        Command::InitCluster { cluster, secret, settings } => Stored::InitCluster { cluster, secret, settings },
+        Command::Begin { xid, timeout_ms, key, session, tenant } => {
+            Stored::Begin { xid, timeout_ms, key, session, tenant }
+        }
+        Command::Enlist { xid, branches, timeout_ms, tenant } => Stored::Enlist { xid, branches, timeout_ms, tenant },
+        Command::Prepare { xid, branches, vote_timeout_ms, delegate, session, tenant } => {
+            Stored::Prepare { xid, branches, vote_timeout_ms, delegate, session, tenant }
+        }
+        Command::Submit { xid, plan, tenant, keep_aborted: _ } => Stored::Submit { xid, plan, tenant },
+        Command::Vote { branch, vote, reason, output } => Stored::Vote { branch, vote, reason, output },
+        Command::Abort { xid, reason } => Stored::Abort { xid, reason },
+        Command::PresumeAbort { xid } => Stored::PresumeAbort { xid },
+        Command::Settled { items } => Stored::Settled { items },
+        Command::OpenSession { name, instance } => Stored::OpenSession { name, instance },
+        Command::Conclude { branch, conclusion } => Stored::Conclude { branch, conclusion },
+        Command::Resolve { xid, resolution, note, force, seen: None } => {
+            Stored::Resolve { xid, resolution, note, force }
+        }
+        Command::Forget { xid, note, force } => Stored::Forget { xid, note, force },
+        Command::RecordClockOffset { offset_ms } => Stored::RecordClockOffset { offset_ms },
+        Command::ChangeSettings { based_on, settings, note, summary } => {
+            Stored::ChangeSettings { based_on, settings, note, summary }
+        }
+        Command::Audit { note, action } => Stored::Audit { note, action },
+        Command::Resolve { xid, resolution, note, force, seen: Some(seen) } => {
+            return Place::Operation(Operation::Resolve { xid, resolution, note, force, seen });
+        }
+        Command::AdvanceRestore { stage, note, summary } => {
+            return Place::Operation(Operation::AdvanceRestore { stage, note, summary });
+        }
+        Command::Thaw(thaw) => return Place::Operation(Operation::Thaw(thaw)),
+        Command::SetVersion { note, configured } => return Place::SetVersion(SetVersion { note, configured }),
+        Command::Remark { .. } => return Place::Remarks,
+    })
+}
+
+pub(crate) fn read_command(command: Stored) -> Command {
+    match command {
+        Stored::InitCluster { cluster, secret, settings } => Command::InitCluster { cluster, secret, settings },
+        Stored::Begin { xid, timeout_ms, key, session, tenant } => {
+            Command::Begin { xid, timeout_ms, key, session, tenant }
+        }
+        Stored::Enlist { xid, branches, timeout_ms, tenant } => Command::Enlist { xid, branches, timeout_ms, tenant },
+        Stored::Prepare { xid, branches, vote_timeout_ms, delegate, session, tenant } => {
+            Command::Prepare { xid, branches, vote_timeout_ms, delegate, session, tenant }
+        }
+        Stored::Submit { xid, plan, tenant } => Command::Submit { xid, plan, tenant, keep_aborted: false },
+        Stored::Vote { branch, vote, reason, output } => Command::Vote { branch, vote, reason, output },
+        Stored::Abort { xid, reason } => Command::Abort { xid, reason },
+        Stored::PresumeAbort { xid } => Command::PresumeAbort { xid },
+        Stored::Settled { items } => Command::Settled { items },
+        Stored::OpenSession { name, instance } => Command::OpenSession { name, instance },
+        Stored::Conclude { branch, conclusion } => Command::Conclude { branch, conclusion },
+        Stored::Resolve { xid, resolution, note, force } => {
+            Command::Resolve { xid, resolution, note, force, seen: None }
+        }
+        Stored::Forget { xid, note, force } => Command::Forget { xid, note, force },
+        Stored::RecordClockOffset { offset_ms } => Command::RecordClockOffset { offset_ms },
+        Stored::ChangeSettings { based_on, settings, note, summary } => {
+            Command::ChangeSettings { based_on, settings, note, summary }
+        }
+        Stored::Audit { note, action } => Command::Audit { note, action },
+    }
+}
+
+fn read_operation(operation: Operation) -> Command {
+    match operation {
+        Operation::Resolve { xid, resolution, note, force, seen } => {
+            Command::Resolve { xid, resolution, note, force, seen: Some(seen) }
+        }
+        Operation::AdvanceRestore { stage, note, summary } => Command::AdvanceRestore { stage, note, summary },
+        Operation::Thaw(thaw) => Command::Thaw(thaw),
     }
 }
 

@@ -4,6 +4,7 @@
 pub(crate) mod codec;
 pub(crate) mod digest;
 mod format1;
+pub(crate) mod layout;
 pub(crate) mod snapshot;
-mod upgrade;
+pub(crate) mod upgrade;
 pub(crate) mod version;

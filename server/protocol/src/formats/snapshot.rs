@@ -28,8 +28,8 @@ use super::{
     format1,
 };
 use crate::{
-    BranchId, ClusterId, ClusterVersion, Entry, Ledger, LogTime, OpenTransaction, Outcome, Phase, Remark, Secret,
-    Settings, Xid,
+    BranchId, ClusterId, ClusterVersion, Ledger, LogTime, OpenTransaction, Outcome, Phase, Remark, Secret, Settings,
+    Xid,
     ledger::{clocks::Clocks, keys, sessions::Sessions},
 };
 
@@ -218,7 +218,7 @@ impl DecodedSnapshot {
         let mut ledger = Ledger::new();
         for (id, bytes) in &sections {
             let (name, suffix) = id.split_once(VERSION_SUFFIX).map_or((&**id, None), |(name, to)| (name, Some(to)));
-            let (&found, body) = bytes.split_first().unwrap_or((&Entry::VERSION, &[]));
+            let (&found, body) = bytes.split_first().unwrap_or((&ClusterVersion::V4.byte(), &[]));
             let unsupported = |found| SnapshotError::Version { id: id.clone(), found };
             let format = ClusterVersion::new(found.into()).ok_or_else(|| unsupported(found))?;
             let version: u8 = suffix.map_or(Ok(found), str::parse).map_err(|_| SnapshotError::Name(id.clone()))?;

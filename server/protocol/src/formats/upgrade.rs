@@ -1,7 +1,32 @@
 //! The cluster version in the ledger: the first entry sets it, and `SetVersion` raises it.
 
-use super::codec::SetVersion;
-use crate::{Answer, Applied, Change, ClusterVersion, Ledger, Operation, Refusal, VersionedEntry};
+use std::collections::BTreeMap;
+
+use crate::{
+    ClusterVersion, Ledger, OperatorNote, ResourceName, Timeouts,
+    internal::{Applied, Command, Refusal, VersionedEntry, apply},
+};
+
+/// Applies an entry as the log stores it. An entry in an older format, which was proposed before an upgrade and appended
+/// after it, is applied by the present rules. Commands of a version that is not in force are refused.
+pub fn apply_versioned(ledger: &mut Ledger, index: u64, stored: &VersionedEntry) -> Applied {
+    let VersionedEntry { format, entry } = stored;
+    if ledger.cluster.is_none() {
+        ledger.version = *format;
+    }
+    if *format <= ledger.version {
+        return apply(ledger, index, entry);
+    }
+    ledger.begin_entry(index, entry.at);
+    let mut answers = Vec::new();
+    for command in &entry.commands {
+        if let Command::SetVersion { note, configured } = command {
+            ledger.raise_version(*format, note, configured.clone().unwrap_or_default());
+        }
+        answers.extend(command.has_answer().then_some(Err(Refusal::NotInitialized)));
+    }
+    ledger.end_entry(Applied { answers, ..Applied::default() })
+}
 
 impl Ledger {
     /// The cluster version in force. It has no meaning before the cluster is initialized.
@@ -10,56 +35,14 @@ impl Ledger {
         self.version
     }
 
-    /// Applies an entry as the log stores it. An entry in an older format, which was proposed before an upgrade and appended
-    /// after it, is applied by the present rules. Commands of a version that is not in force are refused.
-    pub fn apply_versioned(&mut self, index: u64, stored: &VersionedEntry) -> Applied {
-        if self.cluster.is_none() {
-            self.version = stored.format;
-        }
-        if stored.format <= self.version {
-            // A repeated `SetVersion` ends here, and changes nothing.
-            let Some(operation) = &stored.operation else {
-                self.add_remarks(&stored.remarks);
-                let applied = self.apply(index, &stored.entry);
-                self.drop_stray_remarks(&stored.remarks);
-                return applied;
-            };
-            self.begin_entry(index, stored.entry.at);
-            let mut changes = Vec::new();
-            let answers = vec![self.apply_operation(operation, &mut changes)];
-            return self.end_entry(Applied { answers, changes, ..Applied::default() });
-        }
-        self.begin_entry(index, stored.entry.at);
-        if let Some(set_version) = &stored.set_version {
-            self.set_version(stored.format, set_version);
-        }
-        let answers =
-            vec![Err(Refusal::NotInitialized); stored.entry.commands.len() + usize::from(stored.operation.is_some())];
-        self.end_entry(Applied { answers, ..Applied::default() })
-    }
-
-    fn apply_operation(&mut self, operation: &Operation, changes: &mut Vec<Change>) -> Answer {
-        if self.cluster.is_none() {
-            return Err(Refusal::NotInitialized);
-        }
-        match operation {
-            Operation::AdvanceRestore { stage, note, summary } => self.advance_restore(*stage, note, summary, changes),
-            Operation::Thaw(thaw) => self.apply_thaw(thaw, changes),
-            Operation::Resolve { xid, .. } if self.is_held(*xid) => Err(Refusal::FROZEN),
-            Operation::Resolve { xid, resolution, note, force, seen } => {
-                if self.fingerprint(*xid) == *seen {
-                    self.resolve(*xid, *resolution, note, *force, changes)
-                } else {
-                    self.answer_outdated(*xid, *resolution, note)
-                }
-            }
-        }
-    }
-
-    fn set_version(&mut self, version: ClusterVersion, SetVersion { note, configured }: &SetVersion) {
+    fn raise_version(
+        &mut self,
+        version: ClusterVersion,
+        note: &OperatorNote,
+        (resources, timeouts): (BTreeMap<ResourceName, String>, Timeouts),
+    ) {
         let previous = std::mem::replace(&mut self.version, version);
         if previous == ClusterVersion::V1 {
-            let (resources, timeouts) = configured.clone().unwrap_or_default();
             self.convert_from_format1(resources, timeouts);
         }
         // Earlier versions do not record which xids they report as expired.

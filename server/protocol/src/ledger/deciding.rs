@@ -9,8 +9,10 @@ use super::{
     transition::{Action, Input, next_action},
 };
 use crate::{
-    Answer, BranchId, BranchNumber, ClientVote, Conclusion, ListedBranch, Outcome, Reason, ReasonCode, Refusal,
-    SessionRef, Settlement, StepOutput, Vote, Xid, formats::digest::list_digest,
+    BranchId, BranchNumber, ClientVote, Conclusion, ListedBranch, Outcome, Reason, ReasonCode, SessionRef, Settlement,
+    StepOutput, Vote, Xid,
+    formats::digest::list_digest,
+    internal::{Answer, Refusal},
 };
 
 impl Ledger {
@@ -87,6 +89,7 @@ impl Ledger {
             | Refusal::UnknownTransaction
             | Refusal::UnknownBranch
             | Refusal::NotInitialized
+            | Refusal::Frozen
             | Refusal::KeyTaken { .. }
             | Refusal::NotDelegated
             | Refusal::Undecided

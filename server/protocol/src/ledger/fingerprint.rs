@@ -4,8 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Ledger;
 use crate::{
-    Answer, BranchNumber, OperatorNote, Outcome, Refusal, Resolution, Settlement, State, Vote, Xid,
+    BranchNumber, OperatorNote, Outcome, Resolution, Settlement, State, Vote, Xid,
     formats::digest::{FNV_OFFSET, fnv},
+    internal::{Answer, Refusal},
 };
 
 /// Identifies what has happened to a transaction so far. The log stores it, so its computation never changes.

@@ -28,7 +28,7 @@ pub(crate) mod xid_map;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-pub use query::{Instruction, Status};
+pub use query::{Instruction, Status, refusal_of_new};
 pub use recorded::Recorded;
 pub use rules::{Rules, Timeouts};
 pub use settings::{Limit, Settings, Token};
@@ -47,9 +47,12 @@ use usage::Usage;
 use xid_map::XidMap;
 
 use crate::{
-    Answer, AuditRecord, BranchId, BranchNumber, ClusterId, ClusterVersion, Command, EndedTransaction, Entry, Key,
-    ListedBranch, LogTime, NewBranch, Outcome, Reason, ReasonCode, Refusal, SagaRecord, Secret, SessionRef, StepResult,
-    TenantName, Xid, formats::digest::list_digest, restore::ledger::Restore, saga::remarks::Remarks,
+    AuditRecord, BranchId, BranchNumber, ClusterId, ClusterVersion, EndedTransaction, Key, ListedBranch, LogTime,
+    NewBranch, Outcome, Reason, ReasonCode, SagaRecord, Secret, SessionRef, StepResult, TenantName, Xid,
+    formats::digest::list_digest,
+    internal::{Answer, Command, Entry, Refusal},
+    restore::ledger::Restore,
+    saga::remarks::Remarks,
 };
 
 /// The state that all nodes share.
@@ -93,7 +96,7 @@ pub struct Ledger {
 /// The result of applying one entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// One answer for each command, in order.
+    /// One answer for each command, in order. `SetVersion` and `Remark` have none.
     pub answers: Vec<Answer>,
     /// Changes that the leader has to act on, in order.
     pub changes: Vec<Change>,
@@ -126,21 +129,23 @@ pub enum Change {
     Ended { xid: Xid },
 }
 
+/// Applies the entry at `index` of the log. Entries must come in the order of the log, each once.
+pub fn apply(ledger: &mut Ledger, index: u64, entry: &Entry) -> Applied {
+    ledger.begin_entry(index, entry.at);
+    ledger.add_remarks(entry);
+    let mut applied = Applied::default();
+    for command in &entry.commands {
+        let answer = ledger.apply_command(command, &mut applied.changes);
+        applied.answers.extend(command.has_answer().then_some(answer));
+    }
+    ledger.drop_stray_remarks(entry);
+    ledger.end_entry(applied)
+}
+
 impl Ledger {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
-    }
-
-    /// Applies the entry at `index` of the log. Entries must come in the order of the log, each once.
-    pub fn apply(&mut self, index: u64, entry: &Entry) -> Applied {
-        self.begin_entry(index, entry.at);
-        let mut applied = Applied::default();
-        for command in &entry.commands {
-            let answer = self.apply_command(command, &mut applied.changes);
-            applied.answers.push(answer);
-        }
-        self.end_entry(applied)
     }
 
     pub(crate) fn begin_entry(&mut self, index: u64, at: LogTime) {
@@ -209,7 +214,7 @@ impl Ledger {
                 self.abort_refused_prepare(*xid, &refusal, changes);
                 Err(refusal)
             }
-            Command::Submit { xid, plan, tenant } => {
+            Command::Submit { xid, plan, tenant, keep_aborted: _ } => {
                 self.check_tenant(*xid, tenant.as_ref(), plan.steps.iter().map(|step| &step.branch))?;
                 self.submit(*xid, plan, tenant.as_ref(), changes)
             }
@@ -231,7 +236,12 @@ impl Ledger {
             }
             Command::OpenSession { name, instance } => self.open_session(name, *instance, changes),
             Command::Conclude { branch, conclusion } => self.apply_conclusion(*branch, conclusion, changes),
-            Command::Resolve { xid, resolution, note, force } => self.resolve(*xid, *resolution, note, *force, changes),
+            Command::Resolve { xid, resolution, note, seen: Some(seen), .. } if self.fingerprint(*xid) != *seen => {
+                self.answer_outdated(*xid, *resolution, note)
+            }
+            Command::Resolve { xid, resolution, note, force, .. } => {
+                self.resolve(*xid, *resolution, note, *force, changes)
+            }
             Command::Forget { xid, note, force } => self.forget(*xid, note, *force, changes),
             Command::RecordClockOffset { offset_ms } => {
                 self.record_clock_offset(*offset_ms);
@@ -244,6 +254,12 @@ impl Ledger {
                 self.record_call(note, action);
                 Ok(())
             }
+            Command::AdvanceRestore { stage, note, summary } => self.advance_restore(*stage, note, summary, changes),
+            Command::Thaw(thaw) => self.apply_thaw(thaw, changes),
+            // A repeat: the version of its entry is in force.
+            Command::SetVersion { .. } => Ok(()),
+            // Remarks and `keep_aborted` have taken effect before the first command.
+            Command::Remark { .. } => Ok(()),
         }
     }
 

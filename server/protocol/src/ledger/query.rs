@@ -8,8 +8,8 @@ use super::{
     transition::{Action, Admission, Input, TxnState, next_action},
 };
 use crate::{
-    BranchId, BranchNumber, ClusterId, Credential, Key, ListedBranch, LogTime, Outcome, Reason, Refusal, ResourceName,
-    SessionRef, State, TenantName, Vote, Xid,
+    BranchId, BranchNumber, ClusterId, Credential, Key, ListedBranch, LogTime, Outcome, Reason, ResourceName,
+    SessionRef, State, TenantName, Vote, Xid, internal::Refusal,
 };
 
 /// All that is known about a transaction.
@@ -281,31 +281,6 @@ impl Ledger {
             && next_action(self.txn_state(xid), Input::Prepare(list)) == Action::CloseList
     }
 
-    /// The limit or fence for which a Prepare of an unknown transaction would be refused now. The leader can then record
-    /// ABORTED without the list.
-    #[must_use]
-    pub fn refusal_of_new(
-        &self,
-        xid: Xid,
-        branches: &[ListedBranch],
-        session: Option<&SessionRef>,
-        tenant: Option<&TenantName>,
-    ) -> Option<Refusal> {
-        let state = self.txn_state(xid);
-        if !matches!(state, TxnState::Unknown(_)) || self.is_held(xid) {
-            return None;
-        }
-        let new = branches.iter().map(|listed| &listed.branch);
-        match next_action(state, Input::Prepare(self.match_branches(xid, new.clone()))) {
-            Action::AbortAndRefuse(refusal @ Refusal::Limit { .. }) => Some(refusal),
-            Action::CloseList => {
-                let fenced = || (!self.is_current_session(session)).then_some(Refusal::Fenced);
-                self.check_tenant(xid, tenant, new).err().or_else(fenced)
-            }
-            _ => None,
-        }
-    }
-
     /// Whether this same list is closed already, or the transaction aborted, so that a Prepare would change nothing.
     #[must_use]
     pub fn has_closed(&self, xid: Xid, branches: &[ListedBranch], delegate: Option<BranchNumber>) -> bool {
@@ -346,5 +321,30 @@ impl Ledger {
         self.transaction(branch.xid).is_some_and(|transaction| {
             !matches!(transaction.phase, Phase::Active { .. }) && transaction.branches.contains_key(&branch.number)
         })
+    }
+}
+
+/// The limit or fence for which a Prepare of an unknown transaction would be refused now. The leader can then record
+/// ABORTED without the list.
+#[must_use]
+pub fn refusal_of_new(
+    ledger: &Ledger,
+    xid: Xid,
+    branches: &[ListedBranch],
+    session: Option<&SessionRef>,
+    tenant: Option<&TenantName>,
+) -> Option<Refusal> {
+    let state = ledger.txn_state(xid);
+    if !matches!(state, TxnState::Unknown(_)) || ledger.is_held(xid) {
+        return None;
+    }
+    let new = branches.iter().map(|listed| &listed.branch);
+    match next_action(state, Input::Prepare(ledger.match_branches(xid, new.clone()))) {
+        Action::AbortAndRefuse(refusal @ Refusal::Limit { .. }) => Some(refusal),
+        Action::CloseList => {
+            let fenced = || (!ledger.is_current_session(session)).then_some(Refusal::Fenced);
+            ledger.check_tenant(xid, tenant, new).err().or_else(fenced)
+        }
+        _ => None,
     }
 }

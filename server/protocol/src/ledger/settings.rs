@@ -13,7 +13,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::{Ledger, Rules, Tenant, Timeouts};
-use crate::{Answer, Caller, OperatorNote, Refusal, ResourceName, Role, TenantName};
+use crate::{
+    Caller, OperatorNote, ResourceName, Role, TenantName,
+    internal::{Answer, Refusal},
+};
 
 /// The settings of the cluster. The log stores the position of the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

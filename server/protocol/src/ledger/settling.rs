@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use super::{Change, Ledger, OpenTransaction, Phase, Step};
 use crate::{
-    Answer, BranchId, BranchNumber, OperatorNote, Outcome, Reason, ReasonCode, Refusal, Remark, Resolution,
-    SettledItem, Settlement, StepKind, Vote, Xid,
+    BranchId, BranchNumber, OperatorNote, Outcome, Reason, ReasonCode, Remark, Resolution, SettledItem, Settlement,
+    StepKind, Vote, Xid,
+    internal::{Answer, Refusal},
 };
 
 impl Ledger {

@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{Ledger, Limit, Settings};
-use crate::{Answer, Caller, NewBranch, Refusal, ResourceName, Role, TenantName, Xid};
+use crate::{
+    Caller, NewBranch, ResourceName, Role, TenantName, Xid,
+    internal::{Answer, Refusal},
+};
 
 /// A group of clients whose transactions no other client sees.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,10 @@
 //! The state machine of a transaction: what each command does in each state. [`next_action`] is total, so every pair of
 //! state and command has a defined result.
 
-use crate::{Answer, BranchNumber, Outcome, Refusal, Vote};
+use crate::{
+    BranchNumber, Outcome, Vote,
+    internal::{Answer, Refusal},
+};
 
 /// The state of a transaction when a command for it is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

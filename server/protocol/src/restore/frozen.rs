@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::{BranchId, Coordinator, Instruction, Ledger, LogTime, Refusal, Reply, Request, Xid};
+use crate::{
+    BranchId, Instruction, Ledger, LogTime, Xid,
+    internal::{Coordinator, Refusal, Reply, Request},
+};
 
 /// Frozen branches that are remembered because they inquired. They only serve to alert operators.
 const MAX_INQUIRIES: usize = 10_000;
@@ -46,7 +49,7 @@ impl Coordinator {
             | Request::Forget { xid, .. } => *xid,
             Request::OpenSession { .. } | Request::ChangeSettings { .. } | Request::Audit { .. } => return None,
         };
-        ledger.is_held(xid).then_some(Reply::Refused(Refusal::FROZEN))
+        ledger.is_held(xid).then_some(Reply::Refused(Refusal::Frozen))
     }
 }
 

@@ -17,8 +17,8 @@ use thiserror::Error;
 
 use super::thaw::Thawed;
 use crate::{
-    Answer, BranchNumber, Change, ClusterVersion, Command, Key, Ledger, LogTime, OperatorNote, Outcome, Refusal,
-    Secret, Settings, State, Xid,
+    BranchNumber, Change, ClusterVersion, Key, Ledger, LogTime, OperatorNote, Outcome, Secret, Settings, State, Xid,
+    internal::{Answer, Command, Refusal},
 };
 
 /// How far a restore has come. The log stores the position of the variants.
@@ -103,12 +103,6 @@ pub enum RestoreError {
     Called(BranchNumber),
     #[error("{0}")]
     NeedsForce(&'static str),
-}
-
-impl Refusal {
-    /// The answer of a restored cluster to frozen work: try again later. Such a cluster is always initialized, so the
-    /// variant has no other meaning there.
-    pub const FROZEN: Self = Self::NotInitialized;
 }
 
 impl Ledger {
@@ -212,9 +206,13 @@ impl Ledger {
             Command::InitCluster { .. }
             | Command::RecordClockOffset { .. }
             | Command::ChangeSettings { .. }
-            | Command::Audit { .. } => false,
+            | Command::Audit { .. }
+            | Command::AdvanceRestore { .. }
+            | Command::Thaw(_)
+            | Command::SetVersion { .. }
+            | Command::Remark { .. } => false,
         };
-        if is_frozen { Err(Refusal::FROZEN) } else { Ok(()) }
+        if is_frozen { Err(Refusal::Frozen) } else { Ok(()) }
     }
 
     /// The state that clients see of a frozen transaction without an outcome. UNKNOWN would mean that it never committed.

@@ -9,8 +9,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Answer, BranchId, BranchNumber, Change, Instruction, Key, Ledger, NewBranch, OperatorNote, Outcome, Phase, Reason,
-    ReasonCode, Refusal, ResourceName, RestoreError, RestoreStage, Settlement, StepKind, TenantName, Vote, Xid,
+    BranchId, BranchNumber, Change, Instruction, Key, Ledger, NewBranch, OperatorNote, Outcome, Phase, Reason,
+    ReasonCode, ResourceName, RestoreError, RestoreStage, Settlement, StepKind, TenantName, Vote, Xid,
+    internal::{Answer, Refusal},
 };
 
 /// What a resource shows of a branch. The log stores the position of the variants.

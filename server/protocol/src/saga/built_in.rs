@@ -4,12 +4,13 @@
 //! the log. The log then shows since when a timer runs, and whether a web service may have been called.
 
 use crate::{
-    BranchId, Coordinator, Effect, Ledger, LogTime, OpenTransaction, Outcome, Reason, ResourceName, Settlement,
-    StepKind, StepOutput, Vote, Xid,
+    BranchId, Ledger, LogTime, OpenTransaction, Outcome, Reason, ResourceName, Settlement, StepKind, StepOutput, Vote,
+    Xid,
     coordinator::{
         progress::{BranchVote, TxnProgress},
         timers::Timers,
     },
+    internal::{Coordinator, Effect},
     parse_duration,
     resource::ResourceKind,
 };

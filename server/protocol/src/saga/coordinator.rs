@@ -9,10 +9,10 @@
 
 use super::built_in::settlement_without_call;
 use crate::{
-    BranchId, BranchNumber, CallToken, Command, Coordinator, Effect, Ledger, LogTime, OpenTransaction, Outcome, Phase,
-    Reason, Recorded, Reply, ReplyWhen, RetryPolicy, SagaPlan, SettledItem, Settlement, StepKind, StepResult,
-    TenantName, Vote, Xid,
+    BranchId, BranchNumber, CallToken, Ledger, LogTime, OpenTransaction, Outcome, Phase, Reason, Recorded, ReplyWhen,
+    RetryPolicy, SagaPlan, SettledItem, Settlement, StepKind, StepResult, TenantName, Vote, Xid,
     coordinator::{outcomes::RESEND_OUTCOME_MS, progress::ParticipantCall, proposals::Pending},
+    internal::{Command, Coordinator, Effect, Reply},
     resource::ResourceKind,
 };
 
@@ -22,7 +22,7 @@ impl Coordinator {
         now: LogTime,
         (token, reply_when): (CallToken, ReplyWhen),
         xid: Xid,
-        (plan, tenant): (SagaPlan, Option<TenantName>),
+        (plan, tenant, keep_aborted): (SagaPlan, Option<TenantName>, bool),
         ledger: &Ledger,
         effects: &mut Vec<Effect>,
     ) {
@@ -45,7 +45,8 @@ impl Coordinator {
             effects.push(Effect::Reply { token, reply: Reply::Refused(refusal) });
             return;
         }
-        self.propose(Pending::Saga { token, xid, reply_when }, vec![Command::Submit { xid, plan, tenant }], effects);
+        let command = Command::Submit { xid, plan, tenant, keep_aborted };
+        self.propose(Pending::Saga { token, xid, reply_when }, vec![command], effects);
     }
 
     /// Calls the steps that can run now. The steps before them are done, but that need not be in the log yet: a new

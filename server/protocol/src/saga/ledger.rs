@@ -4,9 +4,10 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
-    Answer, BranchId, BranchNumber, Change, ClusterVersion, Key, Ledger, Limit, OpenTransaction, Outcome, Phase,
-    Reason, ReasonCode, Refusal, Saga, SagaPlan, Settlement, Step, StepKind, StepResult, TenantName, Xid,
+    BranchId, BranchNumber, Change, ClusterVersion, Key, Ledger, Limit, OpenTransaction, Outcome, Phase, Reason,
+    ReasonCode, Saga, SagaPlan, Settlement, Step, StepKind, StepResult, TenantName, Xid,
     formats::digest::plan_digest,
+    internal::{Answer, Refusal},
     ledger::{
         bucket::Extra,
         transition::{Action, Input, ListMatch, next_action},

@@ -1,4 +1,4 @@
-//! Remarks: what an entry says about open transactions besides its commands. They need cluster version 5, and never cause an
+//! Remarks: what an entry says about open transactions without deciding anything. They need cluster version 5, and never cause an
 //! append of their own.
 
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     BranchNumber, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode, Settings, StepKind, Xid,
-    ledger::xid_map::XidMap, resource::ResourceKind,
+    internal::Entry, ledger::xid_map::XidMap, resource::ResourceKind,
 };
 
 /// The log stores variants by position: add new ones at the end.
@@ -122,17 +122,17 @@ impl SagaRecord {
 
 impl Ledger {
     /// They are applied before the commands of their entry, which may begin or end their transactions.
-    pub(crate) fn add_remarks(&mut self, remarks: &[(Xid, Remark)]) {
-        for (xid, remark) in remarks {
-            let all = with_remark(self.remarks_on(*xid), remark);
-            self.remarks.insert(*xid, all);
+    pub(crate) fn add_remarks(&mut self, entry: &Entry) {
+        for (xid, remark) in entry.remarks() {
+            let all = with_remark(self.remarks_on(xid), remark);
+            self.remarks.insert(xid, all);
         }
     }
 
     /// Drops those whose transaction is not open after their entry.
-    pub(crate) fn drop_stray_remarks(&mut self, remarks: &[(Xid, Remark)]) {
-        for (xid, _) in remarks.iter().filter(|(xid, _)| !self.open.contains_key(xid)) {
-            self.remarks.remove(xid);
+    pub(crate) fn drop_stray_remarks(&mut self, entry: &Entry) {
+        for (xid, _) in entry.remarks().filter(|(xid, _)| !self.open.contains_key(xid)) {
+            self.remarks.remove(&xid);
         }
     }
 

@@ -1,8 +1,8 @@
 //! Which branches a transaction has.
 
 use verdict_protocol::{
-    ClusterId, Command, Instruction, Ledger, Outcome, ReasonCode, Refusal, Rules, Secret, SettledItem, Settlement,
-    State,
+    ClusterId, Instruction, Ledger, Outcome, ReasonCode, Rules, Secret, SettledItem, Settlement, State,
+    internal::{Command, Refusal},
 };
 
 use crate::support::*;

@@ -1,8 +1,9 @@
 //! The effects of the leading coordinator when something fails: deadlines, retries, lost messages, new leaders.
 
 use verdict_protocol::{
-    COLLECT_VOTES_AFTER_FAILOVER_MS, COLLECT_VOTES_MS, Command, CoordinatorStats, Effect, Event, FIRST_RETRY_MS,
-    KEEP_EARLY_VOTES_MS, LogTime, MAX_RETRY_MS, Outcome, ProposalId, Reason, ReasonCode, Reply, Request, StepOutput,
+    COLLECT_VOTES_AFTER_FAILOVER_MS, COLLECT_VOTES_MS, CoordinatorStats, FIRST_RETRY_MS, KEEP_EARLY_VOTES_MS, LogTime,
+    MAX_RETRY_MS, Outcome, ProposalId, Reason, ReasonCode, StepOutput,
+    internal::{Command, Effect, Event, Reply, Request},
 };
 
 use crate::support::*;

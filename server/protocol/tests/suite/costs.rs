@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use verdict_protocol::{
-    BranchId, CallToken, ClientVote, ClusterId, Command, Conclusion, Coordinator, Effect, Entry, Event, Ledger,
-    ListedBranch, LogTime, NewBranch, Outcome, ProposalId, Reply, Request, Secret, Settings, Settlement, StepOutput,
-    Timeouts, Vote, Xid,
+    BranchId, CallToken, ClientVote, ClusterId, Conclusion, Ledger, ListedBranch, LogTime, NewBranch, Outcome,
+    ProposalId, Secret, Settings, Settlement, StepOutput, Timeouts, Vote, Xid,
+    internal::{Command, Coordinator, Effect, Entry, Event, Reply, Request, apply},
 };
 
 const START: LogTime = LogTime::from_millis(1_700_000_000_000);
@@ -150,9 +150,9 @@ impl Simulation {
         self.handle(Event::Request { token: CallToken(1), request });
     }
 
-    fn apply(&mut self, commands: Vec<Command>) -> Vec<verdict_protocol::Answer> {
+    fn apply(&mut self, commands: Vec<Command>) -> Vec<verdict_protocol::internal::Answer> {
         self.index += 1;
-        let applied = self.ledger.apply(self.index, &Entry { at: START, commands });
+        let applied = apply(&mut self.ledger, self.index, &Entry { at: START, commands });
         self.handle(Event::Applied { changes: applied.changes });
         applied.answers
     }

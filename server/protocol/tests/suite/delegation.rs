@@ -1,8 +1,8 @@
 //! Delegation: one branch, the delegate, decides the transaction.
 
 use verdict_protocol::{
-    Change, Command, Conclusion, Effect, Event, Instruction, ListedBranch, NewBranch, Outcome, ReasonCode, Refusal,
-    Request, State, Xid,
+    Change, Conclusion, Instruction, ListedBranch, NewBranch, Outcome, ReasonCode, State, Xid,
+    internal::{Command, Effect, Event, Refusal, Request},
 };
 
 use crate::support::*;

@@ -1,6 +1,9 @@
 //! Idempotency keys: one attempt at a time holds a key.
 
-use verdict_protocol::{Command, Outcome, Refusal, Rules, State, Xid};
+use verdict_protocol::{
+    Outcome, Rules, State, Xid,
+    internal::{Command, Refusal},
+};
 
 use crate::support::*;
 

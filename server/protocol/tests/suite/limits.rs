@@ -2,7 +2,10 @@
 
 use std::time::Instant;
 
-use verdict_protocol::{Command, Ledger, Limit, NewBranch, Outcome, Refusal, Reply, Request, Rules, Settings};
+use verdict_protocol::{
+    Ledger, Limit, NewBranch, Outcome, Rules, Settings,
+    internal::{Command, Refusal, Reply, Request},
+};
 
 use crate::support::*;
 

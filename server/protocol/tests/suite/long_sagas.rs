@@ -1,8 +1,8 @@
 //! Postdated xids, and the remarks of entries.
 
 use verdict_protocol::{
-    Answer, ClusterId, ClusterVersion, Command, Entry, Ledger, Outcome, Refusal, Remark, RestoreStage, SagaPlan,
-    Secret, State, StepCall, VersionedEntry, Xid,
+    ClusterId, ClusterVersion, Ledger, Outcome, Remark, RestoreStage, SagaPlan, Secret, State, StepCall, Xid,
+    internal::{Answer, Command, Entry, Refusal, apply_versioned},
 };
 
 use crate::{
@@ -23,10 +23,10 @@ impl Log {
 
     /// Applies a command with remarks, as the log stores them. A snapshot afterwards has the same state.
     fn remark(&mut self, command: Command, remarks: impl Into<Vec<(Xid, Remark)>>) -> Answer {
-        let entry = VersionedEntry::new(ClusterVersion::V5, Entry { at: self.now, commands: vec![command] });
-        let entry = VersionedEntry::decode(&entry.with_remarks(remarks.into()).encode()).unwrap();
+        let remarks = remarks.into().into_iter().map(|(xid, remark)| Command::Remark { xid, remark });
+        let entry = stored(ClusterVersion::V5, Entry { at: self.now, commands: remarks.chain([command]).collect() });
         self.index += 1;
-        let answer = self.ledger.apply_versioned(self.index, &entry).answers.remove(0);
+        let answer = apply_versioned(&mut self.ledger, self.index, &entry).answers.remove(0);
         self.ledger.take_ended_sagas();
         assert_eq!(format!("{:?}", restore(self.sections())), format!("{:?}", self.ledger));
         answer
@@ -40,7 +40,7 @@ impl Log {
 }
 
 fn submit(xid: Xid) -> Command {
-    Command::Submit { xid, plan: SagaPlan { key: Some(key("order")), ..saga() }, tenant: None }
+    Command::Submit { xid, plan: SagaPlan { key: Some(key("order")), ..saga() }, tenant: None, keep_aborted: false }
 }
 
 #[test]
@@ -72,14 +72,16 @@ fn a_restore_freezes_the_long_sagas_of_the_lost_cluster_and_no_new_ones() {
     let mut leader = restored(&log.ledger, at(1_000), RestoreStage::Released);
     assert_eq!(leader.log.ledger.frozen().collect::<Vec<_>>(), [known]);
     let new = Xid::new(leader.log.now, 0, 3).postdated(DAY_MS);
-    leader.log.apply_ok(Command::Submit { xid: new, plan: saga(), tenant: None });
+    leader.log.apply_ok(Command::Submit { xid: new, plan: saga(), tenant: None, keep_aborted: false });
 }
 
 #[test]
 fn a_key_that_keeps_an_abort_outlasts_the_outcome_and_is_free_after_its_retention() {
     let mut log = Log::of_version_5();
-    log.remark(submit(xid(1)), [(xid(1), Remark::KeepAborted)]).unwrap();
-    assert!(log.remark(submit(xid(2)), [(xid(2), Remark::KeepAborted)]).is_err());
+    let plan = SagaPlan { key: Some(key("order")), ..saga() };
+    let keeping = |xid| Command::Submit { xid, plan: plan.clone(), tenant: None, keep_aborted: true };
+    log.remark(keeping(xid(1)), []).unwrap();
+    assert!(log.remark(keeping(xid(2)), []).is_err());
     log.abort_and_undo(xid(1));
     assert!(log.sections().iter().all(|(name, _)| !name.starts_with("remarks")), "nothing is left of either");
     log.advance_to(30_000);
@@ -110,7 +112,7 @@ fn sagas_that_wait_are_stored_again_only_when_one_of_their_hour_changes() {
     let long = |number| xid(number).postdated(if number % 2 == 0 { DAY_MS } else { 7 * DAY_MS });
     let start = |log: &mut Log, xid| {
         let remark = Remark::Call { number: 1, settles: false, call: StepCall::default() };
-        log.remark(Command::Submit { xid, plan: saga(), tenant: None }, [(xid, remark)]).unwrap();
+        log.remark(Command::Submit { xid, plan: saga(), tenant: None, keep_aborted: false }, [(xid, remark)]).unwrap();
     };
     (1..=130).for_each(|number| start(&mut log, long(number)));
     let mut stored = log.sections();

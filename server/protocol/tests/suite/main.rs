@@ -18,6 +18,7 @@ mod model_check;
 mod operators;
 mod oracle;
 mod properties;
+mod released;
 mod releases;
 mod resources;
 mod restore;

@@ -1,11 +1,14 @@
 //! What operators may decide, and what needs force.
 
-use verdict_protocol::{Command, Outcome, ReasonCode, Refusal, Resolution, SettledItem, Settlement, State, Xid};
+use verdict_protocol::{
+    Outcome, ReasonCode, Resolution, SettledItem, Settlement, State, Xid,
+    internal::{Command, Refusal},
+};
 
 use crate::support::*;
 
 fn resolve(xid: Xid, resolution: Resolution, force: bool) -> Command {
-    Command::Resolve { xid, resolution, note: operator_note(), force }
+    Command::Resolve { xid, resolution, note: operator_note(), force, seen: None }
 }
 
 fn forget(xid: Xid, force: bool) -> Command {

@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 
 use verdict_protocol::{
-    BranchNumber, Command, Conclusion, Entry, Instance, Key, ListedBranch, LogTime, NewBranch, Outcome, Resolution,
-    Rules, SessionName, SessionRef, Vote, Xid,
+    BranchNumber, Conclusion, Instance, Key, ListedBranch, LogTime, NewBranch, Outcome, Resolution, Rules, SessionName,
+    SessionRef, Vote, Xid,
+    internal::{Command, Entry},
 };
 
 /// Everything that the log contains about one transaction.
@@ -165,6 +166,9 @@ impl Oracle {
             | Command::Audit { .. }
             | Command::RecordClockOffset { .. } => return,
             Command::Submit { .. } => panic!("this model has no sagas"),
+            Command::AdvanceRestore { .. } | Command::Thaw(_) | Command::SetVersion { .. } | Command::Remark { .. } => {
+                panic!("this model has only the commands of cluster version 4")
+            }
             Command::Begin { xid, .. }
             | Command::Enlist { xid, .. }
             | Command::Prepare { xid, .. }
@@ -192,7 +196,11 @@ impl Oracle {
             | Command::OpenSession { .. }
             | Command::ChangeSettings { .. }
             | Command::Audit { .. }
-            | Command::RecordClockOffset { .. } => {}
+            | Command::RecordClockOffset { .. }
+            | Command::AdvanceRestore { .. }
+            | Command::Thaw(_)
+            | Command::SetVersion { .. }
+            | Command::Remark { .. } => {}
             Command::Begin { key, session, .. } => {
                 let taken = key.as_ref().is_some_and(|key| self.holder(key).is_some_and(|holder| holder != xid));
                 if !known && !skewed && !taken && self.admits(session.as_ref()) {

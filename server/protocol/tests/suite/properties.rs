@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use verdict_protocol::{
-    ClientVote, ClusterId, Command, Conclusion, Entry, Instance, Instruction, Ledger, ListedBranch, NewBranch, Outcome,
+    ClientVote, ClusterId, ClusterVersion, Conclusion, Instance, Instruction, Ledger, ListedBranch, NewBranch, Outcome,
     Reason, ReasonCode, Resolution, Rules, Secret, SessionName, SessionRef, SettledItem, Settlement, State, Vote, Xid,
+    internal::{Command, Entry, apply},
 };
 
 use crate::{oracle::Oracle, support::*};
@@ -85,7 +86,7 @@ pub(crate) fn commands() -> impl Strategy<Value = Command> {
             Command::Conclude { branch: branch(xid, number), conclusion }
         }),
         1 => (xids(), resolution, any::<bool>())
-            .prop_map(|(xid, resolution, force)| Command::Resolve { xid, resolution, note: operator_note(), force }),
+            .prop_map(|(xid, resolution, force)| Command::Resolve { xid, resolution, note: operator_note(), force, seen: None }),
         1 => (xids(), any::<bool>()).prop_map(|(xid, force)| Command::Forget { xid, note: operator_note(), force }),
         12 => (xids(), 1_u32..5, votes()).prop_map(|(xid, number, v)| vote(xid, number, v)),
         1 => xids().prop_map(|xid| Command::Abort { xid, reason: Reason::new(ReasonCode::Rollback, "enough") }),
@@ -178,7 +179,7 @@ proptest! {
         let (mut ledger, mut oracle) = (Ledger::new(), Oracle::default());
         let mut outcomes: BTreeMap<Xid, Option<Outcome>> = BTreeMap::new();
         for (entry, index) in entries(history).iter().zip(1..) {
-            let applied = ledger.apply(index, entry);
+            let applied = apply(&mut ledger, index, entry);
             oracle.apply(index, entry);
             prop_assert_eq!(applied.answers.len(), entry.commands.len());
             for n in 0..XIDS {
@@ -205,9 +206,9 @@ proptest! {
         let cut = cut.index(entries.len());
         let (mut one, mut other) = (Ledger::new(), Ledger::new());
         for (place, entry) in entries.iter().enumerate() {
-            let decoded = Entry::decode(&entry.encode()).unwrap();
+            let decoded = stored(ClusterVersion::V4, entry.clone()).entry;
             let index = place as u64 + 1;
-            prop_assert_eq!(one.apply(index, entry), other.apply(index, &decoded));
+            prop_assert_eq!(apply(&mut one, index, entry), apply(&mut other, index, &decoded));
             if place == cut {
                 other = restore(sections(&other));
             }

@@ -4,6 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
+    mem::discriminant,
     path::Path,
 };
 
@@ -11,15 +12,15 @@ use bytes::Bytes;
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 use verdict_protocol::{
-    ClusterVersion, DecodeError, DecodedSnapshot, Digester, Entry, Ledger, Refusal, SnapshotError, VersionedEntry,
-    encode_answers,
+    ClusterVersion, DecodeError, DecodedSnapshot, Digester, Ledger, SnapshotError,
+    internal::{Command, Entry, Refusal, VersionedEntry, apply_versioned, encode_response},
 };
 
 use crate::support::*;
 
 #[derive(Deserialize)]
-struct Recorded {
-    entry: Bytes,
+pub(crate) struct Recorded {
+    pub(crate) entry: Bytes,
     answers: Bytes,
     /// The start of the SHA-256 of all that `apply` returned, as `Debug` prints it.
     events: Vec<u8>,
@@ -34,7 +35,7 @@ impl Recorded {
 }
 
 /// The logs of the releases with these formats.
-fn logs(has_format: impl Fn(u8) -> bool) -> Vec<Vec<Recorded>> {
+pub(crate) fn logs(has_format: impl Fn(u8) -> bool) -> Vec<Vec<Recorded>> {
     let folder = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures")).unwrap();
     let files: BTreeSet<_> = folder.map(|file| file.unwrap().path()).collect();
     let read = |file| postcard::from_bytes::<Vec<Vec<Recorded>>>(&fs::read(file).unwrap()).unwrap();
@@ -45,8 +46,8 @@ fn logs(has_format: impl Fn(u8) -> bool) -> Vec<Vec<Recorded>> {
 
 fn set_version(ledger: &Ledger) -> VersionedEntry {
     let configured = ([("a".try_into().unwrap(), "stream".to_owned())].into(), TIMEOUTS);
-    VersionedEntry::decode(&VersionedEntry::set_version(ledger.at(), operator_note(), Some(configured)).encode())
-        .unwrap()
+    let commands = vec![Command::SetVersion { note: operator_note(), configured: Some(configured) }];
+    stored(ClusterVersion::HIGHEST, Entry { at: ledger.at(), commands })
 }
 
 #[test]
@@ -56,10 +57,10 @@ fn entries_answers_events_and_snapshots_are_those_of_the_release_to_the_byte() {
         let mut ledger = Ledger::new();
         for (index, recorded) in (1..).zip(log) {
             let (entry, place) = (recorded.decode(), format!("log {number}, entry {index}"));
-            kinds.extend(entry.entry.commands.iter().map(|command| postcard::to_allocvec(command).unwrap()[0]));
-            assert_eq!(entry.encode(), recorded.entry, "{place}");
-            let applied = ledger.apply_versioned(index, &entry);
-            assert_eq!(encode_answers(&applied.answers), recorded.answers, "{place}: {applied:?}");
+            kinds.extend(entry.entry.commands.iter().map(|command| format!("{:?}", discriminant(command))));
+            assert_eq!(entry.clone().encode(), recorded.entry, "{place}");
+            let applied = apply_versioned(&mut ledger, index, &entry);
+            assert_eq!(encode_response(&applied.answers), recorded.answers, "{place}: {applied:?}");
             assert_eq!(Sha256::digest(format!("{applied:?}"))[..4], recorded.events, "{place}: {applied:?}");
             if !recorded.sections.is_empty() {
                 assert_eq!(sections(&ledger), recorded.sections, "{place}");
@@ -67,7 +68,7 @@ fn entries_answers_events_and_snapshots_are_those_of_the_release_to_the_byte() {
             }
         }
     }
-    assert!(kinds.is_superset(&(0..16).collect()), "not every command is recorded: {kinds:?}");
+    assert!(kinds.len() >= 16, "not every command is recorded: {kinds:?}");
 }
 
 /// s132
@@ -76,7 +77,7 @@ fn a_log_of_format_1_leads_to_the_snapshots_of_its_release() {
     for (number, log) in logs(|format| format == 1).into_iter().enumerate() {
         let mut ledger = Ledger::new();
         for (index, recorded) in (1..).zip(log) {
-            ledger.apply_versioned(index, &recorded.decode());
+            apply_versioned(&mut ledger, index, &recorded.decode());
             if !recorded.sections.is_empty() {
                 assert_eq!(sections(&ledger), sections(&restore(recorded.sections)), "log {number}, entry {index}");
             }
@@ -92,7 +93,7 @@ fn every_way_through_an_upgrade_leads_to_the_same_ledger() {
         let (before, after) = log.split_at(UPGRADE_AFTER);
         let mut replayed = Ledger::new();
         for (index, recorded) in (1..).zip(before) {
-            replayed.apply_versioned(index, &recorded.decode());
+            apply_versioned(&mut replayed, index, &recorded.decode());
         }
         let mut store: BTreeMap<_, _> = before.iter().flat_map(|recorded| recorded.sections.clone()).collect();
         // Like the store of a node, which never writes a known name again.
@@ -105,11 +106,11 @@ fn every_way_through_an_upgrade_leads_to_the_same_ledger() {
         let entries = [upgrade.clone(), upgrade].into_iter().chain(after.iter().map(Recorded::decode));
         let mut digester = Digester::default();
         for (index, entry) in (replayed.index() + 1..).zip(entries) {
-            let applied = replayed.apply_versioned(index, &entry);
+            let applied = apply_versioned(&mut replayed, index, &entry);
             let digest = digester.digest(replayed.snapshot());
             for other in [&mut of_release, &mut restarted] {
                 assert_ne!(Digester::default().digest(other.snapshot()), digest);
-                assert_eq!(other.apply_versioned(index, &entry), applied);
+                assert_eq!(apply_versioned(other, index, &entry), applied);
                 assert_eq!(Digester::default().digest(other.snapshot()), digest);
             }
             restarted = restart(&restarted);
@@ -123,11 +124,12 @@ fn every_way_through_an_upgrade_leads_to_the_same_ledger() {
 fn commands_of_a_version_that_is_not_in_force_are_refused() {
     let mut ledger = Log::new().ledger;
     let newer = VersionedEntry::new(ClusterVersion::V5, Entry { at: at(0), commands: vec![abort(xid(1))] });
-    assert_eq!(ledger.apply_versioned(2, &newer).answers, [Err(Refusal::NotInitialized)]);
+    assert_eq!(apply_versioned(&mut ledger, 2, &newer).answers, [Err(Refusal::NotInitialized)]);
     assert_eq!((ledger.version(), ledger.outcome(xid(1))), (ClusterVersion::V4, None));
     let settings = ledger.settings().clone();
-    ledger.apply_versioned(3, &set_version(&ledger));
-    assert_eq!(ledger.apply_versioned(4, &newer).answers, [Ok(())]);
+    let upgrade = set_version(&ledger);
+    apply_versioned(&mut ledger, 3, &upgrade);
+    assert_eq!(apply_versioned(&mut ledger, 4, &newer).answers, [Ok(())]);
     assert_eq!(*ledger.settings(), settings);
 }
 

@@ -1,11 +1,11 @@
 //! Backups, the frozen window of a restored ledger, and thawing.
 
 use verdict_protocol::{
-    Backup, Command, Conclusion, Effect, Event, Evidence, Instance, Instruction, Ledger, LogTime, Operation, Outcome,
-    PlannedStep, Reason, ReasonCode, Refusal, Reply, ReplyWhen, Request, Resolution, RestoreError, RestorePlan,
+    Backup, ClusterVersion, Conclusion, Evidence, Instance, Instruction, Ledger, LogTime, Outcome, PlannedStep, Reason,
+    ReasonCode, ReplyWhen, Resolution, RestoreError, RestorePlan,
     RestoreStage::{self, Closed, Paused, Released, Resumed},
-    Role, Rules, SagaPlan, Secret, SessionName, SessionRef, State, StepKind, StepOrder, Thaw, Token, VersionedEntry,
-    Xid,
+    Role, Rules, SagaPlan, Secret, SessionName, SessionRef, State, StepKind, StepOrder, Thaw, Token, Xid,
+    internal::{Command, Effect, Entry, Event, Refusal, Reply, Request, apply_versioned},
 };
 
 use crate::support::*;
@@ -32,10 +32,10 @@ pub(crate) fn restored(backup: &Ledger, stopped_at: LogTime, stage: RestoreStage
 }
 
 impl Leader {
-    fn operate(&mut self, operation: Operation) -> Result<Vec<Effect>, Refusal> {
-        let entry = VersionedEntry::decode(&VersionedEntry::operation(self.log.now, operation).encode()).unwrap();
+    fn operate(&mut self, command: Command) -> Result<Vec<Effect>, Refusal> {
+        let entry = stored(ClusterVersion::V5, Entry { at: self.log.now, commands: vec![command] });
         self.log.index += 1;
-        let mut applied = self.log.ledger.apply_versioned(self.log.index, &entry);
+        let mut applied = apply_versioned(&mut self.log.ledger, self.log.index, &entry);
         let reread = restore(self.log.sections());
         assert_eq!(format!("{reread:?}"), format!("{:?}", self.log.ledger), "a snapshot has the same state");
         applied.answers.remove(0)?;
@@ -43,11 +43,11 @@ impl Leader {
     }
 
     fn advance(&mut self, stage: RestoreStage) -> Result<Vec<Effect>, Refusal> {
-        self.operate(Operation::AdvanceRestore { stage, note: operator_note(), summary: String::new() })
+        self.operate(Command::AdvanceRestore { stage, note: operator_note(), summary: String::new() })
     }
 
     pub(crate) fn thaw(&mut self, thaw: &Thaw) -> Result<Vec<Effect>, Refusal> {
-        self.operate(Operation::Thaw(thaw.clone()))
+        self.operate(Command::Thaw(thaw.clone()))
     }
 }
 
@@ -60,11 +60,11 @@ pub(crate) fn assert_frozen(log: &Log, xid: Xid) {
         assert_eq!(leader.request(1, Request::Inquire { branch, held_ms: u64::MAX }), [wait]);
         assert!(!log.ledger.is_left_over(branch));
     }
-    let refused = [reply(2, Reply::Refused(Refusal::FROZEN))];
+    let refused = [reply(2, Reply::Refused(Refusal::Frozen))];
     assert_eq!(leader.commit(2, xid, listed(&[1, 2])), refused);
     for request in [
         Request::Rollback { xid, reason: Reason::new(ReasonCode::Rollback, "") },
-        Request::Submit { xid, plan: saga(), tenant: None, reply_when: ReplyWhen::Ended },
+        Request::Submit { xid, plan: saga(), tenant: None, keep_aborted: false, reply_when: ReplyWhen::Ended },
         Request::Retry { xid },
     ] {
         assert_eq!(leader.request(2, request), refused);
@@ -89,10 +89,16 @@ pub(crate) fn assert_frozen(log: &Log, xid: Xid) {
         settle(xid, 1),
         Command::PresumeAbort { xid },
         Command::Conclude { branch: branch(xid, 3), conclusion: Conclusion::Fenced(None) },
-        Command::Resolve { xid, resolution: Resolution::Decide(Outcome::Aborted), note: operator_note(), force: true },
+        Command::Resolve {
+            xid,
+            resolution: Resolution::Decide(Outcome::Aborted),
+            note: operator_note(),
+            force: true,
+            seen: None,
+        },
         Command::Forget { xid, note: operator_note(), force: true },
     ] {
-        assert_eq!(leader.log.apply_all(vec![command.clone()]), (vec![Err(Refusal::FROZEN)], vec![]), "{command:?}");
+        assert_eq!(leader.log.apply_all(vec![command.clone()]), (vec![Err(Refusal::Frozen)], vec![]), "{command:?}");
     }
     assert_eq!(leader.log.changes(open_session(9)), []);
     assert_eq!(leader.log.ledger.status(xid), log.ledger.status(xid));
@@ -175,7 +181,7 @@ fn the_window_covers_clients_whose_clocks_are_ahead() {
 #[test]
 fn a_pivot_without_a_record_undoes_nothing() {
     let mut log = Log::new();
-    log.apply_ok(Command::Submit { xid: xid(1), plan: saga(), tenant: None });
+    log.apply_ok(Command::Submit { xid: xid(1), plan: saga(), tenant: None, keep_aborted: false });
     log.apply_all(vec![vote(xid(1), 1, PREPARED), vote(xid(1), 2, PREPARED)]);
     let leader = restored(&log.ledger, at(10), Released);
     assert_frozen(&leader.log, xid(1));
@@ -188,7 +194,10 @@ fn a_pivot_without_a_record_undoes_nothing() {
 #[test]
 fn a_decided_saga_waits_and_skips_the_steps_that_people_finished() {
     let mut log = Log::new();
-    log.apply_all(vec![Command::Submit { xid: xid(1), plan: saga(), tenant: None }, abort(xid(1))]);
+    log.apply_all(vec![
+        Command::Submit { xid: xid(1), plan: saga(), tenant: None, keep_aborted: false },
+        abort(xid(1)),
+    ]);
     let mut leader = restored(&log.ledger, at(10), Released);
     assert_frozen(&leader.log, xid(1));
     let mut thaw = forced(Outcome::Aborted, &[]);
@@ -206,8 +215,8 @@ fn a_lost_key_waits_for_the_release() {
     log.apply_all(vec![begin(xid(2), Some("kept"), None), prepare(xid(2), Vec::new())]);
     let (mut leader, new) = (restored(&log.ledger, at(10), Resumed), xid_created_at(3 * DAY_MS, 3));
     assert_eq!(leader.log.apply(begin(new, Some("kept"), None)), Err(Refusal::KeyTaken { holder: xid(2) }));
-    assert_eq!(leader.log.apply(begin(new, Some("lost"), None)), Err(Refusal::FROZEN));
-    assert_eq!(leader.log.apply(open_session(1)), Err(Refusal::FROZEN));
+    assert_eq!(leader.log.apply(begin(new, Some("lost"), None)), Err(Refusal::Frozen));
+    assert_eq!(leader.log.apply(open_session(1)), Err(Refusal::Frozen));
     let mut thaw = forced(Outcome::Committed, &[]);
     thaw.key = Some(key("lost"));
     leader.thaw(&thaw).unwrap();

@@ -1,9 +1,10 @@
 //! Short constructors for commands and effects, a ledger with its own log, and a leading coordinator.
 
 use verdict_protocol::{
-    Answer, BranchId, CallToken, Change, ClientVote, ClusterId, Command, Coordinator, DecodedSnapshot, Effect, Entry,
-    Event, Key, Ledger, ListedBranch, LogTime, NewBranch, OperatorNote, Outcome, ProposalId, Reason, ReasonCode,
-    Recorded, Reply, Request, Rules, Secret, Settings, SettledItem, Settlement, StepOutput, Timeouts, Vote, Xid,
+    BranchId, CallToken, Change, ClientVote, ClusterId, ClusterVersion, DecodedSnapshot, Key, Ledger, ListedBranch,
+    LogTime, NewBranch, OperatorNote, Outcome, ProposalId, Reason, ReasonCode, Recorded, Rules, Secret, Settings,
+    SettledItem, Settlement, StepOutput, Timeouts, Vote, Xid,
+    internal::{Answer, Command, Coordinator, Effect, Entry, Event, Reply, Request, VersionedEntry, apply},
 };
 
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
@@ -99,6 +100,11 @@ pub(crate) fn operator_note() -> OperatorNote {
     OperatorNote { who: "ada".to_owned(), why: "the database is gone".to_owned() }
 }
 
+/// The entry as a node reads it from the log.
+pub(crate) fn stored(version: ClusterVersion, entry: Entry) -> VersionedEntry {
+    VersionedEntry::decode(&VersionedEntry::new(version, entry).encode()).unwrap()
+}
+
 /// A ledger, and the position and time of its log.
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
@@ -131,7 +137,7 @@ impl Log {
     /// Applies the commands as one entry.
     pub(crate) fn apply_all(&mut self, commands: Vec<Command>) -> (Vec<Answer>, Vec<Change>) {
         self.index += 1;
-        let applied = self.ledger.apply(self.index, &Entry { at: self.now, commands });
+        let applied = apply(&mut self.ledger, self.index, &Entry { at: self.now, commands });
         (applied.answers, applied.changes)
     }
 

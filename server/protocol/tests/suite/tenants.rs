@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use verdict_protocol::{
-    Caller, Command, Limit, Outcome, Refusal, Role, SessionName, Settings, Tenant, TenantName, Token, Xid,
+    Caller, Limit, Outcome, Role, SessionName, Settings, Tenant, TenantName, Token, Xid,
+    internal::{Command, Refusal},
 };
 
 use crate::support::*;

@@ -1,9 +1,9 @@
 //! Log time: deadlines, expiry of transactions (the horizon), and clocks that are wrong.
 
 use verdict_protocol::{
-    Change, ClusterId, ClusterVersion, Command, Entry, Event, Instruction, Ledger, ListedBranch, LogClock, LogTime,
-    NewBranch, Outcome, Phase, ReasonCode, Refusal, Reply, Request, Secret, SettledItem, Settlement, State,
-    VersionedEntry, Xid,
+    Change, ClusterId, ClusterVersion, Instruction, Ledger, ListedBranch, LogClock, LogTime, NewBranch, Outcome, Phase,
+    ReasonCode, Secret, SettledItem, Settlement, State, Xid,
+    internal::{Command, Entry, Event, Refusal, Reply, Request, VersionedEntry, apply_versioned},
 };
 
 use crate::support::*;
@@ -361,7 +361,7 @@ fn an_xid_that_was_reported_as_expired_stays_expired_when_the_clocks_of_a_young_
             secret: Secret([9; 32]),
             settings: settings(RULES),
         }];
-        log.ledger.apply_versioned(1, &VersionedEntry::new(ClusterVersion::V5, Entry { at: log.now, commands }));
+        apply_versioned(&mut log.ledger, 1, &VersionedEntry::new(ClusterVersion::V5, Entry { at: log.now, commands }));
         let (mut leader, _) = Leader::elected(log);
         let told = actions(leader.replicate_request(1, request));
         let rollback = Reply::Instruction { branch: branch(x, 1), order: Instruction::RollbackUnlisted };

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use verdict_protocol::{
-    Applied, Command, Conclusion, Entry, Instance, Ledger, NewBranch, Outcome, Reason, ReasonCode, SessionName,
-    SessionRef, Settlement, Step, TenantName, Transition, Xid,
+    ClusterVersion, Conclusion, Instance, Ledger, NewBranch, Outcome, Reason, ReasonCode, SessionName, SessionRef,
+    Settlement, Step, TenantName, Transition, Xid,
+    internal::{self, Applied, Command, Entry},
 };
 
 use crate::{properties, support::*};
 
 fn apply(log: &mut Log, commands: Vec<Command>) -> Applied {
     log.index += 1;
-    log.ledger.apply(log.index, &Entry { at: log.now, commands })
+    internal::apply(&mut log.ledger, log.index, &Entry { at: log.now, commands })
 }
 
 fn steps(log: &mut Log, commands: Vec<Command>) -> Vec<Step> {
@@ -213,8 +214,8 @@ proptest! {
         let (mut one, mut other) = (Ledger::new(), Ledger::new());
         for (place, entry) in entries.iter().enumerate() {
             let index = place as u64 + 1;
-            let decoded = Entry::decode(&entry.encode()).unwrap();
-            prop_assert_eq!(one.apply(index, entry), other.apply(index, &decoded));
+            let decoded = stored(ClusterVersion::V4, entry.clone()).entry;
+            prop_assert_eq!(internal::apply(&mut one, index, entry), internal::apply(&mut other, index, &decoded));
             if cuts.contains(&place) {
                 other = restore(sections(&other));
             }
@@ -227,7 +228,7 @@ proptest! {
         let mut last: BTreeMap<Xid, Step> = BTreeMap::new();
         let mut outcomes: BTreeMap<Xid, Outcome> = BTreeMap::new();
         for (entry, index) in properties::entries(history).iter().zip(1..) {
-            for Transition { xid, step, .. } in ledger.apply(index, entry).transitions {
+            for Transition { xid, step, .. } in internal::apply(&mut ledger, index, entry).transitions {
                 prop_assert!(follows(last.get(&xid), &step), "{} {:?} after {:?}", xid, step, last.get(&xid));
                 if let Step::Decided { outcome, .. } = &step {
                     prop_assert_eq!(outcome.index(), index);

@@ -3,8 +3,9 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use verdict_protocol::{
-    CallToken, Command, CoordinatorStats, Effect, Event, Instance, MAX_BURST, MAX_RESUMED, MAX_RETRY_MS, MAX_WAITING,
-    Refusal, Reply, Request, Rules, SessionName, SessionRef, Xid,
+    CallToken, CoordinatorStats, Instance, MAX_BURST, MAX_RESUMED, MAX_RETRY_MS, MAX_WAITING, Rules, SessionName,
+    SessionRef, Xid,
+    internal::{Command, Effect, Event, Refusal, Reply, Request},
 };
 
 use crate::support::*;

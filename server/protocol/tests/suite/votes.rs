@@ -1,6 +1,9 @@
 //! What votes do to a transaction.
 
-use verdict_protocol::{Change, Command, Instruction, Outcome, ReasonCode, Refusal, SettledItem, Settlement, State};
+use verdict_protocol::{
+    Change, Instruction, Outcome, ReasonCode, SettledItem, Settlement, State,
+    internal::{Command, Refusal},
+};
 
 use crate::support::*;
 

@@ -3,9 +3,13 @@
 use serde::Deserialize;
 
 use crate::{
-    BranchId, BranchNumber, ClientVote, ClusterId, Command, Conclusion, Entry, Instance, Key, ListedBranch, LogTime,
-    NewBranch, OperatorNote, Reason, Resolution, Rules, Secret, SessionName, SessionRef, Settings, SettledItem,
-    StepOutput, Vote, Xid, formats::codec::decode_whole,
+    BranchId, BranchNumber, ClientVote, ClusterId, Conclusion, Instance, Key, ListedBranch, LogTime, NewBranch,
+    OperatorNote, Reason, Resolution, Rules, Secret, SessionName, SessionRef, Settings, SettledItem, StepOutput, Vote,
+    Xid,
+    formats::{
+        codec::decode_whole,
+        layout::{Command, Entry},
+    },
 };
 
 #[derive(Deserialize)]

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use verdict_protocol::{Outcome, Reply, Vote};
+use verdict_protocol::{Outcome, Vote, internal::Reply};
 
 use super::{
     participants::BranchState,

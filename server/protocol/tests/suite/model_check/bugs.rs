@@ -4,8 +4,9 @@
 use std::rc::Rc;
 
 use verdict_protocol::{
-    Change, Command, Effect, Entry, Event, Instance, Instruction, Ledger, OperatorNote, Outcome, Phase, Reason,
-    ReasonCode, Refusal, Reply, Resolution, Settlement, State, StepOutput, Vote,
+    Change, Instance, Instruction, Ledger, OperatorNote, Outcome, Phase, Reason, ReasonCode, Resolution, Settlement,
+    State, StepOutput, Vote,
+    internal::{Command, Effect, Entry, Event, Refusal, Reply},
 };
 
 use super::{
@@ -269,7 +270,7 @@ impl Bug {
             (Self::AbortAfterDelegation, [Command::Abort { xid, .. }]) => {
                 let note = OperatorNote { who: String::new(), why: String::new() };
                 let resolution = Resolution::Decide(Outcome::Aborted);
-                *commands = vec![Command::Resolve { xid: *xid, resolution, note, force: true }];
+                *commands = vec![Command::Resolve { xid: *xid, resolution, note, force: true, seen: None }];
             }
             (Self::DelegateAskedEarly, [Command::Prepare { delegate: Some(number), .. }]) => {
                 world.messages[node][*number as usize - 1].delegate = true;

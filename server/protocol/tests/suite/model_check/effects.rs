@@ -2,7 +2,10 @@
 
 use std::rc::Rc;
 
-use verdict_protocol::{Anomaly, CallToken, Effect, Event, Instruction, Outcome, Refusal, Reply};
+use verdict_protocol::{
+    Anomaly, CallToken, Instruction, Outcome,
+    internal::{Effect, Event, Refusal, Reply},
+};
 
 use super::{
     actions::describe_reply,

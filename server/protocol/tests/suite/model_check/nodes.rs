@@ -1,6 +1,9 @@
 //! Timers, elections and crashes of nodes.
 
-use verdict_protocol::{Command, Coordinator, Event, SettledItem, Settlement};
+use verdict_protocol::{
+    SettledItem, Settlement,
+    internal::{Command, Coordinator, Event},
+};
 
 use super::{
     scenario::{BRANCHES, OldLeader},

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 
 use verdict_protocol::{
-    Command, Conclusion, Event, Instance, OperatorNote, Reason, ReasonCode, Request, Resolution, Settlement,
-    StepOutput, Vote,
+    Conclusion, Instance, OperatorNote, Reason, ReasonCode, Resolution, Settlement, StepOutput, Vote,
+    internal::{Command, Event, Request},
 };
 
 use super::{
@@ -257,6 +257,9 @@ pub fn describe(command: &Command) -> String {
         Command::PresumeAbort { .. } => "PresumeAbort".to_owned(),
         Command::Conclude { branch, conclusion } => format!("Conclude {} {conclusion:?}", branch.number),
         Command::Resolve { resolution, .. } => format!("Resolve {resolution:?}"),
+        Command::AdvanceRestore { .. } | Command::Thaw(_) | Command::SetVersion { .. } | Command::Remark { .. } => {
+            format!("{command:?}")
+        }
         Command::Forget { .. } => "Forget".to_owned(),
         Command::ChangeSettings { summary, .. } => format!("ChangeSettings {summary}"),
         Command::Audit { action, .. } => format!("Audit {action}"),

@@ -10,8 +10,9 @@ use std::{
 };
 
 use verdict_protocol::{
-    BranchId, ClientVote, ClusterId, Command, Coordinator, Entry, Event, Instance, Key, Ledger, ListedBranch, LogTime,
-    NewBranch, Outcome, Phase, ProposalId, ResourceName, Secret, SessionName, SessionRef, Settings, State, Vote, Xid,
+    BranchId, ClientVote, ClusterId, ClusterVersion, Instance, Key, Ledger, ListedBranch, LogTime, NewBranch, Outcome,
+    Phase, ProposalId, ResourceName, Secret, SessionName, SessionRef, Settings, State, Vote, Xid,
+    internal::{Command, Coordinator, Entry, Event, VersionedEntry, apply},
 };
 
 use super::{
@@ -240,10 +241,11 @@ impl World {
         let bug = self.scenario.bug;
         let log = Rc::make_mut(&mut self.log);
         let (length, entry) = (log.entries.len() + 1, Rc::new(entry));
-        let digest = digest_of(&(proposer, entry.encode()));
+        let digest = digest_of(&(proposer, VersionedEntry::new(ClusterVersion::V4, Entry::clone(&entry)).encode()));
         log.entries.push(LoggedEntry { entry: Rc::clone(&entry), proposer, digest });
         log.oracle.apply(length as u64, &entry);
-        log.ledger.apply(length as u64, &bug.entry(&entry, &log.ledger));
+        let applied = bug.entry(&entry, &log.ledger);
+        apply(&mut log.ledger, length as u64, &applied);
         log.ledger_digest = ledger_digest(&log.ledger);
         log.digest = digest_of(&(log.ledger_digest, log.oracle.digest()));
         self.note(|| format!("log {length}: {}", entry.commands.iter().map(describe).collect::<Vec<_>>().join(", ")));
@@ -272,7 +274,7 @@ impl World {
         state.applied += 1;
         let index = state.applied as u64;
         let entry = bug.entry(&logged.entry, &state.ledger);
-        let applied = state.ledger.apply(index, &entry);
+        let applied = apply(&mut state.ledger, index, &entry);
         for client in 0..CLIENTS {
             self.check_ledger(node, client)?;
         }
@@ -370,4 +372,4 @@ pub fn prepared_vote() -> ClientVote {
 }
 
 /// The result of a proposal, for the node that made it.
-pub type ApplyAnswer = Option<(ProposalId, Vec<verdict_protocol::Answer>)>;
+pub type ApplyAnswer = Option<(ProposalId, Vec<verdict_protocol::internal::Answer>)>;

@@ -19,7 +19,10 @@ use std::{
     io::Write as _,
 };
 
-use verdict_protocol::{Command, Coordinator, LogTime, ProposalId, StepKind, Timeouts};
+use verdict_protocol::{
+    LogTime, ProposalId, StepKind, Timeouts,
+    internal::{Command, Coordinator},
+};
 
 use crate::support::Log;
 

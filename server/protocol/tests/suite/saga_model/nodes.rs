@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use verdict_protocol::{
-    BranchId, CallToken, Command, Coordinator, Effect, Entry, Event, LogTime, NewBranch, Outcome, PlannedStep,
-    ProposalId, Reason, ReasonCode, Reply, ReplyWhen, Request, Resolution, SagaPlan, Settings, SettledItem, Settlement,
-    StepKind, StepOrder, StepResult,
+    BranchId, CallToken, LogTime, NewBranch, Outcome, PlannedStep, ProposalId, Reason, ReasonCode, ReplyWhen,
+    Resolution, SagaPlan, Settings, SettledItem, Settlement, StepKind, StepOrder, StepResult,
+    internal::{Command, Coordinator, Effect, Entry, Event, Reply, Request, apply},
 };
 
 use crate::{
@@ -196,8 +196,13 @@ impl World {
         match action {
             Action::Submit(node) => {
                 self.budget.submits -= 1;
-                let request =
-                    Request::Submit { xid: x, plan: self.plan(), reply_when: ReplyWhen::Decided, tenant: None };
+                let request = Request::Submit {
+                    xid: x,
+                    plan: self.plan(),
+                    reply_when: ReplyWhen::Decided,
+                    tenant: None,
+                    keep_aborted: false,
+                };
                 self.handle(node, Event::Request { token: CallToken(1), request })
             }
             Action::Cancel(node) => {
@@ -309,7 +314,7 @@ impl World {
         state.applied += 1;
         state.log.index += 1;
         let entry = Entry { at: state.now.max(self.log.now), commands };
-        let applied = state.log.ledger.apply(state.log.index, &entry);
+        let applied = apply(&mut state.log.ledger, state.log.index, &entry);
         state.now = state.now.max(state.log.ledger.at());
         self.handle(node, Event::Applied { changes: applied.changes })?;
         match proposer.filter(|(proposer, _)| *proposer == node) {

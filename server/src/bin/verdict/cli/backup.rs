@@ -14,12 +14,15 @@ use serde::Serialize;
 use tempfile::NamedTempFile;
 use thiserror::Error;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
-use verdict_protocol::{Backup, Command, LogTime};
+use verdict_protocol::{
+    Backup, LogTime,
+    internal::{Command, VersionedEntry},
+};
 use verdict_raft_log::{
     NodeId,
     files::{Disk, RealDisk},
 };
-use verdict_server::backup::read_survivor;
+use verdict_server::internal::read_survivor;
 
 use super::client::ClientArgs;
 use crate::{admin::connect::ClientError, support::output::print};
@@ -130,10 +133,12 @@ fn from_folder(data: &Path, node: NodeId) -> io::Result<(Vec<u8>, Vec<String>)> 
     fs::metadata(data)?;
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(data)?);
     let (backup, tail) = read_survivor(&disk, node)?;
-    let lines = tail.iter().flat_map(|(index, stored)| {
-        stored.entry.commands.iter().filter_map(describe).map(move |text| format!("{index}: {text}"))
-    });
-    Ok((backup.encode(), lines.collect()))
+    let mut lines = Vec::new();
+    for (index, body) in tail {
+        let stored = VersionedEntry::decode(&body).map_err(io::Error::other)?;
+        lines.extend(stored.entry.commands.iter().filter_map(describe).map(|text| format!("{index}: {text}")));
+    }
+    Ok((backup.encode(), lines))
 }
 
 /// What helps an admin to thaw or to correct the settings, without payloads.
@@ -149,7 +154,7 @@ fn describe(command: &Command) -> Option<String> {
         Command::Vote { branch, vote, .. } => format!("{branch} voted {vote:?}"),
         Command::Conclude { branch, conclusion } => format!("{branch} decided {}", conclusion.outcome()),
         Command::Abort { xid, .. } | Command::PresumeAbort { xid } => format!("{xid} was asked to abort"),
-        Command::Resolve { xid, resolution, .. } => format!("{xid} was resolved: {resolution:?}"),
+        Command::Resolve { xid, resolution, seen: None, .. } => format!("{xid} was resolved: {resolution:?}"),
         Command::ChangeSettings { summary, .. } => format!("settings: {summary:?}"),
         _ => return None,
     })

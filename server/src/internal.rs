@@ -1,0 +1,4 @@
+//! What the `verdict` binary and the simulation need of the library besides its API. It is not offered to users: any release
+//! may change or remove it.
+
+pub use crate::survivor::read_survivor;
