@@ -11,6 +11,7 @@
 //! | `api` | one gRPC service a file, and the routing of calls to the leader |
 //! | `group` | the replicated ledger; its files follow a commit from the request to its effects |
 //! | `participants` | calls to participants: at endpoints, over streams that they open, and to databases |
+//! | `web_steps` | the requests of a step at an HTTP service, and what its replies mean |
 //! | `cluster` | connections to the other nodes, and their clocks |
 //!
 //! The simulation runs the same code: time, randomness, disk and network come from an [`Environment`]. Configuration
@@ -34,6 +35,7 @@ mod saga_details;
 pub mod settings;
 mod survivor;
 mod tasks;
+mod web_steps;
 
 use verdict_client::wire::millis;
 

@@ -14,14 +14,14 @@ use verdict_connect::{
     Secret,
     tls::{Tls, Verify},
 };
-use verdict_server::address::is_loopback;
+use verdict_server::{
+    address::is_loopback,
+    internal::{FinalStatuses, Target, UndoBody, WebRules},
+};
 
 use super::values::Time;
-use crate::node::web_services::{Endpoint, EndpointOptions, Target, UndoBody};
+use crate::node::web_services::{Endpoint, EndpointOptions};
 
-const DEFAULT_REFUSE: [u16; 3] = [400, 402, 422];
-/// These statuses may also be the answer to a repeat of a request that has taken effect.
-const NEVER_FINAL: [u16; 5] = [401, 407, 408, 425, 429];
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The key, and what is wrong with it.
@@ -58,14 +58,18 @@ impl Web {
         let tls_key = if ca.is_some() { "ca" } else { "cert" };
         let key_header = self.key_header.as_deref().unwrap_or("idempotency-key");
         let key_header = parse_header(key_header).map_err(|problem| ("key_header", problem))?;
-        let options = EndpointOptions {
+        let headers = self.read_headers(&key_header, folder)?;
+        let rules = WebRules {
             action,
             undo,
             undo_body: self.undo_body.unwrap_or_default(),
-            headers: self.read_headers(&key_header, folder)?,
-            key_header,
-            refuse: check_statuses("refuse", self.refuse.unwrap_or_else(|| DEFAULT_REFUSE.into()))?,
+            refuse: check_statuses("refuse", self.refuse.unwrap_or_else(|| WebRules::DEFAULT_REFUSE.into()))?,
             undone: check_statuses("undone", self.undone)?,
+        };
+        let options = EndpointOptions {
+            rules,
+            key_header,
+            headers,
             timeout: self.timeout.map_or(DEFAULT_TIMEOUT, Duration::from),
             tls: Tls { verify: if uses_tls { Verify::Full } else { Verify::Nothing }, ca, certificate, key },
         };
@@ -124,13 +128,8 @@ fn parse_header(name: &str) -> Result<HeaderName, String> {
     parsed.ok_or_else(|| format!("{name:?} is invalid, or is a header that Verdict sets"))
 }
 
-fn check_statuses(key: &'static str, statuses: Vec<u16>) -> Result<Vec<u16>, Problem> {
-    match statuses.iter().find(|status| !(400..500).contains(*status) || NEVER_FINAL.contains(status)) {
-        Some(status) => {
-            Err((key, format!("{status} is not a final answer: list statuses 4xx, except {NEVER_FINAL:?}")))
-        }
-        None => Ok(statuses),
-    }
+fn check_statuses(key: &'static str, statuses: Vec<u16>) -> Result<FinalStatuses, Problem> {
+    FinalStatuses::new(statuses).map_err(|problem| (key, problem))
 }
 
 #[cfg(test)]

@@ -1,8 +1,6 @@
 //! Calls the HTTP services in `[web]` of the configuration.
 
 mod endpoint;
-mod references;
-mod target;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,12 +13,11 @@ use tonic::transport::Channel;
 use verdict_participant::{NotAnswered, ResourceManager};
 use verdict_protocol::ResourceName;
 use verdict_raft_log::{NodeId, PeerLink};
-use verdict_server::{GrpcTransport, Participants, Transport, WebReply, WebService, WebStep};
-
-pub(crate) use self::{
-    endpoint::{Endpoint, EndpointOptions, UndoBody},
-    target::Target,
+use verdict_server::{
+    GrpcTransport, Participants, Transport, WebReply, WebService, WebStep, internal::check_references,
 };
+
+pub(crate) use self::endpoint::{Endpoint, EndpointOptions};
 
 pub(crate) type Endpoints = BTreeMap<ResourceName, Arc<Endpoint>>;
 
@@ -77,7 +74,7 @@ impl Configured {
 #[tonic::async_trait]
 impl WebService for Configured {
     fn check(&self, payload: &Bytes, earlier: &BTreeSet<u32>) -> Result<(), String> {
-        references::check(payload, earlier)
+        check_references(payload, earlier)
     }
 
     async fn act(&self, step: &WebStep) -> Result<WebReply, NotAnswered> {

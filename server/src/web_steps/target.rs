@@ -1,6 +1,8 @@
 //! The method and URL of a request, such as `DELETE https://rooms.example.org/bookings/{id}`.
 
-use axum::http::{Method, Uri};
+use std::fmt;
+
+use http::{Method, Uri};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
@@ -10,18 +12,21 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b
 
 /// Errors and debug output never show its URL, whose query may have a secret.
 #[derive(Clone)]
-pub(crate) struct Target {
-    pub(crate) method: Method,
-    pub(crate) is_https: bool,
-    pub(crate) host: String,
-    pub(super) port: u16,
+pub struct Target {
+    pub method: Method,
+    pub is_https: bool,
+    pub host: String,
+    pub port: u16,
     /// Texts, each followed by the path of a value in the step's result. The last one has none.
     parts: Vec<(String, Option<String>)>,
 }
 
 impl Target {
     /// The method is POST unless the text names another.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    ///
+    /// # Errors
+    /// A hint for people.
+    pub fn parse(text: &str) -> Result<Self, String> {
         let (method, url) = text.trim().split_once(' ').unwrap_or(("POST", text.trim()));
         let method = [Method::POST, Method::PUT, Method::PATCH, Method::DELETE].into_iter().find(|it| it == method);
         let method = method.ok_or("write a URL, or POST, PUT, PATCH or DELETE and a URL")?;
@@ -56,7 +61,8 @@ impl Target {
         Ok(Self { method, is_https, host: authority.host().trim_matches(['[', ']']).to_owned(), port, parts })
     }
 
-    pub(crate) fn has_placeholders(&self) -> bool {
+    #[must_use]
+    pub fn has_placeholders(&self) -> bool {
         self.parts.len() > 1
     }
 
@@ -75,6 +81,12 @@ impl Target {
             url.extend(utf8_percent_encode(&value, RESERVED));
         }
         url.parse().map_err(|error| format!("the step's result gives an invalid URL: {error}"))
+    }
+}
+
+impl fmt::Debug for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at {} port {}", self.method, self.host, self.port)
     }
 }
 

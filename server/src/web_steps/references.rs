@@ -42,7 +42,10 @@ pub(super) fn resolve(payload: &Bytes, results: &[StepResult]) -> Result<Bytes, 
 }
 
 /// Finds the references that fail whatever the `earlier` steps return.
-pub(super) fn check(payload: &Bytes, earlier: &BTreeSet<u32>) -> Result<(), String> {
+///
+/// # Errors
+/// Why the payload cannot be sent.
+pub fn check_references(payload: &Bytes, earlier: &BTreeSet<u32>) -> Result<(), String> {
     let look_up = |step, _: &str| match earlier.contains(&step) {
         true => Ok(String::new()),
         false => Err(format!("its payload refers to step {step}, which is not before it or has no result")),
