@@ -12,50 +12,49 @@
 //! Nothing here awaits, reads a clock, draws a random number or does I/O, and there are no floating-point numbers and
 //! no hash maps. Two ledgers that applied the same entries are equal to the byte.
 
-mod backup;
 mod branch_map;
-mod built_in;
-mod codec;
 mod command;
 mod coordinator;
-mod deprecated;
 mod duration;
+mod formats;
+#[doc(hidden)]
+pub mod internal;
 mod ledger;
 mod log_clock;
-mod operation;
+mod released;
+mod resource;
+mod restore;
 mod saga;
 mod secret;
-mod version;
 
-pub use backup::{Backup, BackupError};
-pub use built_in::BuiltIn;
-pub use codec::VersionedEntry;
-pub use command::{
-    Answer, ClientVote, Command, DecodeError, Entry, ListedBranch, NewBranch, Refusal, SettledItem, decode_answers,
-    encode_answers,
-};
+pub use command::{ClientVote, DecodeError, ListedBranch, NewBranch, SettledItem};
 pub use coordinator::{
-    Anomaly, Blocker, CallToken, Coordinator, CoordinatorStats, Effect, Event, KEEP_EARLY_VOTES_MS, ProposalId, Reply,
-    ReplyWhen, Request,
+    Anomaly, Blocker, CallToken, CoordinatorStats, KEEP_EARLY_VOTES_MS, ProposalId, ReplyWhen,
     backoff::{Backoff, FIRST_RETRY_MS, MAX_RETRY_MS},
     scheduler::{MAX_BURST, MAX_RESUMED, MAX_UNANSWERED, MAX_WAITING},
     voting::{COLLECT_VOTES_AFTER_FAILOVER_MS, COLLECT_VOTES_MS},
 };
-pub use deprecated::*;
 pub use duration::{format_duration, parse_duration};
-pub use ledger::{
-    Applied, Branch, Change, Instruction, Ledger, Limit, OpenTransaction, Phase, Recorded, Rules, Settings, Status,
-    Step, Tenant, Timeouts, Token, Transition,
+pub use formats::{
     digest::Digester,
-    fingerprint::Fingerprint,
-    remarks::{Remark, SagaRecord, StepCall},
-    restore::{RestoreError, RestorePlan, RestoreStage},
     snapshot::{DecodedSnapshot, LedgerSnapshot, SectionBody, SnapshotError},
-    thaw::{Evidence, FoundBranches, Thaw},
+    version::ClusterVersion,
+};
+pub use ledger::{
+    Branch, Change, Instruction, Ledger, Limit, OpenTransaction, Phase, Recorded, Rules, Settings, Status, Step,
+    Tenant, Timeouts, Token, Transition, fingerprint::Fingerprint,
 };
 pub use log_clock::LogClock;
-pub use operation::Operation;
-pub use saga::{PlannedStep, Saga, SagaPlan, StepOrder};
+pub use released::*;
+pub use restore::{
+    backup::{Backup, BackupError},
+    ledger::{RestoreError, RestorePlan, RestoreStage},
+    thaw::{Evidence, FoundBranches, Thaw},
+};
+pub use saga::{
+    plan::{PlannedStep, Saga, SagaPlan, StepOrder},
+    remarks::{Remark, SagaRecord, StepCall},
+};
 pub use secret::Secret;
 pub use verdict_types::{
     AuditRecord, BranchId, BranchNumber, Caller, ClusterId, Conclusion, Credential, EndedTransaction, IdError,
@@ -63,4 +62,3 @@ pub use verdict_types::{
     SessionName, SessionRef, Settlement, State, StepContext, StepKind, StepOutput, StepResult, TenantName, Vote, Xid,
     shorten,
 };
-pub use version::ClusterVersion;

@@ -17,7 +17,8 @@ use verdict_proto::v1::{
     TransactionStatus, TransferLeaderRequest, TransferLeaderResponse, operator_server::Operator,
 };
 use verdict_protocol::{
-    self as protocol, BranchId, Caller, ClusterVersion, Instruction, Operation, Refusal, ResourceName, Role, State,
+    self as protocol, BranchId, Caller, ClusterVersion, Instruction, ResourceName, Role, State,
+    internal::{self, Command, Refusal, ResourceKind},
 };
 use verdict_raft_log::NodeId;
 
@@ -30,7 +31,7 @@ use super::{
     routing::LeaderCall,
     wire,
 };
-use crate::{millis, participants::SweepResult, settings::is_database};
+use crate::{millis, participants::SweepResult};
 
 /// The state of a participant whose certificate is not accepted any more.
 const BLOCKED: &str = "the settings block this participant: see `blocked` in `verdict settings show`";
@@ -143,7 +144,7 @@ impl LeaderCall for ResolveRequest {
         let word = api.note(self.word)?;
         let resolution = wire::resolution(self.resolution).map_err(ApiError::Invalid)?;
         warn!(%xid, ?resolution, %word, force = self.force, "an operator asked to resolve a transaction");
-        api.change(xid, protocol::Request::Resolve { xid, resolution, note: word, force: self.force }).await
+        api.change(xid, internal::Request::Resolve { xid, resolution, note: word, force: self.force }).await
     }
 }
 
@@ -164,10 +165,12 @@ impl LeaderCall for ResolveUnchangedRequest {
         }
         let _permit = api.calls.try_acquire().map_err(|_| api.too_many_calls())?;
         warn!(%xid, ?resolution, word = %note, force, "an operator asked to resolve a transaction");
-        let operation = Operation::Resolve { xid, resolution, note, force, seen: self.seen.into() };
-        match api.group.propose_operation(&api.replica, operation).await.ok_or(ApiError::Interrupted)? {
+        let command = Command::Resolve { xid, resolution, note, force, seen: Some(self.seen.into()) };
+        match api.group.propose_alone(&api.replica, command).await.ok_or(ApiError::Interrupted)? {
             Ok(()) => Ok(api.status(xid)),
             Err(Refusal::Mismatch) => Err(ApiError::OutdatedPreview),
+            // This call reports a frozen transaction as the released nodes do.
+            Err(Refusal::Frozen) => Err(Refusal::NotInitialized.into()),
             Err(refusal) => Err(refusal.into()),
         }
     }
@@ -182,7 +185,7 @@ impl LeaderCall for ForgetRequest {
         let xid = wire::xid(&self.xid).map_err(ApiError::Invalid)?;
         let word = api.note(self.word)?;
         warn!(%xid, %word, force = self.force, "an operator asked to forget a transaction");
-        api.change(xid, protocol::Request::Forget { xid, note: word, force: self.force }).await
+        api.change(xid, internal::Request::Forget { xid, note: word, force: self.force }).await
     }
 }
 
@@ -194,7 +197,7 @@ impl LeaderCall for RetryRequest {
     async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
         let xid = wire::xid(&self.xid).map_err(ApiError::Invalid)?;
         api.record_action(format!("retried {xid}")).await;
-        api.change(xid, protocol::Request::Retry { xid }).await
+        api.change(xid, internal::Request::Retry { xid }).await
     }
 }
 
@@ -217,15 +220,17 @@ impl LeaderCall for ListResourcesRequest {
     async fn serve(self, api: &Call<'_>) -> Result<ListResourcesResponse, ApiError> {
         let settings = api.settings();
         let status = |(name, address): (&ResourceName, &String)| {
-            // Sagas may wait there for days, and nothing is wrong.
-            if settings.built_in(name).is_some_and(protocol::BuiltIn::waits) {
-                let unsettled = api.group.read(|ledger, _| ledger.unsettled_at(name));
-                return ResourceStatus { unsettled, ..resource_status(name, Some(Ok(()))) };
-            }
-            let status = match is_database(address) {
-                true => api.database_status(name),
-                false if crate::settings::is_xa(address) => api.xa_status(name),
-                false => resource_status(name, api.group.dispatcher.contact_status(name)),
+            let status = match ResourceKind::parse(address) {
+                // Sagas may wait there for days, and nothing is wrong.
+                ResourceKind::Signal | ResourceKind::Timer => {
+                    let unsettled = api.group.read(|ledger, _| ledger.unsettled_at(name));
+                    return ResourceStatus { unsettled, ..resource_status(name, Some(Ok(()))) };
+                }
+                ResourceKind::Database { .. } => api.database_status(name),
+                ResourceKind::Xa { .. } => api.xa_status(name),
+                ResourceKind::Endpoint | ResourceKind::Stream | ResourceKind::Web => {
+                    resource_status(name, api.group.dispatcher.contact_status(name))
+                }
             };
             let participant = Caller { role: Role::Participant, name: name.to_string() };
             let is_blocked = settings.blocked.contains(&participant);

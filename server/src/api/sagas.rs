@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use verdict_client::wire::{FromWire as _, ToWire};
 use verdict_proto::v1::{self, RunSagaRequest, SagaRequest, TransactionStatus};
 use verdict_protocol::{
-    self as protocol, BuiltIn, ClusterVersion, NewBranch, PlannedStep, Refusal, Remark, ReplyWhen, ResourceName,
-    RetryPolicy, SagaPlan, Settings, StepKind, StepOrder, Xid, format_duration,
+    ClusterVersion, NewBranch, PlannedStep, ReplyWhen, ResourceName, RetryPolicy, SagaPlan, Settings, StepKind,
+    StepOrder, Xid, format_duration,
+    internal::{self, Refusal, ResourceKind, timer_delay_ms},
 };
 
 use super::{call::Call, error::ApiError, routing::LeaderCall, wire};
@@ -20,7 +21,7 @@ impl LeaderCall for RunSagaRequest {
     type Reply = TransactionStatus;
 
     async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
-        run(api, self, None).await
+        run(api, self, false).await
     }
 }
 
@@ -37,11 +38,11 @@ impl LeaderCall for SagaRequest {
         if self.keep_aborted && api.group.version() < ClusterVersion::V5 {
             return Err(ApiError::NeedsUpgrade("keep_aborted: run `verdict cluster upgrade` first".to_owned()));
         }
-        run(api, saga, self.keep_aborted.then_some(Remark::KeepAborted)).await
+        run(api, saga, self.keep_aborted).await
     }
 }
 
-async fn run(api: &Call<'_>, wire: RunSagaRequest, remark: Option<Remark>) -> Result<TransactionStatus, ApiError> {
+async fn run(api: &Call<'_>, wire: RunSagaRequest, keep_aborted: bool) -> Result<TransactionStatus, ApiError> {
     let xid = wire::xid(&wire.xid).map_err(ApiError::Invalid)?;
     let reply_when = match v1::ReplyWhen::try_from(wire.reply_when) {
         Ok(v1::ReplyWhen::Decision) => ReplyWhen::Decided,
@@ -52,10 +53,10 @@ async fn run(api: &Call<'_>, wire: RunSagaRequest, remark: Option<Remark>) -> Re
     let plan = plan(api, xid, wire).map_err(ApiError::Invalid)?;
     let key = plan.key.clone();
     let tenant = api.tenant.clone();
-    match api.change_with(xid, protocol::Request::Submit { xid, plan, tenant, reply_when }, remark).await {
+    match api.change(xid, internal::Request::Submit { xid, plan, tenant, keep_aborted, reply_when }).await {
         // The same saga, submitted earlier under another xid.
         Err(ApiError::Refused(Refusal::KeyTaken { holder })) => {
-            match api.request(protocol::Request::Await { xid: holder, reply_when }).await {
+            match api.request(internal::Request::Await { xid: holder, reply_when }).await {
                 // The key is kept longer than the outcome.
                 Ok(_) | Err(ApiError::Refused(Refusal::Expired)) => {
                     Ok(with_long_results(api, holder, api.status_of_key(key.as_ref(), holder)))
@@ -100,7 +101,11 @@ fn plan(api: &Call<'_>, xid: Xid, wire: RunSagaRequest) -> Result<SagaPlan, wire
         sender_commits: wire.sender_commits,
     };
     let settings = api.settings();
-    if plan.steps.iter().any(|step| settings.built_in(&step.branch.resource).is_some()) {
+    if plan
+        .steps
+        .iter()
+        .any(|step| ResourceKind::of(&step.branch.resource, &settings).is_some_and(ResourceKind::is_built_in))
+    {
         check_built_ins(&plan, &settings)?;
         check_web_payloads(api, &plan, &settings)?;
     }
@@ -109,7 +114,7 @@ fn plan(api: &Call<'_>, xid: Xid, wire: RunSagaRequest) -> Result<SagaPlan, wire
 
 fn check_web_payloads(api: &Call<'_>, plan: &SagaPlan, settings: &Settings) -> Result<(), wire::Invalid> {
     for PlannedStep { branch: NewBranch { number, resource, payload }, order } in &plan.steps {
-        let is_web = settings.built_in(resource) == Some(BuiltIn::Web);
+        let is_web = ResourceKind::of(resource, settings).is_some_and(ResourceKind::calls_web_service);
         let Some(service) = is_web.then(|| api.group.dispatcher.directory.web_service(resource)).flatten() else {
             continue;
         };
@@ -134,19 +139,31 @@ fn check_built_ins(plan: &SagaPlan, settings: &Settings) -> Result<(), wire::Inv
     let mut earliest_ends = BTreeMap::new();
     for PlannedStep { branch: NewBranch { number, resource, payload }, order } in steps {
         let invalid = |problem: &str| format!("step {number} ({resource}): {problem}");
-        let delay_ms = match (settings.built_in(resource), order.kind) {
-            (Some(BuiltIn::Timer), StepKind::Step) => BuiltIn::delay_ms(payload).map_err(|hint| invalid(&hint))?,
-            (Some(kind), StepKind::Pivot | StepKind::Retriable) if kind.waits() => {
+        let delay_ms = match (ResourceKind::of(resource, settings), order.kind) {
+            (Some(ResourceKind::Timer), StepKind::Step) => timer_delay_ms(payload).map_err(|hint| invalid(&hint))?,
+            (Some(kind @ (ResourceKind::Signal | ResourceKind::Timer)), StepKind::Pivot | StepKind::Retriable) => {
                 return Err(invalid(&format!("a {} can be neither the pivot nor retriable", kind.name())));
             }
-            (Some(BuiltIn::Signal), _) if order.retry.give_up_after_ms > plan.time_limit_ms => {
+            (Some(ResourceKind::Signal), _) if order.retry.give_up_after_ms > plan.time_limit_ms => {
                 let limit = format_duration(plan.time_limit_ms);
                 return Err(invalid(&format!(
                     "give_up_after would have no effect: raise the saga's time limit of {limit}"
                 )));
             }
-            (Some(_), StepKind::Pivot) if plan.sender_commits => return Err(invalid("a web service sends no message")),
-            _ => 0,
+            (Some(ResourceKind::Web), StepKind::Pivot) if plan.sender_commits => {
+                return Err(invalid("a web service sends no message"));
+            }
+            (Some(ResourceKind::Web | ResourceKind::Signal), _)
+            | (
+                Some(
+                    ResourceKind::Endpoint
+                    | ResourceKind::Stream
+                    | ResourceKind::Xa { .. }
+                    | ResourceKind::Database { .. },
+                )
+                | None,
+                _,
+            ) => 0,
         };
         let start: u64 = order.after.iter().filter_map(|before| earliest_ends.get(before).copied()).max().unwrap_or(0);
         let end = start.saturating_add(delay_ms);

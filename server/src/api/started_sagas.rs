@@ -6,7 +6,8 @@ use tonic::{Request, Response, Status};
 use verdict_client::{Voted, wire::FromWire as _};
 use verdict_proto::v1::{self, FindSagaRequest, PrepareResponse, SagaStatus, SignalRequest, sagas_server::Sagas};
 use verdict_protocol::{
-    self as protocol, BranchId, BranchNumber, BuiltIn, Key, Ledger, Phase, Reason, Refusal, ResourceName, Vote, Xid,
+    BranchId, BranchNumber, Key, Ledger, Phase, Reason, ResourceName, Vote, Xid,
+    internal::{self, Refusal, ResourceKind},
 };
 
 use super::{
@@ -80,14 +81,14 @@ impl LeaderCall for SignalRequest {
         let Some((number, resource)) = step else { return api.saga_status(xid, None) };
         let (verb, request) = match vote {
             Vote::Prepared => {
-                ("approved", protocol::Request::Vote { branch: BranchId { xid, number }, vote, reason: None, output })
+                ("approved", internal::Request::Vote { branch: BranchId { xid, number }, vote, reason: None, output })
             }
             // A rollback, because a REFUSED vote after an approval would be reported as a broken promise.
             Vote::Refused => {
                 let why = if self.reason.is_empty() { String::new() } else { format!(": {}", self.reason) };
                 let reason =
                     Reason::refused(format!("step {number} ({resource}) was rejected{why}"), "REJECTED", false);
-                ("rejected", protocol::Request::Rollback { xid, reason })
+                ("rejected", internal::Request::Rollback { xid, reason })
             }
             Vote::ReadOnly => return Err(ApiError::Invalid("vote: must be PREPARED or REFUSED".to_owned())),
         };
@@ -109,7 +110,8 @@ fn find_signal(
 ) -> Result<Option<(BranchNumber, ResourceName)>, wire::Invalid> {
     let Some(open) = ledger.transaction(xid) else { return Ok(None) };
     let mut signals = open.branches.iter().filter(|(number, step)| {
-        ledger.settings().built_in(&step.resource) == Some(BuiltIn::Signal) && wanted.is_none_or(|it| it == **number)
+        ResourceKind::of(&step.resource, ledger.settings()).is_some_and(ResourceKind::takes_signals)
+            && wanted.is_none_or(|it| it == **number)
     });
     match (signals.next(), signals.next(), wanted) {
         (None, _, None) => Err("the saga has no signal".to_owned()),

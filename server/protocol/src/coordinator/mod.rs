@@ -10,19 +10,16 @@
 //! ```
 
 pub(crate) mod backoff;
-mod built_in;
 mod callers;
 mod delegation;
-mod frozen;
 mod message;
-mod outcomes;
-mod progress;
-mod proposals;
+pub(crate) mod outcomes;
+pub(crate) mod progress;
+pub(crate) mod proposals;
 mod retries;
-mod saga;
 pub(crate) mod scheduler;
 mod stats;
-mod timers;
+pub(crate) mod timers;
 pub(crate) mod voting;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +33,10 @@ use proposals::Pending;
 use timers::Timers;
 use voting::CommitList;
 
-use crate::{BranchId, Change, Command, Instruction, Ledger, LogTime, Outcome, Phase, Refusal, State, Xid};
+use crate::{
+    BranchId, Change, Instruction, Ledger, LogTime, Outcome, Phase, State, Xid,
+    internal::{Command, Refusal},
+};
 
 /// How long the answers to early prepares are kept if their list did not get into the log, in milliseconds. Clients of
 /// the SDK retry within this time. After it the branches are asked again.
@@ -48,8 +48,8 @@ pub const KEEP_EARLY_VOTES_MS: u64 = 1_000;
 pub struct Coordinator {
     leads: bool,
     /// Boxed, because a map moves its values and leaves half of its room unused.
-    progress: BTreeMap<Xid, Box<TxnProgress>>,
-    timers: Timers,
+    pub(crate) progress: BTreeMap<Xid, Box<TxnProgress>>,
+    pub(crate) timers: Timers,
     /// The time of the last [`Effect::WakeAt`].
     wake_at: Option<LogTime>,
     pending: BTreeMap<ProposalId, Pending>,
@@ -59,7 +59,7 @@ pub struct Coordinator {
     disconnected: BTreeSet<CallToken>,
     last_proposal: u64,
     /// When each frozen branch inquired last.
-    frozen_inquiries: BTreeMap<BranchId, LogTime>,
+    pub(crate) frozen_inquiries: BTreeMap<BranchId, LogTime>,
 }
 
 impl Coordinator {
@@ -95,7 +95,7 @@ impl Coordinator {
                 self.record_answer(branch, ledger);
                 self.handle_vote(now, branch, BranchVote { vote, reason, output }, ledger, &mut effects);
             }
-            Event::PrepareFailed { branch, error } => {
+            Event::PrepareFailed { branch, error } | Event::StillRunning { branch, follows_decision: false, error } => {
                 self.record_failure(branch, &error, ledger);
                 if let Some(progress) = self.progress.get_mut(&branch.xid)
                     && let Some(call) = progress.prepare_calls.get_mut(&branch.number)
@@ -107,7 +107,8 @@ impl Coordinator {
                 self.record_answer(branch, ledger);
                 self.handle_acknowledgement(now, branch, settlement, ledger, &mut effects);
             }
-            Event::OutcomeNotDelivered { branch, error } => {
+            Event::OutcomeNotDelivered { branch, error }
+            | Event::StillRunning { branch, follows_decision: true, error } => {
                 self.record_failure(branch, &error, ledger);
                 if let Some(progress) = self.progress.get_mut(&branch.xid)
                     && let Some(call) = progress.outcome_calls.get_mut(&branch.number)
@@ -214,8 +215,8 @@ impl Coordinator {
                 let command = Command::Prepare { xid, branches, vote_timeout_ms, delegate, session, tenant };
                 self.propose(Pending::Commit { token, xid }, vec![command], effects);
             }
-            Request::Submit { xid, plan, tenant, reply_when } => {
-                self.submit(now, (token, reply_when), xid, (plan, tenant), ledger, effects);
+            Request::Submit { xid, plan, tenant, keep_aborted, reply_when } => {
+                self.submit(now, (token, reply_when), xid, (plan, tenant, keep_aborted), ledger, effects);
             }
             Request::Await { xid, reply_when } => self.await_saga(token, xid, reply_when, ledger, effects),
             Request::Rollback { xid, ref reason } if self.cancel_pivot(now, (token, reason), xid, ledger, effects) => {}
@@ -236,7 +237,7 @@ impl Coordinator {
                 self.propose(Pending::Session(SessionRequest { token, name, instance }), vec![command], effects);
             }
             Request::Resolve { xid, resolution, note, force } => {
-                let command = Command::Resolve { xid, resolution, note, force };
+                let command = Command::Resolve { xid, resolution, note, force, seen: None };
                 self.propose(Pending::Change { token, xid }, vec![command], effects);
             }
             Request::Retry { xid } => self.retry_now(now, token, xid, ledger, effects),

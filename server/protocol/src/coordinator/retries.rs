@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use super::{CallToken, Coordinator, Effect, Pending, Reply, progress::TxnProgress, scheduler::Scheduler};
 use crate::{
-    BranchId, BranchNumber, BuiltIn, Command, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode,
-    ResourceName, Xid,
+    BranchId, BranchNumber, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode, ResourceName, Xid,
+    internal::Command, resource::ResourceKind,
 };
 
 /// How long the coordinator waits for a proposed decision before it proposes again, in milliseconds.
@@ -84,7 +84,9 @@ impl Coordinator {
         match &open.phase {
             Phase::Active { .. } => {}
             Phase::Delegated { .. } => self.ask_delegate(now, branch.xid, ledger, effects),
-            Phase::Voting { .. } if ledger.settings().built_in(&record.resource).is_some_and(BuiltIn::waits) => {
+            Phase::Voting { .. }
+                if ResourceKind::of(&record.resource, ledger.settings()).is_some_and(ResourceKind::only_waits) =>
+            {
                 self.resume_built_ins(now, branch.xid, ledger, effects);
             }
             Phase::Voting { .. } => {
@@ -142,7 +144,7 @@ impl Coordinator {
     }
 
     /// Sets the transaction's own timer, and replaces the one that was set before.
-    pub(super) fn set_timer(&mut self, xid: Xid, at: LogTime) {
+    pub(crate) fn set_timer(&mut self, xid: Xid, at: LogTime) {
         let progress = self.progress.entry(xid).or_default();
         self.timers.set(xid, None, &mut progress.timer, at);
     }

@@ -1,7 +1,9 @@
 //! Asking the branches to prepare, and proposing their votes.
 
 use super::{Coordinator, Effect, Pending, progress::BranchVote};
-use crate::{BranchId, BranchNumber, Command, Ledger, ListedBranch, LogTime, Outcome, Phase, SagaPlan, Vote, Xid};
+use crate::{
+    BranchId, BranchNumber, Ledger, ListedBranch, LogTime, Outcome, Phase, SagaPlan, Vote, Xid, internal::Command,
+};
 
 /// How long a leader waits for all votes, so that they are recorded in one entry, in milliseconds. After that it
 /// records the votes that it has. Most transactions are decided long before.
@@ -114,7 +116,7 @@ impl Coordinator {
 
     /// Proposes the votes once they decide: a refusal at once, otherwise all votes in one entry. If voting is slow, it
     /// proposes the votes that it has, so that a new leader need not ask for them again.
-    pub(super) fn propose_votes(&mut self, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
+    pub(crate) fn propose_votes(&mut self, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
         let Some(transaction) = ledger.transaction(xid) else { return };
         let Some(progress) = self.progress.get_mut(&xid) else { return };
         if progress.votes_proposed || !matches!(transaction.phase, Phase::Voting { .. }) {

@@ -2,11 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Ledger,
-    transaction::{FNV_OFFSET, fnv},
+use super::Ledger;
+use crate::{
+    BranchNumber, OperatorNote, Outcome, Resolution, Settlement, State, Vote, Xid,
+    formats::digest::{FNV_OFFSET, fnv},
+    internal::{Answer, Refusal},
 };
-use crate::{Answer, BranchNumber, OperatorNote, Outcome, Refusal, Resolution, Settlement, State, Vote, Xid};
 
 /// Identifies what has happened to a transaction so far. The log stores it, so its computation never changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +50,7 @@ impl Ledger {
     }
 
     /// The answer to a decision whose transaction has changed. If the reply was lost, the decision itself changed it.
-    pub(super) fn answer_outdated(&self, xid: Xid, resolution: Resolution, note: &OperatorNote) -> Answer {
+    pub(crate) fn answer_outdated(&self, xid: Xid, resolution: Resolution, note: &OperatorNote) -> Answer {
         let Some(outcome) = self.outcome(xid).map(|outcome| outcome.value()) else { return Err(Refusal::Mismatch) };
         let action = match resolution {
             Resolution::Decide(wanted) if wanted == outcome => format!("decided {xid}"),

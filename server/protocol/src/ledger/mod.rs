@@ -5,38 +5,30 @@
 //! nothing by itself: it makes the leader propose an `Abort`, and the order of the log determines which command comes
 //! first.
 
-mod audit;
-mod bucket;
-mod clocks;
+pub(crate) mod audit;
+pub(crate) mod bucket;
+pub(crate) mod clocks;
 mod deciding;
-pub(crate) mod digest;
 mod ended;
 pub(crate) mod fingerprint;
-pub(crate) mod format1;
-mod keys;
+pub(crate) mod keys;
 mod outcomes;
 mod query;
 mod recorded;
-pub(crate) mod remarks;
-pub(crate) mod restore;
 mod rules;
-mod saga;
-mod sessions;
+pub(crate) mod sessions;
 mod settings;
 mod settling;
-pub(crate) mod snapshot;
 mod steps;
 mod tenants;
-pub(crate) mod thaw;
 mod transaction;
-mod transition;
-mod upgrade;
-mod usage;
-mod xid_map;
+pub(crate) mod transition;
+pub(crate) mod usage;
+pub(crate) mod xid_map;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-pub use query::{Instruction, Status};
+pub use query::{Instruction, Status, refusal_of_new};
 pub use recorded::Recorded;
 pub use rules::{Rules, Timeouts};
 pub use settings::{Limit, Settings, Token};
@@ -49,59 +41,62 @@ use clocks::Clocks;
 use keys::Keys;
 use outcomes::Outcomes;
 use sessions::Sessions;
-use transaction::{compare_branches, find_forbidden_vote, list_digest};
+use transaction::{compare_branches, find_forbidden_vote};
 use transition::{Action, Admission, Input, ListMatch, TxnState, next_action};
 use usage::Usage;
 use xid_map::XidMap;
 
 use crate::{
-    Answer, AuditRecord, BranchId, BranchNumber, ClusterId, ClusterVersion, Command, EndedTransaction, Entry, Key,
-    ListedBranch, LogTime, NewBranch, Outcome, Reason, ReasonCode, Refusal, Secret, SessionRef, StepResult, TenantName,
-    Xid,
+    AuditRecord, BranchId, BranchNumber, ClusterId, ClusterVersion, EndedTransaction, Key, ListedBranch, LogTime,
+    NewBranch, Outcome, Reason, ReasonCode, SagaRecord, Secret, SessionRef, StepResult, TenantName, Xid,
+    formats::digest::list_digest,
+    internal::{Answer, Command, Entry, Refusal},
+    restore::ledger::Restore,
+    saga::remarks::Remarks,
 };
 
 /// The state that all nodes share.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     /// Log time of the last applied entry.
-    at: LogTime,
+    pub(crate) at: LogTime,
     /// Index of the last applied entry.
-    index: u64,
-    version: ClusterVersion,
-    cluster: Option<ClusterId>,
-    secret: Option<Secret>,
-    settings: Arc<Settings>,
-    settings_version: u64,
-    audit: Audit,
-    clocks: Clocks,
-    open: XidMap<OpenTransaction>,
+    pub(crate) index: u64,
+    pub(crate) version: ClusterVersion,
+    pub(crate) cluster: Option<ClusterId>,
+    pub(crate) secret: Option<Secret>,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings_version: u64,
+    pub(crate) audit: Audit,
+    pub(crate) clocks: Clocks,
+    pub(crate) open: XidMap<OpenTransaction>,
     /// The number of open transactions with a branch in doubt.
-    in_doubt: u64,
-    outcomes: Outcomes,
-    keys: Keys,
-    sessions: Sessions,
-    remarks: remarks::Remarks,
+    pub(crate) in_doubt: u64,
+    pub(crate) outcomes: Outcomes,
+    pub(crate) keys: Keys,
+    pub(crate) sessions: Sessions,
+    pub(crate) remarks: Remarks,
     /// None unless the cluster was restored from a backup.
-    restored: Option<Arc<restore::Restore>>,
+    pub(crate) restored: Option<Arc<Restore>>,
     /// Transactions whose list of branches is not closed: any resource may still join them.
-    active: BTreeSet<Xid>,
-    usage: Usage,
+    pub(crate) active: BTreeSet<Xid>,
+    pub(crate) usage: Usage,
     /// Steps made so far by the entry that is being applied; empty between entries.
-    transitions: Vec<Transition>,
+    pub(crate) transitions: Vec<Transition>,
     /// Transactions ended so far by the entry that is being applied; empty between entries.
-    ended: Vec<EndedTransaction>,
+    pub(crate) ended: Vec<EndedTransaction>,
     /// Actions recorded so far by the entry that is being applied; empty between entries.
-    actions: Vec<AuditRecord>,
+    pub(crate) actions: Vec<AuditRecord>,
     /// Results that the last entry did not keep with their outcomes. They are not part of the replicated state.
-    long_results: Vec<(Xid, Vec<StepResult>)>,
+    pub(crate) long_results: Vec<(Xid, Vec<StepResult>)>,
     /// Sagas that the last entry ended. They are not part of the replicated state either.
-    ended_sagas: Vec<(Xid, remarks::SagaRecord)>,
+    pub(crate) ended_sagas: Vec<(Xid, SagaRecord)>,
 }
 
 /// The result of applying one entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// One answer for each command, in order.
+    /// One answer for each command, in order. `SetVersion` and `Remark` have none.
     pub answers: Vec<Answer>,
     /// Changes that the leader has to act on, in order.
     pub changes: Vec<Change>,
@@ -134,24 +129,26 @@ pub enum Change {
     Ended { xid: Xid },
 }
 
+/// Applies the entry at `index` of the log. Entries must come in the order of the log, each once.
+pub fn apply(ledger: &mut Ledger, index: u64, entry: &Entry) -> Applied {
+    ledger.begin_entry(index, entry.at);
+    ledger.add_remarks(entry);
+    let mut applied = Applied::default();
+    for command in &entry.commands {
+        let answer = ledger.apply_command(command, &mut applied.changes);
+        applied.answers.extend(command.has_answer().then_some(answer));
+    }
+    ledger.drop_stray_remarks(entry);
+    ledger.end_entry(applied)
+}
+
 impl Ledger {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Applies the entry at `index` of the log. Entries must come in the order of the log, each once.
-    pub fn apply(&mut self, index: u64, entry: &Entry) -> Applied {
-        self.begin_entry(index, entry.at);
-        let mut applied = Applied::default();
-        for command in &entry.commands {
-            let answer = self.apply_command(command, &mut applied.changes);
-            applied.answers.push(answer);
-        }
-        self.end_entry(applied)
-    }
-
-    fn begin_entry(&mut self, index: u64, at: LogTime) {
+    pub(crate) fn begin_entry(&mut self, index: u64, at: LogTime) {
         debug_assert!(index > self.index, "entries are applied in order: {index} after {}", self.index);
         self.index = index;
         self.at = self.at.max(at);
@@ -159,7 +156,7 @@ impl Ledger {
         self.ended_sagas.clear();
     }
 
-    fn end_entry(&mut self, mut applied: Applied) -> Applied {
+    pub(crate) fn end_entry(&mut self, mut applied: Applied) -> Applied {
         self.outcomes.forget_before(self.horizon(), &self.settings.rules);
         if self.held_horizon().is_none() {
             self.keys.forget_before(self.at.minus(self.settings.rules.key_retention_ms), &self.settings.rules);
@@ -217,7 +214,7 @@ impl Ledger {
                 self.abort_refused_prepare(*xid, &refusal, changes);
                 Err(refusal)
             }
-            Command::Submit { xid, plan, tenant } => {
+            Command::Submit { xid, plan, tenant, keep_aborted: _ } => {
                 self.check_tenant(*xid, tenant.as_ref(), plan.steps.iter().map(|step| &step.branch))?;
                 self.submit(*xid, plan, tenant.as_ref(), changes)
             }
@@ -239,7 +236,12 @@ impl Ledger {
             }
             Command::OpenSession { name, instance } => self.open_session(name, *instance, changes),
             Command::Conclude { branch, conclusion } => self.apply_conclusion(*branch, conclusion, changes),
-            Command::Resolve { xid, resolution, note, force } => self.resolve(*xid, *resolution, note, *force, changes),
+            Command::Resolve { xid, resolution, note, seen: Some(seen), .. } if self.fingerprint(*xid) != *seen => {
+                self.answer_outdated(*xid, *resolution, note)
+            }
+            Command::Resolve { xid, resolution, note, force, .. } => {
+                self.resolve(*xid, *resolution, note, *force, changes)
+            }
             Command::Forget { xid, note, force } => self.forget(*xid, note, *force, changes),
             Command::RecordClockOffset { offset_ms } => {
                 self.record_clock_offset(*offset_ms);
@@ -252,6 +254,12 @@ impl Ledger {
                 self.record_call(note, action);
                 Ok(())
             }
+            Command::AdvanceRestore { stage, note, summary } => self.advance_restore(*stage, note, summary, changes),
+            Command::Thaw(thaw) => self.apply_thaw(thaw, changes),
+            // A repeat: the version of its entry is in force.
+            Command::SetVersion { .. } => Ok(()),
+            // Remarks and `keep_aborted` have taken effect before the first command.
+            Command::Remark { .. } => Ok(()),
         }
     }
 
@@ -285,7 +293,11 @@ impl Ledger {
 
     /// Compares branches with the registered ones and with each other, and checks the limits. Only the branch numbers
     /// are kept of a transaction that has ended.
-    fn match_branches<'a>(&self, xid: Xid, mut branches: impl Iterator<Item = &'a NewBranch> + Clone) -> ListMatch {
+    pub(crate) fn match_branches<'a>(
+        &self,
+        xid: Xid,
+        mut branches: impl Iterator<Item = &'a NewBranch> + Clone,
+    ) -> ListMatch {
         let open = self.transaction(xid);
         if open.is_none()
             && let Some(record) = self.outcomes.get(xid, &self.settings.rules)
@@ -361,7 +373,12 @@ impl Ledger {
     }
 
     /// Adds a transaction to the open ones, unless it is there.
-    fn open_transaction(&mut self, xid: Xid, expires_at: LogTime, tenant: Option<&TenantName>) -> &mut OpenTransaction {
+    pub(crate) fn open_transaction(
+        &mut self,
+        xid: Xid,
+        expires_at: LogTime,
+        tenant: Option<&TenantName>,
+    ) -> &mut OpenTransaction {
         self.usage.insert_transaction(xid, tenant);
         let new = || Arc::new(OpenTransaction { tenant: tenant.cloned(), ..OpenTransaction::new(self.at, expires_at) });
         Arc::make_mut(self.open.get_or_insert_with(xid, new))
@@ -391,7 +408,7 @@ impl Ledger {
         }
     }
 
-    fn txn_state(&self, xid: Xid) -> TxnState {
+    pub(crate) fn txn_state(&self, xid: Xid) -> TxnState {
         if let Some(transaction) = self.transaction(xid) {
             return match &transaction.phase {
                 Phase::Active { .. } => TxnState::Active,
@@ -423,7 +440,7 @@ impl Ledger {
         }
     }
 
-    fn closed_list_digest(&self, xid: Xid) -> Option<u64> {
+    pub(crate) fn closed_list_digest(&self, xid: Xid) -> Option<u64> {
         match self.transaction(xid).map(|transaction| &transaction.phase) {
             Some(Phase::Active { .. }) => None,
             Some(Phase::Voting { list, .. } | Phase::Delegated { list, .. } | Phase::Decided { list, .. }) => {

@@ -13,7 +13,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::{Ledger, Rules, Tenant, Timeouts};
-use crate::{Answer, Caller, OperatorNote, Refusal, ResourceName, Role, TenantName};
+use crate::{
+    Caller, OperatorNote, ResourceName, Role, TenantName,
+    internal::{Answer, Refusal},
+};
 
 /// The settings of the cluster. The log stores the position of the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -203,7 +206,7 @@ impl Ledger {
         Ok(())
     }
 
-    pub(super) fn replace_settings(&mut self, settings: Settings) {
+    pub(crate) fn replace_settings(&mut self, settings: Settings) {
         // A longer retention does not bring back what has been dropped.
         let horizon = self.has_forgotten_outcomes().then(|| self.horizon());
         self.settings = Arc::new(settings);

@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{Ledger, Limit, Settings};
-use crate::{Answer, Caller, NewBranch, Refusal, ResourceName, Role, TenantName, Xid};
+use crate::{
+    Caller, NewBranch, ResourceName, Role, TenantName, Xid,
+    internal::{Answer, Refusal},
+};
 
 /// A group of clients whose transactions no other client sees.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +100,7 @@ impl Ledger {
     }
 
     /// Refuses one more if the tenant has a quota and has used it up.
-    pub(super) fn check_quota(&self, tenant: &TenantName, of: Limit, used: impl FnOnce() -> u64) -> Answer {
+    pub(crate) fn check_quota(&self, tenant: &TenantName, of: Limit, used: impl FnOnce() -> u64) -> Answer {
         let quota = self.settings.tenants.get(tenant).and_then(|tenant| tenant.quotas.get(&of).copied());
         match quota {
             Some(limit) if used() >= limit => {

@@ -1,12 +1,14 @@
-//! Remarks: what an entry says about open transactions besides its commands. They need cluster version 5, and never cause an
+//! Remarks: what an entry says about open transactions without deciding anything. They need cluster version 5, and never cause an
 //! append of their own.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Ledger, OpenTransaction, Phase, Settings, XidMap};
-use crate::{BranchNumber, BuiltIn, LogTime, Reason, ReasonCode, StepKind, Xid};
+use crate::{
+    BranchNumber, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode, Settings, StepKind, Xid,
+    internal::Entry, ledger::xid_map::XidMap, resource::ResourceKind,
+};
 
 /// The log stores variants by position: add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +34,7 @@ pub struct StepCall {
 }
 
 /// By open transaction. No list is empty.
-pub(super) type Remarks = XidMap<[Remark]>;
+pub(crate) type Remarks = XidMap<[Remark]>;
 
 /// All that the ledger has of a saga, open or just ended. A copy is cheap.
 #[derive(Clone, Debug)]
@@ -98,7 +100,7 @@ impl SagaRecord {
 
     fn wait(&self, step: BranchNumber) -> Option<StepCall> {
         let (open, saga) = (&self.transaction, self.transaction.saga.as_ref()?);
-        self.settings.built_in(&open.branches.get(&step)?.resource).filter(|kind| BuiltIn::waits(*kind))?;
+        ResourceKind::of(&open.branches.get(&step)?.resource, &self.settings).filter(|kind| kind.only_waits())?;
         let done_at = saga.outputs.get(&step).map(|(at, _)| *at);
         // A signal may arrive before its turn.
         let started_at = self.turn(step).into_iter().chain(done_at).min()?;
@@ -120,17 +122,17 @@ impl SagaRecord {
 
 impl Ledger {
     /// They are applied before the commands of their entry, which may begin or end their transactions.
-    pub(super) fn add_remarks(&mut self, remarks: &[(Xid, Remark)]) {
-        for (xid, remark) in remarks {
-            let all = with_remark(self.remarks_on(*xid), remark);
-            self.remarks.insert(*xid, all);
+    pub(crate) fn add_remarks(&mut self, entry: &Entry) {
+        for (xid, remark) in entry.remarks() {
+            let all = with_remark(self.remarks_on(xid), remark);
+            self.remarks.insert(xid, all);
         }
     }
 
     /// Drops those whose transaction is not open after their entry.
-    pub(super) fn drop_stray_remarks(&mut self, remarks: &[(Xid, Remark)]) {
-        for (xid, _) in remarks.iter().filter(|(xid, _)| !self.open.contains_key(xid)) {
-            self.remarks.remove(xid);
+    pub(crate) fn drop_stray_remarks(&mut self, entry: &Entry) {
+        for (xid, _) in entry.remarks().filter(|(xid, _)| !self.open.contains_key(xid)) {
+            self.remarks.remove(&xid);
         }
     }
 
@@ -153,7 +155,7 @@ impl Ledger {
 
     /// The mark in the history of a committed transaction with branches that are only presumed done. Its source code lists
     /// their resources.
-    pub(super) fn presumed_reason(&self, xid: Xid, open: &OpenTransaction) -> Option<Reason> {
+    pub(crate) fn presumed_reason(&self, xid: Xid, open: &OpenTransaction) -> Option<Reason> {
         let presumed = self.remarks_on(xid).iter().filter_map(|remark| match remark {
             Remark::PresumedDone { number } => Some((number, open.branches.get(number)?.resource.as_str())),
             _ => None,

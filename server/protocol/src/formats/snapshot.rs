@@ -23,10 +23,14 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{Ledger, OpenTransaction, Phase, Settings, clocks::Clocks, format1, keys, sessions::Sessions};
-use crate::{
-    BranchId, ClusterId, ClusterVersion, Entry, LogTime, Outcome, Remark, Secret, Xid,
+use super::{
     codec::{self, advise, decode_whole},
+    format1,
+};
+use crate::{
+    BranchId, ClusterId, ClusterVersion, Ledger, LogTime, OpenTransaction, Outcome, Phase, Remark, Secret, Settings,
+    Xid,
+    ledger::{clocks::Clocks, keys, sessions::Sessions},
 };
 
 const HIGHEST: ClusterVersion = ClusterVersion::HIGHEST;
@@ -214,7 +218,7 @@ impl DecodedSnapshot {
         let mut ledger = Ledger::new();
         for (id, bytes) in &sections {
             let (name, suffix) = id.split_once(VERSION_SUFFIX).map_or((&**id, None), |(name, to)| (name, Some(to)));
-            let (&found, body) = bytes.split_first().unwrap_or((&Entry::VERSION, &[]));
+            let (&found, body) = bytes.split_first().unwrap_or((&ClusterVersion::V4.byte(), &[]));
             let unsupported = |found| SnapshotError::Version { id: id.clone(), found };
             let format = ClusterVersion::new(found.into()).ok_or_else(|| unsupported(found))?;
             let version: u8 = suffix.map_or(Ok(found), str::parse).map_err(|_| SnapshotError::Name(id.clone()))?;

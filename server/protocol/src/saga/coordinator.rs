@@ -7,22 +7,22 @@
 //!   Decided COMMITTED ─▶ confirm; run the retriable steps in order
 //! ```
 
-use super::{
-    CallToken, Coordinator, Effect, Pending, Reply, ReplyWhen, built_in::settlement_without_call,
-    outcomes::RESEND_OUTCOME_MS, progress::ParticipantCall,
-};
+use super::built_in::settlement_without_call;
 use crate::{
-    BranchId, BranchNumber, BuiltIn, Command, Ledger, LogTime, OpenTransaction, Outcome, Phase, Reason, Recorded,
+    BranchId, BranchNumber, CallToken, Ledger, LogTime, OpenTransaction, Outcome, Phase, Reason, Recorded, ReplyWhen,
     RetryPolicy, SagaPlan, SettledItem, Settlement, StepKind, StepResult, TenantName, Vote, Xid,
+    coordinator::{outcomes::RESEND_OUTCOME_MS, progress::ParticipantCall, proposals::Pending},
+    internal::{Command, Coordinator, Effect, Reply},
+    resource::ResourceKind,
 };
 
 impl Coordinator {
-    pub(super) fn submit(
+    pub(crate) fn submit(
         &mut self,
         now: LogTime,
         (token, reply_when): (CallToken, ReplyWhen),
         xid: Xid,
-        (plan, tenant): (SagaPlan, Option<TenantName>),
+        (plan, tenant, keep_aborted): (SagaPlan, Option<TenantName>, bool),
         ledger: &Ledger,
         effects: &mut Vec<Effect>,
     ) {
@@ -45,12 +45,13 @@ impl Coordinator {
             effects.push(Effect::Reply { token, reply: Reply::Refused(refusal) });
             return;
         }
-        self.propose(Pending::Saga { token, xid, reply_when }, vec![Command::Submit { xid, plan, tenant }], effects);
+        let command = Command::Submit { xid, plan, tenant, keep_aborted };
+        self.propose(Pending::Saga { token, xid, reply_when }, vec![command], effects);
     }
 
     /// Calls the steps that can run now. The steps before them are done, but that need not be in the log yet: a new
     /// leader gets the same replies by calling them again. Only a built-in step waits for the log.
-    pub(super) fn run_steps(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
+    pub(crate) fn run_steps(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
         let Some(open) = ledger.transaction(xid) else { return };
         let (Some(saga), Phase::Voting { .. }) = (&open.saga, &open.phase) else { return };
         let progress = self.progress.entry(xid).or_default();
@@ -63,23 +64,33 @@ impl Coordinator {
             saga.runnable(StepKind::Step, |number| is_recorded(number) || progress.votes.contains_key(&number))
         {
             let Some(branch) = open.branches.get(&number) else { continue };
-            let (id, built_in) = (BranchId { xid, number }, ledger.settings().built_in(&branch.resource));
-            let since = match built_in {
-                Some(_) => saga.recorded_since(number, open.began_at),
-                None => saga.ready_since(number, open.began_at).or(Some(now)),
+            let (id, kind) = (BranchId { xid, number }, ResourceKind::of(&branch.resource, ledger.settings()));
+            let since = match kind {
+                Some(kind) if kind.is_built_in() => saga.recorded_since(number, open.began_at),
+                Some(_) | None => saga.ready_since(number, open.began_at).or(Some(now)),
             };
             let Some(since) = since else {
                 progress.propose_partial = true;
                 continue;
             };
             let since = *progress.saga.ready_since.get_or_insert_with(number, || since);
-            if built_in == Some(BuiltIn::Signal) {
-                progress.await_signal(now, id, &mut self.timers);
-                continue;
-            }
-            if built_in == Some(BuiltIn::Timer) {
-                has_timer_voted |= progress.await_timer((now, since), id, &branch.payload, &mut self.timers);
-                continue;
+            match kind {
+                Some(ResourceKind::Signal) => {
+                    progress.await_signal(now, id, &mut self.timers);
+                    continue;
+                }
+                Some(ResourceKind::Timer) => {
+                    has_timer_voted |= progress.await_timer((now, since), id, &branch.payload, &mut self.timers);
+                    continue;
+                }
+                Some(
+                    ResourceKind::Endpoint
+                    | ResourceKind::Stream
+                    | ResourceKind::Xa { .. }
+                    | ResourceKind::Database { .. }
+                    | ResourceKind::Web,
+                )
+                | None => {}
             }
             progress.prepare_calls.get_or_insert_with(number, || {
                 let results = saga.before(number).into_iter().filter_map(|number| {
@@ -109,7 +120,7 @@ impl Coordinator {
     }
 
     /// The running step whose own time ends first, and when.
-    pub(super) fn next_to_give_up(&self, xid: Xid, open: &OpenTransaction) -> Option<(LogTime, BranchNumber)> {
+    pub(crate) fn next_to_give_up(&self, xid: Xid, open: &OpenTransaction) -> Option<(LogTime, BranchNumber)> {
         let (saga, progress) = (open.saga.as_ref()?, self.progress.get(&xid)?);
         let is_running = |number: &BranchNumber| {
             !progress.votes.contains_key(number)
@@ -125,7 +136,7 @@ impl Coordinator {
 
     /// The client cancels a saga while its pivot decides: asks the pivot not to commit, and replies with the outcome.
     /// Returns false if the pivot is not deciding.
-    pub(super) fn cancel_pivot(
+    pub(crate) fn cancel_pivot(
         &mut self,
         now: LogTime,
         (token, reason): (CallToken, &Reason),
@@ -147,7 +158,7 @@ impl Coordinator {
 
     /// After an abort: records the steps that were never called as settled, so that nothing waits for their
     /// participants. Only the leader that logged the list knows them.
-    pub(super) fn skip_uncalled_steps(
+    pub(crate) fn skip_uncalled_steps(
         &mut self,
         now: LogTime,
         xid: Xid,
@@ -162,7 +173,7 @@ impl Coordinator {
         }
         for (number, branch) in open.unsettled() {
             // Never skip a web step: the next leader could still call it, after the steps before it were undone.
-            let is_built_in = ledger.settings().built_in(&branch.resource).is_some();
+            let is_built_in = ledger.is_built_in(&branch.resource);
             if branch.vote.is_none() && !progress.prepare_calls.contains_key(&number) && !is_built_in {
                 let branch = BranchId { xid, number };
                 effects.push(Effect::ProposeLater { item: SettledItem { branch, settlement: Settlement::Done } });
@@ -174,7 +185,7 @@ impl Coordinator {
     }
 
     /// Sends the outcome to the steps whose turn has come, unless that is under way.
-    pub(super) fn settle_steps(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
+    pub(crate) fn settle_steps(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
         let Some(open) = ledger.transaction(xid) else { return };
         let progress = self.progress.entry(xid).or_default();
         let mut due = open.due_branches(&progress.saga.acknowledged);
@@ -185,7 +196,7 @@ impl Coordinator {
     }
 
     /// Undoes, confirms or runs a step of a decided saga, if its turn has come.
-    pub(super) fn settle_step(
+    pub(crate) fn settle_step(
         &mut self,
         now: LogTime,
         branch: BranchId,
