@@ -169,8 +169,6 @@ impl LeaderCall for ResolveUnchangedRequest {
         match api.group.propose_alone(&api.replica, command).await.ok_or(ApiError::Interrupted)? {
             Ok(()) => Ok(api.status(xid)),
             Err(Refusal::Mismatch) => Err(ApiError::OutdatedPreview),
-            // This call reports a frozen transaction as the released nodes do.
-            Err(Refusal::Frozen) => Err(Refusal::NotInitialized.into()),
             Err(refusal) => Err(refusal.into()),
         }
     }

@@ -10,7 +10,9 @@ use std::{
     time::Duration,
 };
 
-use verdict_client::{BranchId, CallError, Instruction, Outcome, State, WatchEvent, WatchQuery};
+use verdict_client::{
+    BranchId, CallError, Instruction, OperatorNote, Outcome, Resolution, State, WatchEvent, WatchQuery, with_causes,
+};
 use verdict_participant::{Participants, ResourceManager};
 
 use crate::support::{Cluster, MAX_WAIT, commit, http, name, stderr, stdout, verdict};
@@ -80,6 +82,10 @@ async fn a_branch_of_a_commit_after_the_backup_waits_and_is_shown() {
     assert!(matches!(client.inquire(wallet, Duration::from_secs(86_400)).await, Ok(Instruction::Wait { .. })));
     let rollback = client.with_deadline(Duration::from_secs(1)).resume(xid).rollback("gave up").await;
     assert!(matches!(rollback, Err(CallError::Unknown { .. })), "{rollback:?}");
+    let note = OperatorNote { who: "ada".to_owned(), why: "stuck".to_owned() };
+    let (impatient, abort) = (client.with_deadline(Duration::from_secs(3)), Resolution::Decide(Outcome::Aborted));
+    let by_hand = with_causes(&impatient.resolve_unchanged(xid, abort, note, true, 0).await.unwrap_err());
+    assert!(by_hand.contains("FROZEN"), "{by_hand}");
     assert_eq!(client.get(xid).await.unwrap().state, State::Voting);
     let (page, frozen) = (|request| http(&cluster.http[&1], request, &[], "").body, "1 transaction is frozen");
     cluster.wait_for("the doctor", |it| stdout(&it.admin_command("doctor")).contains(frozen)).await;
