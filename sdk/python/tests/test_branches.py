@@ -68,7 +68,10 @@ class Branches(BranchTest):
     def test_a_commit_of_the_connection_beneath_sqlalchemy_is_stopped(self):
         for driver, is_drivers_own in [("psycopg", False), ("psycopg", True), ("psycopg2", False)]:
             self.postgres.reset()
-            with self.subTest(driver, is_drivers_own=is_drivers_own), orm.Session(self.engine(self.postgres, driver)) as db:
+            with (
+                self.subTest(driver, is_drivers_own=is_drivers_own),
+                orm.Session(self.engine(self.postgres, driver)) as db,
+            ):
                 with self.assert_aborted("its work is rolled back"), self.client.atomic() as order:
                     order.enlist_database("bank", db)
                     pooled = db.connection().connection
@@ -161,7 +164,9 @@ class Branches(BranchTest):
                 self.assertNotIn("unless", (yield order.rollback()).reason)
                 order = client.transaction()
                 yield from lose(order, library)
-                self.assertRegex((yield getattr(order, end)()).reason, "unless the application ran COMMIT|may be committed")
+                self.assertRegex(
+                    (yield getattr(order, end)()).reason, "unless the application ran COMMIT|may be committed"
+                )
                 yield from library.close()
                 yield from library.open()
 
