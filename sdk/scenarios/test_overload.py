@@ -70,7 +70,9 @@ class Blocking(unittest.TestCase):
         leader.errors = dict.fromkeys(unknown, "INTERRUPTED")
         self.assertEqual({outcome(reply) for reply in commit(unknown).values()}, {"UNKNOWN"})
         unpaced = unknown + make(5, "seats", "begun", "calling") + make(5, "wallet", "new")
-        first, crowd = make(100, "seats", "new"), make(400, "seats", "new", "saga")
+        # These must not give up while the leader refuses them, which lasts through two waits and the replies below.
+        first = make(100, "seats", "new", seconds=3 * LIMIT)
+        crowd = make(400, "seats", "new", "saga", seconds=3 * LIMIT)
         leader.errors = dict.fromkeys(first + crowd, "OVERLOADED")
         leader.seen.clear()
         # On a busy machine, threads start more slowly than the window admits calls.
