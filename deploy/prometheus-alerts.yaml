@@ -35,7 +35,7 @@ groups:
         expr: "max(verdict_late_hazards) > 0"
         for: 0m
         annotations:
-          summary: "A branch that was presumed done may be rolled back. `verdict audit` names it."
+          summary: "A branch that was presumed done may have ended against the decision. `verdict audit` names it."
       - alert: VerdictFrozen
         expr: "max(verdict_frozen_transactions) > 0"
         for: 0m

@@ -10,6 +10,8 @@ use verdict_protocol::{
 const WHO: &str = "a late XA error";
 /// How long a record asks for attention.
 const RECENT_MS: u64 = 24 * 3_600_000;
+/// An instance presumes after ten seconds. Its clock may be faster than the log's.
+const FASTEST_PRESUMPTION_MS: u64 = 9_000;
 
 /// Whether the audit record is a late doubt of the last day.
 #[must_use]
@@ -22,9 +24,7 @@ pub(crate) fn note(branch: BranchId) -> OperatorNote {
 }
 
 pub(crate) fn action(BranchId { xid, number }: BranchId, resource: &str, error: &str) -> String {
-    format!(
-        "hazard: branch {number} ({resource}) of {xid} may be rolled back, because its commit failed with {error:?}"
-    )
+    format!("hazard: branch {number} ({resource}) of {xid} may have ended against the decision: {error:?}")
 }
 
 pub(crate) fn is_recorded(ledger: &Ledger, branch: BranchId) -> bool {
@@ -32,18 +32,24 @@ pub(crate) fn is_recorded(ledger: &Ledger, branch: BranchId) -> bool {
     ledger.audit().any(|record| record.note == note)
 }
 
-/// The resources whose branches were presumed done.
-pub(crate) fn presumed_resources(ended: &EndedTransaction) -> impl Iterator<Item = &str> {
-    let reason =
-        ended.reason.iter().filter(|it| it.code == ReasonCode::Presumed && ended.outcome == Outcome::Committed);
-    reason.flat_map(|reason| reason.source_code.split(','))
+/// The history marks only commits: an abort has a reason of its own.
+pub(crate) fn may_be_presumed(ended: &EndedTransaction, resource: &str) -> bool {
+    match ended.outcome {
+        Outcome::Committed => ended.reason.as_ref().is_some_and(|reason| {
+            reason.code == ReasonCode::Presumed && reason.source_code.split(',').any(|name| name == resource)
+        }),
+        Outcome::Aborted => {
+            ended.ended_at.since(ended.decided_at) >= FASTEST_PRESUMPTION_MS
+                && ended.resources.iter().any(|name| name.as_str() == resource)
+        }
+    }
 }
 
-/// Puts the hazards in front of the reasons that say "presumed done".
+/// Puts the hazards in front of the reasons.
 pub(crate) fn correct_history(ledger: &Ledger, transactions: &mut [EndedTransaction]) {
     let late: Vec<&AuditRecord> = ledger.audit().filter(|record| record.note.who == WHO).collect();
     let is_about = |record: &AuditRecord, xid: Xid| record.note.why.starts_with(&xid.to_string());
-    for ended in transactions.iter_mut().filter(|ended| presumed_resources(ended).next().is_some()) {
+    for ended in transactions.iter_mut().filter(|ended| ended.reason.is_some()) {
         for record in late.iter().filter(|record| is_about(record, ended.xid)) {
             if let Some(reason) = &mut ended.reason {
                 let text = format!("{}; before that arrived: {}", record.action, reason.text);

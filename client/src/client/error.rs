@@ -14,10 +14,9 @@ pub enum CallError {
     /// No node answered within the deadline. It is unknown whether the call took effect: repeat it, or look the
     /// transaction up with [`Verdict::get`](crate::Verdict::get). Until then, leave everything that belongs to the
     /// transaction as it is.
-    #[error(
-        "no answer within {waited:.1?} after {attempts} attempts; last error, from {node}: {}",
-        last.message()
-    )]
+    ///
+    /// Also the error of a commit or rollback with a [heuristic outcome](Self::is_heuristic).
+    #[error("{}", describe_unknown(*waited, *attempts, node, last))]
     Unknown {
         waited: Duration,
         attempts: u32,
@@ -35,7 +34,31 @@ pub enum CallError {
     },
 }
 
+fn describe_unknown(waited: Duration, attempts: u32, node: &str, last: &Status) -> String {
+    if is_heuristic(attempts, last) {
+        return last.message().to_owned();
+    }
+    format!("no answer within {waited:.1?} after {attempts} attempts; last error, from {node}: {}", last.message())
+}
+
+fn is_heuristic(attempts: u32, last: &Status) -> bool {
+    attempts == 0 && last.code() == Code::DataLoss
+}
+
 impl CallError {
+    /// Not a variant of its own, because released programs match all variants.
+    pub(super) fn heuristic(text: String) -> Self {
+        let last = Box::new(Status::data_loss(text));
+        Self::Unknown { waited: Duration::ZERO, attempts: 0, node: String::new(), last }
+    }
+
+    /// Whether a branch that this client drives has ended against the decision, or may have. Somebody has to check the
+    /// data. A repeated call returns the decision.
+    #[must_use]
+    pub fn is_heuristic(&self) -> bool {
+        matches!(self, Self::Unknown { attempts, last, .. } if is_heuristic(*attempts, last))
+    }
+
     /// The refusal's code. `None` for [`CallError::Unknown`].
     #[must_use]
     pub fn code(&self) -> Option<RefusalCode> {

@@ -97,6 +97,8 @@ struct Progress {
     voted: Option<Voted>,
     /// The branch has ended and needs no outcome.
     ended: bool,
+    /// How it has ended, if not as decided. It is reported once, because programs repeat a call until it has an outcome.
+    damage: Option<String>,
 }
 
 /// A `prepare` that runs in its own task, and the receiver of the vote or error. The task survives if the future of a
@@ -212,10 +214,12 @@ impl DrivenBranch {
             let left = deadline.saturating_duration_since(Instant::now());
             let error = match timeout(left, self.branch.settle(branch, outcome)).await {
                 Ok(Ok(Settled { settlement, reason })) => {
+                    let mut progress = self.progress.lock();
                     if settlement != Settlement::Done {
                         tracing::error!(%branch, %outcome, ?settlement, ?reason, "branch did not end as decided");
+                        progress.damage = Some(reason.map_or_else(|| format!("{settlement:?}"), |reason| reason.text));
                     }
-                    self.progress.lock().ended = true;
+                    progress.ended = true;
                     return Some(settlement);
                 }
                 Ok(Err(error)) => with_causes(&error),
@@ -255,7 +259,7 @@ impl Transaction {
                 let settled = self.settle_driven(|branch| self.confirm_outcome(decision.outcome, branch));
                 let (settled, ()) = join(settled, self.end_read_only(decision.outcome)).await;
                 self.report_settled(settled);
-                Ok(self.disclose_doubts(decision))
+                self.disclose(decision)
             }
             Err(unknown @ CallError::Unknown { .. }) => Err(unknown),
             Err(refused @ CallError::Refused { .. }) => {
@@ -289,7 +293,7 @@ impl Transaction {
                 self.report_settled(settled);
             }
         }
-        decision.map(|decision| self.disclose_doubts(decision))
+        self.disclose(decision?)
     }
 
     async fn end_read_only(&self, outcome: Outcome) {
@@ -303,15 +307,21 @@ impl Transaction {
     }
 
     /// The cluster's reason is that of one branch, or of the application. It may hide that another one has committed.
-    fn disclose_doubts(&self, mut decision: Decision) -> Decision {
+    fn disclose(&self, mut decision: Decision) -> Result<Decision, CallError> {
         for (number, driven) in &self.driven {
+            if let Some(damage) = driven.progress.lock().damage.take() {
+                let (xid, outcome) = (self.xid, decision.outcome);
+                return Err(CallError::heuristic(format!(
+                    "transaction {xid} is {outcome}, but branch {number} did not end so: {damage}. Check the data"
+                )));
+            }
             if let (Some(doubt), Some(reason)) = (driven.branch.doubt(), &mut decision.reason)
                 && !reason.text.contains(doubt)
             {
                 reason.text += &format!("; branch {number}: {doubt}");
             }
         }
-        decision
+        Ok(decision)
     }
 
     /// The outcome for one branch. Only a branch that voted PREPARED here can commit without asking the cluster. If its

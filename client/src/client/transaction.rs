@@ -225,7 +225,7 @@ impl Transaction {
     ///
     /// # Errors
     /// - [`CallError::Unknown`]: the outcome is unknown. Call this again, or look the transaction up with
-    ///   [`Verdict::get`].
+    ///   [`Verdict::get`]. See also [`CallError::is_heuristic`].
     /// - [`CallError::Refused`]: this commit was not accepted. Branches that this client drives are rolled back as soon
     ///   as the cluster has recorded that the transaction is aborted. After [`RefusalCode::Mismatch`],
     ///   [`RefusalCode::Expired`] and [`RefusalCode::Overloaded`], an earlier commit of the same transaction may have

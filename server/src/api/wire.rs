@@ -119,11 +119,16 @@ pub(crate) fn transaction_status(
         branches: branches
             .map(|(number, branch)| {
                 let id = BranchId { xid, number: *number };
+                let mut status = branch_status(*number, branch, coordinator.blocker(id), now);
+                if let Some(error) = ledger.doubt(id).filter(|_| branch.settlement == Some(Settlement::HeuristicHazard))
+                {
+                    error.clone_into(&mut status.last_error);
+                }
                 v1::BranchStatus {
                     kind: saga.map_or(StepKind::Step, |saga| saga.kind(*number)).to_wire().into(),
                     called: coordinator.is_called(id),
                     by_hand: saga.is_some_and(|saga| saga.is_by_hand(*number)),
-                    ..branch_status(*number, branch, coordinator.blocker(id), now)
+                    ..status
                 }
             })
             .collect(),

@@ -6,7 +6,7 @@ use tonic::{Request, Response, Status};
 use tracing::{error, warn};
 use verdict_proto::v1::{ReportDoubtRequest, ReportDoubtResponse, xa_branches_server::XaBranches};
 use verdict_protocol::{
-    BranchId, Ledger, Outcome, State,
+    BranchId, Ledger, State,
     internal::{self, Refusal, ResourceKind},
     shorten,
 };
@@ -50,7 +50,7 @@ impl LeaderCall for ReportDoubtRequest {
             api.read_barrier().await?;
         }
         if find() == Found::Unsettled {
-            warn!(%branch, resource = %self.resource, ?error, "a commit failed with an error that may mean a rollback");
+            warn!(%branch, resource = %self.resource, ?error, "a branch may have ended against the decision");
             // The leader may accept a presumption until it has applied the first entry. The second one takes that along.
             for _ in 0..2 {
                 api.request(internal::Request::Doubt { branch, error: error.clone() }).await?;
@@ -60,18 +60,18 @@ impl LeaderCall for ReportDoubtRequest {
         let may_be_presumed = match found {
             Found::Unsettled | Found::Harmless => false,
             Found::Presumed => true,
-            Found::Committed | Found::Expired => match api.find_in_history(branch.xid).await? {
-                Some(ended) => late_doubts::presumed_resources(&ended).any(|resource| resource == self.resource),
+            Found::Ended | Found::Expired => match api.find_in_history(branch.xid).await? {
+                Some(ended) => late_doubts::may_be_presumed(&ended, &self.resource),
                 None if found == Found::Expired => return Err(Refusal::Expired.into()),
                 None => true,
             },
         };
         if may_be_presumed && !api.group.read(|ledger, _| late_doubts::is_recorded(ledger, branch)) {
-            error!(%branch, resource = %self.resource, ?error, "a branch that was presumed done may be rolled back");
+            error!(%branch, resource = %self.resource, ?error, "a branch that was presumed done is a hazard");
             let (note, action) = (late_doubts::note(branch), late_doubts::action(branch, &self.resource, &error));
             api.request(internal::Request::Audit { note, action }).await?;
         }
-        Ok(ReportDoubtResponse {})
+        Ok(ReportDoubtResponse { not_presumed: !may_be_presumed })
     }
 }
 
@@ -81,9 +81,9 @@ enum Found {
     Unsettled,
     Presumed,
     /// Its transaction has ended, so only the history tells whether the branch was presumed done.
-    Committed,
+    Ended,
     Expired,
-    /// It is settled with proof, or its resource was never told to commit it.
+    /// It is settled with proof, or its resource was never told to settle it.
     Harmless,
 }
 
@@ -91,9 +91,9 @@ impl Found {
     fn in_ledger(ledger: &Ledger, branch: BranchId, resource: &str) -> Self {
         let status = ledger.status(branch.xid);
         let Some(open) = status.transaction else {
-            return match (status.state, status.outcome.map(|outcome| outcome.value())) {
-                (State::Expired, _) => Self::Expired,
-                (_, Some(Outcome::Committed)) => Self::Committed,
+            return match status.state {
+                State::Expired => Self::Expired,
+                State::Ended => Self::Ended,
                 _ => Self::Harmless,
             };
         };

@@ -26,10 +26,24 @@ use crate::{DatabaseOptions, group::Group};
 /// An instance whose driver hangs delays the next sweep by at most this time.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Calls an instance, and records which branches it only presumes to be committed. After a doubt, such a branch is a hazard.
+/// Calls an instance, and records which branches it only presumes to be settled. After a doubt, such a branch is a hazard.
 pub(super) struct XaResource {
     pub(super) instances: Arc<dyn ResourceManager>,
     pub(super) group: Weak<Group>,
+}
+
+impl XaResource {
+    fn check_presumption(&self, Settle { branch, resource, .. }: &Settle, settled: Settled) -> Settled {
+        let is_presumed = settled.reason.as_ref().is_some_and(|reason| reason.code == ReasonCode::Presumed);
+        if let Some(group) = self.group.upgrade().filter(|_| is_presumed && settled.settlement == Settlement::Done) {
+            if let Err(error) = group.presume_done(*branch) {
+                tracing::error!(%branch, %resource, ?error, "a branch is missing after an error of its resource");
+                return Settled { settlement: Settlement::HeuristicHazard, reason: None };
+            }
+            tracing::warn!(%branch, %resource, "presumed a branch done, because its resource no longer lists it");
+        }
+        settled
+    }
 }
 
 #[tonic::async_trait]
@@ -39,21 +53,11 @@ impl ResourceManager for XaResource {
     }
 
     async fn commit(&self, request: Settle) -> Result<Settled, NotAnswered> {
-        let (branch, resource) = (request.branch, request.resource.clone());
-        let settled = self.instances.commit(request).await?;
-        let is_presumed = settled.reason.as_ref().is_some_and(|reason| reason.code == ReasonCode::Presumed);
-        if let Some(group) = self.group.upgrade().filter(|_| is_presumed && settled.settlement == Settlement::Done) {
-            if let Err(error) = group.presume_done(branch) {
-                tracing::error!(%branch, %resource, ?error, "a branch is missing after an error that may mean a rollback");
-                return Ok(Settled { settlement: Settlement::HeuristicHazard, reason: None });
-            }
-            tracing::warn!(%branch, %resource, "presumed a branch committed, because its resource no longer lists it");
-        }
-        Ok(settled)
+        Ok(self.check_presumption(&request, self.instances.commit(request.clone()).await?))
     }
 
     async fn rollback(&self, request: Settle) -> Result<Settled, NotAnswered> {
-        self.instances.rollback(request).await
+        Ok(self.check_presumption(&request, self.instances.rollback(request.clone()).await?))
     }
 
     async fn commit_one_phase(&self, request: OnePhase) -> Result<Conclusion, NotAnswered> {

@@ -207,9 +207,8 @@ async fn a_doubt_that_arrives_after_the_presumption_is_kept_as_a_hazard() {
 
     cluster.kill(leader);
     let node = cluster.all_but(leader)[0];
-    let hazard = |branch: BranchId| {
-        format!("hazard: branch 1 (orders) of {} may be rolled back, because its commit failed with", branch.xid)
-    };
+    let hazard =
+        |branch: BranchId| format!("hazard: branch 1 (orders) of {} may have ended against the decision", branch.xid);
     let audit = verdict.audit(100, None).await.unwrap().records;
     assert_eq!(audit.iter().filter(|record| record.action.starts_with("hazard")).count(), 2, "{audit:?}");
     for command in ["audit", "doctor"] {
@@ -223,6 +222,37 @@ async fn a_doubt_that_arrives_after_the_presumption_is_kept_as_a_hazard() {
     let history = cluster.client_of(node).history(HistoryQuery::default()).await.unwrap().transactions;
     let reason = |branch: BranchId| history.iter().find(|it| it.xid == branch.xid).unwrap().reason.clone();
     assert!(reason(ended).unwrap().text.starts_with(&hazard(ended)) && reason(proven).is_none(), "{history:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_doubt_about_a_rollback_is_a_hazard_unless_the_branch_was_settled() {
+    let cluster = Cluster::start_with_config("orders = 'xa'\n").await;
+    let (verdict, broker) = (cluster.client(), Arc::<Broker>::default());
+    let mut client = doubts_at(&cluster, 1).await;
+    let mut is_presumed = async |it| !client.report_doubt(doubt(it, "orders")).await.unwrap().get_ref().not_presumed;
+    let abort = async || {
+        let mut transaction = verdict.transaction();
+        for vote in [Voted::PREPARED, Voted::refused(Reason::refused("no", "", false))] {
+            let branch = transaction.add(name("orders"), "broker 1".into()).unwrap();
+            transaction.set_vote(branch.number, vote).unwrap();
+        }
+        assert_eq!(transaction.commit().await.unwrap().outcome, Outcome::Aborted);
+        BranchId { xid: transaction.xid(), number: 1 }
+    };
+    let (doubted, presumed) = (abort().await, abort().await);
+    assert!(!is_presumed(doubted).await);
+    // What a real instance waits between its scans.
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let proven = abort().await;
+    broker.0.lock().insert(proven, None);
+    let _instance = broker.attach(&verdict, "orders");
+    assert_eq!(wait_for_settlement(&cluster, doubted).await, Settlement::HeuristicHazard);
+    assert!(stdout(&cluster.run(1, &["tx", "show", &doubted.xid.to_string()])).contains("XAER_RMERR"));
+    for branch in [presumed, proven] {
+        cluster.wait_for_state(branch.xid, State::Ended).await;
+        assert_eq!(is_presumed(branch).await, branch == presumed);
+        assert_eq!(stdout(&cluster.run(1, &["doctor"])).contains(&branch.xid.to_string()), branch == presumed);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -16,10 +16,10 @@ use crate::{
 pub enum Remark {
     /// The saga keeps its key after ABORTED too. It is in the entry that submits the saga.
     KeepAborted,
-    /// The branch was acknowledged without proof that it has committed.
+    /// The branch was acknowledged without proof of how it has ended.
     PresumedDone { number: BranchNumber },
-    /// The call that does a step, or the one that `settles` it: an undo or a confirm. Outside of a saga, it is a commit that
-    /// failed with an error that may mean a rollback.
+    /// The call that does a step, or the one that `settles` it: an undo or a confirm. Outside of a saga, it is a commit or
+    /// rollback that failed with an error that may mean the opposite.
     Call { number: BranchNumber, settles: bool, call: StepCall },
     /// The beginning of a result, which has `bytes` in all. Its vote missed the log, because the saga was aborted.
     Result { number: BranchNumber, start: Box<[u8]>, bytes: usize },
@@ -146,7 +146,7 @@ impl Ledger {
         self.remarks.get(&xid).map_or(&[], |remarks| remarks)
     }
 
-    /// The error of a branch's commit, if it may have rolled the branch back.
+    /// The error of a branch's commit or rollback, if it may mean the opposite.
     #[must_use]
     pub fn doubt(&self, branch: BranchId) -> Option<&str> {
         self.open.get(&branch.xid).filter(|open| open.saga.is_none())?;
@@ -156,7 +156,7 @@ impl Ledger {
         })
     }
 
-    /// Whether a branch of an open transaction was acknowledged without proof that it has committed.
+    /// Whether a branch of an open transaction was acknowledged without proof of how it has ended.
     #[must_use]
     pub fn is_presumed_done(&self, BranchId { xid, number }: BranchId) -> bool {
         self.remarks_on(xid).contains(&Remark::PresumedDone { number })

@@ -115,7 +115,7 @@ pub(crate) const ALERTS: &[Alert] = &[
         name: "VerdictLateHazard",
         expression: "max(verdict_late_hazards) > 0",
         lasts: "0m",
-        summary: "A branch that was presumed done may be rolled back. `verdict audit` names it.",
+        summary: "A branch that was presumed done may have ended against the decision. `verdict audit` names it.",
     },
     Alert {
         name: "VerdictFrozen",

@@ -173,11 +173,11 @@ public final class Verdict implements AutoCloseable {
     }
 
     /**
-     * Records that the commit of a branch at an xa resource has failed with an error that may mean a rollback. An
-     * older node records nothing.
+     * Records that the commit or rollback of a branch at an xa resource has failed with an error that may mean the
+     * opposite. An older node records nothing.
      */
-    public void reportDoubt(ReportDoubtRequest request, Duration limit) {
-        calls.call(XaBranchesGrpc.getReportDoubtMethod(), request, null, limit, Duration.ZERO, reply -> true,
+    public ReportDoubtResponse reportDoubt(ReportDoubtRequest request, Duration limit) {
+        return calls.call(XaBranchesGrpc.getReportDoubtMethod(), request, null, limit, Duration.ZERO, reply -> true,
                 ReportDoubtResponse.getDefaultInstance());
     }
 

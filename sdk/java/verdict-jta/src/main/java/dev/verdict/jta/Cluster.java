@@ -21,12 +21,14 @@ import dev.verdict.v1.SettledBranch;
 import dev.verdict.v1.Settlement;
 import dev.verdict.v1.State;
 import dev.verdict.v1.TransactionStatus;
+import dev.verdict.v1.Vote;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.HexFormat;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.UUID;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Supplier;
@@ -211,23 +213,32 @@ final class Cluster implements AutoCloseable {
         return error instanceof RefusedException refusal && refusal.code() != ErrorDetail.Code.OVERLOADED;
     }
 
-    /** Waits until the cluster has recorded the doubt. During an outage it is repeated in the background. */
-    void reportDoubt(BranchXid branch, String error) {
+    /**
+     * Waits until the cluster has recorded the doubt. During an outage it is repeated in the background. Returns
+     * whether the cluster rules out that the branch is presumed done.
+     */
+    boolean reportDoubt(BranchXid branch, String error) {
         ReportDoubtRequest report = ReportDoubtRequest.newBuilder().setResource(branch.resource()).setError(error)
                 .setBranch(BranchId.newBuilder().setXid(Xids.toBytes(branch.xid())).setNumber(branch.number())).build();
-        Supplier<Boolean> attempt = () -> {
+        Supplier<Optional<Boolean>> attempt = () -> {
             try {
-                client.reportDoubt(report, SHORT_ATTEMPT);
-                return true;
+                return Optional.of(client.reportDoubt(report, SHORT_ATTEMPT).getNotPresumed());
             } catch (VerdictException failure) {
-                LOG.log(Level.WARNING,
-                        "could not report that " + branch + " may be rolled back: " + failure.getMessage());
-                return isFinal(failure);
+                LOG.log(Level.WARNING, "could not report the doubt about " + branch + ": " + failure.getMessage());
+                return isFinal(failure) ? Optional.of(false) : Optional.empty();
             }
         };
-        if (!withoutInterrupt(attempt)) {
-            retries.add("report that " + branch + " may be rolled back", attempt::get);
+        Optional<Boolean> answer = withoutInterrupt(attempt);
+        if (answer.isEmpty()) {
+            retries.add("report the doubt about " + branch, () -> attempt.get().isPresent());
         }
+        return answer.orElse(false);
+    }
+
+    /** False too once its transaction has ended. */
+    boolean hasVotedPrepared(BranchXid branch) {
+        return get(branch.xid()).getBranchesList().stream()
+                .anyMatch(each -> each.getNumber() == branch.number() && each.getVote() == Vote.PREPARED);
     }
 
     /** A lost report of damage is repeated: an instance that finds the branch missing would presume it done. */

@@ -203,10 +203,9 @@ final class Commit {
                 branch.resource.recovery.forgetOnceRecorded(branch.xid, branch.settlement());
             }
             if (branch.isDoubtful() && settlements.get(branch.xid) == Settlement.SETTLEMENT_UNSPECIFIED) {
-                DoubtfulEnd doubt = new DoubtfulEnd(cluster, branch,
+                DoubtfulEnd doubt = new DoubtfulEnd(cluster, branch, commit,
                         found -> cluster.reportSettled(xid, describeSettled(decided, branch.xid.number(), found)));
-                settlements.put(branch.xid,
-                        Cluster.withoutInterrupt(commit ? doubt::resolveCommit : doubt::resolveRollback));
+                settlements.put(branch.xid, Cluster.withoutInterrupt(doubt::resolve));
             }
         }
         return settlements;

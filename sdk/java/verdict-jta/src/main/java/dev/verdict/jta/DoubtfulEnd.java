@@ -13,25 +13,27 @@ import java.util.function.Consumer;
 final class DoubtfulEnd {
     private static final Logger LOG = System.getLogger(DoubtfulEnd.class.getName());
     private static final Duration LIMIT = Duration.ofSeconds(5);
-    /** Another instance may have committed the branch for the cluster, which records that a moment later. */
+    /** Another instance may have settled the branch for the cluster, which records that a moment later. */
     private static final Duration RECORDING_LIMIT = Duration.ofSeconds(1);
     private static final Duration PAUSE = Duration.ofMillis(100);
-    /** After that the cluster repeats the commit of a branch that is still prepared. */
+    /** After that the cluster repeats the decision for a branch that is still prepared. */
     private static final int ATTEMPTS = 3;
 
     private final Cluster cluster;
     private final XaBranch branch;
+    private final boolean commit;
     private final Consumer<Settlement> report;
 
     /** {@code report} sends a settlement to the cluster. */
-    DoubtfulEnd(Cluster cluster, XaBranch branch, Consumer<Settlement> report) {
+    DoubtfulEnd(Cluster cluster, XaBranch branch, boolean commit, Consumer<Settlement> report) {
         this.cluster = cluster;
         this.branch = branch;
+        this.commit = commit;
         this.report = report;
     }
 
     /** What to tell the application. Unspecified if the branch is still prepared. */
-    Settlement resolveCommit() {
+    Settlement resolve() {
         if (branch.resource.recovery == null) {
             // The agent has evidence. MariaDB lets it settle the branch only after this session has ended.
             branch.resource.disconnect();
@@ -49,7 +51,7 @@ final class DoubtfulEnd {
                 LOG.log(Level.DEBUG, () -> "could not look for " + branch.xid, error);
             }
         } while (pause(by));
-        if (listed > 0 && !branch.resource.recovery.mayBeRolledBack(branch.xid)) {
+        if (listed > 0 && !branch.resource.recovery.mayHaveEnded(branch.xid)) {
             return Settlement.SETTLEMENT_UNSPECIFIED;
         }
         // A cluster of an older release has no record of the error, and would presume a missing branch done.
@@ -57,29 +59,8 @@ final class DoubtfulEnd {
         return Settlement.HEURISTIC_HAZARD;
     }
 
-    /** Unspecified if the branch is left to the cluster. */
-    Settlement resolveRollback() {
-        if (branch.resource.recovery == null) {
-            branch.resource.disconnect();
-            return awaitRecorded(LIMIT).orElse(Settlement.SETTLEMENT_UNSPECIFIED);
-        }
-        try {
-            if (branch.resource.recovery.isListed(branch.xid)) {
-                return Settlement.SETTLEMENT_UNSPECIFIED;
-            }
-        } catch (Exception error) {
-            LOG.log(Level.DEBUG, () -> "could not look for " + branch.xid, error);
-            return Settlement.SETTLEMENT_UNSPECIFIED;
-        }
-        // Shorter than timeouts.settle_grace, after which the cluster takes a missing branch for rolled back.
-        return awaitRecorded(RECORDING_LIMIT.dividedBy(2)).orElseGet(() -> {
-            report.accept(Settlement.HEURISTIC_HAZARD);
-            return Settlement.HEURISTIC_HAZARD;
-        });
-    }
-
     private Settlement retry() throws Exception {
-        Settlement settlement = branch.resource.recovery.retryCommit(branch.xid, branch.vote().getPayload());
+        Settlement settlement = branch.resource.recovery.retry(branch.xid, branch.vote().getPayload(), commit);
         if (settlement == Settlement.HEURISTIC_HAZARD) {
             settlement = awaitRecorded(RECORDING_LIMIT).orElse(settlement);
         }

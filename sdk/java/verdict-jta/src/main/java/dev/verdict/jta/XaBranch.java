@@ -33,7 +33,8 @@ final class XaBranch {
     private Settlement settlement = Settlement.SETTLEMENT_UNSPECIFIED;
     private boolean needsForget;
     private boolean isDoubtful;
-    private long settleStarted;
+    private long preparedAt;
+    private boolean allowsPresumption;
     private volatile String damage;
 
     XaBranch(BranchXid xid, NamedResource resource) {
@@ -104,6 +105,7 @@ final class XaBranch {
             next.setPayload(ByteString.copyFromUtf8(resource.payload()));
             phase = Phase.MAY_BE_PREPARED;
             int answer = resource.prepare(xid);
+            preparedAt = System.nanoTime();
             if (answer == XAResource.XA_RDONLY) {
                 phase = Phase.FINISHED;
             } else if (answer != XAResource.XA_OK) {
@@ -161,7 +163,6 @@ final class XaBranch {
 
     /** Carries out the cluster's decision. If the result is not certain, the branch is left to the cluster. */
     void settle(boolean commit) {
-        settleStarted = System.nanoTime();
         try {
             if (commit) {
                 resource.commit(xid, false);
@@ -170,15 +171,14 @@ final class XaBranch {
             }
             settlement = Settlement.DONE;
         } catch (XAException | RuntimeException error) {
-            if (commit && resource.recovery != null) {
-                resource.recovery.recordFailedCommit(xid, error);
+            if (refusal == null && resource.recovery != null) {
+                allowsPresumption = resource.recovery.recordFailure(xid, error, commit);
             }
             settlement = XaErrors.settlement(error, commit).orElse(Settlement.SETTLEMENT_UNSPECIFIED);
             needsForget = XaErrors.isHeuristic(error);
             String failure = "could not " + (commit ? "commit " : "roll back ") + xid;
             if (settlement == Settlement.SETTLEMENT_UNSPECIFIED) {
-                // The errors that may mean a rollback at a commit leave open whether the branch is still prepared.
-                isDoubtful = refusal == null && XaErrors.mayMeanRollback(error);
+                isDoubtful = refusal == null && XaErrors.mayContradict(error, commit);
                 String doubt = commit ? ", which may be rolled back: " : ", which may be committed: ";
                 LOG.log(Level.WARNING,
                         failure + (isDoubtful ? doubt : ", the cluster will: ") + XaErrors.describe(error));
@@ -200,9 +200,9 @@ final class XaBranch {
         return isDoubtful;
     }
 
-    /** Whether another instance has had the time to presume the branch done since its commit began. */
+    /** Whether an instance has had the time to presume the branch done, and the cluster does not rule that out. */
     boolean mayBePresumed() {
-        return resource.recovery != null && System.nanoTime() - settleStarted >= XaRecovery.BETWEEN_SCANS.toNanos();
+        return allowsPresumption && System.nanoTime() - preparedAt >= XaRecovery.BETWEEN_SCANS.toNanos();
     }
 
     /** Why work may be committed although the branch was never prepared and had to roll back, or null. */

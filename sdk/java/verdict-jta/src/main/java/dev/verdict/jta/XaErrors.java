@@ -51,14 +51,17 @@ final class XaErrors {
     }
 
     /**
-     * Whether the resource may have rolled back a prepared branch whose commit failed.
-     * XA says so of XAER_RMERR. Only XA_RETRY, XA_HEURCOM and a lost connection leave it prepared or committed.
+     * Whether a prepared branch whose commit or rollback failed may have ended against the decision. XA says so of
+     * XAER_RMERR, and XAER_NOTA hides an end by hand. XA_RETRY and a lost connection do not.
      */
-    static boolean mayMeanRollback(Exception error) {
+    static boolean mayContradict(Exception error, boolean commit) {
+        if (settlement(error, commit).equals(Optional.of(Settlement.DONE))) {
+            return false;
+        }
         boolean isLost = error.getCause() instanceof SQLException sql && sql.getSQLState() != null
                 && sql.getSQLState().startsWith("08");
         return switch (code(error)) {
-            case XAException.XA_RETRY, XAException.XA_HEURCOM, XAException.XAER_RMFAIL -> false;
+            case XAException.XA_RETRY, XAException.XAER_RMFAIL -> false;
             // MariaDB's driver has no code for a lost connection.
             case XAResource.XA_OK -> !isLost;
             default -> true;

@@ -42,7 +42,7 @@ final class XaRecovery implements Participant, AutoCloseable {
     private static final Logger LOG = System.getLogger(XaRecovery.class.getName());
     /** Artemis takes a branch off its list before it commits it, and may put it back after a crash. */
     static final Duration BETWEEN_SCANS = Duration.ofSeconds(10);
-    /** How long a request waits for a scan after an error that may mean a rollback. */
+    /** How long a request waits for a scan after an error that may contradict the decision. */
     private static final Duration LOOK_LIMIT = Duration.ofSeconds(3);
     private static final Duration LOOK_PAUSE = Duration.ofMillis(100);
     private static final Duration ROLLBACK_LIMIT = Duration.ofMinutes(1);
@@ -63,15 +63,17 @@ final class XaRecovery implements Participant, AutoCloseable {
     private final Cluster cluster;
     private final MissingBranch policy;
     private final RecoverySession session;
-    /** When a scan first lacked a branch that has to commit, oldest first. Guarded by the session. */
+    /** When a scan first lacked a prepared branch, oldest first. Guarded by the session. */
     private final Map<BranchXid, Long> missingSince = new LinkedHashMap<>();
     /**
      * The answers to Commit, oldest first. A sweep and the transaction may both send it, and the second one finds
      * nothing. It also has the rollbacks that the resource has reported to a branch's owner.
      */
     private final Map<BranchXid, SettleResponse> answered = Collections.synchronizedMap(new LinkedHashMap<>());
+    /** The same for Rollback. */
+    private final Map<BranchXid, SettleResponse> rolledBack = Collections.synchronizedMap(new LinkedHashMap<>());
     /**
-     * The branches whose commit failed with an error that may mean a rollback, oldest first. True until a scan has
+     * The branches that may have ended against the decision after an error, oldest first. True until a scan has
      * listed the branch after its last such error.
      */
     private final Map<BranchXid, Boolean> doubted = new LinkedHashMap<>();
@@ -122,6 +124,7 @@ final class XaRecovery implements Participant, AutoCloseable {
         Set<BranchXid> listed = session.scan(resource, cluster.id);
         listed.forEach(missingSince::remove);
         listed.forEach(answered::remove);
+        listed.forEach(rolledBack::remove);
         synchronized (doubted) {
             listed.forEach(xid -> doubted.replace(xid, false));
         }
@@ -171,9 +174,9 @@ final class XaRecovery implements Participant, AutoCloseable {
 
     @Override
     public OnePhaseResponse commitOnePhase(OnePhaseRequest request) throws Exception {
-        SettleResponse rolledBack = settle(nameOf(request.getStamp(), request.getBranch()), ByteString.EMPTY, false);
-        if (rolledBack.getSettlement() != Settlement.DONE) {
-            throw new NotAnswered("could not roll the branch back: " + rolledBack.getSettlement());
+        SettleResponse answer = settle(nameOf(request.getStamp(), request.getBranch()), ByteString.EMPTY, false);
+        if (answer.getSettlement() != Settlement.DONE) {
+            throw new NotAnswered("could not roll the branch back: " + answer.getSettlement());
         }
         return OnePhaseResponse.newBuilder().setConclusion(OnePhaseResponse.Conclusion.FENCED)
                 .setReason(reason("REFUSED", "a branch of an xa resource cannot decide")).build();
@@ -185,11 +188,11 @@ final class XaRecovery implements Participant, AutoCloseable {
         } catch (XAException | RuntimeException error) {
             // A cluster of an older release has no record of the error, so only this reply can carry the hazard.
             long by = System.nanoTime() + LOOK_LIMIT.toNanos();
-            while (commit && mayBeRolledBack(xid) && System.nanoTime() - by < 0) {
+            while (mayHaveEnded(xid) && System.nanoTime() - by < 0) {
                 try {
                     SettleResponse answer = session.call(resource -> {
                         checkServer(resource, payload);
-                        return scan(resource).contains(xid) ? null : judgeMissing(xid, payload, true);
+                        return scan(resource).contains(xid) ? null : judgeMissing(xid, payload, commit);
                     });
                     if (answer != null) {
                         return answer;
@@ -199,10 +202,10 @@ final class XaRecovery implements Participant, AutoCloseable {
                     LockSupport.parkNanos(LOOK_PAUSE.toNanos());
                 }
             }
-            if (commit && mayBeRolledBack(xid)) {
-                // If the branch is still prepared, the leader's sweep commits it all the same.
-                String text = "the branches cannot be listed after an error that may mean a rollback";
-                LOG.log(Level.ERROR, "could not commit " + xid + ": " + text, error);
+            if (mayHaveEnded(xid)) {
+                // If the branch is still prepared, the leader's sweep settles it all the same.
+                String text = "the branches cannot be listed after an error that may contradict the decision";
+                LOG.log(Level.ERROR, "could not settle " + xid + ": " + text, error);
                 return response(Settlement.HEURISTIC_HAZARD, reason("HEURISTIC", text));
             }
             throw error;
@@ -225,13 +228,14 @@ final class XaRecovery implements Participant, AutoCloseable {
                 if (XaErrors.isUnknownBranch(error)) {
                     return judgeMissing(xid, payload, commit);
                 }
+                // A branch that has to roll back may never have been prepared, and drivers differ in how they say so.
                 if (commit) {
-                    recordFailedCommit(xid, error);
+                    recordFailure(xid, error, true);
                 }
                 Settlement settlement = XaErrors.settlement(error, commit).orElse(null);
                 if (settlement == null) {
-                    if (commit && XaErrors.mayMeanRollback(error) && !scan(resource).contains(xid)) {
-                        return judgeMissing(xid, payload, true);
+                    if (XaErrors.mayContradict(error, commit) && !scan(resource).contains(xid)) {
+                        return judgeMissing(xid, payload, commit);
                     }
                     throw error;
                 }
@@ -241,33 +245,35 @@ final class XaRecovery implements Participant, AutoCloseable {
                 Reason why = reason("HEURISTIC", XaErrors.describe(error));
                 answer = response(settlement, settlement == Settlement.DONE ? null : why);
             }
-            if (commit) {
-                remember(answered, xid, answer);
-            }
+            remember(commit ? answered : rolledBack, xid, answer);
             return answer;
         });
     }
 
     /**
-     * If the error may mean a rollback, the branch is a hazard once it is missing. Call it before anything else:
-     * the cluster has to know that even if this instance dies.
+     * If the error may contradict the decision, the branch is a hazard once it is missing. Call it before anything
+     * else: the cluster has to know that even if this instance dies. Returns whether it may still be presumed done.
      */
-    void recordFailedCommit(BranchXid xid, Exception error) {
+    boolean recordFailure(BranchXid xid, Exception error, boolean commit) {
+        if (!XaErrors.mayContradict(error, commit)) {
+            return true;
+        }
+        if (!commit && rolledBack.containsKey(xid)) {
+            return false;
+        }
         if (XaErrors.isRolledBack(error)) {
             Reason why = reason("HEURISTIC", XaErrors.describe(error));
             remember(answered, xid, response(Settlement.HEURISTIC_ROLLBACK, why));
         }
-        if (XaErrors.mayMeanRollback(error)) {
-            synchronized (doubted) {
-                remember(doubted, xid, true);
-                doubted.replace(xid, true);
-            }
-            cluster.reportDoubt(xid, XaErrors.shorten(XaErrors.describe(error)));
+        synchronized (doubted) {
+            remember(doubted, xid, true);
+            doubted.replace(xid, true);
         }
+        return !cluster.reportDoubt(xid, XaErrors.shorten(XaErrors.describe(error)));
     }
 
-    /** Whether no scan has listed the branch since its last error that may mean a rollback. */
-    boolean mayBeRolledBack(BranchXid xid) {
+    /** Whether no scan has listed the branch since its last error that may contradict the decision. */
+    boolean mayHaveEnded(BranchXid xid) {
         synchronized (doubted) {
             return doubted.getOrDefault(xid, false);
         }
@@ -279,10 +285,10 @@ final class XaRecovery implements Participant, AutoCloseable {
         }
     }
 
-    /** Unspecified if the commit fails again, and the branch is still listed. */
-    Settlement retryCommit(BranchXid xid, ByteString payload) throws Exception {
+    /** Unspecified if the call fails again, and the branch is still listed. */
+    Settlement retry(BranchXid xid, ByteString payload, boolean commit) throws Exception {
         try {
-            return settle(xid, payload, true).getSettlement();
+            return settle(xid, payload, commit).getSettlement();
         } catch (XAException | NotAnswered | RuntimeException error) {
             if (isListed(xid)) {
                 return Settlement.SETTLEMENT_UNSPECIFIED;
@@ -302,7 +308,7 @@ final class XaRecovery implements Participant, AutoCloseable {
         }
     }
 
-    /** XAER_NOTA proves nothing: the branch may have been committed, or removed by hand. */
+    /** XAER_NOTA proves nothing: the branch may have been settled, or ended by hand. */
     private SettleResponse judgeMissing(BranchXid xid, ByteString payload, boolean commit) throws Exception {
         XAResource resource = session.reconnect();
         checkServer(resource, payload);
@@ -310,32 +316,34 @@ final class XaRecovery implements Participant, AutoCloseable {
         if (scan(resource).contains(xid)) {
             throw new NotAnswered("the branch is prepared, but another connection holds it");
         }
-        if (!commit) {
-            return response(Settlement.DONE, null);
-        }
-        SettleResponse known = answered.get(xid);
+        SettleResponse known = (commit ? answered : rolledBack).get(xid);
         if (known != null) {
             return known;
         }
+        if (!commit && !isDoubted(xid) && !cluster.hasVotedPrepared(xid)) {
+            return response(Settlement.DONE, null);
+        }
         boolean hasIdentity = !identity(resource).isEmpty();
-        if (hasIdentity && payload.isEmpty()) {
+        if (commit && hasIdentity && payload.isEmpty()) {
             throw new NotAnswered("the branch is not listed, and it is not known at which server it was prepared");
         }
         if (isDoubted(xid)) {
-            String text = "the branch is missing after an error that may mean a rollback";
-            LOG.log(Level.ERROR, "could not commit " + xid + ": " + text);
+            String text = "the branch is missing after an error that may contradict the decision";
+            LOG.log(Level.ERROR, "could not settle " + xid + ": " + text);
             return response(Settlement.HEURISTIC_HAZARD, reason("HEURISTIC", text));
         }
         long firstScanEnded = remember(missingSince, xid, System.nanoTime());
         if (scanStarted - firstScanEnded < BETWEEN_SCANS.toNanos()) {
             throw new NotAnswered("the branch is not listed. A second scan, ten seconds after the first, decides");
         }
-        if (policy == MissingBranch.HAZARD || !hasIdentity) {
-            String advice = hasIdentity ? "" : ". Configure the identity of the resource to presume it committed";
-            LOG.log(Level.ERROR, "could not commit " + xid + ", which is missing" + advice);
+        // A branch at another server is rolled back whenever a sweep finds it there.
+        boolean lacksIdentity = commit && !hasIdentity;
+        if (policy == MissingBranch.HAZARD || lacksIdentity) {
+            String advice = lacksIdentity ? ". Configure the identity of the resource to presume it committed" : "";
+            LOG.log(Level.ERROR, "could not settle " + xid + ", which is missing" + advice);
             return response(Settlement.HEURISTIC_HAZARD, reason("HEURISTIC", "the branch is missing" + advice));
         }
-        LOG.log(Level.WARNING, "presumed that " + xid + " was committed: two scans lacked it");
+        LOG.log(Level.WARNING, "presumed that " + xid + " has ended as decided: two scans lacked it");
         return response(Settlement.DONE, reason("PRESUMED", "two scans, ten seconds apart, lacked the branch"));
     }
 

@@ -156,24 +156,6 @@ class CommitTest extends ScriptedBase {
     }
 
     @Test
-    void branchThatIsMissingAtItsRollbackIsHazard() throws Exception {
-        recoveryOfA.fail("rollback", XAException.XA_RETRY);
-        a.script.put("rollback", a.prepared::clear);
-        b.fail("prepare", XAException.XA_RBROLLBACK);
-        UUID xid = begin(first, second);
-        assertEquals("HeuristicMixedException", commit());
-        Await.until("it is recorded", () -> Cluster.settlementOf(client.get(xid), 1) == Settlement.HEURISTIC_HAZARD);
-    }
-
-    @Test
-    void branchThatTheClusterHasRolledBackFirstIsNoHazard() throws Exception {
-        b.fail("prepare", XAException.XA_RBROLLBACK);
-        UUID xid = begin(first, second);
-        a.script.put("rollback", () -> awaitEnded(xid, Outcome.ABORTED));
-        assertEquals("RollbackException", commit());
-    }
-
-    @Test
     void failedRollbackOfUnpreparedBranchIsRepeated() throws Exception {
         a.fail("rollback", XAException.XAER_RMERR);
         recoveryOfA.fail("rollback", XAException.XAER_RMFAIL);

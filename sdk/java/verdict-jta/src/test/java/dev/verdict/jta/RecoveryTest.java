@@ -100,7 +100,7 @@ class RecoveryTest extends ScriptedBase {
     void rollbackThatTheOwnerHasSeenIsTheAnswer() throws Exception {
         XaRecovery recovery = recovery("one", MissingBranch.PRESUME_DONE);
         BranchXid branch = new BranchXid(manager.cluster.id, Xids.next(), 1, "c");
-        recovery.recordFailedCommit(branch, new XAException(XAException.XA_RBROLLBACK));
+        recovery.recordFailure(branch, new XAException(XAException.XA_RBROLLBACK), true);
         assertEquals(Settlement.HEURISTIC_ROLLBACK, recovery.commit(request(branch.xid(), "one")).getSettlement());
     }
 

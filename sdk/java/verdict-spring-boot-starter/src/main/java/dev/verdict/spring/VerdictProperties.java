@@ -20,7 +20,7 @@ import org.springframework.transaction.annotation.Isolation;
  * @param tls TLS to the nodes.
  * @param outcomeTimeout How long a commit waits for the cluster before its outcome is unknown.
  * @param lifetime The cluster's retention.lifetime. A transaction with such a timeout is registered when it begins.
- * @param missingBranch What recovery reports when it has to commit a branch that an xa resource no longer has.
+ * @param missingBranch What recovery reports when it has to settle a branch that an xa resource no longer has.
  * @param recoveryOnly Whether to refuse transactions, and only settle what other instances have left.
  * @param datasource The data source of spring.datasource.
  * @param datasources Further data sources by name. Each is a bean such as shopDataSource, injected with a qualifier.
