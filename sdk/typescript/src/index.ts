@@ -10,6 +10,7 @@ export { Client, Existing } from "./client.js";
 export type { AtomicOptions, ListFilter, Session } from "./client.js";
 export { InvalidContext, TransactionContext, currentTransaction, transactionFetch, transactionMiddleware } from "./context.js";
 export type { HeaderSource, TransactionScope } from "./context.js";
+export { HeuristicOutcome } from "./doubtful-ends.js";
 export type {
   AnyDatabase, AsyncDatabase, Driver, DrizzleTransaction, KnexTransaction, MysqlConnection, Returned, SqlResult, SqlValue,
 } from "./driver.js";

@@ -7,6 +7,7 @@
 
 import { type Outcome, type Settlement, xidBytes } from "./api.js";
 import type { Client } from "./client.js";
+import type { Doubt } from "./doubtful-ends.js";
 import { type SqlResult, type SqlValue, mysqlDriver } from "./driver.js";
 import { Guard } from "./guard.js";
 import { type Connect, type Lease, type MysqlPool, type MysqlPoolConnection, connectMysql, takeLive } from "./lease.js";
@@ -20,6 +21,7 @@ import type { LocalBranch, LocalVote, Transaction } from "./transaction.js";
 const FORMAT_ID = 0x56524454;
 /** A bqual has 64 bytes, of which the branch number takes four. */
 const MAX_RESOURCE = 60;
+const XAER_NOTA = 1397;
 const XAER_RMFAIL = 1399;
 const READ_ONLY_TRANSACTION = 1792;
 /** XA_RBROLLBACK, XA_RBTIMEOUT and XA_RBDEADLOCK. */
@@ -110,6 +112,8 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
   readonly query: Connection["query"];
   /** `execute` of `mysql2`, in the branch. */
   readonly execute: Connection["execute"];
+  /** @internal */
+  doubt?: Doubt;
   readonly #guard: Guard<Connection>;
   /** "busy" while a statement of ours runs that ends or prepares the branch. "read-only" after that vote. */
   #state: "open" | "busy" | "read-only" | "prepared" | "released" = "open";
@@ -170,8 +174,7 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
   async settle(outcome: Outcome): Promise<Settlement | undefined> {
     this.#guard.close();
     const verb = outcome === "COMMITTED" ? "COMMIT" : "ROLLBACK";
-    const phases = this.#state === "read-only" && outcome === "COMMITTED" ? " ONE PHASE" : "";
-    const isDone = await (this.#state === "open" ? this.#rollBack() : this.#end(this.#xa(verb, phases)));
+    const isDone = await (this.#state === "open" ? this.#rollBack() : this.#end(this.#finish(verb)));
     // "No such branch" does not show how it ended. The cluster finds that out from the branch's row.
     return isDone ? "DONE" : undefined;
   }
@@ -202,6 +205,21 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     return (await Promise.all([rolledBack, runAll(connection, startStatements(this.key, this.readOnly, settings))]))[0];
   }
 
+  async #finish(verb: string): Promise<void> {
+    const state = this.#state;
+    try {
+      await this.#xa(verb, state === "read-only" && verb === "COMMIT" ? " ONE PHASE" : "");
+    } catch (error) {
+      // To end a branch that a session holds, one kills the session. Its owner sees only a lost connection.
+      if (state === "prepared") this.doubt = hasErrno(error, XAER_NOTA, ...XA_ROLLED_BACK) ? "missing" : "may be missing";
+      if (this.doubt === "missing") {
+        const { rows } = await this.#send(`SELECT 1 FROM ${this.database}.verdict_branches WHERE (gtrid, bqual) = (${this.key})`);
+        if (rows.length > 0) this.doubt = "committed";
+      }
+      throw error;
+    }
+  }
+
   async #rollBack(): Promise<boolean> {
     // Fails in a branch that a deadlock has ended.
     await this.#xa("END").catch(() => undefined);
@@ -215,14 +233,14 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     return isDone;
   }
 
-  #xa(verb: string, option = ""): Promise<void> {
-    return this.#send(`XA ${verb} ${this.key},${FORMAT_ID}${option}`);
+  async #xa(verb: string, option = ""): Promise<void> {
+    await this.#send(`XA ${verb} ${this.key},${FORMAT_ID}${option}`);
   }
 
-  async #send(sql: string): Promise<void> {
+  async #send(sql: string): Promise<SqlResult> {
     if (this.#state === "released") throw new Error("the session has ended");
     this.#state = "busy";
-    await mysqlDriver(this.lease.connection).run(sql, []);
+    return mysqlDriver(this.lease.connection).run(sql, []);
   }
 
   #release(isClean: boolean): void {

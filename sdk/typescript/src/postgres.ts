@@ -7,6 +7,7 @@
 
 import type { Outcome, Settlement } from "./api.js";
 import type { Client } from "./client.js";
+import type { Doubt } from "./doubtful-ends.js";
 import { postgresDriver } from "./driver.js";
 import { Guard } from "./guard.js";
 import { type Connect, type Lease, type PostgresPool, connectPostgres, takeLive } from "./lease.js";
@@ -64,6 +65,8 @@ const NUMBER_IF_FOREIGN_WRITE = `SELECT pg_current_xact_id()::text AS transactio
 const LEAVE_ROLE = "SELECT session_user AS login, current_setting('role') AS role; SET SESSION AUTHORIZATION DEFAULT; SET ROLE NONE";
 const RESTORE_ROLE = "SELECT set_config('session_authorization', $1, false), set_config('role', $2, false)";
 const INSUFFICIENT_PRIVILEGE = "42501";
+/** The prepared transaction does not exist, or another session is ending it. */
+const MISSING = ["42704", "55000"];
 
 /** The name of a prepared transaction. The cluster finds the branch by it. */
 export function nameOf(cluster: string, xid: string, branch: number): string {
@@ -108,9 +111,13 @@ export class PostgresResource<Connection extends PoolConnection = PoolConnection
 export class PostgresSession<Connection extends PoolConnection = PoolConnection> implements Queryable, LocalBranch {
   /** The connection, for Knex, Drizzle and other libraries. Their transactions become savepoints. */
   readonly connection: Connection;
+  /** @internal */
+  doubt?: Doubt;
   readonly #guard: Guard<Connection>;
   /** "busy" while a statement of ours runs that ends or prepares the branch. "read-only" after that vote. */
   #state: "open" | "busy" | "read-only" | "prepared" | "released" = "open";
+  /** PostgreSQL's number of the transaction. */
+  #number?: string;
 
   /** @internal */
   constructor(
@@ -147,6 +154,7 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
         if (this.#state === "busy") this.#state = "read-only";
         return { vote: "READ_ONLY", staysOpen: true };
       }
+      this.#number = number;
       payload = evidenceOf(number, system, timeline);
     } catch (error) {
       return this.#refuse(error);
@@ -197,6 +205,7 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
   /** Runs the last statement, and returns the connection to its pool, or closes it after an error. */
   async #end(statement: string): Promise<boolean> {
     if (this.#state === "released") return false;
+    const wasPrepared = this.#state === "prepared";
     this.#state = "busy";
     let [isDone, isClean] = [false, false];
     try {
@@ -204,11 +213,18 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
       isDone = true;
       if (role) await this.#send(RESTORE_ROLE, role);
       isClean = true;
-    } catch {
+    } catch (error) {
+      if (wasPrepared && !isDone && MISSING.includes((error as ServerError).code)) await this.#recordMissing();
       // Closing the connection rolls back what is not prepared.
     }
     this.#release(!isClean);
     return isDone;
+  }
+
+  async #recordMissing(): Promise<void> {
+    this.doubt = "missing";
+    const evidence = await this.#send("SELECT 1 WHERE pg_xact_status($1) = 'committed'", [this.#number]).catch(() => undefined);
+    if (evidence?.rows.length) this.doubt = "committed";
   }
 
   /** A role that was set without LOCAL is back after PREPARE, and may not end the branch. Returns what restores it. */

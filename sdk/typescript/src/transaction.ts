@@ -2,12 +2,13 @@
 
 import { warnIfUnread } from "./aborted.js";
 import {
-  type Decision, type Outcome, type Settlement, type TransactionStatus, payloadBytes, readDecision, xidBytes,
+  type Decision, type Outcome, type Settlement, type TransactionStatus, payloadBytes, readDecision, readStatus, xidBytes,
 } from "./api.js";
 import { type Awaitable, NeededCalls, WatchedPromise } from "./awaited.js";
 import { Refused, hasOutcome, within } from "./call.js";
 import type { Client, Session } from "./client.js";
 import { MAX_STEP, TransactionContext, type TransactionScope, ownedBy } from "./context.js";
+import { type Doubt, type EndingBranch, HeuristicOutcome, checkEnds, recordSettlements } from "./doubtful-ends.js";
 import type { Work } from "./pacing.js";
 
 /** Options of a transaction. */
@@ -48,11 +49,11 @@ export interface LocalBranch {
   settle(outcome: Outcome): Promise<Settlement | undefined>;
   /** Called if the outcome is unknown, which may last: gives back the connection. The branch stays prepared. */
   release?(): void;
+  /** @internal */
+  doubt?: Doubt;
 }
 
-interface Branch {
-  number: number;
-  resource: string;
+interface Branch extends EndingBranch {
   payload: Buffer;
   credential?: Buffer;
   local?: LocalBranch;
@@ -181,7 +182,7 @@ export class Transaction implements TransactionScope {
    * Commits in all participants or in none, and returns the outcome. A refused transaction is a result, not an exception.
    *
    * Throws `Unknown` if no node answers in time. Branches that the client drives stay prepared then, until the
-   * cluster settles them. Call `commit` again for the outcome.
+   * cluster settles them. Call `commit` again for the outcome. After its subclass `HeuristicOutcome`, check the data instead.
    */
   async commit(): Promise<Decision> {
     if (this.#registrations.isRunning) {
@@ -209,20 +210,32 @@ export class Transaction implements TransactionScope {
       const { caller } = this.client;
       const reply = await caller.start(this.work, resources, "Transactions/Commit", request, this.#voteTimeoutMs, hasOutcome);
       this.#saveCredentials(reply);
+      recordSettlements(this.#branches, readStatus(reply));
       this.decision = readDecision(reply);
     } catch (error) {
       // The transaction is not aborted yet. That has to be recorded before a branch rolls back.
       if (error instanceof Refused && this.#branches.some((branch) => branch.local)) {
-        await this.rollback(`its commit was refused: ${error.message}`).catch(() => undefined);
+        await this.rollback(`its commit was refused: ${error.message}`).catch((failure: unknown) => {
+          if (failure instanceof HeuristicOutcome) throw failure;
+        });
       }
       this.#releaseAll();
       throw error;
     }
-    await this.#settle(this.decision.outcome);
+    const { decision } = this;
+    await this.#settle(decision.outcome);
     // Those that did not prepare in time have nothing to settle.
     this.#releaseAll();
-    warnIfUnread(this.xid, this.decision);
-    return this.decision;
+    await this.#confirm(decision);
+    warnIfUnread(this.xid, decision);
+    return decision;
+  }
+
+  /** `decision` must not report an outcome that a branch has not followed. */
+  async #confirm(decision: Decision): Promise<Decision> {
+    this.decision = undefined;
+    await checkEnds(this.client, this.xid, decision.outcome, this.#branches);
+    return (this.decision = decision);
   }
 
   /** Aborts the transaction, unless it has committed. Returns the recorded outcome. */
@@ -238,10 +251,10 @@ export class Transaction implements TransactionScope {
     });
     await Promise.all(abandoned);
     try {
-      this.decision = await this.client.rollback(this.xid, reason);
+      const decision = (this.decision = await this.client.rollback(this.xid, reason));
       // It may have committed with other branches than these. Then the cluster settles them.
-      if (this.decision.outcome === "ABORTED") await this.#settle("ABORTED");
-      return this.decision;
+      if (decision.outcome === "ABORTED") await this.#settle("ABORTED");
+      return await this.#confirm(decision);
     } finally {
       this.#releaseAll();
     }

@@ -99,8 +99,8 @@ export class Servers {
   }
 
   /** Starts a MariaDB server with these databases. Returns the URL of each. */
-  async startMariadb(databases: string[]): Promise<string[]> {
-    return this.#startDatabases(databases, MYSQL);
+  async startMariadb(databases: string[], product = MYSQL): Promise<string[]> {
+    return this.#startDatabases(databases, product);
   }
 
   /** Runs `verdict outbox …` or `verdict inbox …` on the database with this URL, or on a file of SQLite. */

@@ -20,7 +20,7 @@ from .events import Applied, AsyncInbox, AsyncOutbox, Effect, Event, Inbox, Inbo
 from .external_step import AsyncExternalStep, ExternalStep
 from .participants import Participants
 from .saga_handle import AsyncSagaHandle, CallDetails, SagaHandle, StepDetails
-from .types import Aborted, Decision, Existing, Refused, SagaStatus, Status, Tls, UncheckedAbortWarning, Unknown
+from .types import Aborted, Decision, Existing, HeuristicOutcome, Refused, SagaStatus, Status, Tls, UncheckedAbortWarning, Unknown
 from .watch import AsyncWatch, Gap, Mark, Transition, Watch, WatchEvent
 
 # Code that is generated from verdict.proto is in `verdict.v1`, in a folder of the application.
@@ -52,6 +52,7 @@ __all__ = [
     "Existing",
     "ExternalStep",
     "Gap",
+    "HeuristicOutcome",
     "Inbox",
     "InboxCounts",
     "Mark",

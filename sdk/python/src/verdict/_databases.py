@@ -55,6 +55,10 @@ class DatabaseBranch(ABC):
         """Whether the application has ended the transaction in a way that could not be stopped."""
         self.error: Exception | None = None
         """What made the branch refuse."""
+        self.is_missing = self.may_be_missing = False
+        """What a failed commit or rollback of the prepared branch has shown."""
+        self.settlement = ""
+        """How it has ended, if that was found out."""
         self._session, self._driver, self._calls = session, session.driver, calls
         self._name = self._rollback_reason = ""
         self._location = "", ""
@@ -93,6 +97,14 @@ class DatabaseBranch(ABC):
 
     @abstractmethod
     def _is_retryable(self, error: Exception) -> bool: ...
+
+    @abstractmethod
+    def _means_missing(self, error: Exception) -> bool:
+        """Whether an error of `_finish` shows that somebody else has ended the branch."""
+
+    @abstractmethod
+    def _was_committed(self) -> Steps[bool]:
+        """Reads the evidence of a missing branch."""
 
     @property
     def is_unchecked(self) -> bool:
@@ -210,7 +222,8 @@ class DatabaseBranch(ABC):
                 yield from self._finish(verb)
                 self._is_prepared = False
             except Exception as error:
-                _log.warning("could not %s branch %s, the cluster will: %s", verb, self._name, error)
+                _log.warning("could not %s branch %s, which is left to the cluster: %s", verb, self._name, error)
+                yield from self._record_failed_end(error, committed)
             return not self._is_prepared
         if self._is_open and self._has_voted("READ_ONLY"):
             try:
@@ -219,6 +232,17 @@ class DatabaseBranch(ABC):
                 _log.warning("could not %s branch %s, which has only read: %s", verb, self._name, error)
                 yield from self._close()
         return False
+
+    def _record_failed_end(self, error: Exception, committed: bool) -> Steps[None]:
+        self.is_missing = self._means_missing(error)
+        # To end a branch that a session holds, one kills the session. Its owner sees only a lost connection.
+        self.may_be_missing = self.is_missing or self.holds_connection
+        # The cluster has no record of a branch whose vote came after the abort.
+        with contextlib.suppress(Exception):
+            if self.is_missing and not committed and (yield from self._was_committed()):
+                self.settlement = "HEURISTIC_COMMIT"
+        if self.holds_connection:
+            yield from self._close()
 
     def detach(self, committed: bool | None) -> Steps[None]:
         """Gives the session back, without a transaction. The cluster settles a branch that is still prepared.

@@ -39,6 +39,8 @@ _NUMBER_FOREIGN_WRITE = """SELECT pg_current_xact_id()::text::int8 WHERE EXISTS 
         WHERE pid = pg_backend_pid() AND mode NOT IN ('AccessShareLock', 'RowShareLock'))"""
 _RESTORE_ROLES = "SELECT set_config('session_authorization', ?, false) AS login, set_config('role', ?, false)"
 _IN_FAILED_TRANSACTION, _INSUFFICIENT_PRIVILEGE = "25P02", "42501"
+# The prepared transaction does not exist, or another session is ending it.
+_MISSING = ("42704", "55000")
 # Deadlocks, lack of resources and shutdowns: the same work may succeed in another transaction.
 _RETRYABLE = ("08", "40", "53", "57")
 
@@ -130,6 +132,14 @@ class PostgresBranch(DatabaseBranch):
             except Exception:
                 # The connection's next user must not have the rights of the login.
                 yield from self._close()
+
+    def _means_missing(self, error: Exception) -> bool:
+        return error_code(error) in _MISSING
+
+    def _was_committed(self) -> Steps[bool]:
+        number = int(self.message.payload.partition(b"@")[0])
+        query = f"SELECT 1 WHERE pg_xact_status('{number}') = 'committed'"
+        return bool((yield from self._driver.execute_alone(query)).rows)
 
     def _is_retryable(self, error: Exception) -> bool:
         code = error_code(error)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import os
 import sys
@@ -14,6 +13,7 @@ from typing import Any
 from . import _api, _sessions
 from ._calls import Calls, Steps, millis
 from ._databases import MAY_BE_COMMITTED, UNCHECKED, DatabaseBranch, collect_votes
+from ._doubtful_ends import check_ends, record_settlements
 from ._drivers import type_name
 from ._logs import log
 from ._pacing import Work
@@ -21,7 +21,7 @@ from ._postgres import PostgresBranch
 from ._values import decode_result, describe
 from ._xa import XaBranch
 from .context import OutgoingCalls, TransactionContext, current
-from .types import Aborted, Decision, Existing, Refused, Status, UncheckedAbortWarning, Unknown, new_xid
+from .types import Aborted, Decision, Existing, HeuristicOutcome, Refused, Status, UncheckedAbortWarning, Unknown, new_xid
 
 _STATES, _OUTCOMES = _api.enum("State"), _api.enum("Outcome")
 
@@ -160,13 +160,20 @@ class BaseTransaction:
         except Refused as refused:
             # The transaction is not aborted yet. That has to be recorded before a prepared branch rolls back.
             if self._databases:
-                with contextlib.suppress(Refused, Unknown):
-                    yield from self._rollback_steps(f"its commit was refused: {refused}")
+                yield from self._try_rollback(f"its commit was refused: {refused}", Refused, Unknown)
             self._report_doubt(refused)
             raise
         self._decision = self._with_doubt(decision(reply))
         yield from self._settle({each.number: each.credential for each in reply.credentials})
-        return self._decision
+        record_settlements(self._databases, reply)
+        return (yield from self._confirm(self._decision))
+
+    def _confirm(self, outcome: Decision) -> Steps[Decision]:
+        """Neither `decision` nor a session's hooks may report an outcome that a branch has not followed."""
+        self._decision = None
+        yield from check_ends(self._calls, self.xid, outcome.outcome, self._databases)
+        self._decision = outcome
+        return outcome
 
     def _request_commit(self) -> Steps[Any]:
         yield from collect_votes(self._databases)
@@ -218,9 +225,17 @@ class BaseTransaction:
             # If it has committed, then with another list of branches: the cluster knows which.
             if not self._decision:
                 yield from self._settle({})
-            return self._decision
+            return (yield from self._confirm(self._decision))
         finally:
             yield from self._detach(None if self._decision is None or self._decision else False)
+
+    def _try_rollback(self, reason: str, *ignored: type[Exception]) -> Steps[None]:
+        try:
+            yield from self._rollback_steps(reason)
+        except HeuristicOutcome:
+            raise
+        except ignored:
+            pass
 
     def _settle(self, credentials: dict[int, bytes]) -> Steps[None]:
         """Ends the prepared branches as decided, and reports that. Otherwise the cluster looks each of them up."""
@@ -252,8 +267,7 @@ class BaseTransaction:
                     self._warning = weakref.finalize(self, warnings.warn_explicit, *warning)
             else:
                 # The application's error matters more than an unreachable cluster.
-                with contextlib.suppress(Refused, Unknown, OSError):
-                    yield from self._rollback_steps(describe(error) or type(error).__name__)
+                yield from self._try_rollback(describe(error) or type(error).__name__, Refused, Unknown, OSError)
                 self._report_doubt(error)
 
     def _require_commit_steps(self) -> Steps[None]:

@@ -27,7 +27,7 @@ from .types import Refused
 # "VRDT".
 _FORMAT = 0x5652_4454
 _MAX_RESOURCE = 60
-_XAER_RMFAIL, _XAER_OUTSIDE = 1399, 1400
+_XAER_NOTA, _XAER_RMFAIL, _XAER_OUTSIDE = 1397, 1399, 1400
 _READ_ONLY_TRANSACTION = 1792
 # XA_RBROLLBACK, XA_RBTIMEOUT, XA_RBDEADLOCK.
 _ROLLED_BACK = (1402, 1613, 1614)
@@ -160,6 +160,13 @@ class XaBranch(DatabaseBranch):
     def _finish(self, verb: str) -> Steps[None]:
         yield from self._driver.execute(f"XA {verb} {self._name}")
         self._is_open = False
+
+    def _means_missing(self, error: Exception) -> bool:
+        return error_number(error) in (_XAER_NOTA, *_ROLLED_BACK)
+
+    def _was_committed(self) -> Steps[bool]:
+        query = f"SELECT 1 FROM {self._table} WHERE (gtrid, bqual) = ({self._key})"
+        return bool((yield from self._driver.execute(query)).rows)
 
     def _is_retryable(self, error: Exception) -> bool:
         number = error_number(error)

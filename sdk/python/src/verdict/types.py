@@ -14,6 +14,13 @@ class Unknown(Exception):
     """No node has answered in time. It is unknown whether the call has taken effect: repeat it, or look the transaction up."""
 
 
+class HeuristicOutcome(Unknown):
+    """Somebody else has ended a database branch against the decision, or it is unknown how.
+
+    Check the data: `Client.get` shows only the decision, and running the work again may apply it twice.
+    """
+
+
 class Refused(Exception):
     """The cluster refuses the call. `code` says why, as in the table of errors."""
 

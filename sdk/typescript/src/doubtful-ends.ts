@@ -1,0 +1,60 @@
+/** Finds out how prepared branches ended that the SDK could not end itself. The cluster's agent reads their evidence. */
+
+import { setTimeout as sleep } from "node:timers/promises";
+import type { Outcome, Settlement, Status } from "./api.js";
+import { Unknown, within } from "./call.js";
+import type { Client } from "./client.js";
+
+/**
+ * Somebody else has ended a database branch against the decision, or it is unknown how. Check the data: `client.get` shows the
+ * decision, and running the work again may apply it twice. Its `name` is "Unknown", so test for it with `instanceof`.
+ */
+export class HeuristicOutcome extends Unknown {}
+
+/** What a failed commit or rollback of a prepared branch has shown. */
+export type Doubt = "committed" | "missing" | "may be missing";
+
+export interface EndingBranch {
+  number: number;
+  resource: string;
+  local?: { doubt?: Doubt };
+  /** How it has ended, if that was found out. */
+  settlement?: Settlement;
+}
+
+const LIMIT_MS = 5000;
+const PAUSE_MS = 100;
+const ENDS: Partial<Record<Settlement, string>> = {
+  HEURISTIC_COMMIT: "was committed by somebody else (HEURISTIC_COMMIT)",
+  HEURISTIC_ROLLBACK: "was rolled back by somebody else (HEURISTIC_ROLLBACK)",
+};
+const UNKNOWN_END = "is no longer prepared, and how it ended is unknown";
+
+/** The first is kept, because an operator may have the cluster forget a heuristic outcome. */
+export function recordSettlements(branches: EndingBranch[], status: Status): void {
+  const otherwise = status.state === "ENDED" ? "DONE" : undefined;
+  for (const branch of branches.filter(({ local }) => local)) {
+    branch.settlement ??= status.branches.find(({ number }) => number === branch.number)?.settlement ?? otherwise;
+  }
+}
+
+/** Throws if a branch has ended against the outcome, or is missing and the cluster does not say why in time. */
+export async function checkEnds(client: Client, xid: string, outcome: Outcome, branches: EndingBranch[]): Promise<void> {
+  // The cluster has no record of a branch whose vote came after the abort.
+  for (const branch of branches) {
+    if (branch.local?.doubt === "committed") branch.settlement = outcome === "ABORTED" ? "HEURISTIC_COMMIT" : "DONE";
+  }
+  const by = performance.now() + LIMIT_MS;
+  const mustWait = () => performance.now() < by && branches.some(({ local, settlement }) => local?.doubt && !settlement);
+  while (mustWait()) {
+    const status = await within(by - performance.now(), client.get(xid).catch(() => undefined), () => undefined);
+    if (status) recordSettlements(branches, status);
+    if (mustWait()) await sleep(PAUSE_MS);
+  }
+  const faults = branches
+    .filter(({ local, settlement }) => (settlement ? settlement !== "DONE" : local?.doubt === "missing"))
+    .map(({ number, resource, settlement }) => `branch ${number} (${resource}) ${(settlement && ENDS[settlement]) ?? UNKNOWN_END}`);
+  if (faults.length === 0) return;
+  const advice = "check the data, and do not run the work again";
+  throw new HeuristicOutcome(`transaction ${xid} was decided as ${outcome}, but ${faults.join("; ")}: ${advice}`);
+}
