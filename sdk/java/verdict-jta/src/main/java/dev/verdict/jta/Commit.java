@@ -203,7 +203,7 @@ final class Commit {
                 branch.resource.recovery.forgetOnceRecorded(branch.xid, branch.settlement());
             }
             if (branch.isDoubtful() && settlements.get(branch.xid) == Settlement.SETTLEMENT_UNSPECIFIED) {
-                DoubtfulEnd doubt = new DoubtfulEnd(cluster, branch, commit,
+                DoubtfulEnd doubt = new DoubtfulEnd(cluster, branch, decided,
                         found -> cluster.reportSettled(xid, describeSettled(decided, branch.xid.number(), found)));
                 settlements.put(branch.xid, Cluster.withoutInterrupt(doubt::resolve));
             }

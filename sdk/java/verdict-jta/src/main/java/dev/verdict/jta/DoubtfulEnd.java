@@ -1,9 +1,12 @@
 package dev.verdict.jta;
 
 import dev.verdict.VerdictException;
+import dev.verdict.v1.Outcome;
 import dev.verdict.v1.Settlement;
+import dev.verdict.v1.TransactionStatus;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
+import java.sql.SQLException;
 import java.time.Duration;
 import java.util.Optional;
 import java.util.concurrent.locks.LockSupport;
@@ -22,19 +25,29 @@ final class DoubtfulEnd {
     private final Cluster cluster;
     private final XaBranch branch;
     private final boolean commit;
+    private final boolean isRecorded;
     private final Consumer<Settlement> report;
 
     /** {@code report} sends a settlement to the cluster. */
-    DoubtfulEnd(Cluster cluster, XaBranch branch, boolean commit, Consumer<Settlement> report) {
+    DoubtfulEnd(Cluster cluster, XaBranch branch, TransactionStatus decided, Consumer<Settlement> report) {
         this.cluster = cluster;
         this.branch = branch;
-        this.commit = commit;
+        commit = decided.getOutcome() == Outcome.COMMITTED;
+        isRecorded = commit || decided.getBranchesList().stream().anyMatch(it -> it.getNumber() == branch.xid.number());
         this.report = report;
     }
 
     /** What to tell the application. Unspecified if the branch is still prepared. */
     Settlement resolve() {
         if (branch.resource.recovery == null) {
+            try {
+                // The agent does not look for a branch whose vote came after the abort.
+                if (!commit && branch.resource.wasCommitted(branch.xid)) {
+                    return Settlement.HEURISTIC_COMMIT;
+                }
+            } catch (SQLException error) {
+                LOG.log(Level.DEBUG, () -> "could not read the evidence of " + branch.xid, error);
+            }
             // The agent has evidence. MariaDB lets it settle the branch only after this session has ended.
             branch.resource.disconnect();
             return awaitRecorded(LIMIT).orElse(Settlement.HEURISTIC_HAZARD);
@@ -61,7 +74,8 @@ final class DoubtfulEnd {
 
     private Settlement retry() throws Exception {
         Settlement settlement = branch.resource.recovery.retry(branch.xid, branch.vote().getPayload(), commit);
-        if (settlement == Settlement.HEURISTIC_HAZARD) {
+        // Nobody records how a branch ends whose vote came after the abort. Another instance has most likely ended it.
+        if (settlement == Settlement.HEURISTIC_HAZARD && (isRecorded || branch.resource.recovery.presumesDone())) {
             settlement = awaitRecorded(RECORDING_LIMIT).orElse(settlement);
         }
         if (settlement != Settlement.SETTLEMENT_UNSPECIFIED) {

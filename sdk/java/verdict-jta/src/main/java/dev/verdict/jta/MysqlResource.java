@@ -77,13 +77,24 @@ final class MysqlResource extends DatabaseResource {
         return connectionId;
     }
 
+    static String key(BranchXid xid) {
+        return "X'" + HexFormat.of().formatHex(xid.getGlobalTransactionId()) + "', X'"
+                + HexFormat.of().formatHex(xid.getBranchQualifier()) + "'";
+    }
+
+    @Override
+    boolean wasCommitted(BranchXid xid) throws SQLException {
+        String query = "SELECT 1 FROM " + table + " WHERE (gtrid, bqual) = (" + key(xid) + ")";
+        try (Statement statement = session.connection.createStatement()) {
+            return statement.executeQuery(query).next();
+        }
+    }
+
     @Override
     boolean beforePrepare(BranchXid xid) throws XAException {
-        HexFormat hex = HexFormat.of();
         // A driver that has reconnected is outside of the branch, and must not write the row.
-        String insert = "INSERT INTO " + table + " (gtrid, bqual, connection_id) SELECT X'"
-                + hex.formatHex(xid.getGlobalTransactionId()) + "', X'" + hex.formatHex(xid.getBranchQualifier())
-                + "', CONNECTION_ID() FROM DUAL WHERE CONNECTION_ID() = " + connectionId;
+        String insert = "INSERT INTO " + table + " (gtrid, bqual, connection_id) SELECT " + key(xid)
+                + ", CONNECTION_ID() FROM DUAL WHERE CONNECTION_ID() = " + connectionId;
         try (Statement statement = session.connection.createStatement()) {
             branches.createIfMissing();
             if (statement.executeUpdate(insert) != 1) {

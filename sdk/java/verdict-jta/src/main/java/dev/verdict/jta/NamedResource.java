@@ -1,5 +1,6 @@
 package dev.verdict.jta;
 
+import java.sql.SQLException;
 import javax.transaction.xa.XAException;
 import javax.transaction.xa.XAResource;
 import javax.transaction.xa.Xid;
@@ -38,6 +39,11 @@ class NamedResource implements XAResource {
 
     /** Whether the application may have committed work of the branch itself. Read after the rollback. */
     boolean mayHaveCommitted() {
+        return false;
+    }
+
+    /** Whether the database shows that a branch which is no longer prepared has committed. */
+    boolean wasCommitted(BranchXid xid) throws SQLException {
         return false;
     }
 

@@ -248,6 +248,11 @@ final class PostgresResource extends DatabaseResource {
     }
 
     @Override
+    boolean wasCommitted(BranchXid xid) throws SQLException {
+        return queryRow("SELECT pg_xact_status('" + evidence.split("@")[0] + "')").contains("committed");
+    }
+
+    @Override
     public int prepare(Xid xid) throws XAException {
         mayBePrepared = true;
         finishWork("PREPARE TRANSACTION '" + gid(xid) + "'");

@@ -272,6 +272,10 @@ final class XaRecovery implements Participant, AutoCloseable {
         return !cluster.reportDoubt(xid, XaErrors.shorten(XaErrors.describe(error)));
     }
 
+    boolean presumesDone() {
+        return policy == MissingBranch.PRESUME_DONE;
+    }
+
     /** Whether no scan has listed the branch since its last error that may contradict the decision. */
     boolean mayHaveEnded(BranchXid xid) {
         synchronized (doubted) {

@@ -2,6 +2,7 @@ package dev.verdict.jta;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 
+import dev.verdict.servers.Await;
 import dev.verdict.v1.Outcome;
 import dev.verdict.v1.Settlement;
 import java.util.UUID;
@@ -15,7 +16,7 @@ class MissingAtRollbackTest extends ScriptedBase {
         return begin(first, second);
     }
 
-    private void awaitHazard(UUID xid) {
+    private void awaitHazard(UUID xid) throws InterruptedException {
         Await.until("it is recorded", () -> Cluster.settlementOf(client.get(xid), 1) == Settlement.HEURISTIC_HAZARD);
     }
 
@@ -59,6 +60,14 @@ class MissingAtRollbackTest extends ScriptedBase {
         });
         commit();
         awaitHazard(xid);
+    }
+
+    @Test
+    void isHazardAfterEarlierAbortIfTheSettingSaysSo() throws Exception {
+        startManager(settings -> settings.missingBranch(MissingBranch.HAZARD));
+        client.rollback(begin(first, second), "cancelled");
+        a.script.put("rollback", a.prepared::clear);
+        assertEquals("HeuristicMixedException", commit());
     }
 
     @Test

@@ -33,6 +33,7 @@ import javax.transaction.xa.XAException;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.postgresql.xa.PGXADataSource;
 
@@ -215,17 +216,24 @@ class ServersTest extends ServersBase {
         assertBalance(105, database);
     }
 
-    @Test
-    void branchThatWasCommittedByHandIsNoRollback() throws Exception {
-        begin();
-        add("bank", 5);
+    @ParameterizedTest
+    @CsvSource({"bank, false", "bank, true", "mysql, false", "mysql, true"})
+    void branchThatWasCommittedByHandIsNoRollback(String database, boolean isAbortedFirst) throws Exception {
+        UUID xid = begin();
+        add(database, 5);
         during("prepare", () -> {
-            DatabaseServer bank = SERVERS.get("bank");
-            bank.sql("COMMIT PREPARED '" + bank.sql("SELECT gid FROM pg_prepared_xacts").get(0) + "'");
+            DatabaseServer server = SERVERS.get(database);
+            BranchXid name = new BranchXid(manager.cluster.id, xid, 1, database);
+            server.sql(database.equals("bank")
+                    ? "COMMIT PREPARED '" + server.sql("SELECT gid FROM pg_prepared_xacts").get(0) + "'"
+                    : "XA COMMIT " + MysqlResource.key(name) + ", " + name.getFormatId());
+            if (isAbortedFirst) {
+                client.rollback(xid, "cancelled");
+            }
             throw new XAException(XAException.XA_RBROLLBACK);
         });
         assertTrue(assertThrows(Exception.class, manager::commit).getMessage().contains("HEURISTIC_COMMIT"));
-        assertBalance(105, "bank");
+        assertBalance(105, database);
     }
 
     /** The agent finds nothing prepared. Without valid evidence it would report a hazard. */
