@@ -86,8 +86,13 @@ abstract class ServersBase {
     }
 
     @BeforeEach
-    void nextAccount() {
+    void nextAccount() throws SQLException {
         account++;
+        for (DatabaseServer server : SERVERS.values()) {
+            if (server.sql("SELECT 1 FROM account WHERE id = " + account).isEmpty()) {
+                server.sql("INSERT INTO account (id, balance) VALUES (" + account + ", 100)");
+            }
+        }
     }
 
     @AfterEach

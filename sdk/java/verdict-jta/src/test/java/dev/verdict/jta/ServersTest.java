@@ -153,7 +153,7 @@ class ServersTest extends ServersBase {
         Statement outer = POOLS.get(database).getConnection().createStatement();
         Transaction suspended = manager.suspend();
         assertThrows(SQLException.class, () -> outer.execute("SELECT 1"));
-        account++;
+        nextAccount();
         begin();
         assertThrows(SQLException.class, () -> outer.execute("SELECT 1"));
         add(database, 7);
@@ -181,7 +181,8 @@ class ServersTest extends ServersBase {
     @ValueSource(strings = {"bank", "maria", "mysql"})
     void timeoutFreesTheLocksOfThreadThatWaits(String database) throws Exception {
         DatabaseServer server = SERVERS.get(database);
-        int own = account++;
+        int own = account;
+        nextAccount();
         try (Connection blocker = DriverManager.getConnection(server.jdbcUrl())) {
             blocker.setAutoCommit(false);
             blocker.createStatement().execute(addition(1));
