@@ -2,16 +2,12 @@
 //!
 //! An ended transaction cannot keep a hazard, so the audit log keeps it. The history and a gauge are derived from there.
 
-use verdict_protocol::{
-    AuditRecord, BranchId, EndedTransaction, Ledger, LogTime, OperatorNote, Outcome, Reason, ReasonCode, Xid, shorten,
-};
+use verdict_protocol::{AuditRecord, BranchId, EndedTransaction, Ledger, LogTime, OperatorNote, Reason, Xid, shorten};
 
 /// Stands where the record of an operator has a name.
 const WHO: &str = "a late XA error";
 /// How long a record asks for attention.
 const RECENT_MS: u64 = 24 * 3_600_000;
-/// An instance presumes after ten seconds. Its clock may be faster than the log's.
-const FASTEST_PRESUMPTION_MS: u64 = 9_000;
 
 /// Whether the audit record is a late doubt of the last day.
 #[must_use]
@@ -30,19 +26,6 @@ pub(crate) fn action(BranchId { xid, number }: BranchId, resource: &str, error: 
 pub(crate) fn is_recorded(ledger: &Ledger, branch: BranchId) -> bool {
     let note = note(branch);
     ledger.audit().any(|record| record.note == note)
-}
-
-/// The history marks only commits: an abort has a reason of its own.
-pub(crate) fn may_be_presumed(ended: &EndedTransaction, resource: &str) -> bool {
-    match ended.outcome {
-        Outcome::Committed => ended.reason.as_ref().is_some_and(|reason| {
-            reason.code == ReasonCode::Presumed && reason.source_code.split(',').any(|name| name == resource)
-        }),
-        Outcome::Aborted => {
-            ended.ended_at.since(ended.decided_at) >= FASTEST_PRESUMPTION_MS
-                && ended.resources.iter().any(|name| name.as_str() == resource)
-        }
-    }
 }
 
 /// Puts the hazards in front of the reasons.

@@ -14,9 +14,10 @@ pub enum CallError {
     /// No node answered within the deadline. It is unknown whether the call took effect: repeat it, or look the
     /// transaction up with [`Verdict::get`](crate::Verdict::get). Until then, leave everything that belongs to the
     /// transaction as it is.
-    ///
-    /// Also the error of a commit or rollback with a [heuristic outcome](Self::is_heuristic).
-    #[error("{}", describe_unknown(*waited, *attempts, node, last))]
+    #[error(
+        "no answer within {waited:.1?} after {attempts} attempts; last error, from {node}: {}",
+        last.message()
+    )]
     Unknown {
         waited: Duration,
         attempts: u32,
@@ -34,29 +35,20 @@ pub enum CallError {
     },
 }
 
-fn describe_unknown(waited: Duration, attempts: u32, node: &str, last: &Status) -> String {
-    if is_heuristic(attempts, last) {
-        return last.message().to_owned();
-    }
-    format!("no answer within {waited:.1?} after {attempts} attempts; last error, from {node}: {}", last.message())
-}
-
-fn is_heuristic(attempts: u32, last: &Status) -> bool {
-    attempts == 0 && last.code() == Code::DataLoss
-}
+/// No refusal of a node begins so.
+const HEURISTIC: &str = "heuristic outcome: ";
 
 impl CallError {
-    /// Not a variant of its own, because released programs match all variants.
-    pub(super) fn heuristic(text: String) -> Self {
-        let last = Box::new(Status::data_loss(text));
-        Self::Unknown { waited: Duration::ZERO, attempts: 0, node: String::new(), last }
+    /// Not a variant or a code of its own, because released programs match all of them.
+    pub(super) fn heuristic(text: &str) -> Self {
+        Self::Refused { code: RefusalCode::Mismatch, text: format!("{HEURISTIC}{text}") }
     }
 
-    /// Whether a branch that this client drives has ended against the decision, or may have. Somebody has to check the
-    /// data. A repeated call returns the decision.
+    /// Whether a branch that this client drives has ended against the decision, or may have. Check the data, and do not
+    /// run the work again. A repeated commit or rollback has the same error.
     #[must_use]
     pub fn is_heuristic(&self) -> bool {
-        matches!(self, Self::Unknown { attempts, last, .. } if is_heuristic(*attempts, last))
+        matches!(self, Self::Refused { code: RefusalCode::Mismatch, text } if text.starts_with(HEURISTIC))
     }
 
     /// The refusal's code. `None` for [`CallError::Unknown`].
@@ -80,7 +72,7 @@ pub enum RefusalCode {
     /// The commit has started, so no branch can be added.
     Closed,
     /// The transaction already has other branches than these, or the branch has other contents. Look the transaction up
-    /// for its outcome.
+    /// for its outcome. Also the code of a [heuristic outcome](CallError::is_heuristic).
     Mismatch,
     /// The cluster had no room for new work before the deadline. This call had no effect; earlier calls for the same
     /// transaction did.

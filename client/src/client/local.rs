@@ -97,7 +97,7 @@ struct Progress {
     voted: Option<Voted>,
     /// The branch has ended and needs no outcome.
     ended: bool,
-    /// How it has ended, if not as decided. It is reported once, because programs repeat a call until it has an outcome.
+    /// How it has ended, if not as decided.
     damage: Option<String>,
 }
 
@@ -265,8 +265,8 @@ impl Transaction {
             Err(refused @ CallError::Refused { .. }) => {
                 self.end_read_only(Outcome::Aborted).await;
                 // The transaction is not aborted yet. That has to be recorded before a branch rolls back.
-                drop(self.rollback_driven(format!("its commit was refused: {refused}")).await);
-                Err(refused)
+                let rolled_back = self.rollback_driven(format!("its commit was refused: {refused}")).await;
+                Err(rolled_back.err().filter(CallError::is_heuristic).unwrap_or(refused))
             }
         }
     }
@@ -309,9 +309,9 @@ impl Transaction {
     /// The cluster's reason is that of one branch, or of the application. It may hide that another one has committed.
     fn disclose(&self, mut decision: Decision) -> Result<Decision, CallError> {
         for (number, driven) in &self.driven {
-            if let Some(damage) = driven.progress.lock().damage.take() {
+            if let Some(damage) = &driven.progress.lock().damage {
                 let (xid, outcome) = (self.xid, decision.outcome);
-                return Err(CallError::heuristic(format!(
+                return Err(CallError::heuristic(&format!(
                     "transaction {xid} is {outcome}, but branch {number} did not end so: {damage}. Check the data"
                 )));
             }

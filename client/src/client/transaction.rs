@@ -225,9 +225,10 @@ impl Transaction {
     ///
     /// # Errors
     /// - [`CallError::Unknown`]: the outcome is unknown. Call this again, or look the transaction up with
-    ///   [`Verdict::get`]. See also [`CallError::is_heuristic`].
-    /// - [`CallError::Refused`]: this commit was not accepted. Branches that this client drives are rolled back as soon
-    ///   as the cluster has recorded that the transaction is aborted. After [`RefusalCode::Mismatch`],
+    ///   [`Verdict::get`].
+    /// - An error for which [`CallError::is_heuristic`] is true: a branch has not followed the decision.
+    /// - Any other [`CallError::Refused`]: this commit was not accepted. Branches that this client drives are rolled back
+    ///   as soon as the cluster has recorded that the transaction is aborted. After [`RefusalCode::Mismatch`],
     ///   [`RefusalCode::Expired`] and [`RefusalCode::Overloaded`], an earlier commit of the same transaction may have
     ///   succeeded.
     /// - [`RefusalCode::Invalid`], without any effect, while the application still uses the connection of a branch that

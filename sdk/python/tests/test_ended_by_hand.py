@@ -107,11 +107,11 @@ class EndedByHand(unittest.TestCase):
             with around_commit(client, self.by_hand(server, verb)):
                 try:
                     yield from with_block(client.atomic(), lambda order: self.pay(library, order, outcome))
-                except (verdict.Aborted, verdict.Unknown) as error:
+                except verdict.HeuristicOutcome as error:
                     raised = error
             self.assertEqual(enum("Settlement")[wait_for("it is settled", self.recorded)], f"HEURISTIC_{verb}")
             self.assertEqual(server.state()[0], balance)
-            self.assertIsInstance(raised, verdict.Unknown)
+            self.assertNotIsInstance(raised, verdict.Unknown, "programs repeat the call after that")
             text = rf"{self.order.xid}.*{outcome}.*branch 1 \({server.resource}\).*HEURISTIC_{verb}.*check the data"
             self.assertRegex(str(raised), text)
             for repeat in (self.order.commit, self.order.rollback):
@@ -158,7 +158,7 @@ class EndedByHand(unittest.TestCase):
             with around_commit(client, end, lose_reply), self.assertRaises(verdict.Unknown):
                 yield self.order.commit()
             wait_for("it is settled", self.recorded)
-            with self.assertRaisesRegex(verdict.Unknown, "HEURISTIC_ROLLBACK"):
+            with self.assertRaisesRegex(verdict.HeuristicOutcome, "HEURISTIC_ROLLBACK"):
                 yield self.order.commit()
 
         self.for_each(scenario, "psycopg")

@@ -6,10 +6,12 @@ import { Unknown, within } from "./call.js";
 import type { Client } from "./client.js";
 
 /**
- * Somebody else has ended a database branch against the decision, or it is unknown how. Check the data: `client.get` shows the
- * decision, and running the work again may apply it twice. Its `name` is "Unknown", so test for it with `instanceof`.
+ * Somebody else has ended a database branch against the decision, or no evidence shows how. Check the data: `client.get` shows the
+ * decision, and running the work again may apply it twice.
  */
-export class HeuristicOutcome extends Unknown {}
+export class HeuristicOutcome extends Error {
+  override readonly name = "HeuristicOutcome";
+}
 
 /** What a failed commit or rollback of a prepared branch has shown. */
 export type Doubt = "committed" | "missing" | "may be missing";
@@ -51,10 +53,10 @@ export async function checkEnds(client: Client, xid: string, outcome: Outcome, b
     if (status) recordSettlements(branches, status);
     if (mustWait()) await sleep(PAUSE_MS);
   }
-  const faults = branches
-    .filter(({ local, settlement }) => (settlement ? settlement !== "DONE" : local?.doubt === "missing"))
-    .map(({ number, resource, settlement }) => `branch ${number} (${resource}) ${(settlement && ENDS[settlement]) ?? UNKNOWN_END}`);
+  const faults = branches.filter(({ local, settlement }) => (settlement ? settlement !== "DONE" : local?.doubt === "missing"));
   if (faults.length === 0) return;
-  const advice = "check the data, and do not run the work again";
-  throw new HeuristicOutcome(`transaction ${xid} was decided as ${outcome}, but ${faults.join("; ")}: ${advice}`);
+  const ends = faults.map((each) => `branch ${each.number} (${each.resource}) ${(each.settlement && ENDS[each.settlement]) ?? UNKNOWN_END}`);
+  const text = `transaction ${xid} was decided as ${outcome}, but ${ends.join("; ")}`;
+  if (faults.some(({ settlement }) => settlement)) throw new HeuristicOutcome(`${text}: check the data, and do not run the work again`);
+  throw new Unknown(`${text}: repeat the call`);
 }

@@ -79,7 +79,8 @@ describe("a branch that was ended by hand", { timeout: 120_000 }, () => {
         }).catch((thrown: unknown) => thrown);
         assert.equal(await recorded(order), `HEURISTIC_${verb}`);
         assert.equal((await execute(urls[name], `SELECT 1 FROM sale WHERE xid = '${order.xid}'`)).length, Number(verb === "COMMIT"));
-        assert.ok(error instanceof Unknown, `the application got ${error}`);
+        assert.ok(!(error instanceof Unknown), "programs repeat the call after that");
+        assert.ok(error instanceof HeuristicOutcome, `the application got ${error}`);
         const text = new RegExp(`${order.xid}.*${opposite}.*branch 1 \\(${name}\\).*HEURISTIC_${verb}.*check the data`);
         assert.match(error.message, text);
         await assert.rejects(order.commit(), HeuristicOutcome);
@@ -128,7 +129,7 @@ describe("a branch that was ended by hand", { timeout: 120_000 }, () => {
     await sell(order, "mariadb");
     voteFor(order, "ABORTED");
     const get = context.mock.method(client, "get", () => new Promise(() => undefined));
-    await assert.rejects(order.commit(), /\(postgres\) is no longer prepared[^(]*$/);
+    await assert.rejects(order.commit(), { name: "Unknown", message: /\(postgres\) is no longer prepared[^(]*$/ });
     get.mock.restore();
     assert.equal((await order.commit()).outcome, "ABORTED");
   });

@@ -11,5 +11,5 @@ pub use crate::{
         usage::{bytes_beside, refusal_of_postdated},
     },
     resource::{Endpoint, ResourceKind},
-    saga::{built_in::timer_delay_ms, plan::check_plan},
+    saga::{built_in::timer_delay_ms, plan::check_plan, remarks::may_be_presumed},
 };

@@ -61,7 +61,7 @@ impl LeaderCall for ReportDoubtRequest {
             Found::Unsettled | Found::Harmless => false,
             Found::Presumed => true,
             Found::Ended | Found::Expired => match api.find_in_history(branch.xid).await? {
-                Some(ended) => late_doubts::may_be_presumed(&ended, &self.resource),
+                Some(ended) => internal::may_be_presumed(&ended, &self.resource),
                 None if found == Found::Expired => return Err(Refusal::Expired.into()),
                 None => true,
             },

@@ -97,6 +97,10 @@ async fn a_branch_that_was_ended_by_hand_against_the_decision_fails_the_commit()
             let recorded = async || verdict.get(payment.xid()).await.unwrap().branches[0].settlement == damage;
             cluster.wait_until("the cluster keeps it", recorded).await;
         }
-        assert_eq!(payment.commit().await.unwrap().outcome, outcome);
+        for repeat in [payment.commit().await, payment.rollback("again").await] {
+            // Programs repeat a call for as long as its error has no code.
+            let repeat = repeat.map(|it| it.outcome).map_err(|error| error.is_heuristic() && error.code().is_some());
+            assert_eq!(repeat, damage.map_or(Ok(outcome), |_| Err(true)));
+        }
     }
 }

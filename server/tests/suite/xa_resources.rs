@@ -144,6 +144,17 @@ async fn commit_prepared(verdict: &Verdict, resources: &[&str]) -> BranchId {
     BranchId { xid, number: 1 }
 }
 
+/// Aborts a transaction with a prepared branch at `orders`, and returns that.
+async fn abort_prepared(verdict: &Verdict) -> BranchId {
+    let mut transaction = verdict.transaction();
+    for vote in [Voted::PREPARED, Voted::refused(Reason::refused("no", "", false))] {
+        let branch = transaction.add(name("orders"), "broker 1".into()).unwrap();
+        transaction.set_vote(branch.number, vote).unwrap();
+    }
+    assert_eq!(transaction.commit().await.unwrap().outcome, Outcome::Aborted);
+    BranchId { xid: transaction.xid(), number: 1 }
+}
+
 fn doubt(branch: BranchId, resource: &str) -> ReportDoubtRequest {
     ReportDoubtRequest { branch: Some(branch.to_wire()), resource: resource.to_owned(), error: "XAER_RMERR".to_owned() }
 }
@@ -230,19 +241,9 @@ async fn a_doubt_about_a_rollback_is_a_hazard_unless_the_branch_was_settled() {
     let (verdict, broker) = (cluster.client(), Arc::<Broker>::default());
     let mut client = doubts_at(&cluster, 1).await;
     let mut is_presumed = async |it| !client.report_doubt(doubt(it, "orders")).await.unwrap().get_ref().not_presumed;
-    let abort = async || {
-        let mut transaction = verdict.transaction();
-        for vote in [Voted::PREPARED, Voted::refused(Reason::refused("no", "", false))] {
-            let branch = transaction.add(name("orders"), "broker 1".into()).unwrap();
-            transaction.set_vote(branch.number, vote).unwrap();
-        }
-        assert_eq!(transaction.commit().await.unwrap().outcome, Outcome::Aborted);
-        BranchId { xid: transaction.xid(), number: 1 }
-    };
+    let abort = async || abort_prepared(&verdict).await;
     let (doubted, presumed) = (abort().await, abort().await);
     assert!(!is_presumed(doubted).await);
-    // What a real instance waits between its scans.
-    tokio::time::sleep(Duration::from_secs(10)).await;
     let proven = abort().await;
     broker.0.lock().insert(proven, None);
     let _instance = broker.attach(&verdict, "orders");
@@ -261,10 +262,11 @@ async fn a_deposed_leader_acknowledges_no_doubt_that_the_log_lacks() {
     let (verdict, broker, leader) = (cluster.client(), Arc::<Broker>::default(), cluster.leader().await);
     let client = doubts_at(&cluster, leader).await;
     let known = commit_prepared(&verdict, &["orders"]).await;
+    let aborted = abort_prepared(&verdict).await;
     cluster.pause(leader);
     let others = cluster.client_of(cluster.all_but(leader)[0]);
-    let unknown_to_it = commit_prepared(&others, &["orders"]).await;
-    let reports = [known, unknown_to_it].map(|branch| {
+    let branches = [known, aborted, commit_prepared(&others, &["orders"]).await, abort_prepared(&others).await];
+    let reports = branches.map(|branch| {
         let mut client = client.clone();
         tokio::spawn(async move {
             while let Err(status) = client.report_doubt(doubt(branch, "orders")).await {
@@ -279,7 +281,7 @@ async fn a_deposed_leader_acknowledges_no_doubt_that_the_log_lacks() {
         tokio::time::timeout(MAX_WAIT, report).await.unwrap().unwrap();
     }
     let _instance = broker.attach(&verdict, "orders");
-    for branch in [known, unknown_to_it] {
+    for branch in branches {
         assert_eq!(wait_for_settlement(&cluster, branch).await, Settlement::HeuristicHazard);
     }
 }

@@ -42,11 +42,11 @@ def check_ends(calls: Calls, xid: uuid.UUID, outcome: str, branches: list[Databa
             record_settlements(branches, (yield from limited.call("Transactions", "Get", request)))
             if must_wait():
                 yield calls.channels.sleep(_PAUSE)
-    faults = [
-        f"branch {each.message.number} ({each.message.resource}) {_ENDS.get(each.settlement, _UNKNOWN_END)}"
-        for each in branches
-        if each.settlement != "DONE" and (each.settlement or each.is_missing)
-    ]
-    if faults:
-        advice = "check the data, and do not run the work again"
-        raise HeuristicOutcome(f"transaction {xid} was decided as {outcome}, but {'; '.join(faults)}: {advice}")
+    faults = [each for each in branches if each.settlement != "DONE" and (each.settlement or each.is_missing)]
+    if not faults:
+        return
+    ends = [f"branch {each.message.number} ({each.message.resource}) {_ENDS.get(each.settlement, _UNKNOWN_END)}" for each in faults]
+    text = f"transaction {xid} was decided as {outcome}, but {'; '.join(ends)}"
+    if any(each.settlement for each in faults):
+        raise HeuristicOutcome(f"{text}: check the data, and do not run the work again")
+    raise Unknown(f"{text}: repeat the call")

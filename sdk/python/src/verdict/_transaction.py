@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import os
 import sys
@@ -148,7 +149,7 @@ class BaseTransaction:
         first, text = errors[0]
         for later, later_text in errors[1:]:
             log.error("%s", later_text, exc_info=later)
-        if isinstance(first, Aborted | Refused | Unknown):
+        if isinstance(first, Aborted | HeuristicOutcome | Refused | Unknown):
             # It is about the hook's own transaction, and would be taken for the outcome of this one.
             raise RuntimeError(f"{text}: {first}") from first
         _add_note(first, text)
@@ -160,7 +161,8 @@ class BaseTransaction:
         except Refused as refused:
             # The transaction is not aborted yet. That has to be recorded before a prepared branch rolls back.
             if self._databases:
-                yield from self._try_rollback(f"its commit was refused: {refused}", Refused, Unknown)
+                with contextlib.suppress(Refused, Unknown):
+                    yield from self._rollback_steps(f"its commit was refused: {refused}")
             self._report_doubt(refused)
             raise
         self._decision = self._with_doubt(decision(reply))
@@ -229,14 +231,6 @@ class BaseTransaction:
         finally:
             yield from self._detach(None if self._decision is None or self._decision else False)
 
-    def _try_rollback(self, reason: str, *ignored: type[Exception]) -> Steps[None]:
-        try:
-            yield from self._rollback_steps(reason)
-        except HeuristicOutcome:
-            raise
-        except ignored:
-            pass
-
     def _settle(self, credentials: dict[int, bytes]) -> Steps[None]:
         """Ends the prepared branches as decided, and reports that. Otherwise the cluster looks each of them up."""
         message, settled = _api.message("SettledBranch"), []
@@ -267,7 +261,8 @@ class BaseTransaction:
                     self._warning = weakref.finalize(self, warnings.warn_explicit, *warning)
             else:
                 # The application's error matters more than an unreachable cluster.
-                yield from self._try_rollback(describe(error) or type(error).__name__, Refused, Unknown, OSError)
+                with contextlib.suppress(Refused, Unknown, OSError):
+                    yield from self._rollback_steps(describe(error) or type(error).__name__)
                 self._report_doubt(error)
 
     def _require_commit_steps(self) -> Steps[None]:

@@ -14,8 +14,8 @@ class Unknown(Exception):
     """No node has answered in time. It is unknown whether the call has taken effect: repeat it, or look the transaction up."""
 
 
-class HeuristicOutcome(Unknown):
-    """Somebody else has ended a database branch against the decision, or it is unknown how.
+class HeuristicOutcome(Exception):
+    """Somebody else has ended a database branch against the decision, or no evidence shows how.
 
     Check the data: `Client.get` shows only the decision, and running the work again may apply it twice.
     """

@@ -17,7 +17,7 @@ impl Ledger {
                 EndedTransaction {
                     xid,
                     outcome: *outcome,
-                    reason: reason.clone().or_else(|| self.presumed_reason(xid, open)),
+                    reason: self.marked_reason(xid, open, reason.as_ref()),
                     began_at: Some(open.began_at),
                     decided_at: *at,
                     ended_at,

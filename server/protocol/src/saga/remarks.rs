@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BranchId, BranchNumber, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode, Settings, StepKind, Xid,
-    internal::Entry, ledger::xid_map::XidMap, resource::ResourceKind,
+    BranchId, BranchNumber, EndedTransaction, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode, Settings,
+    StepKind, Xid, internal::Entry, ledger::xid_map::XidMap, resource::ResourceKind, shorten,
 };
 
 /// The log stores variants by position: add new ones at the end.
@@ -175,18 +175,35 @@ impl Ledger {
         std::mem::take(&mut self.ended_sagas)
     }
 
-    /// The mark in the history of a committed transaction with branches that are only presumed done. Its source code lists
-    /// their resources.
-    pub(crate) fn presumed_reason(&self, xid: Xid, open: &OpenTransaction) -> Option<Reason> {
+    /// The reason for the history, marked if branches are only presumed done. For a commit, the source code lists their
+    /// resources. An abort keeps its codes.
+    pub(crate) fn marked_reason(&self, xid: Xid, open: &OpenTransaction, reason: Option<&Reason>) -> Option<Reason> {
         let presumed = self.remarks_on(xid).iter().filter_map(|remark| match remark {
             Remark::PresumedDone { number } => Some((number, open.branches.get(number)?.resource.as_str())),
             _ => None,
         });
         let (names, resources): (Vec<_>, Vec<_>) =
             presumed.map(|(number, resource)| (format!("{number} ({resource})"), resource)).unzip();
-        (!names.is_empty()).then(|| {
-            let text = format!("presumed done, because the resource no longer lists it: branch {}", names.join(", "));
-            Reason { code: ReasonCode::Presumed, ..Reason::refused(text, resources.join(","), false) }
+        if names.is_empty() {
+            return reason.cloned();
+        }
+        let mark = format!("{PRESUMED_DONE}{}", names.join(", "));
+        Some(match reason {
+            Some(reason) => {
+                let text = shorten(&format!("{mark}; {}", reason.text), Reason::MAX_TEXT).to_string();
+                Reason { text, ..reason.clone() }
+            }
+            None => Reason { code: ReasonCode::Presumed, ..Reason::refused(mark, resources.join(","), false) },
         })
     }
+}
+
+const PRESUMED_DONE: &str = "presumed done, because the resource no longer lists it: branch ";
+
+/// Whether the history marks a branch at this resource as presumed done. A mark that was shortened may have named any.
+#[must_use]
+pub fn may_be_presumed(ended: &EndedTransaction, resource: &str) -> bool {
+    let Some(rest) = ended.reason.as_ref().and_then(|it| it.text.strip_prefix(PRESUMED_DONE)) else { return false };
+    let names = rest.split_once(';').map_or(rest, |(names, _)| names);
+    names.contains(&format!("({resource})")) || names.contains('…')
 }
