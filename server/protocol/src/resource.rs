@@ -88,6 +88,12 @@ impl<'a> ResourceKind<'a> {
         }
     }
 
+    /// Whether unsettled branches keep their meaning. A participant may move between an endpoint and a stream.
+    #[must_use]
+    pub fn can_replace(self, former: Self) -> bool {
+        self == former || !(self.is_built_in() || former.is_built_in())
+    }
+
     /// Whether its steps only wait, and call nothing.
     #[must_use]
     pub fn only_waits(self) -> bool {

@@ -47,10 +47,9 @@ impl LeaderCall for ChangeSettingsRequest {
                     "resources.{name}: run `verdict cluster upgrade` first{otherwise}"
                 )));
             }
-            let former = ResourceKind::of(name, &current).filter(|former| *former != kind);
+            let former = ResourceKind::of(name, &current).filter(|former| !kind.can_replace(*former));
             let branches = api.group.read(|ledger, _| ledger.unsettled_at(name));
-            // A participant may move between an endpoint and a stream. A built-in kind would give its steps another meaning.
-            if let Some(former) = former.filter(|former| branches > 0 && (former.is_built_in() || kind.is_built_in())) {
+            if let Some(former) = former.filter(|_| branches > 0) {
                 return Err(ApiError::Invalid(format!(
                     "resources.{name}: it cannot change from {} to {} while branches are unsettled there ({branches}): wait \
                      until they have ended, or add a resource with another name",

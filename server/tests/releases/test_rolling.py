@@ -181,11 +181,11 @@ class FromSecond(Rolling, unittest.TestCase):
                 if "snapshot" in meets:
                     # The release does not stop at a snapshot that it is sent, so the others do not let it join.
                     wait_for("a refusal", lambda: "supports only 4" in machine.log("node-3"))
-                    self.assertIn("version 5", cluster.call("Operator/ClusterStatus", at=3).not_serving)
+                    self.assertIn(f"version {CURRENT_VERSION}", cluster.call("Operator/ClusterStatus", at=3).not_serving)
                     self.assertNotIn("serving clients", machine.log("node-3")[logged:])
                 else:
                     self.assertGreater(cluster.running[3].wait(PATIENCE_SECONDS), 0)
-                self.assertRegex(machine.log("node-3")[logged:], r"(version|format) 5")
+                self.assertRegex(machine.log("node-3")[logged:], f"(version|format) {CURRENT_VERSION}")
                 cluster.kill(3)
                 load.proceed()
                 cluster.start(3)

@@ -16,13 +16,16 @@ impl ClusterVersion {
     /// The outcome of a saga records that its results were dropped, an expiry holds if the clocks are set back, and a
     /// saga may take `retention.longest_lifetime`.
     pub const V5: Self = Self(5);
+    /// Only the steps of long sagas are exempt from `limits.branches_per_resource`, and a resource with unsettled
+    /// branches cannot change from or to a built-in kind.
+    pub const V6: Self = Self(6);
     /// The highest version that this program supports.
-    pub const HIGHEST: Self = Self::V5;
+    pub const HIGHEST: Self = Self::V6;
 
     /// The version with this number. None if this program does not support it.
     #[must_use]
     pub fn new(number: u32) -> Option<Self> {
-        [Self::V1, Self::V4, Self::V5].into_iter().find(|version| version.number() == number)
+        [Self::V1, Self::V4, Self::V5, Self::V6].into_iter().find(|version| version.number() == number)
     }
 
     #[must_use]

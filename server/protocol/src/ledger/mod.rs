@@ -181,7 +181,7 @@ impl Ledger {
             }
             Command::Enlist { xid, branches, timeout_ms, tenant } => {
                 self.check_tenant(*xid, tenant.as_ref(), branches.iter())?;
-                let list = self.match_branches(*xid, branches.iter());
+                let list = self.match_branches(*xid, branches.iter(), false);
                 match next_action(self.txn_state(*xid), Input::Enlist(list)) {
                     Action::Register => {
                         let timeout_ms = (*timeout_ms).min(self.settings.rules.max_lifetime_ms);
@@ -284,7 +284,7 @@ impl Ledger {
             Some(closed) if closed == list_digest(branches, delegate) => ListMatch::Same,
             Some(_) => ListMatch::Conflict,
             None if delegate.as_ref().is_some_and(|number| !is_listed(number)) => ListMatch::Conflict,
-            None => match self.match_branches(xid, branches.iter().map(|listed| &listed.branch)) {
+            None => match self.match_branches(xid, branches.iter().map(|listed| &listed.branch), false) {
                 list @ (ListMatch::Same | ListMatch::New) => find_forbidden_vote(open, branches).unwrap_or(list),
                 other => other,
             },
@@ -297,6 +297,7 @@ impl Ledger {
         &self,
         xid: Xid,
         mut branches: impl Iterator<Item = &'a NewBranch> + Clone,
+        are_steps: bool,
     ) -> ListMatch {
         let open = self.transaction(xid);
         if open.is_none()
@@ -313,8 +314,7 @@ impl Ledger {
                 let limit = self.settings.rules.max_open_per_resource;
                 let is_full = |branch: &NewBranch| {
                     open.is_none_or(|open| !open.branches.contains_key(&branch.number))
-                        && !self.is_long_saga(xid)
-                        && self.counted_at(&branch.resource) >= limit
+                        && self.branches_beside(xid, &branch.resource, are_steps).is_some_and(|others| others >= limit)
                 };
                 if branches.any(is_full) { ListMatch::ResourceFull { limit } } else { ListMatch::New }
             }

@@ -339,7 +339,7 @@ pub fn refusal_of_new(
         return None;
     }
     let new = branches.iter().map(|listed| &listed.branch);
-    match next_action(state, Input::Prepare(ledger.match_branches(xid, new.clone()))) {
+    match next_action(state, Input::Prepare(ledger.match_branches(xid, new.clone(), false))) {
         Action::AbortAndRefuse(refusal @ Refusal::Limit { .. }) => Some(refusal),
         Action::CloseList => {
             let fenced = || (!ledger.is_current_session(session)).then_some(Refusal::Fenced);

@@ -14,8 +14,8 @@ use sha2::{Digest as _, Sha256};
 
 use super::{Ledger, Rules, Tenant, Timeouts};
 use crate::{
-    Caller, OperatorNote, ResourceName, Role, TenantName,
-    internal::{Answer, Refusal},
+    Caller, ClusterVersion, OperatorNote, ResourceName, Role, TenantName,
+    internal::{Answer, Refusal, ResourceKind},
 };
 
 /// The settings of the cluster. The log stores the position of the fields.
@@ -197,7 +197,11 @@ impl Ledger {
         if based_on != self.settings_version {
             return Err(Refusal::SettingsChanged { based_on, current: self.settings_version });
         }
-        let mut removed = self.settings.resources.keys().filter(|name| !wanted.resources.contains_key(*name));
+        let is_gone = |name: &&ResourceName| match [&*self.settings, &wanted].map(|it| ResourceKind::of(name, it)) {
+            [Some(former), Some(kind)] => self.version >= ClusterVersion::V6 && !kind.can_replace(former),
+            [None, _] | [_, None] => true,
+        };
+        let mut removed = self.settings.resources.keys().filter(is_gone);
         if let Some(resource) = removed.find(|name| self.unsettled_at(name) > 0) {
             return Err(Refusal::ResourceInUse { resource: resource.clone(), branches: self.unsettled_at(resource) });
         }

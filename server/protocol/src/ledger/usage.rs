@@ -143,7 +143,19 @@ impl Ledger {
 
     /// The branches that count towards `limits.branches_per_resource`.
     pub(super) fn counted_at(&self, resource: &ResourceName) -> u64 {
-        self.unsettled_at(resource) - self.long_sagas(Some(resource))
+        let exempt = self.long_sagas(Some(resource));
+        self.unsettled_at(resource) - exempt
+            + if self.version >= ClusterVersion::V6 { self.postdated_at(resource) } else { 0 }
+    }
+
+    /// The same, unless a new branch of this transaction is exempt.
+    pub(super) fn branches_beside(&self, xid: Xid, resource: &ResourceName, is_step: bool) -> Option<u64> {
+        let is_exempt = self.is_long_saga(xid) && (is_step || self.version < ClusterVersion::V6);
+        (!is_exempt).then(|| self.counted_at(resource))
+    }
+
+    fn postdated_at(&self, resource: &ResourceName) -> u64 {
+        self.usage.postdated_two_phase.get(resource).map_or(0, BTreeSet::len) as u64
     }
 }
 
@@ -153,8 +165,8 @@ pub fn bytes_beside(ledger: &Ledger, xid: Xid, tenant: Option<&TenantName>) -> u
     ledger.usage.bytes_by_class.get(&(tenant.cloned(), xid.is_postdated())).copied().unwrap_or(0)
 }
 
-/// The transaction that carries out a step of a long saga has a postdated xid too, so `apply` exempts its branches from
-/// `limits.branches_per_resource`. The leader checks that limit before it proposes them.
+/// The transaction that carries out a step of a long saga has a postdated xid too, so version 5 exempts its branches from
+/// `limits.branches_per_resource`. Its leader checks that limit before it proposes them.
 #[must_use]
 pub fn refusal_of_postdated<'a>(
     ledger: &Ledger,
@@ -163,10 +175,12 @@ pub fn refusal_of_postdated<'a>(
 ) -> Option<Refusal> {
     let limit = ledger.settings.rules.max_open_per_resource;
     let is_full = |branch: &NewBranch| {
-        let postdated = ledger.usage.postdated_two_phase.get(&branch.resource).map_or(0, BTreeSet::len);
         ledger.transaction(xid).is_none_or(|open| !open.branches.contains_key(&branch.number))
-            && ledger.counted_at(&branch.resource) + postdated as u64 >= limit
+            && ledger.counted_at(&branch.resource) + ledger.postdated_at(&branch.resource) >= limit
     };
-    (ledger.is_long_saga(xid) && ledger.closed_list_digest(xid).is_none() && branches.any(is_full))
-        .then(|| Refusal::Limit { what: Limit::BranchesPerResource.of().to_owned(), limit })
+    (ledger.version == ClusterVersion::V5
+        && xid.is_postdated()
+        && ledger.closed_list_digest(xid).is_none()
+        && branches.any(is_full))
+    .then(|| Refusal::Limit { what: Limit::BranchesPerResource.of().to_owned(), limit })
 }

@@ -84,7 +84,7 @@ impl Ledger {
             (Some(closed), _) if closed == list => ListMatch::Same,
             // It was begun in another way: its other branches, its key and its session do not belong to a saga.
             (Some(_), _) | (None, Some(_)) => ListMatch::Conflict,
-            (None, None) => self.match_branches(xid, plan.steps.iter().map(|step| &step.branch)),
+            (None, None) => self.match_branches(xid, plan.steps.iter().map(|step| &step.branch), true),
         }
     }
 

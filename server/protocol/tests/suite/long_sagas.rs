@@ -1,7 +1,8 @@
 //! Postdated xids, and the remarks of entries.
 
 use verdict_protocol::{
-    ClusterId, ClusterVersion, Ledger, Outcome, Remark, RestoreStage, SagaPlan, Secret, State, StepCall, Xid,
+    ClusterId, ClusterVersion, Ledger, Outcome, Remark, RestoreStage, Rules, SagaPlan, Secret, Settings, State,
+    StepCall, Xid,
     internal::{Answer, Command, Entry, Refusal, apply_versioned},
 };
 
@@ -14,10 +15,13 @@ const DAY_MS: u64 = 86_400_000;
 
 impl Log {
     fn of_version_5() -> Self {
-        let mut log = Self { ledger: Ledger::new(), index: 0, now: at(0) };
-        let settings = settings(RULES);
-        log.remark(Command::InitCluster { cluster: ClusterId([7; 16]), secret: Secret([9; 32]), settings }, [])
-            .unwrap();
+        Self::of_version(ClusterVersion::V5, settings(RULES))
+    }
+
+    fn of_version(version: ClusterVersion, settings: Settings) -> Self {
+        let mut log = Self { ledger: Ledger::new(), index: 1, now: at(0) };
+        let commands = vec![Command::InitCluster { cluster: ClusterId([7; 16]), secret: Secret([9; 32]), settings }];
+        apply_versioned(&mut log.ledger, 1, &stored(version, Entry { at: log.now, commands }));
         log
     }
 
@@ -134,4 +138,36 @@ fn sagas_that_wait_are_stored_again_only_when_one_of_their_hour_changes() {
         new_bytes(&log);
     }
     assert_eq!(log.sections().iter().filter(|(name, _)| name.contains("-part-")).count(), 2, "63 are too few");
+}
+
+#[test]
+fn from_version_6_only_steps_are_exempt_from_the_limit_at_a_resource() {
+    for (version, is_exempt) in [(ClusterVersion::V5, true), (ClusterVersion::V6, false)] {
+        let mut log = Log::of_version(version, settings(Rules { max_open_per_resource: 1, ..RULES }));
+        let long = |number| xid(number).postdated(DAY_MS);
+        log.remark(enlist(long(1), &[1]), []).unwrap();
+        for command in [enlist(long(2), &[1]), prepare(long(3), listed(&[1])), enlist(xid(4), &[1])] {
+            assert_eq!(log.remark(command, []).is_ok(), is_exempt);
+        }
+        log.remark(submit(long(5)), []).unwrap();
+    }
+}
+
+#[test]
+fn from_version_6_a_step_keeps_the_kind_of_its_resource() {
+    let with =
+        |kind: &str| Settings { resources: [(new_branch(1).resource, kind.to_owned())].into(), ..settings(RULES) };
+    let change = || Command::ChangeSettings {
+        based_on: 1,
+        settings: with("signal"),
+        note: operator_note(),
+        summary: String::new(),
+    };
+    for (version, may_change) in [(ClusterVersion::V5, true), (ClusterVersion::V6, false)] {
+        let mut log = Log::of_version(version, with("web"));
+        log.remark(submit(xid(1)), []).unwrap();
+        assert_eq!(log.remark(change(), []).is_ok(), may_change);
+        log.abort_and_undo(xid(1));
+        log.remark(change(), []).unwrap();
+    }
 }
