@@ -166,10 +166,25 @@ fn check_majority(parts: &StartParts, replies: &Replies) -> Result<(), String> {
     Err(format!("a majority of the nodes must reply before this node can join: {}", silent(replies)))
 }
 
+/// After a restart of all nodes, none may know that a removal is committed. If a majority of the new members has it in
+/// the log, the removed node is not needed: each election and commit since then has involved such a majority.
+fn needed_members(parts: &StartParts, replies: &Replies) -> BTreeSet<NodeId> {
+    let (own, view) = (parts.options.node, parts.roster.view(false));
+    let others = replies.iter().filter_map(|(peer, reply)| Some((*peer, &reply.as_ref().ok()?.view.logged)));
+    let all: Vec<_> = others.chain([(own, &view.logged)]).collect();
+    let newest = all.iter().map(|(_, logged)| *logged).max_by_key(|logged| *logged.log_id()).unwrap_or(&view.logged);
+    let holders = all.iter().filter(|(_, logged)| logged.log_id() == newest.log_id()).map(|(node, _)| *node).collect();
+    let mut needed = parts.roster.other_members(own);
+    if newest.log_id() > view.committed.log_id() && is_quorum(newest.membership(), &holders) {
+        needed.retain(|node| newest.membership().get_node(&node.0).is_some());
+    }
+    needed
+}
+
 /// Whether the replies contain every vote and committed entry that this node may have lost.
 fn check_suspect(parts: &StartParts, replies: &Replies) -> Result<(), String> {
     let StartParts { options, roster, folder, .. } = parts;
-    if !roster.other_members(options.node).is_subset(&repliers(replies)) {
+    if !needed_members(parts, replies).is_subset(&repliers(replies)) {
         let cause = if folder.is_copy() { "the data folder of this node is a copy" } else { "`restart` is \"strict\"" };
         return Err(format!(
             "{cause}, so all other members must reply before it can join. Start them, or use `verdict serve \
