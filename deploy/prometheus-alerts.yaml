@@ -36,6 +36,11 @@ groups:
         for: 0m
         annotations:
           summary: "A branch that was presumed done may have ended against the decision. `verdict audit` names it."
+      - alert: VerdictPanic
+        expr: "verdict_panics_total > 0 unless verdict_panics_total == verdict_panics_total offset 1h"
+        for: 0m
+        annotations:
+          summary: "A task of a node or a relay has panicked. Its log has the message."
       - alert: VerdictFrozen
         expr: "max(verdict_frozen_transactions) > 0"
         for: 0m

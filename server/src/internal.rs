@@ -1,7 +1,19 @@
 //! What the `verdict` binary and the simulation need of the library besides its API. It is not offered to users: any release
 //! may change or remove it.
 
+pub mod heavy_work {
+    pub use crate::heavy_work::{LIGHT_BYTES, run};
+}
+
+pub mod panics {
+    pub use crate::panics::{count, keep_running, not_ready, start_counting};
+}
+
+use bytes::Bytes;
+use verdict_protocol::{BranchId, StepResult};
+
 pub use crate::{
+    api::multiplexer::{CallMonitor, multiplexer},
     late_doubts::is_recent_late_doubt,
     survivor::read_survivor,
     web_steps::{FinalStatuses, Target, UndoBody, WebClient, WebRequest, WebRules, check_references},
@@ -16,4 +28,9 @@ pub fn count_late_doubts(services: &crate::Services) -> usize {
 /// Limits the open requests to web services and to participants that use JSON over HTTP. Further ones wait.
 pub fn set_max_http_requests(services: &crate::Services, limit: usize) {
     services.set_max_http_requests(limit);
+}
+
+#[must_use]
+pub fn web_step(branch: BranchId, payload: Bytes, results: Vec<StepResult>) -> crate::WebStep {
+    crate::WebStep { branch, payload, results }
 }

@@ -25,11 +25,13 @@ mod congestion;
 mod deprecated;
 mod environment;
 mod group;
+mod heavy_work;
 #[doc(hidden)]
 pub mod internal;
 mod late_doubts;
 mod node;
 mod options;
+mod panics;
 mod participants;
 mod released;
 mod saga_details;

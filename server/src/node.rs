@@ -128,11 +128,24 @@ impl Node {
         let (settings, limits) = (options.initial_settings(), options.configured_limits.clone());
         tasks.spawn(leadership::follow_raft(Arc::clone(&group), streams.clone(), replica.clone(), settings.clone()));
         tasks.spawn(log_time::run_timer(Arc::clone(&group)));
-        tasks.spawn(leadership::confirm(streams.clone(), replica.clone()));
-        tasks.spawn(leadership::hand_over_if_isolated(Arc::clone(&group), Arc::clone(&peers), replica.clone()));
-        tasks.spawn(log_time::follow_clocks(Arc::clone(&group)));
-        tasks.spawn(lost_nodes::log_lost_nodes(Arc::clone(&group), Arc::clone(&clocks), options.node, roster));
-        tasks.spawn(digests::compare_ledgers(Arc::clone(&group.digests), Arc::clone(&peers)));
+        tasks.stop_after_panic(replica.clone());
+        tasks.keep_running("confirming the leadership", (streams.clone(), replica.clone()), |(streams, replica)| {
+            leadership::confirm(streams, replica)
+        });
+        let parts = (Arc::clone(&group), Arc::clone(&peers), replica.clone());
+        tasks.keep_running("probing participants", parts, |(group, peers, replica)| {
+            leadership::hand_over_if_isolated(group, peers, replica)
+        });
+        tasks.keep_running("following the clocks", Arc::clone(&group), log_time::follow_clocks);
+        let parts = (Arc::clone(&group), Arc::clone(&clocks), options.node, roster);
+        tasks.keep_running("logging lost nodes", parts, |(group, clocks, node, roster)| {
+            lost_nodes::log_lost_nodes(group, clocks, node, roster)
+        });
+        tasks.keep_running(
+            "comparing ledgers",
+            (Arc::clone(&group.digests), Arc::clone(&peers)),
+            |(digests, peers)| digests::compare_ledgers(digests, peers),
+        );
         let (founders, highest) = (Arc::clone(&peers), compatibility.initial_version);
         let version = move || founders.common_version().min(highest);
         tasks.spawn(init::init_cluster(Arc::clone(&group), cluster, secret, settings.clone(), version));

@@ -2,30 +2,54 @@
 
 use std::{future::Future, sync::Arc};
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
+use verdict_raft_log::Replica;
+
+use crate::panics;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Tasks {
     /// It never has a permit. Closing it ends every task.
     stopped: Arc<Semaphore>,
+    panicked: Arc<Notify>,
 }
 
 impl Tasks {
     pub(crate) fn new() -> Self {
-        Self { stopped: Arc::new(Semaphore::new(0)) }
+        Self { stopped: Arc::new(Semaphore::new(0)), panicked: Arc::default() }
     }
 
-    /// Runs `work` until it is done or the node stops.
+    /// Runs `work` until it is done or the node stops. A panic stops the node, because the coordinator may be half changed.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         // Boxed, or the task would have room for it twice, and copy it several times.
-        let (stopped, work) = (Arc::clone(&self.stopped), Box::pin(work));
+        let (Self { stopped, panicked }, work) = (self.clone(), Box::pin(work));
         drop(tokio::spawn(async move {
             tokio::select! {
                 biased;
                 _ = stopped.acquire() => {}
-                () = work => {}
+                result = panics::catch(work) => if result.is_none() {
+                    panicked.notify_one();
+                }
             }
         }));
+    }
+
+    /// Runs a task that can begin anew after a panic.
+    pub(crate) fn keep_running<I, F>(&self, task: &'static str, input: I, start: impl Fn(I) -> F + Send + 'static)
+    where
+        I: Clone + Send + 'static,
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.spawn(panics::keep_running(task, input, start));
+    }
+
+    pub(crate) fn stop_after_panic(&self, replica: Replica) {
+        let panicked = Arc::clone(&self.panicked);
+        self.spawn(async move {
+            panicked.notified().await;
+            tracing::error!("stopping this node, because a task of its coordinator panicked");
+            replica.stop().await;
+        });
     }
 
     pub(crate) fn stop(&self) {

@@ -7,10 +7,12 @@
 //! message is lost. Each manager has its own task, so that a slow or unavailable one does not delay the others.
 
 use std::{
+    panic::{AssertUnwindSafe, resume_unwind},
     sync::{Arc, Weak},
     time::Duration,
 };
 
+use futures_util::FutureExt as _;
 use tokio::{task::JoinHandle, time::sleep};
 use verdict_client::{CallError, Instruction, Verdict, with_causes};
 use verdict_types::{BranchId, Outcome, ResourceName, Xid};
@@ -85,7 +87,14 @@ async fn run_sweeps(mut sweep: Sweep, dispatcher: Weak<Dispatcher>, verdict: Ver
     loop {
         sleep(verdict.jitter(pause)).await;
         let Some(dispatcher) = dispatcher.upgrade() else { return };
-        let reached = sweep.once(&RemoteInquirer { dispatcher, verdict: verdict.clone() }).await;
+        let inquirer = RemoteInquirer { dispatcher, verdict: verdict.clone() };
+        let reached = AssertUnwindSafe(sweep.once(&inquirer)).catch_unwind().await.unwrap_or_else(|panic| {
+            if cfg!(madsim) {
+                resume_unwind(panic);
+            }
+            tracing::error!("the search for branches in doubt panicked, and starts again");
+            false
+        });
         pause = if reached { every } else { (pause * 2).min(every * MAX_BACKOFF) };
     }
 }

@@ -27,6 +27,8 @@ pub struct NodeVersion {
     pub certificate_ends_ms: Option<u64>,
     /// The clock of its machine, in milliseconds since 1970. None for an older program.
     pub wall_ms: Option<u64>,
+    /// For people: the latest panic of its process, within a day.
+    pub panic: Option<String>,
 }
 
 /// The result of [`Verdict::upgrade_cluster`].
@@ -46,14 +48,16 @@ impl Verdict {
     /// [`CallError`] if the call failed.
     pub async fn node_version(&self) -> Result<NodeVersion, CallError> {
         let send = |channel: Channel, request| async move {
-            match ClusterClient::new(channel.clone()).get_version(request).await {
+            let reply = match ClusterClient::new(channel.clone()).get_version(request).await {
                 Err(status) if status.code() == Code::Unimplemented => {
                     self.probe_version(channel).await.map(Response::new)
                 }
                 reply => reply,
-            }
+            }?;
+            let panic = reply.metadata().get("verdict-panic").and_then(|text| text.to_str().ok()).map(str::to_owned);
+            Ok(reply.map(|version| (version, panic)))
         };
-        let mut reply = self.caller.call(self.deadline, v1::GetVersionRequest {}, send, Ok).await?;
+        let (mut reply, panic) = self.caller.call(self.deadline, v1::GetVersionRequest {}, send, Ok).await?;
         Ok(NodeVersion {
             program: Some(reply.program).filter(|program| !program.is_empty()),
             highest_version: reply.highest_version,
@@ -63,6 +67,7 @@ impl Verdict {
             insecure: reply.insecure,
             certificate_ends_ms: Some(reply.certificate_ends_ms).filter(|ms| *ms > 0),
             wall_ms: Some(reply.wall_ms).filter(|ms| *ms > 0),
+            panic,
         })
     }
 

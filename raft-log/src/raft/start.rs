@@ -2,12 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use openraft::{Config, SnapshotPolicy};
 use openraft_rt::watch::{WatchReceiver, WatchSender};
 use tokio::sync::{Mutex, Notify, mpsc};
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::applier::{Applier, Progress};
@@ -85,14 +88,10 @@ pub(crate) async fn start<M: StateMachine>(
     };
     let peer_logs = parts.peer_logs.clone();
     let (disconnects, reported) = mpsc::channel(early_election::MAX_REPORTS);
-    let starting = tokio::spawn(join_and_run(
-        parts,
-        machine,
-        Arc::clone(&running),
-        vote_guard.clone(),
-        Arc::clone(&give_up),
-        reported,
-    ));
+    let starting = spawn_vital(
+        parts.status_sender.clone(),
+        join_and_run(parts, machine, Arc::clone(&running), vote_guard.clone(), Arc::clone(&give_up), reported),
+    );
     Ok(Arc::new(Lifecycle {
         disconnects,
         roster,
@@ -121,6 +120,16 @@ pub(crate) struct StartParts {
     peer_logs: PeerLogs,
     status: OrderedReceiver<Status>,
     status_sender: OrderedSender<Status>,
+}
+
+/// Runs a task without which the replica cannot work. After a panic the status says that it has stopped.
+fn spawn_vital(status: OrderedSender<Status>, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    tokio::spawn(AssertUnwindSafe(Box::pin(work)).catch_unwind().map(move |result| {
+        if let Err(panic) = result {
+            status.send_if_modified(|status| status.set_stopped("a task of its log panicked".to_owned()));
+            resume_unwind(panic);
+        }
+    }))
 }
 
 /// Joins the cluster, then starts Raft. Errors are reported in the status.
@@ -227,7 +236,10 @@ async fn start_raft<M: StateMachine>(
         .await
         .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
     // This task ends with Raft.
-    drop(tokio::spawn(publish_status::<M>(raft.clone(), roster.clone(), progress.clone(), status_sender.clone())));
+    drop(spawn_vital(
+        status_sender.clone(),
+        publish_status::<M>(raft.clone(), roster.clone(), progress.clone(), status_sender.clone()),
+    ));
     let receiver = SnapshotReceiver::new(raft.clone(), snapshots.clone(), progress.clone(), status_sender.clone());
     Ok(Running {
         receiver,

@@ -18,7 +18,7 @@ use super::{
     error::ApiError,
 };
 use crate::{
-    millis,
+    millis, panics,
     participants::{AttachError, AttachedStream, HEARTBEAT, MAX_SILENCE, MAX_STREAMS, NextStep, Violation},
 };
 
@@ -85,7 +85,13 @@ impl ApiContext {
             return Err(self.no_leader());
         }
         let permit = self.streams.reserve().ok_or(ApiError::TooManyStreams { limit: MAX_STREAMS })?;
-        let Ok(Ok(Some(hello))) = timeout(HELLO_TIMEOUT, up.message()).await else { return Err(ApiError::NoHello) };
+        let hello = match timeout(HELLO_TIMEOUT, up.message()).await {
+            Ok(Ok(Some(hello))) => hello,
+            Ok(Err(large)) if large.code() == tonic::Code::OutOfRange => {
+                return Err(ApiError::Invalid(large.message().to_owned()));
+            }
+            Ok(Ok(None) | Err(_)) | Err(_) => return Err(ApiError::NoHello),
+        };
         for resource in hello.hello.iter().flat_map(|hello| &hello.resources) {
             access::check_serving(&self.settings(), caller.as_ref(), resource)?;
         }
@@ -110,7 +116,7 @@ impl ApiContext {
         self.streams.tasks.spawn(async move {
             let end = tokio::select! {
                 biased;
-                end = exchange_frames(&stream, &mut up, &down) => end,
+                end = panics::catch(exchange_frames(&stream, &mut up, &down)) => end.unwrap_or(StreamEnd::Disconnected),
                 error = api.until_refused(&credentials, &resources) => StreamEnd::Refused(error),
             };
             debug!(?end, "a participant's stream ended");

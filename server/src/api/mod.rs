@@ -17,6 +17,7 @@ mod error;
 mod expectations;
 mod members;
 mod multiplexed;
+pub(crate) mod multiplexer;
 mod operator;
 mod peer;
 mod readiness;
@@ -89,7 +90,7 @@ impl Services {
     /// Why the node cannot serve clients now, neither itself nor through the leader. None if it can.
     #[must_use]
     pub fn not_serving(&self) -> Option<String> {
-        self.0.not_serving()
+        self.0.not_serving().or_else(crate::panics::not_ready)
     }
 
     /// The settings of the cluster, as far as this node has applied the log.

@@ -1,4 +1,4 @@
-//! Answers the calls that a client sends through one stream. The binary serves the stream itself.
+//! Answers the calls that a client sends through one stream. [`super::multiplexer`] serves the stream itself.
 
 use std::sync::Arc;
 

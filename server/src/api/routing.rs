@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use prost::Message;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Request, Response, Status, metadata::MetadataMap};
@@ -15,11 +16,27 @@ use verdict_protocol::internal::Refusal;
 use verdict_raft_log::NodeId;
 
 use super::{access::Credentials, call::Call, context::ApiContext, error::ApiError};
+use crate::heavy_work;
 
 /// How long a call waits for a new leader: about two elections. After that the client tries another node.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a waiting call is tried again, even if no change of the leadership was noticed.
 const RETRY_EVERY: Duration = Duration::from_millis(250);
+/// The methods whose small requests are answered on Raft's threads. Their work must not depend on the size of the ledger.
+const FREQUENT: [&str; 12] = [
+    "Transactions/Commit",
+    "Branches/ReportSettled",
+    "Transactions/Begin",
+    "Transactions/Enlist",
+    "Transactions/RunSaga",
+    "Transactions/Rollback",
+    "Transactions/Get",
+    "Sagas/Run",
+    "Sagas/Find",
+    "Sagas/Signal",
+    "Branches/Vote",
+    "Branches/Inquire",
+];
 
 /// A call that only the leader answers.
 pub(super) trait LeaderCall: Message + Clone + Default + 'static {
@@ -106,7 +123,11 @@ impl ApiContext {
         if !self.group.is_initialized() {
             return Err(Refusal::NotInitialized.into());
         }
-        call.serve(&Call::admit(self, caller, C::METHOD)?).await
+        let api = Call::admit(self, caller, C::METHOD)?;
+        if FREQUENT.contains(&C::METHOD) && call.encoded_len() <= heavy_work::LIGHT_BYTES {
+            return call.serve(&api).await;
+        }
+        heavy_work::run(call.serve(&api).boxed()).await
     }
 
     async fn forward<C: LeaderCall>(

@@ -6,7 +6,7 @@ use tonic::{Request, Response, Status};
 use verdict_client::{Voted, wire::FromWire as _};
 use verdict_proto::v1::{self, FindSagaRequest, PrepareResponse, SagaStatus, SignalRequest, sagas_server::Sagas};
 use verdict_protocol::{
-    BranchId, BranchNumber, Key, Ledger, Phase, Reason, ResourceName, Vote, Xid,
+    BranchId, BranchNumber, Key, Ledger, Phase, Reason, ResourceName, State, Vote, Xid,
     internal::{self, Refusal, ResourceKind},
 };
 
@@ -77,6 +77,10 @@ impl LeaderCall for SignalRequest {
             Voted::from_wire(voted).map_err(|error| ApiError::Invalid(error.to_string()))?;
         api.read_barrier().await?;
         api.check_transaction(xid)?;
+        // The backup may lack the saga, whose status would look as if the signal had been taken.
+        if api.group.read(|ledger, _| ledger.is_frozen(xid) && ledger.status(xid).state == State::Voting) {
+            return Err(Refusal::Frozen.into());
+        }
         let step = api.group.read(|ledger, _| find_signal(ledger, xid, self.step)).map_err(ApiError::Invalid)?;
         let Some((number, resource)) = step else { return api.saga_status(xid, None) };
         let (verb, request) = match vote {

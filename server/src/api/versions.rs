@@ -11,7 +11,7 @@ use verdict_protocol::ClusterVersion;
 use verdict_raft_log::NodeId;
 
 use super::{access::Credentials, call::Call, context::ApiContext, error::ApiError, routing::LeaderCall};
-use crate::PROGRAM;
+use crate::{PROGRAM, panics};
 
 #[derive(Debug)]
 pub(super) struct Service(pub(super) Arc<ApiContext>);
@@ -21,7 +21,12 @@ impl Cluster for Service {
     /// Any node answers this itself, also without a leader.
     async fn get_version(&self, request: Request<GetVersionRequest>) -> Result<Response<NodeVersion>, Status> {
         let allowed = self.0.admit_caller(&Credentials::of(&request), "Cluster/GetVersion").await;
-        self.0.respond(allowed.map(|_| self.0.node_version()))
+        let mut response = self.0.respond(allowed.map(|_| self.0.node_version()))?;
+        // Released programs name all fields of the message.
+        if let Some(text) = panics::describe().and_then(|text| text.parse().ok()) {
+            response.metadata_mut().insert("verdict-panic", text);
+        }
+        Ok(response)
     }
 
     async fn resolve_unchanged(

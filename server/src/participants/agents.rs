@@ -97,7 +97,10 @@ impl Agents {
                 random,
                 forgets: false,
             };
-            tasks.spawn(run_sweeps(name, agent, options, inquirer, Arc::clone(&results)));
+            let parts = (name, agent, options, Arc::new(inquirer), Arc::clone(&results));
+            tasks.keep_running("the agent of a database", parts, |(name, agent, options, inquirer, results)| {
+                run_sweeps(name, agent, options, inquirer, results)
+            });
         }
         results
     }
@@ -155,7 +158,7 @@ async fn run_sweeps(
     name: ResourceName,
     agent: Arc<Agent<dyn XaDatabase>>,
     options: DatabaseOptions,
-    inquirer: LocalInquirer,
+    inquirer: Arc<LocalInquirer>,
     results: Arc<SweepResults>,
 ) {
     let group = Arc::clone(&inquirer.group);
@@ -180,7 +183,7 @@ async fn run_sweeps(
             }
             agent.database().keep_evidence(group.keeps_evidence());
             let failed_before = sweep.error().is_some();
-            sweep.once(&inquirer).await;
+            sweep.once(&*inquirer).await;
             results.record(&name, &sweep, agent.unconfirmed_identity().map(|found| found.to_string()));
             if failed_before && sweep.error().is_none() {
                 group.handle(Event::ParticipantConnected { resource: name.clone() });

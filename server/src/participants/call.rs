@@ -22,7 +22,7 @@ use verdict_protocol::{
 };
 
 use super::{contacts::Failure, directory::Participant, message::Message};
-use crate::group::Group;
+use crate::{group::Group, panics::catch_in_driver};
 
 /// Begins the last error of a step or an undo that has had no reply yet from a participant that is alive.
 pub const STILL_RUNNING: &str = "still running";
@@ -175,13 +175,13 @@ impl Call {
             drop(self.open.remove(1));
         }
         self.open.push(match self.participant.slots.clone() {
-            None => message.send(manager).boxed(),
+            None => catch_in_driver(message.send(manager)).boxed(),
             Some(slots) => Box::pin(async move {
                 let _slot = slots.take(message.head().1).await;
                 if let Some(left) = message.time_left() {
                     *left = left.saturating_sub(queued_at.elapsed()).max(Duration::from_millis(1));
                 }
-                message.send(manager).await
+                catch_in_driver(message.send(manager)).await
             }),
         });
         self.next_copy = at + self.pause;

@@ -12,7 +12,7 @@ use super::{
     directory::{Directory, Participant},
     message::Message,
 };
-use crate::{group::Group, tasks::Tasks};
+use crate::{group::Group, panics::catch_in_driver, tasks::Tasks};
 
 /// The time for a participant to show that this node reaches it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -85,7 +85,7 @@ impl Dispatcher {
 
     async fn probe(&self, participant: &Participant) -> bool {
         let Ok(manager) = self.directory.manager(participant) else { return false };
-        let result = match timeout(PROBE_TIMEOUT, manager.recover(1)).await {
+        let result = match timeout(PROBE_TIMEOUT, catch_in_driver(manager.recover(1))).await {
             Ok(reply) => participant.contact.record(reply, None),
             Err(_) => Err(participant.contact.record_timeout("reply", PROBE_TIMEOUT)),
         };

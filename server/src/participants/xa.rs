@@ -21,7 +21,7 @@ use super::{
     Streams, SweepResults,
     agents::{LocalInquirer, new_sweep},
 };
-use crate::{DatabaseOptions, group::Group};
+use crate::{DatabaseOptions, group::Group, panics};
 
 /// An instance whose driver hangs delays the next sweep by at most this time.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -106,7 +106,7 @@ impl XaSweeps {
         streams.tasks.spawn(async move {
             while sweeps.is_still_needed(&group, &name) {
                 if group.leads() {
-                    drop(timeout(SWEEP_TIMEOUT, sweep.once(&inquirer)).await);
+                    drop(timeout(SWEEP_TIMEOUT, panics::catch(sweep.once(&inquirer))).await);
                     results.record(&name, &sweep, None);
                 } else {
                     results.remove(&name);

@@ -10,7 +10,7 @@ use prost_types::{
 };
 use serde_json::json;
 use tonic::{
-    Code, Request, Status,
+    Code, Request, Status, Streaming,
     client::Grpc,
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
     transport::Channel,
@@ -18,7 +18,10 @@ use tonic::{
 use verdict_client::{BranchId, Outcome, State, Xid, wire::ToWire as _};
 use verdict_proto::v1;
 
-use crate::support::{Answer, Cluster, WebService, commit, http};
+use crate::{
+    every_route,
+    support::{Answer, Cluster, WebService, commit, http},
+};
 
 /// Passes encoded messages through.
 struct Raw;
@@ -57,22 +60,51 @@ impl Decoder for Raw {
     }
 }
 
+async fn open(cluster: &Cluster, token: &str, method: &str, body: &[u8]) -> Result<Streaming<Bytes>, Status> {
+    let address = format!("http://{}", cluster.nodes.values().next().unwrap());
+    let (mut grpc, mut request) =
+        (Grpc::new(Channel::from_shared(address).unwrap().connect_lazy()), Request::new(body.to_vec()));
+    request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
+    grpc.ready().await.unwrap();
+    Ok(grpc.server_streaming(request, format!("/verdict.v1.{method}").parse().unwrap(), Raw).await?.into_inner())
+}
+
+fn is_final(reply: &Result<Bytes, Status>) -> bool {
+    !reply.as_ref().is_err_and(|status| status.code() == Code::Unavailable && !status.message().contains("FROZEN"))
+}
+
 /// Returns the first reply. It calls again while there is no leader.
 async fn call(cluster: &Cluster, token: &str, method: &str, body: &[u8]) -> Result<Bytes, Status> {
-    let mut grpc = Grpc::new(Channel::from_shared(format!("http://{}", cluster.nodes[&1])).unwrap().connect_lazy());
     let mut result = Err(Status::unavailable(""));
     let is_answered = async || {
-        let mut request = Request::new(body.to_vec());
-        request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
-        grpc.ready().await.unwrap();
-        result = match grpc.server_streaming(request, format!("/verdict.v1.{method}").parse().unwrap(), Raw).await {
-            Ok(replies) => replies.into_inner().message().await.map(Option::unwrap_or_default),
-            Err(status) => Err(status),
-        };
-        !result.as_ref().is_err_and(|status| status.code() == Code::Unavailable)
+        result =
+            async { open(cluster, token, method, body).await?.message().await.map(Option::unwrap_or_default) }.await;
+        is_final(&result)
     };
     cluster.wait_until(method, is_answered).await;
     result
+}
+
+/// The replies to the call by itself and, if the stream of calls has the method, in that.
+async fn call_each_way(cluster: &Cluster, token: &str, name: &str, body: &[u8]) -> Vec<Result<Bytes, Status>> {
+    let mut replies = vec![call(cluster, token, name, body).await];
+    let Some(method) = multiplexed().find(|method| name.ends_with(&format!("/{method:?}"))) else { return replies };
+    let calls = vec![v1::MultiplexedCall { id: 1, method: method.into(), request: body.to_vec().into() }];
+    let frame = v1::CallFrame { calls, cancelled: Vec::new() };
+    let is_answered = async || {
+        let mut frames = open(cluster, token, "Multiplexer/Exchange", &frame.encode_to_vec()).await.unwrap();
+        frames.message().await.unwrap().expect("the welcome");
+        let reply = v1::ReplyFrame::decode(frames.message().await.unwrap().unwrap()).unwrap().replies.remove(0);
+        let reply = if reply.code == 0 { Ok(reply.body) } else { Err(Status::new(reply.code.into(), reply.message)) };
+        replies.extend(is_final(&reply).then_some(reply));
+        replies.len() == 2
+    };
+    cluster.wait_until(name, is_answered).await;
+    replies
+}
+
+fn multiplexed() -> impl Iterator<Item = v1::multiplexed_call::Method> {
+    (1..100).filter_map(|number| number.try_into().ok())
 }
 
 struct Api {
@@ -119,6 +151,7 @@ impl Api {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_method_refuses_a_wrong_token_and_before_that_a_long_list() {
     let (cluster, api, mut with_lists) = (Cluster::start().await, Api::read(), BTreeSet::new());
+    let [token] = cluster.create_tenants(["shop"]);
     for (name, method) in &api.methods {
         let refused = call(&cluster, "wrong", name, &[]).await.expect_err(name);
         assert_eq!(refused.code(), Code::Unauthenticated, "{name}: {refused}");
@@ -127,6 +160,11 @@ async fn each_method_refuses_a_wrong_token_and_before_that_a_long_list() {
             // A stream is refused before its first message is read.
             let expected = if method.client_streaming() { Code::Unauthenticated } else { Code::ResourceExhausted };
             assert_eq!(refused.code(), expected, "{name}: {refused}");
+            if !method.client_streaming() {
+                for reply in call_each_way(&cluster, &token, name, &body).await {
+                    assert!(reply.unwrap_err().message().contains("at most 4096"), "{name}");
+                }
+            }
             with_lists.insert(name.as_str());
         }
     }
@@ -162,6 +200,66 @@ fn requests_about(id: Xid) -> BTreeMap<&'static str, Vec<u8>> {
     ])
 }
 
+/// Its key is the name of its last resource.
+fn start_saga(cluster: &Cluster, token: &str, last: &str) -> Xid {
+    let body = json!({"steps": [{"resource": "pay"}, {"resource": last}], "wait": "0s"}).to_string();
+    let headers = [("Authorization", &*format!("Bearer {token}")), ("Idempotency-Key", last)];
+    Xid::parse(http(&cluster.http[&1], "POST /v1/sagas", &headers, &body).ok()["xid"].as_str().unwrap()).unwrap()
+}
+
+async fn check_hidden(cluster: &Cluster, [own, other]: [&str; 2], xid: Xid, key: &str) {
+    let by_key = v1::FindSagaRequest { key: key.into(), details: true, ..Default::default() }.encode_to_vec();
+    call(cluster, own, "Sagas/Find", &by_key).await.unwrap();
+    let unknown = v1::TransactionStatus { xid: xid.to_wire(), state: v1::State::Unknown.into(), ..Default::default() };
+    for (method, body) in requests_about(xid).into_iter().chain([("Sagas/Find", by_key)]) {
+        for reply in call_each_way(cluster, other, method, &body).await {
+            match reply {
+                Ok(reply) => assert_eq!(reply, unknown.encode_to_vec(), "{method}, {key}"),
+                Err(status) => assert!(
+                    matches!(status.code(), Code::NotFound | Code::PermissionDenied),
+                    "{method}, {key}: {status}"
+                ),
+            }
+        }
+    }
+    assert!(cluster.client_with(other).list(Default::default()).await.unwrap().transactions.is_empty());
+    // The route of the steps reads them with Watch.
+    for (route, reply) in every_route::ask_about(cluster, other, xid, key) {
+        let is_unknown = || reply.json()["state"] == "UNKNOWN" || reply.body.contains("the transaction is not open");
+        let shows_nothing = || is_unknown() || !reply.body.contains(&xid.to_string());
+        assert!(matches!(reply.status, 403 | 404) || reply.status == 200 && shows_nothing(), "{route}: {reply:?}");
+        assert!(!reply.body.contains("secret"), "{route}: {reply:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_method_shows_a_frozen_saga_to_another_tenant_or_moves_it() {
+    let service = WebService::start().await;
+    let mut cluster = Cluster::start_with_config(&format!("approval = 'signal'\n{}", service.table("pay"))).await;
+    let [own, other] = cluster.create_tenants(["shop", "bank"]);
+    let known = start_saga(&cluster, &own, "approval");
+    assert!(cluster.run(1, &["backup", &cluster.backup_file()]).status.success());
+    let lost = start_saga(&cluster, &other, "approval");
+    cluster.kill_nodes();
+    cluster.start_restored().await;
+    let [own, other] = cluster.create_tenants(["shop", "bank"]);
+    check_hidden(&cluster, [&own, &other], known, "approval").await;
+    for (token, xid) in [(&own, known), (&other, lost)] {
+        // These change nothing.
+        let reads = ["Transactions/Get", "Sagas/Find", "Branches/ReportSettled"];
+        for (method, body) in requests_about(xid).into_iter().filter(|(method, _)| !reads.contains(method)) {
+            for reply in call_each_way(&cluster, token, method, &body).await {
+                let refused = reply.expect_err(method);
+                assert!(
+                    refused.message().contains("FROZEN") || refused.code() == Code::PermissionDenied,
+                    "{method}: {refused}"
+                );
+            }
+        }
+        assert_eq!(cluster.client_with(token).get(xid).await.unwrap().state, State::Voting);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_method_shows_or_changes_the_saga_of_another_tenant() {
     let (service, api) = (WebService::start().await, Api::read());
@@ -169,6 +267,9 @@ async fn no_method_shows_or_changes_the_saga_of_another_tenant() {
     let cluster = Cluster::start_with_config(&config).await;
     let [own, other] = cluster.create_tenants(["shop", "bank"]);
     let cases = requests_about(cluster.client().new_xid());
+    for method in multiplexed() {
+        assert!(cases.keys().any(|name| name.ends_with(&format!("/{method:?}"))), "{method:?} needs a case");
+    }
     for (name, method) in api.methods.iter().filter(|(name, _)| !cases.contains_key(name.as_str())) {
         if api.names_transaction(method.input_type()) && !method.client_streaming() && !method.server_streaming() {
             let reply = call(&cluster, &other, name, &[]).await;
@@ -179,24 +280,9 @@ async fn no_method_shows_or_changes_the_saga_of_another_tenant() {
     service.answer("pay", Answer::With(200, r#"{"iban": "a secret"}"#));
     service.answer("mail", Answer::With(422, "a secret"));
     for (last, state) in [("approval", State::Voting), ("pay", State::Ended), ("mail", State::Ended)] {
-        let body = json!({"steps": [{"resource": "pay"}, {"resource": last}], "wait": "0s"}).to_string();
-        let headers = [("Authorization", &*format!("Bearer {own}")), ("Idempotency-Key", last)];
-        let saga = http(&cluster.http[&1], "POST /v1/sagas", &headers, &body).ok();
-        let xid = Xid::parse(saga["xid"].as_str().unwrap()).unwrap();
+        let xid = start_saga(&cluster, &own, last);
         cluster.wait_for_state(xid, state).await;
-        let by_key = v1::FindSagaRequest { key: last.into(), details: true, ..Default::default() }.encode_to_vec();
-        call(&cluster, &own, "Sagas/Find", &by_key).await.unwrap();
-        for (method, body) in requests_about(xid).into_iter().chain([("Sagas/Find", by_key)]) {
-            let unknown =
-                v1::TransactionStatus { xid: xid.to_wire(), state: v1::State::Unknown.into(), ..Default::default() };
-            match call(&cluster, &other, method, &body).await {
-                Ok(reply) => assert_eq!(reply, unknown.encode_to_vec(), "{method}, {last}"),
-                Err(status) => assert!(
-                    matches!(status.code(), Code::NotFound | Code::PermissionDenied),
-                    "{method}, {last}: {status}"
-                ),
-            }
-        }
+        check_hidden(&cluster, [&own, &other], xid, last).await;
         assert_eq!(cluster.client_with(&own).get(xid).await.unwrap().state, state);
     }
 }
@@ -218,7 +304,13 @@ async fn no_method_tells_a_tenant_that_its_expired_commit_never_began() {
     cluster.wait_until("it has expired", is_expired).await;
     assert_eq!(client.get(xid).await.unwrap().state, State::Expired);
     for (method, body) in requests_about(xid).into_iter().filter(|(method, _)| *method != "Transactions/Get") {
-        let refused = call(&cluster, &token, method, &body).await.expect_err(method);
-        assert!(matches!(refused.code(), Code::OutOfRange | Code::PermissionDenied), "{method}: {refused}");
+        for reply in call_each_way(&cluster, &token, method, &body).await {
+            let refused = reply.expect_err(method);
+            assert!(matches!(refused.code(), Code::OutOfRange | Code::PermissionDenied), "{method}: {refused}");
+        }
+    }
+    for (route, reply) in every_route::ask_about(&cluster, &token, xid, "").filter(|(route, _)| route.contains("{xid}"))
+    {
+        assert!(matches!(reply.status, 403 | 410) || reply.ok()["state"] != "UNKNOWN", "{route}: {reply:?}");
     }
 }

@@ -9,7 +9,7 @@ use verdict_testkit::{
     postgres::{APP, PostgresServer},
 };
 
-use crate::support::{Shop, commit, relay::RelayProcess, stderr, stdout};
+use crate::support::{Shop, commit, relay::RelayProcess, stderr, stdout, verdict};
 
 const UNREADABLE: &str =
     "INSERT INTO verdict_outbox (id, topic, key, payload, at) VALUES ('order-17', 'a', 'k', '', 0)";
@@ -49,8 +49,11 @@ async fn a_lane_can_stop_at_a_refused_event() {
     relay.wait_for("it names the row", || relay.warnings().contains("stopped at the event with seq 2")).await;
     assert_eq!((relay.count("verdict_outbox"), relay.count("verdict_parked"), relay.is_ready()), (2, 0, false));
     assert!(relay.of_lane("oldest_seconds") > Some(30.0));
+    let doctor = || stdout(&verdict(["doctor", "--relay", &relay.address]).output().unwrap());
+    relay.wait_for("the doctor names the lane", || doctor().contains("lane 0 cannot publish")).await;
     relay.database.execute_batch("DELETE FROM verdict_outbox WHERE seq = 2").unwrap();
     relay.wait_for("it goes on", || relay.of_lane("published_total") == Some(2.0) && relay.is_ready()).await;
+    assert_eq!((doctor().trim(), relay.metric("panics_total")), ("no problems found", Some(0.0)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -93,7 +93,7 @@ pub(super) async fn run<S: Store, B: Broker>(
         parked: HashSet::new(),
         parked_at: None,
     };
-    let Err(end) = lane.publish_all(micros(state.now)).await;
+    let Err(end) = super::catch_panic(lane.publish_all(micros(state.now))).await;
     shared.held.fetch_sub(1, Relaxed);
     if matches!(end, End::TakenOver) {
         shared.report(number, Activity::Fenced);

@@ -23,6 +23,7 @@ mod transactions;
 
 use std::{
     convert::Infallible,
+    panic::AssertUnwindSafe,
     sync::{
         Arc,
         atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
@@ -30,6 +31,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt as _;
 use tokio::{sync::watch, task::JoinSet, time::timeout};
 use tracing::{Instrument as _, info, info_span, warn};
 
@@ -203,7 +205,7 @@ where
             let (store, broker) = shared.unless_stopped(connect).await?;
             lane::run(lane, store, broker, shared, &portion).await
         };
-        let Err(end): Result<Infallible, End> = work.await;
+        let Err(end): Result<Infallible, End> = catch_panic(work).await;
         match end {
             End::Stopped => return,
             End::TakenOver => info!("another relay works on the lane"),
@@ -214,6 +216,14 @@ where
             }
         }
     }
+}
+
+/// A lane whose driver has panicked goes on like one that has lost its connections.
+async fn catch_panic<T>(work: impl Future<Output = Result<T, End>>) -> Result<T, End> {
+    AssertUnwindSafe(Box::pin(work))
+        .catch_unwind()
+        .await
+        .unwrap_or_else(|_| Err(End::Failed("the lane panicked".into())))
 }
 
 impl Shared {

@@ -386,3 +386,37 @@ async fn a_relay_that_stands_by_is_ready_only_while_the_lane_moves() {
         assert_eq!((second.stats().takeovers, readiness.0.load(Relaxed)), (0, is_holder_alive));
     }
 }
+
+/// Panics at its first connection and at its first batch.
+#[derive(Clone, Default)]
+struct Panicking(MemoryBroker, Arc<[AtomicBool; 2]>);
+
+impl Connect for Panicking {
+    type Connection = Self;
+
+    async fn connect(&self, _lane: u16) -> Result<Self, Error> {
+        assert!(self.1[0].swap(true, Relaxed), "on purpose");
+        Ok(self.clone())
+    }
+}
+
+impl Broker for Panicking {
+    fn check(&self, _event: &Event) -> Result<(), String> {
+        Ok(())
+    }
+
+    async fn publish(&mut self, messages: &[Message]) -> Result<(), PublishError> {
+        assert!(self.1[1].swap(true, Relaxed), "on purpose");
+        self.0.publish(messages).await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lane_starts_again_after_a_panic() {
+    let (outbox, broker) = (MemoryOutbox::default(), Panicking::default());
+    outbox.add(event("a", 1));
+    let relay = Relay::start("test", [0], outbox.clone(), broker.clone());
+    wait_for(&broker.0, &[("a", 1)]).await;
+    assert_eq!(relay.stats().repeated, 1);
+    relay.stop().await;
+}

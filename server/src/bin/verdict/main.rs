@@ -132,6 +132,7 @@ enum ParticipantCommand {
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    verdict_server::internal::panics::start_counting();
     let arguments =
         Cli::command().get_matches_from(support::deprecated::translate_arguments(std::env::args_os().collect()));
     let cli = Cli::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit());

@@ -30,7 +30,7 @@ fn assert_refused(output: &Output, text: &str) {
 }
 
 impl Cluster {
-    fn backup_file(&self) -> String {
+    pub(crate) fn backup_file(&self) -> String {
         self.config(1).with_file_name("backup").display().to_string()
     }
 
@@ -53,7 +53,7 @@ impl Cluster {
         verdict(["restore", &self.backup_file(), "--config"]).arg(self.config(NEW)).output().unwrap()
     }
 
-    async fn start_restored(&mut self) {
+    pub(crate) async fn start_restored(&mut self) {
         assert!(succeeded(&self.restore_as(NEW)).contains("Next: run `verdict serve"));
         self.nodes = [(NEW, self.nodes.pop_first().unwrap().1)].into();
         self.start_node(NEW);
@@ -186,6 +186,7 @@ async fn a_restore_overwrites_nothing_and_each_one_is_a_new_incarnation() {
     let killed =
         Command::new("sh").args(limited).args(["restore", &file, "--config"]).arg(cluster.config(NEW)).output();
     assert!(!killed.unwrap().status.success());
+    assert!(fs::read_dir(cluster.data_folder(NEW)).is_ok_and(|files| files.count() > 0), "it has not begun");
     assert_refused(&verdict(["serve", "--config"]).arg(cluster.config(NEW)).output().unwrap(), "was interrupted");
     fs::remove_dir_all(cluster.data_folder(NEW)).unwrap();
 

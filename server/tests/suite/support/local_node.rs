@@ -14,7 +14,7 @@ use verdict_server::{Compatibility, Environment, Node, Options};
 pub(crate) struct LocalNode {
     pub(crate) address: String,
     _data: TempDir,
-    node: Node,
+    pub(crate) node: Node,
 }
 
 impl LocalNode {
@@ -60,6 +60,7 @@ impl LocalNode {
             .add_service(verdict_proto::v1::sagas_server::SagasServer::new(services.sagas()))
             .add_service(BranchesServer::new(services.branches()))
             .add_service(OperatorServer::new(services.operator()))
+            .add_service(verdict_proto::v1::cluster_server::ClusterServer::new(services.cluster()))
             .add_service(PeerServer::new(services.peer()));
         drop(tokio::spawn(async move { router.serve_with_incoming(incoming).await.unwrap() }));
         Self { address, _data: data, node }

@@ -20,7 +20,7 @@ use super::{free_addresses, http, verdict};
 pub(crate) struct RelayProcess {
     pub(crate) database: Connection,
     folder: TempDir,
-    address: String,
+    pub(crate) address: String,
     process: Option<Child>,
 }
 

@@ -6,6 +6,7 @@ pub(crate) mod connect;
 mod databases;
 pub(crate) mod outbox;
 pub(crate) mod preview;
+pub(crate) mod relays;
 pub(crate) mod restore;
 pub(crate) mod settings;
 pub(crate) mod summary;

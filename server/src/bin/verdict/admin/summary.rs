@@ -30,6 +30,7 @@ const MAX_TOKENS: usize = 256;
 const WAITS_LONG_MS: u64 = 5_000;
 /// From this share in percent on, a limit is worth a look.
 const LIMIT_WARNING: u64 = 80;
+pub(crate) const PANIC_ADVICE: &str = "this is a bug in Verdict: report it with the message in that log";
 const AUDIT_RECORDS: u32 = 100;
 pub(crate) const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 24 * 3_600);
 
@@ -133,6 +134,9 @@ impl Summary {
             add(false, "/cluster", what, node.problem.as_deref().unwrap_or("its log names the reason"));
         }
         for node in &status.nodes {
+            if let Some(panic) = &node.panic {
+                add(true, "/cluster", format!("node {}: {panic}", node.node), PANIC_ADVICE);
+            }
             if let Some(end) = node.certificate_ends_ms.and_then(describe_expiry) {
                 let advice = format!("`verdict certs create node {}` makes a new one: copy it to the node", node.node);
                 add(false, "/cluster", format!("the certificate of node {} {end}", node.node), &advice);

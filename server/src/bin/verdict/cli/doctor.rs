@@ -14,6 +14,7 @@ use super::client::ClientArgs;
 use crate::{
     admin::{
         connect::ClientError,
+        relays,
         summary::{CERTIFICATE_WARNING, Finding, Summary, describe_expiry},
         views::cluster::{NodeView, StatusView},
     },
@@ -34,6 +35,9 @@ pub(crate) struct Doctor {
     /// Configuration file of a node on this machine.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Check the relay with this --listen address instead of a cluster. Can be repeated.
+    #[arg(long, value_name = "HOST:PORT", conflicts_with = "config")]
+    relay: Vec<String>,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -46,7 +50,8 @@ struct FindingView {
 }
 
 impl Doctor {
-    pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
+    /// Returns the versions, for people, and the problems.
+    async fn check_cluster(&self) -> Result<(String, Vec<Finding>), ClientError> {
         let mut findings = self.config.as_deref().map(check_node).unwrap_or_default();
         let target = self.client.target()?;
         if let Some(end) = self.client.access()?.certificate_ends_ms().and_then(describe_expiry) {
@@ -62,6 +67,15 @@ impl Doctor {
             Err(error) => {
                 findings.push(problem(true, error.to_string(), "start the nodes, or name others with --node"))
             }
+        }
+        Ok((versions, findings))
+    }
+
+    pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
+        let (versions, mut findings) =
+            if self.relay.is_empty() { self.check_cluster().await? } else { Default::default() };
+        for address in &self.relay {
+            findings.extend(relays::findings(address).await);
         }
         findings.sort_by_key(|finding| !finding.is_urgent);
         let view = |Finding { is_urgent, what, advice, .. }| FindingView { urgent: is_urgent, problem: what, advice };

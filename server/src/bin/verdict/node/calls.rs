@@ -18,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
@@ -30,6 +31,7 @@ use tonic::{
 };
 use verdict_client::wire;
 use verdict_proto::v1::{ErrorDetail, error_detail};
+use verdict_server::internal::CallMonitor;
 
 use crate::telemetry::metrics::Metrics;
 
@@ -49,7 +51,7 @@ pub(crate) struct Counted<S> {
     calls: Calls,
 }
 
-pub(super) struct CallGuard(Calls);
+struct CallGuard(Calls);
 
 impl Calls {
     pub(crate) fn new(metrics: Metrics) -> Self {
@@ -67,12 +69,8 @@ impl Calls {
         let _ = self.in_progress.subscribe().wait_for(|calls| *calls == 0).await;
     }
 
-    pub(super) fn is_stopping(&self) -> bool {
-        self.is_stopping.load(Relaxed)
-    }
-
     /// Records a call that has ended.
-    pub(super) fn record(&self, method: &str, time: Duration, code: Code) {
+    fn record(&self, method: &str, time: Duration, code: Code) {
         if method == COMMIT {
             self.metrics.record_commit(time);
         }
@@ -85,9 +83,25 @@ impl Calls {
         }
     }
 
-    pub(super) fn begin(&self) -> CallGuard {
+    fn begin(&self) -> CallGuard {
         self.in_progress.send_modify(|calls| *calls += 1);
         CallGuard(self.clone())
+    }
+}
+
+impl CallMonitor for Calls {
+    fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Relaxed)
+    }
+
+    fn hold(&self) -> Box<dyn Send> {
+        Box::new(self.begin())
+    }
+
+    fn finish(&self, method: &str, took: Duration, reply: Result<Bytes, Status>) -> Result<Bytes, Status> {
+        let reply = reply.map_err(|status| message_too_large(&status).unwrap_or(status));
+        self.record(method, took, reply.as_ref().map_or_else(Status::code, |_| Code::Ok));
+        reply
     }
 }
 
@@ -163,7 +177,7 @@ fn deadline_exceeded() -> Status {
 
 /// The status that replaces tonic's for a message above the size limit. tonic sends OUT_OF_RANGE without details, which
 /// has another meaning here.
-pub(super) fn message_too_large(status: &Status) -> Option<Status> {
+fn message_too_large(status: &Status) -> Option<Status> {
     if status.code() != Code::OutOfRange || !status.details().is_empty() {
         return None;
     }

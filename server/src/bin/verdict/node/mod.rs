@@ -4,7 +4,6 @@ mod calls;
 pub(crate) mod config;
 mod data_version;
 mod history;
-mod multiplexer;
 mod reload;
 pub(crate) mod serve;
 mod web_services;

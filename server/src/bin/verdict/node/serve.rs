@@ -21,14 +21,16 @@ use verdict_proto::{
         xa_branches_server::XaBranchesServer,
     },
 };
-use verdict_server::{Environment, GrpcTransport, MAX_MESSAGE_BYTES, Node, PROGRAM, Services, StartError};
+use verdict_server::{
+    Environment, GrpcTransport, MAX_MESSAGE_BYTES, Node, PROGRAM, Services, StartError,
+    internal::{multiplexer, panics::keep_running},
+};
 
 use super::{
     calls::Calls,
     config::{Config, ConfigError, HttpPort},
     data_version::DataVersion,
     history::SledHistory,
-    multiplexer,
     reload::follow_files,
     web_services::{WebServices, WebTransport},
 };
@@ -157,7 +159,10 @@ impl Serve {
         environment.transport = Arc::new(WebTransport { grpc, services: Arc::clone(&web_services) });
         membership.trust_folder = self.trust_folder;
         let (join_sender, mut join) = watch::channel(membership.join.clone());
-        tokio::spawn(follow_files(self.config.clone(), tls.clone(), join_sender, web_services));
+        let files = (self.config.clone(), tls.clone(), join_sender, web_services);
+        tokio::spawn(keep_running("following files", files, |(config, tls, join, web)| {
+            follow_files(config, tls, join, web)
+        }));
         if let Some(tls) = &tls {
             tracing::info!(identity = %tls.identity(), "every caller needs a certificate or a token");
         }
@@ -178,7 +183,9 @@ impl Serve {
         verdict_server::internal::set_max_http_requests(services, connections::max_http_requests());
         services.observe_appends(Arc::new(metrics.clone()));
         if let Some(tls) = tls.clone() {
-            tokio::spawn(services.clone().follow_certificate(move || tls.ends_ms()));
+            tokio::spawn(keep_running("following the certificate", (services.clone(), tls), |(services, tls)| {
+                services.follow_certificate(move || tls.ends_ms())
+            }));
         }
         let mut builder = listener::server();
         if let Some(age) = max_connection_age {
@@ -190,10 +197,7 @@ impl Serve {
             .add_service(reflection().build_v1()?)
             .add_service(reflection().build_v1alpha()?)
             .add_service(calls.count(TransactionsServer::new(services.transactions())))
-            .add_service(MultiplexerServer::new(multiplexer::Service {
-                services: services.clone(),
-                calls: calls.clone(),
-            }))
+            .add_service(MultiplexerServer::new(multiplexer(services.clone(), Arc::new(calls.clone()))))
             .add_service(calls.count(SagasServer::new(services.sagas())))
             .add_service(calls.count(DatabasesServer::new(services.databases())))
             .add_service(calls.count(XaBranchesServer::new(services.xa_branches())))
@@ -212,7 +216,9 @@ impl Serve {
         if let Some((port, (listener, address))) = http.zip(web) {
             tracing::info!(%address, "serving the console, the JSON API, probes and metrics over HTTP");
             tokio::spawn(serve_http(port, listener, nodes, tls, services.clone(), metrics.clone())?);
-            tokio::spawn(metrics.clone().take_samples(services.clone()));
+            tokio::spawn(keep_running("taking samples", (metrics.clone(), services.clone()), |(metrics, services)| {
+                metrics.take_samples(services)
+            }));
         }
 
         let (mut status, mut health) = (node.status(), Health::new(health).await);

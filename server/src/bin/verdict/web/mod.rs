@@ -36,7 +36,8 @@ use crate::support::connections::{self, ConnectionLimits, HANDSHAKE_TIMEOUT};
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves a site until the future is dropped.
-pub(crate) async fn serve(listener: TcpListener, tls: Option<Tls>, site: Site, node: Option<NodePages>) {
+pub(crate) async fn serve(listener: TcpListener, tls: Option<Tls>, mut site: Site, node: Option<NodePages>) {
+    site.services = node.as_ref().map(|node| node.services.clone());
     let pages = Router::new().merge(api::router()).merge(console::router());
     let pages = pages.method_not_allowed_fallback(console::not_allowed);
     let pages = pages.layer(middleware::from_fn_with_state(site.clone(), guard::check)).with_state(site.clone());

@@ -71,6 +71,8 @@ pub(crate) struct NodeView {
     /// The distance between its clock and that of this machine, with the time that the replies took.
     #[serde(skip)]
     pub(crate) clock_difference_ms: Option<u64>,
+    #[serde(skip)]
+    pub(crate) panic: Option<String>,
 }
 
 impl NodeView {
@@ -188,6 +190,7 @@ fn view(mut replies: BTreeMap<u64, Reply>) -> StatusView {
             insecure: version.as_ref().is_some_and(|version| version.insecure),
             certificate_ends_ms: version.as_ref().and_then(|version| version.certificate_ends_ms),
             clock_difference_ms: version.as_ref().and_then(|version| version.wall_ms).map(|ms| ms.abs_diff(now_ms)),
+            panic: version.as_ref().and_then(|version| version.panic.clone()),
             ledger_digest: digest.map(|(index, sha256)| format!("{index}:{}", hex::encode(sha256))),
             ledger_differs_from: version.map(|version| version.differs_from).unwrap_or_default(),
         }

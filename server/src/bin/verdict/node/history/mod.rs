@@ -38,6 +38,9 @@ use self::{
 
 /// How long a stopping node, or a snapshot, waits until the queue is written.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+const REOPEN_AFTER: Duration = Duration::from_secs(1);
+/// How long a search waits for transactions that ended before it.
+const WRITTEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a history keeps at most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,13 +89,9 @@ impl SledHistory {
         });
         let in_writer = Arc::clone(&shared);
         let writer = thread::Builder::new().name("history".to_owned()).spawn(move || {
-            // sled panics on some kinds of damage.
-            let result = catch_unwind(AssertUnwindSafe(|| in_writer.write_until_closed(&folder, limits)));
-            let problem = match result {
-                Ok(Ok(())) => "it was closed".to_owned(),
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => "its database panicked, see the log".to_owned(),
-            };
+            let problem = in_writer
+                .keep_writing(&folder, limits)
+                .map_or_else(|it| it.to_string(), |()| "it was closed".to_owned());
             let was_closed = in_writer.queue.close();
             if !was_closed {
                 tracing::error!(
@@ -121,6 +120,19 @@ impl SledHistory {
 }
 
 impl Shared {
+    /// sled panics on some kinds of damage.
+    fn keep_writing(&self, folder: &Path, limits: HistoryLimits) -> Result<(), sled::Error> {
+        loop {
+            if let Ok(result) = catch_unwind(AssertUnwindSafe(|| self.write_until_closed(folder, limits))) {
+                return result;
+            }
+            tracing::error!(folder = %folder.display(), "the history of ended transactions panicked, and opens again");
+            *self.state() = State::Opening;
+            self.queue.begin_again();
+            thread::sleep(REOPEN_AFTER);
+        }
+    }
+
     fn write_until_closed(&self, folder: &Path, limits: HistoryLimits) -> Result<(), sled::Error> {
         let mut store = Store::open_or_recreate(folder, limits)?;
         *self.state() = State::Open(store.rows());
@@ -133,9 +145,10 @@ impl Shared {
 
     /// Reads the database on a thread of its own. An error has the reason, and what to do.
     async fn read<T: Send + 'static>(
-        &self,
+        self: &Arc<Self>,
         read: impl FnOnce(&Rows) -> Result<T, sled::Error> + Send + 'static,
     ) -> Result<T, String> {
+        let (shared, recorded) = (Arc::clone(self), self.queue.recorded());
         let permit = Arc::clone(&self.search).acquire_owned().await;
         let rows = match self.state().clone() {
             State::Open(rows) => rows,
@@ -145,6 +158,7 @@ impl Shared {
         let read = move || {
             // Held until the search ends, even if its caller has gone away.
             let _permit = permit;
+            shared.queue.wait_until_written(recorded, WRITTEN_TIMEOUT);
             read(&rows)
         };
         match spawn_blocking(read).await {
@@ -177,7 +191,7 @@ impl History for SledHistory {
     }
 
     fn flush(&self) {
-        self.shared.queue.wait_until_written(STOP_TIMEOUT);
+        self.shared.queue.wait_until_written(self.shared.queue.recorded(), STOP_TIMEOUT);
         let State::Open(rows) = self.shared.state().clone() else { return };
         // The writer reports a database that fails.
         drop(catch_unwind(AssertUnwindSafe(|| rows.flush())));

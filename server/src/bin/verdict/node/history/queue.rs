@@ -125,10 +125,21 @@ impl Queue {
         }
     }
 
-    /// Waits at most `limit` until the writer has written what was recorded so far.
-    pub(super) fn wait_until_written(&self, limit: Duration) {
+    /// The database was opened again. What it lacks of the batches that were taken becomes a gap.
+    pub(super) fn begin_again(&self) {
         let mut waiting = self.waiting.lock();
-        let index = if waiting.next.is_empty() { waiting.taken.index } else { waiting.next.progress.index };
+        let taken = mem::take(&mut waiting.taken);
+        waiting.next.began.get_or_insert(taken);
+    }
+
+    /// The index up to which there is something to write.
+    pub(super) fn recorded(&self) -> u64 {
+        let waiting = self.waiting.lock();
+        if waiting.next.is_empty() { waiting.taken.index } else { waiting.next.progress.index }
+    }
+
+    pub(super) fn wait_until_written(&self, index: u64, limit: Duration) {
+        let mut waiting = self.waiting.lock();
         self.written.wait_while_for(&mut waiting, |waiting| waiting.written < index && !waiting.closed, limit);
     }
 

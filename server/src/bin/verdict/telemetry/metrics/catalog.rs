@@ -44,6 +44,7 @@ pub(crate) const METRICS: &[Metric] = &[
     gauge("limit_used_ratio", &["limit"], "How much of a limit of the cluster is in use, from 0 to 1"),
     histogram("commit_seconds", &[], "Time until this node answered a Commit"),
     histogram("prepare_seconds", &["resource"], "Time until a participant answered Prepare"),
+    counter("panics", &[], "Panics of tasks. A relay exports it too"),
     gauge("late_hazards", &[], "Branches that were presumed done before an XA error arrived, in the last 24 hours"),
     counter("branches_presumed_done", &["resource"], "Committed branches that an xa resource no longer listed"),
     counter("calls", &["method"], "Calls of clients, participants and people that this node answered"),
@@ -116,6 +117,12 @@ pub(crate) const ALERTS: &[Alert] = &[
         expression: "max(verdict_late_hazards) > 0",
         lasts: "0m",
         summary: "A branch that was presumed done may have ended against the decision. `verdict audit` names it.",
+    },
+    Alert {
+        name: "VerdictPanic",
+        expression: "verdict_panics_total > 0 unless verdict_panics_total == verdict_panics_total offset 1h",
+        lasts: "0m",
+        summary: "A task of a node or a relay has panicked. Its log has the message.",
     },
     Alert {
         name: "VerdictFrozen",

@@ -13,6 +13,7 @@ use verdict_outbox::{
     inbox::operator::ParkedCount,
     relay::{Activity, Observer},
 };
+use verdict_server::internal::panics;
 
 use super::{
     Label, Number,
@@ -173,7 +174,7 @@ impl EventMetrics {
     /// Why the process is not ready.
     pub(crate) fn problem(&self) -> Option<String> {
         let lane = self.ready.lock().iter().find_map(|(lane, is_ready)| (!is_ready).then_some(*lane));
-        let problem = lane.map(|lane| format!("lane {lane} cannot publish: see the log"));
+        let problem = lane.map(|lane| format!("lane {lane} cannot publish: see the log")).or_else(panics::not_ready);
         problem.or_else(|| self.tables.lock().is_none().then(|| "cannot read the database: see the log".to_owned()))
     }
 
@@ -182,6 +183,7 @@ impl EventMetrics {
         let ready = Number::default();
         ready.set(self.problem().is_none().into());
         register(all, "outbox_ready", ready);
+        super::register(all, "panics", &super::panics::PanicCounter);
         register(all, "outbox_published", self.published.clone());
         register(all, "outbox_repeated", self.repeated.clone());
         register(all, "outbox_takeovers", self.takeovers.clone());

@@ -6,6 +6,7 @@
 pub(crate) mod catalog;
 mod databases;
 pub(crate) mod events;
+mod panics;
 mod samples;
 mod wrappers;
 
@@ -141,6 +142,7 @@ impl Metrics {
         register(all, "in_doubt_transactions", &gauges.in_doubt);
         register(all, "in_doubt_oldest_seconds", &gauges.oldest_in_doubt);
         register(all, "heuristic_transactions", &gauges.heuristic);
+        register(all, "panics", &panics::PanicCounter);
         register(all, "late_hazards", &gauges.late_hazards);
         register(all, "settle_backlog", &gauges.settle_backlog);
         register(all, "limit_used_ratio", &gauges.limit_used);

@@ -20,7 +20,7 @@ use crate::{
     web::common::{
         problem::Problem,
         requests::parse_xid,
-        visitor::{Site, Visitor, token},
+        visitor::{Site, Visitor},
     },
 };
 
@@ -71,7 +71,7 @@ impl Route {
                             uri: Uri,
                             headers: HeaderMap,
                             query: Result<Query<I>, QueryRejection>| async move {
-            let input = query.map(|Query(input)| input).map_err(|error| Problem::invalid(error.body_text()));
+            let input = || query.map(|Query(input)| input).map_err(|error| Problem::invalid(error.body_text()));
             answer(&site, &uri, &headers, input, run).await
         };
         let (input, output, handler) = (I::json_schema, schema_of::<O> as _, get(handler));
@@ -110,7 +110,7 @@ impl Route {
         F: Future<Output = Result<O, Problem>> + Send + 'static,
     {
         let handler = move |State(site): State<Site>, uri: Uri, headers: HeaderMap, body: Bytes| async move {
-            answer(&site, &uri, &headers, parse(&body).map_err(Problem::invalid), run).await
+            answer(&site, &uri, &headers, || parse(&body).map_err(Problem::invalid), run).await
         };
         let (input, output, handler) = (schema_of::<I> as _, schema_of::<O> as _, post(handler));
         Self { method: "post", path, summary, input, output, has_key: false, is_stream: false, handler }
@@ -139,7 +139,7 @@ async fn answer<I, O, F>(
     site: &Site,
     uri: &Uri,
     headers: &HeaderMap,
-    input: Result<I, Problem>,
+    read_input: impl FnOnce() -> Result<I, Problem>,
     run: fn(Request, I) -> F,
 ) -> Response
 where
@@ -147,12 +147,12 @@ where
     F: Future<Output = Result<O, Problem>>,
 {
     let answer = async {
-        let visitor = site.visit(token(headers).as_deref())?;
+        let visitor = site.admit(headers).await?;
         // /v1/transactions/{xid}/…
         let xid = uri.path().split('/').nth(3).map(parse_xid).transpose()?;
         let key = headers.get(KEY).map(|key| key.to_str().map(str::to_owned)).transpose();
         let key = key.map_err(|_| Problem::invalid("the header Idempotency-Key must be printable ASCII"))?;
-        run(Request { visitor, xid, key }, input?).await
+        run(Request { visitor, xid, key }, read_input()?).await
     };
     match answer.await {
         Ok(output) => (StatusCode::OK, Json(output)).into_response(),

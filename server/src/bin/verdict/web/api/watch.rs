@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 
 use axum::{
-    extract::{Query, rejection::QueryRejection},
+    extract::{Query, State, rejection::QueryRejection},
     http::HeaderMap,
     response::{
         Sse,
@@ -19,17 +19,18 @@ use crate::{
     web::common::{
         problem::Problem,
         requests::{self as input, parse_resource, parse_xid},
-        visitor::Visitor,
+        visitor::Site,
     },
 };
 
 const LAST_EVENT: &str = "last-event-id";
 
 pub(super) async fn watch(
-    visitor: Visitor,
+    State(site): State<Site>,
     headers: HeaderMap,
     query: Result<Query<input::Watch>, QueryRejection>,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
+    let visitor = site.admit(&headers).await?;
     let Query(input) = query.map_err(|error| Problem::invalid(error.body_text()))?;
     let last_event = headers.get(LAST_EVENT).map(|id| id.to_str().unwrap_or_default().parse()).transpose();
     let last_event = last_event.map_err(|_| Problem::invalid("Last-Event-ID is not the id of an event"))?;

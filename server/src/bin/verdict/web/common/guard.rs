@@ -10,6 +10,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use tokio::time::timeout;
+use verdict_server::internal::heavy_work;
 
 use super::{problem::Problem, visitor::Site};
 
@@ -27,7 +28,11 @@ pub(crate) async fn check(State(site): State<Site>, request: Request, next: Next
     }
     let (parts, body) = request.into_parts();
     let problem = match timeout(BODY_TIMEOUT, to_bytes(body, MAX_BODY)).await {
-        Ok(Ok(body)) => return next.run(Request::from_parts(parts, body.into())).await,
+        Ok(Ok(body)) => {
+            let is_light = parts.method == Method::POST && body.len() <= heavy_work::LIGHT_BYTES;
+            let response = next.run(Request::from_parts(parts, body.into()));
+            return if is_light { response.await } else { heavy_work::run(response).await };
+        }
         Ok(Err(error)) => {
             let text = format!("the request cannot be read, it may have more than {MAX_BODY} bytes: {error}");
             Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "TOO_LARGE", text)

@@ -7,6 +7,7 @@ use axum::{
     http::{HeaderMap, StatusCode, header, request::Parts},
 };
 use verdict_client::Verdict;
+use verdict_server::Services;
 
 use super::problem::Problem;
 use crate::{
@@ -33,6 +34,8 @@ pub(crate) struct Site {
     cluster: Verdict,
     /// On a node: its metrics, for the curves of the console.
     pub(crate) metrics: Option<Metrics>,
+    /// On a node: the node, which knows most tokens.
+    pub(crate) services: Option<Services>,
     pub(crate) summaries: Arc<Summaries>,
     /// The configuration files of the outboxes that the console shows.
     pub(crate) outboxes: Arc<[PathBuf]>,
@@ -44,12 +47,35 @@ impl Site {
         let cluster = target.connect()?;
         let (needs_token, is_encrypted, summaries) = (false, false, Arc::default());
         let outboxes = Arc::default();
-        Ok(Self { name: name.into(), needs_token, target, is_encrypted, cluster, metrics, summaries, outboxes })
+        Ok(Self {
+            name: name.into(),
+            needs_token,
+            target,
+            is_encrypted,
+            cluster,
+            metrics,
+            services: None,
+            summaries,
+            outboxes,
+        })
     }
 
     /// The same site, where each visitor needs a token.
     pub(crate) fn with_login(self, is_encrypted: bool) -> Self {
         Self { needs_token: true, is_encrypted, ..self }
+    }
+
+    /// As [`Self::visit`], and refuses a wrong token at once, before its request is read.
+    pub(crate) async fn admit(&self, headers: &HeaderMap) -> Result<Visitor, Problem> {
+        let token = token(headers);
+        let visitor = self.visit(token.as_deref())?;
+        let is_known =
+            |token: &str| self.services.as_ref().is_some_and(|it| it.settings().owner_of_token(token).is_some());
+        if token.is_some_and(|token| !is_known(&token)) {
+            // Each role may call this.
+            visitor.cluster.node_version().await?;
+        }
+        Ok(visitor)
     }
 
     /// The cluster as the owner of this token sees it.

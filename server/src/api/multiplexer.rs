@@ -6,8 +6,9 @@
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
-    time::Instant,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -16,21 +17,39 @@ use futures_util::{
     future::{AbortHandle, Abortable, BoxFuture, abortable},
     stream::FuturesUnordered,
 };
+use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 use verdict_proto::v1::{CallFrame, MultiplexedCall, MultiplexedReply, ReplyFrame, multiplexer_server::Multiplexer};
-use verdict_server::{MultiplexedCaller, Services};
 
-use super::calls::{CallGuard, Calls, message_too_large};
+use super::{MultiplexedCaller, Services};
 
 /// Open calls of one stream, as many as of one connection.
 const MAX_CALLS: usize = 4_096;
 /// A frame takes no more replies once it has this many bytes.
 const FRAME_BYTES: usize = 64 << 10;
 
-#[derive(Debug)]
-pub(super) struct Service {
-    pub(super) services: Services,
-    pub(super) calls: Calls,
+/// Does for the calls in a stream what a layer around the services does for single calls.
+pub trait CallMonitor: Send + Sync {
+    fn is_stopping(&self) -> bool;
+
+    /// A graceful stop waits until this is dropped.
+    fn hold(&self) -> Box<dyn Send>;
+
+    /// Records a call that has ended, and returns its reply for the client.
+    ///
+    /// # Errors
+    /// That of the call.
+    fn finish(&self, method: &str, took: Duration, reply: Result<Bytes, Status>) -> Result<Bytes, Status>;
+}
+
+#[must_use]
+pub fn multiplexer(services: Services, calls: Arc<dyn CallMonitor>) -> impl Multiplexer {
+    Service { services, calls }
+}
+
+struct Service {
+    services: Services,
+    calls: Arc<dyn CallMonitor>,
 }
 
 #[tonic::async_trait]
@@ -42,7 +61,7 @@ impl Multiplexer for Service {
         let caller = self.services.admit_multiplexed(Request::from_parts(metadata, extensions, ())).await?;
         Ok(Response::new(Exchange {
             caller,
-            calls: self.calls.clone(),
+            calls: Arc::clone(&self.calls),
             frames: Some(frames),
             running: FuturesUnordered::new(),
             open: BTreeMap::new(),
@@ -54,16 +73,16 @@ impl Multiplexer for Service {
 }
 
 /// The frames that a stream sends back.
-pub(super) struct Exchange {
+struct Exchange {
     caller: MultiplexedCaller,
-    calls: Calls,
+    calls: Arc<dyn CallMonitor>,
     /// None once the client has closed its side.
     frames: Option<Streaming<CallFrame>>,
     running: FuturesUnordered<Abortable<RunningCall>>,
     open: BTreeMap<u64, AbortHandle>,
     replies: Vec<MultiplexedReply>,
     /// Held while calls are open, so that a graceful stop waits for them.
-    busy: Option<CallGuard>,
+    busy: Option<Box<dyn Send>>,
     is_welcomed: bool,
 }
 
@@ -128,8 +147,7 @@ impl Exchange {
         {
             let Ok((id, method, began, reply)) = ended else { continue };
             self.open.remove(&id);
-            let reply = encode_reply(id, reply.map_err(|status| message_too_large(&status).unwrap_or(status)));
-            self.calls.record(method, began.elapsed(), reply.code.into());
+            let reply = encode_reply(id, self.calls.finish(method, began.elapsed(), reply));
             bytes += reply.body.len() + reply.message.len();
             self.replies.push(reply);
         }
@@ -149,7 +167,7 @@ impl Stream for Exchange {
         if this.open.is_empty() {
             this.busy = None;
         } else {
-            this.busy.get_or_insert_with(|| this.calls.begin());
+            this.busy.get_or_insert_with(|| this.calls.hold());
         }
         if !this.replies.is_empty() {
             let replies = std::mem::take(&mut this.replies);
