@@ -30,7 +30,11 @@ const ATTEMPTS: u32 = 3;
 /// How far each peer's log is known to have been durable since this process started. A follower acknowledges entries to
 /// the leader, and the leader's messages contain how far its own log is flushed.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PeerLogs(Arc<Mutex<BTreeMap<NodeId, PeerLog>>>);
+pub(crate) struct PeerLogs {
+    durable: Arc<Mutex<BTreeMap<NodeId, PeerLog>>>,
+    /// When each peer has last looked for a leader to copy from, because its own files are damaged or gone.
+    lost: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
+}
 
 #[derive(Debug)]
 struct PeerLog {
@@ -41,20 +45,30 @@ struct PeerLog {
 impl PeerLogs {
     /// The highest entry counts, so a late or repeated message changes nothing, nor does one of a former leader.
     pub(crate) fn record(&self, peer: NodeId, up_to: LogId) {
-        let mut all = self.0.lock();
+        let mut all = self.durable.lock();
         let up_to = all.get(&peer).map_or(up_to, |known| known.up_to.max(up_to));
         all.insert(peer, PeerLog { up_to, received_at: Instant::now() });
     }
 
+    pub(crate) fn record_lost(&self, peer: NodeId) {
+        self.lost.lock().insert(peer, Instant::now());
+    }
+
+    /// The peers that wait for a leader to repair their files. They reply to nobody meanwhile.
+    pub(crate) fn lost(&self) -> BTreeSet<NodeId> {
+        const RECENT: std::time::Duration = std::time::Duration::from_secs(2);
+        self.lost.lock().iter().filter(|(_, at)| at.elapsed() < RECENT).map(|(peer, _)| *peer).collect()
+    }
+
     /// The peers that have sent or acknowledged an append since then.
     pub(crate) fn active_since(&self, since: Instant) -> BTreeSet<NodeId> {
-        self.0.lock().iter().filter(|(_, log)| log.received_at >= since).map(|(peer, _)| *peer).collect()
+        self.durable.lock().iter().filter(|(_, log)| log.received_at >= since).map(|(peer, _)| *peer).collect()
     }
 
     /// How far the peer's log is known to have been durable. Only the peer can tell whether it has lost entries: a
     /// running node sends `Hello` too, and its later acknowledgements may arrive first.
     fn acknowledged_by(&self, peer: NodeId) -> Option<LogId> {
-        self.0.lock().get(&peer).map(|known| known.up_to)
+        self.durable.lock().get(&peer).map(|known| known.up_to)
     }
 }
 

@@ -184,7 +184,9 @@ fn needed_members(parts: &StartParts, replies: &Replies) -> BTreeSet<NodeId> {
 /// Whether the replies contain every vote and committed entry that this node may have lost.
 fn check_suspect(parts: &StartParts, replies: &Replies) -> Result<(), String> {
     let StartParts { options, roster, folder, .. } = parts;
-    if !needed_members(parts, replies).is_subset(&repliers(replies)) {
+    // A damaged node counts like one that replies without data. Otherwise it would wait for a leader, and the others for it.
+    let lost = &parts.peer_logs.lost() - &repliers(replies);
+    if !needed_members(parts, replies).is_subset(&(&repliers(replies) | &lost)) {
         let cause = if folder.is_copy() { "the data folder of this node is a copy" } else { "`restart` is \"strict\"" };
         return Err(format!(
             "{cause}, so all other members must reply before it can join. Start them, or use `verdict serve \
@@ -194,7 +196,7 @@ fn check_suspect(parts: &StartParts, replies: &Replies) -> Result<(), String> {
     }
     let doubtful =
         replies.iter().filter(|(_, reply)| reply.as_ref().is_ok_and(|it| it.view.is_copy || it.vote.is_none()));
-    let doubtful: BTreeSet<NodeId> = doubtful.map(|(peer, _)| *peer).chain([options.node]).collect();
+    let doubtful: BTreeSet<NodeId> = doubtful.map(|(peer, _)| *peer).chain(lost).chain([options.node]).collect();
     if folder.is_copy() && roster.current().get_joint_config().iter().any(|voters| is_majority_of(voters, &doubtful)) {
         // A single node is often moved, and a volume may only have been mounted again.
         if !parts.strict && (!folder.is_proven_copy() || roster.other_members(options.node).is_empty()) {

@@ -38,6 +38,7 @@ pub(crate) async fn handle<M: StateMachine>(
             wire::encode(&(reply.map_err(MessageError::NotNow)?, replica.roster.view(replica.folder.is_proven_copy())))
         }
         (MessageKind::Fetch, None) if matches!(wire::decode(&body), Ok(Fetch::Extent)) => {
+            replica.peer_logs.record_lost(from);
             let store = &replica.store;
             let (vote, purged, last) = (store.vote(), store.purged(), store.last().map(|last| last.index));
             wire::encode(&FetchReply::Extent(Box::new(Extent { vote, committed: None, purged, last, snapshot: None })))

@@ -117,7 +117,7 @@ pub(crate) struct StartParts {
     pub(crate) folder: IdentityFile,
     pub(crate) strict: bool,
     pub(crate) link: Arc<dyn PeerLink>,
-    peer_logs: PeerLogs,
+    pub(super) peer_logs: PeerLogs,
     status: OrderedReceiver<Status>,
     status_sender: OrderedSender<Status>,
 }
