@@ -42,3 +42,7 @@ pub(crate) fn address_of(host: Host) -> IpAddr {
     };
     text.parse().expect("an address")
 }
+
+pub(crate) fn node_address(node: u64) -> String {
+    format!("{}:{NODE_PORT}", address_of(Host::Node(node)))
+}

@@ -14,7 +14,7 @@ use crate::{
     invariants::Evidence,
     plan::Host,
     report::Counters,
-    shared::{Span, majorities},
+    shared::Span,
 };
 
 /// The counters of a run, and how long its branches were in doubt.
@@ -86,8 +86,7 @@ impl Counting<'_> {
     /// Moments at which a majority became connected after none had been.
     fn count_reconnected_majorities(&mut self) {
         let evidence = self.evidence;
-        let sets = majorities(evidence.plan.nodes).into_iter();
-        let mut spans: Vec<Span> = sets.flat_map(|hosts| evidence.timeline.connected(&hosts, evidence.end)).collect();
+        let mut spans = evidence.with_majority(None);
         spans.sort_unstable();
         let mut until = None;
         let mut back = Vec::new();
@@ -202,6 +201,7 @@ impl Counting<'_> {
             EventKind::SessionConnected { .. } => {
                 self.add("! a prepared branch still belonged to a connected session", 1)
             }
+            EventKind::Reached(situation) => self.add(situation, 1),
             EventKind::Upgraded => self.add("! an admin raised the cluster version", 1),
             EventKind::Digested { .. } => self.add("digests of ledgers", 1),
             EventKind::Intruded { attempt, .. } => self.add(attempt.situation(), 1),

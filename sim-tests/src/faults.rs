@@ -12,6 +12,7 @@ use verdict_raft_log::NodeId;
 use crate::{
     folders,
     history::EventKind,
+    members,
     plan::{COMMON_OFFSETS_MS, Fault, Host, LARGE_OFFSETS_MS},
     randomness::{pick, stream},
     world::World,
@@ -32,6 +33,9 @@ impl Faults {
         };
         let mut tasks: Vec<_> =
             plan.faults.iter().filter(|(fault, _)| **fault != Fault::ChangeMembers).map(start).collect();
+        if plan.faults.contains_key(&Fault::ChangeMembers) {
+            drop(world.admin().spawn(members::replace_node(Arc::clone(world))));
+        }
         tasks.push(tokio::spawn(restart_exited(Arc::clone(world))));
         tasks.push(tokio::spawn(kill_on_request(Arc::clone(world), stream(plan.seed, "doom"))));
         Self(tasks)
@@ -80,6 +84,7 @@ pub fn heal_all(world: &World) {
     for pace in world.shared.paces.values() {
         pace.set(world.shared.plan.sync);
     }
+    world.shared.web.heal();
     world.shared.databases.values().for_each(SimDatabase::end_faults);
     let hosts: Vec<Host> = world.hosts().collect();
     for host in &hosts {
@@ -112,7 +117,7 @@ async fn inject_repeatedly(world: Arc<World>, fault: Fault, gap: Duration, mut r
 
 /// Draws a node, more often than not the leader.
 fn pick_node(world: &World, random: &mut StdRng) -> Host {
-    let any = random.random_range(1..=world.shared.plan.nodes);
+    let any = *pick(random, &world.shared.nodes());
     let leader = world.shared.leader().filter(|_| random.random_bool(0.6));
     Host::Node(leader.unwrap_or(any))
 }
@@ -133,7 +138,7 @@ async fn inject(world: &World, fault: Fault, random: &mut StdRng) {
         Fault::KillNode => kill(world, vec![pick_node(world, random)], false, random).await,
         Fault::PowerLoss => kill(world, vec![pick_node(world, random)], true, random).await,
         Fault::PowerLossEverywhere => {
-            kill(world, (1..=world.shared.plan.nodes).map(Host::Node).collect(), true, random).await
+            kill(world, world.shared.nodes().into_iter().map(Host::Node).collect(), true, random).await
         }
         Fault::KillParticipant => {
             let participant = pick_host(world, random, |host| matches!(host, Host::Participant(_)));
@@ -193,7 +198,7 @@ async fn inject(world: &World, fault: Fault, random: &mut StdRng) {
             world.record_fault(Host::Node(node), "has disk space again");
             world.shared.disks[&node].set_room(None);
         }
-        Fault::ChangeMembers => unreachable!("it has a cluster of its own"),
+        Fault::ChangeMembers => unreachable!("the admin does that once"),
         Fault::BitFlip => flip(world, random).await,
         Fault::RemoveFolder => folders::remove(world, random).await,
         Fault::PutBackFolder => folders::put_back(world, random).await,
@@ -234,7 +239,7 @@ async fn kill(world: &World, hosts: Vec<Host>, power: bool, random: &mut StdRng)
 /// Flips a bit of the log or of a snapshot, which other nodes can replace. There is no second copy of a ballot: a node
 /// with a damaged one does not start.
 async fn flip(world: &World, random: &mut StdRng) {
-    let node = random.random_range(1..=world.shared.plan.nodes);
+    let node = *pick(random, &world.shared.nodes());
     if !folders::mark_damaged(world, node) {
         return;
     }
@@ -273,7 +278,7 @@ async fn cut(world: &World, links: Vec<(Host, Host)>, random: &mut StdRng) {
 }
 
 fn transfer(world: &World, random: &mut StdRng) {
-    let to = random.random_bool(0.7).then(|| NodeId(random.random_range(1..=world.shared.plan.nodes)));
+    let to = random.random_bool(0.7).then(|| NodeId(*pick(random, &world.shared.nodes())));
     world.record_fault(Host::Admin, format!("asks the leader to transfer leadership to {to:?}"));
     let shared = Arc::clone(&world.shared);
     drop(world.admin().spawn(async move {

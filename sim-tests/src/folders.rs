@@ -7,7 +7,7 @@ use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::{Instant, sleep, timeout};
 use verdict_raft_log::files::testing::SimDisk;
 
-use crate::{faults::draw_pause, history::EventKind, plan::Host, world::World};
+use crate::{faults::draw_pause, history::EventKind, plan::Host, situations, world::World};
 
 /// How long a node may take to detect that its folder is an older copy, while nothing happens to the leader.
 const DETECTED_WITHIN: Duration = Duration::from_secs(3);
@@ -18,8 +18,11 @@ pub(crate) fn mark_damaged(world: &World, node: u64) -> bool {
     let statuses = world.shared.statuses();
     let has_data =
         |other: u64| statuses.get(&other).is_some_and(|status| status.applied.is_some_and(|at| at.index > 0));
+    let is_changing = world.shared.members.lock().is_changing();
     let mut damaged = world.shared.damaged_node.lock();
-    let allowed = damaged.is_none() && (1..=world.shared.plan.nodes).all(|other| other == node || has_data(other));
+    let allowed = damaged.is_none()
+        && !is_changing
+        && world.shared.nodes().into_iter().all(|other| other == node || has_data(other));
     if allowed {
         *damaged = Some(node);
     }
@@ -29,7 +32,7 @@ pub(crate) fn mark_damaged(world: &World, node: u64) -> bool {
 /// Draws a follower, and as many other followers as may be down while it and the leader continue. What the follower
 /// acknowledges meanwhile is needed for a majority.
 fn draw_nodes(world: &World, leader: u64, random: &mut StdRng) -> (u64, Vec<u64>) {
-    let mut others: Vec<u64> = (1..=world.shared.plan.nodes).filter(|node| *node != leader).collect();
+    let mut others: Vec<u64> = world.shared.nodes().into_iter().filter(|node| *node != leader).collect();
     let node = others.swap_remove(random.random_range(0..others.len()));
     others.truncate(others.len() / 2 + others.len() % 2);
     (node, others)
@@ -63,7 +66,7 @@ pub(crate) async fn remove(world: &World, random: &mut StdRng) {
 /// Replaces a node's data folder with an older copy of it.
 ///
 /// This disk has no file ids. As with a disk snapshot, only nodes with the missing entries can reveal the copy.
-/// No other fault strikes until it has detected the copy, or has got the missing entries.
+/// No other fault strikes until it has detected the copy or, unless its start is strict, has got the missing entries.
 pub(crate) async fn put_back(world: &World, random: &mut StdRng) {
     let shared = &world.shared;
     let Some(leader) = shared.leader() else { return };
@@ -101,6 +104,9 @@ pub(crate) async fn put_back(world: &World, random: &mut StdRng) {
     }
     for other in &down {
         world.restart(Host::Node(*other));
+    }
+    if shared.plan.is_strict {
+        return shared.history.record(Host::Node(node), EventKind::Reached(situations::STRICT_COPY));
     }
     let statuses = shared.statuses();
     let longest = statuses.values().filter_map(|status| status.last_index).max();

@@ -45,10 +45,13 @@ pub enum Intrusion {
     Inquire,
     Attach,
     NodeMessage,
+    RunSaga,
+    FindSaga,
+    Signal,
 }
 
 impl Intrusion {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 11] = [
         Self::Rollback,
         Self::Commit,
         Self::Enlist,
@@ -57,6 +60,9 @@ impl Intrusion {
         Self::Inquire,
         Self::Attach,
         Self::NodeMessage,
+        Self::RunSaga,
+        Self::FindSaga,
+        Self::Signal,
     ];
 
     /// The name of its counter.
@@ -70,6 +76,9 @@ impl Intrusion {
             Self::List => "! an intruder tried to list a foreign transaction (I29)",
             Self::Inquire => "! an intruder tried to inquire about a foreign branch (I29)",
             Self::Attach => "! an intruder tried to attach as another participant (I29)",
+            Self::RunSaga => "! an intruder tried to run a saga with a foreign xid (I29)",
+            Self::FindSaga => "! an intruder tried to read a foreign saga (I29)",
+            Self::Signal => "! an intruder tried to send a signal to a foreign saga (I29)",
             Self::NodeMessage => "! an intruder tried to send a message of the nodes (I29)",
         }
     }
@@ -194,6 +203,8 @@ pub enum EventKind {
     },
     /// An admin raised the cluster version.
     Upgraded,
+    /// One of the required situations has arisen.
+    Reached(&'static str),
     /// A node computed the digest of its ledger at this index.
     Digested {
         index: u64,

@@ -43,6 +43,7 @@ pub mod seeded_bugs;
 pub mod shared;
 pub mod shrink;
 mod side_run;
+mod situations;
 mod trouble;
 mod waiting;
 pub mod watcher;

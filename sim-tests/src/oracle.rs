@@ -50,6 +50,11 @@ impl TransactionState {
         steps.find(|step| step.branch.number == number).map(|step| &step.order)
     }
 
+    /// The services of [`crate::web`] check the effects of these.
+    pub(crate) fn is_web_saga(&self) -> bool {
+        self.branches.values().any(|(branch, _)| crate::web::has_resource(&branch.resource))
+    }
+
     fn is_retriable(&self, number: u32) -> bool {
         self.order(number).is_some_and(|order| order.kind == StepKind::Retriable)
     }
@@ -109,10 +114,8 @@ impl Oracle {
                 .map_err(|error| format!("the entry at {index} cannot be decoded: {error}"))?
                 .entry;
             oracle.time.advance(entry.at.as_millis());
-            // The first byte is the format. An entry in the new one begins or upgrades the cluster.
-            if command[0] >= 5 {
-                oracle.time.upgrade();
-            }
+            // The first byte is the format. An entry in a higher one begins or upgrades the cluster.
+            oracle.time.upgrade(command[0]);
             oracle.position = (*index, applied.term);
             for command in &entry.commands {
                 oracle.apply(command);
@@ -149,7 +152,7 @@ impl Oracle {
         | Command::Vote { branch: BranchId { xid, .. }, .. } = command
             && !self.transactions.contains_key(xid)
         {
-            self.time.report(xid.created_at().as_millis());
+            self.time.report(xid.begun_at().as_millis());
         }
         match command {
             Command::InitCluster { .. } | Command::Forget { .. } => {}
@@ -230,11 +233,11 @@ impl Oracle {
     }
 
     fn is_expired(&self, xid: Xid) -> bool {
-        xid.created_at().as_millis() < self.time.horizon
+        xid.begun_at().as_millis() < self.time.horizon
     }
 
     fn is_skewed(&self, xid: Xid, rules: &Rules) -> bool {
-        xid.created_at().as_millis() > self.time.latest() + rules.max_skew_ms
+        xid.begun_at().as_millis() > self.time.latest() + rules.max_skew_ms
     }
 
     fn may_begin(&self, xid: Xid, rules: &Rules) -> bool {
@@ -417,7 +420,7 @@ impl Oracle {
             if outcome == Outcome::Committed {
                 transaction.promise_retriable_steps();
                 let admitted = self.time.at + self.rules.unwrap_or_default().max_skew_ms;
-                self.committed_ahead += u64::from(xid.created_at().as_millis() > admitted);
+                self.committed_ahead += u64::from(xid.begun_at().as_millis() > admitted);
             }
             self.decided.push((index, xid, outcome));
         }

@@ -3,12 +3,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    ops::Range,
+    ops::{Range, RangeInclusive},
     time::Duration,
 };
 
 use rand::{RngExt as _, rngs::StdRng};
-use verdict_protocol::Rules;
+use verdict_protocol::{ClusterVersion, Rules};
 
 use crate::{
     flaws::Flaw,
@@ -67,7 +67,7 @@ pub enum Fault {
     PutBackFolder,
     /// The wall clocks of all machines jump together, as after a suspend or a correction of their time server.
     AllClocksJump,
-    /// Nodes are added, removed and replaced, in a cluster of its own after the rest of the run.
+    /// One node is replaced by a new one. After the run, a second cluster goes through many changes.
     ChangeMembers,
 }
 
@@ -227,8 +227,23 @@ pub struct Plan {
     pub watch_buffer: usize,
     /// Whether an operator resolves transactions that stay open.
     pub has_operator: bool,
-    /// The cluster starts at the last released version, and an admin upgrades it.
+    /// The cluster starts at a released version, and an admin upgrades it.
     pub upgrades: bool,
+    pub first_version: ClusterVersion,
+    /// Whether the last database is an `xa` resource, which two instances of an application serve.
+    pub has_xa: bool,
+    /// Whether nodes offer the stream of calls.
+    pub multiplexes: bool,
+    /// Whether the clients belong to a tenant.
+    pub has_tenant: bool,
+    /// Whether another tenant runs sagas with web steps, signals and timers.
+    pub has_web_sagas: bool,
+    /// So many of these wait until the faults are over.
+    pub waiting_sagas: usize,
+    /// `restart = "strict"`
+    pub is_strict: bool,
+    /// The faults end with the loss of all nodes, and a restore from a backup.
+    pub loses_cluster: bool,
     /// Sagas whose step always fails, hangs or is slow. They arrive at one participant before all other work.
     pub bad_sagas: usize,
 }
@@ -264,6 +279,11 @@ impl Plan {
         let workers = if clients > 4 { random.random_range(1..=2) } else { random.random_range(2..=4) };
         let longest = if nodes > 3 { 9_000 } else { 16_000 };
         let skewed_node = random.random_range(1..=nodes);
+        let upgrades = !fault_free && stream(seed, "upgrades").random_bool(0.3);
+        let features = &mut stream(seed, "features");
+        let released = *pick(features, &[ClusterVersion::V4, ClusterVersion::V4, ClusterVersion::V5]);
+        let first_version = if upgrades { released } else { ClusterVersion::HIGHEST };
+        let is_strict = features.random_bool(if faults.contains_key(&Fault::PutBackFolder) { 0.3 } else { 0.03 });
         let mut plan = Self {
             seed,
             flaw,
@@ -290,7 +310,15 @@ impl Plan {
             settle_grace: Duration::from_millis(*pick(random, &[0, 200, 1_000])),
             has_watcher: watching.random_bool(0.5),
             watch_buffer: *pick(watching, &[30, 300, 50_000]),
-            upgrades: !fault_free && stream(seed, "upgrades").random_bool(0.3),
+            upgrades,
+            first_version,
+            is_strict,
+            has_xa: features.random_bool(0.3) && first_version > ClusterVersion::V4,
+            multiplexes: features.random_bool(0.4),
+            has_tenant: features.random_bool(0.2) && !fault_free,
+            has_web_sagas: features.random_bool(0.35),
+            waiting_sagas: *pick(features, &[0, 0, 70]),
+            loses_cluster: features.random_bool(0.12) && !fault_free,
             bad_sagas: *pick(
                 &mut stream(seed, "bad sagas"),
                 if fault_free { &[0, 240, 240] } else { &[0, 0, 0, 0, 0, 0, 0, 12] },
@@ -316,6 +344,18 @@ impl Plan {
     #[must_use]
     pub fn is_database(&self, host: Host) -> bool {
         matches!(host, Host::Participant(participant) if participant >= self.participants)
+    }
+
+    /// The database that is an `xa` resource.
+    #[must_use]
+    pub fn xa_participant(&self) -> Option<usize> {
+        (self.has_xa && self.databases > 0).then(|| self.participants + self.databases - 1)
+    }
+
+    /// The first members, and the node that may replace one.
+    #[must_use]
+    pub fn all_nodes(&self) -> RangeInclusive<u64> {
+        1..=self.nodes + u64::from(self.faults.contains_key(&Fault::ChangeMembers))
     }
 
     /// Whether outcomes are forgotten during the run.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-use crate::{chart::Chart, histogram::Histogram, history::Intrusion};
+use crate::{chart::Chart, histogram::Histogram, history::Intrusion, situations};
 
 /// An invariant that did not hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -130,7 +130,15 @@ const LEAST: u64 = 10;
 const LEAST_IN: u64 = 400;
 
 /// Situations that a batch must reach: the dangerous ones.
-pub const REQUIRED_SITUATIONS: [&str; 56] = [
+pub const REQUIRED_SITUATIONS: [&str; 67] = [
+    situations::WEB_COMMIT,
+    situations::WAITING_SECTION,
+    situations::XA_SETTLED,
+    situations::STREAM_OF_CALLS,
+    situations::TENANT_CLIENT,
+    situations::NODE_REPLACED,
+    situations::STRICT_COPY,
+    situations::THAWED,
     "! sagas ran at web services, with signals and timers",
     "! sagas waited beyond the horizon, and for operators",
     "! a cluster was restored from a backup",
@@ -184,6 +192,9 @@ pub const REQUIRED_SITUATIONS: [&str; 56] = [
     Intrusion::Inquire.situation(),
     Intrusion::Attach.situation(),
     Intrusion::NodeMessage.situation(),
+    Intrusion::RunSaga.situation(),
+    Intrusion::FindSaga.situation(),
+    Intrusion::Signal.situation(),
     "! an admin raised the cluster version",
     "digests of ledgers",
     "fault-free seeds",

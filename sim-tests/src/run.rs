@@ -27,7 +27,9 @@ use crate::{
     participant::Tables,
     plan::{Fault, Host, Plan},
     report::{Report, Violation},
+    restore,
     shared::Shared,
+    web,
     workload::look_up,
     world::World,
     xa_database::SimDatabase,
@@ -48,6 +50,7 @@ struct Finished {
     wrong_answers: Vec<String>,
     has_changed_members: bool,
     member_error: Option<String>,
+    restore_error: Option<String>,
     shared: Arc<Shared>,
     simulated: Duration,
 }
@@ -80,12 +83,12 @@ pub fn run(plan: Plan, full_trace: bool) -> Report {
     if full_trace || !report.passed() {
         report.trace = events.iter().map(Event::to_string).collect();
     }
-    if report.passed() && crate::restore::is_due(seed) {
-        report.violations.extend(crate::restore::check(seed));
+    if report.passed() && restore::is_due(seed) {
+        report.violations.extend(restore::check(seed));
         report.counters.insert("! a cluster was restored from a backup", 1);
     }
-    if report.passed() && crate::web::is_due(seed) {
-        report.violations.extend(crate::web::check(seed));
+    if report.passed() && web::is_due(seed) {
+        report.violations.extend(web::check(seed));
         report.counters.insert("! sagas ran at web services, with signals and timers", 1);
     }
     if report.passed() && crate::waiting::is_due(seed) {
@@ -103,21 +106,29 @@ async fn scenario(plan: Plan, history: History) -> Finished {
     faults.stop();
     history.record(Host::Admin, EventKind::AllFaultsEnded);
     world.shared.registry.close();
-    let mut recovered = settle(&world).await;
-    if recovered.is_ok() {
-        // Delayed messages must not start anything new.
-        sleep(LATE_MESSAGES).await;
-        recovered = settle(&world).await.and(recovered);
+    let backup = world.shared.backup.lock().take();
+    let (mut recovered, mut simulated) = (Err(Vec::new()), now());
+    let (mut final_answers, mut wrong_answers, mut restore_error) = Default::default();
+    if let Some(file) = backup {
+        restore_error = restore::lose_and_restore(&world, &file).await.err();
+    } else {
+        recovered = settle(&world).await;
+        if recovered.is_ok() {
+            // Delayed messages must not start anything new.
+            sleep(LATE_MESSAGES).await;
+            recovered = settle(&world).await.and(recovered);
+        }
+        final_answers = self::final_answers(&world).await;
+        wrong_answers = world.shared.probe_unknown_branches().await;
+        simulated = now();
     }
-    let final_answers = final_answers(&world).await;
-    let wrong_answers = world.shared.probe_unknown_branches().await;
-    let simulated = now();
     world.end().await;
     let changes_members = world.shared.plan.faults.contains_key(&Fault::ChangeMembers);
     let member_error = if changes_members { members::run(&world.shared).await.err() } else { None };
     Finished {
         has_changed_members: changes_members,
         member_error,
+        restore_error,
         wrong_answers,
         recovered,
         final_answers,
@@ -158,6 +169,9 @@ async fn unsettled(world: &Arc<World>) -> Vec<String> {
     let applied = |node: &u64| statuses.get(node).and_then(|status| status.applied.as_ref()).map(|at| at.index);
     for node in statuses.keys().filter(|node| applied(node) != applied(&leader)) {
         open.push(format!("node {node} has applied {:?}, the leader {:?}", applied(node), applied(&leader)));
+    }
+    if shared.members.lock().is_changing() {
+        open.push("the change of the members is not complete".to_owned());
     }
     let busy = shared.registry.busy_workers();
     if busy > 0 {
@@ -219,8 +233,8 @@ const LATE: &str = "time undecided after the deadline per transaction, with a ma
 
 fn check(plan: Plan, history: &History, finished: &Finished) -> Report {
     let seed = plan.seed;
-    let events = history.events();
-    let shared = &finished.shared;
+    let (mut events, shared) = (history.events(), &finished.shared);
+    events.retain(|event| event.at <= finished.simulated || matches!(event.kind, EventKind::Reached(_)));
     let (log, mut wrong) = shared.log_observer.applied_log();
     let oracle = Oracle::replay(&log).unwrap_or_else(|error| {
         wrong.push(error);
@@ -229,6 +243,8 @@ fn check(plan: Plan, history: &History, finished: &Finished) -> Report {
     let memories = shared.memories.iter().map(|memory| memory.service().tables());
     let tables: Vec<Tables> = memories.chain(shared.databases.values().map(SimDatabase::tables)).collect();
     let evidence = Evidence {
+        members: shared.members.lock().clone(),
+        wrong_web_steps: if finished.recovered.is_ok() { web::wrong_steps(shared, &oracle) } else { Vec::new() },
         plan,
         events,
         final_answers: finished.final_answers.clone(),
@@ -249,6 +265,7 @@ fn check(plan: Plan, history: &History, finished: &Finished) -> Report {
     };
     let mut violations = invariants::check(&evidence);
     violations.extend(finished.member_error.clone().map(|what| Violation { invariant: "members", what }));
+    violations.extend(finished.restore_error.clone().map(|what| Violation { invariant: restore::INVARIANT, what }));
     let (mut counters, in_doubt) = coverage::count(&evidence);
     counters.insert("! the members of a cluster were changed", finished.has_changed_members.into());
     let (blocked, late) = (blocked::in_doubt(&evidence), blocked::undecided(&evidence));

@@ -25,7 +25,7 @@ use crate::{
     addresses::participant_of,
     history::{Effect, EventKind},
     plan::Host,
-    shared::{Span, majorities},
+    shared::Span,
     world::{ELECTION_MOST, GRACE},
 };
 
@@ -64,12 +64,6 @@ fn longest_within(spans: &[Span], slow: &[Span], from: Duration, to: Duration) -
     spans.iter().copied().map(counted).max().unwrap_or_default()
 }
 
-/// When a participant was connected to a majority.
-fn reachable(evidence: &Evidence, host: Host) -> Vec<Span> {
-    let connected = |nodes: Vec<Host>| evidence.timeline.connected(&[nodes.as_slice(), &[host]].concat(), evidence.end);
-    majorities(evidence.plan.nodes).into_iter().flat_map(connected).collect()
-}
-
 fn delegated_at(evidence: &Evidence, xid: Xid) -> Option<Duration> {
     let (index, _) = evidence.oracle.delegated.iter().find(|(_, delegated)| *delegated == xid)?;
     evidence.applied_at.get(index).copied()
@@ -88,8 +82,7 @@ fn deadlines(evidence: &Evidence) -> BTreeMap<Xid, Duration> {
 /// How long transactions stayed undecided after their deadline.
 #[must_use]
 pub fn undecided(evidence: &Evidence) -> Vec<Blocked> {
-    let majorities = majorities(evidence.plan.nodes).into_iter();
-    let spans: Vec<Span> = majorities.flat_map(|hosts| evidence.timeline.connected(&hosts, evidence.end)).collect();
+    let spans = evidence.with_majority(None);
     let blocked = |(xid, due): (Xid, Duration)| {
         let until = delegated_at(evidence, xid).or(evidence.decided_at(xid)).unwrap_or(evidence.end);
         let duration = longest_within(&spans, &[], due, until);
@@ -117,7 +110,7 @@ pub fn in_doubt(evidence: &Evidence) -> Vec<Blocked> {
     let mut prepared: BTreeMap<BranchId, Duration> = BTreeMap::new();
     let mut all = Vec::new();
     let mut ended = |host: Host, branch: BranchId, prepared: Duration, settled: Duration| {
-        let spans = reached.entry(host).or_insert_with(|| reachable(evidence, host));
+        let spans = reached.entry(host).or_insert_with(|| evidence.with_majority(Some(host)));
         let slow = &evidence.timeline.slow_replies(host, branch);
         let decided = evidence.decided_at(branch.xid);
         let duration = if let Some(due) = due.get(&branch.xid) {
@@ -206,7 +199,7 @@ pub fn saga_steps(evidence: &Evidence) -> Vec<Blocked> {
             };
             let Some(turn) = turn else { continue };
             let host = Host::Participant(participant_of(&step.branch.resource));
-            let spans = reached.entry(host).or_insert_with(|| reachable(evidence, host));
+            let spans = reached.entry(host).or_insert_with(|| evidence.with_majority(Some(host)));
             let duration = longest_within(spans, &evidence.timeline.slow_replies(host, branch), turn, until);
             all.push(Blocked {
                 what: format!("step {branch} at {host}, whose turn came at {turn:?}, waited"),

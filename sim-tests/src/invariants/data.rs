@@ -34,7 +34,7 @@ pub(super) fn balances(evidence: &Evidence) -> Vec<String> {
         }
     }
     for (xid, transaction) in &evidence.oracle.transactions {
-        let Some(decision) = transaction.decision else { continue };
+        let Some(decision) = transaction.decision.filter(|_| !transaction.is_web_saga()) else { continue };
         for (number, (_, vote)) in &transaction.branches {
             let effect = last.get(&BranchId { xid: *xid, number: *number });
             let right = match (decision.outcome, vote, effect) {

@@ -10,7 +10,7 @@ use crate::history::{Answer, EventKind, Request};
 impl Evidence {
     /// Whether the entry at this index was on the disks of a majority at that time.
     pub(super) fn is_on_majority(&self, index: u64, at: Duration) -> bool {
-        self.durability.disks(index, at).len() as u64 * 2 > self.plan.nodes
+        self.members.may_have_committed(&Vec::from_iter(self.durability.disks(index, at)), at)
     }
 }
 

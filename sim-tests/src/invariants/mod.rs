@@ -22,15 +22,15 @@ use crate::{
     logs::Durability,
     oracle::{Decision, Oracle},
     participant::{Operation, Tables},
-    plan::{Fault, Plan},
+    plan::{Fault, Host, Plan},
     report::Violation,
-    shared::{BEGINNING_MS, Timeline, WatchSegment},
+    shared::{BEGINNING_MS, Members, Span, Timeline, WatchSegment},
 };
 
 type Check = fn(&Evidence) -> Vec<String>;
 
 /// The recorded killers of seeded bugs (`sim-tests/seeds/killers`) name the first invariant that a bug breaks.
-const INVARIANTS: [(&str, Check); 41] = [
+const INVARIANTS: [(&str, Check); 42] = [
     ("I1 one outcome", outcomes::one_outcome),
     ("I2 an outcome never changes", outcomes::unchanged_outcome),
     ("I3 committed only with every vote", outcomes::every_vote),
@@ -58,6 +58,7 @@ const INVARIANTS: [(&str, Check); 41] = [
     ("I21 the pivot takes effect if the saga commits, and only then", sagas::pivot_decides),
     ("I22 a retriable step takes effect once if the saga commits, else never", sagas::retriable_steps_follow),
     ("I24 a repeated step has the same input", sagas::same_input),
+    (crate::web::INVARIANT, |evidence| evidence.wrong_web_steps.clone()),
     ("a saga ends after its last effect", sagas::ends_last),
     ("a settled branch has acknowledged", branches::settled_after_acknowledgement),
     ("log time follows the majority's clocks", log_time),
@@ -174,6 +175,9 @@ pub struct Evidence {
     pub section_differences: Vec<String>,
     /// Which hosts were up and connected.
     pub timeline: Timeline,
+    pub members: Members,
+    /// Web steps whose effects contradict the log.
+    pub wrong_web_steps: Vec<String>,
     pub end: Duration,
     /// Answers of participants that committed or prepared an unknown branch.
     pub wrong_answers: Vec<String>,
@@ -201,6 +205,18 @@ struct ReportedOutcome {
 }
 
 impl Evidence {
+    /// When a majority was connected, together with this other host.
+    pub(crate) fn with_majority(&self, other: Option<Host>) -> Vec<Span> {
+        let spans = self.members.majorities().into_iter().flat_map(|(mut hosts, (from, until))| {
+            hosts.extend(other);
+            self.timeline
+                .connected(&hosts, self.end)
+                .into_iter()
+                .map(move |(begin, end)| (begin.max(from), end.min(until)))
+        });
+        spans.filter(|(begin, end)| begin <= end).collect()
+    }
+
     /// Describes the events for which `describe` finds something wrong.
     fn find(&self, describe: impl Fn(&EventKind) -> Option<String>) -> Vec<String> {
         let describe = |event: &Event| Some(format!("{} at {:?}: {}", event.host, event.at, describe(&event.kind)?));
@@ -293,7 +309,7 @@ impl Evidence {
 
     /// Whether the cluster may have forgotten this transaction.
     fn may_be_forgotten(&self, xid: Xid) -> bool {
-        xid.created_at().as_millis() < self.oracle.furthest_horizon()
+        xid.begun_at().as_millis() < self.oracle.furthest_horizon()
     }
 }
 

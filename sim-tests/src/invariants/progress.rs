@@ -20,7 +20,8 @@ pub(super) fn check(evidence: &Evidence) -> Vec<String> {
             *runs.entry(branch.xid).or_default() += 1;
         }
     }
-    let closed = evidence.oracle.transactions.iter().filter(|(_, transaction)| transaction.closed);
+    let closed =
+        evidence.oracle.transactions.iter().filter(|(_, transaction)| transaction.closed && !transaction.is_web_saga());
     let wrong = closed.filter_map(|(xid, transaction)| {
         let (outcome, runs) = (transaction.decision?.outcome, runs.get(xid).copied().unwrap_or(0));
         let took = evidence.decided_at(*xid)?.saturating_sub(*evidence.applied_at.get(&transaction.due?.0)?);

@@ -64,7 +64,7 @@ pub(super) fn before(saga: &TransactionState, number: u32) -> BTreeSet<u32> {
 
 fn sagas(evidence: &Evidence) -> impl Iterator<Item = (Xid, &TransactionState)> {
     let all = evidence.oracle.transactions.iter().map(|(xid, transaction)| (*xid, transaction));
-    all.filter(|(_, transaction)| transaction.saga.is_some())
+    all.filter(|(_, transaction)| transaction.saga.is_some() && !transaction.is_web_saga())
 }
 
 /// The steps of this kind.

@@ -49,7 +49,7 @@ pub(super) fn check(evidence: &Evidence) -> Vec<String> {
     if evidence.plan.is_fault_free() && evidence.plan.watch_buffer > 10_000 && !gaps.is_empty() {
         wrong.push(format!("there are gaps, although no fault happened and the nodes keep all events: {gaps:?}"));
     }
-    wrong.extend(behind(evidence, last.seen));
+    wrong.extend(behind(evidence, last.seen).filter(|_| evidence.recovered.is_ok()));
     wrong
 }
 

@@ -4,6 +4,7 @@
 //! acknowledged outcome keeps its place in the log.
 
 mod machines;
+mod replacement;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,6 +23,7 @@ use verdict_raft_log::NodeId;
 use verdict_server::Node;
 
 use self::machines::{Machine, address};
+pub(crate) use self::replacement::replace_node;
 use crate::{folders::replace_files, plan::Host, randomness::stream, shared::Shared};
 
 /// Time for several elections.

@@ -10,8 +10,8 @@ pub(super) struct Time {
     pub horizon: u64,
     /// The largest value that the horizon has had.
     pub furthest_horizon: u64,
-    /// Whether the cluster has version 5, from which the horizon stays after all ids that it has `reported` as expired.
-    keeps_expiries: bool,
+    /// From version 5, the horizon stays after all ids that it has `reported` as expired.
+    version: u8,
     reported: u64,
     /// How far the clocks of the majority are ahead of log time, according to the log.
     offset_ms: i64,
@@ -36,21 +36,21 @@ impl Time {
     pub(super) fn set_offset(&mut self, offset_ms: i64) {
         self.offset_ms = offset_ms;
         if self.formed.is_some_and(|(formed_at, _)| self.horizon <= formed_at) {
-            self.horizon = if self.keeps_expiries { self.reported } else { self.horizon.min(self.clocks()) };
+            self.horizon = if self.version >= 5 { self.reported } else { self.horizon.min(self.clocks()) };
         }
         self.advance(self.at);
     }
 
-    /// All ids that have expired before version 5 count as reported.
-    pub(super) fn upgrade(&mut self) {
-        if !std::mem::replace(&mut self.keeps_expiries, true) {
-            self.reported = self.horizon;
+    /// All ids that have expired before an upgrade count as reported.
+    pub(super) fn upgrade(&mut self, version: u8) {
+        if version > self.version {
+            (self.version, self.reported) = (version, self.horizon);
         }
     }
 
     /// A command for an unknown id with this creation time was answered.
     pub(super) fn report(&mut self, created_at: u64) {
-        if self.keeps_expiries && created_at < self.horizon {
+        if self.version >= 5 && created_at < self.horizon {
             self.reported = self.reported.max(created_at + 1);
         }
     }

@@ -1,10 +1,11 @@
-//! The loss of all nodes as a fault. It has a run of its own, because the oracle of the others needs one unbroken log.
+//! The loss of all nodes, in a small cluster with interrupted restores and a survivor's folder. See also [`main_run`].
 //!
 //! ```text
 //!   work ─▶ backup ─▶ work, a participant fails ─▶ all nodes die ─▶ restore ─▶ nothing may move ─▶ thaw ─▶ all must agree
 //! ```
 
 mod machines;
+mod main_run;
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,6 +26,7 @@ use verdict_raft_log::{
 use verdict_server::{backup::restore_node, internal::read_survivor};
 
 use self::machines::{Answers, Bookings, GRACE_MS, RESTORED, SKEW_MS, book};
+pub(crate) use self::main_run::{NODE_AFTER_LOSS, lose_and_restore, take_backups};
 use crate::{
     addresses::resource_name,
     randomness::stream,
@@ -33,7 +35,7 @@ use crate::{
     side_run::{self, AheadClock, connect, node_address},
 };
 
-const INVARIANT: &str = "I32 a restored cluster contradicts no outcome of the lost one";
+pub(crate) const INVARIANT: &str = "I32 a restored cluster contradicts no outcome of the lost one";
 /// One seed in this many has a restore.
 const EVERY: u64 = 4;
 

@@ -2,6 +2,7 @@
 
 mod clock;
 mod direct_access;
+mod members;
 mod participant_server;
 mod registry;
 mod timeline;
@@ -11,7 +12,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     ops::RangeInclusive,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicI64, Ordering},
     },
     time::Duration,
@@ -33,8 +34,9 @@ use self::clock::SkewedClock;
 pub(crate) use self::participant_server::SimParticipant;
 pub use self::{
     clock::BEGINNING_MS,
+    members::Members,
     registry::TransactionRegistry,
-    timeline::{Span, Subject, Timeline, majorities},
+    timeline::{Span, Subject, Timeline},
     watch_log::{WatchLog, WatchSegment},
 };
 use crate::{
@@ -46,6 +48,7 @@ use crate::{
     participant::Participant,
     plan::{Host, Plan},
     randomness::stream,
+    web,
     xa_database::SimDatabase,
 };
 
@@ -89,11 +92,20 @@ pub struct Shared {
     pub damaged_node: Mutex<Option<u64>>,
     /// Every fault holds a read lock while it strikes. One that must strike alone holds the write lock.
     pub fault_lock: RwLock<()>,
+    pub(crate) members: Mutex<Members>,
+    /// Whether the settings have the tenants and their tokens.
+    pub(crate) has_tenants: AtomicBool,
+    pub(crate) web: web::Services,
+    /// The latest backup.
+    pub(crate) backup: Mutex<Option<Vec<u8>>>,
+    /// Once the cluster is lost: the disk of the node that replaces it.
+    pub(crate) restored: OnceLock<SimDisk>,
 }
 
 impl Shared {
     /// `carrier` is the machine that delivers messages whose senders may have died.
     pub(crate) fn new(plan: Plan, history: History, carrier: NodeHandle) -> Self {
+        let web = web::Services::for_main_run(plan.seed, carrier.clone());
         let network =
             Arc::new(SimNetwork::new(plan.message_faults, stream(plan.seed, "sky"), history.clone(), carrier));
         let memory = |number| Memory::new(Participant::open(Host::Participant(number), history.clone()));
@@ -103,8 +115,8 @@ impl Shared {
         Self {
             history,
             network,
-            disks: (1..=plan.nodes).map(|node| (node, SimDisk::new())).collect(),
-            paces: (1..=plan.nodes).map(|node| (node, Pace::default())).collect(),
+            disks: plan.all_nodes().map(|node| (node, SimDisk::new())).collect(),
+            paces: plan.all_nodes().map(|node| (node, Pace::default())).collect(),
             kill_requests: Mutex::default(),
             kill_requested: Notify::new(),
             faults_over: AtomicBool::new(false),
@@ -113,7 +125,8 @@ impl Shared {
             timeline: Timeline::default(),
             memories,
             databases,
-            registry: TransactionRegistry::new(plan.clients, plan.transactions),
+            // The last client runs the web sagas.
+            registry: TransactionRegistry::new(plan.clients + 1, plan.transactions),
             watch_log: WatchLog::default(),
             statuses: Mutex::default(),
             coordinator_stats: Mutex::default(),
@@ -124,8 +137,18 @@ impl Shared {
             common_jump_ms: Arc::default(),
             damaged_node: Mutex::default(),
             fault_lock: RwLock::default(),
+            members: Mutex::new(Members { founders: plan.nodes, leaving: None, replaced_at: None }),
+            has_tenants: AtomicBool::new(false),
+            web,
+            backup: Mutex::default(),
+            restored: OnceLock::new(),
             plan,
         }
+    }
+
+    /// The present members.
+    pub(crate) fn nodes(&self) -> Vec<u64> {
+        self.members.lock().present()
     }
 
     /// Draws a seed for something that starts now.
@@ -179,13 +202,17 @@ impl Shared {
 
     #[must_use]
     pub fn coordinator_stats(&self) -> BTreeMap<u64, CoordinatorStats> {
-        self.coordinator_stats.lock().clone()
+        let (mut stats, members) = (self.coordinator_stats.lock().clone(), self.nodes());
+        stats.retain(|node, _| members.contains(node));
+        stats
     }
 
     /// The last status of each running node.
     #[must_use]
     pub fn statuses(&self) -> BTreeMap<u64, Status> {
-        self.statuses.lock().clone()
+        let (mut statuses, members) = (self.statuses.lock().clone(), self.nodes());
+        statuses.retain(|node, _| members.contains(node));
+        statuses
     }
 
     /// The node that reports itself as the leader, in the highest term.

@@ -119,7 +119,8 @@ impl SimParticipant {
 impl SimParticipant {
     /// Replies, unless the process must die before. It may also die soon after.
     async fn reply_or_die<T>(&self, dies: Option<Duration>, answer: T) -> T {
-        match dies {
+        // A stall may outlast the faults. Then nothing kills the process.
+        match dies.filter(|_| !self.shared.faults_over.load(Ordering::Relaxed)) {
             Some(after) if after.is_zero() => {
                 // The vote is durable, and no reply was sent.
                 self.shared.request_kill(self.host);

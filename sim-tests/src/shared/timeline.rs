@@ -124,11 +124,3 @@ impl Timeline {
         spans
     }
 }
-
-/// All majorities of a cluster with this number of nodes.
-#[must_use]
-pub fn majorities(nodes: u64) -> Vec<Vec<Host>> {
-    let of = |set: u64| (1..=nodes).filter(|node| set & 1 << node != 0).map(Host::Node).collect::<Vec<_>>();
-    let sets = (0..2_u64 << nodes).step_by(2).map(of);
-    sets.filter(|hosts| hosts.len() as u64 * 2 > nodes).collect()
-}

@@ -2,6 +2,7 @@
 //!
 //! A web service keeps no tombstone, and sees only its own requests. So the checks are on its effects, not on the log.
 
+mod main_run;
 mod plan;
 mod services;
 
@@ -19,9 +20,13 @@ use verdict_protocol::{BranchId, Xid};
 use verdict_raft_log::{NodeId, files::testing::SimDisk};
 use verdict_server::{Options, ParticipantAddress};
 
+pub(crate) use self::{
+    main_run::{has_resource, run_sagas, wrong_steps},
+    services::Services,
+};
 use self::{
     plan::{Interference, Kind, RESOURCES, SagaPlan},
-    services::{Effect, LONGEST_DELAY, Services, State},
+    services::{Effect, LONGEST_DELAY, State},
 };
 use crate::{
     history::now,
@@ -30,7 +35,7 @@ use crate::{
     side_run::{self, connect, node_address, serve_node},
 };
 
-const INVARIANT: &str = "I33 web steps, signals and timers keep a saga's promises";
+pub(crate) const INVARIANT: &str = "I33 web steps, signals and timers keep a saga's promises";
 const SAGAS: usize = 60;
 /// No fault begins after this time.
 const FAULTS_FOR: Duration = Duration::from_secs(14);
@@ -75,11 +80,7 @@ async fn scenario(mut random: StdRng) {
     for (xid, has_committed) in others.into_iter().chain([waiting]) {
         let plan = &state.plans[&xid];
         assert!(has_committed || !plan.must_commit(), "{xid} was aborted for no reason: {plan:?}");
-        for (number, kind) in (1..).zip(&plan.steps) {
-            let stands = state.effects.get(&BranchId { xid, number }).is_some_and(|effect| effect.stands);
-            let is_right = stands == has_committed || matches!(kind, Kind::Timer(_)) || *kind == Kind::Signal && stands;
-            assert!(is_right, "{xid} has committed: {has_committed}, its step {number} stands: {stands}; {plan:?}");
-        }
+        assert_eq!(state.contradiction(xid, has_committed), None);
     }
     let step = BranchId { xid: waiting.0, number: 2 };
     let late = state.effects[&step].at.saturating_sub(state.turn_of(step));

@@ -70,17 +70,29 @@ impl SagaPlan {
         Self { refuses: may_refuse.then_some(number), interference, ..Self::undisturbed(steps) }
     }
 
+    /// A web step sends the result of a step right before it.
+    pub(super) fn referred_by(&self, number: u32) -> Option<u32> {
+        matches!(self.steps[..number as usize], [.., Kind::Web | Kind::Table, Kind::Web]).then(|| number - 1)
+    }
+
     pub(super) fn must_commit(&self) -> bool {
         self.refuses.is_none() && self.interference == Interference::None
     }
 
     pub(super) fn saga(&self, verdict: &Verdict) -> Result<Saga, CallError> {
         let limit = if self.interference == Interference::Leave { Duration::from_secs(4) } else { LONG_LIMIT };
-        let mut saga = verdict.saga("").time_limit(limit);
+        let mut saga = match self.interference {
+            Interference::Reject => verdict.saga(verdict.new_xid().to_string()).keep_aborted(),
+            Interference::None | Interference::Cancel | Interference::Leave => verdict.saga(""),
+        }
+        .time_limit(limit);
         let step = |resource: &str| SagaStep::raw(resource, "work".into());
-        for kind in &self.steps {
+        for (number, kind) in (1..).zip(&self.steps) {
+            let payload = self
+                .referred_by(number)
+                .map_or_else(|| "work".to_owned(), |step| format!(r#"{{"$result": "{step}"}}"#));
             match kind {
-                Kind::Web => saga.step(step("charges")),
+                Kind::Web => saga.step(SagaStep::raw("charges", payload.into())),
                 Kind::Table => saga.step(step("table")),
                 Kind::Signal => saga.step(step("approval")),
                 Kind::Timer(delay) => saga.step(SagaStep::new("pause", &format!("{}ms", delay.as_millis()))),

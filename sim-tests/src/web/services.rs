@@ -2,24 +2,48 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, LazyLock},
     time::Duration,
 };
 
+use bytes::Bytes;
+use http::StatusCode;
 use madsim::runtime::NodeHandle;
 use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::oneshot,
+    time::{sleep, timeout},
+};
 use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
 use verdict_protocol::{BranchId, Conclusion, Reason, ResourceName, StepOutput, Xid};
 use verdict_raft_log::{NodeId, PeerLink};
-use verdict_server::{Participants, Transport, WebReply, WebService, WebStep};
+use verdict_server::{
+    Participants, Transport, WebReply, WebService, WebStep,
+    internal::{FinalStatuses, Target, UndoBody, WebClient, WebRequest, WebRules},
+};
 
 use super::plan::{Kind, SagaPlan};
 use crate::history::now;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
 pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(4);
+
+static RULES: LazyLock<WebRules> = LazyLock::new(|| {
+    let target = |url| Target::parse(url).expect("the URL is valid");
+    let statuses = |listed| FinalStatuses::new(listed).expect("they can be final");
+    WebRules {
+        action: target("http://pay/charges"),
+        undo: Some(target("http://pay/refunds")),
+        undo_body: UndoBody::Result,
+        refuse: statuses(WebRules::DEFAULT_REFUSE.into()),
+        undone: statuses(Vec::new()),
+    }
+});
+
+fn result_of(step: BranchId) -> String {
+    format!("\"{step}\"")
+}
 
 /// What has happened to a step.
 #[derive(Clone, Debug)]
@@ -31,18 +55,34 @@ pub(super) struct Effect {
 pub(super) struct State {
     pub(super) random: StdRng,
     pub(super) is_healed: bool,
+    /// Otherwise log time, by which timers run, may jump.
+    pub(super) has_exact_clocks: bool,
+    /// A restored cluster does not know how far a saga has come, so the order is no longer checked.
+    pub(super) is_restored: bool,
+    /// Who waits for the next reply about a saga to reach a node.
+    pub(super) listeners: BTreeMap<Xid, oneshot::Sender<()>>,
     pub(super) plans: BTreeMap<Xid, SagaPlan>,
     /// Of steps that were done, and of signals that were sent.
     pub(super) effects: BTreeMap<BranchId, Effect>,
     /// The first request and reply for each idempotency key.
-    replies: BTreeMap<BranchId, (WebStep, WebReply)>,
+    replies: BTreeMap<String, (Bytes, (StatusCode, Bytes))>,
     tombstones: BTreeSet<BranchId>,
 }
 
 impl State {
     pub(super) fn new(random: StdRng) -> Self {
-        let (plans, effects, replies, tombstones) = Default::default();
-        Self { random, is_healed: false, plans, effects, replies, tombstones }
+        let (plans, effects, replies, tombstones, listeners) = Default::default();
+        Self {
+            random,
+            is_healed: false,
+            has_exact_clocks: true,
+            is_restored: false,
+            listeners,
+            plans,
+            effects,
+            replies,
+            tombstones,
+        }
     }
 
     /// When the steps before this one were complete. Panics if they are not.
@@ -60,14 +100,17 @@ impl State {
     }
 
     fn run(&mut self, step: BranchId) -> Result<Vec<u8>, Reason> {
-        // Log time has whole milliseconds.
-        let (turn, at) = (self.turn_of(step), now());
-        assert!(at + Duration::from_millis(5) >= turn, "{step} ran at {at:?}, before its timer ended at {turn:?}");
+        let at = now();
+        if !self.is_restored {
+            // Log time has whole milliseconds.
+            let is_early = at + Duration::from_millis(5) < self.turn_of(step);
+            assert!(!(is_early && self.has_exact_clocks), "{step} ran at {at:?}, before its timer ended");
+        }
         if self.plans[&step.xid].refuses == Some(step.number) {
             return Err(Reason::refused("sold out", "", false));
         }
         self.effects.entry(step).or_insert(Effect { at, stands: true });
-        Ok(step.to_string().into())
+        Ok(result_of(step).into())
     }
 
     /// Does nothing for a step that has not run, as a service would that finds no such charge.
@@ -76,18 +119,39 @@ impl State {
         effect.stands = false;
         for (number, _) in (1..).zip(&self.plans[&step.xid].steps).filter(|(_, kind)| kind.has_effect()) {
             let stands = self.effects.get(&BranchId { number, ..step }).is_some_and(|effect| effect.stands);
-            assert!(number < step.number || !stands, "{step} was undone before step {number}");
+            assert!(number < step.number || !stands || self.is_restored, "{step} was undone before step {number}");
         }
     }
 
-    fn act(&mut self, step: WebStep) -> WebReply {
-        if let Some((first, reply)) = self.replies.get(&step.branch) {
-            assert_eq!(*first, step, "a key came with another input");
+    /// A repeated key gets the first reply, as from an idempotency middleware.
+    fn answer(&mut self, step: BranchId, is_undo: bool, key: String, body: Bytes) -> (StatusCode, Bytes) {
+        if let Some((first, reply)) = self.replies.get(&key) {
+            assert_eq!(*first, body, "a key came with another input");
             return reply.clone();
         }
-        let reply = self.run(step.branch).map_or_else(WebReply::Refused, |result| WebReply::Done(Some(result)));
-        self.replies.insert(step.branch, (step, reply.clone()));
+        let referred = self.plans[&step.xid].referred_by(step.number).map(|number| BranchId { number, ..step });
+        let expected = if is_undo { Some(step) } else { referred };
+        assert_eq!(body, expected.map_or_else(|| "work".to_owned(), result_of), "the body of {key}");
+        let reply = if is_undo {
+            self.undo(step);
+            (StatusCode::NO_CONTENT, Bytes::new())
+        } else {
+            assert!(!self.effects.contains_key(&step), "{step} ran again, with the key {key}");
+            self.run(step).map_or((StatusCode::PAYMENT_REQUIRED, Bytes::new()), |it| (StatusCode::OK, it.into()))
+        };
+        self.replies.insert(key, (body, reply.clone()));
         reply
+    }
+
+    /// A step of an ended saga that does not fit its outcome.
+    pub(super) fn contradiction(&self, xid: Xid, has_committed: bool) -> Option<String> {
+        let plan = &self.plans[&xid];
+        (1..).zip(&plan.steps).find_map(|(number, kind)| {
+            let stands = self.effects.get(&BranchId { xid, number }).is_some_and(|effect| effect.stands);
+            let is_right = stands == has_committed || matches!(kind, Kind::Timer(_)) || *kind == Kind::Signal && stands;
+            (!is_right)
+                .then(|| format!("{xid} has committed: {has_committed}, its step {number} stands: {stands}; {plan:?}"))
+        })
     }
 
     /// None if the message is lost.
@@ -102,7 +166,7 @@ impl State {
 
 /// A web service, and a participant with tombstones. A request arrives even if its sender has died.
 #[derive(Clone)]
-pub(super) struct Services {
+pub(crate) struct Services {
     pub(super) state: Arc<Mutex<State>>,
     pub(super) machine: NodeHandle,
 }
@@ -125,17 +189,34 @@ impl Services {
     }
 }
 
+/// Carries the requests of one step.
+struct StepClient<'a>(&'a Services, BranchId);
+
+impl WebClient for StepClient<'_> {
+    async fn send(
+        &self,
+        WebRequest { name, key, body, .. }: WebRequest<'_>,
+    ) -> Result<(StatusCode, Option<Bytes>), NotAnswered> {
+        let Self(services, step) = *self;
+        let (status, body) = services.call(move |state| state.answer(step, name == "undo", key, body)).await?;
+        drop(services.state.lock().listeners.remove(&step.xid));
+        Ok((status, Some(body)))
+    }
+
+    async fn compute<T>(&self, work: impl FnOnce() -> T + Send) -> Result<T, NotAnswered> {
+        Ok(work())
+    }
+}
+
 #[tonic::async_trait]
 impl WebService for Services {
     async fn act(&self, step: &WebStep) -> Result<WebReply, NotAnswered> {
-        let step = step.clone();
-        self.call(|state| state.act(step)).await
+        RULES.act(&StepClient(self, step.branch), step).await
     }
 
     async fn undo(&self, step: &WebStep, result: &[u8]) -> Result<(), NotAnswered> {
-        let (step, has_result) = (step.branch, result == step.branch.to_string().as_bytes());
-        assert!(has_result, "the undo of {step} lacks its result");
-        self.call(move |state| state.undo(step)).await
+        assert_eq!(result, result_of(step.branch).as_bytes(), "the undo of {} lacks its result", step.branch);
+        RULES.undo(&StepClient(self, step.branch), step, result).await
     }
 
     async fn probe(&self) -> Result<(), NotAnswered> {
@@ -156,7 +237,8 @@ impl ResourceManager for Services {
     }
 
     async fn commit(&self, _: Settle) -> Result<Settled, NotAnswered> {
-        unreachable!("no step asks to be confirmed")
+        assert!(self.state.lock().is_restored, "no step asks to be confirmed");
+        Ok(Settled::DONE)
     }
 
     async fn rollback(&self, Settle { branch, .. }: Settle) -> Result<Settled, NotAnswered> {

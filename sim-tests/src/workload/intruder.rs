@@ -9,10 +9,14 @@ use futures_util::future::join;
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
 use tonic::Code;
-use verdict_client::{BranchId, ClusterSettings, ListQuery, RefusalCode, State, Verdict};
+use verdict_client::{
+    BranchId, ClusterSettings, ListQuery, RefusalCode, Signal, State, Verdict, Xid, wire::ToWire as _,
+};
 use verdict_proto::{
     peer::v1::{Message, peer_client::PeerClient},
-    v1::{Hello, Up, branches_client::BranchesClient},
+    v1::{
+        Hello, RunSagaRequest, SagaStep, Up, branches_client::BranchesClient, transactions_client::TransactionsClient,
+    },
 };
 use verdict_protocol::{OperatorNote, Role, Token};
 
@@ -39,15 +43,12 @@ pub(crate) async fn run_intruder(shared: Arc<Shared>) {
         hex::encode(client.sha256),
         hex::encode(participant.sha256)
     );
-    while change(&admin, toml.clone()).await.is_none() {
-        if shared.registry.is_closing() {
-            return;
-        }
-        sleep(Duration::from_millis(100)).await;
+    if !super::tenants::change_settings(&shared, &toml).await {
+        return;
     }
     let (mallory, spy) = (shared.verdict_with(HOST, client_token), shared.verdict_with(HOST, participant_token));
     while !shared.registry.is_closing() {
-        sleep(Duration::from_millis(random.random_range(20..800))).await;
+        sleep(Duration::from_millis(random.random_range(20..400))).await;
         if random.random_bool(0.2) {
             change_twice(&shared, &admin, random).await;
         }
@@ -75,6 +76,12 @@ pub(crate) async fn run_intruder(shared: Arc<Shared>) {
                 let Some(succeeded) = attach_as(&spy, open.branches[0].resource.to_string()).await else { continue };
                 Ok(succeeded)
             }
+            Intrusion::RunSaga => {
+                let Some(succeeded) = run_saga_as(&mallory, xid).await else { continue };
+                Ok(succeeded)
+            }
+            Intrusion::FindSaga => mallory.saga_details(xid).await.map(|_| true),
+            Intrusion::Signal => mallory.signal(xid, None, Signal::Reject("a guess".to_owned())).await.map(|_| true),
             Intrusion::NodeMessage => {
                 let Some(succeeded) = send_node_message(&mallory).await else { continue };
                 Ok(succeeded)
@@ -118,6 +125,19 @@ async fn attach_as(spy: &Verdict, resource: String) -> Option<bool> {
     }
 }
 
+/// Whether the cluster answers with the foreign transaction. None if the reply does not tell.
+async fn run_saga_as(mallory: &Verdict, xid: Xid) -> Option<bool> {
+    // Often it is aborted by then, and no list of steps can contradict it.
+    sleep(Duration::from_millis(50)).await;
+    let router = mallory.stream_router();
+    let steps = vec![SagaStep { number: 1, resource: resource_name(0).into(), ..SagaStep::default() }];
+    let request = router.request(RunSagaRequest { xid: xid.to_wire(), steps, ..RunSagaRequest::default() });
+    match timeout(REPLY_TIMEOUT, TransactionsClient::new(router.next_node().1).run_saga(request)).await.ok()? {
+        Ok(_) => Some(true),
+        Err(status) => (status.code() == Code::NotFound).then_some(false),
+    }
+}
+
 /// Whether a message between nodes passes access control. None if the reply does not tell.
 async fn send_node_message(mallory: &Verdict) -> Option<bool> {
     let router = mallory.stream_router();
@@ -129,13 +149,6 @@ async fn send_node_message(mallory: &Verdict) -> Option<bool> {
         Err(Code::Unauthenticated) => Some(false),
         Err(_) => None,
     }
-}
-
-/// Changes settings, and returns the version on which the change was based.
-async fn change(admin: &Verdict, toml: String) -> Option<u64> {
-    let version = admin.settings().await.ok()?.version;
-    let note = OperatorNote { who: "ada".to_owned(), why: "a test".to_owned() };
-    admin.change_settings(ClusterSettings { version, toml }, note, false).await.ok().map(|_| version)
 }
 
 /// Sends two different changes that are based on the same version.

@@ -9,6 +9,7 @@ mod local_branches;
 mod operations;
 mod operator;
 mod sagas;
+pub(crate) mod tenants;
 mod upgrade;
 
 use std::{sync::Arc, time::Duration};
@@ -25,11 +26,18 @@ use crate::{
     history::{EventKind, History, now},
     plan::Host,
     shared::Shared,
+    situations,
 };
 
 /// The process of a client. Its workers run transactions until no new ones may begin.
 pub async fn run_client(shared: Arc<Shared>, client: usize) {
-    let verdict = shared.verdict(Host::Client(client));
+    let verdict = if shared.plan.has_tenant {
+        let verdict = tenants::connect(&shared, Host::Client(client), tenants::SHOP).await;
+        shared.history.record(Host::Client(client), EventKind::Reached(situations::TENANT_CLIENT));
+        verdict
+    } else {
+        shared.verdict(Host::Client(client))
+    };
     let workers: Vec<_> = (0..shared.plan.workers)
         .map(|number| {
             let worker = Worker {

@@ -11,14 +11,14 @@ use crate::{history::EventKind, plan::Host, randomness::stream, shared::Shared};
 /// Tries until the cluster is upgraded. Any node may be down, and has to catch up across the upgrade.
 pub(crate) async fn run_upgrade(shared: Arc<Shared>) {
     let random = &mut stream(shared.plan.seed, "upgrade");
-    let (admin, all) = (shared.verdict(Host::Admin), Vec::from_iter(1..=shared.plan.nodes));
+    let admin = shared.verdict(Host::Admin);
     loop {
         sleep(Duration::from_millis(random.random_range(100..6_000))).await;
         if shared.registry.is_closing() {
             return;
         }
         let note = OperatorNote { who: "admin".to_owned(), why: "all nodes have the new program".to_owned() };
-        if admin.upgrade_cluster(&all, note).await.is_ok() {
+        if admin.upgrade_cluster(&shared.nodes(), note).await.is_ok() {
             return shared.history.record(Host::Admin, EventKind::Upgraded);
         }
     }

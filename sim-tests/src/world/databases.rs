@@ -8,7 +8,7 @@ use verdict_participant::{
     NotAnswered,
     xa::{BranchName, CheckResult, Finished, Identity, PreparedBranch, XaDatabase, XaOutcome},
 };
-use verdict_protocol::{BranchId, ClusterId, Outcome, ResourceName, Settlement};
+use verdict_protocol::{BranchId, ClusterId, Outcome, Settlement};
 use verdict_server::Databases;
 
 use super::{ELECTION_MOST, links::LOST_CALL_TIMEOUT};
@@ -22,21 +22,19 @@ use crate::{
 
 /// The databases as this node's agents reach them.
 pub(super) fn connect_all(node: u64, shared: &Arc<Shared>) -> Databases {
-    let connect = |(participant, database): (&usize, &SimDatabase)| -> (ResourceName, Arc<dyn XaDatabase>) {
-        let (host, database) = (Host::Participant(*participant), database.clone());
-        (
-            resource_name(*participant),
-            Arc::new(DatabaseLink {
-                node: Host::Node(node),
-                host,
-                database,
-                shared: Arc::clone(shared),
-                listed: Mutex::default(),
-                known: Mutex::default(),
-            }),
-        )
-    };
-    shared.databases.iter().map(connect).collect()
+    let with_agent = shared.databases.keys().filter(|number| shared.plan.xa_participant() != Some(**number));
+    with_agent.map(|number| (resource_name(*number), connect(Host::Node(node), *number, shared))).collect()
+}
+
+pub(super) fn connect(from: Host, participant: usize, shared: &Arc<Shared>) -> Arc<dyn XaDatabase> {
+    Arc::new(DatabaseLink {
+        node: from,
+        host: Host::Participant(participant),
+        database: shared.databases[&participant].clone(),
+        shared: Arc::clone(shared),
+        listed: Mutex::default(),
+        known: Mutex::default(),
+    })
 }
 
 struct DatabaseLink {

@@ -13,18 +13,19 @@ use std::{
 use futures_util::{Stream, StreamExt as _, stream};
 use tokio::time::sleep;
 use tonic::{Request, Response, Status, Streaming};
-use verdict_client::wire::LEADER;
+use verdict_client::wire::{LEADER, MULTIPLEXER};
 use verdict_proto::{
     peer::v1::{ForwardReply, Frame, Message, forward_reply, peer_server::Peer},
     v1::{
         BeginRequest, BranchInstruction, ChangeSettingsRequest, ChangeSettingsResponse, ClusterLimits, ClusterSettings,
-        ClusterStatusRequest, ClusterStatusResponse, CommitRequest, Down, EnlistRequest, ForgetRequest,
-        GetLimitsRequest, GetRequest, GetSettingsRequest, InquireRequest, ListAuditRequest, ListAuditResponse,
-        ListHistoryRequest, ListHistoryResponse, ListRequest, ListResourcesRequest, ListResourcesResponse,
-        ListResponse, OpenSessionRequest, OpenSessionResponse, ReportSettledRequest, ReportSettledResponse,
-        ResolveRequest, RetryRequest, RollbackRequest, RunSagaRequest, TransactionStatus, TransferLeaderRequest,
-        TransferLeaderResponse, Up, VoteRequest, WatchEvent, WatchRequest, branches_server::Branches,
-        operator_server::Operator, sessions_server::Sessions, transactions_server::Transactions,
+        ClusterStatusRequest, ClusterStatusResponse, CommitRequest, Down, EnlistRequest, FindSagaRequest,
+        ForgetRequest, GetLimitsRequest, GetRequest, GetSettingsRequest, InquireRequest, ListAuditRequest,
+        ListAuditResponse, ListHistoryRequest, ListHistoryResponse, ListRequest, ListResourcesRequest,
+        ListResourcesResponse, ListResponse, OpenSessionRequest, OpenSessionResponse, ReportSettledRequest,
+        ReportSettledResponse, ResolveRequest, RetryRequest, RollbackRequest, RunSagaRequest, SagaRequest, SagaStatus,
+        SignalRequest, TransactionStatus, TransferLeaderRequest, TransferLeaderResponse, Up, VoteRequest, WatchEvent,
+        WatchRequest, branches_server::Branches, operator_server::Operator, sagas_server::Sagas,
+        sessions_server::Sessions, transactions_server::Transactions,
     },
 };
 
@@ -46,13 +47,15 @@ pub(super) struct Ingress {
     pub node: u64,
     /// Whether the node's disk has failed.
     pub failed: Arc<AtomicBool>,
+    /// Whether replies offer the stream of calls.
+    pub multiplexes: bool,
 }
 
-type Frames<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(super) type Frames<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Carries the frames of a stream in order. A delayed frame delays those behind it. On a link that is cut they wait
 /// until it is reconnected, as TCP retries do. Sometimes the stream breaks.
-fn carry_stream<T: Send + 'static>(
+pub(super) fn carry_stream<T: Send + 'static>(
     network: Arc<SimNetwork>,
     from: Host,
     to: Host,
@@ -84,8 +87,8 @@ fn carry_stream<T: Send + 'static>(
 /// A service behind a faulty network.
 #[derive(Debug)]
 pub(super) struct FaultyService<S> {
-    inner: Arc<S>,
-    ingress: Ingress,
+    pub inner: Arc<S>,
+    pub ingress: Ingress,
 }
 
 /// Whether a reply acknowledges something that depends on this node's own disk.
@@ -112,7 +115,7 @@ impl<S: Send + Sync + 'static> FaultyService<S> {
         F: Future<Output = Result<Response<A>, Status>> + Send + 'static,
     {
         let from = sender(&request);
-        let Ingress { network, node, failed } = &self.ingress;
+        let Ingress { network, node, failed, multiplexes } = &self.ingress;
         let token = request.metadata().get("authorization").cloned();
         let (node, message) = (Host::Node(*node), request.into_inner());
         let request = |message: Q| {
@@ -139,7 +142,10 @@ impl<S: Send + Sync + 'static> FaultyService<S> {
                 drop(duplicate.await);
             }));
         }
-        let answer = serve(Arc::clone(&self.inner), request(message)).await;
+        let mut answer = serve(Arc::clone(&self.inner), request(message)).await;
+        if let Some(answer) = answer.as_mut().ok().filter(|_| *multiplexes) {
+            answer.metadata_mut().insert(MULTIPLEXER, 1.into());
+        }
         if failed.load(Ordering::Relaxed) && answer.as_ref().is_ok_and(|answer| answer.acknowledges(self.ingress.node))
         {
             let what = format!("answers {}", type_name::<Q>());
@@ -153,7 +159,7 @@ impl<S: Send + Sync + 'static> FaultyService<S> {
     }
 }
 
-fn sender<T>(request: &Request<T>) -> Host {
+pub(super) fn sender<T>(request: &Request<T>) -> Host {
     request.remote_addr().and_then(|address| host_of(address.ip())).unwrap_or(Host::Admin)
 }
 
@@ -192,6 +198,8 @@ impl Acknowledges for Response<ForwardReply> {
 }
 
 impl Acknowledges for Response<ReportSettledResponse> {}
+
+impl Acknowledges for Response<SagaStatus> {}
 
 impl Acknowledges for Response<ListResponse> {}
 
@@ -269,6 +277,21 @@ impl<S: Transactions> Transactions for FaultyService<S> {
             Some((event, (events, ingress, count + 1)))
         });
         Ok(Response::new(Box::pin(carried)))
+    }
+}
+
+#[tonic::async_trait]
+impl<S: Sagas> Sagas for FaultyService<S> {
+    async fn run(&self, request: Request<SagaRequest>) -> Result<Response<TransactionStatus>, Status> {
+        self.carry(request, |inner, request| async move { inner.run(request).await }).await
+    }
+
+    async fn find(&self, request: Request<FindSagaRequest>) -> Result<Response<SagaStatus>, Status> {
+        self.carry(request, |inner, request| async move { inner.find(request).await }).await
+    }
+
+    async fn signal(&self, request: Request<SignalRequest>) -> Result<Response<SagaStatus>, Status> {
+        self.carry(request, |inner, request| async move { inner.signal(request).await }).await
     }
 }
 

@@ -17,9 +17,9 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
-use verdict_protocol::{BranchId, Conclusion, ResourceName, Vote};
+use verdict_protocol::{BranchId, Conclusion, ResourceName, Vote, Xid};
 use verdict_raft_log::{LinkError, MessageKind, NodeId, PeerLink};
-use verdict_server::{GrpcTransport, Participants, Transport};
+use verdict_server::{GrpcTransport, Participants, Transport, WebService};
 
 use crate::{
     addresses::participant_of,
@@ -28,6 +28,7 @@ use crate::{
     network::{Delivery, SimNetwork},
     plan::Host,
     shared::Shared,
+    web,
 };
 
 /// With a seeded bug: a participant that does not answer for so long counts as prepared.
@@ -48,6 +49,9 @@ impl Transport for FaultyLinks {
     fn participants(&self, resources: &BTreeMap<ResourceName, String>) -> Result<Participants, String> {
         let plain = GrpcTransport::default().participants(resources)?;
         let wrap = |(name, inner): (ResourceName, Arc<dyn ResourceManager>)| {
+            if web::has_resource(&name) {
+                return (name, Arc::new(self.shared.web.clone()) as Arc<dyn ResourceManager>);
+            }
             let to = Host::Participant(participant_of(&name));
             let wrapped = FaultyParticipant { links: self.clone(), to, inner };
             (name, Arc::new(wrapped) as Arc<dyn ResourceManager>)
@@ -62,6 +66,10 @@ impl Transport for FaultyLinks {
             to: Host::Participant(participant_of(resource)),
             inner: plain,
         })
+    }
+
+    fn web_service(&self, _: &ResourceName) -> Option<Arc<dyn WebService>> {
+        Some(Arc::new(self.shared.web.clone()))
     }
 
     fn peers(&self, _: NodeId, plain: Arc<dyn PeerLink>) -> Arc<dyn PeerLink> {
@@ -172,7 +180,10 @@ impl FaultyParticipant {
     fn draw_delivery(&self, what: &'static str, branch: BranchId, term: u64) -> Delivery {
         let FaultyLinks { node, network, .. } = &self.links;
         let (from, to) = (Host::Node(*node), self.to);
-        network.record_request(*node, branch, what);
+        // Each thaw fences the participants with the same invented branch. That is no retry.
+        if branch.xid.group() != Xid::MAX_GROUP {
+            network.record_request(*node, branch, what);
+        }
         let delivery = network.draw_delivery(from, to);
         network.history.note(from, format_args!("asks {to} to {what} {branch} in term {term}{delivery}"));
         delivery

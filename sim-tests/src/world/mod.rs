@@ -10,13 +10,15 @@
 mod databases;
 mod disk;
 mod faulty_service;
+mod faulty_stream;
 mod links;
 mod processes;
+mod xa_instance;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -58,7 +60,7 @@ impl World {
         for pace in shared.paces.values() {
             pace.set(shared.plan.sync);
         }
-        let nodes = (1..=shared.plan.nodes).map(Host::Node);
+        let nodes = shared.plan.all_nodes().map(Host::Node);
         let clients = (0..shared.plan.clients).map(Host::Client);
         for host in nodes
             .chain((0..shared.plan.participants + shared.plan.databases).map(Host::Participant))
@@ -70,6 +72,7 @@ impl World {
                 let shared = Arc::clone(&own);
                 async move {
                     match host {
+                        Host::Node(_) if shared.restored.get().is_some() => processes::restored_node(shared).await,
                         Host::Node(node) => processes::node(shared, node).await,
                         Host::Participant(number) if shared.databases.contains_key(&number) => {
                             processes::database(shared, number).await
@@ -91,7 +94,18 @@ impl World {
 
     /// All hosts that faults can strike.
     pub fn hosts(&self) -> impl Iterator<Item = Host> + '_ {
-        self.machines.keys().copied().filter(|host| *host != Host::Admin)
+        self.machines.keys().copied().filter(|host| *host != Host::Admin && self.takes_part(*host))
+    }
+
+    /// A removed node stays down. After the loss of the cluster, so do all clients, and all nodes' machines but the first.
+    fn takes_part(&self, host: Host) -> bool {
+        let is_lost = self.shared.restored.get().is_some();
+        match host {
+            Host::Node(node) if is_lost => node == 1 && self.shared.faults_over.load(Relaxed),
+            Host::Node(node) => self.shared.nodes().contains(&node),
+            Host::Client(_) => !is_lost,
+            Host::Participant(_) | Host::Admin => true,
+        }
     }
 
     /// The machine of the operator and of the final checks.
@@ -147,7 +161,7 @@ impl World {
 
     /// Restarts a process if it is down.
     pub fn restart(&self, host: Host) {
-        if !self.is_down(host) {
+        if !self.is_down(host) || !self.takes_part(host) {
             return;
         }
         if self.down.lock().remove(&host) {

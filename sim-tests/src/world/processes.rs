@@ -17,26 +17,35 @@ use verdict_participant::{InquiryOptions, ParticipantOptions, Participants, Reso
 use verdict_proto::{
     peer::v1::peer_server::PeerServer,
     v1::{
-        branches_server::BranchesServer, cluster_server::ClusterServer, operator_server::OperatorServer,
-        participant_server::ParticipantServer, sessions_server::SessionsServer,
-        transactions_server::TransactionsServer,
+        backups_server::BackupsServer, branches_server::BranchesServer, cluster_server::ClusterServer,
+        multiplexer_server::MultiplexerServer, operator_server::OperatorServer, participant_server::ParticipantServer,
+        sagas_server::SagasServer, sessions_server::SessionsServer, transactions_server::TransactionsServer,
     },
 };
-use verdict_raft_log::{NodeId, files::Spawn};
-use verdict_server::{Compatibility, DatabaseOptions, Environment, Node, Options, ParticipantAddress, Services};
+use verdict_raft_log::{
+    NodeId,
+    files::{Disk, Spawn},
+};
+use verdict_server::{
+    Compatibility, DatabaseOptions, Environment, Membership, Node, Options, ParticipantAddress, Services,
+    internal::multiplexer,
+};
 
 use super::{
     databases,
     disk::WatchedDisk,
     faulty_service::{FaultyService, Ingress},
+    faulty_stream::Unmonitored,
     links::FaultyLinks,
+    xa_instance,
 };
 use crate::{
-    addresses::{NODE_PORT, PARTICIPANT_PORT, address_of, resource_name},
+    addresses::{NODE_PORT, PARTICIPANT_PORT, address_of, node_address, resource_name},
     history::EventKind,
     plan::Host,
+    restore,
     shared::{Shared, SimParticipant},
-    watcher, workload,
+    situations, watcher, web, workload,
 };
 
 /// How often a node's coordinator statistics are recorded.
@@ -52,9 +61,8 @@ pub const ELECTION_MOST: Duration = Duration::from_millis(2 * ELECTION_MAX_MS);
 const ELECTION_MAX_MS: u64 = 300;
 
 fn options(shared: &Shared, node: u64) -> Options {
-    let nodes: BTreeMap<NodeId, String> = (1..=shared.plan.nodes)
-        .map(|node| (NodeId(node), format!("{}:{NODE_PORT}", address_of(Host::Node(node)))))
-        .collect();
+    let known = if node > shared.plan.nodes { node..=node } else { 1..=shared.plan.nodes };
+    let nodes: BTreeMap<NodeId, String> = known.map(|node| (NodeId(node), node_address(node))).collect();
     let mut options = Options::new("simulated", NodeId(node), nodes);
     let agent = DatabaseOptions {
         sweep_every: Duration::from_millis(500),
@@ -62,6 +70,9 @@ fn options(shared: &Shared, node: u64) -> Options {
         ..DatabaseOptions::default()
     };
     let resource = |participant| {
+        if shared.plan.xa_participant() == Some(participant) {
+            return (resource_name(participant), ParticipantAddress::Endpoint("xa".to_owned()));
+        }
         if shared.databases.contains_key(&participant) {
             return (resource_name(participant), ParticipantAddress::Database(agent.clone()));
         }
@@ -76,6 +87,7 @@ fn options(shared: &Shared, node: u64) -> Options {
         (resource_name(participant), reach)
     };
     options.resources = (0..shared.plan.participants + shared.plan.databases).map(resource).collect();
+    options.allow_plaintext = true;
     options.timeouts.vote_ms = 2_500;
     options.timeouts.max_vote_ms = MAX_VOTE_MS;
     options.timeouts.transaction_ms = 5_000;
@@ -90,9 +102,39 @@ fn options(shared: &Shared, node: u64) -> Options {
     options
 }
 
+fn environment(shared: &Arc<Shared>, node: u64, disk: Arc<dyn Disk>) -> Environment {
+    let (network, flaw) = (Arc::clone(&shared.network), shared.plan.flaw);
+    Environment {
+        disk,
+        log_driver: Spawn::PacedTask(shared.paces[&node].clone()),
+        clock: shared.clock(Host::Node(node)) as Arc<dyn Clock>,
+        seed: shared.draw(),
+        transport: Arc::new(FaultyLinks { node, shared: Arc::clone(shared), network, flaw }),
+        databases: databases::connect_all(node, shared),
+        history: None,
+    }
+}
+
+/// The key `join`: a founder gets it before the members change.
+fn join_addresses(shared: &Shared, node: u64) -> Vec<String> {
+    let joins = node > shared.plan.nodes || shared.members.lock().leaving.is_some();
+    if joins { shared.nodes().into_iter().map(node_address).collect() } else { Vec::new() }
+}
+
+/// The only node after a restore. It has the first node's machine, with a correct clock.
+pub(super) async fn restored_node(shared: Arc<Shared>) {
+    let mut options = options(&shared, restore::NODE_AFTER_LOSS);
+    options.nodes.insert(options.node, node_address(1));
+    let disk = Arc::new(shared.restored.get().expect("the cluster is lost").mount());
+    let environment = Environment { clock: shared.clock(Host::Admin), ..environment(&shared, 1, disk) };
+    let started = Node::start(options, environment).await.expect("the restored node starts");
+    let ingress = Ingress { network: Arc::clone(&shared.network), node: 1, failed: Arc::default(), multiplexes: false };
+    serve(started.services().clone(), ingress).await;
+}
+
 pub(super) async fn node(shared: Arc<Shared>, node: u64) {
     let host = Host::Node(node);
-    let Shared { plan, history, network, disks, paces, log_observer, .. } = &*shared;
+    let Shared { plan, history, disks, log_observer, .. } = &*shared;
     let failed = Arc::new(AtomicBool::new(false));
     let disk = WatchedDisk {
         failed: Arc::clone(&failed),
@@ -102,36 +144,22 @@ pub(super) async fn node(shared: Arc<Shared>, node: u64) {
         flaw: plan.flaw,
         log_observer: log_observer.clone(),
     };
-    let environment = Environment {
-        disk: Arc::new(disk),
-        log_driver: Spawn::PacedTask(paces[&node].clone()),
-        clock: shared.clock(host) as Arc<dyn Clock>,
-        seed: shared.draw(),
-        transport: Arc::new(FaultyLinks {
-            node,
-            shared: Arc::clone(&shared),
-            network: Arc::clone(network),
-            flaw: plan.flaw,
-        }),
-        databases: databases::connect_all(node, &shared),
-        history: None,
-    };
-    let mut compatibility = Compatibility::default();
-    if plan.upgrades {
-        compatibility.initial_version = verdict_protocol::ClusterVersion::V4;
-    }
-    let started = match Node::start_with(options(&shared, node), compatibility, environment).await {
+    let (mut compatibility, mut membership) = (Compatibility::default(), Membership::default());
+    compatibility.initial_version = plan.first_version;
+    (membership.strict_restart, membership.join) = (plan.is_strict, join_addresses(&shared, node));
+    let environment = environment(&shared, node, Arc::new(disk));
+    let started = match Node::start_member(options(&shared, node), compatibility, membership, environment).await {
         Ok(started) => started,
         Err(error) => return history.record(host, EventKind::StartFailed(with_causes(&error))),
     };
     history.record(host, EventKind::Started);
     // A damaged node must first be repaired by the others. Until then it is not part of a majority.
     let is_damaged = *shared.damaged_node.lock() == Some(node);
-    if !is_damaged {
+    if !is_damaged && !plan.is_strict {
         shared.timeline.set_serving(host, true);
     }
     let services = started.services().clone();
-    let ingress = Ingress { network: Arc::clone(&shared.network), node, failed };
+    let ingress = Ingress { network: Arc::clone(&shared.network), node, failed, multiplexes: plan.multiplexes };
     drop(tokio::spawn(serve(services, ingress)));
     record_status(&shared, node, &started, is_damaged).await;
 }
@@ -142,6 +170,12 @@ async fn serve(services: Services, ingress: Ingress) {
         .add_service(SessionsServer::new(FaultyService::new(services.sessions(), &ingress)))
         .add_service(BranchesServer::new(FaultyService::new(services.branches(), &ingress)))
         .add_service(OperatorServer::new(FaultyService::new(services.operator(), &ingress)))
+        .add_service(SagasServer::new(FaultyService::new(services.sagas(), &ingress)))
+        .add_service(MultiplexerServer::new(FaultyService::new(
+            multiplexer(services.clone(), Arc::new(Unmonitored)),
+            &ingress,
+        )))
+        .add_service(BackupsServer::new(services.backups()))
         .add_service(ClusterServer::new(services.cluster()))
         .add_service(PeerServer::new(FaultyService::new(services.peer(), &ingress)))
         .serve(SocketAddr::new(address_of(Host::Node(ingress.node)), NODE_PORT))
@@ -154,6 +188,7 @@ async fn serve(services: Services, ingress: Ingress) {
 async fn record_status(shared: &Shared, node: u64, started: &Node, mut is_damaged: bool) {
     let host = Host::Node(node);
     let mut status = started.status();
+    let (mut is_suspect, longest) = (shared.plan.is_strict, shared.log_observer.applied_at().into_keys().next_back());
     let (mut led, mut digested) = (None, 0);
     let mut purged = status.purged.map(|purged| purged.index);
     loop {
@@ -163,7 +198,15 @@ async fn record_status(shared: &Shared, node: u64, started: &Node, mut is_damage
             shared.timeline.set_serving(host, false);
             return;
         }
-        let is_repaired = is_damaged && status.waiting.is_none();
+        // A strict node waits for all others, and for the longest log: until then it is not part of a majority.
+        if is_suspect
+            && status.waiting.is_none()
+            && status.applied.is_some_and(|at| at.term == status.term && Some(at.index) >= longest)
+        {
+            is_suspect = false;
+            shared.timeline.set_serving(host, true);
+        }
+        let is_repaired = is_damaged && !is_suspect && status.waiting.is_none();
         // Later damage is for the next process.
         is_damaged &= !is_repaired;
         if is_repaired && shared.damaged_node.lock().take_if(|damaged| *damaged == node).is_some() {
@@ -181,6 +224,9 @@ async fn record_status(shared: &Shared, node: u64, started: &Node, mut is_damage
         if let Some(up_to) = status.purged.map(|purged| purged.index).filter(|up_to| Some(*up_to) != purged) {
             purged = Some(up_to);
             shared.history.record(host, EventKind::LogPurged { up_to });
+            if shared.disks[&node].sizes().into_iter().any(|(name, _)| name.contains("open-part-")) {
+                shared.history.record(host, EventKind::Reached(situations::WAITING_SECTION));
+            }
         }
         for up_to in [status.snapshot, status.applied].into_iter().flatten() {
             shared.log_observer.record_applied(node, up_to);
@@ -193,6 +239,7 @@ async fn record_status(shared: &Shared, node: u64, started: &Node, mut is_damage
                     .history
                     .record(host, EventKind::Digested { index: digest.index, sha256: hex::encode(digest.sha256) });
             }
+            started.services().set_join(join_addresses(shared, node));
             shared.coordinator_stats.lock().insert(node, started.coordinator_stats());
             if let Ok(changed) = timeout(STATS_EVERY, started.status_changed(&status)).await {
                 break changed;
@@ -250,11 +297,25 @@ pub(super) async fn client(shared: Arc<Shared>, client: usize) {
     if shared.plan.has_watcher && client == 0 {
         drop(tokio::spawn(watcher::watch(Arc::clone(&shared), Host::Client(client))));
     }
+    let _instance = (client == 0).then(|| xa_instance::attach(&shared, Host::Client(client)));
     workload::run_client(shared, client).await;
 }
 
 /// The machine of the operator.
 pub(super) async fn admin(shared: Arc<Shared>) {
+    let _instance = xa_instance::attach(&shared, Host::Admin);
+    if shared.restored.get().is_some() {
+        return std::future::pending().await;
+    }
+    if shared.plan.has_tenant || shared.plan.has_web_sagas {
+        drop(tokio::spawn(workload::tenants::create(Arc::clone(&shared))));
+    }
+    if shared.plan.has_web_sagas {
+        drop(tokio::spawn(web::run_sagas(Arc::clone(&shared))));
+    }
+    if shared.plan.loses_cluster {
+        drop(tokio::spawn(restore::take_backups(Arc::clone(&shared))));
+    }
     if shared.plan.upgrades {
         drop(tokio::spawn(workload::run_upgrade(Arc::clone(&shared))));
     }

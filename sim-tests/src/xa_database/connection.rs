@@ -3,6 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use rand::RngExt as _;
 use tokio::{
     sync::oneshot,
     time::{sleep, timeout},
@@ -47,7 +48,10 @@ impl Connection {
         name: BranchName,
         payload: Bytes,
     ) -> Result<(Voted, Bytes), NotAnswered> {
-        self.send(network, move |own| own.database.prepare(own.number, name, &payload)).await?
+        // It waits for a lock, and may still wait when its client has given up.
+        let waits = !self.database.is_reliable() && self.database.state().random.random_bool(0.01);
+        let wait = if waits { REPLY_TIMEOUT * 3 / 2 } else { Duration::ZERO };
+        self.send(network, wait, move |own| own.database.prepare(own.number, name, &payload)).await?
     }
 
     /// Ends a branch that was prepared on this connection.
@@ -73,19 +77,20 @@ impl Connection {
                 other => Err(NotAnswered::unavailable(format!("{name}: {other:?}"))),
             }
         };
-        self.send(network, finish).await?
+        self.send(network, Duration::ZERO, finish).await?
     }
 
     /// Sends a request. It is executed even if nobody waits for the reply any more.
     async fn send<T: Send + 'static>(
         self: &Arc<Self>,
         network: &SimNetwork,
+        wait: Duration,
         request: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, NotAnswered> {
         let (own, (reply, replied)) = (Arc::clone(self), oneshot::channel());
         let (there, back) = (self.database.draw_delay(), self.database.draw_delay());
         network.spawn_in_transit(async move {
-            sleep(there).await;
+            sleep(there + wait).await;
             let result = request(&own);
             sleep(back).await;
             drop(reply.send(result));
