@@ -155,7 +155,8 @@ async fn a_branch_that_an_operator_rolled_back_is_reported() {
     server.wait_for_disconnect(id).await;
     root.query_drop(format!("XA ROLLBACK {}", names[0].3)).await.unwrap();
     gate.open();
-    assert_eq!(committing.await.unwrap().unwrap().outcome, Outcome::Committed);
+    let error = committing.await.unwrap().unwrap_err();
+    assert!(error.is_heuristic() && error.to_string().contains("is COMMITTED"), "{error}");
     assert_eq!(reported_settlements(&gate.node).await, [(1, v1::Settlement::HeuristicRollback)]);
     assert_eq!(server.balances().await, [100, 100]);
 }
