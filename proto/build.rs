@@ -53,7 +53,11 @@ fn lists(message: &MessageDescriptor) -> Vec<(String, Vec<u32>)> {
         let inner = match field.kind() {
             Kind::Message(inner) => lists(&inner),
             Kind::String | Kind::Bytes => Vec::new(),
-            _ => continue,
+            _ => {
+                // No field has the number 0: it stands for the numbers of a list.
+                found.extend(field.is_list().then(|| (field.name().to_owned(), vec![field.number(), 0])));
+                continue;
+            }
         };
         found.extend((field.is_list() || field.is_map()).then(|| (field.name().to_owned(), vec![field.number()])));
         for (name, path) in inner {

@@ -16,6 +16,9 @@ use tonic::Status;
 /// The branches that a participant holds. There may be many, and each has an xid.
 const PREPARED: &str = "replies.recover.prepared";
 const XID_BYTES: u64 = 16;
+/// Ends the path of a list of numbers.
+const NUMBERS: u32 = 0;
+const MAX_NUMBERS: u64 = 65_536;
 
 /// Generated services construct their codec without arguments, so the bound belongs to the process.
 static MAX_ENTRIES: AtomicU64 = AtomicU64::new(4_096);
@@ -32,7 +35,11 @@ pub fn allow_entries(entries: u64) {
 pub fn decode<M: Message + Default + 'static>(bytes: Bytes) -> Result<M, Status> {
     let (usual, length) = (MAX_ENTRIES.load(Relaxed), bytes.len() as u64);
     for (name, path) in if length > usual { lists::<M>() } else { &[] } {
-        let limit = if *name == PREPARED { usual.max(length / XID_BYTES) } else { usual };
+        let limit = match path {
+            [.., NUMBERS] => usual.max(MAX_NUMBERS),
+            _ if *name == PREPARED => usual.max(length / XID_BYTES),
+            _ => usual,
+        };
         let count = count_entries(&bytes, path);
         if count > limit {
             return Err(Status::out_of_range(format!(
@@ -43,8 +50,7 @@ pub fn decode<M: Message + Default + 'static>(bytes: Bytes) -> Result<M, Status>
     M::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }
 
-/// The lists of messages or texts that a request has, each with its name and its path of field numbers. A list of numbers
-/// grows at most eightfold.
+/// The lists that a request has, each with its name and its path of field numbers.
 fn lists<M: 'static>() -> &'static [(&'static str, &'static [u32])] {
     include!(concat!(env!("OUT_DIR"), "/lists.rs"))
 }
@@ -52,6 +58,9 @@ fn lists<M: 'static>() -> &'static [(&'static str, &'static [u32])] {
 /// Counts the entries at `path`, up to the first malformed field, which the decoder will report.
 fn count_entries(mut bytes: &[u8], path: &[u32]) -> u64 {
     let Some((wanted, inner)) = path.split_first() else { return 1 };
+    if *wanted == NUMBERS {
+        return bytes.iter().filter(|byte| **byte < 0x80).count() as u64;
+    }
     let mut count = 0;
     while let Ok((number, kind)) = decode_key(&mut bytes) {
         let value = bytes;
@@ -61,6 +70,8 @@ fn count_entries(mut bytes: &[u8], path: &[u32]) -> u64 {
         let mut value = &value[..value.len() - bytes.len()];
         if number == *wanted && kind == WireType::LengthDelimited && decode_varint(&mut value).is_ok() {
             count += count_entries(value, inner);
+        } else if number == *wanted && inner == [NUMBERS] {
+            count += 1;
         }
     }
     count
@@ -80,6 +91,15 @@ mod tests {
         };
         assert!(is_read(v1::BranchId { xid: vec![7; 16].into(), number: 0 }));
         assert!(!is_read(v1::BranchId::default()));
+    }
+
+    #[test]
+    fn numbers_are_counted_whether_or_not_they_are_packed() {
+        for (count, is_read) in [(65_536, true), (65_537, false)] {
+            let packed = v1::UpgradeRequest { without: vec![300; count], note: None }.encode_to_vec();
+            let single = [packed[0] & !7, 1].repeat(count);
+            assert_eq!([packed, single].map(|it| decode::<v1::UpgradeRequest>(it.into()).is_ok()), [is_read; 2]);
+        }
     }
 
     #[test]

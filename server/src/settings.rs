@@ -170,7 +170,10 @@ pub fn from_toml(text: &str, base: &Settings) -> Result<Settings, String> {
     if text.len() > MAX_DOCUMENT {
         return Err(format!("the settings have {} bytes, and can have {MAX_DOCUMENT}", text.len()));
     }
-    let document: Document = toml::from_str(text).map_err(|error| error.to_string())?;
+    let document: Document = toml::from_str(text).map_err(|error| match error.message().contains("recursion") {
+        true => "the settings nest deeper than 80 levels".to_owned(),
+        false => error.to_string(),
+    })?;
     let mut settings = base.clone();
     for (name, value) in document.limits {
         let limit = Limit::from_name(&name).ok_or_else(|| {

@@ -316,13 +316,15 @@ impl ApiContext {
     }
 
     fn limits(&self) -> ClusterLimits {
+        let value = self.group.max_open_bytes() as u64;
         self.group.read(|ledger, _| {
             let limits = protocol::Limit::ALL.map(|limit| Limit {
                 name: limit.name().to_owned(),
                 value: ledger.rules().limit(limit),
                 used: ledger.used(limit),
             });
-            ClusterLimits { limits: limits.into() }
+            let bytes = Limit { name: "open_bytes".to_owned(), value, used: Some(ledger.open_bytes() as u64) };
+            ClusterLimits { limits: limits.into_iter().chain([bytes]).collect() }
         })
     }
 

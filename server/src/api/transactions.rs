@@ -103,7 +103,7 @@ impl LeaderCall for EnlistRequest {
         }
         // A participant enlists its own resource only.
         self.branches.iter().try_for_each(|branch| api.check_resource(&branch.resource))?;
-        api.check_length(xid, self.branches.len())?;
+        api.check_length(xid, self.branches.len()).map_err(|refusal| without_retry(refusal.into()))?;
         let branches = wire::new_branches(api, xid, self.branches).map_err(ApiError::Invalid)?;
         if let Some(refusal) = api.group.read(|ledger, _| internal::refusal_of_postdated(ledger, xid, branches.iter()))
         {
@@ -113,7 +113,8 @@ impl LeaderCall for EnlistRequest {
         let numbers: Vec<_> = branches.iter().map(|branch| branch.number).collect();
         let status = api
             .change(xid, internal::Request::Enlist { xid, branches, timeout_ms, tenant: api.tenant_for(xid) })
-            .await?;
+            .await
+            .map_err(without_retry)?;
         Ok(api.with_credentials(status, xid, numbers))
     }
 }
@@ -300,6 +301,16 @@ impl Call<'_> {
         let code = if refusal == Refusal::Fenced { ReasonCode::Fenced } else { ReasonCode::Limit };
         let reason = Reason::new(code, refusal.to_string());
         self.request(internal::Request::Rollback { xid, reason }).await.err().unwrap_or(refusal.into())
+    }
+}
+
+/// Waiting makes no room for further branches. A Commit needs no such code: its repeat gets the abort.
+fn without_retry(error: ApiError) -> ApiError {
+    match error {
+        ApiError::Refused(Refusal::Limit { what, limit }) if what == protocol::Limit::Branches.of() => {
+            ApiError::Invalid(format!("{what} are limited to {limit}: see limits.branches"))
+        }
+        other => other,
     }
 }
 

@@ -3,7 +3,6 @@
 use std::{
     fs,
     net::TcpStream,
-    process::{Command, Stdio},
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
@@ -13,7 +12,7 @@ use verdict_client::{
 };
 use verdict_proto::v1::{BeginRequest, transactions_client::TransactionsClient};
 
-use crate::support::{Cluster, free_addresses, stderr, stdout};
+use crate::support::{Cluster, NodeProcess, free_addresses, stderr, stdout};
 
 fn set_limits(cluster: &Cluster, node: u64, limits: &[&str]) {
     let output = cluster.run(node, &[&["cluster", "limits", "set"], limits].concat());
@@ -87,7 +86,7 @@ async fn an_operator_raises_a_full_limit_and_the_new_value_survives_a_restart_of
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_serves_although_idle_connections_exceed_its_limit_of_open_files() {
-    const OPEN_FILES: usize = 128;
+    const OPEN_FILES: u64 = 128;
     let folder = tempfile::tempdir().unwrap();
     let address = free_addresses(1).remove(0);
     let (config, log) = (folder.path().join("node.toml"), folder.path().join("node.log"));
@@ -96,16 +95,7 @@ async fn a_node_serves_although_idle_connections_exceed_its_limit_of_open_files(
         "cluster = \"test\"\nnode = 1\ndata = \"data\"\n[nodes]\n1 = \"{address}\"\n[log]\nsnapshot_every = 5\nkeep_entries = 1\n"
     );
     fs::write(&config, text).unwrap();
-    let limited = format!("ulimit -n {OPEN_FILES} && exec \"$0\" serve --config \"$1\"");
-    let mut node = Command::new("sh")
-        .args(["-c", &limited, env!("CARGO_BIN_EXE_verdict")])
-        .arg(&config)
-        .env("NO_COLOR", "1")
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(fs::File::create(&log).unwrap())
-        .spawn()
-        .unwrap();
+    let mut node = NodeProcess::start_with_open_files(&config, OPEN_FILES);
     let verdict = Verdict::new(Options::new([address.clone()])).unwrap().with_deadline(Duration::from_secs(5));
     let by = Instant::now() + Duration::from_secs(20);
     while !verdict.cluster_status().await.is_ok_and(|status| status.leader == Some(1)) {
@@ -117,9 +107,7 @@ async fn a_node_serves_although_idle_connections_exceed_its_limit_of_open_files(
         verdict.begin(Duration::from_secs(60)).await.unwrap();
     }
     let running = node.try_wait().unwrap().is_none();
-    node.kill().unwrap();
-    node.wait().unwrap();
-    drop(idle);
+    drop((node, idle));
     let log = fs::read_to_string(log).unwrap();
     assert!(running && log.contains("refused connections") && log.contains("open_files=128"), "{log}");
 }

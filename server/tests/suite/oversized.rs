@@ -62,7 +62,8 @@ async fn over_http_a_long_list_costs_little_and_an_error_quotes_little() {
     assert!(post(format!(r#"{{"commit": "{}"}}"#, "é".repeat(100_000))).contains("commit"));
 
     let branches = vec![serde_json::json!({"resource": "seats", "payload": MARK}); 257];
-    assert!(post(serde_json::json!({"branches": branches}).to_string()).contains("limited to 256"));
+    let refused = post(serde_json::json!({"branches": branches}).to_string());
+    assert!(refused.contains("limited to 256") && refused.contains("INVALID"), "{refused}");
     assert!(cluster.client().list(Default::default()).await.unwrap().transactions.is_empty());
     assert!(!is_logged(&cluster.data_folder(leader), MARK));
 }

@@ -24,6 +24,7 @@ async fn metrics_follow_an_unreadable_row_until_it_is_discarded_with_a_reason() 
     let numbers = || ["parked", "events", "published_total", "batch_seconds_count"].map(|name| relay.of_lane(name));
     relay.wait_for("one key is parked", || numbers() == [2.0, 0.0, 1.0, 1.0].map(Some)).await;
     assert_eq!((relay.metric("outbox_ready"), relay.of_lane("takeovers_total")), (Some(1.0), Some(0.0)));
+    assert!(stdout(&verdict(["doctor", "--relay", &relay.address]).output().unwrap()).contains("parked events: 2"));
 
     let parked: Value = serde_json::from_str(&stdout(&relay.run(&["outbox", "parked", "-o", "json"]))).unwrap();
     relay.run(&["outbox", "discard", parked[0]["id"].as_str().unwrap(), "--reason", "a test's order"]);

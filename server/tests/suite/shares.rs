@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use verdict_client::{Outcome, SagaStep, State, Xid, wire::ToWire as _};
 use verdict_proto::v1::{self, transactions_client::TransactionsClient};
 
-use crate::support::{Answer, Cluster, WebService, commit, http};
+use crate::support::{Answer, Cluster, WebService, commit, http, stdout};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -69,6 +69,7 @@ async fn the_long_sagas_of_one_tenant_leave_bytes_for_all_other_work() {
         reply.status == 200
     };
     assert!(is_taken(&shop, 60_000) && is_taken(&shop, 60_000) && is_taken(&bank, 10_000));
+    assert!(stdout(&cluster.run(1, &["doctor"])).contains("the limit open_bytes is nearly reached"));
     cluster.kill_nodes();
     cluster.start_nodes();
     for token in [&shop, &bank] {

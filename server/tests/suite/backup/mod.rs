@@ -183,8 +183,12 @@ async fn a_restore_overwrites_nothing_and_each_one_is_a_new_incarnation() {
     succeeded(&cluster.restore_as(NEW));
     fs::remove_dir_all(cluster.data_folder(NEW)).unwrap();
     let limited = ["-c", "ulimit -c 0; ulimit -f 32; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_verdict")];
-    let killed =
-        Command::new("sh").args(limited).args(["restore", &file, "--config"]).arg(cluster.config(NEW)).output();
+    let killed = Command::new("sh")
+        .env_clear()
+        .args(limited)
+        .args(["restore", &file, "--config"])
+        .arg(cluster.config(NEW))
+        .output();
     assert!(!killed.unwrap().status.success());
     assert!(fs::read_dir(cluster.data_folder(NEW)).is_ok_and(|files| files.count() > 0), "it has not begun");
     assert_refused(&verdict(["serve", "--config"]).arg(cluster.config(NEW)).output().unwrap(), "was interrupted");

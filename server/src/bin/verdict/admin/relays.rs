@@ -35,6 +35,11 @@ async fn check(address: &str) -> Result<Vec<(String, &'static str)>, Failure> {
     if value("verdict_outbox_ready ").ok_or("another program listens there")? < 1.0 {
         problems.push((format!("not ready: {}", get(address, "readyz").await?), "it tries again each second"));
     }
+    let lanes = metrics.lines().filter(|line| line.starts_with("verdict_outbox_parked{"));
+    let parked: f64 = lanes.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum();
+    if parked > 0.0 {
+        problems.push((format!("parked events: {parked}"), "`verdict outbox parked` shows why"));
+    }
     if let Some(count) = value("verdict_panics_total ").filter(|count| *count > 0.0) {
         problems.push((format!("a task panicked ({count} in all)"), PANIC_ADVICE));
     }

@@ -154,7 +154,11 @@ impl Summary {
             if used * 100 > limit.value * LIMIT_WARNING {
                 let (used, value) = (format_number(used), format_number(limit.value));
                 let what = format!("the limit {} is nearly reached: {used} of {value}", limit.name);
-                add(false, "/cluster", what, "`verdict cluster limits set` raises it");
+                let advice = match limit.name.as_str() {
+                    "open_bytes" => "raise limits.open_bytes in the configuration of each node",
+                    _ => "`verdict cluster limits set` raises it",
+                };
+                add(false, "/cluster", what, advice);
             }
         }
         findings.extend(self.resources.iter().flat_map(super::databases::findings));

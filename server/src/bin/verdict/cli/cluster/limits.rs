@@ -22,6 +22,7 @@ Limits:
   branches_per_resource  unsettled branches at one resource; USED is the highest number at any resource
   keys                   idempotency keys
   sessions               sessions
+  open_bytes             payloads and results of open transactions; set in the configuration of each node
 
 A limit may be set below the current use: nothing is removed, but nothing is added until the use has fallen.";
 
