@@ -137,6 +137,7 @@ class EndedByHand(unittest.TestCase):
                 yield from self.pay(library, client.transaction(), outcome)
                 with around_commit(client, self.by_hand(library.server, verb)):
                     self.assertEqual((yield self.order.commit()).outcome, outcome)
+                self.assertFalse(self.client.get(self.order.xid).heuristic)
 
             self.for_each(scenario, "psycopg", "asyncpg", "PyMySQL", "MySQL")
 
@@ -157,11 +158,24 @@ class EndedByHand(unittest.TestCase):
             end, lose_reply = self.by_hand(library.server, "ROLLBACK"), mock.Mock(side_effect=verdict.Unknown)
             with around_commit(client, end, lose_reply), self.assertRaises(verdict.Unknown):
                 yield self.order.commit()
-            wait_for("it is settled", self.recorded)
             with self.assertRaisesRegex(verdict.HeuristicOutcome, "HEURISTIC_ROLLBACK"):
                 yield self.order.commit()
 
-        self.for_each(scenario, "psycopg")
+        self.for_each(scenario, "psycopg", "PyMySQL")
+
+    def test_a_killed_session_hides_nothing(self):
+        with self.node.client() as client, contextlib.closing(self.postgres.connect()) as bank:
+            order = client.transaction()
+            order.enlist_database("bank", bank)
+            bank.execute("UPDATE account SET balance = 7 WHERE id = 2")
+
+            def interfere(request):
+                self.postgres.sql(f"SELECT pg_terminate_backend({bank.info.backend_pid}, 5000)")
+                self.by_hand(self.postgres, "ROLLBACK")(request)
+
+            with around_commit(client, interfere):
+                self.assertRaisesRegex(verdict.HeuristicOutcome, "HEURISTIC_ROLLBACK", order.commit)
+            self.assertTrue(client.get(order.xid).heuristic)
 
     def test_without_the_cluster_only_a_missing_branch_is_an_error(self):
         with self.node.client() as client, self.postgres.connect() as bank, self.mariadb.connect() as shop:

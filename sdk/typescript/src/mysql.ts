@@ -113,7 +113,7 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
   /** `execute` of `mysql2`, in the branch. */
   readonly execute: Connection["execute"];
   /** @internal */
-  doubt?: Doubt;
+  doubt: Doubt | undefined = undefined;
   readonly #guard: Guard<Connection>;
   /** "busy" while a statement of ours runs that ends or prepares the branch. "read-only" after that vote. */
   #state: "open" | "busy" | "read-only" | "prepared" | "released" = "open";
@@ -210,9 +210,8 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     try {
       await this.#xa(verb, state === "read-only" && verb === "COMMIT" ? " ONE PHASE" : "");
     } catch (error) {
-      // To end a branch that a session holds, one kills the session. Its owner sees only a lost connection.
-      if (state === "prepared") this.doubt = hasErrno(error, XAER_NOTA, ...XA_ROLLED_BACK) ? "missing" : "may be missing";
-      if (this.doubt === "missing") {
+      if (state === "prepared" && hasErrno(error, XAER_NOTA, ...XA_ROLLED_BACK)) {
+        this.doubt = "missing";
         const { rows } = await this.#send(`SELECT 1 FROM ${this.database}.verdict_branches WHERE (gtrid, bqual) = (${this.key})`);
         if (rows.length > 0) this.doubt = "committed";
       }

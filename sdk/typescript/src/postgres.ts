@@ -112,7 +112,7 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
   /** The connection, for Knex, Drizzle and other libraries. Their transactions become savepoints. */
   readonly connection: Connection;
   /** @internal */
-  doubt?: Doubt;
+  doubt: Doubt | undefined = undefined;
   readonly #guard: Guard<Connection>;
   /** "busy" while a statement of ours runs that ends or prepares the branch. "read-only" after that vote. */
   #state: "open" | "busy" | "read-only" | "prepared" | "released" = "open";

@@ -289,10 +289,14 @@ export class Transaction implements TransactionScope {
 
   /** Ends the branches that the client drives, and reports the prepared ones, so that the cluster need not call them. */
   async #settle(outcome: Outcome): Promise<void> {
-    const settled = this.#branches.map(async ({ number, credential, local, vote }) => {
+    const settled = this.#branches.map(async (branch) => {
+      const { number, credential, local, vote } = branch;
       const voted = await vote;
       if (!local || (voted?.vote !== "PREPARED" && !voted?.staysOpen)) return undefined;
       const settlement = await within(this.#voteTimeoutMs, local.settle(outcome), () => undefined);
+      if (settlement === "DONE") branch.settlement ??= settlement;
+      // Whoever has ended its session may have ended the branch too. Only the branches of databases have this field.
+      if (!settlement && !voted.staysOpen && "doubt" in local) local.doubt ??= "may be missing";
       return voted.staysOpen ? undefined : settlement && credential && { number, settlement, credential };
     });
     const branches = (await Promise.all(settled)).filter((branch) => branch !== undefined);

@@ -115,11 +115,14 @@ describe("a branch that was ended by hand", { timeout: 120_000 }, () => {
     }), /HEURISTIC_ROLLBACK/);
   });
 
-  test("a repeated commit reports what the cluster has found", async () => {
+  test("a commit whose session was given back, as after Unknown, waits for what the cluster finds", async () => {
     const order = client.transaction();
-    (await sell(order, "postgres", "ROLLBACK")).settle = async () => undefined;
-    await order.commit();
-    await recorded(order);
+    const session = await sell(order, "postgres", "ROLLBACK");
+    const settle = session.settle.bind(session);
+    session.settle = (outcome) => {
+      session.release();
+      return settle(outcome);
+    };
     await assert.rejects(order.commit(), /HEURISTIC_ROLLBACK/);
   });
 

@@ -56,7 +56,7 @@ class DatabaseBranch(ABC):
         self.error: Exception | None = None
         """What made the branch refuse."""
         self.is_missing = self.may_be_missing = False
-        """What a failed commit or rollback of the prepared branch has shown."""
+        """What is known of a prepared branch that its session could not end."""
         self.settlement = ""
         """How it has ended, if that was found out."""
         self._session, self._driver, self._calls = session, session.driver, calls
@@ -215,6 +215,7 @@ class DatabaseBranch(ABC):
     def settle(self, committed: bool) -> Steps[bool]:
         """Ends the branch as decided. Returns whether it was prepared, and the cluster need not settle it."""
         if not self._has_connection():
+            self.may_be_missing = self._is_prepared
             return False
         verb = "COMMIT" if committed else "ROLLBACK"
         if self._is_prepared:
@@ -235,8 +236,8 @@ class DatabaseBranch(ABC):
 
     def _record_failed_end(self, error: Exception, committed: bool) -> Steps[None]:
         self.is_missing = self._means_missing(error)
-        # To end a branch that a session holds, one kills the session. Its owner sees only a lost connection.
-        self.may_be_missing = self.is_missing or self.holds_connection
+        # Whoever has ended the session may have ended the branch too.
+        self.may_be_missing = True
         # The cluster has no record of a branch whose vote came after the abort.
         with contextlib.suppress(Exception):
             if self.is_missing and not committed and (yield from self._was_committed()):

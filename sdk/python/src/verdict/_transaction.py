@@ -306,7 +306,8 @@ def status(reply: Any) -> Status:
     known = decision(reply) if reply.outcome else None
     raw = {result.number: result.value for result in reply.results if result.value}
     results = {number: decode_result(value) for number, value in raw.items()}
-    return Status(uuid.UUID(bytes=reply.xid), _STATES[reply.state], known, results, raw, reply.results_dropped)
+    heuristic = any(each.settlement not in (0, _api.value("Settlement", "DONE")) for each in reply.branches)
+    return Status(uuid.UUID(bytes=reply.xid), _STATES[reply.state], known, results, raw, reply.results_dropped, heuristic)
 
 
 def decision(reply: Any) -> Decision:

@@ -94,6 +94,8 @@ class Status:
     """The exact bytes of the results."""
     results_dropped: bool = field(default=False, compare=False)
     """Whether steps have returned results that the cluster no longer keeps."""
+    heuristic: bool = field(default=False, compare=False)
+    """Whether a branch has ended against the decision, or may have. It can become true while the state is DECIDED."""
 
 
 class SagaStatus(Status):

@@ -202,7 +202,9 @@ final class Commit {
             if (branch.needsForget() && branch.resource.recovery != null) {
                 branch.resource.recovery.forgetOnceRecorded(branch.xid, branch.settlement());
             }
-            if (branch.isDoubtful() && settlements.get(branch.xid) == Settlement.SETTLEMENT_UNSPECIFIED) {
+            // Whoever has ended its session may have ended the branch too.
+            boolean mayHaveEnded = branch.isDoubtful() || branch.hasEvidence();
+            if (mayHaveEnded && settlements.get(branch.xid) == Settlement.SETTLEMENT_UNSPECIFIED) {
                 DoubtfulEnd doubt = new DoubtfulEnd(cluster, branch, decided,
                         found -> cluster.reportSettled(xid, describeSettled(decided, branch.xid.number(), found)));
                 settlements.put(branch.xid, Cluster.withoutInterrupt(doubt::resolve));

@@ -50,7 +50,8 @@ final class DoubtfulEnd {
             }
             // The agent has evidence. MariaDB lets it settle the branch only after this session has ended.
             branch.resource.disconnect();
-            return awaitRecorded(LIMIT).orElse(Settlement.HEURISTIC_HAZARD);
+            return awaitRecorded(LIMIT)
+                    .orElse(branch.isDoubtful() ? Settlement.HEURISTIC_HAZARD : Settlement.SETTLEMENT_UNSPECIFIED);
         }
         long by = System.nanoTime() + LIMIT.toNanos();
         int listed = 0;

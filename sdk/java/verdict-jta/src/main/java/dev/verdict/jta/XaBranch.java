@@ -200,6 +200,11 @@ final class XaBranch {
         return isDoubtful;
     }
 
+    /** Whether it was prepared in a database, whose agent can find out how it has ended. */
+    boolean hasEvidence() {
+        return refusal == null && resource.recovery == null;
+    }
+
     /** Whether an instance has had the time to presume the branch done, and the cluster does not rule that out. */
     boolean mayBePresumed() {
         return allowsPresumption && System.nanoTime() - preparedAt >= XaRecovery.BETWEEN_SCANS.toNanos();

@@ -237,6 +237,20 @@ class ServersTest extends ServersBase {
         assertBalance(105, database);
     }
 
+    @Test
+    void killedSessionHidesNoRollbackByHand() throws Exception {
+        begin();
+        add("bank", 5);
+        during("prepare", () -> {
+            DatabaseServer bank = SERVERS.get("bank");
+            bank.sql("SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
+                    + " WHERE query LIKE '%PREPARE TRANSACTION%' AND pid <> pg_backend_pid()");
+            bank.sql("ROLLBACK PREPARED '" + bank.sql("SELECT gid FROM pg_prepared_xacts").get(0) + "'");
+        });
+        assertTrue(assertThrows(Exception.class, manager::commit).getMessage().contains("HEURISTIC_ROLLBACK"));
+        assertBalance(100, "bank");
+    }
+
     /** The agent finds nothing prepared. Without valid evidence it would report a hazard. */
     @ParameterizedTest
     @ValueSource(strings = {"bank", "maria", "mysql"})
