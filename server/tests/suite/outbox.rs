@@ -281,7 +281,8 @@ async fn an_event_that_the_broker_refuses_holds_back_its_key_until_it_is_discard
     cluster
         .wait_for("it is refused again", |_| {
             let parked = shop.json(&["parked"]);
-            parked.as_array().unwrap().iter().all(|event| event["redrive"] == false)
+            // The list is empty while the events are on their way.
+            parked.as_array().unwrap().iter().filter(|event| event["redrive"] == false).count() == 2
         })
         .await;
     console.kill().unwrap();
