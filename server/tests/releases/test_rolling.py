@@ -181,7 +181,9 @@ class FromSecond(Rolling, unittest.TestCase):
                 if "snapshot" in meets:
                     # The release does not stop at a snapshot that it is sent, so the others do not let it join.
                     wait_for("a refusal", lambda: "supports only 4" in machine.log("node-3"))
-                    self.assertIn(f"version {CURRENT_VERSION}", cluster.call("Operator/ClusterStatus", at=3).not_serving)
+                    self.assertIn(
+                        f"version {CURRENT_VERSION}", cluster.call("Operator/ClusterStatus", at=3).not_serving
+                    )
                     self.assertNotIn("serving clients", machine.log("node-3")[logged:])
                 else:
                     self.assertGreater(cluster.running[3].wait(PATIENCE_SECONDS), 0)

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use mysql_async::{Opts, OptsBuilder, Pool, prelude::Queryable};
 use tokio::time::{Instant, sleep, timeout};
-use verdict_client::{BranchId, ClusterId, LogTime, Outcome, Settlement, Verdict, Xid, with_causes};
+use verdict_client::{BranchId, ClusterId, LogTime, Settlement, Verdict, Xid, with_causes};
 use verdict_participant::{
     ResourceManager,
     mysql::Database,

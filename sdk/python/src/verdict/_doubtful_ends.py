@@ -45,7 +45,10 @@ def check_ends(calls: Calls, xid: uuid.UUID, outcome: str, branches: list[Databa
     faults = [each for each in branches if each.settlement != "DONE" and (each.settlement or each.is_missing)]
     if not faults:
         return
-    ends = [f"branch {each.message.number} ({each.message.resource}) {_ENDS.get(each.settlement, _UNKNOWN_END)}" for each in faults]
+    ends = [
+        f"branch {each.message.number} ({each.message.resource}) {_ENDS.get(each.settlement, _UNKNOWN_END)}"
+        for each in faults
+    ]
     text = f"transaction {xid} was decided as {outcome}, but {'; '.join(ends)}"
     if any(each.settlement for each in faults):
         raise HeuristicOutcome(f"{text}: check the data, and do not run the work again")
