@@ -69,10 +69,7 @@ fn operation(route: &Route, input: Schema, output: &Schema, problem: &Schema) ->
         let properties = input.get("properties").and_then(Value::as_object).into_iter().flatten();
         parameters.extend(properties.map(|(name, schema)| {
             let description = schema.get("description").and_then(Value::as_str).unwrap_or_default();
-            let mut parameter = parameter("query", name, description, schema);
-            let required = input.get("required").and_then(Value::as_array);
-            parameter["required"] = required.is_some_and(|names| names.iter().any(|it| it == name)).into();
-            parameter
+            parameter("query", name, description, schema)
         }));
     } else {
         operation["requestBody"] = json!({"content": {"application/json": {"schema": input}}});
