@@ -295,7 +295,7 @@ export class Transaction implements TransactionScope {
       if (!local || (voted?.vote !== "PREPARED" && !voted?.staysOpen)) return undefined;
       const settlement = await within(this.#voteTimeoutMs, local.settle(outcome), () => undefined);
       if (settlement === "DONE") branch.settlement ??= settlement;
-      // Whoever has ended its session may have ended the branch too. Only the branches of databases have this field.
+      // After a lost session, the branch may have been ended by hand. Only the branches of databases have this field.
       if (!settlement && !voted.staysOpen && "doubt" in local) local.doubt ??= "may be missing";
       return voted.staysOpen ? undefined : settlement && credential && { number, settlement, credential };
     });

@@ -236,7 +236,7 @@ class DatabaseBranch(ABC):
 
     def _record_failed_end(self, error: Exception, committed: bool) -> Steps[None]:
         self.is_missing = self._means_missing(error)
-        # Whoever has ended the session may have ended the branch too.
+        # After a lost session, the branch may have been ended by hand.
         self.may_be_missing = True
         # The cluster has no record of a branch whose vote came after the abort.
         with contextlib.suppress(Exception):

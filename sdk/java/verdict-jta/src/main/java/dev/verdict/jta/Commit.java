@@ -202,7 +202,7 @@ final class Commit {
             if (branch.needsForget() && branch.resource.recovery != null) {
                 branch.resource.recovery.forgetOnceRecorded(branch.xid, branch.settlement());
             }
-            // Whoever has ended its session may have ended the branch too.
+            // After a lost session, the branch may have been ended by hand.
             boolean mayHaveEnded = branch.isDoubtful() || branch.hasEvidence();
             if (mayHaveEnded && settlements.get(branch.xid) == Settlement.SETTLEMENT_UNSPECIFIED) {
                 DoubtfulEnd doubt = new DoubtfulEnd(cluster, branch, decided,
