@@ -25,6 +25,12 @@ pub fn count_late_doubts(services: &crate::Services) -> usize {
     services.count_late_doubts()
 }
 
+/// How long the running operation of the log's disk has taken so far.
+#[must_use]
+pub fn disk_wait(services: &crate::Services) -> std::time::Duration {
+    services.disk_wait()
+}
+
 /// Limits the open requests to web services and to participants that use JSON over HTTP. Further ones wait.
 pub fn set_max_http_requests(services: &crate::Services, limit: usize) {
     services.set_max_http_requests(limit);

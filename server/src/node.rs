@@ -18,7 +18,9 @@ use crate::{
     cluster::{GrpcPeers, PeerClocks},
     environment::Environment,
     group::{
-        EventBuffer, Group, LedgerStateMachine, digests, init, joining, leadership, log_time, lost_nodes, propose,
+        EventBuffer, Group, LedgerStateMachine, digests,
+        hand_over::{self, Reach},
+        holds, init, joining, leadership, log_time, lost_nodes, propose,
     },
     participants::{Agents, Directory, Dispatcher, Streams, XaSweeps},
     tasks::Tasks,
@@ -132,9 +134,10 @@ impl Node {
         tasks.keep_running("confirming the leadership", (streams.clone(), replica.clone()), |(streams, replica)| {
             leadership::confirm(streams, replica)
         });
-        let parts = (Arc::clone(&group), Arc::clone(&peers), replica.clone());
-        tasks.keep_running("probing participants", parts, |(group, peers, replica)| {
-            leadership::hand_over_if_isolated(group, peers, replica)
+        tasks.keep_running("watching the disk", replica.clone(), hand_over::watch_disk);
+        let parts = (Arc::clone(&group), replica.clone(), options.log.heartbeat);
+        tasks.keep_running("listening for holds", parts, |(group, replica, heartbeat)| {
+            holds::check_listening(group, replica, heartbeat)
         });
         tasks.keep_running("following the clocks", Arc::clone(&group), log_time::follow_clocks);
         let parts = (Arc::clone(&group), Arc::clone(&clocks), options.node, roster);
@@ -152,9 +155,20 @@ impl Node {
         tasks.spawn(init::compare_settings(Arc::clone(&group), replica.clone(), settings, limits));
         tasks.spawn(propose::run(Arc::clone(&group), replica.clone()));
         let sweep_results = agents.clone().start_sweeps(&group, &replica, &mut random, &tasks);
+        let reach = Reach {
+            group: Arc::clone(&group),
+            peers: Arc::clone(&peers),
+            replica: replica.clone(),
+            streams: streams.clone(),
+            agents: agents.clone(),
+            sweeps: Arc::clone(&sweep_results),
+        };
+        tasks.keep_running("probing participants", reach.clone(), Reach::watch_calls);
+        tasks.keep_running("looking for streams", reach, Reach::watch_streams);
 
         let services = Services::new(ApiContext {
             calls: Semaphore::new(options.max_calls),
+            forwarded_holds: Semaphore::new(options.max_calls),
             tenant_calls: TenantCalls::default(),
             watchers: Arc::new(Semaphore::new(options.watch.watchers)),
             options,

@@ -104,7 +104,7 @@ pub struct DatabaseOptions {
 
 impl Default for DatabaseOptions {
     fn default() -> Self {
-        Self { sweep_every: Duration::from_secs(1), settle_after: Duration::from_secs(2), identity: None }
+        Self { sweep_every: Duration::from_millis(500), settle_after: Duration::from_secs(2), identity: None }
     }
 }
 

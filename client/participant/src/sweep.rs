@@ -51,6 +51,12 @@ pub trait Inquirer: Send + Sync {
         false
     }
 
+    /// Whether to ask now about a branch that waits for its outcome. Each sweep calls this for each such branch.
+    #[doc(hidden)]
+    fn is_urgent(&self, _: BranchId) -> bool {
+        false
+    }
+
     /// Settles a branch with [`settle`]. This must complete even if the future is dropped.
     ///
     /// # Errors
@@ -113,7 +119,8 @@ pub struct Sweep {
 struct TrackedBranch {
     first_seen: Instant,
     next_inquiry: Instant,
-    was_inquired: bool,
+    /// Whether the last inquiry had another result than "wait".
+    backs_off: bool,
     /// How many times in a row it could not apply its outcome.
     failures: u32,
 }
@@ -121,6 +128,7 @@ struct TrackedBranch {
 /// The result of asking about one branch.
 enum InquiryResult {
     Settled,
+    Wait(Duration),
     RetryAfter(Duration),
     NotSettled,
     Unreachable,
@@ -146,7 +154,7 @@ impl Sweep {
         let mut listing = manager.recover(self.limit);
         loop {
             if let Ok(listed) = timeout(self.options.sweep_every, &mut listing).await {
-                self.update(listed, inquirer);
+                self.update(listed);
                 return self.settle_due(inquirer).await;
             }
             self.settle_due(inquirer).await;
@@ -165,7 +173,7 @@ impl Sweep {
     }
 
     /// Updates the known branches with those that the manager listed. If it failed to list them, they stay as they are.
-    fn update(&mut self, listed: Result<Vec<BranchId>, NotAnswered>, inquirer: &dyn Inquirer) {
+    fn update(&mut self, listed: Result<Vec<BranchId>, NotAnswered>) {
         let resource = &self.resource;
         let listed: BTreeSet<BranchId> = match listed {
             Ok(listed) => listed.into_iter().collect(),
@@ -186,22 +194,22 @@ impl Sweep {
         self.prepared.retain(|branch, _| listed.contains(branch));
         let now = Instant::now();
         for branch in listed {
-            let prepared = self.prepared.entry(branch).or_insert_with(|| TrackedBranch {
+            self.prepared.entry(branch).or_insert_with(|| TrackedBranch {
                 first_seen: now,
                 next_inquiry: now + self.options.inquire_after,
-                was_inquired: false,
+                backs_off: false,
                 failures: 0,
             });
-            if !prepared.was_inquired && inquirer.is_left_over(branch) {
-                prepared.next_inquiry = now;
-            }
         }
     }
 
     /// Asks about the branches that are due, and settles them. Returns false if the cluster was unreachable.
     async fn settle_due(&mut self, inquirer: &dyn Inquirer) -> bool {
         let now = Instant::now();
-        let due = self.prepared.iter().filter(|(_, prepared)| prepared.next_inquiry <= now);
+        let due = self.prepared.iter().filter(|(branch, prepared)| {
+            !prepared.backs_off && (inquirer.is_left_over(**branch) || inquirer.is_urgent(**branch))
+                || prepared.next_inquiry <= now
+        });
         let due: Vec<_> = due.map(|(branch, prepared)| (*branch, now - prepared.first_seen)).collect();
         let sweep = &*self;
         let settle = async |(branch, held)| (branch, sweep.settle_one(inquirer, branch, held).await);
@@ -218,10 +226,12 @@ impl Sweep {
         drop(results);
         for (branch, result) in inquired {
             let Some(prepared) = self.prepared.get_mut(&branch) else { continue };
-            prepared.was_inquired = true;
+            prepared.backs_off = !matches!(result, InquiryResult::Wait(_));
             match result {
                 InquiryResult::Settled => drop(self.prepared.remove(&branch)),
-                InquiryResult::RetryAfter(pause) => prepared.next_inquiry = Instant::now() + inquirer.jitter(pause),
+                InquiryResult::Wait(pause) | InquiryResult::RetryAfter(pause) => {
+                    prepared.next_inquiry = Instant::now() + inquirer.jitter(pause)
+                }
                 InquiryResult::NotSettled => {
                     let sweeps = (1 << prepared.failures.min(3)).min(MAX_PAUSE_SWEEPS);
                     prepared.failures += 1;
@@ -248,7 +258,7 @@ impl Sweep {
         };
         let (stamp, outcome) = match instruction.await {
             Ok(None) => return later,
-            Ok(Some(Instruction::Wait { retry_after })) => return InquiryResult::RetryAfter(retry_after),
+            Ok(Some(Instruction::Wait { retry_after })) => return InquiryResult::Wait(retry_after),
             Ok(Some(Instruction::Commit(stamp))) => (stamp, Outcome::Committed),
             Ok(Some(Instruction::Rollback(stamp))) => (stamp, Outcome::Aborted),
             Err(error @ InquiryError::Unreachable(_)) => {

@@ -22,8 +22,10 @@ use tonic::{
 
 use super::{
     error::{CallError, ErrorClass, RefusalCode, classify},
+    holds::Holds,
     multiplexer::{Multiplexed, Multiplexer},
     options::{Backoff, Options, OptionsError},
+    probe::Health,
     routes::Routes,
     window::{Slot, Windows},
 };
@@ -40,7 +42,8 @@ pub(crate) struct Caller {
     backoff: Backoff,
     /// The value of the header `authorization`.
     authorization: Option<MetadataValue<Ascii>>,
-    state: Arc<Mutex<CallerState>>,
+    pub(super) state: Arc<Mutex<CallerState>>,
+    pub(super) holds: Holds,
     windows: Windows,
     multiplexer: Multiplexer,
 }
@@ -81,6 +84,7 @@ impl Caller {
             backoff,
             authorization,
             state,
+            holds: Holds::default(),
             windows: Windows::default(),
             multiplexer: Multiplexer::default(),
         })
@@ -94,6 +98,7 @@ impl Caller {
             backoff: self.backoff,
             authorization,
             state,
+            holds: Holds::default(),
             windows: Windows::default(),
             multiplexer: Multiplexer::default(),
         })
@@ -106,6 +111,7 @@ impl Caller {
             attempt_timeout: self.attempt_timeout.max(at_least),
             backoff: self.backoff,
             authorization,
+            holds: Holds::default(),
             windows: Windows::default(),
             multiplexer: Multiplexer::default(),
             state,
@@ -219,7 +225,7 @@ impl Caller {
         Ok(reply)
     }
 
-    fn timed_request<M>(&self, message: M, max_wait: Duration) -> Request<M> {
+    pub(super) fn timed_request<M>(&self, message: M, max_wait: Duration) -> Request<M> {
         let mut request = self.request(message);
         request.set_timeout(max_wait);
         request
@@ -242,14 +248,24 @@ impl Caller {
         let mut redirected = false;
         // An attempt without an answer may have been logged, even if later attempts are refused as overloaded.
         let mut only_overloaded = true;
+        let mut health = Health::Serving;
         loop {
             let now = Instant::now();
-            let (node, channel) = self.state().routes.pick(now);
+            let (node, channel) = self.pick(now);
             let left = deadline.saturating_sub(now - start);
             let attempt_timeout = self.attempt_timeout.saturating_mul(1 << (timed_out / node_count).min(8)).min(left);
             let max_wait = attempt_timeout.saturating_mul(MAX_ATTEMPT_TIMEOUTS).min(left);
             attempts += 1;
-            let reply = self.wait_for_reply(&node, attempt_timeout, max_wait, attempt(&node, channel, max_wait)).await;
+            // Not twice in a row: some calls are answered without a majority.
+            let needs_service = std::mem::replace(&mut health, Health::Serving) != Health::NotServing;
+            let reply = tokio::select! {
+                biased;
+                reply = self.wait_for_reply(&node, attempt_timeout, max_wait, attempt(&node, channel.clone(), max_wait)) => reply,
+                failed = self.until_failed(&node, &channel, needs_service) => {
+                    (health, pauses) = (failed, 0);
+                    None
+                }
+            };
             // The node applies the same timeout, and may report it just before ours fires.
             let is_late = matches!(&reply, Some(Err(status)) if status.code() == Code::DeadlineExceeded);
             timed_out += u32::from(is_late || reply.is_none() || now.elapsed() >= max_wait);
@@ -297,14 +313,15 @@ impl Caller {
                 None => {
                     only_overloaded = false;
                     let end = Instant::now();
-                    self.state().routes.record_no_answer(&node, end - attempt_timeout, end);
+                    let since = if health == Health::Serving { end - attempt_timeout } else { end };
+                    self.state().routes.record_no_answer(&node, since, end);
                     let waited = (end - now).as_millis();
                     (Duration::ZERO, Status::deadline_exceeded(format!("no answer within {waited} ms")))
                 }
             };
             redirected = false;
             pauses += 1;
-            let pause = self.pause(pauses).max(pause_at_least);
+            let pause = self.pause(pauses).saturating_sub(now.elapsed()).max(pause_at_least);
             let waited = start.elapsed();
             if waited + pause >= deadline {
                 if only_overloaded {
@@ -362,7 +379,7 @@ impl Caller {
         state.routes.move_on(node);
         let leader = leader.filter(|leader| *leader != node);
         state.routes.record_answer(node, leader, now);
-        leader.is_some_and(|leader| state.routes.pick(now).0 == leader)
+        leader.is_some_and(|leader| state.routes.pick().0 == leader)
     }
 
     /// A poisoned lock is harmless: the state only determines which node is tried next.

@@ -30,6 +30,7 @@ pub struct Verdict {
     pub(super) caller: Arc<Caller>,
     pub(super) deadline: Duration,
     clock: Arc<dyn Clock>,
+    pub(super) holds: bool,
 }
 
 impl Verdict {
@@ -39,13 +40,20 @@ impl Verdict {
     /// [`OptionsError`] if `options` name no node or an invalid address.
     pub fn new(options: Options) -> Result<Self, OptionsError> {
         let caller = Arc::new(Caller::new(&options)?);
-        Ok(Self { caller, deadline: options.deadline, clock: options.clock })
+        Ok(Self { caller, deadline: options.deadline, clock: options.clock, holds: true })
     }
 
     /// A clone whose calls have another deadline.
     #[must_use]
     pub fn with_deadline(&self, deadline: Duration) -> Self {
         Self { deadline, ..self.clone() }
+    }
+
+    /// A clone for transactions that another program goes on with after this one has ended. If their application dies,
+    /// prepared branches keep their locks for the server's `timeouts.grace` instead of `timeouts.hold`.
+    #[must_use]
+    pub fn without_holds(&self) -> Self {
+        Self { holds: false, ..self.clone() }
     }
 
     /// A client whose calls have this token. It shares the connections of this one.
@@ -67,7 +75,8 @@ impl Verdict {
     /// enlisted. This is the fastest way, and sufficient unless the transaction lives long (see [`Verdict::begin`]).
     #[must_use]
     pub fn transaction(&self) -> Transaction {
-        Transaction::new(self.clone(), self.new_xid(), false)
+        let xid = self.new_xid();
+        Transaction::new(self.clone(), if self.holds { xid.marked() } else { xid }, false)
     }
 
     /// A handle to a transaction that was started before, for example to repeat its commit or to roll it back after the
@@ -113,7 +122,7 @@ impl Verdict {
         key: Option<Key>,
         session: Option<&SessionRef>,
     ) -> Result<Option<TransactionStatus>, CallError> {
-        let (xid, has_key) = (transaction.xid(), key.is_some());
+        let (xid, has_key) = (transaction.xid, key.is_some());
         let request = v1::BeginRequest {
             xid: xid.to_wire(),
             timeout_ms: millis(timeout),
@@ -164,7 +173,7 @@ impl Verdict {
     ) -> Result<BTreeMap<BranchNumber, Credential>, CallError> {
         let numbers: Vec<_> = branches.iter().map(|branch| branch.number).collect();
         let branches = branches.into_iter().map(ToWire::to_wire).collect();
-        let request = v1::EnlistRequest { xid: transaction.xid().to_wire(), branches };
+        let request = v1::EnlistRequest { xid: transaction.xid.to_wire(), branches };
         let read = |reply| {
             check_acknowledged(&reply)?;
             let credentials = BTreeMap::from_iter(credentials(&reply)?);
@@ -182,7 +191,7 @@ impl Verdict {
         self.caller
             .call_multiplexed(transaction.commit_deadline(), request, &transaction.is_sent, |reply| {
                 let credentials = credentials(&reply)?;
-                Ok((decision(transaction.xid(), reply)?, credentials))
+                Ok((decision(transaction.xid, reply)?, credentials))
             })
             .await
     }

@@ -26,7 +26,8 @@ use tokio::{
 use verdict_types::{BranchId, BranchNumber, Outcome, Reason, Settlement, Vote};
 
 use super::{
-    CallError, Decision, Enlisted, Instruction, NotAnswered, RefusalCode, Settled, Transaction, Voted, with_causes,
+    CallError, Decision, Enlisted, Instruction, NotAnswered, RefusalCode, Settled, Transaction, Voted,
+    options::DEFAULT_DEADLINE, with_causes,
 };
 
 /// A branch that the client drives itself, in the database session that did its work. Pass it to
@@ -126,6 +127,8 @@ impl Drop for PendingVote {
     }
 }
 
+/// How long a branch may take to prepare, unless the application has set a time: the default of `timeouts.max_vote`.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause before the first retry of settling a branch. It doubles with each retry.
 const FIRST_SETTLE_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_SETTLE_PAUSE: Duration = Duration::from_secs(1);
@@ -252,7 +255,7 @@ impl Transaction {
     }
 
     pub(super) async fn commit_driven(&self) -> Result<Decision, CallError> {
-        let within = self.commit_deadline();
+        let within = Some(self.commit_deadline()).filter(|set| *set != DEFAULT_DEADLINE).unwrap_or(PREPARE_TIMEOUT);
         join_all(self.driven.iter().map(|(number, driven)| driven.prepare(self.branch(*number), within))).await;
         match self.send_commit().await {
             Ok(decision) => {

@@ -12,6 +12,8 @@ use verdict_types::LogTime;
 
 use crate::Connector;
 
+pub(super) const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
+
 /// The wall clock that gives transactions their start time, which is part of the xid. If it is far ahead of the
 /// cluster's clocks, transactions are refused with [`RefusalCode::Skewed`](crate::RefusalCode::Skewed).
 pub trait Clock: Send + Sync + fmt::Debug + 'static {
@@ -37,7 +39,8 @@ pub struct Options {
     /// long as it reaches one of them.
     pub nodes: Vec<String>,
     /// How long a call is retried before it fails with [`CallError::Unknown`](crate::CallError::Unknown). A commit may
-    /// take longer, by the transaction's vote timeout. Default: 10 seconds.
+    /// take longer, by the transaction's vote timeout. Default: 10 seconds. Unless one of the two is changed, a branch that
+    /// this client drives may take a minute to prepare.
     pub deadline: Duration,
     /// How long one attempt waits for its answer before another node is tried. While the node answers other calls, the
     /// attempt waits up to eight times as long. The timeout doubles each time all nodes have timed out. So a slow cluster
@@ -63,7 +66,7 @@ impl Options {
     pub fn new<S: Into<String>>(nodes: impl IntoIterator<Item = S>) -> Self {
         Self {
             nodes: nodes.into_iter().map(Into::into).collect(),
-            deadline: Duration::from_secs(10),
+            deadline: DEFAULT_DEADLINE,
             attempt_timeout: Duration::from_millis(500),
             connect_timeout: Duration::from_millis(300),
             backoff: Backoff { initial: Duration::from_millis(10), max: Duration::from_secs(1) },

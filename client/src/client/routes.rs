@@ -1,23 +1,22 @@
 //! Selects the node for each attempt.
 //!
 //! There is one connection for each node, opened on first use and shared by all calls. The leader is preferred once it
-//! is known. A node that leaves an attempt unanswered is suspected of being down for a while: it is then tried last,
+//! is known. A node that leaves an attempt unanswered is suspected until it answers a probe or a call: it is tried last,
 //! and is not preferred even if another node names it as the leader.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
-use super::options::{Options, OptionsError};
+use super::{
+    options::{Options, OptionsError},
+    probe::{Health, Probe},
+};
 use crate::{Connector, Server};
 
-/// How long a node is suspected. An election takes about as long, so the other nodes know the new leader by then.
+/// How often a suspected node is probed. An election takes about as long, so the other nodes know the new leader by then.
 const SUSPICION: Duration = Duration::from_secs(1);
-
-/// How many times [`SUSPICION`] can double for an address that is not configured and has never answered: this client
-/// may be unable to reach its network. The other nodes forward calls to the leader.
-const MAX_DOUBLINGS: u32 = 6;
 
 /// How many addresses are kept in addition to the configured ones. Only nodes that were added later are not configured.
 const MAX_LEARNT: usize = 16;
@@ -26,10 +25,11 @@ const MAX_LEARNT: usize = 16;
 struct Node {
     address: String,
     channel: Channel,
-    suspected_until: Option<Instant>,
+    suspected_at: Option<Instant>,
     last_answer: Option<Instant>,
-    /// Unanswered attempts since the last answer.
-    unanswered: u32,
+    /// When it is probed next, if it is suspected.
+    probe_at: Instant,
+    probe: Option<Probe>,
 }
 
 #[derive(Debug)]
@@ -63,7 +63,7 @@ impl Routes {
     fn node(&self, address: &str) -> Option<Node> {
         let address = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/').to_owned();
         let channel = self.connector.connect(&endpoint(&address, self.connect_timeout)?, Server::AnyNode);
-        Some(Node { address, channel, suspected_until: None, last_answer: None, unanswered: 0 })
+        Some(Node { address, channel, suspected_at: None, last_answer: None, probe_at: Instant::now(), probe: None })
     }
 
     /// The number of configured nodes, at least 1.
@@ -101,11 +101,11 @@ impl Routes {
     }
 
     /// The preferred node, or the next one after it that is not suspected.
-    pub(super) fn pick(&self, now: Instant) -> (String, Channel) {
+    pub(super) fn pick(&self) -> (String, Channel) {
         let order = (0..self.nodes.len()).map(|step| &self.nodes[(self.preferred + step) % self.nodes.len()]);
-        let node = order.clone().find(|node| !node.is_suspected(now)).unwrap_or_else(|| {
-            // All are suspected: take the one whose suspicion ends first.
-            order.min_by_key(|node| node.suspected_until).expect("there is at least one node")
+        let node = order.clone().find(|node| !node.is_suspected()).unwrap_or_else(|| {
+            // All are suspected: take the one that has failed first.
+            order.min_by_key(|node| node.suspected_at).expect("there is at least one node")
         });
         (node.address.clone(), node.channel.clone())
     }
@@ -115,11 +115,10 @@ impl Routes {
     pub(super) fn record_answer(&mut self, address: &str, leader: Option<&str>, now: Instant) {
         if let Some(index) = self.index(address) {
             self.nodes[index].last_answer = Some(now);
-            self.nodes[index].suspected_until = None;
-            self.nodes[index].unanswered = 0;
+            self.nodes[index].suspected_at = None;
         }
         if let Some(leader) = leader {
-            self.prefer(leader, now);
+            self.prefer(leader);
         }
     }
 
@@ -134,15 +133,44 @@ impl Routes {
     /// is the call that takes long.
     pub(super) fn record_no_answer(&mut self, address: &str, since: Instant, now: Instant) {
         let Some(index) = self.index(address) else { return };
-        let is_learnt = index >= self.configured;
         let node = &mut self.nodes[index];
-        if node.last_answer.is_some_and(|at| at > since) {
-            return;
+        if node.last_answer.is_none_or(|at| at <= since) {
+            (node.suspected_at, node.probe_at) = (Some(now), now + SUSPICION);
+            self.move_on(address);
         }
-        let doublings = if is_learnt && node.last_answer.is_none() { node.unanswered.min(MAX_DOUBLINGS) } else { 0 };
-        node.unanswered += 1;
-        node.suspected_until = Some(now + SUSPICION * (1 << doublings));
-        self.move_on(address);
+    }
+
+    /// The suspected nodes that are to be probed now.
+    pub(super) fn take_due_suspects(&mut self, now: Instant) -> Vec<(String, Channel)> {
+        let due = self.nodes.iter_mut().filter(|node| node.is_suspected() && node.probe_at <= now);
+        due.map(|node| {
+            node.probe_at = now + SUSPICION;
+            (node.address.clone(), node.channel.clone())
+        })
+        .collect()
+    }
+
+    pub(super) fn latest_probe(&mut self, address: &str) -> Option<&mut Option<Probe>> {
+        self.index(address).map(|index| &mut self.nodes[index].probe)
+    }
+
+    /// Returns the node's health: it is not silent if it has answered a call meanwhile.
+    pub(super) fn record_probe(&mut self, address: &str, health: Health, sent_at: Instant) -> Health {
+        let Some(node) = self.index(address).map(|index| &mut self.nodes[index]) else { return health };
+        if health == Health::Serving {
+            node.suspected_at = None;
+        }
+        if health == Health::Silent && node.last_answer > Some(sent_at) { Health::Serving } else { health }
+    }
+
+    /// Gives `channels` one further connection to each node, and no others.
+    pub(super) fn connect_to_all(&self, channels: &mut BTreeMap<String, Channel>) {
+        channels.retain(|address, _| self.index(address).is_some());
+        for Node { address, .. } in &self.nodes {
+            if !channels.contains_key(address) {
+                channels.extend(self.node(address).map(|node| (node.address, node.channel)));
+            }
+        }
     }
 
     /// Moves on to the next node if this one is preferred.
@@ -156,7 +184,7 @@ impl Routes {
         self.nodes.iter().position(|node| node.address == address)
     }
 
-    fn prefer(&mut self, address: &str, now: Instant) {
+    fn prefer(&mut self, address: &str) {
         let index = self.index(address).or_else(|| {
             let node = self.node(address)?;
             if self.nodes.len() < self.configured + MAX_LEARNT {
@@ -166,15 +194,15 @@ impl Routes {
             }
             Some(self.nodes.len() - 1)
         });
-        if let Some(index) = index.filter(|index| !self.nodes[*index].is_suspected(now)) {
+        if let Some(index) = index.filter(|index| !self.nodes[*index].is_suspected()) {
             self.preferred = index;
         }
     }
 }
 
 impl Node {
-    fn is_suspected(&self, now: Instant) -> bool {
-        self.suspected_until.is_some_and(|until| now < until)
+    fn is_suspected(&self) -> bool {
+        self.suspected_at.is_some()
     }
 }
 
@@ -200,19 +228,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_address_that_never_answers_is_tried_ever_less_often() {
-        let (reachable, unreachable) = ("127.0.0.1:1", "127.0.0.1:2");
-        let mut routes = Routes::new(&Options::new([reachable.to_owned()]), 0).expect("the address is well formed");
+    async fn a_leader_that_has_not_answered_gets_only_probes_until_one_succeeds() {
+        let (follower, leader) = ("127.0.0.1:1", "127.0.0.1:2");
+        let mut routes = Routes::new(&Options::new([follower, leader]), 0).expect("the addresses are well formed");
         let start = Instant::now();
-        let mut tried = 0;
-        for second in 0..300 {
+        routes.record_no_answer(leader, start, start);
+        for second in 1..300 {
             let now = start + Duration::from_secs(second);
-            routes.record_answer(reachable, Some(unreachable), now);
-            if routes.pick(now).0 == unreachable {
-                tried += 1;
-                routes.record_no_answer(unreachable, now, now);
-            }
+            routes.record_answer(follower, Some(leader), now);
+            assert_eq!(routes.pick().0, follower);
+            assert_eq!((routes.take_due_suspects(now).len(), routes.take_due_suspects(now).len()), (1, 0));
+            routes.record_probe(leader, Health::Silent, now);
         }
-        assert!((3..=12).contains(&tried), "tried {tried} times in five minutes");
+        routes.record_probe(leader, Health::Serving, start);
+        routes.record_answer(follower, Some(leader), start);
+        assert_eq!(routes.pick().0, leader);
     }
 }

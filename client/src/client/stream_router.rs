@@ -44,7 +44,7 @@ impl StreamRouter {
     /// The node to open a stream to: its address and the connection.
     #[must_use]
     pub fn next_node(&self) -> (String, Channel) {
-        self.caller.state().routes.pick(Instant::now())
+        self.caller.pick(Instant::now())
     }
 
     /// The request that opens the stream, with the token of the client.

@@ -11,7 +11,9 @@ use parking_lot::Mutex;
 use verdict_proto::v1;
 use verdict_types::{BranchId, BranchNumber, Credential, ResourceName, SessionRef, Xid};
 
-use super::{Branch, CallError, Decision, Enlisted, LocalBranch, RefusalCode, Verdict, Voted, local::DrivenBranch};
+use super::{
+    Branch, CallError, Decision, Enlisted, LocalBranch, RefusalCode, Verdict, Voted, holds::Hold, local::DrivenBranch,
+};
 use crate::{
     context::{ContextError, TransactionContext},
     wire::{ToWire, millis},
@@ -36,6 +38,7 @@ pub struct Transaction {
     session: Option<SessionRef>,
     /// The last branch number that was reserved for a call.
     last_call: Option<BranchNumber>,
+    hold: Hold,
 }
 
 impl Transaction {
@@ -44,6 +47,7 @@ impl Transaction {
 
     pub(super) fn new(verdict: Verdict, xid: Xid, is_sent: bool) -> Self {
         Self {
+            hold: Hold::new(Arc::clone(&verdict.caller), xid, verdict.holds && xid.is_marked()),
             verdict,
             xid,
             is_sent: AtomicBool::new(is_sent),
@@ -64,6 +68,7 @@ impl Transaction {
     /// The transaction's id, with which any process can look it up.
     #[must_use]
     pub fn xid(&self) -> Xid {
+        self.hold.hand_out();
         self.xid
     }
 
@@ -118,6 +123,7 @@ impl Transaction {
             return refused(RefusalCode::Mismatch, format!("there is already a different branch {number}"));
         }
         self.branches.insert(number, branch);
+        self.hold.start();
         Ok(BranchId { xid: self.xid, number })
     }
 
@@ -136,7 +142,7 @@ impl Transaction {
         if number > TransactionContext::MAX_STEP {
             return Err(used_up(ContextError::Step { step: number }));
         }
-        let context = TransactionContext::new(self.xid, number).map_err(used_up)?;
+        let context = TransactionContext::new(self.xid(), number).map_err(used_up)?;
         self.last_call = Some(number);
         Ok(context)
     }
@@ -162,6 +168,7 @@ impl Transaction {
     pub fn drive_locally(&mut self, number: BranchNumber, branch: Arc<dyn LocalBranch>) -> Result<(), CallError> {
         self.branch_mut(number)?;
         self.driven.insert(number, DrivenBranch::new(branch));
+        self.hold.drive(self.driven.len() == self.branches.len());
         Ok(())
     }
 
@@ -235,6 +242,7 @@ impl Transaction {
     ///   this client drives.
     pub async fn commit(&self) -> Result<Decision, CallError> {
         self.check_connections_are_free()?;
+        self.hold.start();
         if self.driven.is_empty() { self.send_commit().await } else { self.commit_driven().await }
     }
 
@@ -259,6 +267,7 @@ impl Transaction {
             session: self.session.clone().map(ToWire::to_wire),
         };
         let (decision, credentials) = self.verdict.commit(self, request).await?;
+        self.hold.end();
         self.credentials.lock().extend(credentials);
         Ok(decision)
     }
@@ -278,11 +287,19 @@ impl Transaction {
     /// Those of [`Transaction::commit`].
     pub async fn rollback(&self, reason: impl Into<String>) -> Result<Decision, CallError> {
         self.check_connections_are_free()?;
+        self.hold.end();
         if self.driven.is_empty() {
             self.verdict.rollback(self.xid, reason.into()).await
         } else {
             self.rollback_driven(reason.into()).await
         }
+    }
+
+    /// For a branch that this client will drive. Unlike [`Transaction::xid`], it does not start the holds.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn next_branch(&self) -> BranchId {
+        BranchId { xid: self.xid, number: self.next_number() }
     }
 
     /// The number of the next branch that [`Transaction::add`] adds.

@@ -20,7 +20,7 @@ use super::{
 use crate::wire::{FromWire as _, ToWire, WireError};
 
 /// The timeout for the next message. A node sends at least a mark every second.
-const EVENT_TIMEOUT: Duration = Duration::from_secs(3);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Which events to watch: those that match all filters that are set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

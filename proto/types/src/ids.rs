@@ -34,6 +34,8 @@ impl PartialOrd for Xid {
 const HOUR_MS: u64 = 3_600_000;
 /// Bytes 6 to 10 of a postdated xid. The low four bits of byte 7 are `n`, and it is postdated by 2^n hours.
 const POSTDATED: [u8; 5] = [0x7F, 0xE0, 0xAD, 0xA7, 0xED];
+/// Bytes 6 to 9 of a marked xid, without the low two bits, which stay random.
+const MARK: [u8; 4] = [0x7F, 0xD1, 0xB0, 0x1C];
 
 impl Xid {
     /// The largest group number.
@@ -109,6 +111,22 @@ impl Xid {
     #[must_use]
     pub fn begun_at(&self) -> LogTime {
         self.created_at().minus(if self.is_postdated() { HOUR_MS << (self.as_bytes()[7] & 0x0F) } else { 0 })
+    }
+
+    /// The same with a mark, by which its client promises to send holds while branches are prepared. 50 bits stay random.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn marked(self) -> Self {
+        let mut bytes = *self.as_bytes();
+        bytes[6..9].copy_from_slice(&MARK[..3]);
+        bytes[9] = MARK[3] | bytes[9] & 3;
+        Self(Uuid::from_bytes(bytes))
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_marked(&self) -> bool {
+        self.marked() == *self
     }
 
     /// The number of its group.

@@ -26,6 +26,7 @@ mod segment;
 mod slots;
 mod snapshot_store;
 mod spare;
+pub(crate) mod stopwatch;
 mod storage_error;
 mod tail;
 pub mod testing;

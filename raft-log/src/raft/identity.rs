@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::log_storage::{decode, encode};
 use super::types::LogId;
+use crate::files::stopwatch::Stopwatch;
 use crate::files::{Disk, FileId, Origin, SlotFile, StorageError};
 use crate::runtime;
 
@@ -84,6 +85,7 @@ pub(crate) struct IdentityFile {
     file: Arc<Mutex<Option<SlotFile>>>,
     record: Arc<Mutex<FolderRecord>>,
     id: Option<FileId>,
+    pub(crate) saving: Stopwatch,
 }
 
 impl IdentityFile {
@@ -95,7 +97,12 @@ impl IdentityFile {
             None => SlotFile::create(disk, FILE, Some(encode(&record)?))?,
         };
         let id = disk.file_id(FILE)?;
-        let this = Self { file: Arc::new(Mutex::new(Some(file))), record: Arc::new(Mutex::new(record)), id };
+        let this = Self {
+            file: Arc::new(Mutex::new(Some(file))),
+            record: Arc::new(Mutex::new(record)),
+            id,
+            saving: Stopwatch::default(),
+        };
         this.update_blocking(|record| record.file = record.file.or(id))?;
         Ok(this)
     }
@@ -141,10 +148,24 @@ impl IdentityFile {
         let mut record = self.record();
         change(&mut record);
         if record != self.record() {
-            file.as_mut().ok_or(StorageError::Closed)?.save(encode(&record)?)?;
+            self.save(&mut file, &record)?;
             *self.record.lock() = record;
         }
         Ok(())
+    }
+
+    /// Writes the same record again.
+    pub(crate) async fn rewrite(&self) -> io::Result<()> {
+        let this = self.clone();
+        runtime::spawn_blocking(move || this.save(&mut this.file.lock(), &this.record())).await?
+    }
+
+    fn save(&self, file: &mut Option<SlotFile>, record: &FolderRecord) -> io::Result<()> {
+        let (file, bytes) = (file.as_mut().ok_or(StorageError::Closed)?, encode(record)?);
+        self.saving.restart();
+        let saved = file.save(bytes);
+        self.saving.stop();
+        Ok(saved?)
     }
 
     /// Closes the file once a pending update is done.

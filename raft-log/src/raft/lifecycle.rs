@@ -154,6 +154,10 @@ impl<M: StateMachine> DynReplica for Lifecycle<M> {
         self.disconnects.try_send((peer, Instant::now())).ok();
     }
 
+    fn disk_wait(&self) -> Duration {
+        self.store.writer.disk_wait().max(self.folder.saving.elapsed())
+    }
+
     fn since_quorum_reply(&self) -> Option<Duration> {
         let metrics = self.running.get()?.raft.metrics();
         let last = metrics.borrow_watched().last_quorum_acked;

@@ -31,7 +31,7 @@ const VERSION: u8 = 1;
 /// The log and the vote. Clones share the same files.
 #[derive(Debug, Clone)]
 pub(crate) struct LogStorage {
-    writer: LogWriter,
+    pub(super) writer: LogWriter,
     state: Arc<Mutex<State>>,
 }
 

@@ -6,6 +6,7 @@ use openraft::raft::VoteRequest;
 use openraft_rt::watch::WatchReceiver;
 
 use super::lifecycle::Lifecycle;
+use super::replica::DynReplica as _;
 use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 use super::wire::{self, Extent, Fetch, FetchReply, ReadIndexReply, WireError};
@@ -55,6 +56,9 @@ pub(crate) async fn handle<M: StateMachine>(
         (MessageKind::Append, Some(running)) => {
             let (request, flushed) = wire::decode_append(&body).map_err(unreadable)?;
             upkeep::check_history(running, &request).await?;
+            if replica.disk_wait() > replica.options.election_max {
+                running.follow_unsaved(request.vote.leader_id.term, from);
+            }
             if let Some(flushed) = flushed {
                 replica.peer_logs.record(from, flushed);
             }

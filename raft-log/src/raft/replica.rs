@@ -37,6 +37,7 @@ pub(crate) trait DynReplica: Send + Sync {
     fn status(&self) -> Status;
     fn status_changed(&self, seen: u64) -> BoxFuture<'_, Status>;
     fn since_quorum_reply(&self) -> Option<Duration>;
+    fn disk_wait(&self) -> Duration;
     fn report_disconnect(&self, peer: NodeId);
     fn transfer_leadership(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<(), TransferError>>;
     fn handle_message(
@@ -122,6 +123,12 @@ impl Replica {
     #[must_use]
     pub fn since_quorum_reply(&self) -> Option<Duration> {
         self.inner.since_quorum_reply()
+    }
+
+    /// How long the running operation of the disk has taken so far. A running replica starts one at least every second.
+    #[must_use]
+    pub fn disk_wait(&self) -> Duration {
+        self.inner.disk_wait()
     }
 
     /// Reports that the connection over which a peer sends its heartbeats has ended. If that is the leader and it stays

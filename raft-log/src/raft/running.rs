@@ -51,6 +51,17 @@ impl<M: StateMachine> Running<M> {
         self.raft.shutdown().await.ok();
     }
 
+    /// Shows a newer leader in the status. Raft does so only after it has saved its vote, which a hanging disk prevents.
+    pub(crate) fn follow_unsaved(&self, term: u64, leader: NodeId) {
+        self.status_sender.send_if_modified(|known| {
+            let is_newer = known.term < term || known.term == term && known.leader.is_none();
+            let role = if known.role == Role::Learner { Role::Learner } else { Role::Follower };
+            is_newer
+                && known.stopped.is_none()
+                && known.update(Status { role, term, leader: Some(leader), ..known.clone() })
+        });
+    }
+
     /// The last entry that was applied here, also before a restart.
     pub(crate) fn applied(&self) -> Option<LogId> {
         self.folder.record().applied.max(self.progress.borrow_watched().applied)
@@ -193,7 +204,8 @@ pub(crate) async fn publish_status<M: StateMachine>(
             roster.set_logged(&logged);
         }
         let over = now.stopped.is_some();
-        status.send_if_modified(|known| known.stopped.is_none() && known.update(now));
+        status
+            .send_if_modified(|known| known.stopped.is_none() && (over || now.term >= known.term) && known.update(now));
         if over {
             return;
         }

@@ -14,7 +14,7 @@ use super::types::TypeConfig;
 use super::{hello, members, retired};
 use crate::MessageError;
 
-/// Each round costs a sync if entries were applied.
+/// Each round costs a sync. So an idle node notices a hanging disk too.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Ends with Raft.
@@ -27,7 +27,8 @@ pub(crate) async fn run<M: StateMachine>(running: &Running<M>) {
         if status.stopped.is_some() {
             return;
         }
-        if let Err(error) = record_applied(running).await {
+        let is_idle = running.folder.record().applied == running.applied();
+        if let Err(error) = if is_idle { running.folder.rewrite().await } else { record_applied(running).await } {
             return running.halt(with_causes(&error)).await;
         }
         if status.leads() {

@@ -42,6 +42,9 @@ pub enum Command {
     Abort { xid: Xid, reason: Reason },
     /// Aborts the transaction only if it is unknown.
     PresumeAbort { xid: Xid },
+    /// Aborts the transaction of a prepared branch whose application sends no holds, if it is unknown, or ACTIVE without this
+    /// branch. It needs cluster version 6 and an entry of its own.
+    AbortAbandoned { branch: BranchId },
     /// Records that branches have applied the outcome.
     Settled { items: Vec<SettledItem> },
     /// Opens a session for an instance of a client. If another instance had it, the epoch is incremented, and
@@ -94,7 +97,7 @@ impl Command {
                 Self::InitCluster { settings, .. } => settings.size(),
                 Self::Begin { .. } => Key::MAX_LEN + SessionName::MAX_LEN,
                 Self::OpenSession { .. } => SessionName::MAX_LEN,
-                Self::PresumeAbort { .. } | Self::RecordClockOffset { .. } => 0,
+                Self::PresumeAbort { .. } | Self::AbortAbandoned { .. } | Self::RecordClockOffset { .. } => 0,
                 Self::Enlist { branches, .. } => branches.iter().map(branch_size).sum::<usize>(),
                 Self::Prepare { branches, .. } => {
                     SessionName::MAX_LEN

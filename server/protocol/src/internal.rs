@@ -6,7 +6,9 @@ pub use crate::{
     coordinator::{Coordinator, Effect, Event, Reply, Request},
     formats::{codec::VersionedEntry, upgrade::apply_versioned},
     ledger::{
-        Applied, apply, refusal_of_new,
+        Applied,
+        aborting::needs_holds,
+        apply, refusal_of_new,
         tenants::{Owner, owner},
         usage::{bytes_beside, refusal_of_postdated},
     },

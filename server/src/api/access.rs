@@ -24,7 +24,7 @@ fn is_allowed(role: Role, method: &str) -> bool {
         "Transactions/Rollback" | "Sagas/Signal" => &[Client, Operator, Admin],
         "Transactions/Get" => &[Client, Participant, Reader, Operator, Admin],
         "Transactions/List" | "Transactions/Watch" | "Sagas/Find" => &[Client, Reader, Operator, Admin],
-        "Branches/Vote" | "Branches/ReportSettled" => &[Client, Participant, Admin],
+        "Branches/Vote" | "Branches/ReportSettled" | "Holds/Hold" => &[Client, Participant, Admin],
         "Branches/Inquire" => &[Participant, Admin],
         "Branches/Attach" | "XaBranches/ReportDoubt" => &[Client, Participant, Admin],
         "Operator/ClusterStatus" | "Cluster/GetVersion" => &[Client, Participant, Reader, Operator, Admin],

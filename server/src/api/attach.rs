@@ -19,7 +19,9 @@ use super::{
 };
 use crate::{
     millis, panics,
-    participants::{AttachError, AttachedStream, HEARTBEAT, MAX_SILENCE, MAX_STREAMS, NextStep, Violation},
+    participants::{
+        AttachError, AttachedStream, HEARTBEAT, MAX_SILENCE, MAX_STREAMS, NextStep, QUIET_AFTER, Violation,
+    },
 };
 
 const METHOD: &str = "Branches/Attach";
@@ -80,6 +82,7 @@ impl ApiContext {
                 return Err(ApiError::NotAllowed { caller: client.clone(), what });
             }
         }
+        self.streams.record_attempt();
         let is_elected = self.group.leader() == Some(self.options.node);
         if !(self.group.leads() || (is_elected && self.wait_until_leading().await)) {
             return Err(self.no_leader());
@@ -161,7 +164,7 @@ async fn exchange_frames(
     down: &mpsc::Sender<Result<Down, Status>>,
 ) -> StreamEnd {
     let mut received_at = Instant::now();
-    let mut heartbeat_at = received_at + HEARTBEAT;
+    let (mut heartbeat_at, mut is_quiet) = (received_at + HEARTBEAT, false);
     loop {
         let is_due = match stream.next_step() {
             NextStep::End => return StreamEnd::LostLeadership,
@@ -172,7 +175,7 @@ async fn exchange_frames(
             biased;
             frame = up.message() => match frame {
                 Ok(Some(frame)) => {
-                    received_at = Instant::now();
+                    (received_at, is_quiet) = (Instant::now(), false);
                     if let Err(violation) = stream.receive(frame) {
                         return StreamEnd::Violation(violation);
                     }
@@ -192,7 +195,12 @@ async fn exchange_frames(
             },
             () = stream.woken() => {}
             () = sleep_until(heartbeat_at), if !is_due => {}
-            () = sleep_until(received_at + MAX_SILENCE) => return StreamEnd::Silent,
+            () = sleep_until(received_at + if is_quiet { MAX_SILENCE } else { QUIET_AFTER }) => {
+                if std::mem::replace(&mut is_quiet, true) {
+                    return StreamEnd::Silent;
+                }
+                stream.set_quiet();
+            }
         }
     }
 }

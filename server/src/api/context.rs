@@ -16,6 +16,8 @@ use crate::{
 
 /// A node without contact to the others for this long may be the only one that does not go on. Elections are faster.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node is not ready while one operation of its disk takes longer.
+const DISK_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// What all services of a node share.
 #[derive(Debug)]
@@ -29,6 +31,7 @@ pub(crate) struct ApiContext {
     pub(crate) streams: Streams,
     /// One permit for each call that waits for another node, for a read barrier or for the history.
     pub(crate) calls: Semaphore,
+    pub(crate) forwarded_holds: Semaphore,
     pub(crate) tenant_calls: TenantCalls,
     pub(crate) events: Arc<EventBuffer>,
     /// One permit for each watcher.
@@ -95,6 +98,10 @@ impl ApiContext {
         if let Some(reason) = status.stopped.or(status.waiting) {
             return Some(reason);
         }
+        if self.disk_hangs() {
+            let seconds = self.replica.disk_wait().as_secs();
+            return Some(format!("the disk of this node hangs: a write to its data folder has waited for {seconds} s"));
+        }
         if self.readiness.is_expired_at(self.clocks.own_ms()) {
             return Some("the certificate of this node has expired: `verdict certs create` makes a new one".to_owned());
         }
@@ -113,6 +120,10 @@ impl ApiContext {
             None if self.group.leaderless_for().is_some_and(|span| span <= CONTACT_TIMEOUT) => None,
             None => Some("no leader is known: a majority of the nodes must be up and reach each other".to_owned()),
         }
+    }
+
+    pub(super) fn disk_hangs(&self) -> bool {
+        self.replica.disk_wait() >= DISK_TIMEOUT
     }
 
     /// Whether this node has lately heard from a majority if it is the leader, or else from the leader.

@@ -15,6 +15,7 @@ mod database_check;
 mod databases;
 mod error;
 mod expectations;
+mod holds;
 mod members;
 mod multiplexed;
 pub(crate) mod multiplexer;
@@ -35,13 +36,13 @@ mod watch;
 mod wire;
 mod xa_branches;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use verdict_proto::{
     peer::v1::peer_server::Peer,
     v1::{
         NodeVersion, branches_server::Branches, cluster_server::Cluster, databases_server::Databases,
-        operator_server::Operator, sessions_server::Sessions, transactions_server::Transactions,
+        holds_server::Holds, operator_server::Operator, sessions_server::Sessions, transactions_server::Transactions,
         xa_branches_server::XaBranches,
     },
 };
@@ -109,6 +110,15 @@ impl Services {
         self.0.group.set_max_open_bytes(limit);
     }
 
+    /// Sets how long an application with a prepared branch may send no hold while this node leads. The default is 1.5 s.
+    pub fn set_hold_timeout(&self, timeout: Duration) {
+        self.0.group.holds.set_timeout(timeout);
+    }
+
+    pub(crate) fn disk_wait(&self) -> Duration {
+        self.0.replica.disk_wait()
+    }
+
     pub(crate) fn coordinator_stats(&self) -> CoordinatorStats {
         self.0.group.read(|_, coordinator| coordinator.stats())
     }
@@ -164,6 +174,14 @@ impl Services {
     #[must_use]
     pub fn xa_branches(&self) -> impl XaBranches + use<> {
         xa_branches::Service(Arc::clone(&self.0))
+    }
+
+    /// For applications that prepare branches. Serve it on all nodes or on none. Without it, the branches of a dead
+    /// application wait for `timeouts.grace`.
+    #[must_use]
+    pub fn holds(&self) -> impl Holds + use<> {
+        self.0.group.holds.set_served();
+        holds::Service(Arc::clone(&self.0))
     }
 
     /// The cluster version, as far as this node has applied the log.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, future::join, stream};
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 use verdict_client::{Caller, Role};
@@ -16,10 +16,10 @@ use verdict_proto::{
     v1::{
         AdvanceRestoreRequest, BeginRequest, ChangeMembersRequest, ChangeSettingsRequest, CheckDatabaseRequest,
         CommitRequest, EnlistRequest, FindSagaRequest, ForgetRequest, GetLimitsRequest, GetRequest, GetRestoreRequest,
-        GetSettingsRequest, InquireRequest, ListAuditRequest, ListFrozenRequest, ListRequest, ListResourcesRequest,
-        OpenSessionRequest, ReportDoubtRequest, ReportSettledRequest, ResolveRequest, ResolveUnchangedRequest,
-        RetryRequest, RollbackRequest, RunSagaRequest, SagaRequest, SignalRequest, ThawRequest, TransferLeaderRequest,
-        UpgradeRequest, VoteRequest,
+        GetSettingsRequest, HoldRequest, InquireRequest, ListAuditRequest, ListFrozenRequest, ListRequest,
+        ListResourcesRequest, OpenSessionRequest, ReportDoubtRequest, ReportSettledRequest, ResolveRequest,
+        ResolveUnchangedRequest, RetryRequest, RollbackRequest, RunSagaRequest, SagaRequest, SignalRequest,
+        ThawRequest, TransferLeaderRequest, UpgradeRequest, VoteRequest,
     },
 };
 use verdict_raft_log::{MessageKind, NodeId};
@@ -29,7 +29,7 @@ use super::{
     context::ApiContext,
     routing::LeaderCall,
 };
-use crate::cluster::{ANY_NODE, MEMBER_STATE, REACHED, VERSION};
+use crate::cluster::{ANY_NODE, ATTEMPTS, MEMBER_STATE, REACHED, VERSION};
 
 /// Frames of one stream that are processed at a time.
 const MAX_CONCURRENT_FRAMES: usize = 64;
@@ -142,7 +142,7 @@ impl Peer for Service {
             None => None,
         };
         let caller = caller.as_ref();
-        if caller.is_none() && node.is_certified() && kind != REACHED && kind != MEMBER_STATE {
+        if caller.is_none() && node.is_certified() && ![REACHED, MEMBER_STATE, ATTEMPTS].contains(&kind) {
             return Err(Status::permission_denied("a forwarded call must name its caller"));
         }
         let api = &self.0;
@@ -180,7 +180,9 @@ impl Peer for Service {
             ReportDoubtRequest::KIND => api.answer_forwarded::<ReportDoubtRequest>(body, caller).await,
             CheckDatabaseRequest::KIND => api.answer_forwarded::<CheckDatabaseRequest>(body, caller).await,
             ThawRequest::KIND => api.answer_forwarded::<ThawRequest>(body, caller).await,
-            REACHED => api.answer_reached().await,
+            HoldRequest::KIND => api.answer_forwarded::<HoldRequest>(body, caller).await,
+            REACHED => api.answer_reached(!body.is_empty()).await,
+            ATTEMPTS => api.reply_to_node(&api.streams.attempts()),
             VERSION => api.reply_to_node(&api.node_version()),
             other => {
                 return Err(Status::unimplemented(format!(
@@ -194,8 +196,10 @@ impl Peer for Service {
 
 impl ApiContext {
     /// Replies which participants this node reaches. It need not lead.
-    async fn answer_reached(&self) -> ForwardReply {
-        let resources = self.group.dispatcher.reached_endpoints().await.into_iter().map(String::from).collect();
+    async fn answer_reached(&self, with_databases: bool) -> ForwardReply {
+        let databases = async { if with_databases { self.agents.reached().await } else { Vec::new() } };
+        let (endpoints, databases) = join(self.group.dispatcher.reached_endpoints(), databases).await;
+        let resources = endpoints.into_iter().chain(databases).map(String::from).collect();
         self.reply_to_node(&Reached { resources })
     }
 

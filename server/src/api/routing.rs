@@ -23,7 +23,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a waiting call is tried again, even if no change of the leadership was noticed.
 const RETRY_EVERY: Duration = Duration::from_millis(250);
 /// The methods whose small requests are answered on Raft's threads. Their work must not depend on the size of the ledger.
-const FREQUENT: [&str; 12] = [
+const FREQUENT: [&str; 13] = [
     "Transactions/Commit",
     "Branches/ReportSettled",
     "Transactions/Begin",
@@ -36,6 +36,7 @@ const FREQUENT: [&str; 12] = [
     "Sagas/Signal",
     "Branches/Vote",
     "Branches/Inquire",
+    "Holds/Hold",
 ];
 
 /// A call that only the leader answers.
@@ -136,7 +137,9 @@ impl ApiContext {
         call: C,
         caller: Option<&Caller>,
     ) -> Result<C::Reply, ApiError> {
-        let _permit = self.calls.try_acquire().map_err(|_| self.too_many_calls())?;
+        // Holds have room of their own: one that overload refuses could abort a healthy transaction.
+        let room = if C::METHOD == "Holds/Hold" { &self.forwarded_holds } else { &self.calls };
+        let _permit = room.try_acquire().map_err(|_| self.too_many_calls())?;
         let (body, version) = (call.encode_to_vec().into(), self.settings_version());
         let reply = tokio::select! {
             biased;

@@ -20,7 +20,7 @@ use super::{
 use crate::group::{BufferRead, EntryEvents};
 
 /// After this time without an event a watcher receives a mark. If that is missing, it has lost the connection.
-const MARK_EVERY: Duration = Duration::from_secs(1);
+const MARK_EVERY: Duration = Duration::from_millis(500);
 
 const METHOD: &str = "Transactions/Watch";
 
@@ -93,7 +93,7 @@ impl ApiContext {
             return Err(error);
         }
         let leader = self.group.leader().ok_or(ApiError::NoLeader)?;
-        if self.has_contact(leader) { Ok(()) } else { Err(ApiError::NoLeader) }
+        if self.has_contact(leader) && !self.disk_hangs() { Ok(()) } else { Err(ApiError::NoLeader) }
     }
 }
 

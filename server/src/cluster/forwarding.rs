@@ -1,10 +1,9 @@
 //! Calls of clients and questions that another node answers.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use prost::Message as _;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 use verdict_client::Caller;
@@ -17,6 +16,9 @@ use super::{GrpcPeers, routes::CallState};
 pub(crate) const REACHED: u32 = 100;
 /// How long a node may take to call its participants and reply.
 const REACHED_TIMEOUT: Duration = Duration::from_secs(2);
+/// The kind of a forwarded call that asks a node how often participants have tried to attach there.
+pub(crate) const ATTEMPTS: u32 = 112;
+const ATTEMPTS_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl GrpcPeers {
     /// Forwards a client's call to another node.
@@ -36,7 +38,8 @@ impl GrpcPeers {
         let reply =
             connections.bulk.forward(Message { caller, settings_version, ..self.message(to, kind, body) }).await;
         // A call may take long, so only an error counts against the address.
-        let has_failed = reply.as_ref().is_err_and(|status| status.code() != Code::Unimplemented);
+        let has_failed =
+            reply.as_ref().is_err_and(|status| !matches!(status.code(), Code::Unimplemented | Code::PermissionDenied));
         self.routes.record(
             to,
             &connections.address,
@@ -45,14 +48,25 @@ impl GrpcPeers {
         reply
     }
 
-    /// Asks the other nodes which participants they reach. Nodes that do not reply are left out.
-    pub(crate) async fn reached_participants(&self) -> Vec<(NodeId, Vec<String>)> {
+    /// Asks the other nodes which databases and endpoints they reach.
+    pub(crate) async fn reached_participants(&self) -> Vec<(NodeId, BTreeSet<String>)> {
+        let replies = self.ask_all::<Reached>(REACHED, Bytes::from_static(b"databases"), REACHED_TIMEOUT).await;
+        replies.into_iter().map(|(node, reached)| (node, reached.resources.into_iter().collect())).collect()
+    }
+
+    pub(crate) async fn attempts_to_attach(&self) -> Vec<(NodeId, u64)> {
+        self.ask_all(ATTEMPTS, Bytes::new(), ATTEMPTS_TIMEOUT).await
+    }
+
+    /// Nodes that do not reply are left out.
+    async fn ask_all<R: prost::Message + Default>(&self, kind: u32, body: Bytes, within: Duration) -> Vec<(NodeId, R)> {
+        let body = &body;
         let replies = self.nodes().map(|node| async move {
-            let reply = timeout(REACHED_TIMEOUT, self.forward(node, REACHED, Bytes::new(), None, 0)).await;
+            let reply = timeout(within, self.forward(node, kind, body.clone(), None, 0)).await;
             let Ok(Ok(ForwardReply { result: Some(forward_reply::Result::Reply(body)), .. })) = reply else {
                 return None;
             };
-            Some((node, Reached::decode(body).ok()?.resources))
+            Some((node, R::decode(body).ok()?))
         });
         join_all(replies).await.into_iter().flatten().collect()
     }

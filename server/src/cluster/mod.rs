@@ -10,7 +10,7 @@ mod versions;
 pub use self::peers::MAX_MESSAGE_BYTES;
 pub(crate) use self::{
     clocks::PeerClocks,
-    forwarding::REACHED,
+    forwarding::{ATTEMPTS, REACHED},
     members::{ANY_NODE, MEMBER_STATE},
     peers::GrpcPeers,
     versions::VERSION,

@@ -1,4 +1,4 @@
-//! Becoming leader, losing leadership, and handing it over.
+//! Becoming leader, and losing leadership.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -8,14 +8,10 @@ use verdict_protocol::{Settings, internal::Event};
 use verdict_raft_log::{NodeId, Replica};
 
 use super::Group;
-use crate::{cluster::GrpcPeers, participants::Streams};
+use crate::participants::Streams;
 
 /// How often a leader with participants' streams confirms with a majority that it still leads.
 const CONFIRM_EVERY: Duration = Duration::from_secs(1);
-/// How often a leader checks whether its participants reply. It acts after two failed checks.
-const CHECK_PARTICIPANTS_EVERY: Duration = Duration::from_secs(1);
-/// The shortest time between two questions to the other nodes which participants they reach.
-const ASK_PEERS_EVERY: Duration = Duration::from_secs(5);
 const RETRY_CONVERSION_AFTER: Duration = Duration::from_millis(50);
 
 /// Tells the group and the participants' streams about the leader. Never returns.
@@ -64,34 +60,6 @@ pub(crate) async fn confirm(streams: Streams, replica: Replica) {
     }
 }
 
-/// Hands the leadership over if this node leads but reaches no participant, and another node does. Never returns.
-///
-/// Otherwise all commits would be aborted. The other node has just reached participants, so it will not hand the
-/// leadership back at once.
-pub(crate) async fn hand_over_if_isolated(group: Arc<Group>, peers: Arc<GrpcPeers>, replica: Replica) {
-    let mut failed_before = false;
-    loop {
-        sleep(CHECK_PARTICIPANTS_EVERY).await;
-        let fails = group.leads() && group.dispatcher.reaches_nobody();
-        let failed_twice = mem::replace(&mut failed_before, fails) && fails;
-        if !failed_twice {
-            continue;
-        }
-        let best = peers.reached_participants().await.into_iter().max_by_key(|(_, resources)| resources.len());
-        // Checked last, because participants that have just come back are reached by this node as well.
-        if let Some((node, resources)) = best.filter(|(_, resources)| !resources.is_empty())
-            && group.dispatcher.reached_endpoints().await.is_empty()
-        {
-            let resources = resources.join(", ");
-            match replica.transfer_leadership(Some(node)).await {
-                Ok(()) => warn!(to = %node, resources, "handed the leadership over: this node reaches no participant"),
-                Err(error) => warn!(%error, to = %node, "could not hand the leadership over, will retry"),
-            }
-        }
-        sleep(ASK_PEERS_EVERY).await;
-    }
-}
-
 impl Group {
     /// Whether this node leads and its ledger has everything that was acknowledged before.
     pub(crate) fn leads(&self) -> bool {
@@ -127,6 +95,7 @@ impl Group {
 
     /// Stops the coordinator, and drops what was to be proposed.
     fn stop_leading(self: &Arc<Self>) {
+        self.holds.stop_listening();
         let mut state = self.lock();
         let dropped = mem::take(&mut state.proposals).len();
         state.congestion.remove(dropped);

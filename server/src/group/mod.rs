@@ -17,6 +17,8 @@ mod apply;
 pub(crate) mod digests;
 mod effects;
 mod event_buffer;
+pub(crate) mod hand_over;
+pub(crate) mod holds;
 pub(crate) mod init;
 pub(crate) mod joining;
 pub(crate) mod leadership;
@@ -62,6 +64,7 @@ pub(crate) struct Group {
     max_requests: usize,
     pub(crate) dispatcher: Dispatcher,
     pub(crate) digests: Arc<Digests>,
+    pub(crate) holds: holds::Holds,
     pub(crate) append_observer: Mutex<Option<Arc<dyn crate::AppendObserver>>>,
     clocks: Arc<PeerClocks>,
     /// There is something to propose.
@@ -133,6 +136,7 @@ impl Group {
             max_requests,
             dispatcher,
             digests: Arc::default(),
+            holds: holds::Holds::default(),
             append_observer: Mutex::default(),
             clocks,
             proposals_added: Notify::new(),

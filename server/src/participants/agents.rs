@@ -12,26 +12,28 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use futures_util::future::join_all;
 use parking_lot::Mutex;
-use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
-use tokio::time::{Instant, sleep};
+use rand::{SeedableRng as _, rngs::StdRng};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, warn};
-use verdict_client::{Instruction, with_causes};
+use verdict_client::with_causes;
 use verdict_participant::{
-    Inquirer, InquiryError, InquiryOptions, ResourceManager, Settle, Settled, Sweep, settle,
+    InquiryOptions, ResourceManager, Sweep,
     xa::{Agent, CheckResult, Severity, XaDatabase},
 };
 use verdict_protocol::{
-    self as protocol, BranchId, Outcome, ResourceName, Settlement, Xid,
-    internal::{Event, Reply, Request, ResourceKind},
+    BranchId, ResourceName,
+    internal::{Event, ResourceKind},
 };
 use verdict_raft_log::Replica;
 
+use super::{dispatcher::PROBE_TIMEOUT, inquirer::LocalInquirer};
 use crate::{
     environment::{Databases, Participants},
     group::Group,
-    millis,
     options::{DatabaseOptions, Options, ParticipantAddress},
+    panics::catch_in_driver,
     tasks::Tasks,
 };
 
@@ -39,8 +41,6 @@ use crate::{
 pub(super) const MAX_BRANCHES: usize = 10_000;
 /// Branches of one database that are looked up and settled at a time.
 const MAX_CONCURRENT: usize = 16;
-/// When a branch without an outcome is looked up again.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// How often a node that does not lead checks a database's identity, so that it knows it when it becomes leader.
 const PROBE_EVERY: Duration = Duration::from_secs(10);
 /// Prepared branches of one database that operators see.
@@ -79,6 +79,15 @@ impl Agents {
         self.0.iter().map(|(name, (agent, _))| (name.clone(), manager(agent))).collect()
     }
 
+    /// Calls all databases, and returns those that reply.
+    pub(crate) async fn reached(&self) -> Vec<ResourceName> {
+        let probes = self.0.iter().map(|(name, (agent, _))| async move {
+            matches!(timeout(PROBE_TIMEOUT, catch_in_driver(agent.database().probe())).await, Ok(Ok(_)))
+                .then(|| name.clone())
+        });
+        join_all(probes.collect::<Vec<_>>()).await.into_iter().flatten().collect()
+    }
+
     /// Starts the sweeps, and returns where they record their results.
     pub(crate) fn start_sweeps(
         self,
@@ -87,16 +96,11 @@ impl Agents {
         random: &mut StdRng,
         tasks: &Tasks,
     ) -> Arc<SweepResults> {
-        let results = Arc::new(SweepResults(Mutex::new(self.0.keys().map(|name| (name.clone(), None)).collect())));
+        let results = Arc::new(SweepResults::default());
         for (name, (agent, options)) in self.0 {
-            let random = Mutex::new(StdRng::from_rng(random));
-            let inquirer = LocalInquirer {
-                resource: name.clone(),
-                group: Arc::clone(group),
-                replica: replica.clone(),
-                random,
-                forgets: false,
-            };
+            results.remove(&name);
+            let (random, database) = (StdRng::from_rng(random), Arc::clone(agent.database()));
+            let inquirer = LocalInquirer::new(name.clone(), (group, replica), random, Some(database));
             let parts = (name, agent, options, Arc::new(inquirer), Arc::clone(&results));
             tasks.keep_running("the agent of a database", parts, |(name, agent, options, inquirer, results)| {
                 run_sweeps(name, agent, options, inquirer, results)
@@ -108,7 +112,11 @@ impl Agents {
 
 /// For each agent: the latest result of its sweep, while this node leads.
 #[derive(Debug, Default)]
-pub(crate) struct SweepResults(Mutex<BTreeMap<ResourceName, Option<SweepResult>>>);
+pub(crate) struct SweepResults {
+    results: Mutex<BTreeMap<ResourceName, Option<SweepResult>>>,
+    /// For each database: when the first sweep began that has not succeeded.
+    unread_since: Mutex<BTreeMap<ResourceName, Option<Instant>>>,
+}
 
 /// What the last sweep of a database found.
 #[derive(Clone, Debug)]
@@ -119,27 +127,50 @@ pub(crate) struct SweepResult {
     pub(crate) unconfirmed: Option<String>,
     /// The number of prepared branches.
     pub(crate) count: usize,
-    /// The oldest prepared branches, each with the time when it was first seen.
+    /// The oldest prepared branches, each with the time when it was prepared or first seen.
     pub(crate) prepared: Vec<(BranchId, Instant)>,
 }
 
 impl SweepResults {
     pub(crate) fn get(&self, resource: &ResourceName) -> Option<SweepResult> {
-        self.0.lock().get(resource).cloned().flatten()
+        self.results.lock().get(resource).cloned().flatten()
     }
 
     pub(crate) fn has_agent(&self, resource: &ResourceName) -> bool {
-        self.0.lock().contains_key(resource)
+        self.results.lock().contains_key(resource)
     }
 
-    pub(super) fn record(&self, resource: &ResourceName, sweep: &Sweep, unconfirmed: Option<String>) {
-        let (error, held) = (sweep.error().map(str::to_owned), sweep.held());
+    /// The databases whose sweeps fail or hang.
+    pub(crate) fn failing(&self) -> Vec<ResourceName> {
+        self.databases(|since| since.is_some_and(|since| since.elapsed() >= PROBE_TIMEOUT))
+    }
+
+    pub(crate) fn working(&self) -> Vec<ResourceName> {
+        self.databases(|since| since.is_none_or(|since| since.elapsed() < PROBE_TIMEOUT))
+    }
+
+    fn databases(&self, is_meant: impl Fn(Option<Instant>) -> bool) -> Vec<ResourceName> {
+        self.unread_since.lock().iter().filter(|(_, since)| is_meant(**since)).map(|(name, _)| name.clone()).collect()
+    }
+
+    pub(super) fn record(
+        &self,
+        resource: &ResourceName,
+        sweep: &Sweep,
+        inquirer: &LocalInquirer,
+        unconfirmed: Option<String>,
+    ) {
+        let prepared_at = |(branch, seen_at): (BranchId, Instant)| {
+            (branch, inquirer.unseen(branch).and_then(|unseen| seen_at.checked_sub(unseen)).unwrap_or(seen_at))
+        };
+        let (error, held) = (sweep.error().map(str::to_owned), sweep.held().map(prepared_at));
         let result = SweepResult { error, unconfirmed, count: held.len(), prepared: held.take(MAX_LISTED).collect() };
-        self.0.lock().insert(resource.clone(), Some(result));
+        self.results.lock().insert(resource.clone(), Some(result));
     }
 
     pub(super) fn remove(&self, resource: &ResourceName) {
-        self.0.lock().insert(resource.clone(), None);
+        self.results.lock().insert(resource.clone(), None);
+        self.unread_since.lock().remove(resource);
     }
 }
 
@@ -183,13 +214,18 @@ async fn run_sweeps(
             }
             agent.database().keep_evidence(group.keeps_evidence());
             let failed_before = sweep.error().is_some();
+            results.unread_since.lock().entry(name.clone()).or_default().get_or_insert_with(Instant::now);
             sweep.once(&*inquirer).await;
-            results.record(&name, &sweep, agent.unconfirmed_identity().map(|found| found.to_string()));
+            if sweep.error().is_none() {
+                results.unread_since.lock().insert(name.clone(), None);
+            }
+            results.record(&name, &sweep, &inquirer, agent.unconfirmed_identity().map(|found| found.to_string()));
             if failed_before && sweep.error().is_none() {
                 group.handle(Event::ParticipantConnected { resource: name.clone() });
             }
         } else {
             results.remove(&name);
+            sweep = new_sweep(name.clone(), Arc::clone(&agent) as _, &options);
             if Instant::now() >= probe_at {
                 if let Err(error) = agent.probe().await {
                     debug!(resource = %name, error = with_causes(&error), "could not read the database's identity");
@@ -197,7 +233,7 @@ async fn run_sweeps(
                 probe_at = Instant::now() + PROBE_EVERY;
             }
         }
-        sleep(inquirer.jitter(options.sweep_every)).await;
+        sleep(inquirer.finish_sweep(&sweep, options.sweep_every)).await;
     }
 }
 
@@ -213,82 +249,5 @@ fn log_findings(name: &ResourceName, findings: Vec<CheckResult>) {
                 error!(resource = %name, setting, value, advice, "a database setting makes two-phase commit unsafe");
             }
         }
-    }
-}
-
-/// Answers the sweep's questions from this node's own ledger instead of with a call to the cluster.
-pub(super) struct LocalInquirer {
-    pub(super) resource: ResourceName,
-    pub(super) group: Arc<Group>,
-    pub(super) replica: Replica,
-    pub(super) random: Mutex<StdRng>,
-    /// Whether the resource has no record of ended branches, so that a second outcome would find nothing.
-    pub(super) forgets: bool,
-}
-
-#[tonic::async_trait]
-impl Inquirer for LocalInquirer {
-    async fn inquire(&self, branch: BranchId, held: Duration) -> Result<Instruction, InquiryError> {
-        let unreachable = |text: &str| InquiryError::Unreachable(text.to_owned());
-        let is_awaited = |ledger: &protocol::Ledger, _: &_| {
-            let open = ledger.transaction(branch.xid).filter(|_| ledger.outcome(branch.xid).is_some());
-            open.and_then(|open| open.branches.get(&branch.number)).is_some_and(protocol::Branch::awaits_settling)
-        };
-        // The coordinator sends this outcome, and needs the first answer.
-        if self.forgets && self.group.read(is_awaited) {
-            return Ok(Instruction::Wait { retry_after: RETRY_AFTER });
-        }
-        // A node that is no longer leader must not answer "wait".
-        if self.group.read(|ledger, _| ledger.instruction(branch)) == protocol::Instruction::Wait {
-            self.replica.read_barrier().await.map_err(|error| InquiryError::Unreachable(error.to_string()))?;
-        }
-        let order = match self.group.request(Request::Inquire { branch, held_ms: millis(held) }).await.ok() {
-            Some(Reply::Instruction { order, .. }) => order,
-            Some(Reply::Refused(refusal)) => return Err(InquiryError::Refused(refusal.to_string())),
-            Some(_) => return Err(unreachable("the leadership was lost")),
-            None => return Err(unreachable("this node has too many calls")),
-        };
-        let stamp = self.group.stamp().ok_or_else(|| unreachable("the cluster is not initialized"))?;
-        Ok(match order {
-            protocol::Instruction::Wait => Instruction::Wait { retry_after: RETRY_AFTER },
-            protocol::Instruction::Commit(_) => Instruction::Commit(stamp),
-            protocol::Instruction::Rollback(_) | protocol::Instruction::RollbackUnlisted => {
-                Instruction::Rollback(stamp)
-            }
-        })
-    }
-
-    async fn is_decided(&self, xid: Xid) -> Result<bool, InquiryError> {
-        Ok(self.group.read(|ledger, _| ledger.outcome(xid).is_some()))
-    }
-
-    fn is_left_over(&self, branch: BranchId) -> bool {
-        self.group.read(|ledger, _| ledger.is_left_over(branch))
-    }
-
-    async fn settle(
-        &self,
-        manager: &Arc<dyn ResourceManager>,
-        request: Settle,
-        outcome: Outcome,
-    ) -> Result<Settled, String> {
-        let BranchId { xid, number } = request.branch;
-        let settled = settle(&**manager, request, outcome).await.map_err(|error| with_causes(&error))?;
-        let lacks_evidence = |ledger: &protocol::Ledger, _: &_| {
-            let branch = ledger.transaction(xid).and_then(|open| open.branches.get(&number));
-            branch.is_some_and(|branch| {
-                branch.resource == self.resource && branch.awaits_settling() && branch.payload.is_empty()
-            })
-        };
-        // The coordinator would ask again when the branch is gone, and could not prove how it has ended.
-        if outcome == Outcome::Committed && settled.settlement == Settlement::Done && self.group.read(lacks_evidence) {
-            drop(self.group.request(Request::ReportSettled { xid, branches: vec![(number, Settlement::Done)] }).await);
-        }
-        Ok(settled)
-    }
-
-    /// Returns between half of the pause and all of it.
-    fn jitter(&self, pause: Duration) -> Duration {
-        pause.mul_f64(self.random.lock().random_range(0.5..=1.0))
     }
 }

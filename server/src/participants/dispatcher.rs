@@ -15,7 +15,7 @@ use super::{
 use crate::{group::Group, panics::catch_in_driver, tasks::Tasks};
 
 /// The time for a participant to show that this node reaches it.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Calls to participants. Each is a task of its own, which returns an event for every attempt.
 #[derive(Debug)]

@@ -15,6 +15,7 @@ mod call;
 mod contacts;
 mod directory;
 mod dispatcher;
+mod inquirer;
 mod message;
 mod request_slots;
 mod streams;
@@ -27,7 +28,9 @@ pub(crate) use self::{
     directory::Directory,
     dispatcher::Dispatcher,
     message::Message,
-    streams::{AttachError, AttachedStream, HEARTBEAT, MAX_SILENCE, MAX_STREAMS, NextStep, Streams, Violation},
+    streams::{
+        AttachError, AttachedStream, HEARTBEAT, MAX_SILENCE, MAX_STREAMS, NextStep, QUIET_AFTER, Streams, Violation,
+    },
     survey::{Survey, keep_only_at},
     xa::XaSweeps,
 };

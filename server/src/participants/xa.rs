@@ -13,14 +13,11 @@ use std::{
 use parking_lot::Mutex;
 use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
-use verdict_participant::{Inquirer as _, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
+use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
 use verdict_protocol::{BranchId, Conclusion, ReasonCode, ResourceName, Settlement, internal::ResourceKind};
 use verdict_raft_log::Replica;
 
-use super::{
-    Streams, SweepResults,
-    agents::{LocalInquirer, new_sweep},
-};
+use super::{Streams, SweepResults, agents::new_sweep, inquirer::LocalInquirer};
 use crate::{DatabaseOptions, group::Group, panics};
 
 /// An instance whose driver hangs delays the next sweep by at most this time.
@@ -95,23 +92,17 @@ impl XaSweeps {
         }
         let options = DatabaseOptions::default();
         let mut sweep = new_sweep(name.clone(), streams.participant(name.clone()), &options);
-        let random = Mutex::new(StdRng::seed_from_u64(group.now().as_millis()));
-        let inquirer = LocalInquirer {
-            resource: name.clone(),
-            group: Arc::clone(&group),
-            replica: replica.clone(),
-            random,
-            forgets: true,
-        };
+        let random = StdRng::seed_from_u64(group.now().as_millis());
+        let inquirer = LocalInquirer::new(name.clone(), (&group, replica), random, None);
         streams.tasks.spawn(async move {
             while sweeps.is_still_needed(&group, &name) {
                 if group.leads() {
                     drop(timeout(SWEEP_TIMEOUT, panics::catch(sweep.once(&inquirer))).await);
-                    results.record(&name, &sweep, None);
+                    results.record(&name, &sweep, &inquirer, None);
                 } else {
                     results.remove(&name);
                 }
-                sleep(inquirer.jitter(options.sweep_every)).await;
+                sleep(inquirer.finish_sweep(&sweep, options.sweep_every)).await;
             }
             results.remove(&name);
         });

@@ -32,7 +32,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after the cluster has refused the stream. Somebody has to change a configuration first.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 
-/// The timeout for opening a stream. It doubles with each failure, up to [`MAX_OPEN_TIMEOUT`].
+/// The timeout for opening a stream. It doubles each time that it passes, up to [`MAX_OPEN_TIMEOUT`].
 const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_OPEN_TIMEOUT: Duration = Duration::from_secs(4);
 /// The pause between attempts stops growing after this many failures, so that participants reconnect soon after an
@@ -104,11 +104,12 @@ struct AttachmentTask {
 impl AttachmentTask {
     async fn run(self) {
         let router = self.verdict.stream_router();
-        let (mut failures, mut redirected) = (0, false);
+        let (mut failures, mut timeouts, mut redirected) = (0, 0, false);
         loop {
             let started = Instant::now();
+            let mut silent_since = started;
             let (node, channel) = router.next_node();
-            let open_timeout = OPEN_TIMEOUT.saturating_mul(1 << failures.min(16)).min(MAX_OPEN_TIMEOUT);
+            let open_timeout = OPEN_TIMEOUT.saturating_mul(1 << timeouts.min(16)).min(MAX_OPEN_TIMEOUT);
             let error = match ParticipantStream::open(&self.dispatcher, &router, channel, open_timeout).await {
                 Ok((stream, number)) => {
                     router.stream_opened(&node);
@@ -119,12 +120,16 @@ impl AttachmentTask {
                         end = stream.run(&self.shutdown) => end,
                         never = router.follow_members() => match never {},
                     };
+                    (timeouts, silent_since) = (0, Instant::now());
                     match end {
                         StreamEnd::Shutdown => return,
                         StreamEnd::Broken(error) => error,
                     }
                 }
-                Err(error) => error,
+                Err(error) => {
+                    timeouts += u32::from(started.elapsed() >= open_timeout);
+                    error
+                }
             };
             self.set_status(StreamStatus::Detached { why: format!("{node}: {}", error.message()) });
             if self.shutdown.is_closed() {
@@ -133,7 +138,7 @@ impl AttachmentTask {
             if started.elapsed() >= STABLE_AFTER {
                 failures = 0;
             }
-            let pause = match router.stream_failed(&node, started, &error) {
+            let pause = match router.stream_failed(&node, silent_since, &error) {
                 StreamRetry::Now if !std::mem::replace(&mut redirected, true) => continue,
                 StreamRetry::Now => Duration::ZERO,
                 StreamRetry::After(pause) => pause,

@@ -53,7 +53,7 @@ struct SweepTimes {
 /// Time limit of one call, including the wait for a connection.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A session that has held a prepared branch for this long is considered hung, and killed.
-const HUNG_AFTER: Duration = Duration::from_secs(2);
+const HUNG_AFTER: Duration = Duration::from_millis(1_500);
 /// A killed session disappears within milliseconds, unless the server is busy.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -386,6 +386,15 @@ impl XaDatabase for Database {
         with_timeout(async {
             let (mut connection, _) = self.working_connection().await?;
             Ok(self.recover(&mut connection, name.cluster).await?.contains(&name.branch))
+        })
+        .await
+    }
+
+    async fn prepared_for(&self, name: BranchName) -> Result<Option<Duration>, NotAnswered> {
+        with_timeout(async {
+            let (mut connection, table) = self.working_connection().await?;
+            let holder = table.holder(&mut connection, &XaName::new(&self.resource, name)).await;
+            Ok(holder.map_err(|error| unavailable("can't read the branch's age", error))?.map(|holder| holder.held))
         })
         .await
     }

@@ -82,7 +82,7 @@ impl XaSession {
         transaction: &mut Transaction,
         access: AccessMode,
     ) -> Result<Self, MysqlError> {
-        let branch = BranchId { xid: transaction.xid(), number: transaction.next_number() };
+        let branch = transaction.next_branch();
         let name = BranchName { cluster: database.cluster, branch };
         let xa_name = XaName::new(database.resource(), name);
         let begin = match access {

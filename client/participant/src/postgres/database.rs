@@ -126,6 +126,16 @@ impl XaDatabase for Database {
         self.ask(what, async |client| is_prepared(client, Gid(name)).await).await
     }
 
+    async fn prepared_for(&self, name: BranchName) -> Result<Option<Duration>, NotAnswered> {
+        let gid = Gid(name);
+        let age = format!(
+            "SELECT (extract(epoch FROM now() - prepared) * 1000)::int8 FROM pg_prepared_xacts WHERE gid = '{gid}'"
+        );
+        let rows =
+            self.ask(|| format!("can't read the age of {gid}"), async |client| query_rows(client, &age).await).await?;
+        Ok(rows.first().and_then(|row| row.get(0)?.parse().ok()).map(Duration::from_millis))
+    }
+
     async fn finish(&self, name: BranchName, outcome: Outcome, _: &[u8]) -> Result<Finished, NotAnswered> {
         self.ask(|| finish_failed(Gid(name), outcome), async |client| finish_prepared(client, Gid(name), outcome).await)
             .await

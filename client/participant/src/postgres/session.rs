@@ -125,8 +125,7 @@ impl From<tokio_postgres::Error> for Obstacle {
 
 impl XaSession {
     pub(super) async fn begin(database: &Postgres, transaction: &mut Transaction) -> Result<Self, PostgresError> {
-        let connection =
-            Self::begin_block(database, BranchId { xid: transaction.xid(), number: transaction.next_number() }).await?;
+        let connection = Self::begin_block(database, transaction.next_branch()).await?;
         let branch = transaction.add(database.resource.clone(), Bytes::new()).map_err(PostgresError::Enlist)?;
         let gid = Gid(BranchName { cluster: database.cluster, branch });
         let state = Mutex::new(BranchState { connection, stage: BranchStage::Open });

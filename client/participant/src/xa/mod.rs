@@ -16,7 +16,7 @@ mod cluster;
 mod location;
 mod settlement;
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
@@ -187,6 +187,14 @@ pub trait XaDatabase: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// [`NotAnswered`] if that can't be read.
     async fn is_prepared(&self, name: BranchName) -> Result<bool, NotAnswered>;
+
+    /// How long the branch has been prepared, by the database's own clock. `None` if it cannot tell.
+    ///
+    /// # Errors
+    /// [`NotAnswered`] if that can't be read.
+    async fn prepared_for(&self, _name: BranchName) -> Result<Option<Duration>, NotAnswered> {
+        Ok(None)
+    }
 
     /// Commits or rolls back a prepared branch, durably. `evidence` is the branch's payload, or comes from the list of
     /// prepared branches, or is empty. It may be malformed.

@@ -14,6 +14,7 @@ use crate::files::batch::{MAX_BATCH, MAX_BODY, Record};
 use crate::files::log_files::LogFiles;
 use crate::files::marks::MAX_MARK;
 use crate::files::slots::MAX_VALUE;
+use crate::files::stopwatch::Stopwatch;
 use crate::files::storage_error::StorageError;
 use crate::files::tail::Tail;
 
@@ -43,6 +44,7 @@ pub(super) struct Shared {
     tail: Mutex<Tail>,
     failure: Mutex<Option<StorageError>>,
     room: Semaphore,
+    pub(super) step: Stopwatch,
 }
 
 impl Shared {
@@ -89,7 +91,7 @@ impl LogWriter {
         }
         let tail = Mutex::new(Tail::new(&files.log.records(), options.tail_bytes));
         let room = Semaphore::new(options.queue_bytes as usize);
-        let shared = Arc::new(Shared { tail, failure: Mutex::new(None), room });
+        let shared = Arc::new(Shared { tail, failure: Mutex::new(None), room, step: Stopwatch::default() });
         let (queue, receiver) = mpsc::channel(options.queue.max(1));
         spawn(how, Worker::new(files, shared.clone(), options.batch_bytes), receiver)?;
         Ok(Self { queue, shared, queue_bytes: options.queue_bytes })
@@ -98,6 +100,10 @@ impl LogWriter {
     /// The indices of all records in the log, including those that are not durable yet.
     pub fn records(&self) -> Range<u64> {
         self.shared.tail().log()
+    }
+
+    pub(crate) fn disk_wait(&self) -> std::time::Duration {
+        self.shared.step.elapsed()
     }
 
     /// The error that stopped the writer, if any.

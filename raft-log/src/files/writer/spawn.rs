@@ -61,7 +61,7 @@ fn run_on_thread(mut worker: Worker, mut queue: mpsc::Receiver<Op>) {
     while let Some(op) = queue.blocking_recv() {
         worker.enqueue(op);
         worker.enqueue_all(&mut queue);
-        while worker.step().is_some() {
+        while worker.timed_step().is_some() {
             worker.enqueue_all(&mut queue);
         }
         maker.maintain(&mut worker);
@@ -116,7 +116,7 @@ async fn run_as_task(mut worker: Worker, mut queue: mpsc::Receiver<Op>, write: D
     while let Some(op) = queue.recv().await {
         worker.enqueue(op);
         worker.enqueue_all(&mut queue);
-        while let Some(next) = worker.step() {
+        while let Some(next) = worker.timed_step() {
             let pause = match next {
                 Step::Write => write,
                 Step::Sync => sync(),

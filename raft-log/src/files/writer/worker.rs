@@ -102,8 +102,18 @@ impl Worker {
         }
     }
 
+    /// As [`Self::step`]. The time runs until the next step, because a simulated disk takes its time in between.
+    pub(super) fn timed_step(&mut self) -> Option<Step> {
+        self.shared.step.restart();
+        let next = self.step();
+        if next.is_none() {
+            self.shared.step.stop();
+        }
+        next
+    }
+
     /// Performs one step and returns what the next one will do; `None` if there is nothing left to do.
-    pub(super) fn step(&mut self) -> Option<Step> {
+    fn step(&mut self) -> Option<Step> {
         let Some(files) = &mut self.files else {
             self.pending.drain(..).for_each(|op| reject(op, &self.shared, &StorageError::Closed));
             return None;

@@ -124,6 +124,7 @@ fn place(command: Command) -> Place {
         Command::AdvanceRestore { stage, note, summary } => {
             return Place::Operation(Operation::AdvanceRestore { stage, note, summary });
         }
+        Command::AbortAbandoned { branch } => return Place::Operation(Operation::AbortAbandoned(branch)),
         Command::Thaw(thaw) => return Place::Operation(Operation::Thaw(thaw)),
         Command::SetVersion { note, configured } => return Place::SetVersion(SetVersion { note, configured }),
         Command::Remark { .. } => return Place::Remarks,
@@ -165,6 +166,7 @@ fn read_operation(operation: Operation) -> Command {
             Command::Resolve { xid, resolution, note, force, seen: Some(seen) }
         }
         Operation::AdvanceRestore { stage, note, summary } => Command::AdvanceRestore { stage, note, summary },
+        Operation::AbortAbandoned(branch) => Command::AbortAbandoned { branch },
         Operation::Thaw(thaw) => Command::Thaw(thaw),
     }
 }

@@ -4,9 +4,11 @@
 //!   1 · see format1
 //!   4 · postcard(at, commands)
 //!   5 · postcard(at, commands, optional SetVersion, optional Operation, remarks)
+//!   6 · as 5, with further operations
 //! ```
 //!
-//! Postcard stores fields and variants by position, so these types never change. Released programs use them under the same
+//! Postcard stores fields and variants by position, so only `Operation` can change, at its end.
+//! Released programs use them under the same
 //! names. The product only converts them, in [`codec`](super::codec).
 
 use std::collections::BTreeMap;
@@ -112,9 +114,22 @@ pub enum Command {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Operation {
-    Resolve { xid: Xid, resolution: Resolution, note: OperatorNote, force: bool, seen: Fingerprint },
-    AdvanceRestore { stage: RestoreStage, note: OperatorNote, summary: String },
+    Resolve {
+        xid: Xid,
+        resolution: Resolution,
+        note: OperatorNote,
+        force: bool,
+        seen: Fingerprint,
+    },
+    AdvanceRestore {
+        stage: RestoreStage,
+        note: OperatorNote,
+        summary: String,
+    },
     Thaw(Thaw),
+    /// Needs cluster version 6.
+    #[doc(hidden)]
+    AbortAbandoned(BranchId),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,6 +5,7 @@
 //! nothing by itself: it makes the leader propose an `Abort`, and the order of the log determines which command comes
 //! first.
 
+pub(crate) mod aborting;
 pub(crate) mod audit;
 pub(crate) mod bucket;
 pub(crate) mod clocks;
@@ -226,6 +227,7 @@ impl Ledger {
                 let reason = Reason::new(ReasonCode::Presumed, self.version.presumed_text());
                 self.abort(*xid, Input::PresumeAbort, reason, changes)
             }
+            Command::AbortAbandoned { branch } => self.abort_abandoned(*branch, changes),
             Command::Settled { items } => {
                 for item in items {
                     if next_action(self.txn_state(item.branch.xid), Input::Settle) == Action::RecordSettlement {
@@ -260,16 +262,6 @@ impl Ledger {
             Command::SetVersion { .. } => Ok(()),
             // Remarks and `keep_aborted` have taken effect before the first command.
             Command::Remark { .. } => Ok(()),
-        }
-    }
-
-    fn abort(&mut self, xid: Xid, input: Input, reason: Reason, changes: &mut Vec<Change>) -> Answer {
-        match next_action(self.txn_state(xid), input) {
-            Action::Abort => {
-                self.decide(xid, Outcome::Aborted, Some(reason), changes);
-                Ok(())
-            }
-            other => other.into_answer(),
         }
     }
 

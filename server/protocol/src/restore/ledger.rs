@@ -200,7 +200,9 @@ impl Ledger {
             | Command::PresumeAbort { xid }
             | Command::Resolve { xid, .. }
             | Command::Forget { xid, .. } => self.is_held(*xid),
-            Command::Vote { branch, .. } | Command::Conclude { branch, .. } => self.is_held(branch.xid),
+            Command::Vote { branch, .. } | Command::Conclude { branch, .. } | Command::AbortAbandoned { branch } => {
+                self.is_held(branch.xid)
+            }
             Command::Settled { items } => items.iter().any(|item| self.is_held(item.branch.xid)),
             Command::OpenSession { .. } => self.awaits_stage(RestoreStage::Released),
             Command::InitCluster { .. }

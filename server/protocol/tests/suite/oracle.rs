@@ -166,7 +166,11 @@ impl Oracle {
             | Command::Audit { .. }
             | Command::RecordClockOffset { .. } => return,
             Command::Submit { .. } => panic!("this model has no sagas"),
-            Command::AdvanceRestore { .. } | Command::Thaw(_) | Command::SetVersion { .. } | Command::Remark { .. } => {
+            Command::AbortAbandoned { .. }
+            | Command::AdvanceRestore { .. }
+            | Command::Thaw(_)
+            | Command::SetVersion { .. }
+            | Command::Remark { .. } => {
                 panic!("this model has only the commands of cluster version 4")
             }
             Command::Begin { xid, .. }
@@ -199,6 +203,7 @@ impl Oracle {
             | Command::RecordClockOffset { .. }
             | Command::AdvanceRestore { .. }
             | Command::Thaw(_)
+            | Command::AbortAbandoned { .. }
             | Command::SetVersion { .. }
             | Command::Remark { .. } => {}
             Command::Begin { key, session, .. } => {

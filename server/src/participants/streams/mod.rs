@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Calls wait for a resource, not for a stream: of several streams, one that has credit takes the next call. So a slow
-//! or silent stream delays only what was sent on it. Nothing is sent twice and nothing is stored here: if a stream
+//! or silent stream delays only what was sent on it. Only a listing is sent twice, and nothing is stored here: if a stream
 //! ends, its calls fail, and the coordinator calls again.
 //!
 //! Only the leader accepts streams; other nodes answer with the leader's address. A node ends its streams when it loses
@@ -28,9 +28,11 @@ use verdict_protocol::ResourceName;
 use self::{participant::StreamParticipant, registry::Registry};
 use crate::tasks::Tasks;
 
-/// How often each side sends a frame, if only an empty one.
-pub(crate) const HEARTBEAT: Duration = Duration::from_secs(1);
-/// A stream without a frame for this long is ended: four heartbeats.
+/// How often each side sends a frame, if only an empty one. A participant looks for another leader after four are missing.
+pub(crate) const HEARTBEAT: Duration = Duration::from_millis(400);
+/// A stream without a frame for this long is *quiet*: other streams of its resources take the calls.
+pub(crate) const QUIET_AFTER: Duration = Duration::from_millis(800);
+/// A stream without a frame for this long is ended.
 pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(4);
 
 /// Streams of one node at a time, with those that have not sent a hello yet.
@@ -137,6 +139,20 @@ impl Streams {
         self.lock().check_attached(resource).map_err(|error| error.to_string())
     }
 
+    pub(crate) fn record_attempt(&self) {
+        self.lock().attempts += 1;
+    }
+
+    /// How often participants have tried to attach at this node.
+    pub(crate) fn attempts(&self) -> u64 {
+        self.lock().attempts
+    }
+
+    /// Whether some resource needs a stream, and all streams are quiet or missing.
+    pub(crate) fn misses_all(&self) -> bool {
+        self.lock().misses_all()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.lock().is_empty()
     }
@@ -197,6 +213,11 @@ impl AttachedStream {
     /// Returns the next frame to send. An empty one is a heartbeat.
     pub(crate) fn next_frame(&self) -> Down {
         self.streams.lock().next_frame(self.id)
+    }
+
+    /// Lasts until its next frame.
+    pub(crate) fn set_quiet(&self) {
+        self.streams.lock().set_quiet(self.id);
     }
 
     pub(crate) fn receive(&self, frame: Up) -> Result<(), Violation> {

@@ -20,6 +20,7 @@ pub(super) type CallResult = Result<reply::Body, NotAnswered>;
 pub(super) struct Registry {
     /// Whether new streams are accepted, which only the leader does.
     pub(super) accepts: bool,
+    pub(super) attempts: u64,
     /// By id. Ids are never used again.
     calls: BTreeMap<u64, Call>,
     /// For each declared resource the calls that no stream has taken yet.
@@ -40,8 +41,8 @@ struct Call {
 #[derive(Debug)]
 enum CallState {
     Waiting(Box<ask::Body>),
-    /// Sent on the stream with this id.
-    Sent(u64),
+    /// Sent on the stream with this id. The request of a listing is kept, so that another stream can take it.
+    Sent(u64, Option<Box<ask::Body>>),
 }
 
 #[derive(Debug)]
@@ -56,6 +57,7 @@ struct Stream {
     /// Replies that were read and are not yet given back as credit.
     replies_read: u32,
     leaving: bool,
+    is_quiet: bool,
     woken: Arc<Notify>,
 }
 
@@ -63,6 +65,7 @@ impl Registry {
     pub(super) fn new() -> Self {
         Self {
             accepts: false,
+            attempts: 0,
             calls: BTreeMap::new(),
             waiting: BTreeMap::new(),
             streams: BTreeMap::new(),
@@ -88,6 +91,7 @@ impl Registry {
             reply_credit: REPLY_CREDIT,
             replies_read: 0,
             leaving: false,
+            is_quiet: false,
             woken,
         };
         self.streams.insert(self.last_stream, stream);
@@ -173,7 +177,7 @@ impl Registry {
         let Some(Call { resource, state, .. }) = self.calls.remove(&id) else { return };
         match state {
             CallState::Waiting(_) => drop(self.waiting.get_mut(&resource).map(|waiting| waiting.remove(&id))),
-            CallState::Sent(stream) => drop(self.streams.get_mut(&stream).map(|stream| stream.sent.remove(&id))),
+            CallState::Sent(stream, _) => drop(self.streams.get_mut(&stream).map(|stream| stream.sent.remove(&id))),
         }
     }
 
@@ -186,7 +190,7 @@ impl Registry {
 
     pub(super) fn next_step(&self, id: u64) -> NextStep {
         let Some(stream) = self.streams.get(&id) else { return NextStep::End };
-        let has_calls = stream.credit > 0 && stream.resources.iter().any(|resource| !self.waiting[resource].is_empty());
+        let has_calls = stream.credit > 0 && self.oldest_for(stream).is_some();
         if has_calls || stream.replies_read >= REPLY_CREDIT / 2 { NextStep::Send } else { NextStep::Wait }
     }
 
@@ -217,14 +221,50 @@ impl Registry {
         stream.resources.iter().map(share).sum::<usize>().min(MAX_FRAME_ASKS)
     }
 
+    fn oldest_for(&self, stream: &Stream) -> Option<(u64, ResourceName)> {
+        let oldest = |resource: &ResourceName| self.waiting[resource].first().map(|call| (*call, resource.clone()));
+        stream
+            .resources
+            .iter()
+            .filter(|resource| !stream.is_quiet || self.are_all_quiet(resource))
+            .filter_map(oldest)
+            .min()
+    }
+
+    fn are_all_quiet(&self, resource: &ResourceName) -> bool {
+        self.serving(resource).all(|stream| stream.is_quiet)
+    }
+
+    pub(super) fn misses_all(&self) -> bool {
+        !self.waiting.is_empty() && self.streams.values().all(|stream| stream.is_quiet)
+    }
+
+    /// Gives its listings to other streams: a frozen instance would hide the branches that it has prepared.
+    pub(super) fn set_quiet(&mut self, id: u64) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        stream.is_quiet = true;
+        for number in stream.sent.clone() {
+            if self.calls.get(&number).is_some_and(|call| !self.are_all_quiet(&call.resource))
+                && let Some(call) = self.calls.get_mut(&number)
+                && let CallState::Sent(_, listing) = &mut call.state
+                && let Some(listing) = listing.take()
+            {
+                call.state = CallState::Waiting(listing);
+                self.waiting.entry(call.resource.clone()).or_default().insert(number);
+                self.streams.entry(id).and_modify(|stream| _ = stream.sent.remove(&number));
+            }
+        }
+        self.streams.values().for_each(|stream| stream.woken.notify_one());
+    }
+
     /// Takes the oldest waiting call of all resources that a stream serves, if the stream has credit.
     fn take_call(&mut self, id: u64) -> Option<v1::Ask> {
+        let (call, resource) = self.oldest_for(self.streams.get(&id)?)?;
         let stream = self.streams.get_mut(&id).filter(|stream| stream.credit > 0 && !stream.leaving)?;
-        let oldest = |resource: &ResourceName| self.waiting[resource].first().map(|call| (*call, resource.clone()));
-        let (call, resource) = stream.resources.iter().filter_map(oldest).min()?;
         self.waiting.get_mut(&resource)?.remove(&call);
         let state = &mut self.calls.get_mut(&call)?.state;
-        let CallState::Waiting(body) = mem::replace(state, CallState::Sent(id)) else { return None };
+        let CallState::Waiting(body) = mem::replace(state, CallState::Sent(id, None)) else { return None };
+        *state = CallState::Sent(id, matches!(*body, ask::Body::Recover(_)).then(|| body.clone()));
         stream.credit -= 1;
         stream.sent.insert(call);
         Some(v1::Ask { id: call, body: Some(*body) })
@@ -232,6 +272,7 @@ impl Registry {
 
     pub(super) fn receive(&mut self, id: u64, frame: Up) -> Result<(), Violation> {
         let Some(stream) = self.streams.get_mut(&id) else { return Ok(()) };
+        stream.is_quiet = false;
         if frame.hello.is_some() {
             return Err(Violation("a second hello: open another stream"));
         }

@@ -257,7 +257,11 @@ pub fn describe(command: &Command) -> String {
         Command::PresumeAbort { .. } => "PresumeAbort".to_owned(),
         Command::Conclude { branch, conclusion } => format!("Conclude {} {conclusion:?}", branch.number),
         Command::Resolve { resolution, .. } => format!("Resolve {resolution:?}"),
-        Command::AdvanceRestore { .. } | Command::Thaw(_) | Command::SetVersion { .. } | Command::Remark { .. } => {
+        Command::AbortAbandoned { .. }
+        | Command::AdvanceRestore { .. }
+        | Command::Thaw(_)
+        | Command::SetVersion { .. }
+        | Command::Remark { .. } => {
             format!("{command:?}")
         }
         Command::Forget { .. } => "Forget".to_owned(),

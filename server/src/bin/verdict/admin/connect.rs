@@ -76,7 +76,9 @@ impl Target {
             return Err(ClientError::PlainToken);
         }
         let (connector, token) = (self.connector.clone().unwrap_or_default(), self.token.clone());
-        Ok(Verdict::new(Options { deadline, attempt_timeout, connector, token, ..Options::new(nodes) })?)
+        // Callers of the HTTP API send no holds.
+        Ok(Verdict::new(Options { deadline, attempt_timeout, connector, token, ..Options::new(nodes) })?
+            .without_holds())
     }
 }
 

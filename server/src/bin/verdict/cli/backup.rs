@@ -155,6 +155,7 @@ fn describe(command: &Command) -> Option<String> {
         Command::Vote { branch, vote, .. } => format!("{branch} voted {vote:?}"),
         Command::Conclude { branch, conclusion } => format!("{branch} decided {}", conclusion.outcome()),
         Command::Abort { xid, .. } | Command::PresumeAbort { xid } => format!("{xid} was asked to abort"),
+        Command::AbortAbandoned { branch } => format!("{} was asked to abort", branch.xid),
         Command::Resolve { xid, resolution, seen: None, .. } => format!("{xid} was resolved: {resolution:?}"),
         Command::ChangeSettings { summary, .. } => format!("settings: {summary:?}"),
         _ => return None,

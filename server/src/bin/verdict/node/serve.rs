@@ -16,9 +16,9 @@ use verdict_proto::{
     peer::v1::peer_server::PeerServer,
     v1::{
         backups_server::BackupsServer, branches_server::BranchesServer, cluster_server::ClusterServer,
-        databases_server::DatabasesServer, multiplexer_server::MultiplexerServer, operator_server::OperatorServer,
-        sagas_server::SagasServer, sessions_server::SessionsServer, transactions_server::TransactionsServer,
-        xa_branches_server::XaBranchesServer,
+        databases_server::DatabasesServer, holds_server::HoldsServer, multiplexer_server::MultiplexerServer,
+        operator_server::OperatorServer, sagas_server::SagasServer, sessions_server::SessionsServer,
+        transactions_server::TransactionsServer, xa_branches_server::XaBranchesServer,
     },
 };
 use verdict_server::{
@@ -135,6 +135,7 @@ impl Serve {
             compatibility,
             mut membership,
             open_bytes,
+            hold,
             warnings,
         } = Config::load(&self.config)?;
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -180,6 +181,9 @@ impl Serve {
         if let Some(limit) = open_bytes {
             services.set_max_open_bytes(limit.get());
         }
+        if let Some(timeout) = hold {
+            services.set_hold_timeout(timeout);
+        }
         verdict_server::internal::set_max_http_requests(services, connections::max_http_requests());
         services.observe_appends(Arc::new(metrics.clone()));
         if let Some(tls) = tls.clone() {
@@ -200,6 +204,7 @@ impl Serve {
             .add_service(MultiplexerServer::new(multiplexer(services.clone(), Arc::new(calls.clone()))))
             .add_service(calls.count(SagasServer::new(services.sagas())))
             .add_service(calls.count(DatabasesServer::new(services.databases())))
+            .add_service(calls.count(HoldsServer::new(services.holds())))
             .add_service(calls.count(XaBranchesServer::new(services.xa_branches())))
             .add_service(calls.count(SessionsServer::new(services.sessions())))
             .add_service(calls.count(BranchesServer::new(services.branches())))

@@ -228,6 +228,9 @@ pub(crate) struct DecisionView {
     pub(crate) outcome: &'static str,
     pub(crate) reason: Option<ReasonView>,
     pub(crate) log_index: u64,
+    /// True if a branch is known to have ended against the outcome: check the data. Absent if the lookup has failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) heuristic: Option<bool>,
 }
 
 impl From<Decision> for DecisionView {
@@ -237,6 +240,7 @@ impl From<Decision> for DecisionView {
             outcome: decision.outcome.name(),
             reason: decision.reason.map(reason_view),
             log_index: decision.log_index,
+            heuristic: None,
         }
     }
 }

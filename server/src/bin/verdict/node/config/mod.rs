@@ -53,6 +53,7 @@ pub(crate) struct Config {
     pub(crate) compatibility: Compatibility,
     pub(crate) membership: Membership,
     pub(crate) open_bytes: Option<NonZeroUsize>,
+    pub(crate) hold: Option<Duration>,
     /// What should be changed, although the node can start.
     pub(crate) warnings: Vec<String>,
 }
@@ -121,6 +122,7 @@ struct Timeouts {
     least_vote: Option<Time<0>>,
     grace: Option<Time>,
     settle_grace: Option<Time<0>>,
+    hold: Option<Time<1_000>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -306,6 +308,7 @@ impl Settings {
             compatibility,
             membership,
             open_bytes: self.limits.open_bytes,
+            hold: self.timeouts.hold.map(Duration::from),
             warnings: sources.warnings.clone(),
         })
     }

@@ -51,6 +51,7 @@ pub(crate) const METRICS: &[Metric] = &[
     counter("calls_rejected", &["code"], "Calls of clients that this node answered with an error, by gRPC status"),
     histogram("write_seconds", &[], "Time of a write to a file of the log"),
     histogram("sync_seconds", &[], "Time of a sync (fdatasync) of a file of the log"),
+    gauge("disk_wait_seconds", &[], "How long the running write or sync in the data folder has taken so far"),
     histogram("append_seconds", &[], "Time until an entry of this leader was replicated and applied, or given up"),
     histogram("batch_commands", &[], "Commands in an entry of this leader"),
     histogram("snapshot_seconds", &[], "Time to store the files of a snapshot"),
@@ -153,6 +154,12 @@ pub(crate) const ALERTS: &[Alert] = &[
         expression: "up{job=\"verdict\"} == 0",
         lasts: "1m",
         summary: "A node does not answer. If another one is lost as well, nothing commits.",
+    },
+    Alert {
+        name: "VerdictDiskHangs",
+        expression: "verdict_disk_wait_seconds > 2.5",
+        lasts: "0m",
+        summary: "The disk of a node hangs, so the node counts as down. Do not stop another one.",
     },
     Alert {
         name: "VerdictSlowDisk",

@@ -32,7 +32,10 @@ use tokio::time::sleep;
 use verdict_client::{Clock as _, EndedTransaction, SystemClock, tls::Tls};
 use verdict_proto::v1::restore_status::Stage;
 use verdict_protocol::{Outcome, Reason, ReasonCode};
-use verdict_server::{AppendObserver, Environment, Services, internal::count_late_doubts};
+use verdict_server::{
+    AppendObserver, Environment, Services,
+    internal::{count_late_doubts, disk_wait},
+};
 
 use self::samples::Samples;
 pub(crate) use self::samples::{SAMPLE_EVERY, Sample};
@@ -82,6 +85,7 @@ struct Gauges {
     oldest_in_doubt: Number,
     heuristic: Number,
     late_hazards: Number,
+    disk_wait_seconds: Number,
     databases: databases::DatabaseGauges,
     settle_backlog: Family<Label, Number>,
     limit_used: Family<Label, Number>,
@@ -143,6 +147,7 @@ impl Metrics {
         register(all, "in_doubt_oldest_seconds", &gauges.oldest_in_doubt);
         register(all, "heuristic_transactions", &gauges.heuristic);
         register(all, "panics", &panics::PanicCounter);
+        register(all, "disk_wait_seconds", &gauges.disk_wait_seconds);
         register(all, "late_hazards", &gauges.late_hazards);
         register(all, "settle_backlog", &gauges.settle_backlog);
         register(all, "limit_used_ratio", &gauges.limit_used);
@@ -236,6 +241,7 @@ impl Metrics {
         gauges.in_doubt.set(stats.in_doubt as f64);
         gauges.oldest_in_doubt.set(stats.oldest_in_doubt.as_secs_f64());
         gauges.heuristic.set(stats.heuristic as f64);
+        gauges.disk_wait_seconds.set(disk_wait(services).as_secs_f64());
         gauges.late_hazards.set(count_late_doubts(services) as f64);
         gauges.applied_index.set(stats.applied_index as f64);
         gauges.leads.set(f64::from(u8::from(stats.leads)));

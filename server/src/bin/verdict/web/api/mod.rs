@@ -10,7 +10,7 @@ use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::Serialize;
 use verdict_client::{
-    BeginOnce, Branch, BranchId, CallError, Decision, Instruction, OperatorNote, WatchQuery, Xid, wire::millis,
+    BeginOnce, Branch, BranchId, CallError, Decision, Instruction, OperatorNote, Settlement, WatchQuery, wire::millis,
 };
 
 use self::route::{Request, Route};
@@ -148,16 +148,20 @@ async fn commit(request: Request, input: input::Commit) -> Reply<DecisionView> {
     for input in input.branches {
         transaction.add_branch(branch(input, None)?)?;
     }
-    decision(transaction.xid(), commit_and_wait(&request.visitor.cluster, &transaction).await)
+    decision(&request, commit_and_wait(&request.visitor.cluster, &transaction).await).await
 }
 
 async fn roll_back(request: Request, input: input::Rollback) -> Reply<DecisionView> {
-    let xid = request.xid()?;
-    decision(xid, request.visitor.cluster.resume(xid).rollback(input.reason).await)
+    decision(&request, request.visitor.cluster.resume(request.xid()?).rollback(input.reason).await).await
 }
 
-fn decision(xid: Xid, result: Result<Decision, CallError>) -> Reply<DecisionView> {
-    result.map(DecisionView::from).map_err(|error| Problem::from(error).about(xid))
+async fn decision(request: &Request, result: Result<Decision, CallError>) -> Reply<DecisionView> {
+    let xid = request.xid()?;
+    let decision = result.map_err(|error| Problem::from(error).about(xid))?;
+    let heuristic = request.visitor.cluster.get(xid).await.ok().map(|status| {
+        status.branches.iter().filter_map(|branch| branch.settlement).any(|ended| ended != Settlement::Done)
+    });
+    Ok(DecisionView { heuristic, ..decision.into() })
 }
 
 async fn steps(request: Request, _: input::Nothing) -> Reply<EventsView> {

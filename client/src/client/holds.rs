@@ -1,0 +1,197 @@
+//! Tells the cluster that this application is alive, while transactions may have prepared branches and take long.
+//!
+//! Holds have a thread and connections of their own, so that neither a blocked runtime nor a queue of calls delays them.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::Channel;
+use verdict_proto::v1::{HoldRequest, holds_client::HoldsClient};
+use verdict_types::Xid;
+
+use super::call::Caller;
+use crate::wire::ToWire as _;
+
+/// The time before the first hold, and between two.
+const HOLD_EVERY: Duration = Duration::from_millis(400);
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+const XIDS_PER_CALL: usize = 4_096;
+/// How long a transaction is held after its handle was dropped, if other code has its xid: the default of `timeouts.grace`.
+const LINGER: Duration = Duration::from_secs(90);
+const MAX_LINGERING: usize = 1_024;
+
+/// The transactions that one client holds.
+#[derive(Debug, Default)]
+pub(super) struct Holds {
+    table: Mutex<Table>,
+    channels: Mutex<BTreeMap<String, Channel>>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    held: BTreeMap<Xid, Held>,
+    has_task: bool,
+}
+
+#[derive(Debug)]
+struct Held {
+    since: Instant,
+    handles: usize,
+    lingers_since: Option<Instant>,
+}
+
+/// One handle's part in holding a transaction.
+#[derive(Debug)]
+pub(super) struct Hold {
+    caller: Arc<Caller>,
+    xid: Xid,
+    is_needed: AtomicBool,
+    is_started: AtomicBool,
+    is_handed_out: AtomicBool,
+    /// Whether only this handle can commit, because it has the sessions.
+    drives: bool,
+}
+
+impl Hold {
+    pub(super) fn new(caller: Arc<Caller>, xid: Xid, is_needed: bool) -> Self {
+        let (is_started, is_handed_out) = Default::default();
+        Self { caller, xid, is_needed: is_needed.into(), is_started, is_handed_out, drives: false }
+    }
+
+    pub(super) fn start(&self) {
+        if !self.is_needed.load(Relaxed) || self.is_started.swap(true, Relaxed) {
+            return;
+        }
+        let mut table = self.caller.holds.table.lock();
+        table
+            .held
+            .entry(self.xid)
+            .or_insert(Held { since: Instant::now(), handles: 0, lingers_since: None })
+            .handles += 1;
+        if !table.has_task {
+            table.has_task = true;
+            spawn_apart(send_holds(Arc::clone(&self.caller)));
+        }
+    }
+
+    /// Other code gets the xid, and may prepare a branch at any time.
+    pub(super) fn hand_out(&self) {
+        self.is_handed_out.store(true, Relaxed);
+        self.start();
+    }
+
+    /// The handle drives a branch. If it drives all, none is prepared before its commit.
+    pub(super) fn drive(&mut self, drives_all: bool) {
+        self.drives = true;
+        if drives_all && !*self.is_handed_out.get_mut() {
+            self.release(|_, _| {});
+        }
+    }
+
+    /// The transaction is decided, or the application has given it up.
+    pub(super) fn end(&self) {
+        if self.is_needed.swap(false, Relaxed) {
+            self.is_started.store(false, Relaxed);
+            self.caller.holds.table.lock().held.remove(&self.xid);
+        }
+    }
+
+    fn release(&self, change: impl FnOnce(&mut Held, usize)) {
+        if self.is_started.swap(false, Relaxed) {
+            let mut table = self.caller.holds.table.lock();
+            let count = table.held.len();
+            let Some(held) = table.held.get_mut(&self.xid) else { return };
+            held.handles = held.handles.saturating_sub(1);
+            change(held, count);
+            if !held.is_wanted() {
+                table.held.remove(&self.xid);
+            }
+        }
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        self.release(|held, count| {
+            if self.drives {
+                held.lingers_since = None;
+            } else if self.is_handed_out.load(Relaxed) && count <= MAX_LINGERING {
+                held.lingers_since = Some(Instant::now());
+            }
+        });
+    }
+}
+
+impl Held {
+    fn is_wanted(&self) -> bool {
+        self.handles > 0 || self.lingers_since.is_some_and(|since| since.elapsed() < LINGER)
+    }
+}
+
+/// Ends when nothing is held.
+async fn send_holds(caller: Arc<Caller>) {
+    let mut pause = HOLD_EVERY;
+    loop {
+        sleep(pause).await;
+        let xids: Vec<Bytes> = {
+            let mut table = caller.holds.table.lock();
+            table.held.retain(|_, held| held.is_wanted());
+            let Some(oldest) = table.held.values().map(|held| held.since).min() else {
+                table.has_task = false;
+                return;
+            };
+            pause = HOLD_EVERY.saturating_sub(oldest.elapsed());
+            if !pause.is_zero() {
+                continue;
+            }
+            table.held.keys().map(|xid| xid.to_wire()).collect()
+        };
+        pause = HOLD_EVERY;
+        let mut channels = caller.holds.channels.lock();
+        caller.state().routes.connect_to_all(&mut channels);
+        // All members get it: a silent leader would swallow it, and the next one would abort the transactions.
+        for channel in channels.values() {
+            for xids in xids.chunks(XIDS_PER_CALL) {
+                let (mut client, request) = (HoldsClient::new(channel.clone()), HoldRequest { xids: xids.to_vec() });
+                let request = caller.timed_request(request, CALL_TIMEOUT);
+                drop(tokio::spawn(async move { drop(timeout(CALL_TIMEOUT, client.hold(request)).await) }));
+            }
+        }
+    }
+}
+
+/// Runs a task on the thread for holds, which all clients of a process share.
+fn spawn_apart(task: impl Future<Output = ()> + Send + 'static) {
+    #[cfg(madsim)]
+    drop(tokio::spawn(task));
+    #[cfg(not(madsim))]
+    {
+        use std::{io, sync::LazyLock, thread};
+        use tokio::runtime::{Builder, Handle};
+
+        static RUNTIME: LazyLock<io::Result<Handle>> = LazyLock::new(|| {
+            let runtime = Builder::new_current_thread().enable_all().build()?;
+            let (handle, runtime) = (runtime.handle().clone(), Box::leak(Box::new(runtime)));
+            thread::Builder::new()
+                .name("verdict-holds".to_owned())
+                .spawn(|| runtime.block_on(std::future::pending::<()>()))?;
+            Ok(handle)
+        });
+        match &*RUNTIME {
+            Ok(runtime) => drop(runtime.spawn(task)),
+            Err(error) => {
+                tracing::warn!(%error, "could not start the thread for holds: a blocked runtime can abort transactions");
+                drop(Handle::try_current().map(|runtime| runtime.spawn(task)));
+            }
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Finds out whether a node still serves. A frozen node, or one behind a broken link, keeps its connections open.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::{FutureExt as _, Shared};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep, timeout},
+};
+use tonic::transport::Channel;
+use verdict_proto::v1::{ClusterStatusRequest, operator_client::OperatorClient};
+
+use super::{
+    call::Caller,
+    error::{ErrorClass, classify},
+};
+
+/// How long an attempt waits before its node is probed, and the time between two probes. Above the default attempt timeout.
+const PROBE_EVERY: Duration = Duration::from_millis(600);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Health {
+    Serving,
+    NotServing,
+    Silent,
+}
+
+/// The latest probe of a node, which all calls share.
+#[derive(Clone, Debug)]
+pub(super) struct Probe {
+    sent_at: Instant,
+    result: Shared<oneshot::Receiver<Health>>,
+}
+
+impl Caller {
+    /// The node for the next attempt. Suspected nodes are probed meanwhile, so that no call has to find out if they are back.
+    pub(super) fn pick(&self, now: Instant) -> (String, Channel) {
+        let (picked, suspects) = {
+            let routes = &mut self.state().routes;
+            (routes.pick(), routes.take_due_suspects(now))
+        };
+        for (node, channel) in suspects {
+            self.probe(&node, channel);
+        }
+        picked
+    }
+
+    /// Waits until the node is silent, or with `needs_service` until it says that it does not serve.
+    pub(super) async fn until_failed(&self, node: &str, channel: &Channel, needs_service: bool) -> Health {
+        loop {
+            sleep(PROBE_EVERY).await;
+            match self.probe(node, channel.clone()).result.await {
+                Ok(Health::Silent) => return Health::Silent,
+                Ok(Health::NotServing) if needs_service => return Health::NotServing,
+                _ => {}
+            }
+        }
+    }
+
+    fn probe(&self, node: &str, channel: Channel) -> Probe {
+        let mut state = self.state();
+        let mut of_removed_node = None;
+        let latest = state.routes.latest_probe(node).unwrap_or(&mut of_removed_node);
+        if let Some(probe) = latest.as_ref().filter(|probe| probe.sent_at.elapsed() < PROBE_EVERY / 2) {
+            return probe.clone();
+        }
+        let ((sender, result), sent_at) = (oneshot::channel(), Instant::now());
+        let (request, within) = (self.request(ClusterStatusRequest {}), PROBE_TIMEOUT.max(self.attempt_timeout()));
+        let (shared, node) = (Arc::clone(&self.state), node.to_owned());
+        drop(tokio::spawn(async move {
+            let health = match timeout(within, OperatorClient::new(channel).cluster_status(request)).await {
+                Ok(Ok(reply)) if reply.get_ref().not_serving.is_empty() => Health::Serving,
+                Ok(Ok(_)) => Health::NotServing,
+                Ok(Err(status)) if !matches!(classify(&status), ErrorClass::Unanswered { .. }) => Health::Serving,
+                Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Health::Serving,
+                Ok(Err(_)) | Err(_) => Health::Silent,
+            };
+            sender.send(shared.lock().routes.record_probe(&node, health, sent_at)).ok();
+        }));
+        latest.insert(Probe { sent_at, result: result.shared() }).clone()
+    }
+}

@@ -1,0 +1,122 @@
+//! A leader that has a majority, but cannot do its work, hands the leadership to a node that can.
+//!
+//! The successor must reach all databases and endpoints that the leader reaches, so two nodes never pass it back and forth.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
+use verdict_protocol::ResourceName;
+use verdict_raft_log::{NodeId, Replica};
+
+use super::Group;
+use crate::{
+    cluster::GrpcPeers,
+    participants::{Agents, Streams, SweepResults},
+};
+
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+/// How often the other nodes are asked to call their participants, while the leader misses the same ones.
+const ASK_PEERS_EVERY: Duration = Duration::from_secs(5);
+/// A participant that is redirected needs less time than this to reach the leader.
+const REDIRECT_TIME: Duration = Duration::from_millis(900);
+/// An attempt to attach that comes this much later belongs to another outage.
+const SAME_OUTAGE: Duration = Duration::from_secs(10);
+/// How long a leader waits for one operation of its disk.
+const MAX_DISK_WAIT: Duration = Duration::from_millis(1_500);
+/// Raft may itself wait for the disk.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Never returns.
+pub(crate) async fn watch_disk(replica: Replica) {
+    loop {
+        let waited = replica.disk_wait();
+        if waited >= MAX_DISK_WAIT && replica.status().leads() {
+            transfer(&replica, None, "its disk hangs").await;
+        }
+        sleep(MAX_DISK_WAIT.checked_sub(waited).unwrap_or(CHECK_EVERY) + Duration::from_millis(1)).await;
+    }
+}
+
+/// It logs afterwards, because the log may be a file on the disk that hangs.
+async fn transfer(replica: &Replica, to: Option<NodeId>, reason: &str) {
+    match timeout(TRANSFER_TIMEOUT, replica.transfer_leadership(to)).await {
+        Ok(Ok(())) => warn!("handed the leadership over: {reason}"),
+        Ok(Err(error)) => warn!(%error, "could not hand the leadership over, will retry: {reason}"),
+        Err(_) => warn!("could not hand the leadership over in time, will retry: {reason}"),
+    }
+}
+
+/// Compares what the leader reaches with what its peers reach.
+#[derive(Clone, Debug)]
+pub(crate) struct Reach {
+    pub(crate) group: Arc<Group>,
+    pub(crate) peers: Arc<GrpcPeers>,
+    pub(crate) replica: Replica,
+    pub(crate) streams: Streams,
+    pub(crate) agents: Agents,
+    pub(crate) sweeps: Arc<SweepResults>,
+}
+
+impl Reach {
+    /// Acts if a database cannot be read, or no participant replies. Never returns.
+    pub(crate) async fn watch_calls(self) {
+        let (mut missed_before, mut ask_at) = (Default::default(), Instant::now());
+        loop {
+            sleep(CHECK_EVERY).await;
+            let missed = (self.group.dispatcher.reaches_nobody(), self.sweeps.failing());
+            if !self.group.leads() || missed == Default::default() {
+                missed_before = Default::default();
+            } else if missed != missed_before || Instant::now() >= ask_at {
+                let better = self.successors().await.into_iter().filter(|(_, more)| !more.is_empty());
+                if let Some((node, more)) = better.max_by_key(|(_, more)| more.len()) {
+                    let reason = format!("this node does not reach {}, and node {node} does", more.join(", "));
+                    transfer(&self.replica, Some(node), &reason).await;
+                }
+                (missed_before, ask_at) = (missed, Instant::now() + ASK_PEERS_EVERY);
+            }
+        }
+    }
+
+    /// Acts if participants keep trying to attach at other nodes, and none reaches this one. Never returns.
+    pub(crate) async fn watch_streams(self) {
+        loop {
+            sleep(CHECK_EVERY).await;
+            let own_attempts = self.streams.attempts();
+            let is_alone =
+                || self.group.leads() && self.streams.misses_all() && self.streams.attempts() == own_attempts;
+            let (mut attempts, mut since) = (BTreeMap::new(), None::<Instant>);
+            while is_alone() {
+                let mut tried = self.peers.attempts_to_attach().await;
+                tried.retain(|(node, count)| attempts.insert(*node, *count).is_some_and(|before| before < *count));
+                since.take_if(|since| since.elapsed() > SAME_OUTAGE);
+                if !tried.is_empty() && since.get_or_insert_with(Instant::now).elapsed() >= REDIRECT_TIME {
+                    let able = self.successors().await;
+                    if let Some((node, _)) = tried.iter().find(|(node, _)| able.contains_key(node) && is_alone()) {
+                        let reason = format!("participants reach node {node}, but not this node");
+                        transfer(&self.replica, Some(*node), &reason).await;
+                    }
+                    since = None;
+                }
+                sleep(CHECK_EVERY).await;
+            }
+        }
+    }
+
+    /// The nodes that reach all that this one reaches, each with what only it reaches.
+    async fn successors(&self) -> BTreeMap<NodeId, Vec<String>> {
+        let others = self.peers.reached_participants().await;
+        // Checked last, because participants that have just come back are reached by this node as well.
+        let (endpoints, databases) = join(self.group.dispatcher.reached_endpoints(), self.agents.reached()).await;
+        let own = endpoints.into_iter().chain(databases).chain(self.sweeps.working());
+        let own: BTreeSet<String> = own.map(ResourceName::into).collect();
+        let voters = self.peers.roster.voters();
+        let able = others.into_iter().filter(|(node, reached)| voters.contains(node) && reached.is_superset(&own));
+        able.map(|(node, reached)| (node, reached.difference(&own).cloned().collect())).collect()
+    }
+}

@@ -1,0 +1,130 @@
+//! Which applications still hold their transactions, as far as this leader has heard.
+//!
+//! Holds only spare slow applications. No outcome depends on them, because the log orders an abort against a late Commit.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use verdict_protocol::{BranchId, Xid, internal::needs_holds};
+use verdict_raft_log::Replica;
+
+use super::Group;
+
+const DEFAULT_HOLD: Duration = Duration::from_millis(1_500);
+const CHECK_EVERY: Duration = Duration::from_millis(200);
+/// A leader that has not run, or not heard from its peers, for this long may have missed holds too.
+const MAX_GAP: Duration = Duration::from_millis(600);
+/// How long a transaction is kept after a sweep has last asked about it.
+const KEEP_FOR: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Default)]
+pub(crate) struct Holds(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// A program that embeds a node may not serve `Holds`.
+    is_served: bool,
+    timeout: Option<Duration>,
+    /// The first and the last check of an unbroken series that found this node able to receive holds.
+    listening: Option<(Instant, Instant)>,
+    /// Only sweeps add transactions, so callers cannot fill it.
+    prepared: BTreeMap<Xid, Prepared>,
+}
+
+#[derive(Debug)]
+struct Prepared {
+    /// The last hold, or the first sight.
+    heard_at: Instant,
+    swept_at: Instant,
+}
+
+impl Holds {
+    pub(crate) fn set_served(&self) {
+        self.0.lock().is_served = true;
+    }
+
+    pub(crate) fn set_timeout(&self, timeout: Duration) {
+        self.0.lock().timeout = Some(timeout);
+    }
+
+    pub(crate) fn record(&self, xid: Xid, now: Instant) {
+        self.0.lock().prepared.entry(xid).and_modify(|prepared| prepared.heard_at = now);
+    }
+
+    pub(super) fn stop_listening(&self) {
+        self.0.lock().listening = None;
+    }
+
+    fn keep_listening(&self, now: Instant) {
+        let mut state = self.0.lock();
+        state.listening = Some((state.listening_since(now), now));
+        state.prepared.retain(|_, prepared| now - prepared.swept_at <= KEEP_FOR);
+    }
+
+    fn time_left(&self, xid: Xid, now: Instant) -> Option<Duration> {
+        let mut state = Some(self.0.lock()).filter(|state| state.is_served)?;
+        let (listening_since, timeout) = (state.listening_since(now), state.timeout.unwrap_or(DEFAULT_HOLD));
+        let prepared = state.prepared.entry(xid).or_insert(Prepared { heard_at: now, swept_at: now });
+        prepared.swept_at = now;
+        Some((prepared.heard_at.max(listening_since) + timeout).saturating_duration_since(now))
+    }
+}
+
+impl State {
+    fn listening_since(&self, now: Instant) -> Instant {
+        self.listening.filter(|(_, last)| now - *last <= MAX_GAP).map_or(now, |(first, _)| first)
+    }
+}
+
+impl Group {
+    /// How long the application of a prepared branch may still be silent. None if silence does not abort its transaction.
+    pub(crate) fn until_abandoned(&self, branch: BranchId) -> Option<Duration> {
+        self.read(|ledger, _| needs_holds(ledger, branch)).then(|| self.holds.time_left(branch.xid, Instant::now()))?
+    }
+}
+
+/// Records whether holds can arrive. Never returns.
+pub(crate) async fn check_listening(group: Arc<Group>, replica: Replica, heartbeat: Duration) {
+    loop {
+        let has_peers = || replica.since_quorum_reply().is_some_and(|since| since <= MAX_GAP.max(heartbeat * 4));
+        if group.leads() && (group.clocks.voter_count() == 1 || has_peers()) {
+            group.holds.keep_listening(Instant::now());
+        } else {
+            group.holds.stop_listening();
+        }
+        sleep(CHECK_EVERY).await;
+    }
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use verdict_protocol::LogTime;
+
+    use super::*;
+
+    #[test]
+    fn silence_counts_only_while_the_leader_listens() {
+        let (holds, start, xid) = (Holds::default(), Instant::now(), Xid::new(LogTime::default(), 0, 1));
+        let at = |ms| start + Duration::from_millis(ms);
+        let listen = |from, to| (from..=to).step_by(200).for_each(|ms| holds.keep_listening(at(ms)));
+        let left = |ms| holds.time_left(xid, at(ms)).map(|left| left.as_millis());
+        holds.record(xid, at(0));
+        assert!(holds.0.lock().prepared.is_empty());
+        assert_eq!(left(0), None, "the service is missing");
+        holds.set_served();
+        listen(0, 2_000);
+        assert_eq!(left(2_000), Some(1_500), "from the first sight");
+        holds.record(xid, at(2_400));
+        listen(2_000, 3_000);
+        assert_eq!(left(3_000), Some(900), "from the last hold");
+        assert_eq!(left(9_000), Some(1_500), "the sweep runs first after a pause");
+        listen(9_000, 10_400);
+        assert_eq!((left(10_400), left(10_500)), (Some(100), Some(0)));
+        holds.stop_listening();
+        listen(10_600, 10_600);
+        assert_eq!(left(10_600), Some(1_500), "in a new term");
+        listen(200_000, 200_000);
+        assert!(holds.0.lock().prepared.is_empty());
+    }
+}

@@ -1,0 +1,159 @@
+//! What the leader does with the prepared branches that a sweep has found.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use rand::{RngExt as _, rngs::StdRng};
+use verdict_client::{Instruction, with_causes};
+use verdict_participant::{
+    Inquirer, InquiryError, ResourceManager, Settle, Settled, Sweep, settle,
+    xa::{BranchName, XaDatabase},
+};
+use verdict_protocol::{
+    self as protocol, BranchId, Outcome, ResourceName, Settlement, State, Xid,
+    internal::{Command, Reply, Request},
+};
+use verdict_raft_log::Replica;
+
+use crate::{group::Group, millis};
+
+/// When a branch without an outcome is looked up again.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// A leader counts the time before it first saw a branch only after this long. The application may have waited for an election.
+const LEAST_GRACE: Duration = Duration::from_secs(10);
+const LEAST_PAUSE: Duration = Duration::from_millis(50);
+
+/// Answers the sweep's questions from this node's own ledger instead of with a call to the cluster.
+pub(super) struct LocalInquirer {
+    resource: ResourceName,
+    pub(super) group: Arc<Group>,
+    replica: Replica,
+    random: Mutex<StdRng>,
+    /// None for an `xa` resource.
+    database: Option<Arc<dyn XaDatabase>>,
+    /// How long old branches had been prepared when this leader first saw them.
+    unseen: Mutex<BTreeMap<BranchId, Duration>>,
+}
+
+impl LocalInquirer {
+    pub(super) fn new(
+        resource: ResourceName,
+        (group, replica): (&Arc<Group>, &Replica),
+        random: StdRng,
+        database: Option<Arc<dyn XaDatabase>>,
+    ) -> Self {
+        let (group, replica) = (Arc::clone(group), replica.clone());
+        Self { resource, group, replica, random: Mutex::new(random), database, unseen: Mutex::default() }
+    }
+
+    /// Returns the pause until the next sweep. It ends early when a branch's application will have been silent for too long.
+    pub(super) fn finish_sweep(&self, sweep: &Sweep, every: Duration) -> Duration {
+        let prepared: BTreeSet<BranchId> = sweep.held().map(|(branch, _)| branch).collect();
+        self.unseen.lock().retain(|branch, _| prepared.contains(branch));
+        let left = prepared.into_iter().filter_map(|branch| self.group.until_abandoned(branch));
+        left.filter(|left| !left.is_zero()).map(|left| left.max(LEAST_PAUSE)).fold(self.jitter(every), Duration::min)
+    }
+
+    pub(super) fn unseen(&self, branch: BranchId) -> Option<Duration> {
+        self.unseen.lock().get(&branch).copied()
+    }
+
+    /// Asks the database once, so that a new leader does not begin the grace period again.
+    async fn age(&self, branch: BranchId, seen_for: Duration) -> Duration {
+        let cluster_if_unknown = |ledger: &protocol::Ledger, _: &_| {
+            ledger.cluster().filter(|_| ledger.status(branch.xid).state == State::Unknown)
+        };
+        if seen_for >= LEAST_GRACE
+            && self.unseen(branch).is_none()
+            && let Some((database, cluster)) = self.database.as_ref().zip(self.group.read(cluster_if_unknown))
+        {
+            let asked_at = tokio::time::Instant::now();
+            if let Ok(age) = database.prepared_for(BranchName { cluster, branch }).await {
+                self.unseen
+                    .lock()
+                    .insert(branch, age.unwrap_or_default().saturating_sub(seen_for + asked_at.elapsed()));
+            }
+        }
+        seen_for + self.unseen(branch).unwrap_or_default()
+    }
+}
+
+#[tonic::async_trait]
+impl Inquirer for LocalInquirer {
+    async fn inquire(&self, branch: BranchId, held: Duration) -> Result<Instruction, InquiryError> {
+        let unreachable = |text: &str| InquiryError::Unreachable(text.to_owned());
+        let is_awaited = |ledger: &protocol::Ledger, _: &_| {
+            let open = ledger.transaction(branch.xid).filter(|_| ledger.outcome(branch.xid).is_some());
+            open.and_then(|open| open.branches.get(&branch.number)).is_some_and(protocol::Branch::awaits_settling)
+        };
+        // The coordinator sends this outcome, and needs the first answer: an `xa` resource has no record of ended branches.
+        if self.database.is_none() && self.group.read(is_awaited) {
+            return Ok(Instruction::Wait { retry_after: RETRY_AFTER });
+        }
+        // A node that is no longer leader must not answer "wait".
+        if self.group.read(|ledger, _| ledger.instruction(branch)) == protocol::Instruction::Wait {
+            self.replica.read_barrier().await.map_err(|error| InquiryError::Unreachable(error.to_string()))?;
+        }
+        if self.is_urgent(branch) {
+            // The ledger tells below what has come of it. The next sweep repeats a proposal that got lost.
+            self.group.propose_alone(&self.replica, Command::AbortAbandoned { branch }).await;
+        }
+        let held = self.age(branch, held).await;
+        let order = match self.group.request(Request::Inquire { branch, held_ms: millis(held) }).await.ok() {
+            Some(Reply::Instruction { order, .. }) => order,
+            Some(Reply::Refused(refusal)) => return Err(InquiryError::Refused(refusal.to_string())),
+            Some(_) => return Err(unreachable("the leadership was lost")),
+            None => return Err(unreachable("this node has too many calls")),
+        };
+        let stamp = self.group.stamp().ok_or_else(|| unreachable("the cluster is not initialized"))?;
+        Ok(match order {
+            protocol::Instruction::Wait => Instruction::Wait { retry_after: RETRY_AFTER },
+            protocol::Instruction::Commit(_) => Instruction::Commit(stamp),
+            protocol::Instruction::Rollback(_) | protocol::Instruction::RollbackUnlisted => {
+                Instruction::Rollback(stamp)
+            }
+        })
+    }
+
+    async fn is_decided(&self, xid: Xid) -> Result<bool, InquiryError> {
+        Ok(self.group.read(|ledger, _| ledger.outcome(xid).is_some()))
+    }
+
+    fn is_left_over(&self, branch: BranchId) -> bool {
+        self.group.read(|ledger, _| ledger.is_left_over(branch))
+    }
+
+    fn is_urgent(&self, branch: BranchId) -> bool {
+        self.group.until_abandoned(branch).is_some_and(|left| left.is_zero())
+    }
+
+    async fn settle(
+        &self,
+        manager: &Arc<dyn ResourceManager>,
+        request: Settle,
+        outcome: Outcome,
+    ) -> Result<Settled, String> {
+        let BranchId { xid, number } = request.branch;
+        let settled = settle(&**manager, request, outcome).await.map_err(|error| with_causes(&error))?;
+        let lacks_evidence = |ledger: &protocol::Ledger, _: &_| {
+            let branch = ledger.transaction(xid).and_then(|open| open.branches.get(&number));
+            branch.is_some_and(|branch| {
+                branch.resource == self.resource && branch.awaits_settling() && branch.payload.is_empty()
+            })
+        };
+        // The coordinator would ask again when the branch is gone, and could not prove how it has ended.
+        if outcome == Outcome::Committed && settled.settlement == Settlement::Done && self.group.read(lacks_evidence) {
+            drop(self.group.request(Request::ReportSettled { xid, branches: vec![(number, Settlement::Done)] }).await);
+        }
+        Ok(settled)
+    }
+
+    /// Returns between half of the pause and all of it.
+    fn jitter(&self, pause: Duration) -> Duration {
+        pause.mul_f64(self.random.lock().random_range(0.5..=1.0))
+    }
+}
