@@ -55,6 +55,7 @@ USUAL: dict[str, tuple[Fields, list[Any]]] = {
     "Cluster/Upgrade": ({"note": NOTE}, []),
     "Databases/CheckDatabase": ({**SHOP, "allow_participant": True}, []),
     "XaBranches/ReportDoubt": ({"branch": {"xid": XID, "number": 1}, "resource": "xa"}, []),
+    "Holds/Hold": ({"xids": [XID]}, []),
     "Sagas/Run": ({"saga": SAGA}, []),
     "Sagas/Find": ({"xid": XID}, WAITING),
     "Sagas/Signal": ({"xid": XID, "vote": "PREPARED"}, WAITING),

@@ -202,6 +202,7 @@ impl Counting<'_> {
                 self.add("! a prepared branch still belonged to a connected session", 1)
             }
             EventKind::Reached(situation) => self.add(situation, 1),
+            EventKind::Holding { holds, .. } => self.add("transactions with holds", u64::from(*holds)),
             EventKind::Upgraded => self.add("! an admin raised the cluster version", 1),
             EventKind::Digested { .. } => self.add("digests of ledgers", 1),
             EventKind::Intruded { attempt, .. } => self.add(attempt.situation(), 1),

@@ -11,10 +11,11 @@ use verdict_raft_log::NodeId;
 
 use crate::{
     folders,
-    history::EventKind,
+    history::{EventKind, now},
     members,
     plan::{COMMON_OFFSETS_MS, Fault, Host, LARGE_OFFSETS_MS},
     randomness::{pick, stream},
+    situations,
     world::World,
     xa_database::SimDatabase,
 };
@@ -88,8 +89,9 @@ pub fn heal_all(world: &World) {
     world.shared.databases.values().for_each(SimDatabase::end_faults);
     let hosts: Vec<Host> = world.hosts().collect();
     for host in &hosts {
-        for other in &hosts {
+        for other in hosts.iter().chain([&Host::Admin]) {
             world.reconnect(*host, *other);
+            world.reconnect(*other, *host);
         }
         world.resume(*host);
         world.restart(*host);
@@ -133,7 +135,7 @@ pub(crate) fn draw_pause(random: &mut StdRng, max_ms: u64) -> Duration {
     Duration::from_millis(random.random_range(1..=max.max(1)))
 }
 
-async fn inject(world: &World, fault: Fault, random: &mut StdRng) {
+async fn inject(world: &Arc<World>, fault: Fault, random: &mut StdRng) {
     match fault {
         Fault::KillNode => kill(world, vec![pick_node(world, random)], false, random).await,
         Fault::PowerLoss => kill(world, vec![pick_node(world, random)], true, random).await,
@@ -183,6 +185,27 @@ async fn inject(world: &World, fault: Fault, random: &mut StdRng) {
             world.record_fault(Host::Node(node), "syncs at normal speed again");
             world.shared.paces[&node].set(world.shared.plan.sync);
         }
+        Fault::HalfConnect | Fault::HangDisk => {
+            let (world, node) = (Arc::clone(world), pick_node(world, random));
+            let (lasts, only_clients) =
+                (Duration::from_millis(random.random_range(1_000..9_000)), random.random_bool(0.4));
+            // In a task of its own, because the end of the faults does not end a sync that hangs.
+            let long = tokio::spawn(async move {
+                let leads = || world.shared.leader().map(Host::Node) == Some(node);
+                let led = leads();
+                let situation = if fault == Fault::HangDisk {
+                    hang_disk(&world, node, lasts).await;
+                    situations::HANGING_LEADER
+                } else {
+                    half_connect(&world, node, lasts, only_clients).await;
+                    situations::HALF_CONNECTED_LEADER
+                };
+                if led && !leads() {
+                    world.shared.history.record(node, EventKind::Reached(situation));
+                }
+            });
+            drop(long.await);
+        }
         Fault::KillAtVote => world.shared.kill_at_next_vote.store(true, Ordering::Relaxed),
         Fault::FailSync => {
             let Host::Node(node) = pick_node(world, random) else { return };
@@ -213,6 +236,31 @@ async fn inject(world: &World, fault: Fault, random: &mut StdRng) {
             world.shared.clock_jump_ms.store(by, Ordering::Relaxed);
         }
     }
+}
+
+async fn half_connect(world: &World, node: Host, lasts: Duration, only_clients: bool) {
+    let is_cut =
+        |host: &Host| if only_clients { matches!(host, Host::Client(_)) } else { !matches!(host, Host::Node(_)) };
+    let others: Vec<Host> = world.hosts().chain([Host::Admin]).filter(is_cut).collect();
+    world.record_fault(node, format!("is cut off from {others:?} for {lasts:?}"));
+    let links = || others.iter().flat_map(|other| [(node, *other), (*other, node)]);
+    links().for_each(|(from, to)| world.cut(from, to));
+    sleep(lasts).await;
+    links().for_each(|(from, to)| world.reconnect(from, to));
+}
+
+async fn hang_disk(world: &World, host: Host, lasts: Duration) {
+    let (Host::Node(node), until) = (host, now() + lasts) else { return };
+    world.record_fault(host, format!("its disk hangs for {lasts:?}"));
+    // It is not part of a majority.
+    world.shared.timeline.set_cut(host, host, true);
+    while now() < until && !world.shared.faults_over.load(Ordering::Relaxed) {
+        world.shared.paces[&node].set(until - now());
+        sleep(Duration::from_millis(50)).await;
+    }
+    world.shared.paces[&node].set(world.shared.plan.sync);
+    sleep(until.saturating_sub(now())).await;
+    world.shared.timeline.set_cut(host, host, false);
 }
 
 async fn pause(world: &World, host: Host, random: &mut StdRng) {

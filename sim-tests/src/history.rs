@@ -201,6 +201,11 @@ pub enum EventKind {
         xid: Xid,
         succeeded: bool,
     },
+    /// A client begins to prepare branches in databases, or drops their handle.
+    Holding {
+        xid: Xid,
+        holds: bool,
+    },
     /// An admin raised the cluster version.
     Upgraded,
     /// One of the required situations has arisen.

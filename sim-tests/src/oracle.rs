@@ -5,81 +5,19 @@
 //! a command, nothing changes here.
 
 mod time;
+mod transaction;
 
 use std::collections::BTreeMap;
 
 use verdict_protocol::{
     BranchId, ClientVote, Conclusion, Instance, Key, ListedBranch, NewBranch, Outcome, Resolution, Rules, SagaPlan,
-    SessionName, SessionRef, Settlement, StepKind, StepOrder, Vote, Xid,
+    SessionName, SessionRef, Settlement, StepKind, Vote, Xid,
     internal::{Command, VersionedEntry},
 };
 
 use self::time::Time;
+pub use self::transaction::{Decision, TransactionState};
 use crate::logs::AppliedLog;
-
-#[derive(Clone, Debug, Default)]
-pub struct TransactionState {
-    /// Registered and listed branches, with their votes.
-    pub branches: BTreeMap<u32, (NewBranch, Option<Vote>)>,
-    /// The index of the entry that registered or listed each branch.
-    pub registered: BTreeMap<u32, u64>,
-    /// Whether the list of branches is closed.
-    pub closed: bool,
-    pub key: Option<Key>,
-    pub session: Option<SessionRef>,
-    /// The branch that decides once all others have voted.
-    pub delegate: Option<u32>,
-    /// The others have voted: now only this branch decides.
-    pub delegated: bool,
-    pub decision: Option<Decision>,
-    /// The transaction should be decided so many milliseconds after the entry at this index.
-    pub due: Option<(u64, u64)>,
-    /// It was aborted because a branch asked about it and the cluster did not know it.
-    pub presumed: bool,
-    /// Branches that voted PREPARED, and then REFUSED.
-    pub broken: Vec<u32>,
-    /// Present if it is a saga.
-    pub saga: Option<SagaPlan>,
-}
-
-impl TransactionState {
-    /// The place of a step in its saga.
-    #[must_use]
-    pub fn order(&self, number: u32) -> Option<&StepOrder> {
-        let mut steps = self.saga.iter().flat_map(|saga| &saga.steps);
-        steps.find(|step| step.branch.number == number).map(|step| &step.order)
-    }
-
-    /// The services of [`crate::web`] check the effects of these.
-    pub(crate) fn is_web_saga(&self) -> bool {
-        self.branches.values().any(|(branch, _)| crate::web::has_resource(&branch.resource))
-    }
-
-    fn is_retriable(&self, number: u32) -> bool {
-        self.order(number).is_some_and(|order| order.kind == StepKind::Retriable)
-    }
-
-    /// Whether the decision needs this branch's vote.
-    fn has_vote(&self, number: u32) -> bool {
-        self.delegate != Some(number) && !self.is_retriable(number)
-    }
-
-    /// A committed saga runs its retriable steps until they are done.
-    fn promise_retriable_steps(&mut self) {
-        let retriable: Vec<u32> = self.branches.keys().copied().filter(|number| self.is_retriable(*number)).collect();
-        for number in retriable {
-            set_vote(self, number, Vote::Prepared);
-        }
-    }
-}
-
-/// An outcome, and the entry that decided it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Decision {
-    pub outcome: Outcome,
-    pub index: u64,
-    pub term: u64,
-}
 
 #[derive(Clone, Debug, Default)]
 pub struct Oracle {
@@ -219,6 +157,15 @@ impl Oracle {
             | Command::Thaw(_)
             | Command::SetVersion { .. }
             | Command::Remark { .. } => {}
+            Command::AbortAbandoned { branch: BranchId { xid, number } } => {
+                let awaits_commit = self.transactions.get(xid).map_or(!self.is_expired(*xid), |known| {
+                    !known.closed && known.decision.is_none() && !known.branches.contains_key(number)
+                });
+                if awaits_commit && xid.is_marked() && self.time.version >= 6 {
+                    self.transaction(*xid).abandoned = true;
+                    self.decide(*xid, Outcome::Aborted);
+                }
+            }
             Command::PresumeAbort { xid } => {
                 if !self.transactions.contains_key(xid) && !self.is_expired(*xid) {
                     self.transaction(*xid).presumed = true;

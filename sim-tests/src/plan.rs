@@ -69,10 +69,14 @@ pub enum Fault {
     AllClocksJump,
     /// One node is replaced by a new one. After the run, a second cluster goes through many changes.
     ChangeMembers,
+    /// A node reaches its peers, but not the clients, or no other host at all.
+    HalfConnect,
+    /// A sync of a node does not return for seconds.
+    HangDisk,
 }
 
 impl Fault {
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 24] = [
         Self::KillNode,
         Self::PowerLoss,
         Self::PowerLossEverywhere,
@@ -95,6 +99,8 @@ impl Fault {
         Self::PutBackFolder,
         Self::AllClocksJump,
         Self::ChangeMembers,
+        Self::HalfConnect,
+        Self::HangDisk,
     ];
 
     /// The name of the kind's random stream.
@@ -118,7 +124,7 @@ impl Fault {
             | Self::PauseOther => (800, 5_000),
             Self::Isolate | Self::SlowSync | Self::KillAtVote => (1_500, 6_000),
             Self::ClockJump => (1_000, 6_000),
-            Self::AllClocksJump => (2_000, 10_000),
+            Self::AllClocksJump | Self::HalfConnect | Self::HangDisk => (2_000, 10_000),
             Self::PowerLossEverywhere
             | Self::KillAll
             | Self::FailSync
@@ -265,6 +271,9 @@ impl Plan {
             let random = if added_later { &mut *folders } else { &mut *random };
             let members = &mut stream(seed, "changes of members");
             let (random, share) = if fault == Fault::ChangeMembers { (members, 0.15) } else { (random, share) };
+            let own = &mut stream(seed, &format!("plan of {fault}"));
+            let is_long = matches!(fault, Fault::HalfConnect | Fault::HangDisk);
+            let (random, share) = if is_long { (own, 0.2) } else { (random, share) };
             let (drawn, gap) = (random.random_bool(share), random.random_range(least..=most));
             if drawn && !fault_free {
                 faults.insert(fault, Duration::from_millis(gap));

@@ -130,7 +130,10 @@ const LEAST: u64 = 10;
 const LEAST_IN: u64 = 400;
 
 /// Situations that a batch must reach: the dangerous ones.
-pub const REQUIRED_SITUATIONS: [&str; 67] = [
+pub const REQUIRED_SITUATIONS: [&str; 70] = [
+    situations::HANGING_LEADER,
+    situations::HALF_CONNECTED_LEADER,
+    situations::LONG_HOLD,
     situations::WEB_COMMIT,
     situations::WAITING_SECTION,
     situations::XA_SETTLED,

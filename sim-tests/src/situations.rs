@@ -8,3 +8,6 @@ pub(crate) const TENANT_CLIENT: &str = "! the clients of the main run belonged t
 pub(crate) const NODE_REPLACED: &str = "! a node of the main run was replaced";
 pub(crate) const STRICT_COPY: &str = "! a strict node was started with an older copy";
 pub(crate) const THAWED: &str = "! a transaction of the main run was thawed";
+pub(crate) const HANGING_LEADER: &str = "! a leader was replaced while its disk hung";
+pub(crate) const HALF_CONNECTED_LEADER: &str = "! a leader was replaced while it reached only its peers";
+pub(crate) const LONG_HOLD: &str = "! a client held prepared branches for longer than the timeout";

@@ -13,13 +13,60 @@ use verdict_raft_log::{NodeId, Roster};
 
 use crate::millis;
 
+const WINDOW: Duration = Duration::from_secs(5);
+/// No message takes longer. A reading that is further behind shows that the clock was set.
+const MAX_DELAY_MS: u64 = 30_000;
+
 /// This node's wall clock, and those of the peers that have sent a message.
 #[derive(Debug)]
 pub(crate) struct PeerClocks {
     own: Arc<dyn Clock>,
     roster: Roster,
-    /// The latest reading of each peer, and when it was received.
-    peers: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
+    peers: Mutex<BTreeMap<NodeId, PeerClock>>,
+}
+
+/// A message that was delayed shows an early time. Log time would slow down and then hurry, and timers would end early. So the
+/// latest clock of the last two windows counts.
+#[derive(Debug)]
+struct PeerClock {
+    heard_at: Instant,
+    window_since: Instant,
+    current: Reading,
+    previous: Reading,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Reading {
+    wall_ms: u64,
+    at: Instant,
+}
+
+impl Reading {
+    fn ms_at(self, now: Instant) -> u64 {
+        self.wall_ms.saturating_add(millis(now - self.at))
+    }
+}
+
+impl PeerClock {
+    fn new(reading: Reading) -> Self {
+        Self { heard_at: reading.at, window_since: reading.at, current: reading, previous: reading }
+    }
+
+    fn add(&mut self, reading: Reading) {
+        let Reading { wall_ms, at } = reading;
+        self.heard_at = at;
+        if self.ms_at(at).saturating_sub(wall_ms) > MAX_DELAY_MS {
+            *self = Self::new(reading);
+        } else if at - self.window_since >= WINDOW {
+            *self = Self { previous: self.current, ..Self::new(reading) };
+        } else if wall_ms > self.current.ms_at(at) {
+            self.current = reading;
+        }
+    }
+
+    fn ms_at(&self, now: Instant) -> u64 {
+        self.current.ms_at(now).max(self.previous.ms_at(now))
+    }
 }
 
 impl PeerClocks {
@@ -35,13 +82,14 @@ impl PeerClocks {
     /// Records a peer's clock. A message without a reading has 0.
     pub(crate) fn record(&self, peer: NodeId, wall_ms: u64) {
         if wall_ms > 0 {
-            self.peers.lock().insert(peer, (wall_ms, Instant::now()));
+            let reading = Reading { wall_ms, at: Instant::now() };
+            self.peers.lock().entry(peer).or_insert_with(|| PeerClock::new(reading)).add(reading);
         }
     }
 
     /// The time since the last message of a peer.
     pub(crate) fn silent_for(&self, peer: NodeId) -> Option<Duration> {
-        self.peers.lock().get(&peer).map(|(_, at)| at.elapsed())
+        self.peers.lock().get(&peer).map(|clock| clock.heard_at.elapsed())
     }
 
     /// The other voters that have sent a message within `span`.
@@ -61,7 +109,26 @@ impl PeerClocks {
         let voters = self.roster.voters();
         let peers = self.peers.lock();
         let known = voters.iter().filter_map(|voter| peers.get(voter));
-        let readings = known.map(|(wall_ms, at)| wall_ms.saturating_add(millis(at.elapsed())));
+        let readings = known.map(|clock| clock.ms_at(Instant::now()));
         readings.chain([self.own_ms()]).collect()
+    }
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_delayed_message_does_not_turn_a_clock_back() {
+        let start = Instant::now();
+        let mut clock = PeerClock::new(Reading { wall_ms: 100_000, at: start });
+        let mut offset_after = |ms: u64, offset: u64| {
+            let at = start + Duration::from_millis(ms);
+            clock.add(Reading { wall_ms: offset + ms, at });
+            clock.ms_at(at) - ms
+        };
+        assert_eq!([offset_after(2_000, 98_000), offset_after(9_000, 94_000)], [100_000; 2]);
+        assert_eq!(offset_after(14_000, 94_000), 94_000, "it stays behind");
+        assert_eq!([offset_after(14_001, 99_000), offset_after(14_002, 1)], [99_000, 1], "it was set");
     }
 }

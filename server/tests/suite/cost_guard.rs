@@ -178,9 +178,18 @@ async fn round_trips_to_databases() {
     };
     transfer().await;
     let before = [&to_shop, &to_bank].map(|proxy| proxy.round_trips.load(SeqCst));
+    let holds = || {
+        let metrics = crate::support::http(&cluster.http[&1], "GET /metrics", &[], "").body;
+        let line = metrics.lines().find(|line| line.contains("Holds/Hold"));
+        line.map_or(0, |line| line.rsplit(' ').next().unwrap().parse::<u128>().unwrap())
+    };
+    let mut allowed = holds();
     for _ in 0..COMMITS {
+        let began = std::time::Instant::now();
         transfer().await;
+        allowed += began.elapsed().as_millis() / 400;
     }
+    assert!(holds() <= allowed, "only a commit that takes 400 ms sends holds");
     // Begin, the work, evidence, prepare, commit, reset. MariaDB's evidence goes with its prepare.
     check(&[
         ("round trips to PostgreSQL", to_shop.round_trips.load(SeqCst) - before[0], 6.2),

@@ -78,6 +78,7 @@ fn the_audit_finds_no_error_after_all_faults() {
     assert_eq!(report["committed"].as_u64().unwrap() + report["aborted"].as_u64().unwrap(), 200);
     assert_eq!(report["audit"]["tickets_issued"], report["committed"]);
     assert_eq!(report["faults"].as_array().unwrap().len(), 4, "{report}");
+    assert_eq!(report["application_faults"].as_array().unwrap().len(), 1, "{report}");
     for fault in [0, 2] {
         assert!(report["faults"][fault]["new_leader"].as_u64().is_some(), "{report}");
     }
@@ -96,6 +97,7 @@ fn the_audit_of_both_database_servers_finds_no_error_after_all_faults() {
     assert!(report["committed"].as_u64().unwrap() > 80, "{report}");
     assert_eq!(report["audit"]["wallets_debited"], report["committed"]);
     assert_eq!(report["faults"][3]["what"], "kill -9 MariaDB, for 1.0 s");
+    assert_eq!(report["application_faults"][1]["what"], "freeze an application after PREPARE");
     let databases = &report["databases"];
     assert!(databases["seats"].as_str().unwrap().starts_with("PostgreSQL 1"), "{databases}");
     assert!(databases["wallet"].as_str().unwrap().starts_with("MariaDB 1"), "{databases}");

@@ -74,7 +74,7 @@ fn is_final(reply: &Result<Bytes, Status>) -> bool {
 }
 
 /// Returns the first reply. It calls again while there is no leader.
-async fn call(cluster: &Cluster, token: &str, method: &str, body: &[u8]) -> Result<Bytes, Status> {
+pub(crate) async fn call(cluster: &Cluster, token: &str, method: &str, body: &[u8]) -> Result<Bytes, Status> {
     let mut result = Err(Status::unavailable(""));
     let is_answered = async || {
         result =
@@ -144,7 +144,7 @@ impl Api {
 
     fn names_transaction(&self, message: &str) -> bool {
         let mut fields = self.messages.get(message).into_iter().flat_map(|message| &message.field);
-        fields.any(|field| matches!(field.name(), "xid" | "key") || self.names_transaction(field.type_name()))
+        fields.any(|field| matches!(field.name(), "xid" | "xids" | "key") || self.names_transaction(field.type_name()))
     }
 }
 
@@ -270,7 +270,9 @@ async fn no_method_shows_or_changes_the_saga_of_another_tenant() {
     for method in multiplexed() {
         assert!(cases.keys().any(|name| name.ends_with(&format!("/{method:?}"))), "{method:?} needs a case");
     }
-    for (name, method) in api.methods.iter().filter(|(name, _)| !cases.contains_key(name.as_str())) {
+    // Its reply is empty. `holds::` shows that it changes nothing for another tenant.
+    let has_case = |name: &str| cases.contains_key(name) || name == "Holds/Hold";
+    for (name, method) in api.methods.iter().filter(|(name, _)| !has_case(name)) {
         if api.names_transaction(method.input_type()) && !method.client_streaming() && !method.server_streaming() {
             let reply = call(&cluster, &other, name, &[]).await;
             assert!(reply.is_err_and(|status| status.code() == Code::PermissionDenied), "{name} needs a case");

@@ -22,6 +22,7 @@ mod fuzz;
 mod graceful_stop;
 mod health;
 mod history;
+mod holds;
 mod http;
 mod invalid_requests;
 mod isolation;

@@ -66,7 +66,7 @@ async fn check_nothing_stays_prepared(servers: &[&PostgresServer], by: Instant, 
 }
 
 /// A branch without data. Its vote waits for a future, so that a test can act between two votes.
-struct DelayedVote<F>(Mutex<Option<F>>);
+pub(crate) struct DelayedVote<F>(pub(crate) Mutex<Option<F>>);
 
 impl<F> std::fmt::Debug for DelayedVote<F> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

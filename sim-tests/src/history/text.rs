@@ -68,6 +68,7 @@ impl fmt::Display for EventKind {
             Self::ForgedVote { branch, accepted } => {
                 write!(f, "votes for {branch} with another branch's credential; accepted: {accepted}")
             }
+            Self::Holding { xid, holds } => write!(f, "{} {xid}", if *holds { "holds" } else { "drops" }),
             Self::Reached(situation) => f.write_str(situation),
             Self::Upgraded => f.write_str("has raised the cluster version"),
             Self::Digested { index, sha256 } => write!(f, "has the ledger {sha256} at index {index}"),

@@ -9,6 +9,7 @@
 //! - A branch of an unknown transaction counts from the end of its grace period. Its participant begins the period
 //!   when it prepares the branch, and again when it is restarted. For a branch of a database, the leader's agent begins
 //!   it when it first sees the branch: at the latest after the last change of the leader.
+//!   If its client has promised holds and stops, the period ends [`HOLD`] after that.
 //! - A step of a saga counts from its turn until its participant has acknowledged, see [`saga_steps`].
 //! - A slow reply does not count for a branch that cannot be settled without it: a reply about that branch, or the
 //!   listing by which an agent finds it. For all other branches it counts.
@@ -20,13 +21,13 @@ use std::{
 
 use verdict_protocol::{BranchId, Outcome, StepKind, Xid};
 
-use super::{Evidence, sagas::before};
+use super::{Evidence, holds, sagas::before};
 use crate::{
     addresses::participant_of,
     history::{Effect, EventKind},
     plan::Host,
     shared::Span,
-    world::{ELECTION_MOST, GRACE},
+    world::{ELECTION_MOST, GRACE, HOLD},
 };
 
 /// Ten times the largest election timeout.
@@ -108,6 +109,7 @@ pub fn in_doubt(evidence: &Evidence) -> Vec<Blocked> {
         starts.entry(event.host).or_default().push(event.at);
     }
     let mut prepared: BTreeMap<BranchId, Duration> = BTreeMap::new();
+    let (held, holds_since) = (holds::spans(evidence), holds::in_force_since(evidence));
     let mut all = Vec::new();
     let mut ended = |host: Host, branch: BranchId, prepared: Duration, settled: Duration| {
         let spans = reached.entry(host).or_insert_with(|| evidence.with_majority(Some(host)));
@@ -131,10 +133,13 @@ pub fn in_doubt(evidence: &Evidence) -> Vec<Blocked> {
             let lives = starts.get(&host).into_iter().flatten().chain(led).copied();
             let since = lives.filter(|start| *start > prepared).chain([prepared]).collect::<BTreeSet<_>>();
             let until = since.iter().copied().skip(1).chain([undecided]);
+            let held = held.get(&branch.xid).filter(|_| evidence.plan.is_database(host));
+            let silent = held.map_or(evidence.end, |(_, (_, until))| holds_since.max(*until));
+            let due = |since: Duration| (since + GRACE).min(since.max(silent) + HOLD);
             let waits = since
                 .iter()
                 .zip(until)
-                .map(|(since, until)| longest_within(spans, slow, *since + GRACE, until.min(undecided)));
+                .map(|(since, until)| longest_within(spans, slow, due(*since), until.min(undecided)));
             waits.chain([longest_within(spans, slow, undecided.max(prepared), settled)]).max().unwrap_or_default()
         };
         all.push(Blocked { what: format!("{branch} at {host}, prepared at {prepared:?}, stayed in doubt"), duration });

@@ -4,6 +4,7 @@ pub mod blocked;
 mod branches;
 mod data;
 mod durability;
+mod holds;
 mod outcomes;
 mod progress;
 mod sagas;
@@ -30,7 +31,7 @@ use crate::{
 type Check = fn(&Evidence) -> Vec<String>;
 
 /// The recorded killers of seeded bugs (`sim-tests/seeds/killers`) name the first invariant that a bug breaks.
-const INVARIANTS: [(&str, Check); 42] = [
+const INVARIANTS: [(&str, Check); 44] = [
     ("I1 one outcome", outcomes::one_outcome),
     ("I2 an outcome never changes", outcomes::unchanged_outcome),
     ("I3 committed only with every vote", outcomes::every_vote),
@@ -67,6 +68,8 @@ const INVARIANTS: [(&str, Check); 42] = [
     ("a branch settled at a database is committed there", branches::settled_at_database),
     ("other clusters' branches are never touched", |evidence| evidence.touched.clone()),
     ("nothing is presumed aborted before its grace period ends", branches::presumed_after_grace),
+    ("a transaction that is held is not aborted as abandoned", holds::spared),
+    ("an abandoned branch is rolled back within 3 s", holds::freed),
     ("transaction ids are unique", unique_ids),
     ("a credential is valid for one branch only", |evidence| {
         evidence.find(|event| match event {

@@ -11,7 +11,7 @@ pub(super) struct Time {
     /// The largest value that the horizon has had.
     pub furthest_horizon: u64,
     /// From version 5, the horizon stays after all ids that it has `reported` as expired.
-    version: u8,
+    pub version: u8,
     reported: u64,
     /// How far the clocks of the majority are ahead of log time, according to the log.
     offset_ms: i64,

@@ -89,6 +89,19 @@ impl Timeline {
         spans
     }
 
+    /// The hosts whose link with this one was cut, in either direction, at some time in the span.
+    pub(crate) fn cut_off_from(&self, host: Host, (since, until): Span) -> BTreeSet<Host> {
+        let mut cuts = BTreeSet::new();
+        for (at, change) in self.0.lock().iter().take_while(|(at, _)| *at <= until) {
+            match change {
+                Change::Cut(from, to, true) if [*from, *to].contains(&host) => drop(cuts.insert((*from, *to))),
+                Change::Cut(from, to, false) if *at < since => drop(cuts.remove(&(*from, *to))),
+                _ => {}
+            }
+        }
+        cuts.into_iter().map(|(from, to)| if from == host { to } else { from }).collect()
+    }
+
     /// When all these hosts were running, not paused, and connected in both directions: spans without interruption,
     /// until `end`.
     #[must_use]

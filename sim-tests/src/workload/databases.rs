@@ -1,16 +1,23 @@
 //! Clients that use XA databases. They prepare branches in sessions of their own, commit with the votes and their
-//! evidence, and settle the branches. They may die or give up at any point.
+//! evidence, and settle the branches. They may die, take long or give up at any point.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use rand::RngExt as _;
 use verdict_client::{Branch, LocalBranch};
 use verdict_participant::{NotAnswered, Settled, Voted, xa::BranchName};
 use verdict_protocol::{BranchId, Outcome, Reason, Xid};
 
 use super::Worker;
-use crate::{addresses::participant_of, history::EventKind, xa_database::Connection};
+use crate::{
+    addresses::participant_of,
+    history::{EventKind, now},
+    situations,
+    world::HOLD,
+    xa_database::Connection,
+};
 
 /// A session in which one branch has been prepared.
 #[derive(Debug)]
@@ -27,7 +34,17 @@ impl Worker {
     /// Runs a transaction whose participants may be databases and others.
     pub(super) async fn use_databases(&self) {
         let plan = &self.shared.plan;
-        let xid = self.add_branches_at(self.verdict.transaction(), plan.participants + plan.databases).xid();
+        // As released SDKs do.
+        let verdict = if self.with_probability(0.25) { self.verdict.without_holds() } else { self.verdict.clone() };
+        let begun = if self.with_probability(0.2) { verdict.begin(Duration::ZERO).await.ok() } else { None };
+        let transaction = begun.unwrap_or_else(|| verdict.transaction());
+        let xid = self.add_branches_at(transaction, plan.participants + plan.databases).xid();
+        self.history().record(self.host, EventKind::Holding { xid, holds: true });
+        self.prepare_and_commit(xid).await;
+        self.history().record(self.host, EventKind::Holding { xid, holds: false });
+    }
+
+    async fn prepare_and_commit(&self, xid: Xid) {
         // Who resumes the transaction must list the same branches, with their evidence.
         self.shared.registry.withhold(xid);
         let branches = self.shared.registry.branches(xid);
@@ -44,8 +61,18 @@ impl Worker {
             }
             listed.push(branch);
         }
-        self.shared.registry.set_listed(xid, listed);
-        if self.with_probability(0.06) {
+        if self.with_probability(0.08) {
+            let (since, pause_ms) = (now(), self.random().random_range(1_000..4_000));
+            self.pause(pause_ms).await;
+            if xid.is_marked() && now() - since > HOLD {
+                self.history().record(self.host, EventKind::Reached(situations::LONG_HOLD));
+            }
+        }
+        self.shared.registry.set_listed(xid, listed.clone());
+        if self.with_probability(0.08) {
+            for branch in listed.iter().filter(|_| self.with_probability(0.3)).collect::<Vec<_>>() {
+                self.enlist_one(&mut transaction, branch).await;
+            }
             return;
         }
         if self.with_probability(0.06) {

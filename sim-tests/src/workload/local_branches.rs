@@ -153,7 +153,7 @@ impl Worker {
     }
 
     /// Waits, but only while new transactions may begin.
-    async fn pause(&self, ms: u64) {
+    pub(super) async fn pause(&self, ms: u64) {
         const STEP_MS: u64 = 50;
         for _ in 0..ms / STEP_MS {
             if self.shared.registry.is_closing() {

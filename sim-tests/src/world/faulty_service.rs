@@ -19,13 +19,13 @@ use verdict_proto::{
     v1::{
         BeginRequest, BranchInstruction, ChangeSettingsRequest, ChangeSettingsResponse, ClusterLimits, ClusterSettings,
         ClusterStatusRequest, ClusterStatusResponse, CommitRequest, Down, EnlistRequest, FindSagaRequest,
-        ForgetRequest, GetLimitsRequest, GetRequest, GetSettingsRequest, InquireRequest, ListAuditRequest,
-        ListAuditResponse, ListHistoryRequest, ListHistoryResponse, ListRequest, ListResourcesRequest,
-        ListResourcesResponse, ListResponse, OpenSessionRequest, OpenSessionResponse, ReportSettledRequest,
-        ReportSettledResponse, ResolveRequest, RetryRequest, RollbackRequest, RunSagaRequest, SagaRequest, SagaStatus,
-        SignalRequest, TransactionStatus, TransferLeaderRequest, TransferLeaderResponse, Up, VoteRequest, WatchEvent,
-        WatchRequest, branches_server::Branches, operator_server::Operator, sagas_server::Sagas,
-        sessions_server::Sessions, transactions_server::Transactions,
+        ForgetRequest, GetLimitsRequest, GetRequest, GetSettingsRequest, HoldRequest, HoldResponse, InquireRequest,
+        ListAuditRequest, ListAuditResponse, ListHistoryRequest, ListHistoryResponse, ListRequest,
+        ListResourcesRequest, ListResourcesResponse, ListResponse, OpenSessionRequest, OpenSessionResponse,
+        ReportSettledRequest, ReportSettledResponse, ResolveRequest, RetryRequest, RollbackRequest, RunSagaRequest,
+        SagaRequest, SagaStatus, SignalRequest, TransactionStatus, TransferLeaderRequest, TransferLeaderResponse, Up,
+        VoteRequest, WatchEvent, WatchRequest, branches_server::Branches, holds_server::Holds,
+        operator_server::Operator, sagas_server::Sagas, sessions_server::Sessions, transactions_server::Transactions,
     },
 };
 
@@ -193,11 +193,15 @@ impl Acknowledges for Response<OpenSessionResponse> {
 
 impl Acknowledges for Response<ForwardReply> {
     fn acknowledges(&self, _: u64) -> bool {
-        matches!(self.get_ref().result, Some(forward_reply::Result::Reply(_)))
+        // Questions between nodes name no leader, and the reply to a hold is empty.
+        let ForwardReply { leader, result, .. } = self.get_ref();
+        *leader != 0 && matches!(result, Some(forward_reply::Result::Reply(body)) if !body.is_empty())
     }
 }
 
 impl Acknowledges for Response<ReportSettledResponse> {}
+
+impl Acknowledges for Response<HoldResponse> {}
 
 impl Acknowledges for Response<SagaStatus> {}
 
@@ -277,6 +281,13 @@ impl<S: Transactions> Transactions for FaultyService<S> {
             Some((event, (events, ingress, count + 1)))
         });
         Ok(Response::new(Box::pin(carried)))
+    }
+}
+
+#[tonic::async_trait]
+impl<S: Holds> Holds for FaultyService<S> {
+    async fn hold(&self, request: Request<HoldRequest>) -> Result<Response<HoldResponse>, Status> {
+        self.carry(request, |inner, request| async move { inner.hold(request).await }).await
     }
 }
 

@@ -26,7 +26,7 @@ use madsim::runtime::{Handle, NodeHandle};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-pub use self::processes::{ELECTION_MOST, GRACE};
+pub use self::processes::{ELECTION_MOST, GRACE, HOLD};
 use crate::{
     addresses::address_of,
     history::{EventKind, History},

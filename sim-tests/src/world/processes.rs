@@ -18,8 +18,9 @@ use verdict_proto::{
     peer::v1::peer_server::PeerServer,
     v1::{
         backups_server::BackupsServer, branches_server::BranchesServer, cluster_server::ClusterServer,
-        multiplexer_server::MultiplexerServer, operator_server::OperatorServer, participant_server::ParticipantServer,
-        sagas_server::SagasServer, sessions_server::SessionsServer, transactions_server::TransactionsServer,
+        holds_server::HoldsServer, multiplexer_server::MultiplexerServer, operator_server::OperatorServer,
+        participant_server::ParticipantServer, sagas_server::SagasServer, sessions_server::SessionsServer,
+        transactions_server::TransactionsServer,
     },
 };
 use verdict_raft_log::{
@@ -55,6 +56,8 @@ const STATS_EVERY: Duration = Duration::from_millis(250);
 const MAX_VOTE_MS: u64 = 4_000;
 /// How long a branch of an unknown transaction is held before the transaction is presumed aborted.
 pub const GRACE: Duration = Duration::from_millis(MAX_VOTE_MS + 500);
+/// The default of `timeouts.hold`.
+pub const HOLD: Duration = Duration::from_millis(1_500);
 /// The largest election timeout: [`verdict_raft_log::Options::election_max`], plus a random time of up to the same
 /// length.
 pub const ELECTION_MOST: Duration = Duration::from_millis(2 * ELECTION_MAX_MS);
@@ -170,6 +173,7 @@ async fn serve(services: Services, ingress: Ingress) {
         .add_service(SessionsServer::new(FaultyService::new(services.sessions(), &ingress)))
         .add_service(BranchesServer::new(FaultyService::new(services.branches(), &ingress)))
         .add_service(OperatorServer::new(FaultyService::new(services.operator(), &ingress)))
+        .add_service(HoldsServer::new(FaultyService::new(services.holds(), &ingress)))
         .add_service(SagasServer::new(FaultyService::new(services.sagas(), &ingress)))
         .add_service(MultiplexerServer::new(FaultyService::new(
             multiplexer(services.clone(), Arc::new(Unmonitored)),
@@ -294,6 +298,7 @@ pub(super) async fn database(shared: Arc<Shared>, participant: usize) {
 
 pub(super) async fn client(shared: Arc<Shared>, client: usize) {
     shared.history.record(Host::Client(client), EventKind::Started);
+    shared.timeline.set_serving(Host::Client(client), true);
     if shared.plan.has_watcher && client == 0 {
         drop(tokio::spawn(watcher::watch(Arc::clone(&shared), Host::Client(client))));
     }

@@ -18,7 +18,7 @@ impl Log {
         Self::of_version(ClusterVersion::V5, settings(RULES))
     }
 
-    fn of_version(version: ClusterVersion, settings: Settings) -> Self {
+    pub(crate) fn of_version(version: ClusterVersion, settings: Settings) -> Self {
         let mut log = Self { ledger: Ledger::new(), index: 1, now: at(0) };
         let commands = vec![Command::InitCluster { cluster: ClusterId([7; 16]), secret: Secret([9; 32]), settings }];
         apply_versioned(&mut log.ledger, 1, &stored(version, Entry { at: log.now, commands }));

@@ -210,3 +210,30 @@ fn a_transaction_with_a_heuristic_settlement_is_kept_for_operators() {
     log.apply_ok(Command::Settled { items: vec![item] });
     assert_eq!((log.ledger.status(x).state, log.ledger.in_doubt_count()), (State::Decided, 0));
 }
+
+#[test]
+fn only_a_transaction_that_waits_for_the_silent_application_is_aborted_as_abandoned() {
+    use verdict_protocol::{
+        ClusterVersion,
+        internal::{Entry, apply_versioned},
+    };
+    let (x, aborted) = (xid(1).marked(), Some(Outcome::Aborted));
+    for (version, xid, before, outcome) in [
+        (ClusterVersion::V6, x, None, aborted),
+        (ClusterVersion::V6, x, Some(enlist(x, &[2])), aborted),
+        (ClusterVersion::V6, x, Some(enlist(x, &[1])), None),
+        (ClusterVersion::V6, x, Some(prepare(x, listed(&[2]))), None),
+        (ClusterVersion::V6, x, Some(prepare(x, with_votes(&[(1, PREPARED)]))), Some(Outcome::Committed)),
+        (ClusterVersion::V6, xid(1), None, None),
+        (ClusterVersion::V5, x, None, None),
+    ] {
+        let mut log = Log::of_version(version, settings(RULES));
+        log.apply_all(before.clone().into_iter().collect());
+        let commands = vec![Command::AbortAbandoned { branch: branch(xid, 1) }];
+        let entry = stored(version, Entry { at: log.now, commands });
+        for repeat in 1..=2 {
+            assert_eq!(apply_versioned(&mut log.ledger, log.index + repeat, &entry).answers, [Ok(())]);
+            assert_eq!(log.outcome(xid), outcome, "{version}, {before:?}");
+        }
+    }
+}

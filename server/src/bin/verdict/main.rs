@@ -125,6 +125,9 @@ enum ParticipantCommand {
     #[cfg(feature = "demo")]
     #[command(hide = true)]
     Run(demo::services::Participant),
+    #[cfg(feature = "demo")]
+    #[command(hide = true)]
+    Book(demo::Application),
 }
 
 /// With thousands of waiting calls, glibc's allocator takes a quarter of a leader's processor time.
@@ -202,6 +205,10 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             #[cfg(feature = "demo")]
             Command::Participant(ParticipantCommand::Run(participant)) => {
                 participant.run().await.map_err(Failure::from)
+            }
+            #[cfg(feature = "demo")]
+            Command::Participant(ParticipantCommand::Book(application)) => {
+                application.run().await.map_err(Failure::from)
             }
             #[cfg(feature = "demo")]
             Command::Demo(demo) => demo.run().await.map_err(Failure::from),

@@ -191,13 +191,13 @@ async fn attempt(clients: &Clients, line: &Line, stats: &Stats, may_retry: bool)
 }
 
 /// Why a booking is rolled back instead of committed.
-enum BranchError {
+pub(super) enum BranchError {
     Refused(Reason),
     Unexpected(String),
 }
 
 impl BranchError {
-    fn text(&self) -> &str {
+    pub(super) fn text(&self) -> &str {
         match self {
             Self::Refused(reason) => &reason.text,
             Self::Unexpected(text) => text,
@@ -206,7 +206,11 @@ impl BranchError {
 }
 
 /// Adds a branch for each kind: does its work in the database, or describes it to the participant.
-async fn add_branches(clients: &Clients, booking: &mut Transaction, order: &Order) -> Result<(), BranchError> {
+pub(super) async fn add_branches(
+    clients: &Clients,
+    booking: &mut Transaction,
+    order: &Order,
+) -> Result<(), BranchError> {
     let payload = serde_json::to_vec(order);
     let payload = payload.map_err(|error| BranchError::Unexpected(format!("cannot encode the order: {error}")))?;
     for kind in Kind::ALL {

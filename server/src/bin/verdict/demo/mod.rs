@@ -10,6 +10,7 @@
 //! With `--databases`, PostgreSQL or MariaDB servers replace one or two participants. The load then works in database
 //! sessions of its own, prepares them and settles them. The nodes settle what the load leaves prepared.
 
+mod application;
 mod audit;
 mod bookings;
 mod cluster_probe;
@@ -45,7 +46,9 @@ use verdict_client::{ClusterStatus, Options, OptionsError, Verdict};
 use verdict_testkit::database_server::{Product, ServerError};
 
 use self::services::Kind;
+pub(crate) use self::{application::Application, bookings::BookingsError, dev::Dev, folder::FolderError};
 use self::{
+    application::ApplicationFaults,
     audit::AuditError,
     bookings::Line,
     cluster_probe::ClusterProbe,
@@ -58,7 +61,6 @@ use self::{
     report::Report,
     stats::Stats,
 };
-pub(crate) use self::{bookings::BookingsError, dev::Dev, folder::FolderError};
 use crate::{
     admin::connect::ClientError,
     support::{
@@ -144,6 +146,8 @@ pub(crate) enum DemoError {
     Client(#[from] ClientError),
     #[error(transparent)]
     Output(#[from] OutputError),
+    #[error("the second application has failed")]
+    Application(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("interrupted; all processes of the demo have been ended")]
     Interrupted,
 }
@@ -198,7 +202,7 @@ impl Demo {
     async fn book_and_audit(
         &self,
         processes: &mut Processes,
-        lines: Vec<Line>,
+        mut lines: Vec<Line>,
         dir: &Path,
         seed: u64,
     ) -> Result<Report, DemoError> {
@@ -233,6 +237,10 @@ impl Demo {
         }
         let (stats, pace) = (Arc::new(Stats::new()), Pace::default());
         let sqlite_files = processes.sqlite_files().to_vec();
+        let application =
+            ApplicationFaults { dir, processes, verdict: &clients.verdict, stats: &stats, progress: &progress };
+        let (application_faults, first) = application.run(&lines[0]).await?;
+        lines.drain(..usize::from(first.is_some()));
         let injector = FaultInjector {
             dir: dir.to_owned(),
             total,
@@ -254,6 +262,7 @@ impl Demo {
                 return Err(stuck(&what));
             }
         };
+        let results: Vec<_> = first.into_iter().chain(results).collect();
         let duration = stats.start().elapsed();
         let mut faults = faults?;
         faults::measure_gaps(&mut faults, &stats);
@@ -272,7 +281,7 @@ impl Demo {
         // Closes the connections to the servers.
         drop(clients);
         processes.stop_servers().await?;
-        Ok(Report::new(&results, duration, &stats, faults, audit, databases))
+        Ok(Report::new(&results, duration, &stats, (application_faults, faults), audit, databases))
     }
 }
 

@@ -6,6 +6,7 @@ use serde::Serialize;
 use verdict_client::ReasonCode;
 
 use super::{
+    application::ApplicationFault,
     audit::Audit,
     faults::Fault,
     load::{BookingOutcome, BookingResult},
@@ -32,6 +33,7 @@ pub(super) struct Report {
     seconds: f64,
     commits_per_second: f64,
     commit_ms: Latency,
+    application_faults: Vec<ApplicationFault>,
     faults: Vec<Fault>,
     /// The database system of the seats, the tickets and the wallet.
     databases: BTreeMap<&'static str, String>,
@@ -52,7 +54,7 @@ impl Report {
         results: &[BookingResult],
         duration: Duration,
         stats: &Stats,
-        faults: Vec<Fault>,
+        (application_faults, faults): (Vec<ApplicationFault>, Vec<Fault>),
         audit: Audit,
         databases: BTreeMap<&'static str, String>,
     ) -> Self {
@@ -81,6 +83,7 @@ impl Report {
             seconds: (duration.as_secs_f64() * 1_000.0).round() / 1_000.0,
             commits_per_second: (committed / duration.as_secs_f64()).round(),
             commit_ms: Latency { p50: ms(0.5), p90: ms(0.9), p99: ms(0.99), max: ms(1.0) },
+            application_faults,
             faults,
             databases,
             audit,
@@ -109,6 +112,10 @@ impl Report {
             self.aborted_by_faults, self.retried, self.asked_again
         )?;
         writeln!(text, "\nFaults")?;
+        for ApplicationFault { what, settled_after_ms } in &self.application_faults {
+            let after = format_duration(Duration::from_millis(*settled_after_ms));
+            writeln!(text, "  {what}\n          its branches were settled after {after}")?;
+        }
         for fault in &self.faults {
             let gap = Duration::from_millis(fault.longest_gap_ms);
             let leader = match (fault.new_leader, fault.new_leader_after_ms) {

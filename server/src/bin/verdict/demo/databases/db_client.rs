@@ -31,7 +31,7 @@ enum Database {
 type AnyError = Box<dyn Error + Send + Sync>;
 
 impl DbClient {
-    pub(super) async fn connect(
+    pub(in crate::demo) async fn connect(
         dbms: Dbms,
         inventory: Inventory,
         verdict: &Verdict,
