@@ -270,6 +270,14 @@ export function newXid(): string {
   return xidText(data);
 }
 
+/** Makes the id of a transaction that its client holds. `random` has seven bytes. */
+export function markedXid(nowMs: number, random: Uint8Array): string {
+  const data = Buffer.from([0, 0, 0, 0, 0, 0, 0x7f, 0xd1, 0xb0, ...random]);
+  data.writeUIntBE(nowMs, 0, 6);
+  data[9] = (data[9]! & 0x03) | 0x1c;
+  return xidText(data);
+}
+
 const HOUR_MS = 3_600_000;
 
 /** Makes the id of a saga. */

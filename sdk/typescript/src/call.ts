@@ -4,7 +4,11 @@ import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import * as grpc from "@grpc/grpc-js";
 import { type Message, type TransactionStatus, errorDetail, method } from "./api.js";
+import type { Credentials } from "./hold-sender.js";
+import { Holds } from "./holds.js";
 import { Pacer, type Turn, type Work } from "./pacing.js";
+import { type Health, Probes } from "./probes.js";
+import { Routes } from "./routes.js";
 
 /**
  * No node has answered in time. It is unknown whether the call took effect: the transaction may have committed. Repeat the
@@ -99,6 +103,8 @@ export interface Failure {
   text: string;
   pauseMs: number;
   timedOut: boolean;
+  /** Set if a probe has ended the attempt. */
+  health?: Health;
 }
 
 const NO_FLAGS = { overloaded: false, redirected: false, timedOut: false };
@@ -110,39 +116,33 @@ const MEMBERS_MAX_AGE_MS = 5000;
 const REFRESH_TIMEOUT_MS = 1000;
 const FIRST_PAUSE_MS = 10;
 const MAX_PAUSE_MS = 1000;
-/** How long a node that did not answer is not preferred. An election takes about as long. */
-const SUSPICION_MS = 1000;
-/** How often that time doubles for an address that another node has named: this client may be unable to reach its network. */
-const MAX_DOUBLINGS = 6;
 
 /** Sends the calls of a client, and finds the leader. */
 export class Caller {
   readonly deadlineMs: number;
-  readonly #nodes: string[];
+  readonly holds: Holds;
+  readonly routes: Routes;
   readonly #credentials: grpc.ChannelCredentials;
   readonly #options: grpc.ClientOptions;
   readonly #token: string | undefined;
   readonly #connections = new Map<string, grpc.Client>();
-  /** Attempts without an answer, since the last answer. */
-  readonly #unanswered = new Map<string, number>();
-  readonly #suspectedUntil = new Map<string, number>();
+  readonly #probes = new Probes((node, signal) => this.#askHealth(node, signal));
   readonly #pacer = new Pacer();
-  /** The voters in the latest reply. The configured nodes always stay, so an outdated list does no harm. */
-  #members: string[] = [];
   #refreshAt = performance.now() + MEMBERS_MAX_AGE_MS;
-  #preferred: string;
 
   constructor(options: ConnectionOptions) {
     const nodes = options.nodes ?? (process.env.VERDICT_NODES || "127.0.0.1:7401").split(",");
-    const start = nodes[Math.floor(Math.random() * nodes.length)];
-    if (!start) throw new TypeError("name at least one node, such as 127.0.0.1:7401");
-    this.#nodes = nodes;
-    this.#preferred = start;
+    this.routes = new Routes(nodes, (node) => void this.#probes.probe(node), (known) => this.holds.setNodes(known));
+    if (!this.routes.pick()) throw new TypeError("name at least one node, such as 127.0.0.1:7401");
     this.deadlineMs = options.deadlineMs ?? 10_000;
     const env = options.ignoreEnvironment ? {} : process.env;
     this.#token = options.token ?? (env.VERDICT_TOKEN || undefined);
     const tls = options.tls ?? tlsFromEnvironment(env);
-    this.#credentials = tls ? loadTls(tls) : grpc.credentials.createInsecure();
+    const pems = tls && loadTls(tls);
+    const [ca, key, cert] = [pems?.ca, pems?.key, pems?.cert].map((pem) => (pem === undefined ? null : Buffer.from(pem)));
+    this.#credentials = tls ? grpc.credentials.createSsl(ca, key, cert) : grpc.credentials.createInsecure();
+    const hasProxy = ["grpc_proxy", "https_proxy", "http_proxy"].some((name) => process.env[name]);
+    this.holds = new Holds(this, nodes, { token: this.#token, tls: pems }, Boolean(options.useProxy) && hasProxy);
     this.#options = {
       // A dead connection is noticed after 4 seconds.
       "grpc.keepalive_time_ms": 2000,
@@ -186,11 +186,11 @@ export class Caller {
   ): Promise<Reply> {
     const data = method(path).requestSerialize(request);
     const by = (turn?.askedAt ?? performance.now()) + this.deadlineMs + withinMs;
-    let [attemptMs, onlyOverloaded, wasRedirected] = [ATTEMPT_MS + withinMs, true, false];
+    let [attemptMs, onlyOverloaded, wasRedirected, needsService] = [ATTEMPT_MS + withinMs, true, false, true];
     for (let failures = 0; ; failures++) {
-      const node = this.#preferred;
+      const node = this.routes.pick();
       const left = by - performance.now();
-      const attempt = this.#attempt<Reply>(node, path, data, Math.min(attemptMs, left));
+      const attempt = this.#attempt<Reply>(node, path, data, Math.min(attemptMs, left), needsService);
       const failure = await attempt.then(
         (reply) => (isAnswer(reply) ? { reply } : NO_ANSWER),
         (error: grpc.ServiceError) =>
@@ -203,8 +203,11 @@ export class Caller {
       onlyOverloaded &&= failure.overloaded;
       // Not twice in a row: two nodes may name each other.
       wasRedirected = failure.redirected && !wasRedirected;
+      // Nor this: some calls are answered without a majority.
+      needsService = failure.health !== "not serving";
       if (wasRedirected) continue;
-      const pause = pauseMs(failures, failure.pauseMs);
+      if (failure.health) failures = 0;
+      const pause = failure.health ? 0 : pauseMs(failures, failure.pauseMs);
       if (performance.now() + pause >= by) {
         if (onlyOverloaded) throw new Refused("OVERLOADED", failure.text);
         throw new Unknown(`no answer within ${this.deadlineMs + withinMs} ms; last error: ${node}: ${failure.text}`);
@@ -213,22 +216,48 @@ export class Caller {
     }
   }
 
-  async #attempt<Reply>(node: string, path: string, data: Buffer, timeoutMs: number): Promise<Reply> {
+  async #attempt<Reply>(node: string, path: string, data: Buffer, timeoutMs: number, needsService = false): Promise<Reply> {
     const connection = await this.connection(node);
     const { path: fullPath, responseDeserialize } = method<Reply>(path);
     const deadline = Date.now() + timeoutMs;
     return new Promise((resolve, reject) => {
-      const reply = (error: grpc.ServiceError | null, value?: Reply) => (error ? reject(error) : resolve(value as Reply));
+      const reply = (error: grpc.ServiceError | null, value?: Reply) => {
+        stopProbing();
+        if (error) reject(error);
+        else resolve(value as Reply);
+      };
       const asIs = (bytes: Buffer) => bytes;
       const call = connection.makeUnaryRequest(
         fullPath, asIs, responseDeserialize, data, this.metadata(), { deadline }, reply,
       );
+      const stopProbing = this.#probes.watch(node, needsService, (health) => {
+        reject(Object.assign(new Error(`the node is ${health}`), { code: grpc.status.UNAVAILABLE, health }));
+        call.cancel();
+      });
       call.on("metadata", (headers) => {
-        this.#unanswered.delete(node);
+        this.routes.recordAnswer(node);
         this.learnMembers(headers);
-        this.#prefer(String(headers.get("verdict-leader-address")[0] ?? ""));
+        this.routes.prefer(String(headers.get("verdict-leader-address")[0] ?? ""));
       });
     });
+  }
+
+  async #askHealth(node: string, signal: AbortSignal): Promise<Health> {
+    const { path, requestSerialize, responseDeserialize } = method<{ notServing: string }>("Operator/ClusterStatus");
+    const sentAt = performance.now();
+    const health = await new Promise<Health>((resolve) => {
+      const reply = (error: grpc.ServiceError | null, status?: { notServing: string }) => {
+        if (!error) resolve(status?.notServing ? "not serving" : "serving");
+        else resolve(errorDetail(error) || error.code === grpc.status.UNIMPLEMENTED ? "serving" : "silent");
+      };
+      const call = this.#client(node).makeUnaryRequest(path, requestSerialize, responseDeserialize, {}, this.metadata(), reply);
+      call.on("metadata", (headers) => this.learnMembers(headers));
+      signal.addEventListener("abort", () => call.cancel());
+    }).catch(() => undefined);
+    // The client is closed. Its running calls may still be answered.
+    if (!health) return "serving";
+    if (health === "serving") this.routes.recordAnswer(node);
+    return health === "silent" && this.routes.hasAnswered(node, sentAt) ? "serving" : health;
   }
 
   /** What each call carries besides its message. */
@@ -238,16 +267,11 @@ export class Caller {
     return metadata;
   }
 
-  /** The node for the next attempt: the leader, if it is known. */
-  get preferred(): string {
-    return this.#preferred;
-  }
-
   /** Records the members that a reply names. */
   learnMembers(headers: grpc.Metadata): void {
     const members = headers.get("verdict-members").join(",").split(",").filter(Boolean);
     if (members.length === 0) return;
-    this.#members = members;
+    this.routes.setMembers(members);
     this.#refreshAt = performance.now() + MEMBERS_MAX_AGE_MS;
   }
 
@@ -264,28 +288,27 @@ export class Caller {
     // An error of this client has no metadata.
     if (error.metadata) this.learnMembers(error.metadata);
     const leader = errorDetail(error)?.leaderAddress;
-    if (leader && !this.#known().includes(leader)) this.#members.push(leader);
+    if (leader) this.routes.addMember(leader);
   }
 
-  #known(): string[] {
-    return [...new Set([...this.#nodes, ...this.#members])];
-  }
-
-  /** The configured nodes and the other members in turn. The first one is any of the configured nodes. */
+  /** The node for a watch's next stream. */
   nodeAfter(node: string | undefined): string {
-    if (node === undefined) return this.#nodes[Math.floor(Math.random() * this.#nodes.length)]!;
-    const nodes = this.#known();
-    return nodes[(nodes.indexOf(node) + 1) % nodes.length]!;
+    return this.routes.after(node);
   }
 
-  /** A connection to a node. Does not wait longer than a second for an address that does not answer. */
-  async connection(node: string): Promise<grpc.Client> {
+  #client(node: string): grpc.Client {
     let client = this.#connections.get(node);
     if (!client) {
       client = new grpc.Client(node, this.#credentials, this.#options);
       this.#connections.set(node, client);
     }
-    const [channel, by] = [client.getChannel(), Date.now() + CONNECT_MS];
+    return client;
+  }
+
+  /** A connection to a node. Does not wait longer than `timeoutMs` for an address that does not answer. */
+  async connection(node: string, timeoutMs = CONNECT_MS): Promise<grpc.Client> {
+    const client = this.#client(node);
+    const [channel, by] = [client.getChannel(), Date.now() + timeoutMs];
     for (;;) {
       const state = channel.getConnectivityState(true);
       const isConnecting = state === grpc.connectivityState.IDLE || state === grpc.connectivityState.CONNECTING;
@@ -299,40 +322,25 @@ export class Caller {
   }
 
   /** Classifies the error of an attempt, and selects the node for the next one. */
-  recordFailure(node: string, error: grpc.ServiceError): Failure {
+  recordFailure(node: string, error: grpc.ServiceError & { health?: Health }): Failure {
     this.learnFromError(error);
     const detail = errorDetail(error);
     const text = error.details || error.message;
     const next = classify(error.code, detail?.code ?? 0);
     const failure = { ...NO_FLAGS, text, pauseMs: detail?.retryAfterMs ?? 0 };
+    if (detail) this.routes.recordAnswer(node);
     if (next === "RETRY_LATER") return { ...failure, overloaded: true };
     if (!isRetry(next)) return { ...failure, refusal: new Refused(next, text) };
-    if (!detail) {
-      const unanswered = this.#unanswered.get(node) ?? 0;
-      const doublings = this.#nodes.includes(node) ? 0 : Math.min(unanswered, MAX_DOUBLINGS);
-      this.#unanswered.set(node, unanswered + 1);
-      this.#suspectedUntil.set(node, performance.now() + SUSPICION_MS * 2 ** doublings);
-    }
-    const namesLeader = this.#prefer(detail?.leaderAddress ?? "");
-    if (!namesLeader && this.#preferred === node) {
-      const isUsable = (other: string) =>
-        this.#nodes.includes(other) || (this.#suspectedUntil.get(other) ?? 0) <= performance.now();
-      const nodes = this.#known().filter((other) => other === node || isUsable(other));
-      this.#preferred = nodes[(nodes.indexOf(node) + 1) % nodes.length] ?? node;
-    }
-    const redirected = namesLeader && next === "RETRY_AT_LEADER";
-    return { ...failure, redirected, timedOut: error.code === grpc.status.DEADLINE_EXCEEDED };
-  }
-
-  /** Returns whether another node is preferred now. */
-  #prefer(address: string): boolean {
-    if (!address || address === this.#preferred) return false;
-    if ((this.#suspectedUntil.get(address) ?? 0) > performance.now()) return false;
-    this.#preferred = address;
-    return true;
+    const timedOut = error.code === grpc.status.DEADLINE_EXCEEDED;
+    // If the node answers other calls, it is this one that takes long.
+    if (!detail && !(timedOut && this.routes.hasAnswered(node, performance.now() - ATTEMPT_MS))) this.routes.suspect(node);
+    const namesLeader = this.routes.prefer(detail?.leaderAddress ?? "");
+    if (!namesLeader) this.routes.moveOn(node);
+    return { ...failure, redirected: namesLeader && next === "RETRY_AT_LEADER", timedOut, health: error.health };
   }
 
   close(): void {
+    this.holds.drop();
     for (const connection of this.#connections.values()) connection.close();
   }
 }
@@ -389,8 +397,8 @@ function tlsFromEnvironment(env: NodeJS.ProcessEnv): Tls | undefined {
   return { ca, cert, key, serverName };
 }
 
-function loadTls({ ca, cert, key }: Tls): grpc.ChannelCredentials {
+function loadTls({ ca, cert, key, serverName }: Tls): Credentials["tls"] {
   if (!cert !== !key) throw new TypeError("TLS needs a certificate and its key, or neither");
-  const read = (path: string | undefined) => (path ? readFileSync(path) : null);
-  return grpc.credentials.createSsl(read(ca), read(key), read(cert));
+  const read = (path: string | undefined) => (path ? readFileSync(path, "utf8") : undefined);
+  return { ca: read(ca), key: read(key), cert: read(cert), servername: serverName };
 }

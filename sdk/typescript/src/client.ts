@@ -3,11 +3,12 @@
 import { randomBytes } from "node:crypto";
 import { Aborted } from "./aborted.js";
 import {
-  type Decision, type Message, type Status, type TransactionStatus, newXid, readDecision, readStatus, xidBytes,
+  type Decision, type Message, type Status, type TransactionStatus, markedXid, newXid, readDecision, readStatus, xidBytes,
 } from "./api.js";
 import { Caller, type ConnectionOptions, Refused, hasOutcome } from "./call.js";
 import { runInScope } from "./context.js";
 import { DatabaseCheck } from "./database-check.js";
+import { Hold } from "./holds.js";
 import { checkText, diagnostic } from "./report.js";
 import { SagaHandle, type SagaStatus } from "./saga-handle.js";
 import { Saga, type SagaOptions } from "./saga.js";
@@ -67,7 +68,10 @@ export class Client {
 
   /** Makes a transaction. Nothing is sent before the first call that needs the cluster. */
   transaction(options: TransactionOptions = {}): Transaction {
-    return new Transaction(this, newXid(), options);
+    const { holds } = this.caller;
+    if (!holds.start()) return new Transaction(this, newXid(), options);
+    const xid = markedXid(Date.now(), randomBytes(7));
+    return new Transaction(this, xid, options, new Hold(holds, xid));
   }
 
   /** Like `run`, but returns what the function returns, and throws `Aborted` unless the transaction commits. */
@@ -77,7 +81,7 @@ export class Client {
     const transaction = key !== undefined || timeoutMs ? await this.beginOnce(key ?? "", options) : this.transaction(options);
     let value!: T;
     const decision = await this.#runIn(transaction, async () => void (value = await work(transaction)));
-    if (!decision.committed) throw new Aborted(transaction.xid, decision);
+    if (!decision.committed) throw new Aborted(transaction.id, decision);
     return value;
   }
 
@@ -107,9 +111,9 @@ export class Client {
   async beginOnce(key: string, options: TransactionOptions & { timeoutMs?: number } = {}): Promise<Transaction> {
     const transaction = this.transaction(options);
     const { timeoutMs, session } = options;
-    const request = { xid: xidBytes(transaction.xid), key: checkText("the key", String(key ?? "")), timeoutMs, session };
+    const request = { xid: xidBytes(transaction.id), key: checkText("the key", String(key ?? "")), timeoutMs, session };
     const status = readStatus(await this.caller.start(transaction.work, [], "Transactions/Begin", request));
-    if (status.xid !== transaction.xid) throw new Existing(status);
+    if (status.xid !== transaction.id) throw new Existing(status);
     return transaction;
   }
 

@@ -93,7 +93,7 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
   /** Begins a branch in a session of the database. With `readOnly` the server rejects writes, and nothing is prepared. */
   enlist(transaction: Transaction, { readOnly = false } = {}): Promise<MysqlSession<Connection>> {
     return transaction.beginLocal(this.resource, async (number) => {
-      const key = xaKey(this.cluster, transaction.xid, number, this.resource);
+      const key = xaKey(this.cluster, transaction.id, number, this.resource);
       const [lease] = await takeLive(this.connect, async (connection) => {
         await verifyDatabase(this.client, this.resource, connection);
         await runAll(connection, startStatements(key, readOnly));

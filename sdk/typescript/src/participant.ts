@@ -127,6 +127,12 @@ const FRAME_BYTES = 1_000_000;
 const MAX_RECOVERED = 50_000;
 const RECOVER_TIMEOUT_MS = 30_000;
 const REFUSED_PAUSE_MS = 1000;
+/** The time limit for opening a stream doubles each time that it passes. */
+const OPEN_TIMEOUT_MS = 500;
+const MAX_OPEN_TIMEOUT_MS = 4000;
+/** Frequent attempts at the followers make a leader hand over that participants cannot reach. */
+const MAX_ATTACH_PAUSE_MS = 400;
+const MISSED_HEARTBEATS = 4;
 const STOP_TIMEOUT_MS = 2000;
 const SWEEP_INTERVAL_MS = 1000;
 const INQUIRE_AFTER_MS = 3000;
@@ -230,27 +236,33 @@ export class Participants {
     const { signal } = this.#stopping;
     let failures = 0;
     let wasOpen = false;
+    let openMs = OPEN_TIMEOUT_MS;
     while (!signal.aborted) {
-      const node = caller.preferred;
+      const node = caller.routes.pick();
+      // Timers may fire a little early.
+      let lateAt = performance.now() + 0.9 * openMs;
       try {
-        await this.#serveStream(node, await caller.connection(node), () => {
-          [failures, wasOpen] = [0, true];
+        await this.#serveStream(node, await caller.connection(node, openMs), openMs, () => {
+          [failures, wasOpen, openMs, lateAt] = [0, true, OPEN_TIMEOUT_MS, Infinity];
+          caller.routes.recordAnswer(node);
           opened();
         });
       } catch (error) {
         if (signal.aborted) return;
+        if (performance.now() >= lateAt) openMs = Math.min(2 * openMs, MAX_OPEN_TIMEOUT_MS);
         const failure = caller.recordFailure(node, error as grpc.ServiceError);
         if (failure.refusal && !wasOpen) return refused(failure.refusal);
         const least = failure.refusal ? REFUSED_PAUSE_MS : failure.pauseMs;
         // Not longer than 320 ms, to be attached again soon after an election.
         const pause = pauseMs(Math.min(failures++, 5), least);
-        await sleep(pause, undefined, { signal }).catch(() => undefined);
+        const most = failure.refusal || failure.overloaded ? Infinity : MAX_ATTACH_PAUSE_MS;
+        await sleep(Math.min(pause, most), undefined, { signal }).catch(() => undefined);
       }
     }
   }
 
   /** Answers the requests of a stream until the participant stops. Throws if the stream breaks. */
-  async #serveStream(node: string, connection: grpc.Client, opened: () => void): Promise<void> {
+  async #serveStream(node: string, connection: grpc.Client, openMs: number, opened: () => void): Promise<void> {
     if (this.#stopping.signal.aborted) return;
     const { path, requestSerialize, responseDeserialize } = method<Down>("Branches/Attach");
     const metadata = this.client.caller.metadata();
@@ -258,7 +270,7 @@ export class Participants {
     const { signal } = this.#stopping;
     const replies: { reply: Message; hasJoined: boolean }[] = [];
     let returned = 0;
-    let [credit, running, lastReceived, heartbeatMs, isEnding] = [0, 0, performance.now(), 1000, false];
+    let [credit, running, missed, isEnding] = [0, 0, 0, false];
     let timer: NodeJS.Timeout;
 
     // Neither side sends more than the other has given credit for. A repeat returns its credit at once, and any other
@@ -294,21 +306,21 @@ export class Participants {
       setTimeout(() => stream.cancel(), STOP_TIMEOUT_MS).unref();
     };
     const beat = () => {
-      if (performance.now() - lastReceived > 4 * heartbeatMs) stream.cancel();
+      // Beats are counted, because the time of a blocked event loop is no silence of the node.
+      if (++missed > MISSED_HEARTBEATS) stream.cancel();
       else if (!isEnding) stream.write({});
     };
 
     await new Promise<void>((resolve, reject) => {
-      timer = setInterval(beat, heartbeatMs);
+      timer = setTimeout(() => stream.cancel(), openMs);
       signal.addEventListener("abort", leave);
       stream.on("metadata", (headers: grpc.Metadata) => this.client.caller.learnMembers(headers));
       stream.on("data", (frame: Down) => {
-        lastReceived = performance.now();
+        missed = 0;
         this.client.caller.refreshMembers(node);
         if (frame.welcome) {
-          heartbeatMs = frame.welcome.heartbeatMs || heartbeatMs;
           clearInterval(timer);
-          timer = setInterval(beat, heartbeatMs);
+          timer = setInterval(beat, frame.welcome.heartbeatMs || 1000);
           opened();
         }
         credit += frame.credit;

@@ -102,7 +102,7 @@ export class PostgresResource<Connection extends PoolConnection = PoolConnection
         await this.client.databases.verify(this.resource, postgresDriver(connection), connection);
         await connection.query(BEGIN);
       });
-      return new PostgresSession(this.resource, lease, nameOf(cluster, transaction.xid, number));
+      return new PostgresSession(this.resource, lease, nameOf(cluster, transaction.id, number));
     });
   }
 }

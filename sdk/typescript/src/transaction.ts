@@ -9,11 +9,15 @@ import { Refused, hasOutcome, within } from "./call.js";
 import type { Client, Session } from "./client.js";
 import { MAX_STEP, TransactionContext, type TransactionScope, ownedBy } from "./context.js";
 import { type Doubt, type EndingBranch, HeuristicOutcome, checkEnds, recordSettlements } from "./doubtful-ends.js";
+import type { Hold } from "./holds.js";
 import type { Work } from "./pacing.js";
 
 /** Options of a transaction. */
 export interface TransactionOptions {
-  /** How long the branches may take to vote after the commit was requested. Default: the cluster's, 10,000 ms. */
+  /**
+   * How long the branches may take to vote after the commit was requested. Default: the cluster's, 10,000 ms, and 60,000 ms for
+   * branches that the client drives.
+   */
   voteTimeoutMs?: number;
   /** The session that the transaction belongs to. */
   session?: Session;
@@ -62,6 +66,9 @@ interface Branch extends EndingBranch {
 
 const MAX_PAYLOAD = 4096;
 const DEFAULT_VOTE_TIMEOUT_MS = 10_000;
+/** The default of `timeouts.max_vote`. */
+const DEFAULT_PREPARE_TIMEOUT_MS = 60_000;
+const THREAD_START_TIMEOUT_MS = 10_000;
 
 /**
  * A transaction. Add a branch for each participant, then commit.
@@ -69,6 +76,13 @@ const DEFAULT_VOTE_TIMEOUT_MS = 10_000;
  * `commit` can be repeated after `Unknown`: it returns the outcome of the first call.
  */
 export class Transaction implements TransactionScope {
+  /** The transaction's id, with which any process can look it up. */
+  declare readonly xid: string;
+  /**
+   * The xid, without starting the hold.
+   * @internal
+   */
+  readonly id: string;
   /** The outcome, once a commit or a rollback has returned it. */
   decision?: Decision;
   /** @internal */
@@ -79,6 +93,7 @@ export class Transaction implements TransactionScope {
   readonly #enlists = new Map<Awaitable, string>();
   /** The calls that enlist a participant. */
   readonly #registrations = new NeededCalls();
+  readonly #hold?: Hold;
   #lastNumber = 0;
   #lastResource?: number;
   #isEnding = false;
@@ -87,10 +102,21 @@ export class Transaction implements TransactionScope {
   /** @internal */
   constructor(
     private readonly client: Client,
-    /** The transaction's id, with which any process can look it up. */
-    readonly xid: string,
+    xid: string,
     private readonly options: TransactionOptions,
-  ) {}
+    hold?: Hold,
+  ) {
+    this.id = xid;
+    this.#hold = hold;
+    // An own property, so that a copy or a log of the object has it.
+    Object.defineProperty(this, "xid", { enumerable: true, get: this.#handOut });
+  }
+
+  /** Code that has the xid may prepare a branch itself. */
+  #handOut(): string {
+    this.#hold?.handOut(this);
+    return this.id;
+  }
 
   /** Adds a branch: the part that the participant `resource` carries out, as the payload tells it. Returns its number. */
   add(resource: string, payload: Uint8Array | string): number {
@@ -100,6 +126,7 @@ export class Transaction implements TransactionScope {
     }
     const branch = { number: this.#nextNumber(), resource, payload: bytes };
     this.#branches.push(branch);
+    this.#handOut();
     return branch.number;
   }
 
@@ -113,13 +140,14 @@ export class Transaction implements TransactionScope {
     const number = this.add(resource, payload);
     const branch = this.#branch(number);
     this.work.hasBegun = true;
-    branch.credential = await this.client.enlist(this.xid, { number, resource, payload: branch.payload });
+    branch.credential = await this.client.enlist(this.id, { number, resource, payload: branch.payload });
     return number;
   }
 
   /** Lets the client drive a branch: `commit` prepares it, sends its vote, and settles it. Add the branch first. */
   driveLocally(number: number, local: LocalBranch): void {
     this.#branch(number).local = local;
+    if (this.#hold) this.#hold.drives = true;
     this.work.hasBegun = true;
   }
 
@@ -156,6 +184,7 @@ export class Transaction implements TransactionScope {
       throw new Error(`${resource}: commit or rollback was requested, so the transaction accepts no more branches`);
     }
     this.#branches.push({ number, resource, payload: Buffer.alloc(0), local });
+    if (this.#hold) this.#hold.drives = true;
     this.work.hasBegun = true;
     this.#branches.sort((first, second) => first.number - second.number);
     return local;
@@ -194,12 +223,23 @@ export class Transaction implements TransactionScope {
     const fault = missing === undefined ? this.#registrations.fault : `${missing}: enlist was not awaited before the commit`;
     if (fault !== undefined) {
       const decision = await this.rollback(fault);
-      warnIfUnread(this.xid, decision);
+      warnIfUnread(this.id, decision);
       return decision;
     }
     this.#isEnding = true;
+    this.#hold?.start();
+    try {
+      const { starting } = this.client.caller.holds;
+      if (starting && this.#hold?.drives) await within(THREAD_START_TIMEOUT_MS, starting, () => undefined);
+      return await this.#commit();
+    } finally {
+      this.#hold?.end();
+    }
+  }
+
+  async #commit(): Promise<Decision> {
     const request = {
-      xid: xidBytes(this.xid),
+      xid: xidBytes(this.id),
       branches: await Promise.all(this.#branches.map((branch) => this.#prepare(branch))),
       voteTimeoutMs: this.options.voteTimeoutMs,
       delegate: this.#lastResource,
@@ -209,6 +249,7 @@ export class Transaction implements TransactionScope {
     try {
       const { caller } = this.client;
       const reply = await caller.start(this.work, resources, "Transactions/Commit", request, this.#voteTimeoutMs, hasOutcome);
+      this.#hold?.end();
       this.#saveCredentials(reply);
       recordSettlements(this.#branches, readStatus(reply));
       this.decision = readDecision(reply);
@@ -227,14 +268,14 @@ export class Transaction implements TransactionScope {
     // Those that did not prepare in time have nothing to settle.
     this.#releaseAll();
     await this.#confirm(decision);
-    warnIfUnread(this.xid, decision);
+    warnIfUnread(this.id, decision);
     return decision;
   }
 
   /** `decision` must not report an outcome that a branch has not followed. */
   async #confirm(decision: Decision): Promise<Decision> {
     this.decision = undefined;
-    await checkEnds(this.client, this.xid, decision.outcome, this.#branches);
+    await checkEnds(this.client, this.id, decision.outcome, this.#branches);
     return (this.decision = decision);
   }
 
@@ -251,11 +292,12 @@ export class Transaction implements TransactionScope {
     });
     await Promise.all(abandoned);
     try {
-      const decision = (this.decision = await this.client.rollback(this.xid, reason));
+      const decision = (this.decision = await this.client.rollback(this.id, reason));
       // It may have committed with other branches than these. Then the cluster settles them.
       if (decision.outcome === "ABORTED") await this.#settle("ABORTED");
       return await this.#confirm(decision);
     } finally {
+      this.#hold?.end();
       this.#releaseAll();
     }
   }
@@ -280,7 +322,7 @@ export class Transaction implements TransactionScope {
   async #prepare(branch: Branch) {
     const { number, resource, payload, credential, local } = branch;
     if (!local) return { number, resource, payload, credential };
-    branch.vote ??= within(this.#voteTimeoutMs, local.prepare(), () => {
+    branch.vote ??= within(this.options.voteTimeoutMs || DEFAULT_PREPARE_TIMEOUT_MS, local.prepare(), () => {
       return { vote: "REFUSED", reason: { text: `${resource} did not prepare in time`, retryable: true }, mayBePrepared: true };
     });
     const { vote, reason, mayBePrepared, payload: evidence = payload } = await branch.vote;
@@ -300,7 +342,7 @@ export class Transaction implements TransactionScope {
       return voted.staysOpen ? undefined : settlement && credential && { number, settlement, credential };
     });
     const branches = (await Promise.all(settled)).filter((branch) => branch !== undefined);
-    if (branches.length > 0) this.client.send("Branches/ReportSettled", { xid: xidBytes(this.xid), branches });
+    if (branches.length > 0) this.client.send("Branches/ReportSettled", { xid: xidBytes(this.id), branches });
   }
 
   #saveCredentials({ credentials }: TransactionStatus): void {

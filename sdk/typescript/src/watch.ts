@@ -14,7 +14,7 @@ import {
 import { type Caller, Refused, Unknown, classify, isRetry, pauseMs, within } from "./call.js";
 
 /** A node sends at least a mark every second. */
-const EVENT_TIMEOUT_MS = 3000;
+const EVENT_TIMEOUT_MS = 2000;
 
 /** Which events to watch: those that match all filters that are set. */
 export interface WatchQuery {

@@ -7,7 +7,7 @@ import * as grpc from "@grpc/grpc-js";
 import { loadFileDescriptorSetFromBuffer } from "@grpc/proto-loader";
 import mysql from "mysql2";
 import pg from "pg";
-import { isXid, postdatedXid } from "#internal/api.js";
+import { isXid, markedXid, postdatedXid } from "#internal/api.js";
 import { classify } from "#internal/call.js";
 import { nestedBranch } from "#internal/context.js";
 import { SERVERS } from "#internal/database-check.js";
@@ -25,6 +25,7 @@ interface ContextVector {
 
 interface Vectors {
   connection_strings: { text: string; servers?: string[]; database?: string; only?: string }[];
+  marked_xids: { now_ms: number; random: string; xid: string }[];
   postdated_xids: { now_ms: number; time_limit_ms: number; random: string; xid: string | null }[];
   postgres: { cluster: string; xid: string; branch: number; name: string }[];
   evidence: { transaction: string; system: string; timeline: string; payload: string }[];
@@ -42,6 +43,10 @@ interface Vectors {
 }
 
 const vectors = JSON.parse(readFileSync("../vectors.json", "utf8")) as Vectors;
+
+test("marked xids", () => {
+  for (const { now_ms, random, xid } of vectors.marked_xids) assert.equal(markedXid(now_ms, Buffer.from(random, "hex")), xid);
+});
 
 test("postdated xids", () => {
   for (const { now_ms, time_limit_ms, random, xid } of vectors.postdated_xids) {

@@ -1,0 +1,51 @@
+/** Finds out whether a node still serves. A frozen node, or one behind a broken link, keeps its connections open. */
+
+/** How long an attempt waits before its node is probed, and the time between two probes. */
+const PROBE_EVERY_MS = 600;
+/** A probe's time limit is counted in ticks of a timer, so that a blocked event loop does not use it up. */
+const TICK_MS = 200;
+const TIMEOUT_TICKS = 5;
+
+export type Health = "serving" | "not serving" | "silent";
+
+/** Asks a node for its status, until the signal ends that. Never rejects. */
+type Ask = (node: string, signal: AbortSignal) => Promise<Health>;
+
+export class Probes {
+  /** The latest probe of each node, which all calls share. */
+  readonly #latest = new Map<string, { sentAt: number; isRunning: boolean; health: Promise<Health> }>();
+
+  constructor(private readonly ask: Ask) {}
+
+  /** Calls `failed` if the node is silent, or with `needsService` if it does not serve. Returns a function that stops this. */
+  watch(node: string, needsService: boolean, failed: (health: Health) => void): () => void {
+    let isStopped = false;
+    const check = (health: Health) => {
+      if (isStopped) return;
+      if (health === "silent" || (health === "not serving" && needsService)) failed(health);
+      else timer.refresh();
+    };
+    const timer = setTimeout(() => void this.probe(node).then(check), PROBE_EVERY_MS).unref();
+    return () => {
+      isStopped = true;
+      clearTimeout(timer);
+    };
+  }
+
+  probe(node: string): Promise<Health> {
+    const latest = this.#latest.get(node);
+    if (latest && (latest.isRunning || performance.now() - latest.sentAt < PROBE_EVERY_MS / 2)) return latest.health;
+    const timeout = new AbortController();
+    let ticks = 0;
+    const timer = setInterval(() => {
+      // A reply that has arrived is read first.
+      if (++ticks === TIMEOUT_TICKS) setImmediate(() => timeout.abort());
+    }, TICK_MS).unref();
+    const probe = { sentAt: performance.now(), isRunning: true, health: this.ask(node, timeout.signal) };
+    this.#latest.set(node, probe);
+    return probe.health.finally(() => {
+      probe.isRunning = false;
+      clearInterval(timer);
+    });
+  }
+}
