@@ -5,7 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 from verdict import _api
-from verdict._calls import Calls, Channels, Router, run
+from verdict._calls import Calls, Router, run
+from verdict._channels import Channels
 
 
 class Members(unittest.TestCase):
@@ -31,3 +32,7 @@ class Members(unittest.TestCase):
         self.assertEqual(run(calls.call("Operator", "ClusterStatus", request)).node, 1)
         first.stop(None).wait()
         self.assertEqual(run(calls.call("Operator", "ClusterStatus", request)).node, 2)
+
+
+if __name__ == "__main__":
+    unittest.main(argv=["test_members"])

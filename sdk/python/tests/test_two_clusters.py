@@ -20,7 +20,7 @@ from verdict.types import new_xid
 # Moves 5 from the bank to the shop, and waits for a line before and after its call of Commit.
 APPLICATION = """
 import psycopg, pymysql, sys, uuid, verdict
-from verdict._calls import Channels
+from verdict._channels import Channels
 
 node, bank, port, account, xid = sys.argv[1:]
 steps = {"prepared", "decided"}

@@ -18,6 +18,7 @@ from verdict import _api, _rules
 from verdict._calls import Retry, classify
 from verdict._database_check import MYSQL_SERVER, POSTGRES_SERVER
 from verdict._databases import evidence, name_of
+from verdict._holds import marked_xid
 from verdict._locations import locate, mysql_options
 from verdict._rules import Row, State
 from verdict.context import TransactionContext
@@ -27,6 +28,10 @@ VECTORS = json.loads((Path(__file__).parents[2] / "vectors.json").read_text())
 
 
 class Vectors(unittest.TestCase):
+    def test_marked_xids(self):
+        for vector in VECTORS["marked_xids"]:
+            self.assertEqual(str(marked_xid(vector["now_ms"], bytes.fromhex(vector["random"]))), vector["xid"])
+
     def test_postdated_xids(self):
         for vector in VECTORS["postdated_xids"]:
             xid = postdated_xid(vector["now_ms"], vector["time_limit_ms"], bytes.fromhex(vector["random"]))

@@ -9,25 +9,24 @@ kinds of database connections:
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import os
 import random
-import threading
 import time
 import uuid
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable
+from collections.abc import Callable, Coroutine, Generator, Iterable
 from enum import Enum
 from datetime import timedelta
 from typing import Any, TypeVar
 
 import grpc
-import grpc.aio
 
 from . import _api
+from ._channels import Channels
+from ._holds import Holds
 from ._logs import log as _log
 from ._pacing import Pacer, Turn, Work
-from .types import Refused, Tls, Unknown
+from ._probes import SILENT, UNANSWERED, Attempt, Probes
+from .types import Refused, Unknown
 
 T = TypeVar("T")
 Steps = Generator[Any, Any, T]
@@ -119,129 +118,6 @@ def with_block(manager: Any, work: Callable[[Any], Steps[T]]) -> Steps[T]:
     return result
 
 
-class _ForkGate:
-    """gRPC hangs in a forked process if another thread was in a call during the fork. So a fork waits for running calls."""
-
-    def __init__(self) -> None:
-        self._changed = threading.Condition()
-        self._running = 0
-        self._is_forking = False
-        if hasattr(os, "register_at_fork"):  # Not on Windows.
-            os.register_at_fork(before=self._close, after_in_parent=self._open, after_in_child=self._open_in_child)
-
-    def __enter__(self) -> None:
-        with self._changed:
-            self._changed.wait_for(lambda: not self._is_forking)
-            self._running += 1
-
-    def __exit__(self, *_: object) -> None:
-        with self._changed:
-            self._running -= 1
-            self._changed.notify_all()
-
-    def _close(self) -> None:
-        self._changed.acquire()
-        self._is_forking = True
-        # A call that takes longer than this may still break the new process.
-        self._changed.wait_for(lambda: self._running == 0, timeout=1)
-
-    def _open(self) -> None:
-        self._is_forking = False
-        self._changed.notify_all()
-        self._changed.release()
-
-    def _open_in_child(self) -> None:
-        # The other threads do not exist here.
-        self._changed = threading.Condition()
-        self._running, self._is_forking = 0, False
-
-
-_fork_gate = _ForkGate()
-
-
-class Channels:
-    """The connections of a client, made when they are needed. A forked process makes its own, and so does each event loop."""
-
-    def __init__(self, tls: Tls | None, token: str | None, *, is_async: bool, use_proxy: bool = False):
-        self.use_proxy = use_proxy
-        self.tls = tls or Tls.from_environment()
-        self.token = token or os.environ.get("VERDICT_TOKEN")
-        self.metadata = (("authorization", f"Bearer {self.token}"),) if self.token else ()
-        self._is_async = is_async
-        self._channels: dict[tuple[int, object, str], Any] = {}
-        self._closers: dict[object, AsyncGenerator[None, None]] = {}
-
-    def drop_credentials(self) -> None:
-        self.tls, self.token, self.metadata = None, None, ()
-
-    def get(self, node: str) -> Any:
-        loop = asyncio.get_running_loop() if self._is_async else None
-        if loop and loop not in self._closers:
-            self._closers[loop] = closer = self._close_with(loop)
-            with contextlib.suppress(StopIteration):
-                closer.asend(None).send(None)
-        key = (os.getpid(), loop, node)
-        # `setdefault` keeps one channel if two threads connect at the same time.
-        return self._channels.get(key) or self._channels.setdefault(key, self._connect(node))
-
-    async def _close_with(self, loop: object) -> AsyncGenerator[None, None]:
-        """`asyncio.run` ends the generators of its loop. A channel that outlives the loop would crash a forked process."""
-        channels = self._channels
-        try:
-            yield
-        finally:
-            del self._closers[loop]
-            for key in [key for key in list(channels) if key[:2] == (os.getpid(), loop)]:
-                if channel := channels.pop(key, None):
-                    await channel.close()
-
-    def _connect(self, node: str) -> Any:
-        library = grpc.aio if self._is_async else grpc
-        options: list[tuple[str, Any]] = [("grpc.keepalive_time_ms", 10_000), ("grpc.max_reconnect_backoff_ms", 1000)]
-        options.append(("grpc.enable_http_proxy", int(self.use_proxy)))
-        if self.tls is None:
-            return library.insecure_channel(node, options=options)
-        options.append(("grpc.ssl_target_name_override", self.tls.server_name))
-        ca, key, cert = self.tls.read()
-        return library.secure_channel(node, grpc.ssl_channel_credentials(ca, key, cert), options=options)
-
-    def server_credentials(self) -> grpc.ServerCredentials | None:
-        """For a participant that listens, with the same files. None without TLS."""
-        if self.tls is None:
-            return None
-        ca, key, cert = self.tls.read()
-        return grpc.ssl_server_credentials([(key, cert)], ca, require_client_auth=True)
-
-    def close(self) -> Iterable[Any]:
-        """Returns what has to be awaited."""
-        own = [channel for (process, _, _), channel in self._channels.items() if process == os.getpid()]
-        self._channels.clear()
-        return [channel.close() for channel in own]
-
-    def send(self, node: str, service: str, name: str, request: Any, timeout: float) -> Any:
-        """Yield this: the reply, and the metadata that came before it."""
-        stub = self._stub(node, service, name)
-        if self._is_async:
-            return self._send_async(stub, request, timeout)
-        with _fork_gate:
-            reply, call = stub.with_call(request, timeout=timeout, metadata=self.metadata)
-        return reply, dict(call.initial_metadata())
-
-    async def _send_async(self, stub: Any, request: Any, timeout: float) -> Any:
-        call = stub(request, timeout=timeout, metadata=self.metadata)
-        return await call, dict(await call.initial_metadata())
-
-    def _stub(self, node: str, service: str, name: str) -> Any:
-        path, request, reply = _api.method(service, name)
-        return self.get(node).unary_unary(
-            path, request_serializer=request.SerializeToString, response_deserializer=reply.FromString
-        )
-
-    def sleep(self, seconds: float) -> Any:
-        """Yield this."""
-        return asyncio.sleep(seconds) if self._is_async else time.sleep(seconds)
-
-
 class Router:
     """Knows which node to call next."""
 
@@ -253,6 +129,23 @@ class Router:
         self.members: list[str] = []
         self.refresh_at = time.monotonic() + _MEMBERS_MAX_AGE
         self._left_at: dict[str, float] = {}
+        self.suspects: set[str] = set()
+        """Nodes that have left a call unanswered. They are tried last, even as leaders, until they answer a probe."""
+        self._answered_at: dict[str, float] = {}
+
+    def record_answer(self, node: str) -> None:
+        self._answered_at[node] = time.monotonic()
+        self.suspects.discard(node)
+        if self.preferred in self.suspects:
+            self.preferred = node
+
+    def suspect(self, node: str, since: float) -> bool:
+        """Returns False if the node has answered after `since`: then it is the call that takes long."""
+        if self._answered_at.get(node, 0.0) > since:
+            return False
+        self.suspects.add(node)
+        self.leave(node)
+        return True
 
     def learn(self, members: str | None) -> None:
         """Records the voters that a reply names. The configured nodes always stay, so an outdated list does no harm."""
@@ -273,18 +166,22 @@ class Router:
 
     def prefer(self, address: str | None) -> bool:
         """Returns whether another node is preferred now."""
-        if not address or address == self.preferred:
+        if not address or address == self.preferred or address in self.suspects:
             return False
         self.preferred = address
         return True
 
-    def record_failure(self, node: str, error: grpc.RpcError) -> tuple[Retry, float]:
+    def record_failure(self, node: str, error: grpc.RpcError, since: float) -> tuple[Retry, float]:
         """Selects the next node after an error. Returns how to repeat the call, and the shortest pause in seconds.
 
-        Raises `Refused` if the error is final.
+        Raises `Refused` if the error is final. `since` is when the wait for the node began.
         """
         self.learn_from_error(error)
         retry, detail = read_error(error)
+        if detail:
+            self.record_answer(node)
+        elif error.code() in UNANSWERED:
+            self.suspect(node, since)
         if isinstance(retry, str):
             raise Refused(retry, error.details() or "") from None
         at_least = detail.retry_after_ms / 1000 if detail else 0
@@ -298,6 +195,8 @@ class Router:
         if self.preferred == node:
             # A configured node follows a learnt one: this client may be unable to reach the members' network.
             known = self.known() if node in self.nodes else self.nodes
+            trusted = [other for other in self.known() if other not in self.suspects]
+            known = [other for other in known if other in trusted] or trusted or known
             self._left_at = {other: self._left_at.get(other, 0.0) for other in self.known()} | {node: time.monotonic()}
             self.preferred = min(known, key=lambda other: (other == node, self._left_at.get(other, 0.0), random.random()))
 
@@ -305,8 +204,10 @@ class Router:
 class Calls:
     """Sends requests to one node after the other until one answers. All calls can be repeated."""
 
-    def __init__(self, channels: Channels, router: Router, deadline: float):
+    def __init__(self, channels: Channels, router: Router, deadline: float, parent: Calls | None = None):
         self.channels, self.router, self.deadline = channels, router, deadline
+        self.probes: Probes = parent.probes if parent else Probes(channels, router)
+        self.holds: Holds = parent.holds if parent else Holds(channels, router.known)
         self._cluster: bytes = b""
         self.trusted_databases: dict[tuple[str, str, str], float] = {}
         """Until when a resource, database and server need no check."""
@@ -344,12 +245,15 @@ class Calls:
         by = (turn.asked_at if turn else time.monotonic()) + self.deadline + within
         attempt_timeout, pause, last = 0.5 + within, 0.01, "no attempt was made"
         retries: set[Retry] = set()
-        was_redirected = False
+        was_redirected, needs_service = False, True
         while (left := by - time.monotonic()) > 0:
-            node = self.router.preferred
+            node = self.probes.pick()
+            attempt, needs_service = Attempt(node, needs_service), True
             try:
                 timeout = min(attempt_timeout, left)
-                reply, metadata = yield self.channels.send(node, service, name, request, timeout)
+                with self.probes.watching(attempt):
+                    reply, metadata = yield self.channels.send(node, service, name, request, timeout)
+                self.router.record_answer(node)
                 self.router.learn(metadata.get("verdict-members"))
                 self.router.prefer(metadata.get("verdict-leader-address"))
                 if not needs_outcome or reply.outcome:
@@ -360,7 +264,14 @@ class Calls:
             except grpc.RpcError as error:
                 if is_optional and error.code() == grpc.StatusCode.UNIMPLEMENTED:
                     return None
-                retry, at_least = self.router.record_failure(node, error)
+                if attempt.failure and error.code() == grpc.StatusCode.CANCELLED:
+                    self.router.leave(node)
+                    retries.add(Retry.ANYWHERE)
+                    # Not twice in a row: some calls are answered without a majority.
+                    needs_service = attempt.failure == SILENT
+                    pause, last = 0.01, f"{node}: {attempt.failure}"
+                    continue
+                retry, at_least = self.router.record_failure(node, error, attempt.since)
                 last = f"{node}: {error.details()}"
                 if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
                     attempt_timeout *= 2
@@ -397,7 +308,7 @@ class Calls:
             return
         self.router.refresh_at = time.monotonic() + _MEMBERS_MAX_AGE
         try:
-            _, metadata = yield self.channels.send(node, "Operator", "ClusterStatus", _api.message("ClusterStatusRequest")(), 1)
+            _, metadata = yield self.channels.send(node, "Operator", "ClusterStatus", _api.message("ClusterStatusRequest")(), 0.5)
             self.router.learn(metadata.get("verdict-members"))
         # ValueError: the client was closed meanwhile.
         except (grpc.RpcError, OSError, ValueError) as error:

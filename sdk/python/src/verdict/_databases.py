@@ -129,7 +129,7 @@ class DatabaseBranch(ABC):
         self._transaction = weakref.ref(transaction)
         try:
             self._session.join(self)
-            yield from self._begin(cluster, transaction.xid)
+            yield from self._begin(cluster, transaction._hold.xid)
         except BaseException:
             self._session.cancel_join()
             raise
@@ -212,7 +212,7 @@ class DatabaseBranch(ABC):
             self._rollback_reason = reason
             yield from self.refuse(Refusal("the application rolled it back", retryable=True))
 
-    def settle(self, committed: bool) -> Steps[bool]:
+    def settle(self, committed: bool, *, is_presumed: bool = False) -> Steps[bool]:
         """Ends the branch as decided. Returns whether it was prepared, and the cluster need not settle it."""
         if not self._has_connection():
             self.may_be_missing = self._is_prepared
@@ -223,7 +223,10 @@ class DatabaseBranch(ABC):
                 yield from self._finish(verb)
                 self._is_prepared = False
             except Exception as error:
-                _log.warning("could not %s branch %s, which is left to the cluster: %s", verb, self._name, error)
+                # The cluster rolls back the branches of a silent application, and ends a session that holds one.
+                is_expected = is_presumed and (self.holds_connection or self._means_missing(error))
+                level = logging.DEBUG if is_expected else logging.WARNING
+                _log.log(level, "could not %s branch %s, which is left to the cluster: %s", verb, self._name, error)
                 yield from self._record_failed_end(error, committed)
             return not self._is_prepared
         if self._is_open and self._has_voted("READ_ONLY"):

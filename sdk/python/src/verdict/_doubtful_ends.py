@@ -38,7 +38,10 @@ def check_ends(calls: Calls, xid: uuid.UUID, outcome: str, branches: list[Databa
     by = time.monotonic() + _LIMIT
     with contextlib.suppress(Refused, Unknown, OSError):
         while must_wait() and (left := by - time.monotonic()) > 0:
-            limited, request = Calls(calls.channels, calls.router, left), _api.message("GetRequest")(xid=xid.bytes)
+            limited, request = (
+                Calls(calls.channels, calls.router, left, calls),
+                _api.message("GetRequest")(xid=xid.bytes),
+            )
             record_settlements(branches, (yield from limited.call("Transactions", "Get", request)))
             if must_wait():
                 yield calls.channels.sleep(_PAUSE)

@@ -22,7 +22,7 @@ from typing import Any
 import grpc
 
 from . import _api
-from ._calls import Calls, run
+from ._calls import Calls, Retry, run
 from ._values import describe
 from .types import Refused
 
@@ -30,6 +30,11 @@ _log = logging.getLogger("verdict")
 
 # The stream is broken if nothing arrives for this many heartbeats.
 _MISSED_HEARTBEATS = 4
+_CHECK_EVERY = 0.1
+# The time for the welcome. It doubles each time that it passes.
+_OPEN_TIMEOUT, _MAX_OPEN_TIMEOUT = 0.5, 4.0
+# A leader that participants do not reach hands over if they keep trying at other nodes.
+_MAX_PAUSE = 0.4
 _FRAME_REPLIES = 256
 _FRAME_BYTES = 1_000_000
 # The most that a node accepts.
@@ -44,6 +49,7 @@ class Attachment:
         self._stopping = threading.Event()
         self._frames: _Frames | None = None
         self._attached_at: str | None = None
+        self._open_timeout = _OPEN_TIMEOUT
         self._thread = threading.Thread(target=self._run, name="verdict-stream", daemon=True)
         self._thread.start()
         threading.Thread(target=self._refresh_members, name="verdict-members", daemon=True).start()
@@ -64,14 +70,16 @@ class Attachment:
     def _run(self) -> None:
         pause = 0.01
         while not self._stopping.is_set():
-            node, started = self._calls.router.preferred, time.monotonic()
+            node, started = self._calls.probes.pick(), time.monotonic()
             at_least, error = 0.0, "the stream ended"
             try:
                 self._serve(node)
             except grpc.RpcError as failure:
                 error = failure.details() or str(failure)
                 try:
-                    _, at_least = self._calls.router.record_failure(node, failure)
+                    retry, at_least = self._calls.router.record_failure(node, failure, time.monotonic())
+                    if retry is not Retry.LATER:
+                        at_least = min(at_least, _MAX_PAUSE)
                 except Refused as refused:
                     # Somebody has to change a configuration first.
                     _log.error("the cluster refuses the stream: %s", refused)
@@ -84,28 +92,37 @@ class Attachment:
                 pause = 0.01
             _log.info("not attached to the cluster, will retry: %s: %s", node, error)
             self._stopping.wait(max(at_least, pause * random.uniform(0.5, 1)))
-            pause = min(pause * 2, 0.5)
+            pause = min(pause * 2, _MAX_PAUSE)
 
     def _serve(self, node: str) -> None:
         """One stream, from opening to closing."""
         path, up, down = _api.method("Branches", "Attach")
-        open_stream = self._calls.channels.get(node).stream_stream(
+        open_stream = self._calls.channels.get(node, "streams").stream_stream(
             path, request_serializer=up.SerializeToString, response_deserializer=down.FromString
         )
         frames = self._frames = _Frames(up(hello={"resources": self._resources}, credit=_CREDIT))
         if self._stopping.is_set():
             return
-        call = frames.call = open_stream(frames, metadata=self._calls.channels.metadata)
+        call = open_stream(frames, metadata=self._calls.channels.metadata)
+        watchdog = _Watchdog(call, self._open_timeout)
         try:
+            threading.Thread(target=watchdog.run, name="verdict-watchdog", daemon=True).start()
             for frame in call:
+                watchdog.silence = 0
                 frames.receive(frame)
                 if frame.HasField("welcome"):
+                    watchdog.limit, self._open_timeout = _MISSED_HEARTBEATS * frames.heartbeat, _OPEN_TIMEOUT
+                    self._calls.router.record_answer(node)
                     self._calls.router.learn(dict(call.initial_metadata()).get("verdict-members"))
                     self._attached_at = node
                     _log.info("attached to the cluster at %s", node)
                 for ask in frame.asks:
                     self._accept(frames, ask)
+                    watchdog.silence = 0
         finally:
+            watchdog.ended.set()
+            if self._attached_at is None and watchdog.silence >= watchdog.limit:
+                self._open_timeout = min(self._open_timeout * 2, _MAX_OPEN_TIMEOUT)
             self._attached_at = None
             frames.end()
 
@@ -126,11 +143,26 @@ class Attachment:
         frames.add(reply, credit=0 if has_joined else 1)
 
 
+class _Watchdog:
+    """Cancels a silent stream. The thread that sends the frames can't: it may wait for the node."""
+
+    def __init__(self, call: Any, limit: float):
+        self._call, self.limit = call, limit
+        self.silence = 0.0
+        """Counted in steps, so that a pause of this process adds only one."""
+        self.ended = threading.Event()
+
+    def run(self) -> None:
+        while not self.ended.wait(_CHECK_EVERY):
+            self.silence += _CHECK_EVERY
+            if self.silence >= self.limit:
+                self._call.cancel()
+
+
 class _Frames:
     """The frames of the participant. gRPC iterates over them in a thread of its own."""
 
     def __init__(self, hello: Any):
-        self.call: Any = None
         self._hello = hello
         self._changed = threading.Condition()
         self._replies: list[tuple[Any, int]] = []
@@ -140,17 +172,15 @@ class _Frames:
         self._running = 0
         self._credit = 0
         """How many replies may still be sent."""
-        self._heartbeat = 1.0
-        self._last_received = time.monotonic()
+        self.heartbeat = 0.4
         self._is_leaving = self._is_announced = self._has_ended = False
 
     def receive(self, frame: Any) -> None:
         with self._changed:
-            self._last_received = time.monotonic()
             self._credit += frame.credit
             self._running += len(frame.asks)
             if frame.HasField("welcome"):
-                self._heartbeat = max(frame.welcome.heartbeat_ms, 1) / 1000
+                self.heartbeat = max(frame.welcome.heartbeat_ms, 1) / 1000
             self._changed.notify()
 
     def return_credit(self) -> None:
@@ -197,10 +227,7 @@ class _Frames:
             if self._hello is not None:
                 hello, self._hello = self._hello, None
                 return hello
-            self._changed.wait_for(self._has_news, timeout=self._heartbeat)
-            if time.monotonic() - self._last_received > _MISSED_HEARTBEATS * self._heartbeat:
-                self.call.cancel()
-                raise StopIteration
+            self._changed.wait_for(self._has_news, timeout=self.heartbeat)
             # The end of these frames closes the stream.
             if self._has_ended or (self._is_announced and not self._running and not self._replies):
                 raise StopIteration

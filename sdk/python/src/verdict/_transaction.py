@@ -16,13 +16,14 @@ from ._calls import Calls, Steps, millis
 from ._databases import MAY_BE_COMMITTED, UNCHECKED, DatabaseBranch, collect_votes
 from ._doubtful_ends import check_ends, record_settlements
 from ._drivers import type_name
+from ._holds import Hold
 from ._logs import log
 from ._pacing import Work
 from ._postgres import PostgresBranch
 from ._values import decode_result, describe
 from ._xa import XaBranch
 from .context import OutgoingCalls, TransactionContext, current
-from .types import Aborted, Decision, Existing, HeuristicOutcome, Refused, Status, UncheckedAbortWarning, Unknown, new_xid
+from .types import Aborted, Decision, Existing, HeuristicOutcome, Refused, Status, UncheckedAbortWarning, Unknown
 
 _STATES, _OUTCOMES = _api.enum("State"), _api.enum("Outcome")
 
@@ -31,7 +32,7 @@ class BaseTransaction:
     """The branches of a transaction."""
 
     def __init__(self, calls: Calls, vote_timeout: float, session: Any = None):
-        self.xid: uuid.UUID = new_xid()
+        self._hold = Hold(calls.holds, self)
         self._decision: Decision | None = None
         self._warning: Any = None
         """Warns when the transaction is dropped, unless its abort is read before."""
@@ -43,6 +44,17 @@ class BaseTransaction:
         self._is_commit_sent = False
         self._rollback_reason: str | None = None
         self._blocks: list[OutgoingCalls] = []
+
+    @property
+    def xid(self) -> uuid.UUID:
+        """The id of the transaction."""
+        self._hold.hand_out()
+        return self._hold.xid
+
+    @xid.setter
+    def xid(self, value: uuid.UUID) -> None:
+        self._hold.xid = value
+        self._hold.hand_out()
 
     @property
     def decision(self) -> Decision | None:
@@ -110,12 +122,13 @@ class BaseTransaction:
             branch.has_guard = guard_commit
         yield from branch.enlist(cluster, self)
         self._databases.append(branch)
+        self._hold.has_sessions = True
         self._work.has_begun = True
 
     def _begin_steps(self, key: str, timeout: float) -> Steps[None]:
-        request = _api.message("BeginRequest")(xid=self.xid.bytes, key=key, timeout_ms=millis(timeout), session=self._session)
+        request = _api.message("BeginRequest")(xid=self._hold.xid.bytes, key=key, timeout_ms=millis(timeout), session=self._session)
         found = status((yield from self._calls.start(self._work, (), "Begin", request)))
-        if found.xid != self.xid:
+        if found.xid != self._hold.xid:
             raise Existing(found)
 
     def _begin_atomic_steps(self, key: str | None, timeout: float) -> Steps[None]:
@@ -126,9 +139,11 @@ class BaseTransaction:
 
     def _commit_steps(self) -> Steps[Decision]:
         self._cancel_warning()
+        self._hold.begin_commit()
         try:
             outcome = yield from self._decide()
         finally:
+            self._hold.end()
             yield from self._detach(None if self._decision is None else bool(self._decision))
         if outcome:
             yield from self._run_commit_hooks()
@@ -141,7 +156,7 @@ class BaseTransaction:
             try:
                 yield from database.run_commit_hooks()
             except Exception as error:
-                text = f"transaction {self.xid} has committed, and then {database.failed_work or 'a hook failed'}"
+                text = f"transaction {self._hold.xid} has committed, and then {database.failed_work or 'a hook failed'}"
                 # Lost work matters more than a hook's error.
                 errors.insert(0 if database.failed_work else len(errors), (error, text))
         if not errors:
@@ -165,6 +180,7 @@ class BaseTransaction:
                     yield from self._rollback_steps(f"its commit was refused: {refused}")
             self._report_doubt(refused)
             raise
+        self._hold.end()
         self._decision = self._with_doubt(decision(reply))
         yield from self._settle({each.number: each.credential for each in reply.credentials})
         record_settlements(self._databases, reply)
@@ -173,7 +189,7 @@ class BaseTransaction:
     def _confirm(self, outcome: Decision) -> Steps[Decision]:
         """Neither `decision` nor a session's hooks may report an outcome that a branch has not followed."""
         self._decision = None
-        yield from check_ends(self._calls, self.xid, outcome.outcome, self._databases)
+        yield from check_ends(self._calls, self._hold.xid, outcome.outcome, self._databases)
         self._decision = outcome
         return outcome
 
@@ -182,7 +198,7 @@ class BaseTransaction:
         branches = [*self._branches, *[database.message for database in self._databases]]
         timeout = self._vote_timeout
         request = _api.message("CommitRequest")(
-            xid=self.xid.bytes, branches=branches, vote_timeout_ms=millis(timeout), session=self._session
+            xid=self._hold.xid.bytes, branches=branches, vote_timeout_ms=millis(timeout), session=self._session
         )
         self._is_commit_sent = True
         resources = [branch.resource for branch in branches]
@@ -213,7 +229,7 @@ class BaseTransaction:
             _add_note(error, unchecked)
         if doubt := self._doubt():
             _add_note(error, doubt)
-            log.warning("rolled back transaction %s only in part: %s", self.xid, doubt)
+            log.warning("rolled back transaction %s only in part: %s", self._hold.xid, doubt)
 
     def _rollback_steps(self, reason: str) -> Steps[Decision]:
         self._rollback_reason = reason or ""
@@ -223,24 +239,26 @@ class BaseTransaction:
         if doubt := self._doubt():
             reason = f"{doubt}; {reason}" if reason else doubt
         try:
-            self._decision = self._with_doubt((yield from rollback(self._calls, self.xid, reason)))
+            self._decision = self._with_doubt((yield from rollback(self._calls, self._hold.xid, reason)))
             # If it has committed, then with another list of branches: the cluster knows which.
             if not self._decision:
                 yield from self._settle({})
             return (yield from self._confirm(self._decision))
         finally:
+            self._hold.end()
             yield from self._detach(None if self._decision is None or self._decision else False)
 
     def _settle(self, credentials: dict[int, bytes]) -> Steps[None]:
         """Ends the prepared branches as decided, and reports that. Otherwise the cluster looks each of them up."""
         message, settled = _api.message("SettledBranch"), []
+        is_presumed = self._decision is not None and self._decision.code == "PRESUMED"
         for database in self._databases:
             number = database.message.number
-            if (yield from database.settle(bool(self._decision))) and number in credentials:
+            if (yield from database.settle(bool(self._decision), is_presumed=is_presumed)) and number in credentials:
                 done = _api.value("Settlement", "DONE")
                 settled.append(message(number=number, settlement=done, credential=credentials[number]))
         if settled:
-            request = _api.message("ReportSettledRequest")(xid=self.xid.bytes, branches=settled)
+            request = _api.message("ReportSettledRequest")(xid=self._hold.xid.bytes, branches=settled)
             yield from self._calls.call_once("Branches", "ReportSettled", request)
 
     def _detach(self, committed: bool | None) -> Steps[None]:
@@ -256,7 +274,7 @@ class BaseTransaction:
         if self._decision is None and not self._is_commit_sent:
             if error is None:
                 if not (outcome := (yield from self._finish_steps())):
-                    text = f"transaction {self.xid} was aborted ({outcome.reason!r}), and its `decision` was never read"
+                    text = f"transaction {self._hold.xid} was aborted ({outcome.reason!r}), and its `decision` was never read"
                     warning = (f"{text}: use `client.atomic()`, which raises", UncheckedAbortWarning, *self._place)
                     self._warning = weakref.finalize(self, warnings.warn_explicit, *warning)
             else:
@@ -272,7 +290,7 @@ class BaseTransaction:
             outcome = yield from self._finish_steps()
         if not outcome:
             cause = next((each.error for each in self._databases if each.error), None)
-            raise Aborted(outcome, self.xid) from cause
+            raise Aborted(outcome, self._hold.xid) from cause
 
 
 def _add_note(error: BaseException, text: str) -> None:

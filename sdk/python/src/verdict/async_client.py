@@ -10,7 +10,8 @@ from typing import Any
 
 from . import _awaiting, _saga, _sessions
 from . import _transaction as steps
-from ._calls import Calls, Channels, Router, Steps, T, run_async
+from ._calls import Calls, Router, Steps, T, run_async
+from ._channels import Channels
 from .context import TransactionContext, _current, _enlisting
 from .saga_handle import AsyncSagaHandle, find
 from .types import Decision, SagaStatus, Status, Tls
@@ -130,7 +131,7 @@ class AsyncTransaction(steps.BaseTransaction):
     def __init__(self, calls: Calls, vote_timeout: float, session: Any = None):
         super().__init__(calls, vote_timeout, session)
         self._pending = _awaiting.PendingCalls()
-        self._pending.register(self.xid)
+        self._pending.register(self._hold.xid)
 
     @_awaiting.returns_coroutine
     def enlist_database(self, resource: str, session: Any, *, guard_commit: bool = False) -> Coroutine[Any, Any, None]:

@@ -36,7 +36,7 @@ class AsyncParticipants:
             calls.router.nodes, tls=channels.tls, token=channels.token, deadline=calls.deadline, use_proxy=channels.use_proxy
         )
         # The configured nodes may have been removed since the client was made.
-        self._client._calls.router = calls.router
+        self._client._calls.router = self._client._calls.probes.router = calls.router
         if channels.tls is None and not channels.token:
             self._client._calls.channels.drop_credentials()
         served: dict[str, Any] = {

@@ -9,7 +9,8 @@ from typing import Any
 
 from . import _saga
 from . import _transaction as steps
-from ._calls import Calls, Channels, Router, run
+from ._calls import Calls, Router, run
+from ._channels import Channels
 from .context import TransactionContext
 from .saga_handle import SagaHandle, find
 from .types import Decision, SagaStatus, Status, Tls

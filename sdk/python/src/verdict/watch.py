@@ -24,7 +24,7 @@ from ._transaction import decision
 from .types import Decision, Refused, Unknown
 
 # A node sends at least a mark every second.
-_EVENT_TIMEOUT = 3.0
+_EVENT_TIMEOUT = 2.0
 _STEPS, _SETTLEMENTS = _api.enum("Transition.Step"), _api.enum("Settlement")
 
 
@@ -131,8 +131,11 @@ class BaseWatch:
         path, request, reply = _api.method("Transactions", "Watch")
         channels = self._calls.channels
         nodes = self._calls.router.known()
+        # Only in the first round, because a watch does not probe.
+        for _ in range(len(nodes) - self._failures):
+            self._node += nodes[self._node % len(nodes)] in self._calls.router.suspects
         self._address = nodes[self._node % len(nodes)]
-        stub = channels.get(self._address).unary_stream(
+        stub = channels.get(self._address, "streams").unary_stream(
             path, request_serializer=request.SerializeToString, response_deserializer=reply.FromString
         )
         return stub(request(filter=self._filter, after_index=self._index), metadata=channels.metadata)

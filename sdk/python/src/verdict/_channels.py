@@ -1,0 +1,188 @@
+"""The connections to the nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import threading
+import time
+from collections.abc import AsyncGenerator, Iterable
+from typing import Any, Literal
+
+import grpc
+import grpc.aio
+
+from . import _api
+from ._background import Background
+from .types import Tls
+
+Purpose = Literal["calls", "streams", "probes", "holds"]
+"""Each has its own channels. Those for probes and holds always block, and those for holds share no connection."""
+
+
+def _interrupted() -> grpc.RpcError:
+    empty = grpc.aio.Metadata()
+    return grpc.aio.AioRpcError(grpc.StatusCode.CANCELLED, empty, empty, "the call was interrupted")
+
+
+async def _read_reply(stub: Any, request: Any, **options: Any) -> Any:
+    call = stub(request, **options)
+    return await call, dict(await call.initial_metadata())
+
+
+class _ForkGate:
+    """gRPC hangs in a forked process if another thread was in a call during the fork. So a fork waits for calls."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._running = 0
+        self._is_forking = False
+        if hasattr(os, "register_at_fork"):  # Not on Windows.
+            os.register_at_fork(before=self._close, after_in_parent=self._open, after_in_child=self._open_in_child)
+
+    def __enter__(self) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: not self._is_forking)
+            self._running += 1
+
+    def __exit__(self, *_: object) -> None:
+        with self._changed:
+            self._running -= 1
+            self._changed.notify_all()
+
+    def _close(self) -> None:
+        self._changed.acquire()
+        self._is_forking = True
+        # A call that takes longer than this may still break the new process.
+        self._changed.wait_for(lambda: self._running == 0, timeout=1)
+
+    def _open(self) -> None:
+        self._is_forking = False
+        self._changed.notify_all()
+        self._changed.release()
+
+    def _open_in_child(self) -> None:
+        # The other threads do not exist here.
+        self._changed = threading.Condition()
+        self._running, self._is_forking = 0, False
+
+
+_fork_gate = _ForkGate()
+
+
+class Channels:
+    """The connections of a client, made when they are needed. Each forked process and event loop makes its own."""
+
+    def __init__(self, tls: Tls | None, token: str | None, *, is_async: bool, use_proxy: bool = False):
+        self.use_proxy = use_proxy
+        self.tls = tls or Tls.from_environment()
+        self.token = token or os.environ.get("VERDICT_TOKEN")
+        self.metadata = (("authorization", f"Bearer {self.token}"),) if self.token else ()
+        self._is_async = is_async
+        self._channels: dict[tuple[int, object, str, Purpose], Any] = {}
+        self._async_calls: dict[asyncio.Event, tuple[int, asyncio.AbstractEventLoop, str]] = {}
+        self.background = Background()
+        self._closers: dict[object, AsyncGenerator[None, None]] = {}
+
+    def drop_credentials(self) -> None:
+        self.tls, self.token, self.metadata = None, None, ()
+
+    def get(self, node: str, purpose: Purpose = "calls") -> Any:
+        loop = asyncio.get_running_loop() if self._is_async and purpose in ("calls", "streams") else None
+        if loop and loop not in self._closers:
+            self._closers[loop] = closer = self._close_with(loop)
+            with contextlib.suppress(StopIteration):
+                closer.asend(None).send(None)
+        key = (os.getpid(), loop, node, purpose)
+        # `setdefault` keeps one channel if two threads connect at the same time.
+        return self._channels.get(key) or self._channels.setdefault(key, self._connect(node, purpose, bool(loop)))
+
+    async def _close_with(self, loop: object) -> AsyncGenerator[None, None]:
+        """`asyncio.run` ends the generators of its loop. A channel that outlives it would crash a forked process."""
+        channels = self._channels
+        try:
+            yield
+        finally:
+            del self._closers[loop]
+            for key in [key for key in list(channels) if key[:2] == (os.getpid(), loop)]:
+                if channel := channels.pop(key, None):
+                    await channel.close()
+
+    def _connect(self, node: str, purpose: Purpose, is_async: bool) -> Any:
+        library = grpc.aio if is_async else grpc
+        options: list[tuple[str, Any]] = [("grpc.keepalive_time_ms", 10_000), ("grpc.max_reconnect_backoff_ms", 1000)]
+        options.append(("grpc.enable_http_proxy", int(self.use_proxy)))
+        if purpose == "holds":
+            options.append(("grpc.use_local_subchannel_pool", 1))
+        if self.tls is None:
+            return library.insecure_channel(node, options=options)
+        options.append(("grpc.ssl_target_name_override", self.tls.server_name))
+        ca, key, cert = self.tls.read()
+        return library.secure_channel(node, grpc.ssl_channel_credentials(ca, key, cert), options=options)
+
+    def server_credentials(self) -> grpc.ServerCredentials | None:
+        """For a participant that listens, with the same files. None without TLS."""
+        if self.tls is None:
+            return None
+        ca, key, cert = self.tls.read()
+        pair: Any = key, cert
+        return grpc.ssl_server_credentials([pair], ca, require_client_auth=True)
+
+    def close(self) -> Iterable[Any]:
+        """Returns what has to be awaited."""
+        self.background.stop()
+        own = [channel for key, channel in self._channels.copy().items() if key[0] == os.getpid()]
+        self._channels.clear()
+        return [closing for channel in own if (closing := channel.close())]
+
+    def interrupt(self, node: str) -> None:
+        """Makes all calls at a node fail with CANCELLED. Any thread may call it."""
+        # Nothing else ends a blocking call. A future could be cancelled, but costs a new thread for each call.
+        if channel := self._channels.pop((os.getpid(), None, node, "calls"), None):
+            channel.close()
+        for ended, (process, loop, called) in self._async_calls.copy().items():
+            if (process, called) == (os.getpid(), node):
+                with contextlib.suppress(RuntimeError):  # The loop is closed.
+                    loop.call_soon_threadsafe(ended.set)
+
+    def send(self, node: str, service: str, name: str, request: Any, timeout: float) -> Any:
+        """Yield this: the reply, and the metadata that came before it."""
+        channel = self.get(node)
+        try:
+            stub = self.stub(channel, service, name)
+            if self._is_async:
+                return self._send_async(node, stub, request, timeout)
+            with _fork_gate:
+                reply, call = stub.with_call(request, timeout=timeout, metadata=self.metadata)
+        except ValueError:
+            if channel in self._channels.copy().values():
+                raise
+            raise _interrupted() from None
+        return reply, dict(call.initial_metadata())
+
+    async def _send_async(self, node: str, stub: Any, request: Any, timeout: float) -> Any:
+        # Awaiting a cancelled call could not be told from a cancellation of the task.
+        ended = asyncio.Event()
+        reply = asyncio.ensure_future(_read_reply(stub, request, timeout=timeout, metadata=self.metadata))
+        reply.add_done_callback(lambda _: ended.set())
+        self._async_calls[ended] = os.getpid(), asyncio.get_running_loop(), node
+        try:
+            await ended.wait()
+            if not reply.done():
+                raise _interrupted()
+            return reply.result()
+        finally:
+            del self._async_calls[ended]
+            reply.cancel()
+
+    @staticmethod
+    def stub(channel: Any, service: str, name: str) -> Any:
+        path, request, reply = _api.method(service, name)
+        return channel.unary_unary(
+            path, request_serializer=request.SerializeToString, response_deserializer=reply.FromString
+        )
+
+    def sleep(self, seconds: float) -> Any:
+        """Yield this."""
+        return asyncio.sleep(seconds) if self._is_async else time.sleep(seconds)

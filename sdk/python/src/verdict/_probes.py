@@ -1,0 +1,106 @@
+"""Finds out whether a node still serves. A frozen node, or one behind a broken link, keeps its connections open."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import grpc
+
+from . import _api
+from ._channels import Channels
+
+if TYPE_CHECKING:
+    from ._calls import Router
+
+# How long an attempt waits before its node is probed, and the time between two probes.
+_PROBE_EVERY = 0.6
+# A client that has been idle for this long stops probing suspected nodes.
+_IDLE_AFTER = 2.0
+# A probe that takes this multiple of its timeout shows that this process was blocked.
+_BLOCKED = 1.4
+SILENT = "the node does not answer"
+UNANSWERED = (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
+
+
+@dataclass(eq=False)
+class Attempt:
+    node: str
+    needs_service: bool
+    since: float = field(default_factory=time.monotonic)
+    failure: str = ""
+    """Why it was interrupted: `SILENT`, or why the node does not serve."""
+
+
+class Probes:
+    """Probes nodes at which attempts wait, and suspected ones."""
+
+    def __init__(self, channels: Channels, router: Router):
+        self._channels, self.router = channels, router
+        self._attempts: dict[Attempt, int] = {}
+        """Each with its process, because of forks."""
+        self._sent_at: dict[str, float] = {}
+        self._used_at = 0.0
+        channels.background.add(self._send_due)
+
+    def pick(self) -> str:
+        """The node for the next attempt. Suspected nodes are probed meanwhile."""
+        self._used_at = time.monotonic()
+        self._channels.background.start()
+        return self.router.preferred
+
+    @contextlib.contextmanager
+    def watching(self, attempt: Attempt) -> Iterator[None]:
+        self._attempts[attempt] = os.getpid()
+        try:
+            yield
+        finally:
+            del self._attempts[attempt]
+
+    def _waiting(self) -> list[Attempt]:
+        own = os.getpid()
+        return [attempt for attempt, process in self._attempts.copy().items() if process == own]
+
+    def _send_due(self, now: float) -> float:
+        since = {attempt.node: attempt.since for attempt in reversed(self._waiting())}
+        if now - self._used_at < _IDLE_AFTER:
+            since |= dict.fromkeys(self.router.suspects.intersection(self.router.known()), 0.0)
+        self._sent_at = {node: max(first, self._sent_at.get(node, 0.0)) for node, first in since.items()}
+        for node, sent_at in self._sent_at.items():
+            if now >= sent_at + _PROBE_EVERY:
+                self._sent_at[node] = now
+                self._channels.background.submit(functools.partial(self._probe, node))
+        return min(self._sent_at.values(), default=now) + _PROBE_EVERY
+
+    def _probe(self, node: str) -> None:
+        sent_at = time.monotonic()
+        failure = self._ask(node)
+        if not failure or (failure == SILENT and not self.router.suspect(node, sent_at)):
+            return
+        waiting = [attempt for attempt in self._waiting() if attempt.node == node]
+        if any(attempt.since <= sent_at and (attempt.needs_service or failure == SILENT) for attempt in waiting):
+            for attempt in waiting:
+                attempt.failure = failure
+            self._channels.interrupt(node)
+
+    def _ask(self, node: str) -> str:
+        """What is wrong with the node, as far as that is known."""
+        channels = self._channels
+        timeout, sent_at, failure = channels.background.call_timeout(), time.monotonic(), ""
+        try:
+            send = channels.stub(channels.get(node, "probes"), "Operator", "ClusterStatus")
+            request = _api.message("ClusterStatusRequest")()
+            failure = send(request, timeout=timeout, metadata=channels.metadata, wait_for_ready=True).not_serving
+        except grpc.RpcError as error:
+            if error.code() in UNANSWERED:
+                return SILENT if time.monotonic() - sent_at < timeout * _BLOCKED else ""
+        except (OSError, ValueError):
+            # The files for TLS are being replaced, or the client was closed meanwhile.
+            return ""
+        self.router.record_answer(node)
+        return failure
