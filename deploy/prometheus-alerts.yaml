@@ -66,6 +66,11 @@ groups:
         for: 1m
         annotations:
           summary: "A node does not answer. If another one is lost as well, nothing commits."
+      - alert: VerdictDiskHangs
+        expr: "verdict_disk_wait_seconds > 2.5"
+        for: 0m
+        annotations:
+          summary: "The disk of a node hangs, so the node counts as down. Do not stop another one."
       - alert: VerdictSlowDisk
         expr: "histogram_quantile(0.99, sum by (le, instance) (rate(verdict_sync_seconds_bucket[5m]))) > 0.05"
         for: 5m

@@ -144,7 +144,7 @@ async fn without_holds_the_grace_period_counts_from_the_prepare_under_any_leader
     sleep(Duration::from_secs(10)).await;
     let counts_from_prepare = async || {
         let left = Duration::from_secs(91) - prepared_at.elapsed();
-        let branches = verdict.resources().await.unwrap().into_iter().flat_map(|resource| resource.prepared);
+        let branches = verdict.list_resources().await.unwrap().into_iter().flat_map(|resource| resource.prepared);
         branches.filter(|branch| branch.presumed_in.unwrap() < left).count() == 2
     };
     test.cluster.wait_until("the new leader knows both ages", counts_from_prepare).await;
