@@ -17,6 +17,12 @@ import java.util.function.Consumer;
  * leader changes. Its threads are daemons: they do not keep the program running.
  */
 public final class Attachment implements AutoCloseable {
+    /** The time to open a stream. It doubles each time that it passes. */
+    private static final long FIRST_OPEN_MS = 500;
+    private static final long MAX_OPEN_MS = 4000;
+    /** A leader hands over if participants keep trying at its followers, and none reaches it. */
+    private static final long MAX_PAUSE_MS = 400;
+
     private final Calls calls;
     private final List<String> resources;
     private final RunningCalls running;
@@ -83,14 +89,21 @@ public final class Attachment implements AutoCloseable {
     private void keepAttached() {
         long pauseMs = 10;
         long waitMs = 0;
+        long openMs = FIRST_OPEN_MS;
         try {
             while (!stopping.await(waitMs, TimeUnit.MILLISECONDS)) {
-                String node = calls.router.preferred();
+                String node = calls.pick();
                 long startedMs = Calls.nowMillis();
-                Failure end = serve(node);
-                recordEnd(node, end);
+                Failure end = serve(node, openMs);
+                boolean isLate = !isAttached() && end.status().getCode() == Status.Code.DEADLINE_EXCEEDED;
+                long nextOpenMs = isAttached() ? FIRST_OPEN_MS : isLate ? Math.min(openMs * 2, MAX_OPEN_MS) : openMs;
+                // The first connection of a JVM is often late, which deserves no warning.
+                if (!isLate || openMs > FIRST_OPEN_MS) {
+                    recordEnd(node, end);
+                }
+                openMs = nextOpenMs;
                 boolean isRefused = calls.router.recordFailure(node, end) == Failure.Retry.NEVER;
-                pauseMs = Calls.nowMillis() - startedMs > 1000 ? 10 : Math.min(pauseMs * 2, 500);
+                pauseMs = Calls.nowMillis() - startedMs > 1000 ? 10 : Math.min(pauseMs * 2, MAX_PAUSE_MS);
                 waitMs = Calls.jitter(pauseMs, isRefused ? 1000 : end.detail().getRetryAfterMs());
             }
         } catch (InterruptedException e) {
@@ -98,8 +111,8 @@ public final class Attachment implements AutoCloseable {
         }
     }
 
-    private Failure serve(String node) throws InterruptedException {
-        stream = new ParticipantStream(calls, running, () -> recordWelcome(node));
+    private Failure serve(String node, long openMs) throws InterruptedException {
+        stream = new ParticipantStream(calls, running, openMs, () -> recordWelcome(node));
         if (stopping.getCount() == 0) {
             stream.leave();
         }
@@ -112,6 +125,7 @@ public final class Attachment implements AutoCloseable {
     }
 
     private synchronized void recordWelcome(String node) {
+        calls.router.recordAnswer(node);
         Calls.LOG.log(Level.INFO, "attached " + resources + " to the cluster at " + node);
         attached = true;
         failure = null;

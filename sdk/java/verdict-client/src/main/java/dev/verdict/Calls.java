@@ -2,6 +2,7 @@ package dev.verdict;
 
 import com.google.protobuf.ByteString;
 import com.google.protobuf.MessageLite;
+import dev.verdict.Probes.Health;
 import dev.verdict.v1.Branch;
 import dev.verdict.v1.CommitRequest;
 import dev.verdict.v1.ErrorDetail;
@@ -9,7 +10,6 @@ import dev.verdict.v1.MultiplexedCall;
 import dev.verdict.v1.ReportSettledRequest;
 import dev.verdict.v1.State;
 import dev.verdict.v1.TransactionStatus;
-import io.grpc.CallOptions;
 import io.grpc.ClientCall;
 import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
@@ -17,7 +17,8 @@ import io.grpc.Status;
 import java.io.IOException;
 import java.time.Duration;
 import java.util.UUID;
-import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Semaphore;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
@@ -38,6 +39,7 @@ final class Calls {
     final Channels channels;
     final Router router;
     final Duration deadline;
+    private final Probes probes;
     private final AtomicInteger waiting = new AtomicInteger();
     private Multiplexer multiplexer;
     private long openedAt;
@@ -46,6 +48,13 @@ final class Calls {
         this.channels = channels;
         this.router = router;
         this.deadline = deadline;
+        probes = new Probes(channels, router);
+    }
+
+    /** The node for the next attempt. Suspected nodes are probed meanwhile, so that no call has to try them. */
+    String pick() {
+        router.suspects().forEach(probes::probe);
+        return router.preferred();
     }
 
     /** Rounds up, because 0 means the server's default. */
@@ -85,14 +94,26 @@ final class Calls {
         Throwable cause = null;
         boolean onlyOverloaded = !limit.isZero();
         boolean wasRedirected = false;
+        Health health = Health.UNKNOWN;
         try {
             for (long left = millis(limit); left > 0; left = by - nowMillis()) {
-                String node = router.preferred();
-                Attempt<R> attempt = send(node, method, request, Math.min(attemptMs, left)).await();
+                String node = pick();
+                Attempt<R> attempt = send(node, method, request, Math.min(attemptMs, left));
+                // Not twice in a row: some calls are answered without a majority.
+                attempt = attempt.await(node, health != Health.NOT_SERVING);
+                health = attempt.health;
+                if (health != Health.UNKNOWN) {
+                    router.suspect(node);
+                    last = node + ": " + attempt.failure.text();
+                    cause = attempt.failure.status().asException();
+                    onlyOverloaded = false;
+                    pauseMs = 10;
+                    continue;
+                }
                 Failure.Retry retry = Failure.Retry.ANYWHERE;
                 long atLeastMs = 0;
                 if (attempt.failure == null) {
-                    router.recordSuccess(attempt.headers);
+                    router.recordSuccess(node, attempt.headers);
                     if (isAnswer.test(attempt.reply)) {
                         return attempt.reply;
                     }
@@ -118,7 +139,9 @@ final class Calls {
                 // Not twice in a row: two nodes may name each other.
                 wasRedirected = retry == Failure.Retry.AT_LEADER && !wasRedirected;
                 if (!wasRedirected) {
-                    Thread.sleep(Math.max(0, Math.min(jitter(pauseMs, atLeastMs), by - nowMillis())));
+                    long restMs = by - nowMillis();
+                    // The time of the attempt counts towards the pause.
+                    Thread.sleep(Math.max(0, Math.min(jitter(pauseMs - (left - restMs), atLeastMs), restMs)));
                     pauseMs = Math.min(pauseMs * 2, 1000);
                 }
             }
@@ -148,7 +171,7 @@ final class Calls {
 
     /** Sends a request that may get lost, and does not wait. */
     <Q, R> void sendOnce(MethodDescriptor<Q, R> method, Q request) {
-        send(router.preferred(), method, request, 1000);
+        send(pick(), method, request, 1000);
     }
 
     private <Q, R> Attempt<R> send(String node, MethodDescriptor<Q, R> method, Q request, long timeoutMs) {
@@ -158,12 +181,7 @@ final class Calls {
                 attempt.timeoutMs = timeoutMs;
                 return attempt;
             }
-            CallOptions options = CallOptions.DEFAULT.withDeadlineAfter(timeoutMs, TimeUnit.MILLISECONDS);
-            ClientCall<Q, R> call = channels.start(node, method, options, attempt);
-            attempt.call = call;
-            call.request(1);
-            call.sendMessage(request);
-            call.halfClose();
+            attempt.call = channels.send(node, method, request, timeoutMs, attempt);
         } catch (IOException e) {
             // Such as a certificate that is being replaced.
             attempt.onClose(Status.UNAVAILABLE.withDescription("could not connect").withCause(e), new Metadata());
@@ -218,7 +236,11 @@ final class Calls {
 
     private final class Attempt<R> extends ClientCall.Listener<R> {
         private final String name;
-        private final CountDownLatch ended = new CountDownLatch(1);
+        /** Released by the end of the call, and of each probe. */
+        private final Semaphore news = new Semaphore(0);
+        private volatile boolean hasEnded;
+        /** Known if a probe has ended the attempt. */
+        private Health health = Health.UNKNOWN;
         private ClientCall<?, R> call;
         /** Set in the place of {@code call}. The caller then watches the time. */
         private Multiplexer stream;
@@ -249,21 +271,50 @@ final class Calls {
                 failure = Failure.of(status.isOk() ? Status.INTERNAL.withDescription("no reply") : status, trailers);
                 LOG.log(System.Logger.Level.DEBUG, () -> "an attempt of " + name + " failed: " + failure.text());
             }
-            ended.countDown();
+            hasEnded = true;
+            news.release();
         }
 
-        Attempt<R> await() throws InterruptedException {
+        /** Returns another attempt, which a late reply cannot change. */
+        private Attempt<R> giveUp(Status status, String why, Health found) {
+            if (stream != null) {
+                stream.cancel();
+            } else {
+                call.cancel(why, null);
+            }
+            Attempt<R> failed = new Attempt<>(name);
+            failed.health = found;
+            failed.onClose(status.withDescription(why), new Metadata());
+            return failed;
+        }
+
+        /** Gives up if the node is silent, or with {@code needsService} if it says that it does not serve. */
+        Attempt<R> await(String node, boolean needsService) throws InterruptedException {
+            long by = nowMillis() + (stream == null ? LONGEST.toMillis() : timeoutMs);
+            long probeAt = nowMillis() + Probes.EVERY_MS;
+            CompletableFuture<Health> probe = null;
             waiting.incrementAndGet();
             try {
-                if (stream == null) {
-                    ended.await();
-                } else if (!ended.await(timeoutMs, TimeUnit.MILLISECONDS)) {
-                    stream.cancel();
-                    Attempt<R> late = new Attempt<>(name);
-                    late.onClose(Status.DEADLINE_EXCEEDED.withDescription("no reply in time"), new Metadata());
-                    return late;
+                while (true) {
+                    long wakeAt = probe == null ? Math.min(probeAt, by) : by;
+                    news.tryAcquire(wakeAt - nowMillis(), TimeUnit.MILLISECONDS);
+                    if (hasEnded) {
+                        return this;
+                    } else if (nowMillis() >= by) {
+                        return giveUp(Status.DEADLINE_EXCEEDED, "no reply in time", Health.UNKNOWN);
+                    } else if (probe == null && nowMillis() >= probeAt) {
+                        probe = probes.probe(node);
+                        probe.thenRun(news::release);
+                        probeAt = nowMillis() + Probes.EVERY_MS;
+                    } else if (probe != null && probe.isDone()) {
+                        Health found = probe.join();
+                        if (found == Health.SILENT || found == Health.NOT_SERVING && needsService) {
+                            String why = found == Health.SILENT ? "the node is silent" : "the node does not serve";
+                            return giveUp(Status.UNAVAILABLE, why, found);
+                        }
+                        probe = null;
+                    }
                 }
-                return this;
             } catch (InterruptedException e) {
                 if (call != null) {
                     call.cancel("the thread was interrupted", e);

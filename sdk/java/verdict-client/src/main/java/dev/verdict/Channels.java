@@ -17,6 +17,7 @@ import java.util.HashMap;
 import java.util.HexFormat;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.TimeUnit;
 
 /** The connections of a client, made when they are needed, and the headers of its calls. */
@@ -32,6 +33,7 @@ final class Channels {
 
     private final Tls tls;
     private final Path tokenFile;
+    private final Channels headerSource;
     private final Map<String, Connection> connections = new HashMap<>();
     private String token;
     private long tokenReadAt;
@@ -42,6 +44,14 @@ final class Channels {
         this.tls = tls;
         this.token = token == null ? null : checkToken(token);
         this.tokenFile = tokenFile;
+        headerSource = this;
+    }
+
+    /** Further connections, whose calls have the same headers. */
+    Channels(Channels first) {
+        tls = first.tls;
+        tokenFile = null;
+        headerSource = first;
     }
 
     static Metadata.Key<String> header(String name) {
@@ -59,7 +69,7 @@ final class Channels {
     <Q, R> ClientCall<Q, R> start(
             String node, MethodDescriptor<Q, R> method, CallOptions options, ClientCall.Listener<R> listener)
             throws IOException {
-        Metadata headers = headers();
+        Metadata headers = headerSource.headers();
         // The caller may be serving a gRPC call of its own. The end of that call must not cancel a commit.
         Context detached = Context.current().fork();
         Context previous = detached.attach();
@@ -70,6 +80,18 @@ final class Channels {
         } finally {
             detached.detach(previous);
         }
+    }
+
+    /** Starts a call with one request and one reply. */
+    <Q, R> ClientCall<Q, R> send(
+            String node, MethodDescriptor<Q, R> method, Q request, long timeoutMs, ClientCall.Listener<R> listener)
+            throws IOException {
+        CallOptions options = CallOptions.DEFAULT.withDeadlineAfter(timeoutMs, TimeUnit.MILLISECONDS);
+        ClientCall<Q, R> call = start(node, method, options, listener);
+        call.request(1);
+        call.sendMessage(request);
+        call.halfClose();
+        return call;
     }
 
     synchronized Metadata headers() throws IOException {
@@ -136,6 +158,15 @@ final class Channels {
                     .build();
         } catch (IllegalArgumentException e) {
             throw new IOException("invalid address " + node + (tls == null ? "" : " or " + tls) + ": " + e, e);
+        }
+    }
+
+    /** Closes the connections to all other nodes, and cancels their calls. */
+    synchronized void keepOnly(Set<String> nodes) {
+        for (String node : List.copyOf(connections.keySet())) {
+            if (!nodes.contains(node)) {
+                connections.remove(node).channel().shutdownNow();
+            }
         }
     }
 

@@ -79,6 +79,11 @@ record Failure(Status status, ErrorDetail detail) {
         };
     }
 
+    /** Whether nothing shows that the node has seen the call. */
+    boolean isUnanswered() {
+        return detail.getCodeValue() == 0 && retry() == Retry.ANYWHERE && status.getCode() != Status.Code.UNIMPLEMENTED;
+    }
+
     RefusedException refusal() {
         boolean isKnown = detail.getCodeValue() != 0 && detail.getCode() != ErrorDetail.Code.UNRECOGNIZED;
         return new RefusedException(isKnown ? detail.getCode() : ErrorDetail.Code.INVALID, text(), null);

@@ -40,14 +40,17 @@ final class ParticipantStream extends ClientCall.Listener<Down> {
     private int creditToReturn;
     private long heartbeatMs = 1000;
     private long receivedAtMs = Calls.nowMillis();
+    private long checkedAtMs = receivedAtMs;
+    private long maxSilenceMs;
     private boolean leaving;
     private boolean announced;
     private Failure end;
 
-    ParticipantStream(Calls calls, RunningCalls running, Runnable onWelcome) {
+    ParticipantStream(Calls calls, RunningCalls running, long openMs, Runnable onWelcome) {
         this.calls = calls;
         this.running = running;
         this.onWelcome = onWelcome;
+        maxSilenceMs = openMs;
     }
 
     /** Returns why the stream has ended. */
@@ -83,13 +86,15 @@ final class ParticipantStream extends ClientCall.Listener<Down> {
 
     /** Returns null if there is nothing more to send. */
     private synchronized Up awaitFrame() throws InterruptedException {
-        long by = Calls.nowMillis() + heartbeatMs;
-        for (long left = heartbeatMs; left > 0 && !hasNews(); left = by - Calls.nowMillis()) {
+        long sentAtMs = Calls.nowMillis();
+        while (!hasNews()) {
+            long left = Math.min(sentAtMs + heartbeatMs, receivedAtMs + maxSilenceMs) - Calls.nowMillis();
+            if (left <= 0) {
+                break;
+            }
             wait(left);
         }
-        if (Calls.nowMillis() - receivedAtMs > MISSED_HEARTBEATS * heartbeatMs) {
-            onClose(Status.UNAVAILABLE.withDescription("the node is silent"), new Metadata());
-        }
+        checkSilence();
         if (end != null || isDrained()) {
             return null;
         }
@@ -107,6 +112,18 @@ final class ParticipantStream extends ClientCall.Listener<Down> {
         creditToReturn = 0;
         announced = leaving;
         return frame.build();
+    }
+
+    private void checkSilence() {
+        long now = Calls.nowMillis();
+        if (now - checkedAtMs > heartbeatMs + Probes.OWN_PAUSE_MS) {
+            // This process was paused. It gets one heartbeat's time to read what has come.
+            receivedAtMs = Math.max(receivedAtMs, now + heartbeatMs - maxSilenceMs);
+        }
+        checkedAtMs = now;
+        if (now - receivedAtMs >= maxSilenceMs) {
+            onClose(Status.DEADLINE_EXCEEDED.withDescription("the node is silent"), new Metadata());
+        }
     }
 
     private boolean hasNews() {
@@ -144,6 +161,7 @@ final class ParticipantStream extends ClientCall.Listener<Down> {
             unanswered += frame.getAsksCount();
             if (frame.hasWelcome()) {
                 heartbeatMs = Math.max(frame.getWelcome().getHeartbeatMs(), 1);
+                maxSilenceMs = MISSED_HEARTBEATS * heartbeatMs;
                 onWelcome.run();
             }
             notifyAll();

@@ -63,7 +63,7 @@ public final class ResourceCheck {
 
     /** Returns why there is no answer, or null. */
     private static String attempt(Calls calls, String list) {
-        String node = calls.router.preferred();
+        String node = calls.pick();
         try {
             Metadata headers = calls.channels.headers();
             headers.put(RESOURCES, list);

@@ -6,20 +6,28 @@ import java.util.Arrays;
 import java.util.Collections;
 import java.util.Comparator;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ThreadLocalRandom;
 
-/** Knows which node to call next. */
+/**
+ * Knows which node to call next. A node that leaves a call unanswered is suspected until it answers a probe or a call.
+ * It is tried last, even if others name it as the leader: they forward calls.
+ */
 final class Router {
     private static final Metadata.Key<String> MEMBERS = Channels.header("verdict-members");
     private static final Metadata.Key<String> LEADER = Channels.header("verdict-leader-address");
+    /** A node that has answered so recently is not suspected: it is the one call that takes long. */
+    private static final long RECENT_MS = 400;
 
     private final List<String> configured;
     /** For each node, the number of the last time that it was left. */
     private final Map<String, Long> leftAt = new HashMap<>();
+    private final Map<String, Long> answeredAtMs = new HashMap<>();
+    private final Set<String> suspects = new HashSet<>();
     private long departures;
     private List<String> members = List.of();
     private String preferred;
@@ -41,21 +49,64 @@ final class Router {
         return preferred;
     }
 
+    synchronized Set<String> known() {
+        Set<String> known = new LinkedHashSet<>(configured);
+        known.addAll(members);
+        return known;
+    }
+
+    synchronized List<String> suspects() {
+        return List.copyOf(suspects);
+    }
+
+    synchronized void suspect(String node) {
+        suspects.add(node);
+        leave(node);
+    }
+
+    synchronized void recordSignOfLife(String node) {
+        answeredAtMs.put(node, Calls.nowMillis());
+    }
+
+    /** The answer may be an error. */
+    synchronized void recordAnswer(String node) {
+        recordSignOfLife(node);
+        suspects.remove(node);
+        if (suspects.contains(preferred)) {
+            preferred = node;
+        }
+    }
+
+    synchronized boolean hasAnsweredSince(String node, long sinceMs) {
+        return answeredAtMs.getOrDefault(node, sinceMs) > sinceMs;
+    }
+
     /** The configured nodes always stay, so an outdated list does no harm. */
     synchronized void learnMembers(Metadata metadata) {
         String list = metadata.get(MEMBERS);
         if (list != null && !list.isEmpty()) {
+            List<String> before = members;
             members = Arrays.stream(list.split(",")).filter(address -> !address.isEmpty()).toList();
+            if (!members.equals(before)) {
+                suspects.retainAll(known());
+                answeredAtMs.keySet().retainAll(known());
+            }
         }
     }
 
-    synchronized void recordSuccess(Metadata headers) {
+    synchronized void recordSuccess(String node, Metadata headers) {
+        recordAnswer(node);
         learnMembers(headers);
         prefer(headers.get(LEADER));
     }
 
     /** Selects the next node, and returns how to repeat the call. */
     synchronized Failure.Retry recordFailure(String node, Failure failure) {
+        if (!failure.isUnanswered()) {
+            recordAnswer(node);
+        } else if (!hasAnsweredSince(node, Calls.nowMillis() - RECENT_MS)) {
+            suspects.add(node);
+        }
         Failure.Retry retry = failure.retry();
         String leader = failure.detail().getLeaderAddress();
         if (retry == Failure.Retry.NEVER || retry == Failure.Retry.LATER || !leader.equals(node) && prefer(leader)) {
@@ -66,7 +117,7 @@ final class Router {
     }
 
     private boolean prefer(String address) {
-        if (address == null || address.isEmpty()) {
+        if (address == null || address.isEmpty() || suspects.contains(address)) {
             return false;
         }
         preferred = address;
@@ -78,13 +129,16 @@ final class Router {
         if (!preferred.equals(node)) {
             return;
         }
-        Set<String> known = new LinkedHashSet<>(configured);
-        known.addAll(members);
-        // A configured node follows a learnt one: this client may be unable to reach the members' network.
-        List<String> candidates = new ArrayList<>(configured.contains(node) ? known : configured);
-        leftAt.keySet().retainAll(known);
+        List<String> candidates = new ArrayList<>(known());
+        leftAt.keySet().retainAll(candidates);
         leftAt.put(node, ++departures);
         Collections.shuffle(candidates);
-        preferred = Collections.min(candidates, Comparator.comparingLong(other -> leftAt.getOrDefault(other, 0L)));
+        long lastProbeMs = Calls.nowMillis() - Probes.EVERY_MS;
+        preferred = Collections.min(candidates, Comparator.<String, Boolean>comparing(suspects::contains)
+                // During an election no node serves, and the silent leader is still the worst choice.
+                .thenComparing(other -> suspects.contains(other) && !hasAnsweredSince(other, lastProbeMs))
+                // A configured node follows a learnt one: this client may be unable to reach the members' network.
+                .thenComparing(other -> !configured.contains(node) && !configured.contains(other))
+                .thenComparingLong(other -> leftAt.getOrDefault(other, 0L)));
     }
 }

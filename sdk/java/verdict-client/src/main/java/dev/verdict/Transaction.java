@@ -15,8 +15,9 @@ public final class Transaction implements AutoCloseable {
 
     private final Verdict verdict;
     private final Calls calls;
-    private final UUID xid = Xids.next();
-    private final CommitRequest.Builder request = CommitRequest.newBuilder().setXid(Xids.toBytes(xid));
+    private final Hold hold;
+    private final UUID xid;
+    private final CommitRequest.Builder request;
     private boolean begun;
     private boolean commitSent;
     private String rollbackReason;
@@ -25,6 +26,9 @@ public final class Transaction implements AutoCloseable {
     Transaction(Verdict verdict, Calls calls) {
         this.verdict = verdict;
         this.calls = calls;
+        hold = new Hold(verdict);
+        xid = hold.xid();
+        request = CommitRequest.newBuilder().setXid(Xids.toBytes(xid));
     }
 
     void begin(String key, Duration timeout) {
@@ -38,6 +42,8 @@ public final class Transaction implements AutoCloseable {
 
     /** The id. */
     public UUID xid() {
+        // The caller may prepare a branch with it. Participants learn it only when the cluster has the Commit.
+        hold.start();
         return xid;
     }
 
@@ -95,12 +101,14 @@ public final class Transaction implements AutoCloseable {
                 throw e;
             }
         }
+        hold.close();
         return decided.requireCommitted();
     }
 
     /** Aborts the transaction, unless it has committed. The result shows which. */
     public Result rollback(String reason) {
         if (decided == null) {
+            hold.close();
             rollbackReason = reason;
             decided = new Result(verdict.rollback(xid, reason));
         }
@@ -110,6 +118,7 @@ public final class Transaction implements AutoCloseable {
     /** Rolls back, unless a commit is under way or has ended. That frees the key. */
     @Override
     public void close() {
+        hold.close();
         if (decided == null && !commitSent) {
             rollbackReason = rollbackReason == null ? "closed without a commit" : rollbackReason;
             if (begun) {

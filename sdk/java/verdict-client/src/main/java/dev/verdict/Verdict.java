@@ -45,11 +45,13 @@ public final class Verdict implements AutoCloseable {
     static final int DEFAULT_THREADS = 16;
 
     final Calls calls;
+    final Holds holds;
     private final Set<Attachment> attachments = ConcurrentHashMap.newKeySet();
     private volatile ByteString clusterId;
 
     private Verdict(Calls calls) {
         this.calls = calls;
+        holds = new Holds(new Channels(calls.channels), calls.router);
     }
 
     /** Starts to configure a client. */
@@ -144,16 +146,21 @@ public final class Verdict implements AutoCloseable {
 
     /** Repeats Commit until the reply has an outcome, for at most {@code limit}. */
     public TransactionStatus commit(CommitRequest request, Duration limit) {
-        return calls.call(TransactionsGrpc.getCommitMethod(), request, Xids.fromBytes(request.getXid()), limit,
+        UUID xid = Xids.fromBytes(request.getXid());
+        TransactionStatus decided = calls.call(TransactionsGrpc.getCommitMethod(), request, xid, limit,
                 Duration.ofMillis(request.getVoteTimeoutMs()), Calls::hasOutcome);
+        holds.remove(xid);
+        return decided;
     }
 
     /** Aborts a transaction, unless it is decided. The reply has the outcome, which may be COMMITTED. */
     public TransactionStatus rollback(UUID xid, String reason) {
         RollbackRequest request =
                 RollbackRequest.newBuilder().setXid(Xids.toBytes(xid)).setReason(Texts.shorten(reason)).build();
-        return calls.call(
+        TransactionStatus decided = calls.call(
                 TransactionsGrpc.getRollbackMethod(), request, xid, calls.deadline, Duration.ZERO, Calls::hasOutcome);
+        holds.remove(xid);
+        return decided;
     }
 
     /** Like {@link #status}, but returns the message. */
@@ -221,6 +228,7 @@ public final class Verdict implements AutoCloseable {
     @Override
     public void close() {
         attachments.forEach(Attachment::close);
+        holds.close();
         calls.finishStream();
         calls.channels.close();
     }

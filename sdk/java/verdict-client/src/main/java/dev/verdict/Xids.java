@@ -20,6 +20,15 @@ public final class Xids {
         return new UUID(System.currentTimeMillis() << 16 | 0x7000, RANDOM.nextLong() >>> 2 | Long.MIN_VALUE);
     }
 
+    /** Makes the id of a transaction whose client sends holds. */
+    static UUID nextMarked() {
+        return mark(System.currentTimeMillis(), RANDOM.nextLong());
+    }
+
+    static UUID mark(long nowMs, long random) {
+        return new UUID(nowMs << 16 | 0x7FD1, 0xB01CL << 48 | random & 0x3_FFFF_FFFF_FFFFL);
+    }
+
     /** Makes the id of a saga. */
     static UUID nextForSaga(long timeLimitMs) {
         return postdate(System.currentTimeMillis(), timeLimitMs, RANDOM.nextLong()).orElseGet(Xids::next);

@@ -86,6 +86,14 @@ class VectorsTest {
     }
 
     @Test
+    void markedXids() throws IOException {
+        for (JsonObject vector : vectors("marked_xids")) {
+            UUID xid = Xids.mark(vector.get("now_ms").getAsLong(), Long.parseLong(text(vector, "random", ""), 16));
+            assertEquals(vector.get("xid").getAsString(), xid.toString());
+        }
+    }
+
+    @Test
     void postdatedXids() throws IOException {
         for (JsonObject vector : vectors("postdated_xids")) {
             Optional<UUID> xid = Xids.postdate(vector.get("now_ms").getAsLong(),

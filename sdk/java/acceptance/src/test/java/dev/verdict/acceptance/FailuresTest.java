@@ -82,7 +82,8 @@ class FailuresTest {
             each.await("its rows are free", each::isUnlocked);
         }
         Duration locked = Duration.ofNanos(System.nanoTime() - killed);
-        assertTrue(locked.compareTo(Servers.GRACE.plusSeconds(5)) <= 0, locked::toString);
+        // Well below timeouts.grace.
+        assertTrue(locked.toSeconds() < 45, locked::toString);
         assertEndAsDecided(transfers);
     }
 
@@ -121,7 +122,7 @@ class FailuresTest {
     }
 
     @Test
-    void instanceThatWasPausedBeyondGraceLearnsTheOutcome() throws Exception {
+    void instanceThatWasPausedLearnsTheOutcome() throws Exception {
         Application survivor = new Application(servers.settings("paused"));
         try (survivor; Instance instance = Instance.start(servers.settings("paused"))) {
             List<Transfer> transfers = Transfer.stopAtEachStep(servers, instance);

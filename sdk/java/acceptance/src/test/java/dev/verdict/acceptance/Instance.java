@@ -87,6 +87,10 @@ final class Instance implements AutoCloseable {
         assertEquals(reply, receive(account), () -> "account " + account + ":\n" + output);
     }
 
+    String output() {
+        return output.toString();
+    }
+
     void signal(String name) throws IOException, InterruptedException {
         assertEquals(0, new ProcessBuilder("kill", "-s", name, Long.toString(process.pid())).start().waitFor());
     }

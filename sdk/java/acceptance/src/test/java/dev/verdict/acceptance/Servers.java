@@ -29,9 +29,9 @@ import org.junit.jupiter.api.extension.ParameterResolver;
 
 /** What all tests share: three nodes, PostgreSQL (bank), MariaDB (shop) and Artemis. */
 final class Servers implements AutoCloseable {
-    static final Duration GRACE = Duration.ofSeconds(15);
     /** Names of the one broker. A test has its own, so that only its own instances can recover its branches. */
-    private static final List<String> BROKERS = List.of("shared", "survivor", "later", "paused", "overtaken", "hung");
+    private static final List<String> BROKERS =
+            List.of("shared", "survivor", "later", "paused", "overtaken", "hung", "frozen", "slow");
 
     final DatabaseServer bank;
     final DatabaseServer shop;
@@ -77,8 +77,8 @@ final class Servers implements AutoCloseable {
 
     /** A test has to inspect and stop an application within settle_grace, before the cluster steps in. */
     TestCluster startCluster() throws IOException {
-        StringBuilder config = new StringBuilder("timeouts = { max_vote = '10s', settle_grace = '10s', grace = '"
-                + GRACE.toSeconds() + "s' }\n" + bank.nodeConfig("bank") + shop.nodeConfig("shop"));
+        StringBuilder config = new StringBuilder(
+                "timeouts.settle_grace = '10s'\n" + bank.nodeConfig("bank") + shop.nodeConfig("shop"));
         BROKERS.forEach(name -> config.append("resources." + name + " = 'xa'\n"));
         return TestCluster.start(3, config.toString());
     }

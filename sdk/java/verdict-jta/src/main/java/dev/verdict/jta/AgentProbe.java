@@ -67,7 +67,8 @@ final class AgentProbe {
             database.prepare(xid);
             // Without a vote, so that the agent has to find the branch.
             TransactionStatus status = cluster.decide(xid.xid(), List.of(Branch.newBuilder().setNumber(xid.number())
-                    .setResource(xid.resource()).setPayload(ByteString.copyFromUtf8(database.payload())).build()));
+                    .setResource(xid.resource()).setPayload(ByteString.copyFromUtf8(database.payload())).build()),
+                    () -> { });
             if (status.getOutcome() == Outcome.COMMITTED) {
                 return true;
             }

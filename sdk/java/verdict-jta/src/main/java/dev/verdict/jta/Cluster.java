@@ -1,6 +1,7 @@
 package dev.verdict.jta;
 
 import dev.verdict.Attachment;
+import dev.verdict.Hold;
 import dev.verdict.Participant;
 import dev.verdict.RefusedException;
 import dev.verdict.ResourceCheck;
@@ -139,6 +140,10 @@ final class Cluster implements AutoCloseable {
         }
     }
 
+    Hold newHold() {
+        return new Hold(client);
+    }
+
     void begin(UUID xid, Duration timeout) {
         client.begin(BeginRequest.newBuilder().setXid(Xids.toBytes(xid)).setTimeoutMs(timeout.toMillis()).build());
     }
@@ -146,7 +151,7 @@ final class Cluster implements AutoCloseable {
     /** Ends a transaction that the cluster knows only from Begin. */
     void endRegistered(UUID xid, boolean hasCommitted) {
         if (hasCommitted) {
-            repeat(xid, CommitRequest.newBuilder().setXid(Xids.toBytes(xid)).build());
+            repeat(xid, CommitRequest.newBuilder().setXid(Xids.toBytes(xid)).build(), () -> { });
         } else {
             retries.add("end transaction " + xid, () -> untilAnswered(xid,
                     () -> client.rollback(xid, "the application ended it without a prepared branch")));
@@ -154,19 +159,25 @@ final class Cluster implements AutoCloseable {
     }
 
     /**
-     * Returns a status with an outcome.
+     * Returns a status with an outcome. {@code onEnd} runs after the last attempt, which may be in the background.
      *
      * @throws VerdictException if the outcome is unknown. A refusal does not exclude that an earlier attempt committed.
      */
-    TransactionStatus decide(UUID xid, List<Branch> votes) {
+    TransactionStatus decide(UUID xid, List<Branch> votes, Runnable onEnd) {
         CommitRequest request = CommitRequest.newBuilder().setXid(Xids.toBytes(xid)).addAllBranches(votes).build();
+        boolean isRepeated = false;
         try {
             return withoutInterrupt(() -> commitOrRollBack(xid, request, outcomeTimeout));
         } catch (VerdictException error) {
             if (!isFinal(error)) {
-                repeat(xid, request);
+                repeat(xid, request, onEnd);
+                isRepeated = true;
             }
             throw error;
+        } finally {
+            if (!isRepeated) {
+                onEnd.run();
+            }
         }
     }
 
@@ -192,9 +203,12 @@ final class Cluster implements AutoCloseable {
     }
 
     /** The cluster settles the branches, since their connections are closed by then. */
-    private void repeat(UUID xid, CommitRequest request) {
-        retries.add("commit transaction " + xid,
-                () -> untilAnswered(xid, () -> commitOrRollBack(xid, request, SHORT_ATTEMPT)));
+    private void repeat(UUID xid, CommitRequest request, Runnable onEnd) {
+        retries.add("commit transaction " + xid, () -> {
+            untilAnswered(xid, () -> commitOrRollBack(xid, request, SHORT_ATTEMPT));
+            onEnd.run();
+            return true;
+        });
     }
 
     private static boolean untilAnswered(UUID xid, Supplier<TransactionStatus> call) {

@@ -1,5 +1,6 @@
 package dev.verdict.jta;
 
+import dev.verdict.Hold;
 import dev.verdict.VerdictException;
 import dev.verdict.v1.Branch;
 import dev.verdict.v1.Outcome;
@@ -55,6 +56,7 @@ final class Commit {
         }
     }
 
+    private final Hold hold;
     private final UUID xid;
     private final List<XaBranch> branches;
     private final Cluster cluster;
@@ -64,8 +66,9 @@ final class Commit {
     private boolean hasCalledCluster;
     private boolean isDecidedToCommit;
 
-    Commit(UUID xid, List<XaBranch> branches, Cluster cluster, Consumer<Integer> onStatus) {
-        this.xid = xid;
+    Commit(Hold hold, List<XaBranch> branches, Cluster cluster, Consumer<Integer> onStatus) {
+        this.hold = hold;
+        xid = hold.xid();
         this.branches = branches.stream().filter(XaBranch::hasStarted).toList();
         this.cluster = cluster;
         this.onStatus = onStatus;
@@ -144,6 +147,7 @@ final class Commit {
     }
 
     private Result commitTwoPhases() {
+        hold.start();
         Result refusal = null;
         for (XaBranch branch : writers) {
             if (!branch.prepare()) {
@@ -163,7 +167,7 @@ final class Commit {
         hasCalledCluster = true;
         TransactionStatus decided;
         try {
-            decided = cluster.decide(xid, votes);
+            decided = cluster.decide(xid, votes, hold::close);
         } catch (VerdictException failure) {
             if (refusal != null) {
                 return refusal;
@@ -185,8 +189,10 @@ final class Commit {
         Map<BranchXid, Settlement> settlements = new LinkedHashMap<>();
         List<SettledBranch> report = new ArrayList<>();
         for (XaBranch branch : prepared) {
-            branch.settle(commit);
             int number = branch.xid.number();
+            boolean isSwept = !commit && decided.getReason().getCode().equals("PRESUMED")
+                    && decided.getBranchesList().stream().noneMatch(each -> each.getNumber() == number);
+            branch.settle(commit, isSwept);
             if (branch.settlement() == Settlement.SETTLEMENT_UNSPECIFIED) {
                 // After a slow reply the cluster may have settled the branch already.
                 settlements.put(branch.xid, Cluster.settlementOf(decided, number));
@@ -203,7 +209,7 @@ final class Commit {
                 branch.resource.recovery.forgetOnceRecorded(branch.xid, branch.settlement());
             }
             // After a lost session, the branch may have been ended by hand.
-            boolean mayHaveEnded = branch.isDoubtful() || branch.hasEvidence();
+            boolean mayHaveEnded = branch.isDoubtful() || branch.hasEvidence() && branch.mayBePrepared();
             if (mayHaveEnded && settlements.get(branch.xid) == Settlement.SETTLEMENT_UNSPECIFIED) {
                 DoubtfulEnd doubt = new DoubtfulEnd(cluster, branch, decided,
                         found -> cluster.reportSettled(xid, describeSettled(decided, branch.xid.number(), found)));

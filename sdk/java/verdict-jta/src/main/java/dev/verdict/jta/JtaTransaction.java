@@ -1,5 +1,6 @@
 package dev.verdict.jta;
 
+import dev.verdict.Hold;
 import jakarta.transaction.HeuristicMixedException;
 import jakarta.transaction.HeuristicRollbackException;
 import jakarta.transaction.RollbackException;
@@ -46,6 +47,7 @@ final class JtaTransaction implements Transaction {
     /** Completes when no branch needs this process any more. */
     final CompletableFuture<Void> released = new CompletableFuture<>();
 
+    private final Hold hold;
     private final Duration timeout;
     private final boolean isRegistered;
     private final Synchronizations synchronizations = new Synchronizations();
@@ -59,9 +61,10 @@ final class JtaTransaction implements Transaction {
     private boolean isCompleting;
 
     /** {@code isRegistered}: the cluster has received Begin. */
-    JtaTransaction(VerdictTransactionManager manager, UUID xid, Duration timeout, boolean isRegistered) {
+    JtaTransaction(VerdictTransactionManager manager, Hold hold, Duration timeout, boolean isRegistered) {
         this.manager = manager;
-        this.xid = xid;
+        this.hold = hold;
+        xid = hold.xid();
         this.timeout = timeout;
         this.isRegistered = isRegistered;
     }
@@ -343,7 +346,7 @@ final class JtaTransaction implements Transaction {
     }
 
     private Exception commitBranches() {
-        Commit commit = new Commit(xid, branches, manager.cluster, next -> status = next);
+        Commit commit = new Commit(hold, branches, manager.cluster, next -> status = next);
         int last = Status.STATUS_UNKNOWN;
         try {
             Commit.Result result = commit.run();
@@ -400,6 +403,9 @@ final class JtaTransaction implements Transaction {
     private void finish(int last, boolean hasCalledCluster) {
         status = last;
         try {
+            if (!hasCalledCluster) {
+                hold.close();
+            }
             branches.forEach(XaBranch::release);
             if (isRegistered && !hasCalledCluster) {
                 manager.cluster.endRegistered(xid, last == Status.STATUS_COMMITTED);

@@ -1,8 +1,8 @@
 package dev.verdict.jta;
 
+import dev.verdict.Hold;
 import dev.verdict.Verdict;
 import dev.verdict.VerdictException;
-import dev.verdict.Xids;
 import jakarta.transaction.HeuristicMixedException;
 import jakarta.transaction.HeuristicRollbackException;
 import jakarta.transaction.InvalidTransactionException;
@@ -218,13 +218,13 @@ public final class VerdictTransactionManager implements TransactionManager, User
         if (isRecoveryOnly) {
             throw new SystemException("this instance only recovers, and runs no transactions");
         }
-        UUID xid = Xids.next();
+        Hold hold = cluster.newHold();
         Duration timeout = Objects.requireNonNullElse(threadTimeout.get(), defaultTimeout);
         boolean isLong = timeout.compareTo(lifetime) >= 0;
         if (isLong) {
-            registerLong(xid, timeout);
+            registerLong(hold.xid(), timeout);
         }
-        JtaTransaction transaction = new JtaTransaction(this, xid, timeout, isLong);
+        JtaTransaction transaction = new JtaTransaction(this, hold, timeout, isLong);
         Future<?> alarm;
         synchronized (this) {
             if (isClosing) {

@@ -6,6 +6,7 @@ import dev.verdict.v1.Settlement;
 import dev.verdict.v1.Vote;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
+import java.sql.SQLException;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.locks.Lock;
 import java.util.concurrent.locks.ReentrantLock;
@@ -161,8 +162,12 @@ final class XaBranch {
         }
     }
 
-    /** Carries out the cluster's decision. If the result is not certain, the branch is left to the cluster. */
-    void settle(boolean commit) {
+    /**
+     * Carries out the cluster's decision. If the result is not certain, the branch is left to the cluster.
+     *
+     * @param isSwept the cluster took this application for dead, and rolls back each branch that it finds
+     */
+    void settle(boolean commit, boolean isSwept) {
         try {
             if (commit) {
                 resource.commit(xid, false);
@@ -171,6 +176,14 @@ final class XaBranch {
             }
             settlement = Settlement.DONE;
         } catch (XAException | RuntimeException error) {
+            if (commit && hasEvidence() && XaErrors.isUnknownBranch(error) && isCommittedByAgent()) {
+                phase = Phase.FINISHED;
+                return;
+            }
+            if (isSwept && isUsualAfterSweep(error)) {
+                LOG.log(Level.DEBUG, () -> "left the rollback of " + xid + " to the cluster", error);
+                return;
+            }
             if (refusal == null && resource.recovery != null) {
                 allowsPresumption = resource.recovery.recordFailure(xid, error, commit);
             }
@@ -189,6 +202,22 @@ final class XaBranch {
             }
         }
         phase = Phase.FINISHED;
+    }
+
+    /** A sweep watches a branch that was prepared long ago, and may be first to commit it. */
+    private boolean isCommittedByAgent() {
+        try {
+            return resource.wasCommitted(xid);
+        } catch (SQLException error) {
+            LOG.log(Level.DEBUG, () -> "could not read the evidence of " + xid, error);
+            return false;
+        }
+    }
+
+    /** The branch is missing, or the agent has killed its session. A database's evidence is still read afterwards. */
+    private boolean isUsualAfterSweep(Exception error) {
+        return resource.recovery == null ? XaErrors.settlement(error, false).isEmpty()
+                : XaErrors.isUnknownBranch(error) && resource.recovery.presumesDone();
     }
 
     Settlement settlement() {
