@@ -62,12 +62,12 @@ class Driver:
 class Book:
     """A database with a table of accounts. One connection reads it for all scenarios."""
 
-    def __init__(self, stack, server, accounts):
+    def __init__(self, stack, server, accounts, proxy_host="127.0.0.1"):
         stack.callback(server.stop)
         self.url, self.is_postgres = server.url, server.kind == "postgres"
         self._db, self._lock = stack.enter_context(server.connect()), threading.Lock()
-        self.proxy = Proxy(port := urlsplit(self.url).port)
-        self.proxied_url = self.url.replace(f":{port}/", f":{self.proxy.port}/")
+        self.proxy = Proxy(port := urlsplit(self.url).port, proxy_host)
+        self.proxied_url = self.url.replace(f"127.0.0.1:{port}/", f"{proxy_host}:{self.proxy.port}/")
         server.sql("DELETE FROM account")
         server.sql("INSERT INTO account VALUES " + ", ".join(f"({number}, 100)" for number in range(accounts)))
 

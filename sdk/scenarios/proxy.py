@@ -19,11 +19,11 @@ class Fault:
 
 
 class Proxy:
-    def __init__(self, target):
+    def __init__(self, target, host="127.0.0.1"):
         self._target, self._faults, self._lock = target, [], threading.Lock()
         self.inspect = lambda request: True
         """Gets each piece of a request before the server does. If it returns false, the piece is lost."""
-        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._listener = socket.create_server((host, 0))
         self.port = self._listener.getsockname()[1]
         threading.Thread(target=self._accept, daemon=True).start()
 

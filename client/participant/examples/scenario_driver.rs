@@ -33,7 +33,7 @@ enum Request {
     Saga { key: String, steps: Vec<Step> },
     Get,
     Atomic { key: String, steps: Vec<Step>, rollback: Option<bool> },
-    Transfer { work: Vec<Work> },
+    Transfer { key: Option<String>, work: Vec<Work> },
     Commit,
 }
 
@@ -130,7 +130,7 @@ impl Application {
                 Ok(describe_results(&self.verdict.results(xid).await?))
             }
             Request::Atomic { key, steps, rollback } => self.run_transaction(key, &steps, rollback == Some(true)).await,
-            Request::Transfer { work } => self.begin_transfer(work).await,
+            Request::Transfer { key, work } => self.begin_transfer(key, work).await,
             Request::Commit => {
                 let decision = self.transfer.as_ref().ok_or("no transfer has begun")?.commit().await?;
                 Ok(describe_decision(decision.outcome, decision.reason))
@@ -173,8 +173,13 @@ impl Application {
         Ok(describe_decision(decision.outcome, decision.reason))
     }
 
-    async fn begin_transfer(&mut self, work: Vec<Work>) -> Fallible<Value> {
-        let transfer = self.transfer.insert(self.verdict.transaction());
+    async fn begin_transfer(&mut self, key: Option<String>, work: Vec<Work>) -> Fallible<Value> {
+        let begun = match key {
+            Some(key) => self.verdict.begin_once(key, Duration::ZERO).await?,
+            None => BeginOnce::Started(self.verdict.transaction()),
+        };
+        let BeginOnce::Started(transfer) = begun else { return Ok(json!({ "error": "EXISTING" })) };
+        let transfer = self.transfer.insert(transfer);
         for Work { resource, url, sql } in work {
             let resource = ResourceName::try_from(resource)?;
             if url.starts_with("postgres") {

@@ -48,7 +48,7 @@ class Application:
         return {"outcome": "COMMITTED"}
 
     async def transfer(self, request):
-        self.transaction = client.transaction()
+        self.transaction = await client.begin_once(request["key"]) if "key" in request else client.transaction()
         for work in request["work"]:
             db = await asyncpg.connect(work["url"])
             await self.transaction.enlist_database(work["resource"], db)

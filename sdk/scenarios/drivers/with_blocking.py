@@ -40,7 +40,7 @@ class Application:
         return {"outcome": "COMMITTED"}
 
     def transfer(self, request):
-        self.transaction = client.transaction()
+        self.transaction = client.begin_once(request["key"]) if "key" in request else client.transaction()
         for work in request["work"]:
             db = (psycopg.connect if work["url"].startswith("postgres") else connect_mysql)(work["url"])
             self.transaction.enlist_database(work["resource"], db)

@@ -69,8 +69,8 @@ const application = {
     }, { key });
     return { outcome: "COMMITTED" };
   },
-  async transfer({ work }) {
-    this.transaction = client.transaction();
+  async transfer({ key, work }) {
+    this.transaction = key ? await client.beginOnce(key) : client.transaction();
     for (const { resource, url, sql } of work) {
       const database = url.startsWith("postgres")
         ? new verdict.PostgresResource(client, resource, postgresPool(url))

@@ -1,0 +1,145 @@
+"""Three nodes with default timeouts, PostgreSQL and MariaDB."""
+
+import contextlib
+import http.client
+import itertools
+import os
+import shlex
+import signal
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import grpc
+from databases import MariaDb, Postgres
+from fixtures import LIMIT, Book
+from proxy import Proxy
+from servers import BINARY, execute, wait_for
+from verdict import _api
+from verdict._nodes import spawn_node
+
+from .network import HUB, add_host
+
+PORT, HTTP_PORT = 7401, 7407
+
+
+@contextlib.contextmanager
+def frozen(process):
+    process.send_signal(signal.SIGSTOP)
+    try:
+        yield time.monotonic()
+    finally:
+        process.send_signal(signal.SIGCONT)
+
+
+class Node:
+    def __init__(self, stack, folder, number):
+        self.number, self.host, self._stack = number, add_host(stack), stack
+        self.address = f"{self.host.address}:{PORT}"
+        self.log, self._config, self._program, self._data, self._flag = [
+            folder / f"{number}.{ending}" for ending in ("log", "toml", "sh", "data", "hangs")
+        ]
+
+    def configure(self, common, library):
+        own = [f"node = {self.number}", f'data = "{self._data}"', f'http = "{self.host.address}:{HTTP_PORT}"']
+        self._config.write_text("\n".join(own + common))
+        disk = [f"LD_PRELOAD={library}", f"HANGING_FOLDER={self._data}", f"HANGING_FLAG={self._flag}"]
+        self._program.write_text(f'#!/bin/sh\nexec {shlex.join([*self.host.prefix, "env", *disk, str(BINARY)])} "$@"\n')
+        self._program.chmod(0o700)
+
+    def start(self):
+        self.process = spawn_node(self._program, self._config, self.log, {"PATH": os.environ["PATH"]})
+        self._stack.enter_context(self.process)
+        self._stack.callback(self.process.kill)
+
+    @contextlib.contextmanager
+    def killed(self):
+        self.process.kill()
+        try:
+            yield
+        finally:
+            self.process.wait()
+            self.start()
+
+    @contextlib.contextmanager
+    def hanging_disk(self):
+        self._flag.touch()
+        try:
+            yield
+        finally:
+            self._flag.unlink()
+
+    def known_leader(self):
+        """Its number, or 0 if this node does not serve."""
+        path, request, reply = _api.method("Operator", "ClusterStatus")
+        channel = grpc.insecure_channel(self.address, [("grpc.use_local_subchannel_pool", 1)])
+        with channel, contextlib.suppress(grpc.RpcError):
+            status = channel.unary_unary(path, request.SerializeToString, reply.FromString)(request(), timeout=1)
+            return 0 if status.not_serving else status.leader
+        return 0
+
+    def get(self, path):
+        """The status and the text of the reply."""
+        with contextlib.closing(http.client.HTTPConnection(self.host.address, HTTP_PORT, timeout=LIMIT)) as connection:
+            connection.request("GET", path)
+            reply = connection.getresponse()
+            return reply.status, reply.read().decode()
+
+
+class Site:
+    def __init__(self, stack, sdks):
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="verdict-failures-"))).resolve()
+        library, source = folder / "hanging_disk.so", Path(__file__).with_name("hanging_disk.c")
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
+        self.databases, self.books, self.accounts = {}, {}, itertools.count(1)
+        self.inspectors = {}
+        """By xid. Each gets the statements of all applications before the database does, and may delay them."""
+        self.nodes = [Node(stack, folder, number) for number in (1, 2, 3)]
+        self.addresses = [node.address for node in self.nodes]
+        common = ['cluster = "failures"', "insecure = true", "open_metrics = true"]
+        common += [f'nodes.{node.number} = "{node.address}"' for node in self.nodes]
+        common += [f'resources.{sdk}-{kind} = "stream"' for sdk in sdks for kind in ("json", "bytes")]
+        for name, kind in (("bank", Postgres), ("shop", MariaDb)):
+            self.databases[name] = kind()
+            book = self.books[name] = Book(stack, self.databases[name], 1, HUB.address)
+            book.proxy.inspect = self._inspect
+            # The databases listen on loopback only, and the nodes must not meet the faults of the applications' proxy.
+            url = urlsplit(book.url)
+            address = f"{HUB.address}:{Proxy(url.port, HUB.address).port}"
+            (folder / name).write_text(book.url.replace(f"127.0.0.1:{url.port}", address))
+            common += [f'resources.{name} = "{url.scheme}"', f'databases.{name}.dsn_file = "{name}"']
+        for sdk in sdks:
+            execute(self.books["bank"].url, f"CREATE DATABASE {sdk}")
+        for node in self.nodes:
+            node.configure(common, library)
+            node.start()
+
+    def _inspect(self, request):
+        for inspector in list(self.inspectors.values()):
+            inspector(request)
+        return True
+
+    def leader(self):
+        """Waits until all nodes serve and agree on it."""
+
+        def agreed():
+            assert all(node.process.poll() is None for node in self.nodes), "a node has ended"
+            named = {node.known_leader() for node in self.nodes}
+            return len(named) == 1 and named.pop()
+
+        return self.nodes[wait_for("all nodes serve", agreed, LIMIT) - 1]
+
+    def others(self, node):
+        return [other for other in self.nodes if other is not node]
+
+    def is_replaced(self, leader):
+        return any(other.known_leader() == other.number for other in self.others(leader))
+
+    def command(self, *arguments):
+        command = [BINARY, *arguments, f"--node={','.join(self.addresses)}"]
+        return subprocess.run(command, env={}, capture_output=True, text=True)
+
+    def logs(self):
+        return "\n".join(f"--- node {node.number}\n{node.log.read_text()[-2500:]}" for node in self.nodes)
