@@ -100,21 +100,22 @@ impl Hold {
     /// The transaction is decided, or the application has given it up.
     pub(super) fn end(&self) {
         if self.is_needed.swap(false, Relaxed) {
-            self.is_started.store(false, Relaxed);
             self.caller.holds.table.lock().held.remove(&self.xid);
         }
     }
 
     fn release(&self, change: impl FnOnce(&mut Held, usize)) {
-        if self.is_started.swap(false, Relaxed) {
-            let mut table = self.caller.holds.table.lock();
-            let count = table.held.len();
-            let Some(held) = table.held.get_mut(&self.xid) else { return };
-            held.handles = held.handles.saturating_sub(1);
-            change(held, count);
-            if !held.is_wanted() {
-                table.held.remove(&self.xid);
-            }
+        if !self.is_needed.load(Relaxed) {
+            return;
+        }
+        let was_started = self.is_started.swap(false, Relaxed);
+        let mut table = self.caller.holds.table.lock();
+        let count = table.held.len();
+        let Some(held) = table.held.get_mut(&self.xid) else { return };
+        held.handles = held.handles.saturating_sub(was_started.into());
+        change(held, count);
+        if !held.is_wanted() {
+            table.held.remove(&self.xid);
         }
     }
 }

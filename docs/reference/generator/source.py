@@ -71,4 +71,6 @@ def as_toml(expression: str) -> str:
     if expression.isalpha():
         return f'"{expression.lower()}"'
     value = evaluate(expression)
+    if isinstance(value, timedelta) and value.microseconds:
+        return f'"{value // timedelta(milliseconds=1)}ms"'
     return f'"{value.total_seconds():g}s"' if isinstance(value, timedelta) else str(value)

@@ -14,7 +14,7 @@ use verdict_participant::{
     xa::{BranchName, XaDatabase},
 };
 use verdict_protocol::{
-    self as protocol, BranchId, Outcome, ResourceName, Settlement, State, Xid,
+    self as protocol, BranchId, Outcome, Phase, ResourceName, Settlement, State, Xid,
     internal::{Command, Reply, Request},
 };
 use verdict_raft_log::Replica;
@@ -25,6 +25,8 @@ use crate::{group::Group, millis};
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// A leader counts the time before it first saw a branch only after this long. The application may have waited for an election.
 const LEAST_GRACE: Duration = Duration::from_secs(10);
+/// How long after the decision a sweep leaves a branch to its application at most: the default of `settle_after`.
+const CLIENTS_TURN_MS: u64 = 2_000;
 const LEAST_PAUSE: Duration = Duration::from_millis(50);
 
 /// Answers the sweep's questions from this node's own ledger instead of with a call to the cluster.
@@ -62,6 +64,22 @@ impl LocalInquirer {
         self.unseen.lock().get(&branch).copied()
     }
 
+    /// Whether the branch has an outcome, but the sweep must leave it alone for now.
+    fn is_settled_by_others(&self, branch: BranchId) -> bool {
+        let now = self.group.now();
+        self.group.read(|ledger, _| {
+            let Some(open) = ledger.transaction(branch.xid) else { return false };
+            let (Phase::Decided { at, .. }, Some(record)) = (&open.phase, open.branches.get(&branch.number)) else {
+                return false;
+            };
+            // On MariaDB the agent would kill the session of a healthy application that was slow to prepare.
+            let is_clients_turn = record.client_settles
+                && now.since(*at) < ledger.settings().timeouts.settle_grace_ms.min(CLIENTS_TURN_MS);
+            // The coordinator needs the first answer of an `xa` resource, which has no record of ended branches.
+            record.awaits_settling() && (is_clients_turn || self.database.is_none())
+        })
+    }
+
     /// Asks the database once, so that a new leader does not begin the grace period again.
     async fn age(&self, branch: BranchId, seen_for: Duration) -> Duration {
         let cluster_if_unknown = |ledger: &protocol::Ledger, _: &_| {
@@ -86,12 +104,7 @@ impl LocalInquirer {
 impl Inquirer for LocalInquirer {
     async fn inquire(&self, branch: BranchId, held: Duration) -> Result<Instruction, InquiryError> {
         let unreachable = |text: &str| InquiryError::Unreachable(text.to_owned());
-        let is_awaited = |ledger: &protocol::Ledger, _: &_| {
-            let open = ledger.transaction(branch.xid).filter(|_| ledger.outcome(branch.xid).is_some());
-            open.and_then(|open| open.branches.get(&branch.number)).is_some_and(protocol::Branch::awaits_settling)
-        };
-        // The coordinator sends this outcome, and needs the first answer: an `xa` resource has no record of ended branches.
-        if self.database.is_none() && self.group.read(is_awaited) {
+        if self.is_settled_by_others(branch) {
             return Ok(Instruction::Wait { retry_after: RETRY_AFTER });
         }
         // A node that is no longer leader must not answer "wait".
@@ -106,7 +119,8 @@ impl Inquirer for LocalInquirer {
         let order = match self.group.request(Request::Inquire { branch, held_ms: millis(held) }).await.ok() {
             Some(Reply::Instruction { order, .. }) => order,
             Some(Reply::Refused(refusal)) => return Err(InquiryError::Refused(refusal.to_string())),
-            Some(_) => return Err(unreachable("the leadership was lost")),
+            // The leadership was lost, and the next leader sweeps.
+            Some(_) => protocol::Instruction::Wait,
             None => return Err(unreachable("this node has too many calls")),
         };
         let stamp = self.group.stamp().ok_or_else(|| unreachable("the cluster is not initialized"))?;

@@ -166,6 +166,21 @@ async fn the_timeout_can_be_raised_and_no_hold_outlasts_the_grace_period() {
     assert!(reason.code == ReasonCode::Presumed && !reason.text.contains("timeouts.hold"), "{reason:?}");
 }
 
+#[tokio::test]
+async fn the_sweep_leaves_a_slow_application_its_time_to_settle() {
+    let test = Test::start("[timeouts]\nsettle_grace = '1m'\n").await;
+    let mut debit = test.cluster.client().transaction();
+    let prepare = format!("BEGIN; PREPARE TRANSACTION '{}'", test.cluster.postgres_gid(debit.xid()).await);
+    test.shop.client("shop").await.batch_execute(&prepare).await.unwrap();
+    let branch = debit.add(name("accounts"), "".into()).unwrap();
+    debit.set_vote(branch.number, verdict_client::Voted::PREPARED).unwrap();
+    sleep(Duration::from_secs(3)).await;
+    let began = Instant::now();
+    assert_eq!(debit.commit().await.unwrap().outcome, Outcome::Committed);
+    test.wait_for_prepared(0).await;
+    assert!(began.elapsed() > Duration::from_millis(1_500));
+}
+
 /// Only this command frees the branches of a released SDK early.
 #[tokio::test]
 async fn an_operator_cancels_a_transaction_that_only_a_database_knows() {

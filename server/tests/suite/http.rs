@@ -391,9 +391,9 @@ async fn the_reply_to_a_commit_shows_a_branch_that_has_ended_against_it() {
     assert!(!verdict_client::Xid::parse(&xid).unwrap().is_marked(), "callers of the HTTP API send no holds");
     let body = r#"{"branches": [{"number": 1, "resource": "seats"}, {"number": 2, "resource": "wallet"}]}"#;
     let commit = || http(&cluster.http[&1], &format!("POST /v1/transactions/{xid}/commit"), &[], body).ok();
+    cluster.control("seats").forget_branches();
     cluster.control("seats").fail_commits(true);
     assert_eq!(commit()["heuristic"], false);
-    cluster.control("seats").forget_branches();
     cluster.control("seats").fail_commits(false);
     cluster.wait_until("the reply shows the hazard", async || commit()["heuristic"] == true).await;
 }

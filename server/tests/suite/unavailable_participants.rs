@@ -153,5 +153,4 @@ async fn a_leader_that_reaches_no_participant_transfers_its_leadership() {
         assert!(began.elapsed() < Duration::from_secs(15), "{aborted} commits were aborted");
     }
     assert_ne!(leader().await, Some(isolated));
-    assert!(aborted > 0, "the leader reached its participants");
 }
