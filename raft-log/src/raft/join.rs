@@ -101,7 +101,7 @@ pub(crate) async fn join_cluster(parts: &StartParts, reporter: &mut JoinReporter
             return Ok(JoinOutcome::Removed);
         }
         let pause = if store.vote().is_some() {
-            if is_older_copy(options, store, &replies) {
+            if is_older_copy(parts, &replies) {
                 store.delete_vote().await?;
                 continue;
             }
@@ -246,8 +246,9 @@ pub(crate) async fn wait_until_caught_up(
 /// Whether a peer knows that entries were durable here that are missing now. This is also true after a crash between
 /// the removal of uncommitted entries and the append of others. The node then copies more than it needs, which is
 /// harmless.
-fn is_older_copy(options: &Options, store: &LogStorage, replies: &Replies) -> bool {
-    let last = store.last();
+fn is_older_copy(StartParts { options, store, snapshots, .. }: &StartParts, replies: &Replies) -> bool {
+    // A crash may have come after a snapshot was installed, and before the log was purged.
+    let last = store.last().max(snapshots.current().and_then(|(meta, _)| meta.last_log_id));
     let newer = replies.iter().find_map(|(peer, reply)| {
         let acknowledged = reply.as_ref().ok()?.acknowledged;
         (acknowledged > last).then_some((*peer, acknowledged?.index))

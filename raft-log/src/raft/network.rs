@@ -144,7 +144,13 @@ impl<M: StateMachine> PeerClient<M> {
         let mut within = FIRST_SNAPSHOT_TIMEOUT;
         for _ in 0..MAX_OFFERS {
             match self.request(MessageKind::OfferSnapshot, offer, within).await {
-                Ok(OfferReply::Done(vote)) => return Ok(vote),
+                Ok(OfferReply::Done(vote)) => {
+                    // Raft counts it as an acknowledgement, so a folder without it is an older copy.
+                    if let Some(up_to) = offer.meta.last_log_id.filter(|_| vote == offer.vote) {
+                        self.shared.peer_logs.record(self.to, up_to);
+                    }
+                    return Ok(vote);
+                }
                 // The offer was lost, or the receiver is still installing the snapshot. Repeating it is harmless: the
                 // receiver continues where it is.
                 Err(RPCError::Timeout(_)) => within = (within * 2).min(MAX_SNAPSHOT_TIMEOUT),

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::join_all;
+use tokio::time::Instant;
 use verdict_proto::{
     peer::v1::MemberState,
     v1::{ChangeMembersRequest, ChangeMembersResponse, NodeAddress},
@@ -43,6 +44,7 @@ impl LeaderCall for ChangeMembersRequest {
         }
         let roster = &api.peers.roster;
         change.check(roster)?;
+        *api.peers.leaving.lock() = change.remove.iter().map(|node| (*node, Instant::now())).collect();
         let mut waiting = api.find_obstacle(&change).await?;
         if waiting.is_none() {
             api.audit_change(&change, note).await?;

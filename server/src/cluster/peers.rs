@@ -27,7 +27,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, oneshot},
-    time::timeout,
+    time::{Instant, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming, transport::Channel};
@@ -61,6 +61,8 @@ pub(crate) struct GrpcPeers {
     pub(crate) routes: PeerRoutes,
     /// The addresses in `join`.
     pub(crate) join: Mutex<Vec<String>>,
+    /// The nodes that the latest change of members removes, and when it was requested.
+    pub(crate) leaving: Mutex<BTreeMap<NodeId, Instant>>,
     transport: Arc<dyn Transport>,
     /// By node and address. Opened on first use.
     peers: Mutex<BTreeMap<(NodeId, String), Arc<Connections>>>,
@@ -112,6 +114,7 @@ impl GrpcPeers {
             cluster: Bytes::copy_from_slice(options.cluster.as_bytes()),
             own: options.node,
             versions: Arc::default(),
+            leaving: Mutex::default(),
             routes: PeerRoutes::new(options.node, options.nodes.clone(), roster.clone()),
             roster,
             join: Mutex::default(),

@@ -27,6 +27,8 @@ const ASK_PEERS_EVERY: Duration = Duration::from_secs(5);
 const REDIRECT_TIME: Duration = Duration::from_millis(900);
 /// An attempt to attach that comes this much later belongs to another outage.
 const SAME_OUTAGE: Duration = Duration::from_secs(10);
+/// A change of members that is not requested again for this long was given up.
+const LEAVING_TIME: Duration = Duration::from_secs(5);
 /// How long a leader waits for one operation of its disk.
 const MAX_DISK_WAIT: Duration = Duration::from_millis(1_500);
 /// Raft may itself wait for the disk.
@@ -115,7 +117,9 @@ impl Reach {
         let (endpoints, databases) = join(self.group.dispatcher.reached_endpoints(), self.agents.reached()).await;
         let own = endpoints.into_iter().chain(databases).chain(self.sweeps.working());
         let own: BTreeSet<String> = own.map(ResourceName::into).collect();
-        let voters = self.peers.roster.voters();
+        let mut voters = self.peers.roster.voters();
+        // A node that is being removed would pass the leadership on at once.
+        voters.retain(|node| self.peers.leaving.lock().get(node).is_none_or(|since| since.elapsed() > LEAVING_TIME));
         let able = others.into_iter().filter(|(node, reached)| voters.contains(node) && reached.is_superset(&own));
         able.map(|(node, reached)| (node, reached.difference(&own).cloned().collect())).collect()
     }

@@ -219,7 +219,7 @@ impl Cluster {
     async fn write(&mut self, count: usize) -> Checked {
         for _ in 0..count {
             let decision = self.client.transaction().rollback("an outcome to keep").await;
-            self.acknowledged.push(decision.map_err(|error| format!("a call failed: {error}"))?);
+            self.acknowledged.push(decision.map_err(|error| format!("a call failed: {error}; {:?}", self.statuses()))?);
         }
         Ok(())
     }
@@ -284,8 +284,12 @@ impl Cluster {
         self.machines[&node].process.as_ref().expect("the node runs")
     }
 
+    fn statuses(&self) -> Vec<verdict_raft_log::Status> {
+        self.machines.values().filter_map(|machine| Some(machine.process.as_ref()?.status())).collect()
+    }
+
     fn leader(&self) -> Option<u64> {
-        let statuses = self.machines.values().filter_map(|machine| Some(machine.process.as_ref()?.status()));
+        let statuses = self.statuses().into_iter();
         statuses.filter(|status| status.leads()).max_by_key(|status| status.term).map(|status| status.node.0)
     }
 }
