@@ -125,6 +125,8 @@ impl Inquirer for LocalInquirer {
         };
         let stamp = self.group.stamp().ok_or_else(|| unreachable("the cluster is not initialized"))?;
         Ok(match order {
+            // The decision may have come while this task waited.
+            _ if self.is_settled_by_others(branch) => Instruction::Wait { retry_after: RETRY_AFTER },
             protocol::Instruction::Wait => Instruction::Wait { retry_after: RETRY_AFTER },
             protocol::Instruction::Commit(_) => Instruction::Commit(stamp),
             protocol::Instruction::Rollback(_) | protocol::Instruction::RollbackUnlisted => {
