@@ -34,6 +34,9 @@ use crate::{LinkError, MessageKind, NodeId, PeerLink};
 /// the timeout of the next; a reply sets it to four times the reply's latency. So the timeout adapts quickly to a slow
 /// disk, and a lost append costs little with a fast one.
 const MIN_APPEND_TIMEOUT: Duration = Duration::from_millis(150);
+/// A leader whose disk hangs for longer sends no heartbeats, so that the others elect a new one. It cannot hand over if
+/// Raft itself waits for the disk, as right after an election.
+const MAX_DISK_WAIT: Duration = Duration::from_secs(2);
 /// How many copies of an election message are sent at most.
 const MAX_COPIES: u32 = 3;
 /// The timeout of the first message of a snapshot transfer. Each one that is not answered doubles it for all later
@@ -217,6 +220,9 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
         request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if self.shared.store.writer.disk_wait() > MAX_DISK_WAIT {
+            return Err(RPCError::Unreachable(Unreachable::from_string("the disk of this node hangs")));
+        }
         let body = wire::encode_append(&request, self.shared.store.flushed())
             .map_err(|e| RPCError::Network(NetworkError::new(&e)))?;
         let sent = Instant::now();

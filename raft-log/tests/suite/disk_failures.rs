@@ -1,11 +1,11 @@
 //! A replica whose disk fails reports it, acknowledges nothing more, and can be repaired.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use crate::support::cluster::{Cluster, NODES, NodeDisk};
-use crate::support::{leader, status_where};
+use crate::support::{TestMachine, leader, options, start_replica, status_where};
 use bytes::Bytes;
-use verdict_raft_log::files::testing::SimDisk;
+use verdict_raft_log::files::{Pace, Spawn, testing::SimDisk};
 use verdict_raft_log::{MessageKind, NodeId, Options, ProposeError, Role, StartError};
 
 fn disk(cluster: &Cluster, node: NodeId) -> SimDisk {
@@ -191,4 +191,19 @@ async fn a_node_whose_files_were_removed_catches_up_before_it_joins() {
     cluster.wait_until_equal().await;
     assert_eq!(cluster.entries(node).len(), 201);
     cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_disk_hangs_is_replaced_without_a_handover() {
+    let (net, paces, mut replicas) = (Arc::default(), NODES.map(|_| Pace::default()), Vec::new());
+    for (node, pace) in NODES.into_iter().zip(&paces) {
+        let (disk, spawn) = (Arc::new(SimDisk::new().mount()), Spawn::PacedTask(pace.clone()));
+        replicas.push(start_replica(&net, options(node, &NODES), disk, spawn, TestMachine::default()).await);
+    }
+    let node = leader(&replicas).await.status().node;
+    let at = NODES.iter().position(|each| *each == node).unwrap();
+    let hanging = replicas.remove(at);
+    paces[at].set(Duration::from_secs(3_600));
+    drop(tokio::time::timeout(Duration::from_secs(1), hanging.propose(Bytes::from_static(b"hangs"))).await);
+    leader(&replicas).await.propose(Bytes::from_static(b"without it")).await.unwrap();
 }
