@@ -248,7 +248,8 @@ impl Caller {
         let mut redirected = false;
         // An attempt without an answer may have been logged, even if later attempts are refused as overloaded.
         let mut only_overloaded = true;
-        let mut health = Health::Serving;
+        let (mut health, mut failed_probes) = (Health::Serving, 0);
+        let mut last_error = None;
         loop {
             let now = Instant::now();
             let (node, channel) = self.pick(now);
@@ -261,7 +262,7 @@ impl Caller {
             let reply = tokio::select! {
                 biased;
                 reply = self.wait_for_reply(&node, attempt_timeout, max_wait, attempt(&node, channel.clone(), max_wait)) => reply,
-                failed = self.until_failed(&node, &channel, needs_service) => {
+                failed = self.until_failed(&node, &channel, needs_service, failed_probes) => {
                     (health, pauses) = (failed, 0);
                     None
                 }
@@ -269,9 +270,11 @@ impl Caller {
             // The node applies the same timeout, and may report it just before ours fires.
             let is_late = matches!(&reply, Some(Err(status)) if status.code() == Code::DeadlineExceeded);
             timed_out += u32::from(is_late || reply.is_none() || now.elapsed() >= max_wait);
+            failed_probes += u32::from(health != Health::Serving);
 
             let (pause_at_least, status) = match reply {
                 Some(Ok(reply)) => {
+                    failed_probes = 0;
                     self.learn_members(reply.metadata());
                     let leader = reply.metadata().get(wire::LEADER_ADDRESS).and_then(|value| value.to_str().ok());
                     self.state().routes.record_answer(&node, leader, Instant::now());
@@ -328,9 +331,15 @@ impl Caller {
                     let code = RefusalCode::Overloaded;
                     return Err(CallError::Refused { code, text: status.message().to_owned() });
                 }
+                // An attempt that the deadline has cut short says less than the one before it.
+                let is_cut_short = left < self.attempt_timeout && wire::detail(&status).is_none();
+                let (node, status) = last_error.filter(|_| is_cut_short).unwrap_or((node, status));
                 return Err(CallError::Unknown { waited, attempts, node, last: Box::new(status) });
             }
             tracing::debug!(node, attempts, ?pause, %status, "call not answered, will retry");
+            if wire::detail(&status).is_some() {
+                last_error = Some((node, status));
+            }
             sleep(pause).await;
         }
     }

@@ -18,6 +18,13 @@ use super::{
 /// How long an attempt waits before its node is probed, and the time between two probes. Above the default attempt timeout.
 const PROBE_EVERY: Duration = Duration::from_millis(600);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_DOUBLINGS: u32 = 5;
+
+/// The time between the probes of a call. If several have failed, the whole cluster is probably slow: more probes and
+/// repeats would keep it so.
+fn interval(failed_probes: u32) -> Duration {
+    PROBE_EVERY * (1 << failed_probes.saturating_sub(1).min(MAX_DOUBLINGS))
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Health {
@@ -47,9 +54,15 @@ impl Caller {
     }
 
     /// Waits until the node is silent, or with `needs_service` until it says that it does not serve.
-    pub(super) async fn until_failed(&self, node: &str, channel: &Channel, needs_service: bool) -> Health {
+    pub(super) async fn until_failed(
+        &self,
+        node: &str,
+        channel: &Channel,
+        needs_service: bool,
+        failed_probes: u32,
+    ) -> Health {
         loop {
-            sleep(PROBE_EVERY).await;
+            sleep(interval(failed_probes)).await;
             match self.probe(node, channel.clone()).result.await {
                 Ok(Health::Silent) => return Health::Silent,
                 Ok(Health::NotServing) if needs_service => return Health::NotServing,

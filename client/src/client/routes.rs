@@ -100,14 +100,16 @@ impl Routes {
         (node.address.clone(), node.channel.clone())
     }
 
-    /// The preferred node, or the next one after it that is not suspected.
+    /// The node for the next attempt.
     pub(super) fn pick(&self) -> (String, Channel) {
-        let order = (0..self.nodes.len()).map(|step| &self.nodes[(self.preferred + step) % self.nodes.len()]);
-        let node = order.clone().find(|node| !node.is_suspected()).unwrap_or_else(|| {
-            // All are suspected: take the one that has failed first.
-            order.min_by_key(|node| node.suspected_at).expect("there is at least one node")
-        });
+        let node = &self.nodes[self.picked()];
         (node.address.clone(), node.channel.clone())
+    }
+
+    /// The preferred node, or the next one after it that is not suspected. If all are, the one that has failed first.
+    fn picked(&self) -> usize {
+        let order = (0..self.nodes.len()).map(|step| (self.preferred + step) % self.nodes.len());
+        order.min_by_key(|index| self.nodes[*index].suspected_at).expect("there is at least one node")
     }
 
     /// Records that a node answered, even if with an error. `leader` is the address of the leader, if the node named
@@ -125,7 +127,7 @@ impl Routes {
     /// When the node last answered a call. `None` if the next attempt would go to another node, for example because that
     /// is the leader now.
     pub(super) fn last_answer_if_preferred(&self, address: &str) -> Option<Instant> {
-        let node = &self.nodes[self.preferred];
+        let node = &self.nodes[self.picked()];
         if node.address == address { node.last_answer } else { None }
     }
 
@@ -133,10 +135,17 @@ impl Routes {
     /// is the call that takes long.
     pub(super) fn record_no_answer(&mut self, address: &str, since: Instant, now: Instant) {
         let Some(index) = self.index(address) else { return };
-        let node = &mut self.nodes[index];
-        if node.last_answer.is_none_or(|at| at <= since) {
-            (node.suspected_at, node.probe_at) = (Some(now), now + SUSPICION);
+        if self.nodes[index].last_answer.is_none_or(|at| at <= since) {
             self.move_on(address);
+            let node = &mut self.nodes[index];
+            (node.suspected_at, node.probe_at) = (Some(now), now + SUSPICION);
+        }
+    }
+
+    /// If the node is suspected, it is probed with the next attempt.
+    pub(super) fn probe_next(&mut self, address: &str, now: Instant) {
+        if let Some(index) = self.index(address) {
+            self.nodes[index].probe_at = now;
         }
     }
 
@@ -173,10 +182,11 @@ impl Routes {
         }
     }
 
-    /// Moves on to the next node if this one is preferred.
+    /// Moves on to the next node if the next attempt would go to this one.
     pub(super) fn move_on(&mut self, address: &str) {
-        if self.nodes[self.preferred].address == address {
-            self.preferred = (self.preferred + 1) % self.nodes.len();
+        let picked = self.picked();
+        if self.nodes[picked].address == address {
+            self.preferred = (picked + 1) % self.nodes.len();
         }
     }
 
@@ -226,6 +236,17 @@ pub fn endpoint(address: &str, connect_timeout: Duration) -> Option<Endpoint> {
 #[cfg(all(test, not(madsim)))]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn nodes_that_cannot_serve_are_tried_in_turn_beside_a_suspected_one() {
+        let nodes = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"];
+        let mut routes = Routes::new(&Options::new(nodes), 0).expect("the addresses are well formed");
+        routes.record_no_answer(nodes[0], Instant::now(), Instant::now());
+        for expected in [1, 2, 1, 2] {
+            assert_eq!(routes.pick().0, nodes[expected]);
+            routes.move_on(nodes[expected]);
+        }
+    }
 
     #[tokio::test]
     async fn a_leader_that_has_not_answered_gets_only_probes_until_one_succeeds() {

@@ -85,10 +85,13 @@ impl StreamRouter {
             ErrorClass::Overloaded { retry_after } => StreamRetry::After(retry_after),
             ErrorClass::NotLeader { leader, retry_after } => {
                 if self.caller.redirect(node, leader.as_deref()) {
-                    StreamRetry::Now
-                } else {
-                    StreamRetry::After(retry_after)
+                    return StreamRetry::Now;
                 }
+                // No follower can forward a stream, so it waits for a suspected leader.
+                if let Some(leader) = leader {
+                    self.caller.state().routes.probe_next(&leader, Instant::now());
+                }
+                StreamRetry::After(retry_after)
             }
             ErrorClass::Unanswered { leader, retry_after } => {
                 self.caller.record_unanswered(node, since, status, leader.as_deref());

@@ -122,8 +122,11 @@ impl Transaction {
         if self.branches.get(&number).is_some_and(|known| *known != branch) {
             return refused(RefusalCode::Mismatch, format!("there is already a different branch {number}"));
         }
+        // A payload without a vote is for a participant, which the cluster asks to prepare. That needs no hold.
+        if branch.payload.is_empty() || branch.vote.is_some() {
+            self.hold.start();
+        }
         self.branches.insert(number, branch);
-        self.hold.start();
         Ok(BranchId { xid: self.xid, number })
     }
 
@@ -156,6 +159,7 @@ impl Transaction {
     /// [`RefusalCode::UnknownBranch`] if the branch was not added.
     pub fn set_vote(&mut self, number: BranchNumber, voted: Voted) -> Result<(), CallError> {
         self.branch_mut(number)?.vote = Some(voted);
+        self.hold.start();
         Ok(())
     }
 
@@ -242,8 +246,11 @@ impl Transaction {
     ///   this client drives.
     pub async fn commit(&self) -> Result<Decision, CallError> {
         self.check_connections_are_free()?;
+        if self.driven.is_empty() {
+            return self.send_commit().await;
+        }
         self.hold.start();
-        if self.driven.is_empty() { self.send_commit().await } else { self.commit_driven().await }
+        self.commit_driven().await
     }
 
     pub(super) async fn send_commit(&self) -> Result<Decision, CallError> {
