@@ -139,9 +139,12 @@ class Router:
         if self.preferred in self.suspects:
             self.preferred = node
 
+    def has_answered(self, node: str, since: float) -> bool:
+        return self._answered_at.get(node, 0.0) > since
+
     def suspect(self, node: str, since: float) -> bool:
         """Returns False if the node has answered after `since`: then it is the call that takes long."""
-        if self._answered_at.get(node, 0.0) > since:
+        if self.has_answered(node, since):
             return False
         self.suspects.add(node)
         self.leave(node)
@@ -246,13 +249,15 @@ class Calls:
         attempt_timeout, pause, last = 0.5 + within, 0.01, "no attempt was made"
         retries: set[Retry] = set()
         was_redirected, needs_service = False, True
+        silences, last_reply = 0, ""
         while (left := by - time.monotonic()) > 0:
             node = self.probes.pick()
-            attempt, needs_service = Attempt(node, needs_service), True
+            attempt, needs_service = Attempt(node, needs_service, silences), True
+            attempt_timeout = max(attempt_timeout, 2 * attempt.patience)
             try:
                 timeout = min(attempt_timeout, left)
                 with self.probes.watching(attempt):
-                    reply, metadata = yield self.channels.send(node, service, name, request, timeout)
+                    reply, metadata = yield self.channels.send(node, service, name, request, timeout, attempt.doublings)
                 self.router.record_answer(node)
                 self.router.learn(metadata.get("verdict-members"))
                 self.router.prefer(metadata.get("verdict-leader-address"))
@@ -261,6 +266,7 @@ class Calls:
                 if reply.state == _api.value("State", "EXPIRED"):
                     raise Refused("EXPIRED", "the transaction is too old to commit, and whether it committed is no longer known")
                 retry, at_least, last = Retry.ANYWHERE, 0.0, f"{node}: there is no outcome yet"
+                silences, last_reply = 0, last
             except grpc.RpcError as error:
                 if is_optional and error.code() == grpc.StatusCode.UNIMPLEMENTED:
                     return None
@@ -270,10 +276,16 @@ class Calls:
                     # Not twice in a row: some calls are answered without a majority.
                     needs_service = attempt.failure == SILENT
                     pause, last = 0.01, f"{node}: {attempt.failure}"
+                    silences, last_reply = (silences + 1, last_reply) if attempt.failure == SILENT else (0, last)
                     continue
                 retry, at_least = self.router.record_failure(node, error, attempt.since)
-                last = f"{node}: {error.details()}"
-                if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
+                timed_out = error.code() == grpc.StatusCode.DEADLINE_EXCEEDED
+                # An attempt that the deadline has cut short tells less than the error before it.
+                if not (timed_out and retries and left < attempt_timeout):
+                    last = f"{node}: {error.details()}"
+                if read_error(error)[1]:
+                    silences, last_reply = 0, last
+                if timed_out:
                     attempt_timeout *= 2
             except OSError as error:
                 # The files for TLS are read for each new connection. An earlier attempt may have had an effect.
@@ -293,6 +305,8 @@ class Calls:
             pause = min(pause * 2, 1)
         if retries == {Retry.LATER}:
             raise Refused("OVERLOADED", last)
+        if last_reply not in ("", last):
+            last += f"; before that: {last_reply}"
         raise Unknown(f"no answer within {self.deadline + within:.1f} s; last error: {last}")
 
     def call_once(self, service: str, name: str, request: Any) -> Steps[None]:

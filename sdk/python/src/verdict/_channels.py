@@ -80,21 +80,21 @@ class Channels:
         self.token = token or os.environ.get("VERDICT_TOKEN")
         self.metadata = (("authorization", f"Bearer {self.token}"),) if self.token else ()
         self._is_async = is_async
-        self._channels: dict[tuple[int, object, str, Purpose], Any] = {}
-        self._async_calls: dict[asyncio.Event, tuple[int, asyncio.AbstractEventLoop, str]] = {}
+        self._channels: dict[tuple[int, object, str, Purpose, int], Any] = {}
+        self._async_calls: dict[asyncio.Event, tuple[int, asyncio.AbstractEventLoop, str, int]] = {}
         self.background = Background()
         self._closers: dict[object, AsyncGenerator[None, None]] = {}
 
     def drop_credentials(self) -> None:
         self.tls, self.token, self.metadata = None, None, ()
 
-    def get(self, node: str, purpose: Purpose = "calls") -> Any:
+    def get(self, node: str, purpose: Purpose = "calls", group: int = 0) -> Any:
         loop = asyncio.get_running_loop() if self._is_async and purpose in ("calls", "streams") else None
         if loop and loop not in self._closers:
             self._closers[loop] = closer = self._close_with(loop)
             with contextlib.suppress(StopIteration):
                 closer.asend(None).send(None)
-        key = (os.getpid(), loop, node, purpose)
+        key = (os.getpid(), loop, node, purpose, 0 if loop else group)
         # `setdefault` keeps one channel if two threads connect at the same time.
         return self._channels.get(key) or self._channels.setdefault(key, self._connect(node, purpose, bool(loop)))
 
@@ -136,23 +136,23 @@ class Channels:
         self._channels.clear()
         return [closing for channel in own if (closing := channel.close())]
 
-    def interrupt(self, node: str) -> None:
-        """Makes all calls at a node fail with CANCELLED. Any thread may call it."""
+    def interrupt(self, node: str, group: int) -> None:
+        """Makes a group of calls at a node fail with CANCELLED. Any thread may call it."""
         # Nothing else ends a blocking call. A future could be cancelled, but costs a new thread for each call.
-        if channel := self._channels.pop((os.getpid(), None, node, "calls"), None):
+        if channel := self._channels.pop((os.getpid(), None, node, "calls", group), None):
             channel.close()
-        for ended, (process, loop, called) in self._async_calls.copy().items():
-            if (process, called) == (os.getpid(), node):
+        for ended, (process, loop, called, its_group) in self._async_calls.copy().items():
+            if (process, called, its_group) == (os.getpid(), node, group):
                 with contextlib.suppress(RuntimeError):  # The loop is closed.
                     loop.call_soon_threadsafe(ended.set)
 
-    def send(self, node: str, service: str, name: str, request: Any, timeout: float) -> Any:
+    def send(self, node: str, service: str, name: str, request: Any, timeout: float, group: int = 0) -> Any:
         """Yield this: the reply, and the metadata that came before it."""
-        channel = self.get(node)
+        channel = self.get(node, "calls", group)
         try:
             stub = self.stub(channel, service, name)
             if self._is_async:
-                return self._send_async(node, stub, request, timeout)
+                return self._send_async(node, stub, request, timeout, group)
             with _fork_gate:
                 reply, call = stub.with_call(request, timeout=timeout, metadata=self.metadata)
         except ValueError:
@@ -161,12 +161,12 @@ class Channels:
             raise _interrupted() from None
         return reply, dict(call.initial_metadata())
 
-    async def _send_async(self, node: str, stub: Any, request: Any, timeout: float) -> Any:
+    async def _send_async(self, node: str, stub: Any, request: Any, timeout: float, group: int) -> Any:
         # Awaiting a cancelled call could not be told from a cancellation of the task.
         ended = asyncio.Event()
         reply = asyncio.ensure_future(_read_reply(stub, request, timeout=timeout, metadata=self.metadata))
         reply.add_done_callback(lambda _: ended.set())
-        self._async_calls[ended] = os.getpid(), asyncio.get_running_loop(), node
+        self._async_calls[ended] = os.getpid(), asyncio.get_running_loop(), node, group
         try:
             await ended.wait()
             if not reply.done():

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 # How long an attempt waits before its node is probed, and the time between two probes.
 _PROBE_EVERY = 0.6
+_MAX_DOUBLINGS = 5
 # A client that has been idle for this long stops probing suspected nodes.
 _IDLE_AFTER = 2.0
 # A probe that takes this multiple of its timeout shows that this process was blocked.
@@ -32,9 +33,21 @@ UNANSWERED = (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNAVAILABLE, gr
 class Attempt:
     node: str
     needs_service: bool
+    silences: int
+    """How many attempts of the call were interrupted as `SILENT` since its last reply."""
     since: float = field(default_factory=time.monotonic)
     failure: str = ""
     """Why it was interrupted: `SILENT`, or why the node does not serve."""
+
+    @property
+    def doublings(self) -> int:
+        """One silent node has failed. If the next is silent too, the cluster may be merely slow."""
+        return min(max(self.silences - 1, 0), _MAX_DOUBLINGS)
+
+    @property
+    def patience(self) -> float:
+        """Probes that are sent within this time do not interrupt it."""
+        return _PROBE_EVERY * (1 << self.doublings) if self.doublings else 0
 
 
 class Probes:
@@ -83,10 +96,14 @@ class Probes:
         if not failure or (failure == SILENT and not self.router.suspect(node, sent_at)):
             return
         waiting = [attempt for attempt in self._waiting() if attempt.node == node]
-        if any(attempt.since <= sent_at and (attempt.needs_service or failure == SILENT) for attempt in waiting):
-            for attempt in waiting:
+        due = [attempt for attempt in waiting if attempt.since + attempt.patience <= sent_at]
+        # In groups, so that a new call does not take the more patient ones with it.
+        groups = {attempt.doublings for attempt in due if attempt.needs_service or failure == SILENT}
+        for attempt in waiting:
+            if attempt.doublings in groups:
                 attempt.failure = failure
-            self._channels.interrupt(node)
+        for group in groups:
+            self._channels.interrupt(node, group)
 
     def _ask(self, node: str) -> str:
         """What is wrong with the node, as far as that is known."""

@@ -22,7 +22,7 @@ from typing import Any
 import grpc
 
 from . import _api
-from ._calls import Calls, Retry, run
+from ._calls import Calls, Retry, read_error, run
 from ._values import describe
 from .types import Refused
 
@@ -35,6 +35,8 @@ _CHECK_EVERY = 0.1
 _OPEN_TIMEOUT, _MAX_OPEN_TIMEOUT = 0.5, 4.0
 # A leader that participants do not reach hands over if they keep trying at other nodes.
 _MAX_PAUSE = 0.4
+# So a leader that has been silent for `_SILENT_AFTER` gets only this long, or twice as long as the redirect to it took.
+_SILENT_LEADER_TIMEOUT, _SILENT_AFTER = 1.0, 3.0
 _FRAME_REPLIES = 256
 _FRAME_BYTES = 1_000_000
 # The most that a node accepts.
@@ -68,14 +70,20 @@ class Attachment:
                 run(self._calls.refresh_members(node))
 
     def _run(self) -> None:
-        pause = 0.01
+        pause, leader, took = 0.01, "", 0.0
         while not self._stopping.is_set():
             node, started = self._calls.probes.pick(), time.monotonic()
-            at_least, error = 0.0, "the stream ended"
+            # Even a suspected leader: no other node can serve the stream.
+            node, timeout = leader or node, self._open_timeout
+            if leader and not self._calls.router.has_answered(leader, started - _SILENT_AFTER):
+                timeout = min(timeout, max(_SILENT_LEADER_TIMEOUT, 2 * took))
+            at_least, error, leader = 0.0, "the stream ended", ""
             try:
-                self._serve(node)
+                self._serve(node, timeout)
             except grpc.RpcError as failure:
                 error = failure.details() or str(failure)
+                if (detail := read_error(failure)[1]) and detail.leader_address != node:
+                    leader = detail.leader_address
                 try:
                     retry, at_least = self._calls.router.record_failure(node, failure, time.monotonic())
                     if retry is not Retry.LATER:
@@ -88,13 +96,14 @@ class Attachment:
                 # Such as a certificate that is being replaced.
                 error = repr(failure)
                 _log.warning("could not open the stream, will retry: %s", error)
-            if time.monotonic() - started > 1:
+            took = time.monotonic() - started
+            if took > 1:
                 pause = 0.01
             _log.info("not attached to the cluster, will retry: %s: %s", node, error)
             self._stopping.wait(max(at_least, pause * random.uniform(0.5, 1)))
             pause = min(pause * 2, _MAX_PAUSE)
 
-    def _serve(self, node: str) -> None:
+    def _serve(self, node: str, open_timeout: float) -> None:
         """One stream, from opening to closing."""
         path, up, down = _api.method("Branches", "Attach")
         open_stream = self._calls.channels.get(node, "streams").stream_stream(
@@ -104,7 +113,7 @@ class Attachment:
         if self._stopping.is_set():
             return
         call = open_stream(frames, metadata=self._calls.channels.metadata)
-        watchdog = _Watchdog(call, self._open_timeout)
+        watchdog = _Watchdog(call, open_timeout)
         try:
             threading.Thread(target=watchdog.run, name="verdict-watchdog", daemon=True).start()
             for frame in call:

@@ -25,6 +25,7 @@ from .types import Decision, Refused, Unknown
 
 # A node sends at least a mark every second.
 _EVENT_TIMEOUT = 2.0
+_MAX_EXTRA_TIME = 6.0
 _STEPS, _SETTLEMENTS = _api.enum("Transition.Step"), _api.enum("Settlement")
 
 
@@ -111,7 +112,7 @@ class BaseWatch:
                 stream = self._stream
                 if not is_new:
                     yield from self._calls.refresh_members(self._address)
-                message = yield stream.read()
+                message = yield stream.read(self._read_timeout())
                 if message is not None:
                     if is_new:
                         self._calls.router.learn(dict((yield stream.call.initial_metadata())).get("verdict-members"))
@@ -126,6 +127,11 @@ class BaseWatch:
                 raise
             self.close()
             yield from self._move_on(error)
+
+    def _read_timeout(self) -> float:
+        """Grows while one node after the other fails: the cluster may be merely slow."""
+        waited = time.monotonic() - self._failing_since if self._failing_since else 0
+        return _EVENT_TIMEOUT + max(0, min(waited, self._calls.deadline - waited, _MAX_EXTRA_TIME))
 
     def _open(self) -> Any:
         path, request, reply = _api.method("Transactions", "Watch")
@@ -190,23 +196,23 @@ class _Stream:
 
     def __init__(self, call: Any):
         self.call = call
-        self.reading_since: float | None = None
+        self.read_by: float | None = None
         # The thread must not keep a watch alive that the application has dropped.
         threading.Thread(target=_cancel_if_silent, args=[weakref.ref(self)], name="verdict-watch", daemon=True).start()
 
-    def read(self) -> Any:
+    def read(self, timeout: float) -> Any:
         """Returns None at the end of the stream."""
-        self.reading_since = time.monotonic()
+        self.read_by = time.monotonic() + timeout
         try:
             return next(self.call, None)
         finally:
-            self.reading_since = None
+            self.read_by = None
 
 
 def _cancel_if_silent(reference: weakref.ref[_Stream]) -> None:
     while (stream := reference()) is not None and stream.call.is_active():
-        since = stream.reading_since
-        if since is not None and time.monotonic() - since > _EVENT_TIMEOUT:
+        by = stream.read_by
+        if by is not None and time.monotonic() > by:
             stream.call.cancel()
         del stream
         time.sleep(0.2)
@@ -216,10 +222,10 @@ class _AsyncStream:
     def __init__(self, call: Any):
         self.call = call
 
-    async def read(self) -> Any:
+    async def read(self, timeout: float) -> Any:
         """Returns None at the end of the stream, or if the read takes too long."""
         try:
-            message = await asyncio.wait_for(self.call.read(), _EVENT_TIMEOUT)
+            message = await asyncio.wait_for(self.call.read(), timeout)
         except asyncio.TimeoutError:
             return None
         return None if message is grpc.aio.EOF else message

@@ -1,0 +1,122 @@
+"""Calls, streams and holds, against mock nodes that answer no probe in time."""
+
+import asyncio
+import contextlib
+import subprocess
+import tempfile
+import time
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import grpc
+import verdict
+from servers import BINARY, wait_for
+from verdict import _api
+from verdict.types import new_xid
+
+SLOW = 2.5
+
+
+def stay_silent(_, context):
+    while context.is_active():
+        time.sleep(0.05)
+
+
+def refuse(context, leader=""):
+    detail = _api.message("ErrorDetail")(code="NOT_LEADER", leader_address=leader)
+    context.set_trailing_metadata([("grpc-status-details-bin", detail.SerializeToString())])
+    context.abort(grpc.StatusCode.UNAVAILABLE, "this is no leader")
+
+
+def slowly(reply):
+    return lambda *_: time.sleep(SLOW) or reply
+
+
+class SlowNodes(unittest.TestCase):
+    def start_node(self, service, name, answer, credentials=None):
+        """`answer` returns the fields of the only reply."""
+        _, request, reply = _api.method(service, name)
+
+        def handle(requests, context):
+            yield reply(**answer(next(requests), context) or {})
+
+        handler = grpc.stream_stream_rpc_method_handler(handle, request.FromString, reply.SerializeToString)
+        probe = grpc.unary_unary_rpc_method_handler(stay_silent)
+        handlers = [
+            grpc.method_handlers_generic_handler(f"verdict.v1.{service}", {name: handler}),
+            grpc.method_handlers_generic_handler("verdict.v1.Operator", {"ClusterStatus": probe}),
+        ]
+        server, address = grpc.server(ThreadPoolExecutor(64), handlers), "127.0.0.1:0"
+        port = server.add_secure_port(address, credentials) if credentials else server.add_insecure_port(address)
+        server.start()
+        self.addCleanup(server.stop, None)
+        return f"127.0.0.1:{port}"
+
+    def connect(self, node, deadline=40, **options):
+        return self.enterContext(verdict.Client([node], deadline=deadline, **options))
+
+    def test_a_call_gets_through_while_newer_ones_are_interrupted(self):
+        xid, pool = new_xid(), self.enterContext(ThreadPoolExecutor(2))
+        node = self.start_node("Transactions", "Get", slowly({"xid": xid.bytes, "state": "ACTIVE"}))
+        client = self.connect(node)
+
+        async def get():
+            async with verdict.AsyncClient([node], deadline=40) as other:
+                return await other.get(xid)
+
+        calls = [pool.submit(client.get, xid), pool.submit(asyncio.run, get())]
+        # It stands for a steady flow of new calls.
+        with client._calls.probes.watching(verdict._probes.Attempt(node, True, 0)):
+            self.assertEqual([call.result().state for call in calls], ["ACTIVE", "ACTIVE"])
+
+    def test_a_watch_gets_through(self):
+        node = self.start_node("Transactions", "Watch", slowly({"index": 7, "mark": {}}))
+        with contextlib.closing(self.connect(node).watch()) as watch:
+            self.assertEqual(next(watch), verdict.Mark(7))
+
+    def test_a_timeout_does_not_hide_the_last_reply(self):
+        answers = iter([lambda _, context: refuse(context)] * 3)
+        node = self.start_node("Transactions", "Get", lambda *call: next(answers, stay_silent)(*call))
+        with self.assertRaisesRegex(verdict.Unknown, "this is no leader"):
+            self.connect(node, deadline=4).get(new_xid())
+
+    def attach(self, at_leader, at_follower):
+        leader = self.start_node("Branches", "Attach", at_leader)
+        follower = self.start_node("Branches", "Attach", lambda _, context: at_follower() or refuse(context, leader))
+        client = self.connect(follower)
+        client._calls.router.suspect(leader, time.monotonic())
+        self.enterContext(verdict.Participants(client, {})).attach()
+
+    def test_a_participant_attaches_to_a_slow_cluster(self):
+        with self.assertLogs("verdict") as logs:
+            self.attach(slowly({"welcome": {"heartbeat_ms": 400}}), slowly(None))
+            wait_for("it is attached", lambda: "attached to the cluster at" in str(logs.output), 40)
+
+    def test_a_participant_tries_a_silent_leader_and_a_follower_in_turn(self):
+        tries, redirects = [], []
+        self.attach(lambda *call: tries.append(stay_silent(*call)), lambda: redirects.append(time.monotonic()))
+        wait_for("the leader is tried", lambda: len(tries) >= 6, 40)
+        # The full time for a welcome is 4 s by now.
+        self.assertLess(min(redirects[-1] - redirects[-2], redirects[-2] - redirects[-3]), 3)
+
+    def connect_with_tls(self, service, method, answer):
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory()), "shop")
+        subprocess.check_output([BINARY, "init", "--cluster", "shop", "--nodes", "127.0.0.1:1", "--out", folder])
+        ca, key, cert = [(folder / name).read_bytes() for name in ("ca.pem", "node-1/node.key", "node-1/node.pem")]
+        node = self.start_node(service, method, answer, grpc.ssl_server_credentials([(key, cert)], ca, True))
+        tls = verdict.Tls(*[str(folder / name) for name in ("ca.pem", "admin.pem", "admin.key")], "nodes.shop")
+        return self.connect(node, tls=tls, token="abc")
+
+    def test_holds_use_tls_and_the_token(self):
+        holds = []
+
+        def hold(request, context):
+            holds.append((list(request.xids), dict(context.invocation_metadata()).get("authorization")))
+
+        order = self.connect_with_tls("Holds", "Hold", hold).transaction()
+        wait_for("a hold arrives", lambda: ([order.xid.bytes], "Bearer abc") in holds, 30)
+
+
+if __name__ == "__main__":
+    unittest.main()
