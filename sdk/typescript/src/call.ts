@@ -7,7 +7,7 @@ import { type Message, type TransactionStatus, errorDetail, method } from "./api
 import type { Credentials } from "./hold-sender.js";
 import { Holds } from "./holds.js";
 import { Pacer, type Turn, type Work } from "./pacing.js";
-import { type Health, Probes } from "./probes.js";
+import { type Health, Probes, probeAfterMs } from "./probes.js";
 import { Routes } from "./routes.js";
 
 /**
@@ -103,12 +103,14 @@ export interface Failure {
   text: string;
   pauseMs: number;
   timedOut: boolean;
+  /** Whether it comes from the node, and not from the connection. */
+  isReply: boolean;
   /** Set if a probe has ended the attempt. */
   health?: Health;
 }
 
 const NO_FLAGS = { overloaded: false, redirected: false, timedOut: false };
-const NO_ANSWER: Failure = { ...NO_FLAGS, text: "there is no outcome yet", pauseMs: 0 };
+const NO_ANSWER: Failure = { ...NO_FLAGS, text: "there is no outcome yet", pauseMs: 0, isReply: true };
 
 const ATTEMPT_MS = 500;
 const CONNECT_MS = 1000;
@@ -144,9 +146,9 @@ export class Caller {
     const hasProxy = ["grpc_proxy", "https_proxy", "http_proxy"].some((name) => process.env[name]);
     this.holds = new Holds(this, nodes, { token: this.#token, tls: pems }, Boolean(options.useProxy) && hasProxy);
     this.#options = {
-      // A dead connection is noticed after 4 seconds.
+      // A dead connection is noticed after 7 seconds. A shorter time would also end those to a slow cluster.
       "grpc.keepalive_time_ms": 2000,
-      "grpc.keepalive_timeout_ms": 2000,
+      "grpc.keepalive_timeout_ms": 5000,
       "grpc.initial_reconnect_backoff_ms": 100,
       "grpc.max_reconnect_backoff_ms": 1000,
       "grpc.enable_http_proxy": options.useProxy ? 1 : 0,
@@ -187,10 +189,11 @@ export class Caller {
     const data = method(path).requestSerialize(request);
     const by = (turn?.askedAt ?? performance.now()) + this.deadlineMs + withinMs;
     let [attemptMs, onlyOverloaded, wasRedirected, needsService] = [ATTEMPT_MS + withinMs, true, false, true];
+    let [silences, last, lastReply] = [0, "", ""];
     for (let failures = 0; ; failures++) {
       const node = this.routes.pick();
       const left = by - performance.now();
-      const attempt = this.#attempt<Reply>(node, path, data, Math.min(attemptMs, left), needsService);
+      const attempt = this.#attempt<Reply>(node, path, data, Math.min(attemptMs, left), needsService, silences);
       const failure = await attempt.then(
         (reply) => (isAnswer(reply) ? { reply } : NO_ANSWER),
         (error: grpc.ServiceError) =>
@@ -198,7 +201,13 @@ export class Caller {
       );
       if ("reply" in failure) return failure.reply;
       if (failure.refusal) throw failure.refusal;
+      // An attempt that the deadline has cut short tells less than the error before it.
+      if (!(failure.timedOut && last && left < attemptMs)) last = `${node}: ${failure.text}`;
+      if (failure.isReply) lastReply = last;
+      if (failure.health === "silent") silences += 1;
+      else if (failure.isReply || failure.health) silences = 0;
       if (failure.timedOut) attemptMs *= 2;
+      if (silences > 1) attemptMs = Math.max(attemptMs, 2 * probeAfterMs(silences));
       if (turn && failure.overloaded) this.#pacer.recordOverload(turn);
       onlyOverloaded &&= failure.overloaded;
       // Not twice in a row: two nodes may name each other.
@@ -210,13 +219,14 @@ export class Caller {
       const pause = failure.health ? 0 : pauseMs(failures, failure.pauseMs);
       if (performance.now() + pause >= by) {
         if (onlyOverloaded) throw new Refused("OVERLOADED", failure.text);
-        throw new Unknown(`no answer within ${this.deadlineMs + withinMs} ms; last error: ${node}: ${failure.text}`);
+        if (lastReply && lastReply !== last) last += `; before that: ${lastReply}`;
+        throw new Unknown(`no answer within ${this.deadlineMs + withinMs} ms; last error: ${last}`);
       }
       await sleep(pause);
     }
   }
 
-  async #attempt<Reply>(node: string, path: string, data: Buffer, timeoutMs: number, needsService = false): Promise<Reply> {
+  async #attempt<Reply>(node: string, path: string, data: Buffer, timeoutMs: number, needsService = false, silences = 0): Promise<Reply> {
     const connection = await this.connection(node);
     const { path: fullPath, responseDeserialize } = method<Reply>(path);
     const deadline = Date.now() + timeoutMs;
@@ -230,7 +240,7 @@ export class Caller {
       const call = connection.makeUnaryRequest(
         fullPath, asIs, responseDeserialize, data, this.metadata(), { deadline }, reply,
       );
-      const stopProbing = this.#probes.watch(node, needsService, (health) => {
+      const stopProbing = this.#probes.watch(node, needsService, probeAfterMs(silences), (health) => {
         reject(Object.assign(new Error(`the node is ${health}`), { code: grpc.status.UNAVAILABLE, health }));
         call.cancel();
       });
@@ -327,7 +337,7 @@ export class Caller {
     const detail = errorDetail(error);
     const text = error.details || error.message;
     const next = classify(error.code, detail?.code ?? 0);
-    const failure = { ...NO_FLAGS, text, pauseMs: detail?.retryAfterMs ?? 0 };
+    const failure = { ...NO_FLAGS, text, pauseMs: detail?.retryAfterMs ?? 0, isReply: Boolean(detail) };
     if (detail) this.routes.recordAnswer(node);
     if (next === "RETRY_LATER") return { ...failure, overloaded: true };
     if (!isRetry(next)) return { ...failure, refusal: new Refused(next, text) };

@@ -9,7 +9,7 @@ import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import * as grpc from "@grpc/grpc-js";
 import {
-  type Message, type Reason, type Settlement, isXid, method, service, xidBytes, xidText,
+  type Message, type Reason, type Settlement, errorDetail, isXid, method, service, xidBytes, xidText,
 } from "./api.js";
 import { Unknown, pauseMs, within } from "./call.js";
 import type { Client } from "./client.js";
@@ -132,6 +132,9 @@ const OPEN_TIMEOUT_MS = 500;
 const MAX_OPEN_TIMEOUT_MS = 4000;
 /** Frequent attempts at the followers make a leader hand over that participants cannot reach. */
 const MAX_ATTACH_PAUSE_MS = 400;
+/** So a leader that has been silent for `SILENT_AFTER_MS` gets only this long, or twice as long as the redirect to it took. */
+const SILENT_LEADER_TIMEOUT_MS = 1000;
+const SILENT_AFTER_MS = 3000;
 const MISSED_HEARTBEATS = 4;
 const STOP_TIMEOUT_MS = 2000;
 const SWEEP_INTERVAL_MS = 1000;
@@ -236,13 +239,17 @@ export class Participants {
     const { signal } = this.#stopping;
     let failures = 0;
     let wasOpen = false;
-    let openMs = OPEN_TIMEOUT_MS;
+    let [openMs, leader, tookMs] = [OPEN_TIMEOUT_MS, "", 0];
     while (!signal.aborted) {
-      const node = caller.routes.pick();
+      const [picked, startedAt] = [caller.routes.pick(), performance.now()];
+      // Even a suspected leader: no other node can serve the stream.
+      const node = leader || picked;
+      const isSilent = leader && !caller.routes.hasAnswered(leader, startedAt - SILENT_AFTER_MS);
+      const limitMs = isSilent ? Math.min(openMs, Math.max(SILENT_LEADER_TIMEOUT_MS, 2 * tookMs)) : openMs;
       // Timers may fire a little early.
-      let lateAt = performance.now() + 0.9 * openMs;
+      let lateAt = startedAt + 0.9 * limitMs;
       try {
-        await this.#serveStream(node, await caller.connection(node, openMs), openMs, () => {
+        await this.#serveStream(node, await caller.connection(node, limitMs), limitMs, () => {
           [failures, wasOpen, openMs, lateAt] = [0, true, OPEN_TIMEOUT_MS, Infinity];
           caller.routes.recordAnswer(node);
           opened();
@@ -252,6 +259,9 @@ export class Participants {
         if (performance.now() >= lateAt) openMs = Math.min(2 * openMs, MAX_OPEN_TIMEOUT_MS);
         const failure = caller.recordFailure(node, error as grpc.ServiceError);
         if (failure.refusal && !wasOpen) return refused(failure.refusal);
+        const named = errorDetail(error as grpc.ServiceError)?.leaderAddress ?? "";
+        [leader, tookMs] = [named === node ? "" : named, performance.now() - startedAt];
+        if (tookMs > MAX_ATTACH_PAUSE_MS) failures = 0;
         const least = failure.refusal ? REFUSED_PAUSE_MS : failure.pauseMs;
         // Not longer than 320 ms, to be attached again soon after an election.
         const pause = pauseMs(Math.min(failures++, 5), least);

@@ -2,6 +2,7 @@
 
 /** How long an attempt waits before its node is probed, and the time between two probes. */
 const PROBE_EVERY_MS = 600;
+const MAX_DOUBLINGS = 5;
 /** A probe's time limit is counted in ticks of a timer, so that a blocked event loop does not use it up. */
 const TICK_MS = 200;
 const TIMEOUT_TICKS = 5;
@@ -11,6 +12,11 @@ export type Health = "serving" | "not serving" | "silent";
 /** Asks a node for its status, until the signal ends that. Never rejects. */
 type Ask = (node: string, signal: AbortSignal) => Promise<Health>;
 
+/** When an attempt's node is first probed. One silent node has failed. If the next is silent too, the cluster may be merely slow. */
+export function probeAfterMs(silences: number): number {
+  return PROBE_EVERY_MS << Math.min(Math.max(silences - 1, 0), MAX_DOUBLINGS);
+}
+
 export class Probes {
   /** The latest probe of each node, which all calls share. */
   readonly #latest = new Map<string, { sentAt: number; isRunning: boolean; health: Promise<Health> }>();
@@ -18,14 +24,15 @@ export class Probes {
   constructor(private readonly ask: Ask) {}
 
   /** Calls `failed` if the node is silent, or with `needsService` if it does not serve. Returns a function that stops this. */
-  watch(node: string, needsService: boolean, failed: (health: Health) => void): () => void {
+  watch(node: string, needsService: boolean, afterMs: number, failed: (health: Health) => void): () => void {
     let isStopped = false;
     const check = (health: Health) => {
       if (isStopped) return;
       if (health === "silent" || (health === "not serving" && needsService)) failed(health);
-      else timer.refresh();
+      else timer = probeIn(PROBE_EVERY_MS);
     };
-    const timer = setTimeout(() => void this.probe(node).then(check), PROBE_EVERY_MS).unref();
+    const probeIn = (ms: number) => setTimeout(() => void this.probe(node).then(check), ms).unref();
+    let timer = probeIn(afterMs);
     return () => {
       isStopped = true;
       clearTimeout(timer);

@@ -81,7 +81,7 @@ export class Routes {
   }
 
   hasAnswered(node: string, since: number): boolean {
-    return (this.#answeredAt.get(node) ?? 0) > since;
+    return (this.#answeredAt.get(node) ?? -Infinity) > since;
   }
 
   suspect(node: string): void {

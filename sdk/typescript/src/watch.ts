@@ -15,6 +15,7 @@ import { type Caller, Refused, Unknown, classify, isRetry, pauseMs, within } fro
 
 /** A node sends at least a mark every second. */
 const EVENT_TIMEOUT_MS = 2000;
+const MAX_EXTRA_MS = 6000;
 
 /** Which events to watch: those that match all filters that are set. */
 export interface WatchQuery {
@@ -123,7 +124,7 @@ export class Watch implements AsyncIterable<WatchEvent> {
           throw new Error(`the node sent nothing for ${EVENT_TIMEOUT_MS} ms`);
         };
         for (;;) {
-          const { value, done } = await within(EVENT_TIMEOUT_MS, messages.next(), late);
+          const { value, done } = await within(this.#readTimeoutMs(), messages.next(), late);
           if (done) throw new Error("the node ended the stream");
           this.#caller.refreshMembers(this.#node);
           const event = this.#accept(value);
@@ -135,6 +136,12 @@ export class Watch implements AsyncIterable<WatchEvent> {
         stream?.cancel();
       }
     }
+  }
+
+  /** Grows while one node after the other fails: the cluster may be merely slow. */
+  #readTimeoutMs(): number {
+    const waited = this.#failingSince === undefined ? 0 : performance.now() - this.#failingSince;
+    return EVENT_TIMEOUT_MS + Math.max(0, Math.min(waited, this.#caller.deadlineMs - waited, MAX_EXTRA_MS));
   }
 
   async #open(): Promise<grpc.ClientReadableStream<Message>> {
