@@ -22,6 +22,9 @@ public final class Attachment implements AutoCloseable {
     private static final long MAX_OPEN_MS = 4000;
     /** A leader hands over if participants keep trying at its followers, and none reaches it. */
     private static final long MAX_PAUSE_MS = 400;
+    /** So a leader that has long been silent gets only this time, or twice as long as the redirect to it took. */
+    private static final long SILENT_LEADER_OPEN_MS = 1000;
+    private static final long SILENT_AFTER_MS = 3000;
 
     private final Calls calls;
     private final List<String> resources;
@@ -90,11 +93,23 @@ public final class Attachment implements AutoCloseable {
         long pauseMs = 10;
         long waitMs = 0;
         long openMs = FIRST_OPEN_MS;
+        long tookMs = 0;
+        String leader = "";
         try {
             while (!stopping.await(waitMs, TimeUnit.MILLISECONDS)) {
                 String node = calls.pick();
                 long startedMs = Calls.nowMillis();
-                Failure end = serve(node, openMs);
+                long limitMs = openMs;
+                if (!leader.isEmpty()) {
+                    // Even if it is suspected: no other node can serve the stream.
+                    node = leader;
+                    if (!calls.router.hasAnsweredSince(leader, startedMs - SILENT_AFTER_MS)) {
+                        limitMs = Math.min(openMs, Math.max(SILENT_LEADER_OPEN_MS, 2 * tookMs));
+                    }
+                }
+                Failure end = serve(node, limitMs);
+                tookMs = Calls.nowMillis() - startedMs;
+                leader = end.detail().getLeaderAddress().equals(node) ? "" : end.detail().getLeaderAddress();
                 boolean isLate = !isAttached() && end.status().getCode() == Status.Code.DEADLINE_EXCEEDED;
                 long nextOpenMs = isAttached() ? FIRST_OPEN_MS : isLate ? Math.min(openMs * 2, MAX_OPEN_MS) : openMs;
                 // The first connection of a JVM is often late, which deserves no warning.
@@ -103,7 +118,7 @@ public final class Attachment implements AutoCloseable {
                 }
                 openMs = nextOpenMs;
                 boolean isRefused = calls.router.recordFailure(node, end) == Failure.Retry.NEVER;
-                pauseMs = Calls.nowMillis() - startedMs > 1000 ? 10 : Math.min(pauseMs * 2, MAX_PAUSE_MS);
+                pauseMs = tookMs >= 1000 ? 10 : Math.min(pauseMs * 2, MAX_PAUSE_MS);
                 waitMs = Calls.jitter(pauseMs, isRefused ? 1000 : end.detail().getRetryAfterMs());
             }
         } catch (InterruptedException e) {

@@ -91,6 +91,8 @@ final class Calls {
         long attemptMs = FIRST_ATTEMPT_MS + millis(work);
         long pauseMs = 10;
         String last = "no attempt was made";
+        String lastReply = null;
+        int silences = 0;
         Throwable cause = null;
         boolean onlyOverloaded = !limit.isZero();
         boolean wasRedirected = false;
@@ -98,12 +100,16 @@ final class Calls {
         try {
             for (long left = millis(limit); left > 0; left = by - nowMillis()) {
                 String node = pick();
-                Attempt<R> attempt = send(node, method, request, Math.min(attemptMs, left));
+                long probeAfterMs = Probes.firstAfterMs(silences);
+                attemptMs = silences > 1 ? Math.max(attemptMs, 2 * probeAfterMs) : attemptMs;
+                // A less patient call would cancel the shared stream.
+                Attempt<R> attempt = send(node, method, request, Math.min(attemptMs, left), silences == 0);
                 // Not twice in a row: some calls are answered without a majority.
-                attempt = attempt.await(node, health != Health.NOT_SERVING);
+                attempt = attempt.await(node, health != Health.NOT_SERVING, probeAfterMs);
                 health = attempt.health;
                 if (health != Health.UNKNOWN) {
                     router.suspect(node);
+                    silences = health == Health.SILENT ? silences + 1 : 0;
                     last = node + ": " + attempt.failure.text();
                     cause = attempt.failure.status().asException();
                     onlyOverloaded = false;
@@ -135,6 +141,10 @@ final class Calls {
                     attemptMs *= timedOut ? 2 : 1;
                     atLeastMs = attempt.failure.detail().getRetryAfterMs();
                 }
+                if (attempt.failure == null || !attempt.failure.isUnanswered()) {
+                    silences = 0;
+                    lastReply = last;
+                }
                 onlyOverloaded &= retry == Failure.Retry.LATER;
                 // Not twice in a row: two nodes may name each other.
                 wasRedirected = retry == Failure.Retry.AT_LEADER && !wasRedirected;
@@ -151,6 +161,9 @@ final class Calls {
         }
         if (onlyOverloaded) {
             throw new RefusedException(ErrorDetail.Code.OVERLOADED, last, cause);
+        }
+        if (lastReply != null && !lastReply.equals(last)) {
+            last += "; before that: " + lastReply;
         }
         throw new UnknownOutcomeException(xid, "no answer within " + millis(limit) + " ms; last error: " + last, cause);
     }
@@ -171,13 +184,14 @@ final class Calls {
 
     /** Sends a request that may get lost, and does not wait. */
     <Q, R> void sendOnce(MethodDescriptor<Q, R> method, Q request) {
-        send(pick(), method, request, 1000);
+        send(pick(), method, request, 1000, true);
     }
 
-    private <Q, R> Attempt<R> send(String node, MethodDescriptor<Q, R> method, Q request, long timeoutMs) {
+    private <Q, R> Attempt<R> send(
+            String node, MethodDescriptor<Q, R> method, Q request, long timeoutMs, boolean mayMultiplex) {
         Attempt<R> attempt = new Attempt<>(method.getBareMethodName());
         try {
-            if (multiplex(node, method, request, attempt)) {
+            if (mayMultiplex && multiplex(node, method, request, attempt)) {
                 attempt.timeoutMs = timeoutMs;
                 return attempt;
             }
@@ -289,9 +303,9 @@ final class Calls {
         }
 
         /** Gives up if the node is silent, or with {@code needsService} if it says that it does not serve. */
-        Attempt<R> await(String node, boolean needsService) throws InterruptedException {
+        Attempt<R> await(String node, boolean needsService, long probeAfterMs) throws InterruptedException {
             long by = nowMillis() + (stream == null ? LONGEST.toMillis() : timeoutMs);
-            long probeAt = nowMillis() + Probes.EVERY_MS;
+            long probeAt = nowMillis() + probeAfterMs;
             CompletableFuture<Health> probe = null;
             waiting.incrementAndGet();
             try {

@@ -18,6 +18,7 @@ final class Probes {
     /** A timer that is this late shows that this process was paused, so replies may still be unread. */
     static final long OWN_PAUSE_MS = 300;
     private static final long TIMEOUT_MS = 1000;
+    private static final int MAX_DOUBLINGS = 5;
 
     enum Health { SERVING, NOT_SERVING, SILENT, UNKNOWN }
 
@@ -28,6 +29,11 @@ final class Probes {
     Probes(Channels channels, Router router) {
         this.channels = channels;
         this.router = router;
+    }
+
+    /** One silent node has failed. If the next is silent too, the cluster may be merely slow. */
+    static long firstAfterMs(int silences) {
+        return EVERY_MS << Math.min(Math.max(silences - 1, 0), MAX_DOUBLINGS);
     }
 
     /** Does not wait. All callers share a recent probe. */

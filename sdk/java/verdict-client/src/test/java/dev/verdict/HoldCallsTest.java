@@ -5,6 +5,7 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import dev.verdict.testing.TestCluster;
 import dev.verdict.v1.CommitRequest;
 import dev.verdict.v1.HoldRequest;
 import dev.verdict.v1.HoldResponse;
@@ -14,10 +15,13 @@ import dev.verdict.v1.TransactionStatus;
 import dev.verdict.v1.TransactionsGrpc;
 import io.grpc.InsecureServerCredentials;
 import io.grpc.Server;
+import io.grpc.ServerCredentials;
+import io.grpc.TlsServerCredentials;
 import io.grpc.netty.shaded.io.grpc.netty.NettyServerBuilder;
 import io.grpc.stub.StreamObserver;
 import java.io.IOException;
 import java.net.InetSocketAddress;
+import java.nio.file.Path;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.UUID;
@@ -34,9 +38,9 @@ class HoldCallsTest {
     private final List<Server> nodes = new ArrayList<>();
     private Verdict verdict;
 
-    private String startNode(List<List<UUID>> holds) throws IOException {
+    private String startNode(List<List<UUID>> holds, ServerCredentials credentials) throws IOException {
         Server node = NettyServerBuilder
-                .forAddress(new InetSocketAddress("127.0.0.1", 0), InsecureServerCredentials.create())
+                .forAddress(new InetSocketAddress("127.0.0.1", 0), credentials)
                 .addService(new HoldsGrpc.HoldsImplBase() {
                     @Override
                     public void hold(HoldRequest request, StreamObserver<HoldResponse> caller) {
@@ -56,13 +60,31 @@ class HoldCallsTest {
 
     @BeforeEach
     void start() throws IOException {
-        verdict = Verdict.builder().ignoreEnvironment().nodes(startNode(first), startNode(second)).build();
+        ServerCredentials plain = InsecureServerCredentials.create();
+        verdict = Verdict.builder().ignoreEnvironment()
+                .nodes(startNode(first, plain), startNode(second, plain)).build();
     }
 
     @AfterEach
     void stop() {
         verdict.close();
         nodes.forEach(Server::shutdownNow);
+    }
+
+    @Test
+    void holdsUseTls() throws Exception {
+        try (TestCluster issuer = TestCluster.startWithTls(1, "")) {
+            Path files = issuer.folder();
+            Path ca = files.resolve("ca.pem");
+            String node = startNode(first, TlsServerCredentials.newBuilder()
+                    .keyManager(files.resolve("node-1/node.pem").toFile(), files.resolve("node-1/node.key").toFile())
+                    .trustManager(ca.toFile()).clientAuth(TlsServerCredentials.ClientAuth.REQUIRE).build());
+            Tls tls = new Tls(ca, files.resolve("admin.pem"), files.resolve("admin.key"), TestCluster.SERVER_NAME);
+            try (Verdict secure = Verdict.builder().ignoreEnvironment().nodes(node).tls(tls).build();
+                    Transaction slow = secure.transaction()) {
+                awaitEquals(true, () -> first.contains(List.of(slow.xid())));
+            }
+        }
     }
 
     @Test
