@@ -160,9 +160,24 @@ class Holds(unittest.TestCase):
     def test_xids_are_not_marked_while_the_gil_is_scarce(self):
         client = self.enterContext(self.cluster.client())
         self.assertTrue(client.transaction().commit())
-        ctypes.PyDLL(None).usleep(1_300_000)
-        wait_for("the mark is left out", lambda: client.transaction()._hold.xid.bytes[6] == 0x70, 10)
+        with self.assertLogs(_holds.log):
+            # `sum` computes without giving up the GIL.
+            wait_for("no mark", lambda: sum(range(10**8)) and client.transaction()._hold.xid.bytes[6] == 0x70, 60)
         wait_for("the mark is back", lambda: client.transaction()._hold.xid.bytes[6] == 0x7F, 30)
+
+    def test_xids_stay_marked_after_a_pause(self):
+        client = self.enterContext(self.cluster.client())
+        self.assertTrue(client.transaction().commit())
+        ctypes.PyDLL(None).usleep(2_000_000)
+        time.sleep(0.1)
+        self.assertEqual(client.transaction()._hold.xid.bytes[6], 0x7F)
+
+    def test_only_the_workers_of_uwsgi_have_threads(self):
+        for worker in (0, 1):
+            uwsgi = mock.Mock(worker_id=lambda worker=worker: worker, mule_id=lambda: 0, masterpid=lambda: 0)
+            with mock.patch.dict(sys.modules, uwsgi=uwsgi), self.cluster.client() as client:
+                self.assertEqual(client._calls.channels.background.start(), bool(worker))
+                self.assertTrue(client.transaction().commit())
 
     def test_without_threads_xids_are_not_marked(self):
         self.enterContext(mock.patch.object(_background, "_start_thread", side_effect=RuntimeError))

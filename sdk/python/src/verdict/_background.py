@@ -53,6 +53,12 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_running.clear)
 
 
+def _forks_without_hooks() -> bool:
+    """uWSGI's master would not wait for a probe, and its workers would crash."""
+    uwsgi = sys.modules.get("uwsgi")
+    return uwsgi is not None and uwsgi.worker_id() == uwsgi.mule_id() == 0 and uwsgi.masterpid() in (0, os.getpid())
+
+
 def _run_job(job: Callable[[], object]) -> None:
     _running.add(job)
     while _forks:
@@ -80,10 +86,13 @@ class _Threads:
         while due := [timer(time.monotonic()) for each in timers if (timer := each())]:
             # The thread must not keep a client alive that the application has dropped.
             timer = None
+            computed_before = time.process_time()
             with contextlib.suppress(Empty):
                 self.stopping.get(timeout=max(min(due) - time.monotonic(), 0.001))
                 break
-            self.lag += (time.monotonic() - min(due) - self.lag) / 4
+            # A process that was paused is not busy. Nor is an idle server that keeps the GIL, like uWSGI without threads.
+            late = min(time.monotonic() - min(due), time.process_time() - computed_before)
+            self.lag += (late - self.lag) / 4
         for _ in range(self._workers):
             self._jobs.put(None)
 
@@ -126,7 +135,11 @@ class Background:
     def start(self) -> bool:
         """Returns whether the timers run in this process."""
         process = os.getpid()
-        if process not in self._by_process and self._by_process.setdefault(process, new := _Threads()) is new:
+        if process in self._by_process:
+            return True
+        if _forks_without_hooks():
+            return False
+        if self._by_process.setdefault(process, new := _Threads()) is new:
             try:
                 _start_thread(new.run_timers, (self._timers,))
             except RuntimeError:

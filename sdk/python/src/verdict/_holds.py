@@ -44,14 +44,14 @@ class Holds:
         channels.background.add(self._send_due)
 
     def new_xid(self) -> uuid.UUID:
-        if self._channels.background.lag() > _MAX_LAG:
-            log.debug("the interpreter is too busy for holds, so the next transaction has timeouts.grace")
-            return new_xid()
-        if self._channels.background.start():
+        is_busy = self._channels.background.lag() > _MAX_LAG
+        if not is_busy and self._channels.background.start():
+            self._has_warned = False
             return marked_xid(int(time.time() * 1000), os.urandom(7))
         if not self._has_warned:
             self._has_warned = True
-            log.warning("could not start the thread for holds: if this process dies, locks stay for timeouts.grace")
+            why = "the interpreter is too busy" if is_busy else "could not start the thread"
+            log.warning("%s for holds: if this process dies, locks stay for timeouts.grace", why)
         return new_xid()
 
     def add(self, hold: Hold) -> None:
