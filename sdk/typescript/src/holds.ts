@@ -121,9 +121,9 @@ export class Hold {
     private readonly xid: string,
   ) {}
 
-  /** Also after `end`, for a repeated commit. */
+  /** Also after `end`, for a repeated commit. Branches that the cluster asks to prepare need no hold. */
   start(): void {
-    if (this.#slot) return;
+    if (this.#slot || !(this.drives || this.#isHandedOut)) return;
     this.#slot = this.holds.take();
     this.#slot.write(xidBytes(this.xid), (this.#since ??= process.hrtime.bigint()));
   }
