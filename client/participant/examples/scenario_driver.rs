@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use verdict_client::{
     BeginOnce, BranchId, BranchNumber, CallError, Options, Outcome, Reason, ResourceName, SagaOutcome, SagaResults,
-    SagaStep, StepOutput, Transaction, Verdict, Xid,
+    SagaStep, StepOutput, Transaction, Verdict, WatchEvent, WatchQuery, Xid,
 };
 use verdict_participant::{
     Done, ParticipantOptions, Participants, Reservation, ResourceManager, StepCall, StepError,
@@ -31,6 +31,8 @@ struct Settings {
 enum Request {
     Serve { json: String, bytes: String },
     Saga { key: String, steps: Vec<Step> },
+    Wait { key: String, steps: Vec<Step> },
+    Watch { xid: String },
     Get,
     Atomic { key: String, steps: Vec<Step>, rollback: Option<bool> },
     Transfer { key: Option<String>, work: Vec<Work> },
@@ -124,7 +126,16 @@ impl Application {
                 self.participants.insert(participants).attach();
                 Ok(json!({}))
             }
-            Request::Saga { key, steps } => self.run_saga(key, &steps).await,
+            Request::Saga { key, steps } => self.run_saga(key, &steps, false).await,
+            Request::Wait { key, steps } => self.run_saga(key, &steps, true).await,
+            Request::Watch { xid } => {
+                let (xid, outcome) = (Some(Xid::parse(&xid)?), Some(Outcome::Committed));
+                let mut watch = self.verdict.watch(WatchQuery { xid, outcome, ..WatchQuery::default() });
+                watch.next().await?;
+                println!("{{}}");
+                while !matches!(watch.next().await?, WatchEvent::Transition(_)) {}
+                Ok(describe_decision(Outcome::Committed, None))
+            }
             Request::Get => {
                 let xid = self.last_saga.ok_or("no saga has run")?;
                 Ok(describe_results(&self.verdict.results(xid).await?))
@@ -138,7 +149,7 @@ impl Application {
         }
     }
 
-    async fn run_saga(&mut self, key: String, steps: &[Step]) -> Fallible<Value> {
+    async fn run_saga(&mut self, key: String, steps: &[Step], waits: bool) -> Fallible<Value> {
         let mut saga = self.verdict.saga(key);
         for step in steps {
             let mut planned = SagaStep::new(step.resource.as_str(), step);
@@ -152,7 +163,8 @@ impl Application {
             };
         }
         self.last_saga = Some(saga.xid());
-        Ok(match saga.run_to_end().await? {
+        let outcome = if waits { saga.start().await?.end().await? } else { saga.run_to_end().await? };
+        Ok(match outcome {
             SagaOutcome::Committed(results) => {
                 let mut reply = describe_results(&results);
                 reply["outcome"] = json!("COMMITTED");

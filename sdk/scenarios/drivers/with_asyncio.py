@@ -3,6 +3,7 @@
 import asyncio
 import json
 import sys
+import uuid
 
 import asyncpg
 import verdict
@@ -35,6 +36,15 @@ class Application:
         self.status = await make_saga(client, request).run()
         assert bool(self.status) == (self.status.decision.outcome == "COMMITTED")
         return self.status
+
+    async def wait(self, request):
+        return await (await make_saga(client, request).start()).wait()
+
+    async def watch(self, request):
+        events = client.watch(xid=uuid.UUID(request["xid"]), outcome="COMMITTED")
+        await anext(events)
+        send({})
+        return await anext({"outcome": "COMMITTED"} async for event in events if isinstance(event, verdict.Transition))
 
     async def get(self, _):
         return await client.get(self.status.xid)

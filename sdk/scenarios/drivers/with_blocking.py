@@ -3,6 +3,7 @@
 import json
 import sys
 import time
+import uuid
 
 import psycopg
 import verdict
@@ -27,6 +28,15 @@ class Application:
         self.status = make_saga(client, request).run()
         assert bool(self.status) == (self.status.decision.outcome == "COMMITTED")
         return self.status
+
+    def wait(self, request):
+        return make_saga(client, request).start().wait()
+
+    def watch(self, request):
+        events = client.watch(xid=uuid.UUID(request["xid"]), outcome="COMMITTED")
+        next(events)
+        send({})
+        return next({"outcome": "COMMITTED"} for event in events if isinstance(event, verdict.Transition))
 
     def get(self, _):
         return client.get(self.status.xid)

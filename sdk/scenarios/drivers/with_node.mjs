@@ -53,11 +53,21 @@ const application = {
     await new verdict.Participants(client, { [json]: table, [bytes]: table }).attach();
     return {};
   },
-  async saga({ key, steps }) {
+  async saga({ key, steps }, run = (saga) => saga.run()) {
     const saga = client.saga(key);
     for (const step of steps) saga[step.kind ?? "step"](step.resource, step, { after: step.after });
-    this.status = await saga.run();
+    this.status = await run(saga);
     return describeStatus(this.status);
+  },
+  wait(request) {
+    return this.saga(request, async (saga) => (await saga.start()).wait());
+  },
+  async watch({ xid }) {
+    const events = client.watch({ xid, outcome: "COMMITTED" })[Symbol.asyncIterator]();
+    await events.next();
+    send({});
+    while ((await events.next()).value.xid !== xid);
+    return { outcome: "COMMITTED" };
   },
   async get() {
     return describeStatus(await client.get(this.status.xid));

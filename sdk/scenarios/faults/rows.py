@@ -20,6 +20,7 @@ from .work import COMMITTED, PATIENCE, Application, Traffic, Transfer, seconds_u
 
 # JTA has no idempotency keys.
 WITHOUT_KEYS = {"java"}
+WITHOUT_WATCHES = {"java"}
 # The statement, the sides at which the proxy stops it, and what it loses. The last step follows the decision.
 STEPS = [
     (step, [side], lost)
@@ -27,6 +28,7 @@ STEPS = [
     for side in ("debit", "credit")
     for lost in ("request", "reply")
 ] + [("commit", ["debit", "credit"], "request")]
+WAITS = "waits for sagas"
 FULL_RATE = "full rate"
 
 
@@ -106,11 +108,12 @@ class Workload:
     """Applications that are busy when the leader fails, and others that call just afterwards."""
 
     def __init__(self, stack, site, sdk, has_streams=True):
-        applications = [Application(stack, site, sdk) for _ in range(6 if has_streams else 3)]
+        applications = [Application(stack, site, sdk) for _ in range(7 if has_streams else 3)]
         self.hosts, self._idle, self._traffic = [each.host for each in applications], None, {}
         if has_streams:
             applications.pop().serve()
             self._traffic["running sagas"] = Traffic(stack, applications.pop(), "saga", 2)
+            self._traffic[WAITS] = Traffic(stack, applications.pop(), "wait", 2)
             self._idle = applications.pop()
             expect(self._idle.run("saga", 1), COMMITTED)
         self._traffic["running commits"] = Traffic(stack, applications.pop(), "atomic", int(has_streams))
@@ -118,6 +121,12 @@ class Workload:
             # From this call it learns which node leads.
             expect(each.run("atomic", 0), COMMITTED)
         self._running, self._new = [Transfer(stack, each) for each in applications]
+        self._watcher = None
+        if sdk not in WITHOUT_WATCHES:
+            # Any node serves a watch, and this one must be at the leader.
+            self._watcher = Application(stack, site, sdk, [site.leader().address])
+            self._watcher.ask(do="watch", xid=str(self._running.xid))
+            self.hosts.append(self._watcher.host)
         pause_at_random()
         self._release = self._running.commit_until_second_prepare()
 
@@ -129,15 +138,21 @@ class Workload:
             "a new transfer": self._new.seconds_until_committed,
             **{what: each.seconds_until_commit for what, each in self._traffic.items()},
             **({"a new saga": self._run_saga} if self._idle else {}),
+            **({"a watch": self._see_commit} if self._watcher else {}),
         }
         return {what: partial(measure, since) for what, measure in measures.items()}
+
+    def _see_commit(self, since):
+        expect(self._watcher.receive(), COMMITTED)
+        return time.monotonic() - since
 
     def _run_saga(self, since):
         expect(self._idle.run("saga", 2), COMMITTED)
         return time.monotonic() - since
 
     def seconds_until_full_rate(self, since):
-        return max(each.seconds_until_full_rate(since) for each in self._traffic.values())
+        # A wait polls, so its rate is not steady.
+        return max(each.seconds_until_full_rate(since) for what, each in self._traffic.items() if what != WAITS)
 
     def stop(self):
         for what, each in self._traffic.items():

@@ -31,9 +31,9 @@ def seconds_until(condition, since, patience=PATIENCE, pause=0.05):
 
 
 class Application(Driver):
-    def __init__(self, stack, site, sdk):
+    def __init__(self, stack, site, sdk, nodes=None):
         self.site, self.sdk, self.host = site, sdk, add_host(stack)
-        super().__init__(stack, [*self.host.prefix, *DRIVERS[sdk]], site.addresses)
+        super().__init__(stack, [*self.host.prefix, *DRIVERS[sdk]], nodes or site.addresses)
 
     def serve(self):
         database = self.site.books["bank"].proxied_url.removesuffix("bank") + self.sdk

@@ -50,7 +50,7 @@ public final class Driver {
         try {
             return switch (request.get("do").getAsString()) {
                 case "serve" -> serve(request);
-                case "saga" -> describe(runSaga(request));
+                case "saga", "wait" -> describe(runSaga(request));
                 case "get" -> describe(verdict.status(lastSaga));
                 case "atomic" -> describe(runTransaction(request));
                 case "transfer" -> {
@@ -95,7 +95,8 @@ public final class Driver {
                 added.after(step.getAsJsonArray("after").asList().stream().map(JsonElement::getAsInt).toList());
             }
         }
-        Result result = saga.run();
+        boolean waits = request.get("do").getAsString().equals("wait");
+        Result result = waits ? saga.start().await(Duration.ofMinutes(1)) : saga.run();
         lastSaga = result.xid();
         return result;
     }
