@@ -117,6 +117,6 @@ fn refuse_unprotected(host: Option<String>, remedy: &str) -> Result<(), String> 
     let Some(host) = host else { return Ok(()) };
     Err(format!(
         "{host} is not on this machine, and traffic to it may not be encrypted: add {remedy}, or set insecure = true \
-         if you trust everybody on that network"
+         at the top of the file if you trust everybody on this node's networks"
     ))
 }
