@@ -205,8 +205,10 @@ impl Watch {
         let after_index = self.last_index();
         let request = v1::WatchRequest { filter: Some(self.filter.clone()), after_index, only_past: self.only_past };
         let mut client = TransactionsClient::new(channel);
-        let answer =
-            timeout(self.verdict.caller.attempt_timeout(), client.watch(self.verdict.caller.request(request))).await;
+        // It grows while one node after the other fails: the cluster may be merely slow.
+        let waited = self.failing_since.map(|since| since.elapsed()).unwrap_or_default();
+        let within = self.verdict.caller.attempt_timeout().max((waited / 2).min(EVENT_TIMEOUT));
+        let answer = timeout(within, client.watch(self.verdict.caller.request(request))).await;
         let response = answer.map_err(|_| Status::deadline_exceeded("the node did not answer"))??;
         self.verdict.caller.learn_members(response.metadata());
         self.stream = Some(response.into_inner());
