@@ -183,6 +183,20 @@ def half_connected_leader(stack, site, sdk, applications=False, databases=False,
     work.stop()
 
 
+def one_participant(stack, site, sdk):
+    missed, other, caller = [Application(stack, site, sdk) for _ in range(3)]
+    missed.serve()
+    other.serve("other")
+    expect(caller.ask(do="atomic", key=str(uuid.uuid4()), steps=[{"resource": "other-json", "tag": ""}]), COMMITTED)
+    sagas, leader = Traffic(stack, caller, "saga", 2), site.leader()
+    with cut(leader.host, [missed.host]) as since:
+        yield Measure("running sagas", 5, sagas.seconds_until_commit(since))
+    sagas.stop()
+    # It would not hand over for this again for minutes.
+    with leader.killed():
+        assert not sagas.failures, sagas.failures
+
+
 def hanging_disk(stack, site, sdk, leads, is_busy=False):
     work, leader = is_busy and Workload(stack, site, sdk), site.leader()
     follower, healthy = site.others(leader)
@@ -268,6 +282,7 @@ ROWS = {
         applications=True,
         has_streams=False,
     ),
+    "half-one": row("the leader reaches all but one participant", one_participant),
     "half-databases": row("the leader reaches no database", half_connected_leader, databases=True),
     "half-neither": row("the leader reaches only its peers", half_connected_leader, applications=True, databases=True),
     "disk-busy": row("a busy leader's disk hangs", hanging_disk, leads=True, is_busy=True),

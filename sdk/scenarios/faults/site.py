@@ -100,7 +100,8 @@ class Site:
         self.addresses = [node.address for node in self.nodes]
         common = ['cluster = "failures"', "insecure = true", "open_metrics = true"]
         common += [f'nodes.{node.number} = "{node.address}"' for node in self.nodes]
-        common += [f'resources.{sdk}-{kind} = "stream"' for sdk in sdks for kind in ("json", "bytes")]
+        services = [*sdks, "other"]
+        common += [f'resources.{name}-{kind} = "stream"' for name in services for kind in ("json", "bytes")]
         for name, kind in (("bank", Postgres), ("shop", MariaDb)):
             self.databases[name] = kind()
             book = self.books[name] = Book(stack, self.databases[name], 1, HUB.address)
@@ -110,8 +111,8 @@ class Site:
             address = f"{HUB.address}:{Proxy(url.port, HUB.address).port}"
             (folder / name).write_text(book.url.replace(f"127.0.0.1:{url.port}", address))
             common += [f'resources.{name} = "{url.scheme}"', f'databases.{name}.dsn_file = "{name}"']
-        for sdk in sdks:
-            execute(self.books["bank"].url, f"CREATE DATABASE {sdk}")
+        for name in services:
+            execute(self.books["bank"].url, f"CREATE DATABASE {name}")
         for node in self.nodes:
             node.configure(common, library)
             node.start()

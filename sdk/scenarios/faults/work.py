@@ -35,9 +35,10 @@ class Application(Driver):
         self.site, self.sdk, self.host = site, sdk, add_host(stack)
         super().__init__(stack, [*self.host.prefix, *DRIVERS[sdk]], nodes or site.addresses)
 
-    def serve(self):
-        database = self.site.books["bank"].proxied_url.removesuffix("bank") + self.sdk
-        self.ask(do="serve", database=database, json=f"{self.sdk}-json", bytes=f"{self.sdk}-bytes")
+    def serve(self, name=None):
+        name = name or self.sdk
+        database = self.site.books["bank"].proxied_url.removesuffix("bank") + name
+        self.ask(do="serve", database=database, json=f"{name}-json", bytes=f"{name}-bytes")
 
     def run(self, kind, steps):
         step = {"resource": f"{self.sdk}-json", "tag": "", "sleep_ms": 20}

@@ -26,6 +26,8 @@ use crate::{
 
 const METHOD: &str = "Branches/Attach";
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a follower waits for the hello.
+const REDIRECT_AFTER: Duration = Duration::from_millis(50);
 /// The time to send the status with which a stream ends.
 const END_TIMEOUT: Duration = Duration::from_secs(1);
 /// Frames that wait to be sent: one is sent while the next is gathered.
@@ -67,6 +69,16 @@ impl ApiContext {
         self.respond(result)
     }
 
+    /// Fails unless the caller may serve the resources. The leader compares the attempts at all nodes.
+    fn record_attempt(&self, first: &Up, caller: Option<&verdict_client::Caller>) -> Result<(), ApiError> {
+        let Some(hello) = &first.hello else { return Ok(()) };
+        for resource in &hello.resources {
+            access::check_serving(&self.settings(), caller, resource)?;
+        }
+        self.streams.record_attempt(&hello.resources);
+        Ok(())
+    }
+
     async fn try_attach(
         self: &Arc<Self>,
         mut up: Streaming<Up>,
@@ -82,9 +94,14 @@ impl ApiContext {
                 return Err(ApiError::NotAllowed { caller: client.clone(), what });
             }
         }
-        self.streams.record_attempt();
         let is_elected = self.group.leader() == Some(self.options.node);
         if !(self.group.leads() || (is_elected && self.wait_until_leading().await)) {
+            if let Some(_permit) = self.streams.reserve()
+                && let Ok(Ok(Some(hello))) = timeout(REDIRECT_AFTER, up.message()).await
+            {
+                // Only the leader refuses: the settings here may be outdated.
+                drop(self.record_attempt(&hello, caller.as_ref()));
+            }
             return Err(self.no_leader());
         }
         let permit = self.streams.reserve().ok_or(ApiError::TooManyStreams { limit: MAX_STREAMS })?;
@@ -95,9 +112,7 @@ impl ApiContext {
             }
             Ok(Ok(None) | Err(_)) | Err(_) => return Err(ApiError::NoHello),
         };
-        for resource in hello.hello.iter().flat_map(|hello| &hello.resources) {
-            access::check_serving(&self.settings(), caller.as_ref(), resource)?;
-        }
+        self.record_attempt(&hello, caller.as_ref())?;
         // If there is a new leader that this node does not know of yet, the participant has to connect to that one.
         self.read_barrier().await?;
         let settings = self.settings();

@@ -29,7 +29,7 @@ use super::{
     context::ApiContext,
     routing::LeaderCall,
 };
-use crate::cluster::{ANY_NODE, ATTEMPTS, MEMBER_STATE, REACHED, VERSION};
+use crate::cluster::{ANY_NODE, ATTEMPTS, Attempts, MEMBER_STATE, REACHED, VERSION};
 
 /// Frames of one stream that are processed at a time.
 const MAX_CONCURRENT_FRAMES: usize = 64;
@@ -182,7 +182,7 @@ impl Peer for Service {
             ThawRequest::KIND => api.answer_forwarded::<ThawRequest>(body, caller).await,
             HoldRequest::KIND => api.answer_forwarded::<HoldRequest>(body, caller).await,
             REACHED => api.answer_reached(!body.is_empty()).await,
-            ATTEMPTS => api.reply_to_node(&api.streams.attempts()),
+            ATTEMPTS => api.reply_to_node(&Attempts { by_resource: api.streams.attempts() }),
             VERSION => api.reply_to_node(&api.node_version()),
             other => {
                 return Err(Status::unimplemented(format!(

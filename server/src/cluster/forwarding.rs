@@ -1,6 +1,9 @@
 //! Calls of clients and questions that another node answers.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -19,6 +22,13 @@ const REACHED_TIMEOUT: Duration = Duration::from_secs(2);
 /// The kind of a forwarded call that asks a node how often participants have tried to attach there.
 pub(crate) const ATTEMPTS: u32 = 112;
 const ATTEMPTS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The reply to [`ATTEMPTS`].
+#[derive(prost::Message)]
+pub(crate) struct Attempts {
+    #[prost(btree_map = "string, uint64", tag = "1")]
+    pub(crate) by_resource: BTreeMap<String, u64>,
+}
 
 impl GrpcPeers {
     /// Forwards a client's call to another node.
@@ -54,7 +64,7 @@ impl GrpcPeers {
         replies.into_iter().map(|(node, reached)| (node, reached.resources.into_iter().collect())).collect()
     }
 
-    pub(crate) async fn attempts_to_attach(&self) -> Vec<(NodeId, u64)> {
+    pub(crate) async fn attempts_to_attach(&self) -> Vec<(NodeId, Attempts)> {
         self.ask_all(ATTEMPTS, Bytes::new(), ATTEMPTS_TIMEOUT).await
     }
 

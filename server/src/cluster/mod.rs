@@ -10,7 +10,7 @@ mod versions;
 pub use self::peers::MAX_MESSAGE_BYTES;
 pub(crate) use self::{
     clocks::PeerClocks,
-    forwarding::{ATTEMPTS, REACHED},
+    forwarding::{ATTEMPTS, Attempts, REACHED},
     members::{ANY_NODE, MEMBER_STATE},
     peers::GrpcPeers,
     versions::VERSION,

@@ -16,7 +16,7 @@ use verdict_raft_log::{NodeId, Replica};
 
 use super::Group;
 use crate::{
-    cluster::GrpcPeers,
+    cluster::{Attempts, GrpcPeers},
     participants::{Agents, Streams, SweepResults},
 };
 
@@ -27,6 +27,8 @@ const ASK_PEERS_EVERY: Duration = Duration::from_secs(5);
 const REDIRECT_TIME: Duration = Duration::from_millis(900);
 /// An attempt to attach that comes this much later belongs to another outage.
 const SAME_OUTAGE: Duration = Duration::from_secs(10);
+/// How often a node hands over while it has working streams. Their participants may not reach the successor.
+const LEAVE_STREAMS_EVERY: Duration = Duration::from_secs(600);
 /// A change of members that is not requested again for this long was given up.
 const LEAVING_TIME: Duration = Duration::from_secs(5);
 /// How long a leader waits for one operation of its disk.
@@ -85,29 +87,47 @@ impl Reach {
         }
     }
 
-    /// Acts if participants keep trying to attach at other nodes, and none reaches this one. Never returns.
+    /// Acts if the participants of a resource keep trying to attach at other nodes, and none reaches this one. Never returns.
     pub(crate) async fn watch_streams(self) {
+        let (mut asked_at, mut may_leave_at) = (Instant::now(), Instant::now());
+        let (mut outages, mut able) = (Outages::default(), BTreeMap::new());
         loop {
-            sleep(CHECK_EVERY).await;
-            let own_attempts = self.streams.attempts();
-            let is_alone =
-                || self.group.leads() && self.streams.misses_all() && self.streams.attempts() == own_attempts;
-            let (mut attempts, mut since) = (BTreeMap::new(), None::<Instant>);
-            while is_alone() {
-                let mut tried = self.peers.attempts_to_attach().await;
-                tried.retain(|(node, count)| attempts.insert(*node, *count).is_some_and(|before| before < *count));
-                since.take_if(|since| since.elapsed() > SAME_OUTAGE);
-                if !tried.is_empty() && since.get_or_insert_with(Instant::now).elapsed() >= REDIRECT_TIME {
-                    let able = self.successors().await;
-                    if let Some((node, _)) = tried.iter().find(|(node, _)| able.contains_key(node) && is_alone()) {
-                        let reason = format!("participants reach node {node}, but not this node");
-                        transfer(&self.replica, Some(*node), &reason).await;
-                    }
-                    since = None;
-                }
-                sleep(CHECK_EVERY).await;
+            sleep(CHECK_EVERY.saturating_sub(asked_at.elapsed())).await;
+            asked_at = Instant::now();
+            let may_leave = self.group.leads() && (asked_at >= may_leave_at || self.streams.misses_all());
+            if !may_leave || self.streams.missed().is_empty() {
+                (outages, able) = Default::default();
+                continue;
             }
+            let mut tried = outages.update(self.peers.attempts_to_attach().await, &self.streams);
+            if outages.since.is_empty() {
+                able.clear();
+            } else if !tried.is_empty() && able.is_empty() {
+                // This takes a second if calls time out, so it comes before it is needed.
+                able = self.successors().await;
+                outages.end_reached(&self.streams);
+            }
+            tried.retain(|(_, resource)| outages.is_due(resource, asked_at));
+            if tried.is_empty() {
+                continue;
+            }
+            tried.retain(|(node, _)| able.contains_key(node) && self.stays(*node));
+            if let Some((node, resource)) = tried.first() {
+                let has_streams = !self.streams.misses_all();
+                transfer(&self.replica, Some(*node), &format!("{resource} reaches node {node}, but not this node"))
+                    .await;
+                if has_streams && !self.replica.status().leads() {
+                    may_leave_at = Instant::now() + LEAVE_STREAMS_EVERY;
+                }
+            }
+            able.clear();
         }
+    }
+
+    /// A node that is being removed would pass the leadership on at once.
+    fn stays(&self, node: NodeId) -> bool {
+        self.peers.roster.voters().contains(&node)
+            && self.peers.leaving.lock().get(&node).is_none_or(|since| since.elapsed() > LEAVING_TIME)
     }
 
     /// The nodes that reach all that this one reaches, each with what only it reaches.
@@ -117,10 +137,42 @@ impl Reach {
         let (endpoints, databases) = join(self.group.dispatcher.reached_endpoints(), self.agents.reached()).await;
         let own = endpoints.into_iter().chain(databases).chain(self.sweeps.working());
         let own: BTreeSet<String> = own.map(ResourceName::into).collect();
-        let mut voters = self.peers.roster.voters();
-        // A node that is being removed would pass the leadership on at once.
-        voters.retain(|node| self.peers.leaving.lock().get(node).is_none_or(|since| since.elapsed() > LEAVING_TIME));
-        let able = others.into_iter().filter(|(node, reached)| voters.contains(node) && reached.is_superset(&own));
+        let able = others.into_iter().filter(|(node, reached)| self.stays(*node) && reached.is_superset(&own));
         able.map(|(node, reached)| (node, reached.difference(&own).cloned().collect())).collect()
+    }
+}
+
+/// The resources that have no working stream here, and whose participants have tried other nodes.
+#[derive(Default)]
+struct Outages {
+    /// When the first such attempt was seen, and the number of attempts at this node then.
+    since: BTreeMap<String, (Instant, Option<u64>)>,
+    attempts: BTreeMap<NodeId, BTreeMap<String, u64>>,
+}
+
+impl Outages {
+    /// Returns who has tried where since the last update.
+    fn update(&mut self, replies: Vec<(NodeId, Attempts)>, streams: &Streams) -> Vec<(NodeId, String)> {
+        self.end_reached(streams);
+        let (missed, own, mut tried) = (streams.missed(), streams.attempts(), Vec::new());
+        for (node, Attempts { by_resource }) in replies {
+            let Some(before) = self.attempts.insert(node, by_resource) else { continue };
+            for resource in missed.iter().filter(|it| before.get(*it).or(Some(&0)) < self.attempts[&node].get(*it)) {
+                self.since.entry(resource.clone()).or_insert((Instant::now(), own.get(resource).copied()));
+                tried.push((node, resource.clone()));
+            }
+        }
+        tried
+    }
+
+    fn end_reached(&mut self, streams: &Streams) {
+        let (missed, own) = (streams.missed(), streams.attempts());
+        self.since.retain(|resource, (since, attempts)| {
+            missed.contains(resource) && own.get(resource) == attempts.as_ref() && since.elapsed() <= SAME_OUTAGE
+        });
+    }
+
+    fn is_due(&self, resource: &str, at: Instant) -> bool {
+        self.since.get(resource).is_some_and(|(since, _)| at >= *since + REDIRECT_TIME)
     }
 }

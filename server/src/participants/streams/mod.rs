@@ -16,7 +16,11 @@
 mod participant;
 mod registry;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
@@ -139,18 +143,27 @@ impl Streams {
         self.lock().check_attached(resource).map_err(|error| error.to_string())
     }
 
-    pub(crate) fn record_attempt(&self) {
-        self.lock().attempts += 1;
+    pub(crate) fn record_attempt(&self, resources: &[String]) {
+        for resource in resources.iter().take(MAX_RESOURCES) {
+            if let Some(count) = self.lock().attempts.get_mut(resource) {
+                *count += 1;
+            }
+        }
     }
 
-    /// How often participants have tried to attach at this node.
-    pub(crate) fn attempts(&self) -> u64 {
-        self.lock().attempts
+    /// How often participants have tried to attach at this node, by resource.
+    pub(crate) fn attempts(&self) -> BTreeMap<String, u64> {
+        self.lock().attempts.clone()
     }
 
     /// Whether some resource needs a stream, and all streams are quiet or missing.
     pub(crate) fn misses_all(&self) -> bool {
         self.lock().misses_all()
+    }
+
+    /// The resources whose streams are all quiet or missing.
+    pub(crate) fn missed(&self) -> BTreeSet<String> {
+        self.lock().missed()
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -20,7 +20,8 @@ pub(super) type CallResult = Result<reply::Body, NotAnswered>;
 pub(super) struct Registry {
     /// Whether new streams are accepted, which only the leader does.
     pub(super) accepts: bool,
-    pub(super) attempts: u64,
+    /// How often participants have tried to attach, for each declared resource.
+    pub(super) attempts: BTreeMap<String, u64>,
     /// By id. Ids are never used again.
     calls: BTreeMap<u64, Call>,
     /// For each declared resource the calls that no stream has taken yet.
@@ -65,7 +66,7 @@ impl Registry {
     pub(super) fn new() -> Self {
         Self {
             accepts: false,
-            attempts: 0,
+            attempts: BTreeMap::new(),
             calls: BTreeMap::new(),
             waiting: BTreeMap::new(),
             streams: BTreeMap::new(),
@@ -123,7 +124,9 @@ impl Registry {
     pub(super) fn declare(&mut self, resources: BTreeSet<ResourceName>) {
         self.end(|stream| !stream.resources.is_subset(&resources));
         self.waiting.retain(|resource, _| resources.contains(resource));
+        let before = mem::take(&mut self.attempts);
         for resource in resources {
+            self.attempts.insert(resource.to_string(), before.get(resource.as_str()).copied().unwrap_or(0));
             self.waiting.entry(resource).or_default();
         }
     }
@@ -237,6 +240,10 @@ impl Registry {
 
     pub(super) fn misses_all(&self) -> bool {
         !self.waiting.is_empty() && self.streams.values().all(|stream| stream.is_quiet)
+    }
+
+    pub(super) fn missed(&self) -> BTreeSet<String> {
+        self.waiting.keys().filter(|resource| self.are_all_quiet(resource)).map(ToString::to_string).collect()
     }
 
     /// Gives its listings to other streams: a frozen instance would hide the branches that it has prepared.
