@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use rand::RngExt as _;
-use verdict_client::{Branch, LocalBranch};
+use verdict_client::{Branch, LocalBranch, Verdict};
 use verdict_participant::{NotAnswered, Settled, Voted, xa::BranchName};
 use verdict_protocol::{BranchId, Outcome, Reason, Xid};
 
@@ -14,6 +14,7 @@ use super::Worker;
 use crate::{
     addresses::participant_of,
     history::{EventKind, now},
+    plan::Host,
     situations,
     world::HOLD,
     xa_database::Connection,
@@ -34,22 +35,39 @@ impl Worker {
     /// Runs a transaction whose participants may be databases and others.
     pub(super) async fn use_databases(&self) {
         let plan = &self.shared.plan;
+        if self.with_probability(0.03) {
+            return self.freeze_before_commit().await;
+        }
         // As released SDKs do.
         let verdict = if self.with_probability(0.25) { self.verdict.without_holds() } else { self.verdict.clone() };
         let begun = if self.with_probability(0.2) { verdict.begin(Duration::ZERO).await.ok() } else { None };
         let transaction = begun.unwrap_or_else(|| verdict.transaction());
         let xid = self.add_branches_at(transaction, plan.participants + plan.databases).xid();
         self.history().record(self.host, EventKind::Holding { xid, holds: true });
-        self.prepare_and_commit(xid).await;
+        // Holds matter most if they cannot go straight to the leader.
+        let is_cut = self.shared.leader().is_some_and(|node| self.shared.network.is_cut(self.host, Host::Node(node)));
+        let is_slow = self.with_probability(if is_cut { 0.6 } else { 0.08 });
+        self.prepare_and_commit(&self.verdict, xid, is_slow).await;
         self.history().record(self.host, EventKind::Holding { xid, holds: false });
     }
 
-    async fn prepare_and_commit(&self, xid: Xid) {
+    /// The xid promises holds, but none come. The commit races with the abort.
+    async fn freeze_before_commit(&self) {
+        let (plan, frozen) = (&self.shared.plan, self.verdict.without_holds());
+        let transaction = frozen.resume(frozen.transaction().xid().marked());
+        let xid = self.add_branches_at(transaction, plan.participants + plan.databases).xid();
+        for holds in [true, false] {
+            self.history().record(self.host, EventKind::Holding { xid, holds });
+        }
+        self.prepare_and_commit(&frozen, xid, true).await;
+    }
+
+    async fn prepare_and_commit(&self, verdict: &Verdict, xid: Xid, is_slow: bool) {
         // Who resumes the transaction must list the same branches, with their evidence.
         self.shared.registry.withhold(xid);
         let branches = self.shared.registry.branches(xid);
         let sessions = join_all(branches.iter().map(|branch| self.prepare_in_database(xid, branch))).await;
-        let mut transaction = self.verdict.resume(xid);
+        let mut transaction = verdict.resume(xid);
         let mut listed = Vec::new();
         for (branch, session) in branches.into_iter().zip(sessions) {
             let (number, evidence) = (branch.number, session.as_ref().map(|(_, evidence)| evidence.clone()));
@@ -61,7 +79,7 @@ impl Worker {
             }
             listed.push(branch);
         }
-        if self.with_probability(0.08) {
+        if is_slow {
             let (since, pause_ms) = (now(), self.random().random_range(1_000..4_000));
             self.pause(pause_ms).await;
             if xid.is_marked() && now() - since > HOLD {
