@@ -2,10 +2,12 @@
 
 import contextlib
 import json
+import os
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor, wait
 
+from .network import HUB
 from .work import Application, Transfer
 
 DELAY = 3
@@ -15,7 +17,7 @@ TRANSFERS_PER_PROCESS = 3
 
 
 def bench(site, *flags):
-    result = site.command("bench", "--work=votes", "--output=json", *flags)
+    result = site.command("bench", "--work=endpoints", f"--listen={HUB.address}:0", "--output=json", *flags)
     assert result.stdout, f"verdict bench has failed: {result.stderr}"
     return json.loads(result.stdout)
 
@@ -50,13 +52,27 @@ def keep_transferring(site, sdk, until):
     return outcomes
 
 
+def give_nodes_one_core(site):
+    """Otherwise the generator of the load is the first to be overloaded."""
+    first, *others = sorted(os.sched_getaffinity(0))
+    for node in site.nodes:
+        for thread in os.listdir(f"/proc/{node.process.pid}/task"):
+            with contextlib.suppress(ProcessLookupError):
+                os.sched_setaffinity(int(thread), [first])
+    os.sched_setaffinity(0, others or [first])
+    return first
+
+
 def overload(site, sdks, seconds):
     """Prints the outcomes. Returns whether all transfers have committed."""
     site.leader()
+    core = give_nodes_one_core(site)
     capacity = max(bench(site, f"--clients={count}", f"--duration={min(seconds, 10)}s")["rate"] for count in (64, 512))
     offered, until, changes = round(3 * capacity), time.monotonic() + seconds, 0
     with ThreadPoolExecutor(1 + APPLICATIONS_PER_SDK * len(sdks)) as pool:
         load = pool.submit(bench, site, f"--rate={offered}", "--warm-up=1s", f"--duration={seconds}s")
+        # The applications inherit it.
+        os.sched_setaffinity(0, [core])
         workers = [(sdk, pool.submit(keep_transferring, site, sdk, until)) for sdk in sdks * APPLICATIONS_PER_SDK]
         while wait([load], min(30, seconds / 3)).not_done and time.monotonic() < until:
             changes += site.command("cluster", "transfer-leader").returncode == 0
