@@ -72,7 +72,10 @@ pub(super) fn freed(evidence: &Evidence) -> Vec<String> {
         let EventKind::Effect { branch, effect: Effect::Cancelled } = event.kind else { return None };
         let (_, (_, dropped)) = held.get(&branch.xid)?;
         let is_registered = evidence.oracle.transactions.get(&branch.xid)?.branches.contains_key(&branch.number);
-        (!is_registered && event.at > *dropped + FREE_WITHIN)
+        // The simulated agent cannot close a session that it has no evidence of, so its attempt counts.
+        let mut in_time = evidence.events.iter().take_while(|event| event.at <= *dropped + FREE_WITHIN);
+        let is_late = !is_registered && event.at > *dropped + FREE_WITHIN;
+        (is_late && !in_time.any(|event| event.kind == EventKind::SessionConnected { branch }))
             .then(|| format!("{branch} was dropped at {dropped:?}, and rolled back at {:?}", event.at))
     });
     wrong.collect()
