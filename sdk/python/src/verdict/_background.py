@@ -90,7 +90,7 @@ class _Threads:
             with contextlib.suppress(Empty):
                 self.stopping.get(timeout=max(min(due) - time.monotonic(), 0.001))
                 break
-            # A process that was paused is not busy. Nor is an idle server that keeps the GIL, like uWSGI without threads.
+            # A paused process is not busy. Nor is an idle server that keeps the GIL, like uWSGI without threads.
             late = min(time.monotonic() - min(due), time.process_time() - computed_before)
             self.lag += (late - self.lag) / 4
         for _ in range(self._workers):
