@@ -92,7 +92,8 @@ impl Reach {
         let (mut asked_at, mut may_leave_at) = (Instant::now(), Instant::now());
         let (mut outages, mut able) = (Outages::default(), BTreeMap::new());
         loop {
-            sleep(CHECK_EVERY.saturating_sub(asked_at.elapsed())).await;
+            let every = if outages.since.is_empty() { CHECK_EVERY } else { CHECK_EVERY / 2 };
+            sleep(every.saturating_sub(asked_at.elapsed())).await;
             asked_at = Instant::now();
             let may_leave = self.group.leads() && (asked_at >= may_leave_at || self.streams.misses_all());
             if !may_leave || self.streams.missed().is_empty() {
