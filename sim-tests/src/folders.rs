@@ -50,6 +50,10 @@ pub(crate) async fn remove(world: &World, random: &mut StdRng) {
         world.kill(Host::Node(*other), false);
     }
     sleep(draw_pause(random, 1_000)).await;
+    // A restart meanwhile has counted as its repair, so another node may be damaged now.
+    if *world.shared.damaged_node.lock().get_or_insert(node) != node {
+        return down.iter().for_each(|other| world.restart(Host::Node(*other)));
+    }
     world.kill(Host::Node(node), false);
     world.kill(Host::Node(leader), false);
     replace(world, node, Vec::new());
