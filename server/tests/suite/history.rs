@@ -31,6 +31,19 @@ async fn wait_for_history(cluster: &Cluster, node: u64, xids: &[Xid]) -> History
     page(cluster, node).await.unwrap()
 }
 
+/// Commits until the node has one of the transactions. With [`SHORT_LOG`], a moment's lag puts one into a gap.
+async fn commit_into_history(cluster: &Cluster, node: u64) -> (Xid, HistoryPage) {
+    let (client, mut xids, mut found) = (cluster.client(), Vec::new(), None);
+    let has_one = async || {
+        xids.push(commit(client.transaction(), &["wallet"], "count").await.xid);
+        let Ok(page) = page(cluster, node).await else { return false };
+        found = page.transactions.iter().map(|one| one.xid).find(|xid| xids.contains(xid)).zip(Some(page));
+        found.is_some()
+    };
+    cluster.wait_until(&format!("node {node} has a new transaction in its history"), has_one).await;
+    found.unwrap()
+}
+
 /// Commits for this long, and at least until every node has written several snapshots.
 async fn commit_for(verdict: &Verdict, duration: Duration) {
     let begin = Instant::now();
@@ -105,20 +118,17 @@ async fn every_node_lists_the_ended_transactions_that_match_a_filter() {
 async fn a_killed_node_keeps_its_history_and_reports_the_gaps() {
     let mut cluster = Cluster::start_with_config(SHORT_LOG).await;
     let client = cluster.client();
-    let early = commit(client.transaction(), &["seats", "wallet"], "count").await.xid;
     let node = 2;
-    wait_for_history(&cluster, node, &[early]).await;
+    let (early, _) = commit_into_history(&cluster, node).await;
     // sled writes to disk within a second.
     commit_for(&client, Duration::from_secs(2)).await;
     cluster.kill(node);
     // The others drop entries that the killed node needs, so that it gets a snapshot.
     commit_for(&client, Duration::ZERO).await;
     cluster.start_node(node);
-    // A transaction that ends before the snapshot is sent may be in the gap.
-    let has_gap = async || page(&cluster, node).await.is_ok_and(|page| !page.gaps.is_empty());
-    cluster.wait_until("the node has a gap, because the snapshot contains no history", has_gap).await;
-    let late = commit(client.transaction(), &["tickets"], "count").await.xid;
-    let history = wait_for_history(&cluster, node, &[early, late]).await;
+    let (_, history) = commit_into_history(&cluster, node).await;
+    assert!(history.transactions.iter().any(|one| one.xid == early), "{:?}\n{}", history.gaps, cluster.log(node));
+    assert!(!history.gaps.is_empty(), "the snapshot contains no history");
     assert!(history.gaps.iter().all(|(first, _)| *first > LogTime::default()), "{:?}", history.gaps);
     let in_gap = |one: &EndedTransaction| history.gaps.iter().any(|gap| (gap.0..=gap.1).contains(&one.ended_at));
     for other in cluster.nodes.keys() {
@@ -149,7 +159,7 @@ async fn a_node_with_a_damaged_history_starts_a_new_one_and_serves() {
     cluster.start_node(node);
     let after = commit(cluster.client_of(node).transaction(), &["wallet"], "count").await;
     assert_eq!(after.outcome, Outcome::Committed);
-    let page = wait_for_history(&cluster, node, &[after.xid]).await;
+    let (_, page) = commit_into_history(&cluster, node).await;
     assert_eq!(page.gaps.first().map(|(first, _)| *first), Some(LogTime::default()), "the damaged part is a gap");
     assert!(cluster.logs().contains("began a new history"), "{}", cluster.logs());
     assert!(folder.with_extension("damaged").is_dir());
