@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::log_storage::LogStorage;
 use super::options::Options;
 use super::retired;
-use super::types::{LogId, Vote};
+use super::types::{LeaderId, LogId, Vote};
 use super::wire::{self, Hello, HelloReply, MemberView};
 use crate::{LinkError, MessageKind, NodeId, PeerLink, Roster};
 
@@ -39,15 +39,19 @@ pub(crate) struct PeerLogs {
 #[derive(Debug)]
 struct PeerLog {
     up_to: LogId,
+    /// The leader under which it was first known to be durable.
+    under: LeaderId,
     received_at: Instant,
 }
 
 impl PeerLogs {
     /// The highest entry counts, so a late or repeated message changes nothing, nor does one of a former leader.
-    pub(crate) fn record(&self, peer: NodeId, up_to: LogId) {
+    pub(crate) fn record(&self, peer: NodeId, up_to: LogId, under: LeaderId) {
         let mut all = self.durable.lock();
-        let up_to = all.get(&peer).map_or(up_to, |known| known.up_to.max(up_to));
-        all.insert(peer, PeerLog { up_to, received_at: Instant::now() });
+        let known = all.get(&peer).filter(|known| known.up_to >= up_to);
+        // The last message of a deposed leader may report entries of its successor.
+        let (up_to, under) = known.map_or((up_to, under.max(up_to.leader_id)), |known| (known.up_to, known.under));
+        all.insert(peer, PeerLog { up_to, under, received_at: Instant::now() });
     }
 
     pub(crate) fn record_lost(&self, peer: NodeId) {
@@ -67,8 +71,8 @@ impl PeerLogs {
 
     /// How far the peer's log is known to have been durable. Only the peer can tell whether it has lost entries: a
     /// running node sends `Hello` too, and its later acknowledgements may arrive first.
-    fn acknowledged_by(&self, peer: NodeId) -> Option<LogId> {
-        self.durable.lock().get(&peer).map(|known| known.up_to)
+    fn acknowledged_by(&self, peer: NodeId) -> Option<(LogId, LeaderId)> {
+        self.durable.lock().get(&peer).map(|known| (known.up_to, known.under))
     }
 }
 
@@ -80,7 +84,7 @@ pub(crate) fn reply(
     peer_logs: &PeerLogs,
     from: NodeId,
     hello: &Hello,
-) -> Result<HelloReply, String> {
+) -> Result<(HelloReply, Option<LeaderId>), String> {
     let last = store.last();
     // A node with data may have been added while this one lagged.
     if !has_data(hello.last) {
@@ -97,7 +101,8 @@ pub(crate) fn reply(
             format_members(&hello.members)
         ));
     }
-    Ok(HelloReply { vote: store.vote(), last, acknowledged: peer_logs.acknowledged_by(from) })
+    let (acknowledged, under) = peer_logs.acknowledged_by(from).unzip();
+    Ok((HelloReply { vote: store.vote(), last, acknowledged }, under))
 }
 
 fn check_member(options: &Options, roster: &Roster, from: NodeId) -> Result<(), String> {
@@ -123,12 +128,13 @@ pub(crate) fn has_data(last: Option<LogId>) -> bool {
     last.is_some_and(|last| last.index > 0)
 }
 
-/// A [`HelloReply`] with the view that follows it.
+/// A [`HelloReply`] with the parts that follow it.
 #[derive(Debug)]
 pub(crate) struct PeerState {
     pub(crate) vote: Option<Vote>,
     pub(crate) last: Option<LogId>,
     pub(crate) acknowledged: Option<LogId>,
+    pub(crate) acknowledged_under: Option<LeaderId>,
     pub(crate) view: MemberView,
 }
 
@@ -160,9 +166,9 @@ async fn ask_peer(options: &Options, peer: NodeId, hello: &Hello, link: &dyn Pee
     for _ in 0..ATTEMPTS {
         let reply = link.call(peer, MessageKind::Hello, body.clone(), options.election_min).await;
         if !matches!(reply, Err(LinkError::TimedOut)) {
-            let (HelloReply { vote, last, acknowledged }, view) =
+            let (HelloReply { vote, last, acknowledged }, view, acknowledged_under) =
                 wire::decode_hello_reply(&reply?).map_err(unusable)?;
-            return Ok(PeerState { vote, last, acknowledged, view });
+            return Ok(PeerState { vote, last, acknowledged, acknowledged_under, view });
         }
     }
     Err(LinkError::TimedOut)

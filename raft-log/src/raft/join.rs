@@ -243,18 +243,18 @@ pub(crate) async fn wait_until_caught_up(
     }
 }
 
-/// Whether a peer knows that entries were durable here that are missing now. This is also true after a crash between
-/// the removal of uncommitted entries and the append of others, unless this node wrote them as the leader. The node then
-/// copies more than it needs.
+/// Whether a peer knows that entries were durable here that are missing now.
 fn is_older_copy(StartParts { options, store, snapshots, .. }: &StartParts, replies: &Replies) -> bool {
     // A crash may have come after a snapshot was installed, and before the log was purged.
     let last = store.last().max(snapshots.current().and_then(|(meta, _)| meta.last_log_id));
-    // A leader writes its entries before it votes for a successor. A folder with that vote has had them.
-    let is_replaced = |entry: &LogId| {
-        entry.leader_id.node_id == options.node.0 && store.vote().is_some_and(|vote| vote.leader_id > entry.leader_id)
-    };
+    // Entries are written before the vote for a later leader, so a folder with that vote has had them. That leader may have
+    // removed them, and a crash come before it had sent others.
+    let has_successor = |leader| store.vote().is_some_and(|vote| vote.leader_id > leader);
     let newer = replies.iter().find_map(|(peer, reply)| {
-        let acknowledged = reply.as_ref().ok()?.acknowledged.filter(|entry| !is_replaced(entry));
+        let reply = reply.as_ref().ok()?;
+        let as_leader = Some(reply.acknowledged?.leader_id).filter(|leader| leader.node_id == options.node.0);
+        let under = reply.acknowledged_under.or(as_leader);
+        let acknowledged = reply.acknowledged.filter(|_| !under.is_some_and(has_successor));
         (acknowledged > last).then_some((*peer, acknowledged?.index))
     });
     if let Some((peer, acknowledged)) = newer {

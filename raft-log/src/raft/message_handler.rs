@@ -36,7 +36,8 @@ pub(crate) async fn handle<M: StateMachine>(
             let hello = wire::decode(&body).map_err(unreadable)?;
             let reply =
                 hello::reply(&replica.options, &replica.store, &replica.roster, &replica.peer_logs, from, &hello);
-            wire::encode(&(reply.map_err(MessageError::NotNow)?, replica.roster.view(replica.folder.is_proven_copy())))
+            let (reply, acknowledged_under) = reply.map_err(MessageError::NotNow)?;
+            wire::encode(&(reply, replica.roster.view(replica.folder.is_proven_copy()), acknowledged_under))
         }
         (MessageKind::Fetch, None) if matches!(wire::decode(&body), Ok(Fetch::Extent)) => {
             replica.peer_logs.record_lost(from);
@@ -60,7 +61,7 @@ pub(crate) async fn handle<M: StateMachine>(
                 running.follow_unsaved(request.vote.leader_id.term, from);
             }
             if let Some(flushed) = flushed {
-                replica.peer_logs.record(from, flushed);
+                replica.peer_logs.record(from, flushed, request.vote.leader_id);
             }
             wire::encode(&running.raft.append_entries(request).await.map_err(raft_stopped)?)
         }

@@ -150,7 +150,7 @@ impl<M: StateMachine> PeerClient<M> {
                 Ok(OfferReply::Done(vote)) => {
                     // Raft counts it as an acknowledgement, so a folder without it is an older copy.
                     if let Some(up_to) = offer.meta.last_log_id.filter(|_| vote == offer.vote) {
-                        self.shared.peer_logs.record(self.to, up_to);
+                        self.shared.peer_logs.record(self.to, up_to, vote.leader_id);
                     }
                     return Ok(vote);
                 }
@@ -240,7 +240,7 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
             AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
         };
         if let Some(up_to) = up_to {
-            self.shared.peer_logs.record(self.to, up_to);
+            self.shared.peer_logs.record(self.to, up_to, request.vote.leader_id);
         }
         Ok(reply)
     }

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::entry_codec;
-use super::types::{LogId, SnapshotMeta, StoredMembers, TypeConfig, Vote};
+use super::types::{LeaderId, LogId, SnapshotMeta, StoredMembers, TypeConfig, Vote};
 use crate::{Identity, NodeId};
 
 /// The first byte of each body.
@@ -219,9 +219,16 @@ pub(crate) struct MemberView {
     pub(crate) retired: BTreeSet<NodeId>,
 }
 
-pub(crate) fn decode_hello_reply(body: &[u8]) -> Result<(HelloReply, MemberView), WireError> {
+/// The last part is the leader under which [`HelloReply::acknowledged`] was durable. Release 74d4b98 does not send it, and
+/// ignores it.
+pub(crate) fn decode_hello_reply(body: &[u8]) -> Result<(HelloReply, MemberView, Option<LeaderId>), WireError> {
     let (reply, rest) = postcard::take_from_bytes(versioned(body)?)?;
-    Ok((reply, if rest.is_empty() { MemberView::default() } else { postcard::from_bytes(rest)? }))
+    let (view, rest) = take_or_default(rest)?;
+    Ok((reply, view, take_or_default(rest)?.0))
+}
+
+fn take_or_default<T: DeserializeOwned + Default>(rest: &[u8]) -> postcard::Result<(T, &[u8])> {
+    if rest.is_empty() { Ok((T::default(), rest)) } else { postcard::take_from_bytes(rest) }
 }
 
 #[cfg(test)]

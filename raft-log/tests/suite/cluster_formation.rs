@@ -11,7 +11,7 @@ use crate::support::cluster::{Cluster, NODES, NodeDisk};
 use crate::support::{TestMachine, TestNetwork, leader, options, start_replica, status_where};
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
-use verdict_raft_log::files::{RealDisk, Spawn};
+use verdict_raft_log::files::{LogFiles, LogOptions, LogWriter, RealDisk, Spawn, WriterOptions};
 use verdict_raft_log::{NodeId, Options, Replica};
 
 /// Longer than an election and the timeout of a `Hello` message.
@@ -96,11 +96,7 @@ impl OneBehind {
         copy_files(folder(&cluster, down), copy.path());
         cluster.restart(down).await;
         cluster.wait_until_equal().await;
-        let by = Instant::now() + Duration::from_secs(20);
-        while leader(&cluster.replicas).await.status().node != LEADS {
-            assert!(Instant::now() < by, "node {LEADS} does not take over");
-            drop(leader(&cluster.replicas).await.transfer_leadership(Some(LEADS)).await);
-        }
+        make_leader(&cluster, LEADS).await;
         cluster.stop(BEHIND).await;
         for i in 0..5 {
             cluster.write(&cluster.others(BEHIND), &format!("acknowledged {i}")).await;
@@ -148,6 +144,14 @@ impl OneBehind {
     }
 }
 
+async fn make_leader(cluster: &Cluster, node: NodeId) {
+    let by = Instant::now() + Duration::from_secs(20);
+    while leader(&cluster.replicas).await.status().node != node {
+        assert!(Instant::now() < by, "node {node} does not take over");
+        drop(leader(&cluster.replicas).await.transfer_leadership(Some(node)).await);
+    }
+}
+
 fn folder(cluster: &Cluster, node: NodeId) -> &Path {
     match &cluster.stores[cluster.at(node)] {
         NodeDisk::Real(dir) => dir.path(),
@@ -178,6 +182,29 @@ async fn a_node_with_an_older_copy_of_its_files_does_not_vote_before_it_has_ever
         world.check_that_it_does_not_vote().await;
         world.check_that_nothing_is_lost().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_that_crashes_after_a_truncation_is_no_older_copy() {
+    let [former, follower, next] = NODES;
+    let mut cluster = Cluster::on_real_disks(|_| {}).await;
+    make_leader(&cluster, former).await;
+    let kept = cluster.read(&cluster.replicas[0]).await.index;
+    cluster.write(&cluster.replicas, "acknowledged to the former leader").await;
+    cluster.wait_until_equal().await;
+    make_leader(&cluster, next).await;
+    cluster.wait_until_equal().await;
+    cluster.stop(follower).await;
+    cluster.stop(next).await;
+    let disk = Arc::new(RealDisk::open(folder(&cluster, follower)).unwrap());
+    let (files, _) = LogFiles::open(disk, LogOptions { id: follower.0, ..LogOptions::default() }).unwrap();
+    let writer = LogWriter::start(files, Spawn::Thread, WriterOptions::default()).unwrap();
+    writer.truncate_after(Some(kept)).await.unwrap();
+    writer.close().await;
+    drop(writer);
+    cluster.restart(follower).await;
+    cluster.write(&cluster.others(next), "by two nodes").await;
+    cluster.end().await;
 }
 
 /// After a power failure no node remembers what the others acknowledged, and only one disk has the entries.
