@@ -34,6 +34,8 @@ const MAX_LINGERING: usize = 1_024;
 pub(super) struct Holds {
     table: Mutex<Table>,
     channels: Mutex<BTreeMap<String, Channel>>,
+    /// Until when overloaded nodes want no holds.
+    pauses: Mutex<BTreeMap<String, Instant>>,
 }
 
 #[derive(Debug, Default)]
@@ -159,14 +161,23 @@ async fn send_holds(caller: Arc<Caller>) {
         pause = HOLD_EVERY;
         let mut channels = caller.holds.channels.lock();
         caller.state().routes.connect_to_all(&mut channels);
+        let (mut pauses, now) = (caller.holds.pauses.lock(), Instant::now());
+        pauses.retain(|_, end| *end > now);
         // All members get it: a silent leader would swallow it, and the next one would abort the transactions.
-        for channel in channels.values() {
+        for (node, channel) in channels.iter().filter(|(node, _)| !pauses.contains_key(*node)) {
             for xids in xids.chunks(XIDS_PER_CALL) {
-                let (mut client, request) = (HoldsClient::new(channel.clone()), HoldRequest { xids: xids.to_vec() });
-                let request = caller.timed_request(request, CALL_TIMEOUT);
-                drop(tokio::spawn(async move { drop(timeout(CALL_TIMEOUT, client.hold(request)).await) }));
+                drop(tokio::spawn(send_hold(Arc::clone(&caller), node.clone(), channel.clone(), xids.to_vec())));
             }
         }
+    }
+}
+
+async fn send_hold(caller: Arc<Caller>, node: String, channel: Channel, xids: Vec<Bytes>) {
+    let (request, sent_at) = (caller.timed_request(HoldRequest { xids }, CALL_TIMEOUT), Instant::now());
+    if let Ok(Ok(reply)) = timeout(CALL_TIMEOUT, HoldsClient::new(channel).hold(request)).await
+        && let pause_ms @ 1.. = reply.get_ref().pause_ms
+    {
+        caller.holds.pauses.lock().insert(node, sent_at + Duration::from_millis(pause_ms.into()));
     }
 }
 

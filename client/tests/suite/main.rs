@@ -7,5 +7,6 @@ mod context;
 mod driven;
 mod fuzz;
 mod retries;
+mod slow_nodes;
 mod watching;
 mod wire;

@@ -56,6 +56,17 @@ class SlowNodes(unittest.TestCase):
     def connect(self, node, deadline=40, **options):
         return self.enterContext(verdict.Client([node], deadline=deadline, **options))
 
+    def test_holds_pause_only_for_the_node_that_asks(self):
+        few, many = [], []
+        overloaded = self.start_node("Holds", "Hold", lambda hold, _: few.append(hold) or {"pause_ms": 4000})
+        idle = self.start_node("Holds", "Hold", lambda hold, _: many.append(hold))
+        order = self.enterContext(verdict.Client([overloaded, idle])).transaction()
+        xid = order.xid
+        wait_for("a pause", lambda: len(many) > len(few) + 5)
+        few.clear()
+        wait_for("its end", lambda: few)
+        self.assertEqual(few[0].xids, [xid.bytes])
+
     def test_a_call_gets_through_while_newer_ones_are_interrupted(self):
         xid, pool = new_xid(), self.enterContext(ThreadPoolExecutor(2))
         node = self.start_node("Transactions", "Get", slowly({"xid": xid.bytes, "state": "ACTIVE"}))

@@ -13,6 +13,7 @@ const XIDS_PER_CALL = 4096;
 const QUIET_MS = 3000;
 /** The tag and the length of an xid in a HoldRequest. */
 const XID_FIELD = Buffer.from([0x0a, 16]);
+const PAUSE_TAG = 0x08;
 const FRAME_HEADER_BYTES = 5;
 
 export interface Credentials {
@@ -28,11 +29,20 @@ export interface Targets {
 interface Connection {
   session: ClientHttp2Session;
   heardAt: number;
+  /** Until when an overloaded node wants no holds. */
+  pauseEnd: number;
 }
 
 /** Undefined unless the address is `host:port`. */
 export function hostOf(node: string): string | undefined {
   return /^([\w.-]+|\[[\da-f:.]+\]):\d+$/i.exec(node)?.[1]?.replace(/[[\]]/g, "");
+}
+
+/** Reads `pause_ms` of a HoldResponse: a varint, which has seven bits in each byte. */
+function readPause(reply: Buffer): number {
+  if (reply[0] !== PAUSE_TAG) return 0;
+  const last = reply.findIndex((byte, at) => at > 0 && byte < 0x80);
+  return reply.subarray(1, last + 1).reduceRight((sum, byte) => sum * 0x80 + (byte & 0x7f), 0);
 }
 
 export class HoldSender {
@@ -60,8 +70,8 @@ export class HoldSender {
   }
 
   #tick(): void {
-    for (const [node, { session, heardAt }] of this.#connections) {
-      if (!session.closed && !session.destroyed && performance.now() - heardAt < QUIET_MS) continue;
+    for (const [node, { session, heardAt, pauseEnd }] of this.#connections) {
+      if (!session.closed && !session.destroyed && performance.now() - Math.max(heardAt, pauseEnd) < QUIET_MS) continue;
       session.destroy();
       this.#connections.delete(node);
     }
@@ -81,6 +91,8 @@ export class HoldSender {
     const { token } = this.credentials;
     try {
       const connection = this.#connections.get(node) ?? this.#connect(node);
+      const sentAt = performance.now();
+      if (sentAt < connection.pauseEnd) return;
       const call = connection.session.request({
         ":method": "POST", ":path": "/verdict.v1.Holds/Hold", "content-type": "application/grpc", te: "trailers",
         "grpc-timeout": `${CALL_TIMEOUT_MS}m`, ...(token && { authorization: `Bearer ${token}` }),
@@ -89,7 +101,11 @@ export class HoldSender {
         connection.heardAt = performance.now();
         if (members) this.#members = String(members).split(",");
       });
-      call.resume().end(frame);
+      const parts: Buffer[] = [];
+      call.on("data", (part: Buffer) => parts.push(part)).on("end", () => {
+        const pauseMs = readPause(Buffer.concat(parts).subarray(FRAME_HEADER_BYTES));
+        if (pauseMs > 0) connection.pauseEnd = sentAt + pauseMs;
+      }).end(frame);
       setTimeout(() => call.close(constants.NGHTTP2_CANCEL), CALL_TIMEOUT_MS).unref();
     } catch {
       // The other nodes still get theirs.
@@ -105,7 +121,7 @@ export class HoldSender {
     const options = { ...tls, lookup, autoSelectFamily: true };
     const session = connect(`${tls ? "https" : "http"}://${node}`, options).on("error", () => undefined);
     session.unref();
-    const connection = { session, heardAt: performance.now() };
+    const connection = { session, heardAt: performance.now(), pauseEnd: 0 };
     this.#connections.set(node, connection);
     return connection;
   }

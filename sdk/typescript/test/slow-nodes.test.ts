@@ -16,7 +16,7 @@ type Stream = grpc.ServerDuplexStream<object, object>;
 /** Starts a mock node behind a proxy that delays all that it sends, also its replies to pings. */
 async function startNode(t: TestContext, delayMs: number, methods: grpc.UntypedServiceImplementation): Promise<string> {
   const server = new grpc.Server();
-  for (const name of ["Transactions", "Branches"]) server.addService(service(name), methods);
+  for (const name of ["Transactions", "Branches", "Holds"]) server.addService(service(name), methods);
   server.addService(service("Operator"), { clusterStatus: () => undefined });
   const port = await promisify(server.bindAsync.bind(server))("127.0.0.1:0", grpc.ServerCredentials.createInsecure());
   const proxy = createServer((client) => {
@@ -57,6 +57,19 @@ async function attach(t: TestContext, delayMs: number, atLeader: (stream: Stream
 }
 
 describe("slow nodes", { concurrency: true }, () => {
+  test("holds pause only for the node that asks", async (t) => {
+    const counts = { overloaded: 0, idle: 0 };
+    const start = (node: keyof typeof counts, pauseMs: number) => startNode(t, 0, {
+      hold: (_: unknown, reply: grpc.sendUnaryData<object>) => [counts[node] += 1, reply(null, { pauseMs })],
+    });
+    const client = new Client({ nodes: [await start("overloaded", 4000), await start("idle", 0)] });
+    t.after(() => client.close());
+    assert.ok(client.transaction().xid);
+    await waitFor("a pause", () => counts.idle > counts.overloaded + 5);
+    const before = counts.overloaded;
+    await waitFor("its end", () => counts.overloaded > before);
+  });
+
   test("a call gets through", async (t) => {
     const get: grpc.handleUnaryCall<object, object> = ({ request }, reply) => reply(null, { ...request, state: "ACTIVE" });
     const client = connect(t, await startNode(t, SLOW_MS, { get }));

@@ -181,7 +181,7 @@ impl Services {
     #[must_use]
     pub fn holds(&self) -> impl Holds + use<> {
         self.0.group.holds.set_served();
-        holds::Service(Arc::clone(&self.0))
+        holds::Service::new(Arc::clone(&self.0))
     }
 
     /// The cluster version, as far as this node has applied the log.

@@ -12,14 +12,17 @@ use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 use verdict_client::{Caller, Role};
 use verdict_proto::{
-    peer::v1::{self as peer, ForwardReply, Frame, Message, Reached, forward_reply, frame::Body, peer_server::Peer},
+    peer::v1::{
+        self as peer, ForwardReply, ForwardedHold, Frame, Message, Reached, forward_reply, frame::Body,
+        peer_server::Peer,
+    },
     v1::{
         AdvanceRestoreRequest, BeginRequest, ChangeMembersRequest, ChangeSettingsRequest, CheckDatabaseRequest,
         CommitRequest, EnlistRequest, FindSagaRequest, ForgetRequest, GetLimitsRequest, GetRequest, GetRestoreRequest,
-        GetSettingsRequest, HoldRequest, InquireRequest, ListAuditRequest, ListFrozenRequest, ListRequest,
-        ListResourcesRequest, OpenSessionRequest, ReportDoubtRequest, ReportSettledRequest, ResolveRequest,
-        ResolveUnchangedRequest, RetryRequest, RollbackRequest, RunSagaRequest, SagaRequest, SignalRequest,
-        ThawRequest, TransferLeaderRequest, UpgradeRequest, VoteRequest,
+        GetSettingsRequest, InquireRequest, ListAuditRequest, ListFrozenRequest, ListRequest, ListResourcesRequest,
+        OpenSessionRequest, ReportDoubtRequest, ReportSettledRequest, ResolveRequest, ResolveUnchangedRequest,
+        RetryRequest, RollbackRequest, RunSagaRequest, SagaRequest, SignalRequest, ThawRequest, TransferLeaderRequest,
+        UpgradeRequest, VoteRequest,
     },
 };
 use verdict_raft_log::{MessageKind, NodeId};
@@ -180,7 +183,7 @@ impl Peer for Service {
             ReportDoubtRequest::KIND => api.answer_forwarded::<ReportDoubtRequest>(body, caller).await,
             CheckDatabaseRequest::KIND => api.answer_forwarded::<CheckDatabaseRequest>(body, caller).await,
             ThawRequest::KIND => api.answer_forwarded::<ThawRequest>(body, caller).await,
-            HoldRequest::KIND => api.answer_forwarded::<HoldRequest>(body, caller).await,
+            ForwardedHold::KIND => api.answer_forwarded::<ForwardedHold>(body, caller).await,
             REACHED => api.answer_reached(!body.is_empty()).await,
             ATTEMPTS => api.reply_to_node(&Attempts { by_resource: api.streams.attempts() }),
             VERSION => api.reply_to_node(&api.node_version()),

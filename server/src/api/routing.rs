@@ -92,7 +92,7 @@ impl ApiContext {
 
     /// Answers a call, and tries again with the next leader if the leader is lost meanwhile: all calls are idempotent.
     /// So the client waits only for the election, and not for its own next attempt.
-    async fn answer<C: LeaderCall>(&self, call: C, caller: Option<&Caller>) -> Result<C::Reply, ApiError> {
+    pub(super) async fn answer<C: LeaderCall>(&self, call: C, caller: Option<&Caller>) -> Result<C::Reply, ApiError> {
         let give_up_at = Instant::now() + LEADER_TIMEOUT;
         loop {
             let leadership_changed = self.group.leadership_changed.notified();
@@ -106,7 +106,11 @@ impl ApiContext {
         }
     }
 
-    async fn answer_once<C: LeaderCall>(&self, call: C, caller: Option<&Caller>) -> Result<C::Reply, ApiError> {
+    pub(super) async fn answer_once<C: LeaderCall>(
+        &self,
+        call: C,
+        caller: Option<&Caller>,
+    ) -> Result<C::Reply, ApiError> {
         if self.group.leads() {
             return self.serve(call, caller).await;
         }

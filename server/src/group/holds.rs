@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use verdict_protocol::{BranchId, Xid, internal::needs_holds};
 use verdict_raft_log::Replica;
 
-use super::Group;
+use super::{Group, hold_pace::HoldPace};
 
 const DEFAULT_HOLD: Duration = Duration::from_millis(1_500);
 const CHECK_EVERY: Duration = Duration::from_millis(200);
@@ -30,6 +30,9 @@ struct State {
     listening: Option<(Instant, Instant)>,
     /// Only sweeps add transactions, so callers cannot fill it.
     prepared: BTreeMap<Xid, Prepared>,
+    pace: HoldPace,
+    /// The longest of the recent pauses that clients were given, and when the last one ends.
+    pauses: Option<(Duration, Instant)>,
 }
 
 #[derive(Debug)]
@@ -52,6 +55,20 @@ impl Holds {
         self.0.lock().prepared.entry(xid).and_modify(|prepared| prepared.heard_at = now);
     }
 
+    /// The pause for the caller of a hold, if this node gets too many. A follower records it too, because it may be elected.
+    pub(crate) fn take_turn(&self, now: Instant, is_leader_slow: bool) -> Option<Duration> {
+        let pause = self.0.lock().pace.take_turn(now, is_leader_slow)?;
+        self.record_pause(pause, now);
+        Some(pause)
+    }
+
+    /// It counts for all transactions: the client may prepare others meanwhile.
+    pub(crate) fn record_pause(&self, pause: Duration, now: Instant) {
+        let mut state = self.0.lock();
+        let (longest, end) = state.pauses.filter(|(_, end)| now <= *end + state.timeout()).unwrap_or((pause, now));
+        state.pauses = Some((longest.max(pause), end.max(now + pause)));
+    }
+
     pub(super) fn stop_listening(&self) {
         self.0.lock().listening = None;
     }
@@ -64,14 +81,20 @@ impl Holds {
 
     fn time_left(&self, xid: Xid, now: Instant) -> Option<Duration> {
         let mut state = Some(self.0.lock()).filter(|state| state.is_served)?;
-        let (listening_since, timeout) = (state.listening_since(now), state.timeout.unwrap_or(DEFAULT_HOLD));
+        let listening_since = state.listening_since(now);
         let prepared = state.prepared.entry(xid).or_insert(Prepared { heard_at: now, swept_at: now });
         prepared.swept_at = now;
-        Some((prepared.heard_at.max(listening_since) + timeout).saturating_duration_since(now))
+        let heard_at = prepared.heard_at.max(listening_since);
+        let silent_since = state.pauses.map_or(heard_at, |(longest, end)| end.clamp(heard_at, heard_at + longest));
+        Some((silent_since + state.timeout()).saturating_duration_since(now))
     }
 }
 
 impl State {
+    fn timeout(&self) -> Duration {
+        self.timeout.unwrap_or(DEFAULT_HOLD)
+    }
+
     fn listening_since(&self, now: Instant) -> Instant {
         self.listening.filter(|(_, last)| now - *last <= MAX_GAP).map_or(now, |(first, _)| first)
     }
@@ -93,6 +116,7 @@ pub(crate) async fn check_listening(group: Arc<Group>, replica: Replica, heartbe
         } else {
             group.holds.stop_listening();
         }
+        group.holds.0.lock().pace.record_timer(Instant::now(), CHECK_EVERY);
         sleep(CHECK_EVERY).await;
     }
 }
@@ -124,6 +148,13 @@ mod tests {
         holds.stop_listening();
         listen(10_600, 10_600);
         assert_eq!(left(10_600), Some(1_500), "in a new term");
+        holds.record_pause(Duration::from_secs(5), at(10_600));
+        listen(10_600, 16_000);
+        holds.record_pause(Duration::from_secs(1), at(16_000));
+        assert_eq!(left(16_000), Some(1_100), "from the end of the longest pause");
+        listen(16_000, 18_000);
+        holds.record(xid, at(18_000));
+        assert_eq!(left(18_000), Some(1_500), "after all pauses");
         listen(200_000, 200_000);
         assert!(holds.0.lock().prepared.is_empty());
     }

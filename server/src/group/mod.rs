@@ -18,6 +18,7 @@ pub(crate) mod digests;
 mod effects;
 mod event_buffer;
 pub(crate) mod hand_over;
+mod hold_pace;
 pub(crate) mod holds;
 pub(crate) mod init;
 pub(crate) mod joining;

@@ -2,14 +2,16 @@
 
 use std::{future::pending, sync::Arc, time::Duration};
 
+use futures_util::future::join_all;
 use prost::Message as _;
 use tokio::time::{Instant, sleep};
+use tonic::transport::Channel;
 use verdict_client::{LogTime, Outcome, ReasonCode, Transaction, Verdict, Xid, wire::ToWire as _};
 use verdict_participant::{
     mysql::{self, Mysql, mysql_async::prelude::Queryable as _},
     postgres::{self, Postgres},
 };
-use verdict_proto::v1::HoldRequest;
+use verdict_proto::v1::{HoldRequest, holds_client::HoldsClient};
 use verdict_testkit::{
     mariadb::MariaDb,
     postgres::{APP, PostgresServer},
@@ -167,6 +169,22 @@ async fn the_timeout_can_be_raised_and_no_hold_outlasts_the_grace_period() {
 }
 
 #[tokio::test]
+async fn the_leader_waits_for_the_pause_that_an_overloaded_follower_has_given() {
+    let test = Test::start("").await;
+    let gid = test.cluster.postgres_gid(test.cluster.client().without_holds().transaction().xid().marked()).await;
+    let follower = test.cluster.all_but(test.cluster.leader().await)[0];
+    let channel = Channel::from_shared(format!("http://{}", test.cluster.nodes[&follower])).unwrap().connect_lazy();
+    let hold = async |_| HoldsClient::new(channel.clone()).hold(HoldRequest::default()).await;
+    let gives_long_pauses =
+        async || join_all((0..400).map(hold)).await.iter().flatten().any(|reply| reply.get_ref().pause_ms >= 6_000);
+    test.cluster.wait_until("the follower gives a pause of six seconds", gives_long_pauses).await;
+    let began = Instant::now();
+    test.shop.client("shop").await.batch_execute(&format!("BEGIN; PREPARE TRANSACTION '{gid}'")).await.unwrap();
+    test.wait_for_prepared(0).await;
+    assert!(began.elapsed() > Duration::from_secs(4), "{:?}", began.elapsed());
+}
+
+#[tokio::test]
 async fn the_sweep_leaves_a_slow_application_its_time_to_settle() {
     let test = Test::start("[timeouts]\nsettle_grace = '1m'\n").await;
     let mut debit = test.cluster.client().transaction();
@@ -175,8 +193,15 @@ async fn the_sweep_leaves_a_slow_application_its_time_to_settle() {
     let branch = debit.add(name("accounts"), "".into()).unwrap();
     debit.set_vote(branch.number, verdict_client::Voted::PREPARED).unwrap();
     sleep(Duration::from_secs(3)).await;
+    // The decision comes while the sweep's inquiry waits for a majority.
+    let followers = test.cluster.all_but(test.cluster.leader().await);
+    followers.iter().for_each(|node| test.cluster.pause(*node));
     let began = Instant::now();
-    assert_eq!(debit.commit().await.unwrap().outcome, Outcome::Committed);
+    let resume = async {
+        sleep(Duration::from_millis(600)).await;
+        followers.iter().for_each(|node| test.cluster.resume(*node));
+    };
+    assert_eq!(tokio::join!(debit.commit(), resume).0.unwrap().outcome, Outcome::Committed);
     test.wait_for_prepared(0).await;
     assert!(began.elapsed() > Duration::from_millis(1_500));
 }

@@ -40,6 +40,8 @@ class Holds:
         self._held: dict[Hold, int] = {}
         """Each with its process: a forked one must not hold the transactions of its parent."""
         self._next_at = 0.0
+        self._pauses: dict[str, float] = {}
+        """Until when overloaded nodes want no holds."""
         self._has_warned = False
         channels.background.add(self._send_due)
 
@@ -73,6 +75,8 @@ class Holds:
         xids = [hold.xid.bytes for hold in held]
         # All members get it: a silent leader would swallow it, and the next one would abort the transactions.
         for node in self._members():
+            if now < self._pauses.get(node, 0):
+                continue
             for first in range(0, len(xids), _XIDS_PER_CALL):
                 part = xids[first : first + _XIDS_PER_CALL]
                 self._channels.background.submit(functools.partial(self._send, node, part))
@@ -80,12 +84,14 @@ class Holds:
         return self._next_at
 
     def _send(self, node: str, xids: list[bytes]) -> None:
-        channels = self._channels
+        channels, sent_at = self._channels, time.monotonic()
         # OSError: the files for TLS are being replaced. ValueError: the client was closed meanwhile.
         with contextlib.suppress(grpc.RpcError, OSError, ValueError):
             send = channels.stub(channels.get(node, "holds"), "Holds", "Hold")
             request = _api.message("HoldRequest")(xids=xids)
-            send(request, timeout=channels.background.call_timeout(), metadata=channels.metadata)
+            reply = send(request, timeout=channels.background.call_timeout(), metadata=channels.metadata)
+            if reply.pause_ms:
+                self._pauses[node] = sent_at + reply.pause_ms / 1000
 
 
 class Hold:

@@ -2,6 +2,7 @@ package dev.verdict;
 
 import com.google.protobuf.ByteString;
 import dev.verdict.v1.HoldRequest;
+import dev.verdict.v1.HoldResponse;
 import dev.verdict.v1.HoldsGrpc;
 import io.grpc.ClientCall;
 import java.io.IOException;
@@ -36,6 +37,8 @@ final class Holds {
     private final Channels channels;
     private final Router router;
     private final Map<UUID, Held> held = new ConcurrentHashMap<>();
+    /** Until when overloaded nodes want no holds. */
+    private final Map<String, Long> pauses = new ConcurrentHashMap<>();
     private final Thread thread = RunningCalls.makeThread("verdict-holds", this::run);
     private volatile boolean isStarted;
     private volatile boolean isStopped;
@@ -118,17 +121,28 @@ final class Holds {
 
     /** To all members: a silent leader would swallow it, and the next one would abort the transactions. */
     private void send(List<ByteString> xids) {
+        pauses.values().removeIf(endMs -> endMs <= Calls.nowMillis());
+        List<String> nodes = router.known().stream().filter(node -> !pauses.containsKey(node)).toList();
         for (int from = 0; from < xids.size(); from += XIDS_PER_CALL) {
             List<ByteString> part = xids.subList(from, Math.min(from + XIDS_PER_CALL, xids.size()));
             HoldRequest request = HoldRequest.newBuilder().addAllXids(part).build();
-            for (String node : router.known()) {
-                try {
-                    channels.send(node, HoldsGrpc.getHoldMethod(), request, CALL_TIMEOUT_MS,
-                            new ClientCall.Listener<>() { });
-                } catch (IOException e) {
-                    Calls.LOG.log(Level.DEBUG, () -> "could not send holds to " + node, e);
+            nodes.forEach(node -> send(node, request));
+        }
+    }
+
+    private void send(String node, HoldRequest request) {
+        long sentAtMs = Calls.nowMillis();
+        try {
+            channels.send(node, HoldsGrpc.getHoldMethod(), request, CALL_TIMEOUT_MS, new ClientCall.Listener<>() {
+                @Override
+                public void onMessage(HoldResponse reply) {
+                    if (reply.getPauseMs() > 0) {
+                        pauses.put(node, sentAtMs + reply.getPauseMs());
+                    }
                 }
-            }
+            });
+        } catch (IOException e) {
+            Calls.LOG.log(Level.DEBUG, () -> "could not send holds to " + node, e);
         }
     }
 

@@ -31,12 +31,13 @@ import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 
-/** Two mock nodes commit everything, and record holds without a reply. */
+/** Two mock nodes commit everything, and record holds. Only an overloaded one replies to them. */
 class HoldCallsTest {
     private final List<List<UUID>> first = new CopyOnWriteArrayList<>();
     private final List<List<UUID>> second = new CopyOnWriteArrayList<>();
     private final List<Server> nodes = new ArrayList<>();
     private Verdict verdict;
+    private volatile boolean isFirstOverloaded;
 
     private String startNode(List<List<UUID>> holds, ServerCredentials credentials) throws IOException {
         Server node = NettyServerBuilder
@@ -45,6 +46,10 @@ class HoldCallsTest {
                     @Override
                     public void hold(HoldRequest request, StreamObserver<HoldResponse> caller) {
                         holds.add(request.getXidsList().stream().map(Xids::fromBytes).toList());
+                        if (isFirstOverloaded && holds == first) {
+                            caller.onNext(HoldResponse.newBuilder().setPauseMs(4000).build());
+                            caller.onCompleted();
+                        }
                     }
                 })
                 .addService(new TransactionsGrpc.TransactionsImplBase() {
@@ -84,6 +89,17 @@ class HoldCallsTest {
                     Transaction slow = secure.transaction()) {
                 awaitEquals(true, () -> first.contains(List.of(slow.xid())));
             }
+        }
+    }
+
+    @Test
+    void holdsPauseOnlyForTheNodeThatAsks() throws Exception {
+        isFirstOverloaded = true;
+        try (Transaction slow = verdict.transaction()) {
+            slow.xid();
+            awaitEquals(true, () -> second.size() > first.size() + 5);
+            int before = first.size();
+            awaitEquals(true, () -> first.size() > before);
         }
     }
 
