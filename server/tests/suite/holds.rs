@@ -186,7 +186,7 @@ async fn the_leader_waits_for_the_pause_that_an_overloaded_follower_has_given() 
 
 #[tokio::test]
 async fn the_sweep_leaves_a_slow_application_its_time_to_settle() {
-    let test = Test::start("[timeouts]\nsettle_grace = '1m'\n").await;
+    let test = Test::start("[timeouts]\nsettle_grace = '1m'\n[log]\nelection_max = '1s'\n").await;
     let mut debit = test.cluster.client().transaction();
     let prepare = format!("BEGIN; PREPARE TRANSACTION '{}'", test.cluster.postgres_gid(debit.xid()).await);
     test.shop.client("shop").await.batch_execute(&prepare).await.unwrap();
@@ -198,7 +198,7 @@ async fn the_sweep_leaves_a_slow_application_its_time_to_settle() {
     followers.iter().for_each(|node| test.cluster.pause(*node));
     let began = Instant::now();
     let resume = async {
-        sleep(Duration::from_millis(600)).await;
+        sleep(Duration::from_millis(900)).await;
         followers.iter().for_each(|node| test.cluster.resume(*node));
     };
     assert_eq!(tokio::join!(debit.commit(), resume).0.unwrap().outcome, Outcome::Committed);

@@ -26,7 +26,8 @@ async fn prepared_branches_survive_a_server_crash_and_are_settled() {
         let gate = Gate::new(outcome);
         let (mut server, verdict, bank) = start_bank(&gate.node).await;
         let agent = start_agent(&verdict, &bank);
-        let (transaction, session) = paid(&verdict, &bank).await;
+        // The commit waits while the server recovers, which takes MySQL several seconds.
+        let (transaction, session) = paid(&verdict.with_deadline(Duration::from_secs(60)), &bank).await;
         let committing = commit(transaction);
         gate.commit_votes().await;
         server.kill();
