@@ -18,10 +18,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::log_storage::LogStorage;
+use super::network::MAX_DISK_WAIT;
 use super::options::Options;
 use super::retired;
 use super::types::{LeaderId, LogId, Vote};
-use super::wire::{self, Hello, HelloReply, MemberView};
+use super::wire::{self, Hello, HelloDetails, HelloReply, MemberView};
 use crate::{LinkError, MessageKind, NodeId, PeerLink, Roster};
 
 /// How often the message is sent to a peer that does not reply: a single one may be lost.
@@ -84,7 +85,7 @@ pub(crate) fn reply(
     peer_logs: &PeerLogs,
     from: NodeId,
     hello: &Hello,
-) -> Result<(HelloReply, Option<LeaderId>), String> {
+) -> Result<(HelloReply, HelloDetails), String> {
     let last = store.last();
     // A node with data may have been added while this one lagged.
     if !has_data(hello.last) {
@@ -101,8 +102,9 @@ pub(crate) fn reply(
             format_members(&hello.members)
         ));
     }
-    let (acknowledged, under) = peer_logs.acknowledged_by(from).unzip();
-    Ok((HelloReply { vote: store.vote(), last, acknowledged }, under))
+    let (acknowledged, acknowledged_under) = peer_logs.acknowledged_by(from).unzip();
+    let details = HelloDetails { acknowledged_under, disk_hangs: store.writer.disk_wait() > MAX_DISK_WAIT };
+    Ok((HelloReply { vote: store.vote(), last, acknowledged }, details))
 }
 
 fn check_member(options: &Options, roster: &Roster, from: NodeId) -> Result<(), String> {
@@ -134,7 +136,7 @@ pub(crate) struct PeerState {
     pub(crate) vote: Option<Vote>,
     pub(crate) last: Option<LogId>,
     pub(crate) acknowledged: Option<LogId>,
-    pub(crate) acknowledged_under: Option<LeaderId>,
+    pub(crate) details: HelloDetails,
     pub(crate) view: MemberView,
 }
 
@@ -166,9 +168,9 @@ async fn ask_peer(options: &Options, peer: NodeId, hello: &Hello, link: &dyn Pee
     for _ in 0..ATTEMPTS {
         let reply = link.call(peer, MessageKind::Hello, body.clone(), options.election_min).await;
         if !matches!(reply, Err(LinkError::TimedOut)) {
-            let (HelloReply { vote, last, acknowledged }, view, acknowledged_under) =
+            let (HelloReply { vote, last, acknowledged }, view, details) =
                 wire::decode_hello_reply(&reply?).map_err(unusable)?;
-            return Ok(PeerState { vote, last, acknowledged, acknowledged_under, view });
+            return Ok(PeerState { vote, last, acknowledged, details, view });
         }
     }
     Err(LinkError::TimedOut)

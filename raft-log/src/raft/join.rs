@@ -28,7 +28,7 @@
 //!   were written. While a node runs, it remembers how far the logs of its peers were durable: a follower acknowledges
 //!   entries to the leader, and the leader's messages contain how far its own log is flushed. If the other nodes were
 //!   restarted since, they no longer remember, but one of them has the entries. So a node that finds a longer log than
-//!   its own does not vote for candidates with a shorter one until it has caught up or that other node is unreachable
+//!   its own does not vote for candidates with a shorter one until it has caught up or that other node has failed
 //!   ([`JoinOutcome::Behind`]). This keeps the entries. An intact follower that lags may do the same, since the node
 //!   with the longer log can be elected.
 //!
@@ -228,7 +228,7 @@ fn longest_log(replies: &Replies) -> Option<LogId> {
     logs.max()
 }
 
-/// Waits until this node's log has reached `entry`, or no node that has this entry is reachable.
+/// Waits until this node's log has reached `entry`, or all nodes with this entry are unreachable or have a hanging disk.
 pub(crate) async fn wait_until_caught_up(
     options: &Options,
     roster: &Roster,
@@ -236,9 +236,13 @@ pub(crate) async fn wait_until_caught_up(
     link: &dyn PeerLink,
     entry: LogId,
 ) {
-    while store.last() < Some(entry)
-        && longest_log(&hello::ask_peers(options, roster, store.last(), link).await) >= Some(entry)
-    {
+    while store.last() < Some(entry) {
+        let mut replies = hello::ask_peers(options, roster, store.last(), link).await;
+        // Such a node replies, but cannot be elected.
+        replies.retain(|(_, reply)| !reply.as_ref().is_ok_and(|peer| peer.details.disk_hangs));
+        if longest_log(&replies) < Some(entry) {
+            return;
+        }
         tokio::time::sleep(options.heartbeat).await;
     }
 }
@@ -253,7 +257,7 @@ fn is_older_copy(StartParts { options, store, snapshots, .. }: &StartParts, repl
     let newer = replies.iter().find_map(|(peer, reply)| {
         let reply = reply.as_ref().ok()?;
         let as_leader = Some(reply.acknowledged?.leader_id).filter(|leader| leader.node_id == options.node.0);
-        let under = reply.acknowledged_under.or(as_leader);
+        let under = reply.details.acknowledged_under.or(as_leader);
         let acknowledged = reply.acknowledged.filter(|_| !under.is_some_and(has_successor));
         (acknowledged > last).then_some((*peer, acknowledged?.index))
     });

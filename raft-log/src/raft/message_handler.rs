@@ -36,8 +36,8 @@ pub(crate) async fn handle<M: StateMachine>(
             let hello = wire::decode(&body).map_err(unreadable)?;
             let reply =
                 hello::reply(&replica.options, &replica.store, &replica.roster, &replica.peer_logs, from, &hello);
-            let (reply, acknowledged_under) = reply.map_err(MessageError::NotNow)?;
-            wire::encode(&(reply, replica.roster.view(replica.folder.is_proven_copy()), acknowledged_under))
+            let (reply, details) = reply.map_err(MessageError::NotNow)?;
+            wire::encode(&(reply, replica.roster.view(replica.folder.is_proven_copy()), details))
         }
         (MessageKind::Fetch, None) if matches!(wire::decode(&body), Ok(Fetch::Extent)) => {
             replica.peer_logs.record_lost(from);

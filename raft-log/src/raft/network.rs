@@ -36,7 +36,7 @@ use crate::{LinkError, MessageKind, NodeId, PeerLink};
 const MIN_APPEND_TIMEOUT: Duration = Duration::from_millis(150);
 /// A leader whose disk hangs for longer sends no heartbeats, so that the others elect a new one. It cannot hand over if
 /// Raft itself waits for the disk, as right after an election.
-const MAX_DISK_WAIT: Duration = Duration::from_secs(2);
+pub(super) const MAX_DISK_WAIT: Duration = Duration::from_secs(2);
 /// How many copies of an election message are sent at most.
 const MAX_COPIES: u32 = 3;
 /// The timeout of the first message of a snapshot transfer. Each one that is not answered doubles it for all later

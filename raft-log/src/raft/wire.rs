@@ -219,9 +219,16 @@ pub(crate) struct MemberView {
     pub(crate) retired: BTreeSet<NodeId>,
 }
 
-/// The last part is the leader under which [`HelloReply::acknowledged`] was durable. Release 74d4b98 does not send it, and
-/// ignores it.
-pub(crate) fn decode_hello_reply(body: &[u8]) -> Result<(HelloReply, MemberView, Option<LeaderId>), WireError> {
+/// Follows the [`MemberView`]. Release 74d4b98 does not send it, and ignores it.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct HelloDetails {
+    /// The leader under which [`HelloReply::acknowledged`] was durable.
+    pub(crate) acknowledged_under: Option<LeaderId>,
+    /// Of the replying node.
+    pub(crate) disk_hangs: bool,
+}
+
+pub(crate) fn decode_hello_reply(body: &[u8]) -> Result<(HelloReply, MemberView, HelloDetails), WireError> {
     let (reply, rest) = postcard::take_from_bytes(versioned(body)?)?;
     let (view, rest) = take_or_default(rest)?;
     Ok((reply, view, take_or_default(rest)?.0))
