@@ -43,7 +43,7 @@ final class BankProcess implements AutoCloseable {
         if (!manager.equals("verdict")) {
             maven.command().add("-P" + manager);
         }
-        maven.environment().merge("MAVEN_OPTS", String.join(" ", SMALL_JVM), (old, added) -> old + " " + added);
+        maven.environment().putIfAbsent("MAVEN_OPTS", String.join(" ", SMALL_JVM));
         maven.directory(copy.toFile()).redirectErrorStream(true).redirectOutput(output.toFile());
         if (maven.start().waitFor() != 0) {
             throw new IOException("could not build the bank with " + manager + ":\n" + Files.readString(output));
