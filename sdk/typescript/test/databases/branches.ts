@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { beforeEach, describe, test } from "node:test";
-import type { PoolConnection } from "mysql2/promise";
+import type { PoolConnection, ResultSetHeader } from "mysql2/promise";
 import { BranchTable, MysqlResource, Outbox, PostgresResource, type Transaction, Unknown } from "verdict-client";
 import { execute, waitFor } from "../servers.js";
 import { LIMIT, bank, bankUrl, client, column, mysqlPool, postgresPool, shop, shopUrl, stepCall } from "./shared.js";
@@ -40,7 +40,8 @@ describe("branches", LIMIT, () => {
     });
 
     test(`${name}: options that cannot hold are refused`, async () => {
-      const defaults = url === bankUrl ? "SET default_transaction_isolation = serializable" : "SET tx_isolation = @@tx_isolation";
+      const level = process.env.VERDICT_TEST_NEWEST_SERVERS ? "transaction_isolation" : "tx_isolation";
+      const defaults = url === bankUrl ? "SET default_transaction_isolation = serializable" : `SET ${level} = @@${level}`;
       for (const statements of [
         [insert("a"), url === bankUrl ? "BEGIN ISOLATION LEVEL SERIALIZABLE" : "START TRANSACTION READ ONLY"],
         [insert("a"), "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"],
@@ -123,7 +124,8 @@ describe("branches", LIMIT, () => {
   test("a connection whose COMMIT would begin the next transaction returns without one", async () => {
     const pool = mysqlPool(shopUrl, { connectionLimit: 1 });
     await pool.query("SET completion_type = CHAIN");
-    const assertIdle = async () => assert.deepEqual((await pool.query("SELECT @@in_transaction AS open"))[0], [{ open: 0 }]);
+    const IN_TRANSACTION = 1;
+    const assertIdle = async () => assert.equal((await pool.query<ResultSetHeader>("DO 0"))[0].serverStatus & IN_TRANSACTION, 0);
     const resource = await MysqlResource.open(client, "shop", pool);
     await assertIdle();
     await client.atomic((order) => resource.enlist(order, { readOnly: true }));

@@ -35,7 +35,7 @@ for (const [kind, server] of [["postgres", bankUrl], ["mysql", shopUrl], ["sqlit
     before(async () => {
       node = await startNode({ binary: VERDICT, resources: { payments: "stream", approval: "signal" } });
       closing.push(() => node.stop());
-      url = await create("external");
+      url = await create("external_steps");
       database = connect(url);
     });
 
