@@ -1,6 +1,7 @@
 """The failures. Each function causes one, asserts the outcomes, and yields what it has measured."""
 
 import contextlib
+import math
 import random
 import re
 import time
@@ -64,7 +65,8 @@ def kill_at(site, sdk, has_key, where):
         faults = [stack.enter_context(side.book.proxy.losing(transfer.statement(side, step), lost)) for side in sides]
         pause_at_random()
         application.send(do="commit")
-        wait_for("the step is reached", lambda: any(fault.connections for fault in faults), PATIENCE, 0.01)
+        waited = seconds_until(lambda: any(fault.connections for fault in faults), time.monotonic(), pause=0.01)
+        assert waited < math.inf, f"the commit did not reach {where}: {application.receive()}"
         if lost == "reply":
             state = "prepared" if step == "prepare" else 100 + sides[0].amount
             wait_for("the step is done", lambda: transfer.read(sides[0]) == state, PATIENCE, 0.01)

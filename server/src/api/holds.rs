@@ -2,10 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, timeout},
-};
+use tokio::{sync::Semaphore, time::Instant};
 use tonic::{Request, Response, Status};
 use verdict_proto::{
     peer::v1::ForwardedHold,
@@ -17,18 +14,20 @@ use super::{
     call::{Call, Sight},
     context::ApiContext,
     error::ApiError,
+    paused_holds::{PausedHolds, whole_millis},
     routing::LeaderCall,
     wire,
 };
+use crate::group::holds::Holders;
 
 /// If more holds wait for the leader, it is slow or missing.
 const MAX_WAITING: usize = 64;
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Service {
     api: Arc<ApiContext>,
-    waiting: Arc<Semaphore>,
+    waiting: Semaphore,
+    paused: PausedHolds,
 }
 
 #[tonic::async_trait]
@@ -40,25 +39,24 @@ impl Holds for Service {
 
 impl Service {
     pub(super) fn new(api: Arc<ApiContext>) -> Self {
-        Self { api, waiting: Arc::new(Semaphore::new(MAX_WAITING)) }
+        Self { api, waiting: Semaphore::new(MAX_WAITING), paused: PausedHolds::default() }
     }
 
     /// A follower forwards the hold, because the application may not reach the leader.
     async fn answer(&self, request: Request<HoldRequest>) -> Result<HoldResponse, ApiError> {
         let caller = self.api.admit_caller(&Credentials::of(&request), ForwardedHold::METHOD).await?;
         let xids = request.into_inner().xids;
-        xids.iter().try_for_each(|xid| wire::xid(xid).map(drop)).map_err(ApiError::Invalid)?;
-        let waiting = Arc::clone(&self.waiting).try_acquire_owned();
-        let Some(pause) = self.api.group.holds.take_turn(Instant::now(), waiting.is_err()) else {
-            return self.api.answer(ForwardedHold { xids, pause_ms: 0 }, caller.as_ref()).await;
-        };
-        let (api, pause_ms) = (Arc::clone(&self.api), u32::try_from(pause.as_millis()).unwrap_or(u32::MAX));
-        // The client must learn of its pause even if no leader replies.
-        drop(tokio::spawn(async move {
-            let _waiting = waiting;
-            drop(timeout(FORWARD_TIMEOUT, api.answer_once(ForwardedHold { xids, pause_ms }, caller.as_ref())).await);
-        }));
-        Ok(HoldResponse { pause_ms })
+        let held: Vec<_> =
+            xids.iter().map(|xid| wire::xid(xid)).collect::<Result<_, _>>().map_err(ApiError::Invalid)?;
+        let (caller, waiting) = (caller.as_ref(), self.waiting.try_acquire());
+        let holders = Holders::of(caller, &self.api.settings());
+        match self.api.group.holds.take_turn(&holders, Instant::now(), waiting.is_err()) {
+            // The client must learn of its pause even if no leader replies.
+            Some(pause) if self.paused.add(&self.api, caller, &held, pause) => {
+                Ok(HoldResponse { pause_ms: whole_millis(pause) })
+            }
+            _ => self.api.answer(ForwardedHold { xids, pause_ms: 0 }, caller).await,
+        }
     }
 }
 
@@ -70,7 +68,8 @@ impl LeaderCall for ForwardedHold {
     async fn serve(self, api: &Call<'_>) -> Result<HoldResponse, ApiError> {
         let now = Instant::now();
         if self.pause_ms > 0 {
-            api.group.holds.record_pause(Duration::from_millis(self.pause_ms.into()), now);
+            let holders = if api.is_client() { Holders::Clients(api.tenant.clone()) } else { Holders::Unrestricted };
+            api.group.holds.record_pause(holders, Duration::from_millis(self.pause_ms.into()), now);
         }
         for xid in &self.xids {
             let xid = wire::xid(xid).map_err(ApiError::Invalid)?;

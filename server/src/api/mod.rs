@@ -20,6 +20,7 @@ mod members;
 mod multiplexed;
 pub(crate) mod multiplexer;
 mod operator;
+mod paused_holds;
 mod peer;
 mod readiness;
 mod routing;

@@ -1,8 +1,10 @@
 //! Spaces out holds while a node falls behind. A slow cluster makes more clients hold, and their calls would keep it slow.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
+
+use super::holds::Holders;
 
 /// The time between two holds of a client. A shorter pause would change nothing.
 const HOLD_EVERY: Duration = Duration::from_millis(400);
@@ -17,8 +19,8 @@ const BEHIND_FOR: Duration = Duration::from_secs(2);
 pub(super) struct HoldPace {
     timer_due: Option<Instant>,
     behind_at: Option<Instant>,
-    /// When the client that called last may call again.
-    last_turn: Option<Instant>,
+    /// When the client that called last may call again. Tenants have equal shares of the turns.
+    last_turns: BTreeMap<Holders, Instant>,
 }
 
 impl HoldPace {
@@ -35,11 +37,14 @@ impl HoldPace {
     }
 
     /// The pause for the caller of a hold. Each gets another turn, so that they do not come back together.
-    pub(super) fn take_turn(&mut self, now: Instant, is_leader_slow: bool) -> Option<Duration> {
+    pub(super) fn take_turn(&mut self, holders: &Holders, now: Instant, is_leader_slow: bool) -> Option<Duration> {
         self.check_lag(now, is_leader_slow);
         self.behind_at.filter(|at| now <= *at + BEHIND_FOR)?;
-        let turn = (self.last_turn.unwrap_or(now).max(now) + SPACING).min(now + MAX_PAUSE);
-        self.last_turn = Some(turn);
+        self.last_turns.retain(|_, turn| *turn > now);
+        let last_turn = *self.last_turns.entry(holders.clone()).or_insert(now);
+        let shares = u32::try_from(self.last_turns.len()).unwrap_or(u32::MAX);
+        let turn = (last_turn + SPACING * shares).min(now + MAX_PAUSE);
+        self.last_turns.insert(holders.clone(), turn);
         Some(turn - now).filter(|pause| *pause > HOLD_EVERY)
     }
 }
@@ -53,7 +58,10 @@ mod tests {
         let (mut pace, start) = (HoldPace::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
         let burst = |pace: &mut HoldPace, ms, count, is_leader_slow| -> Vec<u128> {
-            (0..count).filter_map(|_| pace.take_turn(at(ms), is_leader_slow)).map(|pause| pause.as_millis()).collect()
+            (0..count)
+                .filter_map(|_| pace.take_turn(&Holders::Unrestricted, at(ms), is_leader_slow))
+                .map(|pause| pause.as_millis())
+                .collect()
         };
         pace.record_timer(at(0), Duration::from_millis(200));
         assert!(burst(&mut pace, 200, 9_000, false).is_empty(), "it keeps up");
@@ -62,5 +70,11 @@ mod tests {
         pace.record_timer(at(4_000), Duration::from_secs(60));
         assert!(burst(&mut pace, 6_001, 9_000, false).is_empty(), "it has caught up");
         assert_eq!(burst(&mut pace, 6_001, 9_000, true).last(), Some(&20_000));
+        let others = (0..52).filter_map(|_| pace.take_turn(&Holders::Clients(None), at(6_001), true));
+        assert_eq!(
+            others.map(|pause| pause.as_millis()).collect::<Vec<_>>(),
+            [408, 416],
+            "they have half of the turns"
+        );
     }
 }

@@ -6,7 +6,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
-use verdict_protocol::{BranchId, Xid, internal::needs_holds};
+use verdict_client::{Caller, Role};
+use verdict_protocol::{BranchId, ResourceName, Settings, TenantName, Xid, internal::needs_holds};
 use verdict_raft_log::Replica;
 
 use super::{Group, hold_pace::HoldPace};
@@ -17,6 +18,27 @@ const CHECK_EVERY: Duration = Duration::from_millis(200);
 const MAX_GAP: Duration = Duration::from_millis(600);
 /// How long a transaction is kept after a sweep has last asked about it.
 const KEEP_FOR: Duration = Duration::from_secs(120);
+
+/// Callers that may hold the same transactions.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Holders {
+    Unrestricted,
+    Clients(Option<TenantName>),
+}
+
+impl Holders {
+    pub(crate) fn of(caller: Option<&Caller>, settings: &Settings) -> Self {
+        let client = caller.filter(|caller| caller.role == Role::Client);
+        client.map_or(Self::Unrestricted, |client| Self::Clients(settings.tenant_of(client).cloned()))
+    }
+
+    fn may_use(&self, resource: &ResourceName, settings: &Settings) -> bool {
+        match self {
+            Self::Unrestricted => true,
+            Self::Clients(tenant) => settings.may_use(tenant.as_ref(), resource),
+        }
+    }
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Holds(Mutex<State>);
@@ -32,7 +54,7 @@ struct State {
     prepared: BTreeMap<Xid, Prepared>,
     pace: HoldPace,
     /// The longest of the recent pauses that clients were given, and when the last one ends.
-    pauses: Option<(Duration, Instant)>,
+    pauses: BTreeMap<Holders, (Duration, Instant)>,
 }
 
 #[derive(Debug)]
@@ -56,17 +78,19 @@ impl Holds {
     }
 
     /// The pause for the caller of a hold, if this node gets too many. A follower records it too, because it may be elected.
-    pub(crate) fn take_turn(&self, now: Instant, is_leader_slow: bool) -> Option<Duration> {
-        let pause = self.0.lock().pace.take_turn(now, is_leader_slow)?;
-        self.record_pause(pause, now);
+    pub(crate) fn take_turn(&self, holders: &Holders, now: Instant, is_leader_slow: bool) -> Option<Duration> {
+        let pause = self.0.lock().pace.take_turn(holders, now, is_leader_slow)?;
+        self.record_pause(holders.clone(), pause, now);
         Some(pause)
     }
 
-    /// It counts for all transactions: the client may prepare others meanwhile.
-    pub(crate) fn record_pause(&self, pause: Duration, now: Instant) {
+    /// It counts for all branches at their resources: the client may prepare others meanwhile.
+    pub(crate) fn record_pause(&self, holders: Holders, pause: Duration, now: Instant) {
         let mut state = self.0.lock();
-        let (longest, end) = state.pauses.filter(|(_, end)| now <= *end + state.timeout()).unwrap_or((pause, now));
-        state.pauses = Some((longest.max(pause), end.max(now + pause)));
+        let timeout = state.timeout();
+        state.pauses.retain(|_, (_, end)| now <= *end + timeout);
+        let (longest, end) = state.pauses.entry(holders).or_insert((pause, now));
+        (*longest, *end) = (pause.max(*longest), (now + pause).max(*end));
     }
 
     pub(super) fn stop_listening(&self) {
@@ -79,13 +103,15 @@ impl Holds {
         state.prepared.retain(|_, prepared| now - prepared.swept_at <= KEEP_FOR);
     }
 
-    fn time_left(&self, xid: Xid, now: Instant) -> Option<Duration> {
+    fn time_left(&self, xid: Xid, may_hold: impl Fn(&Holders) -> bool, now: Instant) -> Option<Duration> {
         let mut state = Some(self.0.lock()).filter(|state| state.is_served)?;
         let listening_since = state.listening_since(now);
         let prepared = state.prepared.entry(xid).or_insert(Prepared { heard_at: now, swept_at: now });
         prepared.swept_at = now;
         let heard_at = prepared.heard_at.max(listening_since);
-        let silent_since = state.pauses.map_or(heard_at, |(longest, end)| end.clamp(heard_at, heard_at + longest));
+        let pauses = state.pauses.iter().filter(|(holders, _)| may_hold(holders));
+        let silent_since =
+            pauses.map(|(_, (longest, end))| (heard_at + *longest).min(*end)).fold(heard_at, Instant::max);
         Some((silent_since + state.timeout()).saturating_duration_since(now))
     }
 }
@@ -102,8 +128,9 @@ impl State {
 
 impl Group {
     /// How long the application of a prepared branch may still be silent. None if silence does not abort its transaction.
-    pub(crate) fn until_abandoned(&self, branch: BranchId) -> Option<Duration> {
-        self.read(|ledger, _| needs_holds(ledger, branch)).then(|| self.holds.time_left(branch.xid, Instant::now()))?
+    pub(crate) fn until_abandoned(&self, resource: &ResourceName, branch: BranchId) -> Option<Duration> {
+        let settings = self.read(|ledger, _| needs_holds(ledger, branch).then(|| Arc::clone(ledger.settings())))?;
+        self.holds.time_left(branch.xid, |holders| holders.may_use(resource, &settings), Instant::now())
     }
 }
 
@@ -132,7 +159,8 @@ mod tests {
         let (holds, start, xid) = (Holds::default(), Instant::now(), Xid::new(LogTime::default(), 0, 1));
         let at = |ms| start + Duration::from_millis(ms);
         let listen = |from, to| (from..=to).step_by(200).for_each(|ms| holds.keep_listening(at(ms)));
-        let left = |ms| holds.time_left(xid, at(ms)).map(|left| left.as_millis());
+        let left =
+            |ms| holds.time_left(xid, |holders| *holders == Holders::Unrestricted, at(ms)).map(|left| left.as_millis());
         holds.record(xid, at(0));
         assert!(holds.0.lock().prepared.is_empty());
         assert_eq!(left(0), None, "the service is missing");
@@ -148,13 +176,19 @@ mod tests {
         holds.stop_listening();
         listen(10_600, 10_600);
         assert_eq!(left(10_600), Some(1_500), "in a new term");
-        holds.record_pause(Duration::from_secs(5), at(10_600));
+        holds.record_pause(Holders::Unrestricted, Duration::from_secs(5), at(10_600));
         listen(10_600, 16_000);
-        holds.record_pause(Duration::from_secs(1), at(16_000));
+        holds.record_pause(Holders::Unrestricted, Duration::from_secs(1), at(16_000));
         assert_eq!(left(16_000), Some(1_100), "from the end of the longest pause");
         listen(16_000, 18_000);
         holds.record(xid, at(18_000));
         assert_eq!(left(18_000), Some(1_500), "after all pauses");
+        holds.record_pause(Holders::Clients(None), Duration::from_secs(20), at(18_000));
+        assert_eq!(left(18_000), Some(1_500), "they may not use the resource");
+        for seconds in [9, 2, 9] {
+            holds.record_pause(Holders::Unrestricted, Duration::from_secs(seconds), at(18_000));
+            assert_eq!(left(18_000), Some(10_500), "a late or repeated pause changes nothing");
+        }
         listen(200_000, 200_000);
         assert!(holds.0.lock().prepared.is_empty());
     }

@@ -56,7 +56,7 @@ impl LocalInquirer {
     pub(super) fn finish_sweep(&self, sweep: &Sweep, every: Duration) -> Duration {
         let prepared: BTreeSet<BranchId> = sweep.held().map(|(branch, _)| branch).collect();
         self.unseen.lock().retain(|branch, _| prepared.contains(branch));
-        let left = prepared.into_iter().filter_map(|branch| self.group.until_abandoned(branch));
+        let left = prepared.into_iter().filter_map(|branch| self.group.until_abandoned(&self.resource, branch));
         left.filter(|left| !left.is_zero()).map(|left| left.max(LEAST_PAUSE)).fold(self.jitter(every), Duration::min)
     }
 
@@ -144,7 +144,7 @@ impl Inquirer for LocalInquirer {
     }
 
     fn is_urgent(&self, branch: BranchId) -> bool {
-        self.group.until_abandoned(branch).is_some_and(|left| left.is_zero())
+        self.group.until_abandoned(&self.resource, branch).is_some_and(|left| left.is_zero())
     }
 
     async fn settle(

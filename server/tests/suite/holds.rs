@@ -60,6 +60,28 @@ impl Test {
             .await;
     }
 
+    /// Sends holds until the node gives a long pause. Returns a time before its end.
+    async fn overload(&self, node: u64, token: &str) -> Instant {
+        let channel = Channel::from_shared(format!("http://{}", self.cluster.nodes[&node])).unwrap().connect_lazy();
+        let hold = async |_| {
+            let (mut request, sent_at) = (tonic::Request::new(HoldRequest::default()), Instant::now());
+            request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
+            let reply = HoldsClient::new(channel.clone()).hold(request).await;
+            sent_at + Duration::from_millis(reply.map_or(0, |reply| reply.get_ref().pause_ms.into()))
+        };
+        for _ in 0..40 {
+            // Makes its timers late.
+            self.cluster.pause(node);
+            sleep(Duration::from_millis(240)).await;
+            self.cluster.resume(node);
+            let end = join_all((0..1_000).map(hold)).await.into_iter().max().unwrap();
+            if end > Instant::now() + Duration::from_secs(8) {
+                return end;
+            }
+        }
+        panic!("node {node} gives no long pause");
+    }
+
     /// Begins a commit that never gets its last vote. Returns when so many branches are prepared.
     async fn stall(&self, transaction: &mut Transaction, count: usize) {
         delay_last_vote(transaction, pending());
@@ -169,19 +191,29 @@ async fn the_timeout_can_be_raised_and_no_hold_outlasts_the_grace_period() {
 }
 
 #[tokio::test]
-async fn the_leader_waits_for_the_pause_that_an_overloaded_follower_has_given() {
+async fn the_pause_that_an_overloaded_follower_has_given_binds_the_next_leader_and_no_other_tenant() {
     let test = Test::start("").await;
-    let gid = test.cluster.postgres_gid(test.cluster.client().without_holds().transaction().xid().marked()).await;
-    let follower = test.cluster.all_but(test.cluster.leader().await)[0];
-    let channel = Channel::from_shared(format!("http://{}", test.cluster.nodes[&follower])).unwrap().connect_lazy();
-    let hold = async |_| HoldsClient::new(channel.clone()).hold(HoldRequest::default()).await;
-    let gives_long_pauses =
-        async || join_all((0..400).map(hold)).await.iter().flatten().any(|reply| reply.get_ref().pause_ms >= 6_000);
-    test.cluster.wait_until("the follower gives a pause of six seconds", gives_long_pauses).await;
-    let began = Instant::now();
-    test.shop.client("shop").await.batch_execute(&format!("BEGIN; PREPARE TRANSACTION '{gid}'")).await.unwrap();
+    let [shop, bank] = test.cluster.create_tenants(["shop", "bank"]);
+    let file = tempfile::Builder::new().suffix(".toml").tempfile().unwrap().into_temp_path();
+    let owner = |(name, resource)| format!("[tenants.{name}]\nclients = ['{name}']\nresources = ['{resource}']\n");
+    std::fs::write(&file, [("shop", "accounts"), ("bank", "ledger")].map(owner).concat()).unwrap();
+    assert!(test.cluster.run(1, &["apply", "--yes", "-f", file.to_str().unwrap()]).status.success());
+    let (of_shop, of_bank) = (test.cluster.client_with(&shop), test.cluster.client_with(&bank));
+    let (mut debit, mut credit) = (of_shop.transaction(), of_bank.transaction());
+    test.debit(&of_shop, &mut debit).await;
+    test.credit(&of_bank, &mut credit).await;
+    let followers = test.cluster.all_but(test.cluster.leader().await);
+    let end = test.overload(followers[0], &shop).await;
+    test.stall(&mut debit, 1).await;
+    test.stall(&mut credit, 2).await;
+    let to = format!("--to={}", followers[1]);
+    let transfer = async || test.cluster.run(1, &["cluster", "transfer-leader", &to]).status.success();
+    test.cluster.wait_until("the other follower leads", transfer).await;
+    drop((debit, credit));
+    test.cluster.wait_until("the bank's branch is rolled back", async || test.bank.prepared().await == 0).await;
+    assert!(Instant::now() < end, "the bank has waited for the shop's pause");
     test.wait_for_prepared(0).await;
-    assert!(began.elapsed() > Duration::from_secs(4), "{:?}", began.elapsed());
+    assert!(Instant::now() > end, "the shop's branch was rolled back in its pause");
 }
 
 #[tokio::test]
