@@ -1,7 +1,6 @@
 """The failures. Each function causes one, asserts the outcomes, and yields what it has measured."""
 
 import contextlib
-import math
 import random
 import re
 import time
@@ -52,7 +51,7 @@ def pause_at_random():
     time.sleep(random.random() / 2)
 
 
-def kill_at(site, sdk, has_key, where):
+def kill_at(site, sdk, has_key, where, attempts=3):
     step, names, lost = where
     with contextlib.ExitStack() as stack:
         options = {"key": str(uuid.uuid4())} if has_key else {}
@@ -65,8 +64,17 @@ def kill_at(site, sdk, has_key, where):
         faults = [stack.enter_context(side.book.proxy.losing(transfer.statement(side, step), lost)) for side in sides]
         pause_at_random()
         application.send(do="commit")
-        waited = seconds_until(lambda: any(fault.connections for fault in faults), time.monotonic(), pause=0.01)
-        assert waited < math.inf, f"the commit did not reach {where}: {application.receive()}"
+
+        def is_reached():
+            return any(fault.connections for fault in faults)
+
+        wait_for("the step is reached", lambda: is_reached() or transfer.is_free(), PATIENCE, 0.01)
+        if not is_reached():
+            # If the application stalls after the decision, the cluster ends its session and commits the branch.
+            expect(application.receive(), COMMITTED)
+            transfer.check_books(True)
+            assert step == "commit" and attempts > 1, f"the application does not reach {where}"
+            return kill_at(site, sdk, has_key, where, attempts - 1)
         if lost == "reply":
             state = "prepared" if step == "prepare" else 100 + sides[0].amount
             wait_for("the step is done", lambda: transfer.read(sides[0]) == state, PATIENCE, 0.01)
