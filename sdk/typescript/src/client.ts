@@ -11,6 +11,7 @@ import { DatabaseCheck } from "./database-check.js";
 import { Hold } from "./holds.js";
 import { checkText, diagnostic } from "./report.js";
 import { SagaHandle, type SagaStatus } from "./saga-handle.js";
+import { SagaMessage } from "./message.js";
 import { Saga, type SagaOptions } from "./saga.js";
 import { Transaction, type TransactionOptions } from "./transaction.js";
 import { Watch, type WatchQuery } from "./watch.js";
@@ -131,6 +132,14 @@ export class Client {
   /** Makes a saga. With a key it runs once: a repeated call gets the outcome of the first one. */
   saga(key = "", options: SagaOptions = {}): Saga {
     return new Saga(this, checkText("the key", String(key ?? "")), options);
+  }
+
+  /**
+   * Makes a message that is sent, once for its key, if a local transaction commits within the time limit. `sender` is the resource
+   * of a branch table in that database.
+   */
+  message(key: string, sender: string, options: Pick<SagaOptions, "timeLimitMs"> = {}): SagaMessage {
+    return new SagaMessage(this, checkText("the key", key), sender, options.timeLimitMs);
   }
 
   /** Finds a saga by the key that it holds, or by its xid. Otherwise throws `Refused` with `UNKNOWN_TRANSACTION` or `EXPIRED`. */

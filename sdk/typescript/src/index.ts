@@ -23,6 +23,7 @@ export type { Effect, EventHandler, InboxCounts, InboxWindow } from "./inbox.js"
 export type { Applied } from "./inbox-order.js";
 export type { Order } from "./inbox-tables.js";
 export type { MysqlPool, MysqlPoolConnection, PostgresPool } from "./lease.js";
+export type { SagaMessage } from "./message.js";
 export { MysqlResource } from "./mysql.js";
 export type { MysqlSession } from "./mysql.js";
 export { Participants } from "./participant.js";

@@ -33,7 +33,7 @@ export interface StepOptions {
 
 type StepKind = "STEP" | "PIVOT" | "RETRIABLE";
 
-const DEFAULT_TIME_LIMIT_MS = 60_000;
+export const DEFAULT_TIME_LIMIT_MS = 60_000;
 
 /** A saga. Add its steps in their order, then run it. Payloads that are not bytes are sent as JSON. */
 export class Saga {
@@ -48,6 +48,7 @@ export class Saga {
     private readonly client: Client,
     private readonly key: string,
     private readonly options: SagaOptions,
+    private readonly senderCommits = false,
   ) {
     if (options.keepAborted && !key) throw new Refused("INVALID", "keepAborted needs a key: it keeps the key of an aborted saga taken");
     this.#xid = sagaXid(options.timeLimitMs ?? 0);
@@ -80,7 +81,8 @@ export class Saga {
     return this.#steps.push({ number: last + 1, resource, payload: jsonBytes(payload), kind, after, retry });
   }
 
-  async #send(replyWhen: string, withinMs: number, isAnswer?: typeof hasOutcome): Promise<TransactionStatus> {
+  /** @internal */
+  async send(replyWhen: string, withinMs: number, isAnswer?: typeof hasOutcome): Promise<TransactionStatus> {
     const sent = this.#xid;
     return this.#submit(replyWhen, withinMs, isAnswer).catch((error: unknown) => {
       if (!(error instanceof Refused && error.code === "SKEWED" && xidBytes(sent)[6] === 0x7f)) throw error;
@@ -93,7 +95,7 @@ export class Saga {
   async #submit(replyWhen: string, withinMs: number, isAnswer?: typeof hasOutcome): Promise<TransactionStatus> {
     const { timeLimitMs = DEFAULT_TIME_LIMIT_MS, undoAtOnce, keepAborted } = this.options;
     const xid = xidBytes(this.#holder ?? this.xid);
-    const saga = { xid, steps: this.#steps, key: this.key, timeLimitMs, undoAtOnce, replyWhen };
+    const saga = { xid, steps: this.#steps, key: this.key, timeLimitMs, undoAtOnce, senderCommits: this.senderCommits, replyWhen };
     const [path, request] = keepAborted ? ["Sagas/Run", { saga, keepAborted }] : ["Transactions/RunSaga", saga];
     const resources = this.#steps.map(({ resource }) => resource as string);
     return this.client.caller.start(this.#work, resources, path, request, withinMs, isAnswer);
@@ -101,7 +103,7 @@ export class Saga {
 
   /** Returns as soon as the cluster has accepted the saga. */
   async start(): Promise<SagaHandle> {
-    const reply = await this.#send("SUBMITTED", 0);
+    const reply = await this.send("SUBMITTED", 0);
     const handle = new SagaHandle(this.client, reply);
     if (reply.state !== "ENDED") this.#holder = handle.xid;
     return handle;
@@ -114,9 +116,9 @@ export class Saga {
    */
   async run(): Promise<Status> {
     const { timeLimitMs = DEFAULT_TIME_LIMIT_MS } = this.options;
-    const reply = await this.#send("END", timeLimitMs, hasOutcome).catch((error: unknown) => {
+    const reply = await this.send("END", timeLimitMs, hasOutcome).catch((error: unknown) => {
       if (!(error instanceof Unknown)) throw error;
-      return this.#send("DECISION", 0, hasOutcome);
+      return this.send("DECISION", 0, hasOutcome);
     });
     const status = readStatus(reply);
     warnIfUnread(status.xid, status.decision!);

@@ -8,4 +8,5 @@ import "./databases/xa.js";
 import "./databases/events.js";
 import "./databases/tables.js";
 import "./databases/sagas.js";
+import "./databases/messages.js";
 import "./databases/readme.js";

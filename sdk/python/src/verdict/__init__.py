@@ -18,6 +18,7 @@ from .context import NoTransaction, TransactionContext
 from .contract import AsyncResourceManager, Branch, Done, ReadOnly, Refusal, ResourceManager, Settled, Stamp
 from .events import Applied, AsyncInbox, AsyncOutbox, Effect, Event, Inbox, InboxCounts, Order, Outbox, Window
 from .external_step import AsyncExternalStep, ExternalStep
+from .message import AsyncMessage, Message
 from .participants import Participants
 from .saga_handle import AsyncSagaHandle, CallDetails, SagaHandle, StepDetails
 from .types import Aborted, Decision, Existing, HeuristicOutcome, Refused, SagaStatus, Status, Tls, UncheckedAbortWarning, Unknown
@@ -33,6 +34,7 @@ __all__ = [
     "AsyncClient",
     "AsyncExternalStep",
     "AsyncInbox",
+    "AsyncMessage",
     "AsyncOutbox",
     "AsyncParticipants",
     "AsyncResourceManager",
@@ -56,6 +58,7 @@ __all__ = [
     "Inbox",
     "InboxCounts",
     "Mark",
+    "Message",
     "NoTransaction",
     "Order",
     "Outbox",

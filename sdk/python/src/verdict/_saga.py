@@ -17,6 +17,8 @@ from .types import Refused, SagaStatus, Status, Unknown, new_xid, saga_xid
 class BaseSaga:
     """Steps that take effect at once, each in a participant, and are undone if the saga is aborted."""
 
+    _sender_commits = False
+
     def __init__(self, calls: Calls, key: str, time_limit: float, keep_aborted: bool = False):
         if keep_aborted and not key:
             raise Refused("INVALID", "keep_aborted needs a key: it keeps the key of an aborted saga taken")
@@ -69,6 +71,7 @@ class BaseSaga:
             steps=self._steps,
             key=self._key,
             time_limit_ms=millis(self._time_limit),
+            sender_commits=self._sender_commits,
             reply_when=_api.value("ReplyWhen", reply_when),
         )
         resources = [step.resource for step in self._steps]

@@ -13,6 +13,7 @@ from . import _transaction as steps
 from ._calls import Calls, Router, Steps, T, run_async
 from ._channels import Channels
 from .context import TransactionContext, _current, _enlisting
+from .message import AsyncMessage
 from .saga_handle import AsyncSagaHandle, find
 from .types import Decision, SagaStatus, Status, Tls
 from .watch import AsyncWatch
@@ -67,6 +68,10 @@ class AsyncClient:
     def saga(self, key: str = "", *, time_limit: float = 0, keep_aborted: bool = False) -> AsyncSaga:
         """Like `Client.saga`."""
         return AsyncSaga(self._calls, key, time_limit, keep_aborted)
+
+    def message(self, key: str, sender: str, *, time_limit: float = 0) -> AsyncMessage:
+        """Like `Client.message`."""
+        return AsyncMessage(self._calls, key, sender, time_limit)
 
     async def find_saga(self, saga: str | uuid.UUID) -> AsyncSagaHandle:
         """Like `Client.find_saga`."""

@@ -12,6 +12,7 @@ from . import _transaction as steps
 from ._calls import Calls, Router, run
 from ._channels import Channels
 from .context import TransactionContext
+from .message import Message
 from .saga_handle import SagaHandle, find
 from .types import Decision, SagaStatus, Status, Tls
 from .watch import Watch
@@ -81,6 +82,13 @@ class Client:
         The key of an aborted saga is free again once all is undone, unless `keep_aborted` is set.
         """
         return Saga(self._calls, key, time_limit, keep_aborted)
+
+    def message(self, key: str, sender: str, *, time_limit: float = 0) -> Message:
+        """Makes a message that is sent, once for its key, if a local transaction commits within the time limit.
+
+        `sender` is the resource of a branch table in that database. The default limit is 60 seconds.
+        """
+        return Message(self._calls, key, sender, time_limit)
 
     def find_saga(self, saga: str | uuid.UUID) -> SagaHandle:
         """Finds a saga by its xid, or the latest with a key. Otherwise raises `Refused` with UNKNOWN_TRANSACTION or EXPIRED."""

@@ -31,11 +31,27 @@ public final class Saga {
     private UUID xid;
     private long timeLimitMs;
     private boolean keepsAborted;
+    private boolean senderCommits;
 
     Saga(Verdict verdict, Calls calls, String key) {
         this.verdict = verdict;
         this.calls = calls;
         this.key = key;
+    }
+
+    /** Makes it the saga of a {@link SagaMessage}. */
+    Saga sentBy(String sender) {
+        senderCommits = true;
+        pivot(sender, Payload.EMPTY);
+        return this;
+    }
+
+    UUID xid() {
+        return xid;
+    }
+
+    long timeLimitMs() {
+        return timeLimitMs == 0 ? DEFAULT_TIME_LIMIT_MS : timeLimitMs;
     }
 
     /** The saga is aborted if its steps are not done within this time. The default is one minute. */
@@ -118,7 +134,7 @@ public final class Saga {
      * the time limit, this returns the outcome before the end. It can be repeated.
      */
     public Result run() {
-        Duration work = Duration.ofMillis(timeLimitMs == 0 ? DEFAULT_TIME_LIMIT_MS : timeLimitMs);
+        Duration work = Duration.ofMillis(timeLimitMs());
         try {
             return send(ReplyWhen.END, work);
         } catch (UnknownOutcomeException e) {
@@ -129,7 +145,7 @@ public final class Saga {
         }
     }
 
-    private Result send(ReplyWhen when, Duration work) {
+    Result send(ReplyWhen when, Duration work) {
         if (xid == null) {
             xid = Xids.nextForSaga(timeLimitMs);
         }
@@ -156,7 +172,7 @@ public final class Saga {
     }
 
     private RunSagaRequest request(ReplyWhen when) {
-        RunSagaRequest.Builder request = RunSagaRequest.newBuilder()
+        RunSagaRequest.Builder request = RunSagaRequest.newBuilder().setSenderCommits(senderCommits)
                 .setXid(Xids.toBytes(xid)).setKey(key).setTimeLimitMs(timeLimitMs).setReplyWhen(when);
         steps.forEach(step -> request.addSteps(step.message.build()));
         return request.build();

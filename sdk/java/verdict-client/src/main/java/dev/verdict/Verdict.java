@@ -92,6 +92,14 @@ public final class Verdict implements AutoCloseable {
         return new Saga(this, calls, requireKey(key));
     }
 
+    /**
+     * Makes a message that is sent, once for its key, if a local transaction commits. {@code sender} is the resource
+     * of a branch table in that database.
+     */
+    public SagaMessage message(String key, String sender) {
+        return new SagaMessage(saga(key).sentBy(sender));
+    }
+
     private static String requireKey(String key) {
         if (key.isEmpty()) {
             String text = "the key is empty, so it would not prevent a second commit";
