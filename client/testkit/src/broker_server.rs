@@ -13,7 +13,7 @@ use std::{
 use tempfile::TempDir;
 use tokio::{net::TcpStream, time::sleep};
 
-use crate::ports::free_port;
+use crate::{database_server::SETPRIV, ports::free_port};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Broker {
@@ -115,7 +115,7 @@ impl BrokerServer {
     async fn start_with(broker: BrokerKind, configure: impl FnOnce(&mut Self)) -> Self {
         let port_mapper = (broker == BrokerKind::RabbitMq).then(|| {
             let port = free_port();
-            let mut command = Command::new(find_program("epmd"));
+            let mut command = server_command(find_program("epmd"));
             command.args(["-address", "127.0.0.1", "-port", &port.to_string()]);
             (command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap(), port)
         });
@@ -198,13 +198,13 @@ impl BrokerServer {
                 command
             }
             BrokerKind::Nats => {
-                let mut command = Command::new(find_program("nats-server"));
+                let mut command = server_command(find_program("nats-server"));
                 command.args(["--addr", "127.0.0.1", "--port", &port, "--jetstream", "--store_dir"]).arg(folder);
                 command.arg("--config").arg(config);
                 command
             }
             BrokerKind::RabbitMq => {
-                let mut command = Command::new("/usr/lib/rabbitmq/bin/rabbitmq-server");
+                let mut command = server_command("/usr/lib/rabbitmq/bin/rabbitmq-server".into());
                 let port_mapper = self.port_mapper.as_ref().map_or(0, |(_, port)| *port);
                 command
                     .env("HOME", folder)
@@ -223,7 +223,7 @@ impl BrokerServer {
                 command
             }
             BrokerKind::Redis => {
-                let mut command = Command::new(find_program("redis-server"));
+                let mut command = server_command(find_program("redis-server"));
                 command.arg(config).args(["--bind", "127.0.0.1", "--dir"]).arg(folder);
                 command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", ""]);
                 command
@@ -232,10 +232,20 @@ impl BrokerServer {
     }
 }
 
+/// Where `setpriv` exists, the server ends with this process, even after SIGKILL.
+fn server_command(program: PathBuf) -> Command {
+    if !Path::new(SETPRIV).exists() {
+        return Command::new(program);
+    }
+    let mut command = Command::new(SETPRIV);
+    command.args(["--pdeathsig", "KILL"]).arg(program);
+    command
+}
+
 fn kafka(class: &str) -> Command {
     let jars = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/servers/kafka");
     assert!(jars.is_dir(), "Kafka is missing: run `.ci/setup servers`");
-    let mut java = Command::new(find_program("java"));
+    let mut java = server_command(find_program("java"));
     java.args(["-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-XX:-UsePerfData"]);
     java.args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp"]).arg(jars.join("*")).arg(class);
     java

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
@@ -217,7 +218,12 @@ impl PostgresServer {
 impl Drop for PostgresServer {
     fn drop(&mut self) {
         if let Some(mut process) = self.process.take() {
-            drop(process.kill());
+            // After SIGKILL its shared memory would stay. A test may have frozen it.
+            for signal in [Signal::QUIT, Signal::CONT] {
+                if matches!(process.try_wait(), Ok(None)) {
+                    let _ = kill_process(Pid::from_child(&process), signal);
+                }
+            }
             drop(process.wait());
         }
     }

@@ -7,6 +7,7 @@ use std::{
     os::unix::process::CommandExt as _,
     path::PathBuf,
     process::{Child, Command, ExitCode, Stdio},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
     time::Duration,
 };
@@ -25,6 +26,8 @@ use crate::{
 };
 
 type Failure = Box<dyn Error>;
+
+static IS_ANNOUNCED: AtomicBool = AtomicBool::new(false);
 
 /// Starts a database or a broker for a test, on a free port of 127.0.0.1, with its files in a new folder of TMPDIR.
 ///
@@ -91,7 +94,10 @@ pub async fn run_test_server() -> ExitCode {
             eprintln!("error: {}", causes.map(ToString::to_string).collect::<Vec<_>>().join(": "));
             return ExitCode::FAILURE;
         }
-        _ = closed => {}
+        _ = closed => if !IS_ANNOUNCED.load(Relaxed) {
+            eprintln!("error: standard input closed before the server was ready: keep it open");
+            return ExitCode::FAILURE;
+        },
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}
         _ = hangup.recv() => {}
@@ -103,6 +109,10 @@ pub async fn run_test_server() -> ExitCode {
 async fn serve(arguments: &Arguments) -> Result<(), Failure> {
     if arguments.system_identifier.is_some() && !matches!(arguments.kind, Kind::Postgres | Kind::NewestPostgres) {
         return Err("--system-identifier is only for PostgreSQL".into());
+    }
+    let is_plain = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+    if let Some(name) = arguments.database.iter().find(|name| !is_plain(name)) {
+        return Err(format!("--database {name:?}: use only letters, digits, _ and -").into());
     }
     match arguments.kind {
         Kind::Postgres | Kind::NewestPostgres => serve_database(Product::Postgres, arguments).await,
@@ -170,6 +180,7 @@ async fn create_files(product: Product, folder: PathBuf, arguments: &Arguments) 
 
 async fn announce(url: &str) -> Result<(), Failure> {
     writeln!(io::stdout(), "{url}")?;
+    IS_ANNOUNCED.store(true, Relaxed);
     std::future::pending().await
 }
 

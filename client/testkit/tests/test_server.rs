@@ -2,9 +2,10 @@
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::{
-    io::{BufRead as _, BufReader},
+    io::{BufRead as _, BufReader, ErrorKind, Read as _},
     net::TcpStream,
     process::{Child, Command, Stdio},
+    time::Duration,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -50,11 +51,31 @@ fn a_broker_ends_at_a_signal() {
 
 #[test]
 fn a_server_that_cannot_start_says_why() {
-    for (arguments, reason) in [("postgres nonsense=1", "\"nonsense\""), ("redis --database a", "only for databases")] {
+    for (arguments, reason) in [
+        ("postgres nonsense=1", "\"nonsense\""),
+        ("redis --database a", "only for databases"),
+        ("postgres --database a?b", "only letters"),
+    ] {
         let (program, url, folder) = start(arguments);
         let output = program.wait_with_output().unwrap();
         assert!(url.is_empty() && !output.status.success());
         assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
         assert_eq!(folder.path().read_dir().unwrap().count(), 0);
     }
+}
+
+#[test]
+fn a_broker_does_not_outlive_a_killed_program() {
+    let (mut program, url, _folder) = start("redis");
+    let mut connection = TcpStream::connect(url.strip_prefix("redis://").unwrap()).unwrap();
+    connection.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    program.kill().unwrap();
+    program.wait().unwrap();
+    assert!(matches!(connection.read(&mut [0]).map_err(|error| error.kind()), Ok(0) | Err(ErrorKind::ConnectionReset)));
+}
+
+#[test]
+fn a_closed_input_is_an_error() {
+    let output = Command::new(env!("CARGO_BIN_EXE_verdict-test-server")).arg("postgres").output().unwrap();
+    assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains("keep it open"), "{output:?}");
 }

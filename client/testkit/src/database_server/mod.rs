@@ -28,6 +28,7 @@ use tokio::time::{sleep, timeout};
 use verdict_connect::ConnectError;
 
 pub(crate) use self::postgres::connect as connect_to_postgres;
+pub(crate) use self::run_as::SETPRIV;
 use self::{install::Programs, run_as::RunAs};
 pub use self::{
     install::{NEWEST_SERVERS, NotInstalled, test_programs},

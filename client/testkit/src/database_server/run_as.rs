@@ -28,7 +28,7 @@ struct User {
 
 /// From util-linux. It changes the user, and has the kernel kill the server when this program is killed. Without it
 /// the server outlives this program.
-const SETPRIV: &str = "/usr/bin/setpriv";
+pub(crate) const SETPRIV: &str = "/usr/bin/setpriv";
 
 impl RunAs {
     /// Neither server runs as root, so a program that root has started runs it as the user that its package has
