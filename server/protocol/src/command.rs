@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::{
-    BranchId, BranchNumber, ClusterId, Conclusion, Fingerprint, Instance, Key, Limit, LogTime, OperatorNote,
-    PlannedStep, Reason, Remark, Resolution, ResourceName, RestoreStage, SagaPlan, Secret, SessionName, SessionRef,
-    Settings, Settlement, StepOutput, TenantName, Thaw, Timeouts, Vote, Xid, formats::codec,
+    BranchId, BranchNumber, ClusterId, ClusterVersion, Conclusion, Fingerprint, Instance, Key, Limit, LogTime,
+    OperatorNote, PlannedStep, Reason, Remark, Resolution, ResourceName, RestoreStage, SagaPlan, Secret, SessionName,
+    SessionRef, Settings, Settlement, StepOutput, TenantName, Thaw, Timeouts, Vote, Xid, formats::codec,
 };
 
 /// A change of the ledger. It takes effect when it is applied, and not before. `formats/codec.rs` gives each its place in
@@ -79,10 +79,53 @@ pub enum Command {
     Remark { xid: Xid, remark: Remark },
 }
 
-impl Command {
+/// What other modules need to know of a command.
+#[derive(Clone, Copy)]
+pub(crate) struct Properties {
+    pub(crate) first_version: ClusterVersion,
     /// Whether it has a place among the answers of its entry.
-    pub(crate) fn has_answer(&self) -> bool {
-        !matches!(self, Self::SetVersion { .. } | Self::Remark { .. })
+    pub(crate) has_answer: bool,
+    /// The transaction that its refusal may report as expired.
+    pub(crate) reports_expiry: Option<Xid>,
+    aborts: Option<Xid>,
+}
+
+impl Command {
+    pub(crate) fn properties(&self) -> Properties {
+        let usual =
+            Properties { first_version: ClusterVersion::V1, has_answer: true, reports_expiry: None, aborts: None };
+        match self {
+            Self::Abort { xid, .. } | Self::Vote { branch: BranchId { xid, .. }, vote: Vote::Refused, .. } => {
+                Properties { reports_expiry: Some(*xid), aborts: Some(*xid), ..usual }
+            }
+            Self::Prepare { xid, .. }
+            | Self::Submit { xid, .. }
+            | Self::PresumeAbort { xid }
+            | Self::Vote { branch: BranchId { xid, .. }, .. } => Properties { reports_expiry: Some(*xid), ..usual },
+            Self::Resolve { seen: Some(_), .. } | Self::AdvanceRestore { .. } | Self::Thaw(_) => {
+                Properties { first_version: ClusterVersion::V5, ..usual }
+            }
+            Self::AbortAbandoned { .. } => Properties { first_version: ClusterVersion::V6, ..usual },
+            Self::SetVersion { .. } => Properties { first_version: ClusterVersion::V5, has_answer: false, ..usual },
+            Self::Remark { .. } => Properties { has_answer: false, ..usual },
+            Self::InitCluster { .. }
+            | Self::Begin { .. }
+            | Self::Enlist { .. }
+            | Self::Settled { .. }
+            | Self::OpenSession { .. }
+            | Self::Conclude { .. }
+            | Self::Resolve { seen: None, .. }
+            | Self::Forget { .. }
+            | Self::RecordClockOffset { .. }
+            | Self::ChangeSettings { .. }
+            | Self::Audit { .. } => usual,
+        }
+    }
+
+    /// The transaction that it may abort while steps have results that are not in the log.
+    #[must_use]
+    pub fn aborted_xid(&self) -> Option<Xid> {
+        self.properties().aborts
     }
 
     /// An upper bound of its size in an entry, in bytes.

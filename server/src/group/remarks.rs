@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use verdict_protocol::{
-    BranchId, BranchNumber, Change, ClusterVersion, Ledger, LogTime, Remark, SagaRecord, StepCall, Vote, Xid,
+    BranchId, BranchNumber, Change, ClusterVersion, Ledger, LogTime, Remark, SagaRecord, StepCall, Xid,
     internal::{Command, Coordinator, Event},
     shorten,
 };
@@ -117,10 +117,10 @@ impl Remarks {
 
     /// If the commands abort a saga, its unrecorded results would be lost with their votes.
     pub(super) fn record_proposal(&mut self, commands: &[Command], coordinator: &Coordinator) {
-        if let [Command::Abort { xid, .. } | Command::Vote { branch: BranchId { xid, .. }, vote: Vote::Refused, .. }] =
-            commands
+        if let [command] = commands
+            && let Some(xid) = command.aborted_xid()
         {
-            unrecorded_results(coordinator, *xid).for_each(|remark| self.push(*xid, remark));
+            unrecorded_results(coordinator, xid).for_each(|remark| self.push(xid, remark));
         }
     }
 }

@@ -41,6 +41,8 @@ impl VersionedEntry {
         let (count, remarks) = (entry.commands.len(), entry.remarks().map(|(xid, it)| (xid, it.clone())).collect());
         let (mut commands, mut set_version, mut operation) = (Vec::with_capacity(count), None, None);
         for command in entry.commands {
+            let needed = command.properties().first_version;
+            assert!(format >= needed, "this command needs cluster version {}", needed.number());
             match place(command) {
                 Place::List(command) => commands.push(command),
                 Place::SetVersion(raise) => set_version = Some(raise),
@@ -49,10 +51,7 @@ impl VersionedEntry {
             }
         }
         // Nodes would skip a part of such an entry.
-        assert!(
-            set_version.is_none() && operation.is_none() || count == 1 && format >= ClusterVersion::V5,
-            "this command needs an entry of its own, and cluster version 5"
-        );
+        assert!(set_version.is_none() && operation.is_none() || count == 1, "this command needs an entry of its own");
         layout::VersionedEntry {
             format,
             entry: layout::Entry { at: entry.at, commands },

@@ -23,7 +23,7 @@ pub fn apply_versioned(ledger: &mut Ledger, index: u64, stored: &VersionedEntry)
         if let Command::SetVersion { note, configured } = command {
             ledger.raise_version(*format, note, configured.clone().unwrap_or_default());
         }
-        answers.extend(command.has_answer().then_some(Err(Refusal::NotInitialized)));
+        answers.extend(command.properties().has_answer.then_some(Err(Refusal::NotInitialized)));
     }
     ledger.end_entry(Applied { answers, ..Applied::default() })
 }

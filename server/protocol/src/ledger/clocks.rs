@@ -94,11 +94,7 @@ impl Ledger {
 
     /// Keeps the xid of a command expired, if its refusal lets a branch roll back or a client give up.
     pub(super) fn record_expiry(&mut self, command: &Command) {
-        if let Command::Prepare { xid, .. }
-        | Command::Submit { xid, .. }
-        | Command::Abort { xid, .. }
-        | Command::PresumeAbort { xid }
-        | Command::Vote { branch: crate::BranchId { xid, .. }, .. } = command
+        if let Some(xid) = &command.properties().reports_expiry
             && self.has_unrecorded_expiry(*xid)
         {
             self.clocks.keep_horizon(self.birth(*xid).plus(1));

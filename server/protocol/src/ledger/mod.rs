@@ -137,7 +137,7 @@ pub fn apply(ledger: &mut Ledger, index: u64, entry: &Entry) -> Applied {
     let mut applied = Applied::default();
     for command in &entry.commands {
         let answer = ledger.apply_command(command, &mut applied.changes);
-        applied.answers.extend(command.has_answer().then_some(answer));
+        applied.answers.extend(command.properties().has_answer.then_some(answer));
     }
     ledger.drop_stray_remarks(entry);
     ledger.end_entry(applied)

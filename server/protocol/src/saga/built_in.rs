@@ -102,10 +102,12 @@ pub(super) fn settlement_without_call(
     ledger: &Ledger,
 ) -> Option<Settlement> {
     let (saga, number) = (open.saga.as_ref()?, step.number);
-    let kind =
-        ResourceKind::of(&open.branches.get(&number)?.resource, ledger.settings()).filter(|it| it.is_built_in())?;
-    if kind.only_waits() || saga.is_by_hand(number) {
-        return Some(Settlement::Done);
+    match ResourceKind::of(&open.branches.get(&number)?.resource, ledger.settings())? {
+        ResourceKind::Web if !saga.is_by_hand(number) => {}
+        ResourceKind::Web | ResourceKind::Signal | ResourceKind::Timer => return Some(Settlement::Done),
+        ResourceKind::Endpoint | ResourceKind::Stream | ResourceKind::Xa { .. } | ResourceKind::Database { .. } => {
+            return None;
+        }
     }
     match (saga.kind(number), outcome) {
         (StepKind::Retriable, Outcome::Committed) => None,

@@ -2,7 +2,7 @@
 
 use verdict_protocol::{
     Change, Instruction, Outcome, ReasonCode, SettledItem, Settlement, State,
-    internal::{Command, Refusal},
+    internal::{Command, Refusal, VersionedEntry},
 };
 
 use crate::support::*;
@@ -230,7 +230,9 @@ fn only_a_transaction_that_waits_for_the_silent_application_is_aborted_as_abando
         let mut log = Log::of_version(version, settings(RULES));
         log.apply_all(before.clone().into_iter().collect());
         let commands = vec![Command::AbortAbandoned { branch: branch(xid, 1) }];
-        let entry = stored(version, Entry { at: log.now, commands });
+        let entry = VersionedEntry::new(version, Entry { at: log.now, commands });
+        let read = std::panic::catch_unwind(|| stored(version, entry.entry.clone())).ok();
+        assert_eq!(read.as_ref(), (version == ClusterVersion::V6).then_some(&entry), "older nodes could not read it");
         for repeat in 1..=2 {
             assert_eq!(apply_versioned(&mut log.ledger, log.index + repeat, &entry).answers, [Ok(())]);
             assert_eq!(log.outcome(xid), outcome, "{version}, {before:?}");

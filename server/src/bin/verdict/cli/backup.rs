@@ -156,9 +156,20 @@ fn describe(command: &Command) -> Option<String> {
         Command::Conclude { branch, conclusion } => format!("{branch} decided {}", conclusion.outcome()),
         Command::Abort { xid, .. } | Command::PresumeAbort { xid } => format!("{xid} was asked to abort"),
         Command::AbortAbandoned { branch } => format!("{} was asked to abort", branch.xid),
-        Command::Resolve { xid, resolution, seen: None, .. } => format!("{xid} was resolved: {resolution:?}"),
+        Command::Resolve { xid, resolution, .. } => format!("{xid} was resolved: {resolution:?}"),
         Command::ChangeSettings { summary, .. } => format!("settings: {summary:?}"),
-        _ => return None,
+        Command::Thaw(thaw) => format!("{} was thawed as {}", thaw.xid, thaw.outcome),
+        Command::InitCluster { .. }
+        | Command::Begin { key: None, .. }
+        | Command::Enlist { .. }
+        | Command::Settled { .. }
+        | Command::OpenSession { .. }
+        | Command::Forget { .. }
+        | Command::RecordClockOffset { .. }
+        | Command::Audit { .. }
+        | Command::AdvanceRestore { .. }
+        | Command::SetVersion { .. }
+        | Command::Remark { .. } => return None,
     })
 }
 
