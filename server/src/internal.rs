@@ -16,7 +16,10 @@ pub use crate::{
     api::multiplexer::{CallMonitor, multiplexer},
     late_doubts::is_recent_late_doubt,
     survivor::read_survivor,
-    web_steps::{FinalStatuses, Target, UndoBody, WebClient, WebRequest, WebRules, check_references},
+    web_steps::{
+        Answers, Body, Encoding, Fields, Meaning, ReplyRule, Shape, Target, Template, WebClient, WebRequest, WebRules,
+        check_references,
+    },
 };
 
 /// How many audit records are [recent late doubts](is_recent_late_doubt).

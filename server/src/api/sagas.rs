@@ -58,7 +58,14 @@ async fn run(api: &Call<'_>, wire: RunSagaRequest, keep_aborted: bool) -> Result
         // Sizes first, because the next checks compare each step with all others.
         internal::check_plan(&plan, api.group.version())?;
         check_built_ins(&plan, &settings).map_err(ApiError::Invalid)?;
-        check_web_payloads(api, &plan, &settings).map_err(ApiError::Invalid)?;
+        // A repeat must get the saga's status, even if the configuration has changed since.
+        let is_repeat = api.group.read(|ledger, _| {
+            let has_holder = plan.key.as_ref().is_some_and(|key| ledger.key_holder(key).is_some());
+            has_holder || ledger.transaction(xid).is_some() || ledger.outcome(xid).is_some()
+        });
+        if !is_repeat {
+            check_web_payloads(api, &plan, &settings).map_err(ApiError::Invalid)?;
+        }
     }
     api.check_postdating(xid)?;
     let key = plan.key.clone();

@@ -11,10 +11,10 @@ use verdict_protocol::StepResult;
 use super::json_index::{JsonIndex, Members, Value};
 
 /// The only key of an object that stands for a value in an earlier result.
-const REFERENCE: &str = "$result";
-const MAX_DEPTH: usize = 64;
+pub(super) const REFERENCE: &str = "$result";
+pub(super) const MAX_DEPTH: usize = 64;
 /// Limits the expanded payload: each reference can insert a whole result.
-const MAX_BODY: usize = 1 << 20;
+pub(super) const MAX_BODY: usize = 1 << 20;
 
 /// Returns the JSON that stands for a step and a path.
 type LookUp<'a> = &'a dyn Fn(u32, &str) -> Result<String, String>;

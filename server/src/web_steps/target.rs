@@ -4,11 +4,10 @@ use std::fmt;
 
 use http::{Method, Uri};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::Value;
 
-use super::references::selector;
+use super::template::{Template, Values};
 
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+pub(super) const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 /// Errors and debug output never show its URL, whose query may have a secret.
 #[derive(Clone)]
@@ -17,8 +16,7 @@ pub struct Target {
     pub is_https: bool,
     pub host: String,
     pub port: u16,
-    /// Texts, each followed by the path of a value in the step's result. The last one has none.
-    parts: Vec<(String, Option<String>)>,
+    pub url: Template,
 }
 
 impl Target {
@@ -28,22 +26,17 @@ impl Target {
     /// A hint for people.
     pub fn parse(text: &str) -> Result<Self, String> {
         let (method, url) = text.trim().split_once(' ').unwrap_or(("POST", text.trim()));
-        let method = [Method::POST, Method::PUT, Method::PATCH, Method::DELETE].into_iter().find(|it| it == method);
-        let method = method.ok_or("write a URL, or POST, PUT, PATCH or DELETE and a URL")?;
-        let (mut parts, mut rest) = (Vec::new(), url.trim_start());
-        while let Some((text, placeholder)) = rest.split_once('{') {
-            let path;
-            (path, rest) = placeholder.split_once('}').ok_or("a placeholder lacks its closing }")?;
-            parts.push((text.to_owned(), Some(path.to_owned())));
-        }
-        parts.push((rest.to_owned(), None));
-        if parts.len() > 1 && parts[0].0.matches('/').count() < 3 {
+        let is_method = method.bytes().all(|byte| byte.is_ascii_uppercase()) && !["CONNECT", "TRACE"].contains(&method);
+        let method =
+            method.parse().ok().filter(|_| is_method).ok_or("write a URL, or a method such as PUT and a URL")?;
+        let url = Template::parse(url.trim_start())?;
+        if url.before_placeholders().is_some_and(|text| text.matches('/').count() < 3) {
             return Err("only the path and the query can have a {placeholder}".to_owned());
         }
-        let sample = parts.iter().map(|(text, _)| text.as_str()).collect::<Vec<_>>().join("x");
+        let sample = url.sample();
         let invalid =
             || "is not a valid URL: write https://host/path, and percent-encode special characters".to_owned();
-        let uri: Uri = sample.parse().ok().filter(|_| !sample.contains(['#', '}'])).ok_or_else(invalid)?;
+        let uri: Uri = sample.parse().ok().filter(|_| !sample.contains(['#', '{', '}'])).ok_or_else(invalid)?;
         let (Some(scheme @ ("http" | "https")), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
             return Err(invalid());
         };
@@ -58,29 +51,15 @@ impl Target {
         } else {
             80
         };
-        Ok(Self { method, is_https, host: authority.host().trim_matches(['[', ']']).to_owned(), port, parts })
-    }
-
-    #[must_use]
-    pub fn has_placeholders(&self) -> bool {
-        self.parts.len() > 1
+        Ok(Self { method, is_https, host: authority.host().trim_matches(['[', ']']).to_owned(), port, url })
     }
 
     /// A value stays within its segment or parameter, whatever it contains.
-    pub(super) fn uri(&self, result: &[u8]) -> Result<Uri, String> {
-        let (mut url, select) = (String::new(), selector(result));
-        for (text, path) in &self.parts {
-            url.push_str(text);
-            let Some(path) = path else { continue };
-            let json = select(path).unwrap_or_default();
-            let value = match serde_json::from_str(&json) {
-                Ok(Value::String(text)) if !["", ".", ".."].contains(&text.as_str()) => text,
-                Ok(Value::Number(_)) => json,
-                _ => return Err(format!("the step's result has no usable text or number at {{{path}}}")),
-            };
-            url.extend(utf8_percent_encode(&value, RESERVED));
-        }
-        url.parse().map_err(|error| format!("the step's result gives an invalid URL: {error}"))
+    pub(super) fn uri(&self, values: Values<'_>) -> Result<Uri, String> {
+        let encode = |text: String| {
+            (!["", ".", ".."].contains(&text.as_str())).then(|| utf8_percent_encode(&text, RESERVED).to_string())
+        };
+        self.url.fill(values, encode)?.parse().map_err(|error| format!("its values give an invalid URL: {error}"))
     }
 }
 
@@ -98,7 +77,7 @@ mod tests {
     use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
     use serde_json::json;
 
-    use super::*;
+    use super::{super::references::selector, *};
 
     #[test]
     fn a_target_is_a_url_with_an_optional_method() {
@@ -112,7 +91,8 @@ mod tests {
         for text in [
             "",
             "/charges",
-            "GET http://a/",
+            "get http://a/",
+            "CONNECT http://a/",
             "ftp://a/",
             "http://a:99999/",
             "http://user:secret@a/",
@@ -129,15 +109,16 @@ mod tests {
     #[test]
     fn a_result_cannot_change_the_rest_of_the_url() {
         let (target, mut random) = (Target::parse("http://a/b/{id}/c").unwrap(), StdRng::seed_from_u64(1));
+        let fill = |result: &[u8]| target.uri(&|placeholder| selector(result)(&placeholder.path));
         for _ in 0..500 {
             let id: String = (0..3).map(|_| b"/?#%.@ \n\\{a"[random.random_range(0..11)] as char).collect();
-            let uri = target.uri(json!({"id": id}).to_string().as_bytes()).unwrap();
+            let uri = fill(json!({"id": id}).to_string().as_bytes()).unwrap();
             let segments: Vec<_> = uri.path().split('/').map(|it| percent_decode_str(it).decode_utf8_lossy()).collect();
             assert_eq!(segments, ["", "b", &id, "c"]);
         }
-        assert_eq!(target.uri(br#"{"id": 123456789012345678901}"#).unwrap().path(), "/b/123456789012345678901/c");
+        assert_eq!(fill(br#"{"id": 123456789012345678901}"#).unwrap().path(), "/b/123456789012345678901/c");
         for result in ["", "{}", r#"{"id": ".."}"#, r#"{"id": ""}"#, r#"{"id": null}"#, r#"{"id": [1]}"#] {
-            assert!(target.uri(result.as_bytes()).is_err(), "{result}");
+            assert!(fill(result.as_bytes()).is_err(), "{result}");
         }
     }
 }

@@ -12,7 +12,7 @@ use verdict_participant::NotAnswered;
 use verdict_protocol::{Backup, DecodedSnapshot, Ledger, OperatorNote, RestorePlan, Secret, StepResult};
 use verdict_server::{
     WebReply, WebStep,
-    internal::{self, FinalStatuses, Target, UndoBody, WebClient, WebRequest, WebRules, check_references},
+    internal::{self, Answers, Shape, Target, WebClient, WebRequest, WebRules, check_references},
 };
 
 use crate::support::{Cluster, commit, http, name, repetitions};
@@ -79,10 +79,10 @@ impl WebClient for Echo {
 const RESULT: &str = r#"{"id": "../@other/?admin=1#", "items": [1.50, {"a": "b"}]}"#;
 
 fn web_step(undo: Option<Target>, payload: &[u8]) -> (WebRules, WebStep) {
-    let (action, none) = (Target::parse("http://a/").unwrap(), || FinalStatuses::new(Vec::new()).unwrap());
+    let shape = |target| Shape::new(target, Answers::default()).into();
     let branch = BranchId { xid: Xid::new(LogTime::default(), 0, 1), number: 2 };
     let results = vec![StepResult { number: 1, resource: name("pay"), value: RESULT.into() }];
-    let rules = WebRules { action, undo, undo_body: UndoBody::Payload, refuse: none(), undone: none() };
+    let rules = WebRules { action: shape(Target::parse("http://a/").unwrap()), undo: undo.map(shape) };
     (rules, internal::web_step(branch, Bytes::copy_from_slice(payload), results))
 }
 
@@ -104,7 +104,7 @@ fn references_give_json_or_a_refusal() {
 
 #[test]
 fn placeholders_never_change_the_host() {
-    fuzz(&["DELETE https://a.example:81/b/{id}?c={items/0}", "http://[::1]/{items/1/a}"], 5_000, |text| {
+    fuzz(&["DELETE https://a.example:81/b/{id}?c={items/0}", "http://[::1]/{$result/1/id}/{$key}"], 5_000, |text| {
         let Ok(target) = Target::parse(&String::from_utf8_lossy(text)) else { return false };
         let (rules, step) = web_step(Some(target), b"");
         rules.undo(&Echo, &step, RESULT.as_bytes()).now_or_never().unwrap().is_ok()

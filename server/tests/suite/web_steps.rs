@@ -22,21 +22,21 @@ use verdict_testkit::database_server::new_certificates;
 use crate::support::{Answer, Cluster, WebService, free_addresses, http, name, stderr};
 
 /// Returns the reply when the saga has an outcome.
-fn run(cluster: &Cluster, steps: &Value) -> Value {
+pub(crate) fn run(cluster: &Cluster, steps: &Value) -> Value {
     http(&cluster.http[&1], "POST /v1/sagas", &[], &json!({"steps": steps, "wait": "20s"}).to_string()).ok()
 }
 
-fn start(cluster: &Cluster, resources: &[&str]) -> Xid {
+pub(crate) fn start(cluster: &Cluster, resources: &[&str]) -> Xid {
     let steps: Vec<_> = resources.iter().map(|resource| json!({"resource": resource, "payload": {}})).collect();
     let body = json!({"steps": steps, "wait": "0s"}).to_string();
     xid(&http(&cluster.http[&1], "POST /v1/sagas", &[], &body).ok())
 }
 
-fn xid(saga: &Value) -> Xid {
+pub(crate) fn xid(saga: &Value) -> Xid {
     Xid::parse(saga["xid"].as_str().unwrap()).unwrap()
 }
 
-async fn wait_for_error(cluster: &Cluster, xid: Xid, text: &str) {
+pub(crate) async fn wait_for_error(cluster: &Cluster, xid: Xid, text: &str) {
     cluster
         .wait_for_status(xid, text, |status| status.branches.iter().any(|step| step.last_error.contains(text)))
         .await;

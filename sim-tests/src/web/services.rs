@@ -20,7 +20,7 @@ use verdict_protocol::{BranchId, Conclusion, Reason, ResourceName, StepOutput, X
 use verdict_raft_log::{NodeId, PeerLink};
 use verdict_server::{
     Participants, Transport, WebReply, WebService, WebStep,
-    internal::{FinalStatuses, Target, UndoBody, WebClient, WebRequest, WebRules},
+    internal::{Answers, Body, Meaning, Shape, Target, WebClient, WebRequest, WebRules},
 };
 
 use super::plan::{Kind, SagaPlan};
@@ -31,14 +31,10 @@ pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(4);
 
 static RULES: LazyLock<WebRules> = LazyLock::new(|| {
     let target = |url| Target::parse(url).expect("the URL is valid");
-    let statuses = |listed| FinalStatuses::new(listed).expect("they can be final");
-    WebRules {
-        action: target("http://pay/charges"),
-        undo: Some(target("http://pay/refunds")),
-        undo_body: UndoBody::Result,
-        refuse: statuses(WebRules::DEFAULT_REFUSE.into()),
-        undone: statuses(Vec::new()),
-    }
+    let answers = Answers::default().otherwise(WebRules::DEFAULT_REFUSE.into(), Meaning::Refused);
+    let action = Shape::new(target("http://pay/charges"), answers.expect("they can be final"));
+    let undo = Shape { body: Body::Result, ..Shape::new(target("http://pay/refunds"), Answers::default()) };
+    WebRules { action: action.into(), undo: Some(undo.into()) }
 });
 
 fn result_of(step: BranchId) -> String {

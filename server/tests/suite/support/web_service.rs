@@ -30,6 +30,7 @@ impl Seen {
 pub(crate) enum Answer {
     With(u16, &'static str),
     RetryAfter(u16, &'static str),
+    Gzip(Vec<u8>),
     /// Only when the test gives another answer.
     Later,
 }
@@ -51,12 +52,13 @@ impl WebService {
             record.lock().push(Seen { line: format!("{method} {uri}"), headers, body, at: Instant::now() });
             let segment = uri.path().split('/').nth(1).unwrap();
             let answers = told.wait_for(|answers| !matches!(answers.get(segment), Some(Answer::Later))).await;
-            let (status, pause, body) = match answers.ok().and_then(|answers| answers.get(segment).cloned()) {
-                Some(Answer::With(status, body)) => (status, None, body),
-                Some(Answer::RetryAfter(status, pause)) => (status, Some([("retry-after", pause)]), ""),
-                _ => (200, None, "{}"),
+            let (status, header, body) = match answers.ok().and_then(|answers| answers.get(segment).cloned()) {
+                Some(Answer::With(status, body)) => (status, None, body.into()),
+                Some(Answer::RetryAfter(status, pause)) => (status, Some([("retry-after", pause)]), Vec::new()),
+                Some(Answer::Gzip(body)) => (200, Some([("content-encoding", "gzip")]), body),
+                _ => (200, None, "{}".into()),
             };
-            (StatusCode::from_u16(status).unwrap(), pause, body)
+            (StatusCode::from_u16(status).unwrap(), header, body)
         };
         let listener = TcpListener::bind(&address).await.unwrap();
         let serving = tokio::spawn(async { axum::serve(listener, Router::new().fallback(handle)).await.unwrap() });

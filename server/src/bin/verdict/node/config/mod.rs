@@ -5,6 +5,7 @@ mod databases;
 mod sources;
 mod values;
 mod web;
+mod web_request;
 
 use std::{
     collections::BTreeMap,

@@ -8,24 +8,24 @@ use std::{
     time::Duration,
 };
 
-use axum::http::{HeaderName, Method, header};
+use axum::http::{HeaderName, header};
 use serde::Deserialize;
 use verdict_connect::{
     Secret,
     tls::{Tls, Verify},
 };
-use verdict_server::{
-    address::is_loopback,
-    internal::{FinalStatuses, Target, UndoBody, WebRules},
-};
+use verdict_server::internal::{Body, Encoding, ReplyRule, Shape, WebRules};
 
-use super::values::Time;
+use super::{
+    values::Time,
+    web_request::{BodyKind, RequestKeys},
+};
 use crate::node::web_services::{Endpoint, EndpointOptions};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The key, and what is wrong with it.
-type Problem = (&'static str, String);
+pub(super) type Problem = (String, String);
 
 /// The keys of one service. It has no debug output, because URLs and headers may have secrets.
 #[derive(Default, Deserialize)]
@@ -33,7 +33,15 @@ type Problem = (&'static str, String);
 pub(super) struct Web {
     action: Option<String>,
     undo: Option<String>,
-    undo_body: Option<UndoBody>,
+    action_body: Option<BodyKind>,
+    undo_body: Option<BodyKind>,
+    action_fields: Option<toml::Table>,
+    undo_fields: Option<toml::Table>,
+    encoding: Encoding,
+    action_headers: BTreeMap<String, String>,
+    undo_headers: BTreeMap<String, String>,
+    action_replies: Vec<ReplyRule>,
+    undo_replies: Vec<ReplyRule>,
     refuse: Option<Vec<u16>>,
     undone: Vec<u16>,
     key_header: Option<String>,
@@ -48,24 +56,18 @@ pub(super) struct Web {
 impl Web {
     /// Relative paths start at `folder`.
     pub(super) fn open(self, folder: &Path, insecure: bool) -> Result<Endpoint, Problem> {
-        let (action, undo) = self.read_targets(insecure)?;
-        let uses_tls = action.is_https || undo.as_ref().is_some_and(|undo| undo.is_https);
+        let key_header = self.key_header.as_deref().unwrap_or("idempotency-key");
+        let key_header = parse_header(key_header).map_err(|problem| ("key_header".to_owned(), problem))?;
+        let headers = self.read_headers(&key_header, folder).map_err(|(key, problem)| (key.to_owned(), problem))?;
+        let taken: Vec<_> = headers.iter().map(|(name, _)| name).chain([&key_header]).cloned().collect();
+        let rules = self.read_rules(insecure, &taken)?;
+        let uses_tls = rules.undo.iter().chain([&rules.action]).any(|shape| shape.target.is_https);
         let files = [("ca", &self.ca), ("cert", &self.cert), ("key", &self.key)];
         if let Some((key, _)) = files.into_iter().find(|(_, file)| file.is_some() && !uses_tls) {
-            return Err((key, "has no effect without https".to_owned()));
+            return Err((key.to_owned(), "has no effect without https".to_owned()));
         }
         let [ca, certificate, key] = files.map(|(_, file)| file.as_ref().map(|file| folder.join(file)));
         let tls_key = if ca.is_some() { "ca" } else { "cert" };
-        let key_header = self.key_header.as_deref().unwrap_or("idempotency-key");
-        let key_header = parse_header(key_header).map_err(|problem| ("key_header", problem))?;
-        let headers = self.read_headers(&key_header, folder)?;
-        let rules = WebRules {
-            action,
-            undo,
-            undo_body: self.undo_body.unwrap_or_default(),
-            refuse: check_statuses("refuse", self.refuse.unwrap_or_else(|| WebRules::DEFAULT_REFUSE.into()))?,
-            undone: check_statuses("undone", self.undone)?,
-        };
         let options = EndpointOptions {
             rules,
             key_header,
@@ -73,39 +75,41 @@ impl Web {
             timeout: self.timeout.map_or(DEFAULT_TIMEOUT, Duration::from),
             tls: Tls { verify: if uses_tls { Verify::Full } else { Verify::Nothing }, ca, certificate, key },
         };
-        Endpoint::new(options).map_err(|error| (tls_key, error.to_string()))
+        Endpoint::new(options).map_err(|error| (tls_key.to_owned(), error.to_string()))
     }
 
-    fn read_targets(&self, insecure: bool) -> Result<(Target, Option<Target>), Problem> {
-        let read = |key: &'static str, text: &Option<String>, hint: &str| {
-            let text = text.as_deref().ok_or_else(|| (key, format!("is missing: write {hint}")))?;
-            let target = Target::parse(text).map_err(|problem| (key, problem))?;
-            if target.is_https || insecure || is_loopback(&target.host) {
-                return Ok(target);
-            }
-            let host = target.host;
-            Err((key, format!("traffic to {host} would not be encrypted: write https://, or set insecure = true")))
+    fn read_rules(&self, insecure: bool, taken: &[HeaderName]) -> Result<WebRules, Problem> {
+        let action = RequestKeys {
+            is_undo: false,
+            url: self.action.clone(),
+            body: self.action_body,
+            fields: self.action_fields.clone(),
+            headers: self.action_headers.clone(),
+            replies: self.action_replies.clone(),
+            statuses: self.refuse.clone().unwrap_or_else(|| WebRules::DEFAULT_REFUSE.into()),
         };
-        let action = read("action", &self.action, "the URL that does the step")?;
-        if action.has_placeholders() || action.method == Method::DELETE {
-            return Err((
-                "action",
-                "sends the payload as its body: it cannot have a {placeholder} or use DELETE".to_owned(),
-            ));
-        }
-        let undo = match self.undo.as_deref() {
-            Some("none") => None,
-            _ => {
-                Some(read("undo", &self.undo, "the URL that undoes the step, or \"none\" if there is nothing to undo")?)
-            }
+        let undo = RequestKeys {
+            is_undo: true,
+            url: self.undo.clone(),
+            body: self.undo_body,
+            fields: self.undo_fields.clone(),
+            headers: self.undo_headers.clone(),
+            replies: self.undo_replies.clone(),
+            statuses: self.undone.clone(),
         };
-        if self.undo_body.is_some() && undo.as_ref().is_none_or(|undo| undo.method == Method::DELETE) {
-            return Err(("undo_body", "has no effect: this undo has no body".to_owned()));
+        let (action, undo) = (action.read(insecure, taken)?, undo.read_optional(insecure, taken)?);
+        if self.encoding == Encoding::Form && undo.iter().chain([&action]).all(|it| matches!(it.body, Body::None)) {
+            return Err(("encoding".to_owned(), "has no effect: no request has a body".to_owned()));
         }
-        Ok((action, undo))
+        let encoded = |shape| Shape { encoding: self.encoding, ..shape }.into();
+        Ok(WebRules { action: encoded(action), undo: undo.map(encoded) })
     }
 
-    fn read_headers(&self, key_header: &HeaderName, folder: &Path) -> Result<Vec<(HeaderName, Secret)>, Problem> {
+    fn read_headers(
+        &self,
+        key_header: &HeaderName,
+        folder: &Path,
+    ) -> Result<Vec<(HeaderName, Secret)>, (&'static str, String)> {
         let texts = self.headers.iter().map(|(name, text)| ("headers", name, Secret::Text(text.clone())));
         let files =
             self.header_files.iter().map(|(name, file)| ("header_files", name, Secret::File(folder.join(file))));
@@ -122,14 +126,10 @@ impl Web {
     }
 }
 
-fn parse_header(name: &str) -> Result<HeaderName, String> {
+pub(super) fn parse_header(name: &str) -> Result<HeaderName, String> {
     let own = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING, header::ACCEPT_ENCODING];
     let parsed = HeaderName::try_from(name).ok().filter(|name| !own.contains(name));
     parsed.ok_or_else(|| format!("{name:?} is invalid, or is a header that Verdict sets"))
-}
-
-fn check_statuses(key: &'static str, statuses: Vec<u16>) -> Result<FinalStatuses, Problem> {
-    FinalStatuses::new(statuses).map_err(|problem| (key, problem))
 }
 
 #[cfg(test)]
@@ -141,8 +141,9 @@ mod tests {
     #[test]
     fn a_key_that_cannot_work_is_refused_by_name() {
         const BOTH: &str = "action = 'http://localhost/a'\nundo = 'DELETE http://localhost/a/{id}'\n";
+        const GET: &str = "action = 'GET http://localhost/{$payload/id}'\nundo = 'none'\n";
         let open = |text: &str| toml::from_str::<Web>(text).unwrap().open(Path::new("/nowhere"), false).map(drop);
-        assert_eq!(open(BOTH), Ok(()));
+        assert_eq!([BOTH, GET].map(open), [Ok(()), Ok(())]);
         for (text, key) in [
             ("undo = 'none'".to_owned(), "action"),
             ("action = 'http://localhost/a'".to_owned(), "undo"),
@@ -150,14 +151,27 @@ mod tests {
             ("action = 'http://localhost/{id}'\nundo = 'none'".to_owned(), "action"),
             ("action = 'https://localhost/'\nundo = 'none'\nca = 'missing.pem'".to_owned(), "ca"),
             (format!("{BOTH}ca = 'ca.pem'"), "ca"),
-            (format!("{BOTH}undo_body = 'result'"), "undo_body"),
+            (format!("{GET}undo_body = 'result'"), "undo_body"),
+            (format!("{GET}action_fields = {{}}"), "action_fields"),
+            (format!("{GET}encoding = 'form'"), "encoding"),
+            (format!("{BOTH}action_body = 'result'"), "action_body"),
+            (format!("{BOTH}action_fields.a = ['{{id}}']"), "action_fields"),
+            (format!("{BOTH}undo_fields.a = '{{$result/id}}'"), "undo_fields"),
+            (format!("{BOTH}undo_fields.a = nan"), "undo_fields"),
+            (format!("{BOTH}undo_fields.a = 1\nundo_body = 'none'"), "undo_fields"),
+            (format!("{BOTH}undo_headers.Host = '{{id}}'"), "undo_headers"),
+            (format!("{BOTH}action_headers.Idempotency-Key = 'a'"), "action_headers"),
+            (format!("{BOTH}undo_replies = [{{ status = [400], means = 'refused' }}]"), "undo_replies"),
+            (format!("{BOTH}action_replies = [{{ status = [500], means = 'refused' }}]"), "action_replies"),
+            (format!("{BOTH}action_replies = [{{ status = [200], at = 'a', means = 'done' }}]"), "action_replies"),
+            (format!("{BOTH}action_replies = [{0}, {0}]", "{ status = [200], means = 'done' }"), "action_replies"),
             (format!("{BOTH}refuse = [500]"), "refuse"),
             (format!("{BOTH}undone = [429]"), "undone"),
             (format!("{BOTH}headers = {{ Idempotency-Key = 'a' }}"), "headers"),
             (format!("{BOTH}headers = {{ a = \"b\\nc: d\" }}"), "headers"),
             (format!("{BOTH}header_files = {{ Authorization = 'missing' }}"), "header_files"),
         ] {
-            assert_eq!(open(&text).map_err(|(key, _)| key), Err(key), "{text}");
+            assert_eq!(open(&text).map_err(|(key, _)| key), Err(key.to_owned()), "{text}");
         }
     }
 }

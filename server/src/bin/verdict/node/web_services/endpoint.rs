@@ -25,6 +25,8 @@ use verdict_server::{
     internal::{Target, WebClient, WebRequest, WebRules},
 };
 
+use super::decoding::decode;
+
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Below the five seconds after which Node.js and Apache close an idle connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -59,6 +61,10 @@ impl Endpoint {
         Ok(Self { options, client, pauses: RetryAfter::default() })
     }
 
+    pub(super) fn rules(&self) -> &WebRules {
+        &self.options.rules
+    }
+
     pub(super) async fn act(&self, step: &WebStep) -> Result<WebReply, NotAnswered> {
         self.options.rules.act(self, step).await
     }
@@ -69,16 +75,25 @@ impl Endpoint {
 
     /// Only opens a connection, because any request might have an effect.
     pub(super) async fn probe(&self) -> Result<(), NotAnswered> {
-        let Target { host, port, .. } = &self.options.rules.action;
+        let Target { host, port, .. } = &self.options.rules.action.target;
         let connected = TcpStream::connect((host.as_str(), *port)).await;
         connected.map(drop).map_err(|error| NotAnswered::unavailable(format!("cannot connect to {host}: {error}")))
     }
 
     /// Reads the files each time, so that a secret can change without SIGHUP.
-    fn add_headers(&self, request: &mut Request<Full<Bytes>>, key: &str) -> Result<(), String> {
-        let has_body = request.method() != Method::DELETE;
+    fn add_headers(
+        &self,
+        request: &mut Request<Full<Bytes>>,
+        key: &str,
+        content_type: Option<&'static str>,
+    ) -> Result<(), String> {
+        // Some servers demand a length, and hyper leaves out 0.
+        let needs_length =
+            request.body().is_end_stream() && ![Method::GET, Method::HEAD, Method::DELETE].contains(request.method());
         let headers = request.headers_mut();
-        headers.extend(has_body.then_some((header::CONTENT_TYPE, HeaderValue::from_static("application/json"))));
+        headers.extend(needs_length.then_some((header::CONTENT_LENGTH, HeaderValue::from(0))));
+        headers.extend(content_type.map(|name| (header::CONTENT_TYPE, HeaderValue::from_static(name))));
+        headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         headers.insert(header::ACCEPT, HeaderValue::from_static("application/json, */*;q=0.8"));
         headers.insert(header::USER_AGENT, HeaderValue::from_static(concat!("verdict/", env!("CARGO_PKG_VERSION"))));
         headers.insert(&self.options.key_header, HeaderValue::from_str(key).map_err(|error| error.to_string())?);
@@ -111,23 +126,28 @@ impl WebClient for Endpoint {
 
     /// Returns no body if it exceeds `MAX_REPLY`.
     async fn send(&self, request: WebRequest<'_>) -> Result<(StatusCode, Option<Bytes>), NotAnswered> {
-        let WebRequest { name, target, uri, key, body, answers } = request;
+        let WebRequest { name, target, uri, key, headers, content_type, body, answers } = request;
         let what = |problem: &str| format!("the {name} at {} port {} {problem}", target.host, target.port);
         let failed = |problem: &str, source| NotAnswered::Unavailable { what: what(problem), source: Some(source) };
         self.pauses.check(&key)?;
         let mut request = Request::new(Full::from(body));
         (*request.method_mut(), *request.uri_mut()) = (target.method.clone(), uri);
-        self.add_headers(&mut request, &key).map_err(|problem| failed("cannot be sent", problem.into()))?;
+        self.add_headers(&mut request, &key, content_type)
+            .map_err(|problem| failed("cannot be sent", problem.into()))?;
+        request.headers_mut().extend(headers);
         let exchange = async {
             let reply = self.client.request(request).await.map_err(|error| failed("did not answer", error.into()))?;
             let status = reply.status();
-            if !answers.contains(status) {
+            if answers.may_be_pending(status) {
                 self.pauses.record(&key, status, reply.headers());
+            }
+            if !answers.may_be_final(status) {
                 let excerpt = excerpt(reply).await;
                 return Err(ErrorReply::wrap(what(&format!("answered with status {}{excerpt}", status.as_u16())), ""));
             }
-            match Limited::new(reply.into_body(), MAX_REPLY).collect().await {
-                Ok(body) => Ok((status, Some(body.to_bytes()))),
+            let (head, body) = reply.into_parts();
+            match Limited::new(body, MAX_REPLY).collect().await {
+                Ok(body) => Ok((status, decode(&head.headers, body.to_bytes(), MAX_REPLY))),
                 Err(error) if error.is::<LengthLimitError>() => Ok((status, None)),
                 Err(error) => Err(failed("broke off its answer", error)),
             }
@@ -150,6 +170,6 @@ async fn excerpt(reply: Response<impl HttpBody<Data = Bytes> + Unpin>) -> String
 
 impl fmt::Debug for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "web service at {}", self.options.rules.action.host)
+        write!(f, "web service at {}", self.options.rules.action.target.host)
     }
 }

@@ -1,5 +1,6 @@
 //! Calls the HTTP services in `[web]` of the configuration.
 
+mod decoding;
 mod endpoint;
 
 use std::{
@@ -74,7 +75,8 @@ impl Configured {
 #[tonic::async_trait]
 impl WebService for Configured {
     fn check(&self, payload: &Bytes, earlier: &BTreeSet<u32>) -> Result<(), String> {
-        check_references(payload, earlier)
+        check_references(payload, earlier)?;
+        self.endpoint().map_or(Ok(()), |endpoint| endpoint.rules().check(payload, earlier))
     }
 
     async fn act(&self, step: &WebStep) -> Result<WebReply, NotAnswered> {
