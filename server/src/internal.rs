@@ -34,6 +34,12 @@ pub fn disk_wait(services: &crate::Services) -> std::time::Duration {
     services.disk_wait()
 }
 
+/// Returns a function that takes the time for which a client's connection has waited to be read.
+pub fn read_delay_recorder(services: &crate::Services) -> impl Fn(std::time::Duration) + Send + Sync + use<> {
+    let services = services.clone();
+    move |delay| services.record_read_delay(delay)
+}
+
 /// Limits the open requests to web services and to participants that use JSON over HTTP. Further ones wait.
 pub fn set_max_http_requests(services: &crate::Services, limit: usize) {
     services.set_max_http_requests(limit);

@@ -124,6 +124,10 @@ impl Services {
         self.0.group.read(|_, coordinator| coordinator.stats())
     }
 
+    pub(crate) fn record_read_delay(&self, delay: std::time::Duration) {
+        self.0.group.holds.record_read_delay(delay, tokio::time::Instant::now());
+    }
+
     pub(crate) fn set_max_http_requests(&self, limit: usize) {
         self.0.group.dispatcher.directory.set_max_requests(limit);
     }

@@ -11,7 +11,7 @@ const HOLD_EVERY: Duration = Duration::from_millis(400);
 /// The time between two holds of all clients together.
 const SPACING: Duration = Duration::from_millis(4);
 const MAX_PAUSE: Duration = Duration::from_secs(20);
-/// A node is behind if a timer is later than this.
+/// A node is behind if a timer or a read is later than this.
 const MAX_LAG: Duration = Duration::from_millis(30);
 const BEHIND_FOR: Duration = Duration::from_secs(2);
 
@@ -28,6 +28,12 @@ impl HoldPace {
     pub(super) fn record_timer(&mut self, now: Instant, every: Duration) {
         self.check_lag(now, false);
         self.timer_due = Some(now + every);
+    }
+
+    pub(super) fn record_delay(&mut self, delay: Duration, now: Instant) {
+        if delay > MAX_LAG {
+            self.behind_at = Some(now);
+        }
     }
 
     fn check_lag(&mut self, now: Instant, is_leader_slow: bool) {

@@ -93,6 +93,14 @@ impl Holds {
         (*longest, *end) = (pause.max(*longest), (now + pause).max(*end));
     }
 
+    /// A client's connection has waited this long to be read. Holds may be as late.
+    pub(crate) fn record_read_delay(&self, delay: Duration, now: Instant) {
+        self.0.lock().pace.record_delay(delay, now);
+        if delay > MAX_GAP {
+            self.stop_listening();
+        }
+    }
+
     pub(super) fn stop_listening(&self) {
         self.0.lock().listening = None;
     }
@@ -188,6 +196,11 @@ mod tests {
         for seconds in [9, 2, 9] {
             holds.record_pause(Holders::Unrestricted, Duration::from_secs(seconds), at(18_000));
             assert_eq!(left(18_000), Some(10_500), "a late or repeated pause changes nothing");
+        }
+        listen(18_000, 30_000);
+        for (delay, expected) in [(600, 0), (601, 1_500)] {
+            holds.record_read_delay(Duration::from_millis(delay), at(30_000));
+            assert_eq!(left(30_000), Some(expected), "a hold may wait to be read");
         }
         listen(200_000, 200_000);
         assert!(holds.0.lock().prepared.is_empty());

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, mem, path::PathBuf, pin::pin, process::ExitCode, sync::Arc, time::Duration};
 
 use clap::Args;
+use futures_util::TryStreamExt as _;
 use thiserror::Error;
 use tokio::{
     net::TcpListener,
@@ -11,6 +12,7 @@ use tokio::{
 };
 use tonic_health::{ServingStatus, server::HealthReporter};
 use tonic_reflection::server::Builder as Reflection;
+use tower::util::MapRequestLayer;
 use verdict_client::{Connector, tls::Tls};
 use verdict_proto::{
     peer::v1::peer_server::PeerServer,
@@ -43,6 +45,7 @@ use crate::{
         connections,
         listener::{self, ListenError},
         shutdown::{StopSignals, exit_with_parent, survive_file_size_limit},
+        turns::{Turns, recognize},
     },
     telemetry::{logging::Logging, metrics::Metrics, traces::Traces},
     web::{self, NodePages, Site},
@@ -191,7 +194,9 @@ impl Serve {
                 services.follow_certificate(move || tls.ends_ms())
             }));
         }
-        let mut builder = listener::server();
+        let turns = Turns::start(verdict_server::internal::read_delay_recorder(services));
+        let incoming = incoming.map_ok(move |connection| turns.wrap(connection));
+        let mut builder = listener::server().layer(MapRequestLayer::new(recognize));
         if let Some(age) = max_connection_age {
             // Without a grace period, a connection would last as long as its streams.
             builder = builder.max_connection_age(age).max_connection_age_grace(Duration::ZERO);

@@ -10,3 +10,4 @@ pub(crate) mod output;
 pub(crate) mod private_file;
 pub(crate) mod runtime;
 pub(crate) mod shutdown;
+pub(crate) mod turns;

@@ -30,7 +30,10 @@ use verdict_client::tls::Tls;
 
 use self::common::guard;
 pub(crate) use self::{common::visitor::Site, node::NodePages};
-use crate::support::connections::{self, ConnectionLimits, HANDSHAKE_TIMEOUT};
+use crate::support::{
+    connections::{self, ConnectionLimits, HANDSHAKE_TIMEOUT},
+    turns::Turns,
+};
 
 /// How long a browser may take to send the head of a request, and how long a connection may be idle.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,8 +49,9 @@ pub(crate) async fn serve(listener: TcpListener, tls: Option<Tls>, mut site: Sit
 
     let limits = ConnectionLimits::for_browsers(connections::raise_open_files());
     let mut connections = pin!(connections::accept(listener, limits));
+    let turns = Turns::start(|_| ());
     while let Some(Ok(connection)) = connections.next().await {
-        let (tls, pages) = (tls.clone(), pages.clone());
+        let (connection, tls, pages) = (turns.wrap(connection), tls.clone(), pages.clone());
         tokio::spawn(async move {
             match tls {
                 None => answer(connection, pages).await,
