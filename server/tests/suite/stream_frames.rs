@@ -140,7 +140,9 @@ async fn the_leader_sends_no_more_requests_than_there_is_credit_and_batches_thos
     const COMMITS: usize = 100;
     let cluster = start_cluster().await;
     let mut stream = Stream::attach(&cluster, &["seats"], 1).await;
-    let commits: Vec<_> = (0..COMMITS).map(|_| PendingCommit::start(&cluster.client(), &["seats"])).collect();
+    // One client: on a slow machine, the holds and probes of a hundred last until this stream counts as silent.
+    let verdict = cluster.client();
+    let commits: Vec<_> = (0..COMMITS).map(|_| PendingCommit::start(&verdict, &["seats"])).collect();
     let first = stream.requests().await;
     assert_eq!(first.len(), 1);
     // All others wait for credit by now.
