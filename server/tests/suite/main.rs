@@ -11,6 +11,7 @@ mod commit_costs;
 mod commits;
 mod config;
 mod cost_guard;
+mod crowds;
 mod database_health;
 mod demo;
 mod dev;

@@ -3,11 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::support::{Cluster, name};
-use futures_util::future::join_all;
 use tokio::{sync::Barrier, time::Instant};
-use tonic::transport::Channel;
 use verdict_client::{Outcome, Verdict};
-use verdict_proto::v1::{ClusterStatusRequest, operator_client::OperatorClient};
 
 /// Numbers of clients. Each is twice the one before.
 const CLIENTS: [usize; 4] = [62, 125, 250, 500];
@@ -113,26 +110,4 @@ async fn latency_grows_at_most_linearly_with_the_number_of_waiting_clients() {
         println!("{count} clients: begin {begin:?}, commit {commit:?}");
     }
     assert_eq!(violations(&best), Vec::<String>::new());
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crowd_of_clients_does_not_depose_the_leader() {
-    let cluster = Cluster::start().await;
-    let leader = Channel::from_shared(format!("http://{}", cluster.nodes[&cluster.leader().await])).unwrap();
-    let term = async |mut client: OperatorClient<Channel>| {
-        client.cluster_status(ClusterStatusRequest {}).await.unwrap().into_inner().term
-    };
-    let (mut clients, mut first) = (Vec::new(), 0);
-    for _ in 0..900 {
-        let client = OperatorClient::new(leader.connect().await.unwrap());
-        first = term(client.clone()).await;
-        clients.extend(vec![client; 6]);
-    }
-    let until = Instant::now() + Duration::from_secs(5);
-    let call = async |client: OperatorClient<Channel>| {
-        while Instant::now() < until {
-            assert_eq!(term(client.clone()).await, first);
-        }
-    };
-    join_all(clients.into_iter().map(call)).await;
 }

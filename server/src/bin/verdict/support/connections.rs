@@ -18,7 +18,7 @@ use std::{
     io::{self, IoSlice},
     net::SocketAddr,
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, LazyLock},
     task::{Context, Poll},
     time::Duration,
 };
@@ -28,6 +28,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::{TcpListener, TcpStream},
+    runtime::Runtime,
     sync::{OwnedSemaphorePermit, Semaphore, watch},
     time::{Instant, Sleep, sleep, timeout},
 };
@@ -36,12 +37,14 @@ use tonic::transport::server::Connected;
 use verdict_client::{Caller, tls::Tls};
 use verdict_server::ConnectionOwner;
 
+use super::runtime;
+
 /// How long a client may take to send the HTTP/2 preface, `PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n`.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
 const PREFACE_BYTES: usize = 24;
 
 /// How long a TLS handshake may take.
-pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often refused connections are logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -159,6 +162,21 @@ struct Preface {
     timeout: Pin<Box<Sleep>>,
 }
 
+/// Runs a TLS handshake, and returns `None` if it takes too long. Handshakes have threads of their own: when hundreds of
+/// clients connect at once, Raft must not wait for their signatures.
+pub(crate) async fn handshake<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Option<T> {
+    static THREADS: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
+        runtime::build(runtime::few_workers())
+            .inspect_err(|error| tracing::warn!(%error, "TLS handshakes have no threads of their own"))
+    });
+    let work = timeout(HANDSHAKE_TIMEOUT, work);
+    let task = match &*THREADS {
+        Ok(threads) => threads.spawn(work),
+        Err(_) => tokio::spawn(work),
+    };
+    task.await.ok()?.ok()
+}
+
 /// A certificate, and the callers that are blocked.
 pub(crate) type Security = (Tls, watch::Receiver<BTreeSet<Caller>>);
 
@@ -174,9 +192,8 @@ pub(crate) fn identify(
             let Some((tls, mut blocked)) = security else { return connection.map(Identified::Plain).ok() };
             let connection = connection.ok()?;
             let address = connection.socket.peer_addr().ok();
-            let handshake = async move { timeout(HANDSHAKE_TIMEOUT, tls.accept_anybody(connection)).await };
-            match tokio::spawn(handshake).await.ok()? {
-                Ok(Ok((stream, identity))) => {
+            match handshake(async move { tls.accept_anybody(connection).await }).await? {
+                Ok((stream, identity)) => {
                     let owner = identity.map(|identity| identity.caller);
                     let caller = owner.clone();
                     let until_blocked = async move {
@@ -188,11 +205,10 @@ pub(crate) fn identify(
                     };
                     Some(Identified::Tls { stream: Box::new(stream), owner, until_blocked: Box::pin(until_blocked) })
                 }
-                Ok(Err(error)) => {
+                Err(error) => {
                     tracing::info!(?address, %error, "a TLS handshake failed");
                     None
                 }
-                Err(_) => None,
             }
         }
     };

@@ -17,10 +17,10 @@ use std::{
 
 use futures_util::{FutureExt as _, future::BoxFuture};
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf},
     runtime::Handle,
     sync::{Notify, Semaphore},
-    task::{unconstrained, yield_now},
+    task::{spawn_blocking, unconstrained, yield_now},
     time::Instant,
 };
 use tonic::{codegen::http::Request, transport::server::Connected};
@@ -29,6 +29,11 @@ use verdict_server::{ConnectionOwner, internal::panics::keep_running};
 
 /// How many connections are read in one round, for each thread.
 const TURNS: usize = 8;
+
+/// A turn ends when it has used up both, because one connection can carry thousands of calls. The parts of a large request are
+/// cheap to read, so it needs few turns.
+const TURN_BYTES: usize = 512;
+const TURN_TIME: Duration = Duration::from_micros(50);
 
 pub(crate) struct Turns {
     /// It advances only when a connection finds no turn left.
@@ -41,10 +46,25 @@ pub(crate) struct Turns {
 pub(crate) struct TakingTurns<C> {
     connection: C,
     turns: Arc<Turns>,
-    /// That of its last turn.
-    round: u64,
+    turn: Turn,
     waiting: Option<BoxFuture<'static, ()>>,
     is_peer: Arc<AtomicBool>,
+}
+
+struct Turn {
+    round: u64,
+    began: Instant,
+    bytes: usize,
+}
+
+impl Turn {
+    fn begin(round: u64) -> Self {
+        Self { round, began: Instant::now(), bytes: 0 }
+    }
+
+    fn is_used_up(&self) -> bool {
+        self.bytes >= TURN_BYTES && self.began.elapsed() >= TURN_TIME
+    }
 }
 
 #[derive(Clone)]
@@ -62,10 +82,18 @@ impl Turns {
     }
 
     async fn hand_out(self: Arc<Self>) {
-        let count = TURNS * Handle::current().metrics().num_workers();
+        let runtime = Handle::current().metrics();
+        let count = TURNS * runtime.num_workers();
         loop {
             while self.left.available_permits() == 0 {
                 yield_now().await;
+                // A yield overtakes the tasks that have overflowed into the global queue. A task that another thread spawns
+                // comes after them.
+                if runtime.global_queue_depth() > count
+                    && let Ok(last) = spawn_blocking(|| tokio::spawn(async {})).await
+                {
+                    drop(last.await);
+                }
                 self.round.fetch_add(1, Relaxed);
                 self.left.add_permits(count);
             }
@@ -74,10 +102,16 @@ impl Turns {
     }
 
     pub(crate) fn wrap<C>(self: &Arc<Self>, connection: C) -> TakingTurns<C> {
-        TakingTurns { connection, turns: Arc::clone(self), round: 0, waiting: None, is_peer: Arc::default() }
+        TakingTurns {
+            connection,
+            turns: Arc::clone(self),
+            turn: Turn::begin(0),
+            waiting: None,
+            is_peer: Arc::default(),
+        }
     }
 
-    async fn take(self: Arc<Self>) {
+    pub(crate) async fn take(self: Arc<Self>) {
         let since = Instant::now();
         // Unconstrained, so that the first poll joins the queue.
         let mut acquired = pin!(unconstrained(self.left.acquire()));
@@ -117,13 +151,19 @@ impl<C: Connected<ConnectInfo = ConnectionOwner>> Connected for TakingTurns<C> {
 
 impl<C: AsyncRead + Unpin> AsyncRead for TakingTurns<C> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { connection, turns, round, waiting, is_peer } = self.get_mut();
-        if *round != turns.round.load(Relaxed) && !is_peer.load(Relaxed) {
-            ready!(waiting.get_or_insert_with(|| Arc::clone(turns).take().boxed()).poll_unpin(cx));
-            *round = turns.round.load(Relaxed);
+        let Self { connection, turns, turn, waiting, is_peer } = self.get_mut();
+        if is_peer.load(Relaxed) {
+            *waiting = None;
+            return Pin::new(connection).poll_read(cx, buffer);
         }
-        *waiting = None;
-        Pin::new(connection).poll_read(cx, buffer)
+        if turn.round != turns.round.load(Relaxed) || turn.is_used_up() {
+            ready!(waiting.get_or_insert_with(|| Arc::clone(turns).take().boxed()).poll_unpin(cx));
+            (*turn, *waiting) = (Turn::begin(turns.round.load(Relaxed)), None);
+        }
+        let (before, limit) = (buffer.filled().len(), turn.bytes.max(TURN_BYTES));
+        let read = pin!(connection.take(limit as u64)).poll_read(cx, buffer);
+        turn.bytes += buffer.filled().len() - before;
+        read
     }
 }
 
@@ -158,9 +198,20 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "a test")]
 
     use futures_util::future::try_join_all;
-    use tokio::io::{AsyncReadExt as _, repeat};
+    use tokio::io::repeat;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_connection_whose_bytes_cause_work_gets_few_in_a_round() {
+        let (mut connection, mut buffer) = (Turns::start(|_| ()).wrap(repeat(0)), [0; 8192]);
+        let mut bytes = connection.read(&mut buffer).await.unwrap();
+        for _ in 0..100 {
+            std::thread::sleep(TURN_TIME);
+            bytes += connection.read(&mut buffer).now_or_never().map_or(0, Result::unwrap);
+        }
+        assert_eq!(bytes, TURNS * TURN_BYTES);
+    }
 
     #[tokio::test]
     async fn only_a_node_overtakes_waiting_clients_and_all_get_their_turn() {

@@ -12,9 +12,13 @@ mod common;
 mod console;
 mod node;
 
-use std::{io, pin::pin, time::Duration};
+use std::{io, pin::pin, sync::Arc, time::Duration};
 
-use axum::{Router, middleware};
+use axum::{
+    Router,
+    extract::{Request, State},
+    middleware,
+};
 use futures_util::StreamExt as _;
 use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
@@ -24,14 +28,13 @@ use hyper_util::{
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpListener,
-    time::timeout,
 };
 use verdict_client::tls::Tls;
 
 use self::common::guard;
 pub(crate) use self::{common::visitor::Site, node::NodePages};
 use crate::support::{
-    connections::{self, ConnectionLimits, HANDSHAKE_TIMEOUT},
+    connections::{self, ConnectionLimits},
     turns::Turns,
 };
 
@@ -46,23 +49,30 @@ pub(crate) async fn serve(listener: TcpListener, tls: Option<Tls>, mut site: Sit
     let pages = pages.layer(middleware::from_fn_with_state(site.clone(), guard::check)).with_state(site.clone());
     let pages = pages.merge(node.map(|node| node.router(site)).unwrap_or_default());
     let pages = pages.layer(middleware::map_response(guard::add_headers));
+    let turns = Turns::start(|_| ());
+    let pages = pages.layer(middleware::map_request_with_state(Arc::clone(&turns), take_turn));
 
     let limits = ConnectionLimits::for_browsers(connections::raise_open_files());
     let mut connections = pin!(connections::accept(listener, limits));
-    let turns = Turns::start(|_| ());
     while let Some(Ok(connection)) = connections.next().await {
-        let (connection, tls, pages) = (turns.wrap(connection), tls.clone(), pages.clone());
+        let (turns, tls, pages) = (Arc::clone(&turns), tls.clone(), pages.clone());
         tokio::spawn(async move {
             match tls {
-                None => answer(connection, pages).await,
-                Some(tls) => match timeout(HANDSHAKE_TIMEOUT, tls.accept_browser(connection)).await {
-                    Ok(Ok(stream)) => answer(stream, pages).await,
-                    Ok(Err(error)) => log_handshake(&error),
-                    Err(_) => {}
+                None => answer(turns.wrap(connection), pages).await,
+                Some(tls) => match connections::handshake(async move { tls.accept_browser(connection).await }).await {
+                    Some(Ok(stream)) => answer(turns.wrap(stream), pages).await,
+                    Some(Err(error)) => log_handshake(&error),
+                    None => {}
                 },
             }
         });
     }
+}
+
+/// A few bytes can ask for a whole page, so each request takes a turn too.
+async fn take_turn(State(turns): State<Arc<Turns>>, request: Request) -> Request {
+    turns.take().await;
+    request
 }
 
 fn log_handshake(error: &io::Error) {
