@@ -34,6 +34,9 @@ def slowly(reply):
 
 
 class SlowNodes(unittest.TestCase):
+    def setUp(self):
+        self.probes = []
+
     def start_node(self, service, name, answer, credentials=None):
         """`answer` returns the fields of the only reply."""
         _, request, reply = _api.method(service, name)
@@ -42,7 +45,7 @@ class SlowNodes(unittest.TestCase):
             yield reply(**answer(next(requests), context) or {})
 
         handler = grpc.stream_stream_rpc_method_handler(handle, request.FromString, reply.SerializeToString)
-        probe = grpc.unary_unary_rpc_method_handler(stay_silent)
+        probe = grpc.unary_unary_rpc_method_handler(lambda *call: self.probes.append(call) or stay_silent(*call))
         handlers = [
             grpc.method_handlers_generic_handler(f"verdict.v1.{service}", {name: handler}),
             grpc.method_handlers_generic_handler("verdict.v1.Operator", {"ClusterStatus": probe}),
@@ -80,6 +83,13 @@ class SlowNodes(unittest.TestCase):
         # It stands for a steady flow of new calls.
         with client._calls.probes.watching(verdict._probes.Attempt(node, True, 0)):
             self.assertEqual([call.result().state for call in calls], ["ACTIVE", "ACTIVE"])
+
+    def test_a_cluster_that_answers_nothing_gets_few_probes(self):
+        tries = []
+        nodes = [self.start_node("Transactions", "Get", lambda *call: tries.append(stay_silent(*call))) for _ in "abc"]
+        with verdict.Client(nodes, deadline=15) as client, self.assertRaises(verdict.Unknown):
+            client.get(new_xid())
+        self.assertLessEqual(len(self.probes), 3 * len(tries))
 
     def test_a_watch_gets_through(self):
         node = self.start_node("Transactions", "Watch", slowly({"index": 7, "mark": {}}))

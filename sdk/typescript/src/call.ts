@@ -267,6 +267,7 @@ export class Caller {
     // The client is closed. Its running calls may still be answered.
     if (!health) return "serving";
     if (health === "serving") this.routes.recordAnswer(node);
+    if (health === "silent") this.routes.spare(node);
     return health === "silent" && this.routes.hasAnswered(node, sentAt) ? "serving" : health;
   }
 

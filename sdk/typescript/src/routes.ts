@@ -13,6 +13,8 @@ export class Routes {
   #preferred: string;
   /** When each is probed next. The one that has failed first comes first. */
   readonly #suspects = new Map<string, number>();
+  /** Nodes whose probe has failed since any node has answered. More probes would keep a slow cluster slow. */
+  readonly #spared = new Set<string>();
   readonly #answeredAt = new Map<string, number>();
 
   constructor(
@@ -57,7 +59,7 @@ export class Routes {
   /** So no call has to find out whether they are back. */
   #probeSuspects(): void {
     for (const [node, dueAt] of this.#suspects) {
-      if (dueAt > performance.now()) continue;
+      if (dueAt > performance.now() || this.#spared.has(node)) continue;
       this.#suspects.set(node, performance.now() + PROBE_SUSPECT_EVERY_MS);
       this.probe(node);
     }
@@ -78,6 +80,11 @@ export class Routes {
   recordAnswer(node: string): void {
     this.#answeredAt.set(node, performance.now());
     this.#suspects.delete(node);
+    this.#spared.clear();
+  }
+
+  spare(node: string): void {
+    this.#spared.add(node);
   }
 
   hasAnswered(node: string, since: number): boolean {

@@ -17,7 +17,7 @@ type Stream = grpc.ServerDuplexStream<object, object>;
 async function startNode(t: TestContext, delayMs: number, methods: grpc.UntypedServiceImplementation): Promise<string> {
   const server = new grpc.Server();
   for (const name of ["Transactions", "Branches", "Holds"]) server.addService(service(name), methods);
-  server.addService(service("Operator"), { clusterStatus: () => undefined });
+  server.addService(service("Operator"), { clusterStatus: methods.clusterStatus ?? (() => undefined) });
   const port = await promisify(server.bindAsync.bind(server))("127.0.0.1:0", grpc.ServerCredentials.createInsecure());
   const proxy = createServer((client) => {
     const node = createConnection(port, "127.0.0.1");
@@ -74,6 +74,15 @@ describe("slow nodes", { concurrency: true }, () => {
     const get: grpc.handleUnaryCall<object, object> = ({ request }, reply) => reply(null, { ...request, state: "ACTIVE" });
     const client = connect(t, await startNode(t, SLOW_MS, { get }));
     assert.equal((await client.get(client.transaction().xid)).state, "ACTIVE");
+  });
+
+  test("a cluster that answers nothing gets few probes", async (t) => {
+    let [tries, probes] = [0, 0];
+    const start = () => startNode(t, 0, { get: () => ++tries, clusterStatus: () => ++probes });
+    const client = new Client({ nodes: [await start(), await start(), await start()], deadlineMs: 15_000 });
+    t.after(() => client.close());
+    await assert.rejects(client.get("01900000-0000-7000-8000-000000000001"), { name: "Unknown" });
+    assert.ok(probes > 0 && probes <= tries + 3, `${probes} probes for ${tries} attempts`);
   });
 
   test("a watch gets through", async (t) => {

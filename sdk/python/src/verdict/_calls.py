@@ -131,11 +131,14 @@ class Router:
         self._left_at: dict[str, float] = {}
         self.suspects: set[str] = set()
         """Nodes that have left a call unanswered. They are tried last, even as leaders, until they answer a probe."""
+        self.spared: set[str] = set()
+        """Nodes whose probe has failed since any node has answered. More probes would keep a slow cluster slow."""
         self._answered_at: dict[str, float] = {}
 
     def record_answer(self, node: str) -> None:
         self._answered_at[node] = time.monotonic()
         self.suspects.discard(node)
+        self.spared.clear()
         if self.preferred in self.suspects:
             self.preferred = node
 

@@ -80,9 +80,10 @@ class Probes:
         return [attempt for attempt, process in self._attempts.copy().items() if process == own]
 
     def _send_due(self, now: float) -> float:
-        since = {attempt.node: attempt.since for attempt in reversed(self._waiting())}
+        starts = [(each.since + max(each.patience - _PROBE_EVERY, 0), each.node) for each in self._waiting()]
+        since = {node: start for start, node in sorted(starts, reverse=True) if start <= now}
         if now - self._used_at < _IDLE_AFTER:
-            since |= dict.fromkeys(self.router.suspects.intersection(self.router.known()), 0.0)
+            since |= dict.fromkeys(self.router.suspects.intersection(self.router.known()) - self.router.spared, 0.0)
         self._sent_at = {node: max(first, self._sent_at.get(node, 0.0)) for node, first in since.items()}
         for node, sent_at in self._sent_at.items():
             if now >= sent_at + _PROBE_EVERY:
@@ -95,6 +96,8 @@ class Probes:
         failure = self._ask(node)
         if not failure or (failure == SILENT and not self.router.suspect(node, sent_at)):
             return
+        if failure == SILENT:
+            self.router.spared.add(node)
         waiting = [attempt for attempt in self._waiting() if attempt.node == node]
         due = [attempt for attempt in waiting if attempt.since + attempt.patience <= sent_at]
         # In groups, so that a new call does not take the more patient ones with it.

@@ -53,7 +53,7 @@ final class Calls {
 
     /** The node for the next attempt. Suspected nodes are probed meanwhile, so that no call has to try them. */
     String pick() {
-        router.suspects().forEach(probes::probe);
+        router.suspectsToProbe().forEach(probes::probe);
         return router.preferred();
     }
 

@@ -5,14 +5,17 @@ import dev.verdict.v1.HoldRequest;
 import dev.verdict.v1.HoldResponse;
 import dev.verdict.v1.HoldsGrpc;
 import io.grpc.ClientCall;
+import io.grpc.ConnectivityState;
 import java.io.IOException;
 import java.lang.System.Logger.Level;
 import java.lang.ref.WeakReference;
+import java.util.EnumSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.UUID;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.LockSupport;
 
@@ -30,6 +33,9 @@ final class Holds {
     private static final int MAX_LINGERING = 1024;
     /** A firewall may forget an idle connection, which would then swallow the holds. */
     private static final long MAX_IDLE_MS = 30_000;
+    private static final long MAX_WARM_UP_MS = 3000;
+    /** The first connection of a JVM can take as long as the leader waits for a hold, so no branch prepares before. */
+    private static final CountDownLatch WARM = new CountDownLatch(1);
 
     private record Held(long sinceMs, WeakReference<Hold> handle) {
     }
@@ -71,6 +77,11 @@ final class Holds {
 
     void add(Hold hold) {
         if (!isStopped) {
+            try {
+                WARM.await(MAX_WARM_UP_MS, TimeUnit.MILLISECONDS);
+            } catch (InterruptedException e) {
+                Thread.currentThread().interrupt();
+            }
             held.put(hold.xid(), new Held(Calls.nowMillis(), new WeakReference<>(hold)));
         }
     }
@@ -107,16 +118,28 @@ final class Holds {
         }
     }
 
-    /** The first connection of a JVM can take as long as the leader waits for a hold. */
     private void warmUp() {
-        HoldsGrpc.getHoldMethod();
         try {
-            for (String node : router.known()) {
-                channels.connect(node).getState(true);
+            HoldsGrpc.getHoldMethod();
+            long byMs = Calls.nowMillis() + MAX_WARM_UP_MS;
+            while (connect() && WARM.getCount() > 0 && Calls.nowMillis() < byMs) {
+                LockSupport.parkNanos(TimeUnit.MILLISECONDS.toNanos(5));
             }
         } catch (IOException | RuntimeException e) {
             Calls.LOG.log(Level.DEBUG, "could not connect for holds", e);
+        } finally {
+            WARM.countDown();
         }
+    }
+
+    /** Returns whether the first connection is still to be expected. */
+    private boolean connect() throws IOException {
+        Set<ConnectivityState> states = EnumSet.noneOf(ConnectivityState.class);
+        for (String node : router.known()) {
+            states.add(channels.connect(node).getState(true));
+        }
+        return !states.contains(ConnectivityState.READY)
+                && (states.contains(ConnectivityState.IDLE) || states.contains(ConnectivityState.CONNECTING));
     }
 
     /** To all members: a silent leader would swallow it, and the next one would abort the transactions. */

@@ -79,6 +79,7 @@ final class Probes {
         @Override
         public void onClose(Status status, Metadata trailers) {
             if (!status.isOk() && Failure.of(status, trailers).isUnanswered()) {
+                router.spare(node);
                 boolean wasPaused = Calls.nowMillis() - sentAtMs > TIMEOUT_MS + OWN_PAUSE_MS;
                 result.complete(wasPaused || router.hasAnsweredSince(node, sentAtMs) ? Health.UNKNOWN : Health.SILENT);
             } else if (serves) {

@@ -28,6 +28,8 @@ final class Router {
     private final Map<String, Long> leftAt = new HashMap<>();
     private final Map<String, Long> answeredAtMs = new HashMap<>();
     private final Set<String> suspects = new HashSet<>();
+    /** Nodes whose probe has failed since any node has answered. More probes would keep a slow cluster slow. */
+    private final Set<String> spared = new HashSet<>();
     private long departures;
     private List<String> members = List.of();
     private String preferred;
@@ -55,8 +57,12 @@ final class Router {
         return known;
     }
 
-    synchronized List<String> suspects() {
-        return List.copyOf(suspects);
+    synchronized List<String> suspectsToProbe() {
+        return suspects.isEmpty() ? List.of() : suspects.stream().filter(node -> !spared.contains(node)).toList();
+    }
+
+    synchronized void spare(String node) {
+        spared.add(node);
     }
 
     synchronized void suspect(String node) {
@@ -66,6 +72,7 @@ final class Router {
 
     synchronized void recordSignOfLife(String node) {
         answeredAtMs.put(node, Calls.nowMillis());
+        spared.clear();
     }
 
     /** The answer may be an error. */

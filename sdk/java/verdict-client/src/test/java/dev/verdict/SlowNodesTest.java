@@ -87,6 +87,18 @@ class SlowNodesTest {
     }
 
     @Test
+    void aSuspectIsNotProbedAgainUntilANodeAnswers() throws Exception {
+        String node = startNode(TransactionsGrpc.getGetMethod(), 0, call -> { });
+        connect(node, LIMIT);
+        Router router = verdict.calls.router;
+        router.suspect(node);
+        verdict.calls.pick();
+        Support.awaitEquals(List.of(), router::suspectsToProbe);
+        router.recordAnswer("other:1");
+        assertEquals(List.of(node), router.suspectsToProbe());
+    }
+
+    @Test
     void aTimeoutDoesNotHideTheLastReply() throws Exception {
         AtomicInteger calls = new AtomicInteger();
         connect(startNode(TransactionsGrpc.getGetMethod(), 0, call -> {
