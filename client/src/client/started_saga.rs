@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use tonic::Status;
-use verdict_proto::v1::{self, sagas_client::SagasClient};
+use verdict_proto::v1::{self, saga_lists_client::SagaListsClient, sagas_client::SagasClient};
 use verdict_types::{BranchNumber, Outcome, Xid};
 
 use super::{
@@ -97,6 +97,19 @@ impl StartedSaga {
 }
 
 impl Verdict {
+    /// For the console.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed.
+    #[doc(hidden)]
+    pub async fn list_sagas(&self, request: v1::ListSagasRequest) -> Result<v1::ListSagasResponse, CallError> {
+        let send = |channel, request| async move {
+            let reply = SagaListsClient::new(channel).list(request).await;
+            reply.map_err(|status| explain_unimplemented(status, "lists of sagas"))
+        };
+        self.caller.call(self.deadline, request, send, Ok).await
+    }
+
     /// # Errors
     /// [`CallError`] if the call failed, or the saga is unknown or expired.
     pub async fn saga_status(&self, xid: Xid) -> Result<SagaStatus, CallError> {

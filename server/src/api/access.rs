@@ -37,7 +37,7 @@ fn is_allowed(role: Role, method: &str) -> bool {
         "Operator/Resolve" | "Operator/Forget" | "Operator/Retry" | "Operator/TransferLeader" => &[Operator, Admin],
         "Operator/ChangeSettings" | "Cluster/Upgrade" => &[Admin],
         "Cluster/ChangeMembers" => &[Admin],
-        "Backups/GetRestore" => &[Reader, Operator, Admin],
+        "Backups/GetRestore" | "SagaLists/List" => &[Reader, Operator, Admin],
         "Backups/Backup" | "Backups/AdvanceRestore" | "Backups/ListFrozen" | "Backups/Thaw" => &[Admin],
         _ => &[],
     };

@@ -25,6 +25,7 @@ mod peer;
 mod readiness;
 mod routing;
 mod saga_history;
+mod saga_lists;
 mod sagas;
 mod sessions;
 mod settings;

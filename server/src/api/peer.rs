@@ -20,9 +20,9 @@ use verdict_proto::{
         AdvanceRestoreRequest, BeginRequest, ChangeMembersRequest, ChangeSettingsRequest, CheckDatabaseRequest,
         CommitRequest, EnlistRequest, FindSagaRequest, ForgetRequest, GetLimitsRequest, GetRequest, GetRestoreRequest,
         GetSettingsRequest, InquireRequest, ListAuditRequest, ListFrozenRequest, ListRequest, ListResourcesRequest,
-        OpenSessionRequest, ReportDoubtRequest, ReportSettledRequest, ResolveRequest, ResolveUnchangedRequest,
-        RetryRequest, RollbackRequest, RunSagaRequest, SagaRequest, SignalRequest, ThawRequest, TransferLeaderRequest,
-        UpgradeRequest, VoteRequest,
+        ListSagasRequest, OpenSessionRequest, ReportDoubtRequest, ReportSettledRequest, ResolveRequest,
+        ResolveUnchangedRequest, RetryRequest, RollbackRequest, RunSagaRequest, SagaRequest, SignalRequest,
+        ThawRequest, TransferLeaderRequest, UpgradeRequest, VoteRequest,
     },
 };
 use verdict_raft_log::{MessageKind, NodeId};
@@ -160,6 +160,7 @@ impl Peer for Service {
             RollbackRequest::KIND => api.answer_forwarded::<RollbackRequest>(body, caller).await,
             GetRequest::KIND => api.answer_forwarded::<GetRequest>(body, caller).await,
             ListRequest::KIND => api.answer_forwarded::<ListRequest>(body, caller).await,
+            ListSagasRequest::KIND => api.answer_forwarded::<ListSagasRequest>(body, caller).await,
             VoteRequest::KIND => api.answer_forwarded::<VoteRequest>(body, caller).await,
             ReportSettledRequest::KIND => api.answer_forwarded::<ReportSettledRequest>(body, caller).await,
             InquireRequest::KIND => api.answer_forwarded::<InquireRequest>(body, caller).await,

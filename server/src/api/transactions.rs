@@ -25,7 +25,7 @@ use super::{
 };
 
 /// Transactions that are looked at before others may use the ledger: all 100,000 would delay each commit by 80 ms.
-const SEARCHED_AT_ONCE: usize = 1_000;
+pub(super) const SEARCHED_AT_ONCE: usize = 1_000;
 /// A page ends early after this many bytes of results, so that it fits into a message.
 const MAX_PAGE_RESULTS: usize = 1 << 20;
 

@@ -49,10 +49,10 @@ export class Cluster {
   museum = new Museum();
   #dev;
 
-  async start() {
+  async start(...more) {
     const port = await firstFreePort(9);
     const flags = ["--port", String(port), "--resource", `museum=${await this.museum.start()}`, "--resource", "approval=signal"];
-    this.#dev = spawn(VERDICT, ["dev", ...flags], { stdio: ["ignore", "pipe", "inherit"] });
+    this.#dev = spawn(VERDICT, ["dev", ...flags, ...more], { stdio: ["ignore", "pipe", "inherit"] });
     this.#dev.stdout.resume();
     this.console = `http://127.0.0.1:${port + 6}`;
     await waitFor("the cluster is ready", () => fetch(`${this.console}/readyz`).then((reply) => reply.ok, () => false));

@@ -193,8 +193,10 @@ test("an operator finds a saga by its key, sees its input, and approves or rejec
     const { xid } = await startSaga(key);
     const find = async () => {
       await tab.goto("/sagas");
-      await tab.getByLabel("Idempotency key").fill(key);
-      await tab.getByRole("button", { name: "Find" }).click();
+      await tab.getByLabel("Part of the key").fill(key);
+      await tab.getByRole("button", { name: "Search" }).click();
+      await tab.waitForURL("**/sagas?key=*");
+      await tab.locator(`a[href$="${xid}"]`).click();
     };
     await find();
     await tab.getByText('{"note":"<b>long').waitFor();

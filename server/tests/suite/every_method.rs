@@ -211,7 +211,9 @@ async fn check_hidden(cluster: &Cluster, [own, other]: [&str; 2], xid: Xid, key:
     let by_key = v1::FindSagaRequest { key: key.into(), details: true, ..Default::default() }.encode_to_vec();
     call(cluster, own, "Sagas/Find", &by_key).await.unwrap();
     let unknown = v1::TransactionStatus { xid: xid.to_wire(), state: v1::State::Unknown.into(), ..Default::default() };
-    for (method, body) in requests_about(xid).into_iter().chain([("Sagas/Find", by_key)]) {
+    for (method, body) in
+        requests_about(xid).into_iter().chain([("Sagas/Find", by_key), ("SagaLists/List", Vec::new())])
+    {
         for reply in call_each_way(cluster, other, method, &body).await {
             match reply {
                 Ok(reply) => assert_eq!(reply, unknown.encode_to_vec(), "{method}, {key}"),

@@ -19,8 +19,8 @@ use verdict_proto::{
     v1::{
         backups_server::BackupsServer, branches_server::BranchesServer, cluster_server::ClusterServer,
         databases_server::DatabasesServer, holds_server::HoldsServer, multiplexer_server::MultiplexerServer,
-        operator_server::OperatorServer, sagas_server::SagasServer, sessions_server::SessionsServer,
-        transactions_server::TransactionsServer, xa_branches_server::XaBranchesServer,
+        operator_server::OperatorServer, saga_lists_server::SagaListsServer, sagas_server::SagasServer,
+        sessions_server::SessionsServer, transactions_server::TransactionsServer, xa_branches_server::XaBranchesServer,
     },
 };
 use verdict_server::{
@@ -208,6 +208,7 @@ impl Serve {
             .add_service(calls.count(TransactionsServer::new(services.transactions())))
             .add_service(MultiplexerServer::new(multiplexer(services.clone(), Arc::new(calls.clone()))))
             .add_service(calls.count(SagasServer::new(services.sagas())))
+            .add_service(calls.count(SagaListsServer::new(services.saga_lists())))
             .add_service(calls.count(DatabasesServer::new(services.databases())))
             .add_service(calls.count(HoldsServer::new(services.holds())))
             .add_service(calls.count(XaBranchesServer::new(services.xa_branches())))

@@ -1,18 +1,18 @@
-//! Pages about what has happened: ended transactions, and sagas.
+//! The page of ended transactions.
 
 use axum::extract::RawQuery;
 use maud::{Markup, html};
-use verdict_client::{HistoryQuery, ListQuery, Outcome};
+use verdict_client::Outcome;
 
 use super::{
-    layout::{ago, badge, link, show as show_page, span, timestamp},
+    layout::{ago, badge, link, show as show_page, timestamp},
     page::{Html, Page, Query},
     transactions::filter_of,
 };
 use crate::{
     admin::views::{
         history::{self, PageView},
-        transaction::{TransactionView, reason_text, view, waiting_for},
+        transaction::reason_text,
     },
     web::common::requests,
 };
@@ -55,7 +55,7 @@ pub(super) async fn show(page: Page, Query(query): Query<requests::History>, Raw
     Ok(show_page("History", &page, &body))
 }
 
-fn table(list: &PageView) -> Markup {
+pub(super) fn table(list: &PageView) -> Markup {
     html! {
         @if list.transactions.is_empty() {
             p.notice { "No ended transaction matches." }
@@ -77,43 +77,6 @@ fn table(list: &PageView) -> Markup {
                     }
                 }
             }
-        }
-    }
-}
-
-pub(super) async fn sagas(page: Page) -> Html {
-    let open = page.visitor.cluster.list(ListQuery { sagas: true, ..ListQuery::default() }).await?;
-    let ended =
-        page.visitor.cluster.history(HistoryQuery { sagas: true, limit: 20, ..HistoryQuery::default() }).await?;
-    let body = html! {
-        h1 { "Sagas" }
-        (super::saga::search_form())
-        div data-refresh="5" {
-            @if open.transactions.is_empty() { p.notice { "No saga is open." } }
-            @for saga in open.transactions.into_iter().map(view) { (steps(&saga)) }
-            h2 { "Ended lately" }
-            (table(&history::view(ended)))
-            p { a href="/history?sagas=true" { "All ended sagas" } }
-        }
-    };
-    Ok(show_page("Sagas", &page, &body))
-}
-
-/// The steps of an open saga in a row.
-fn steps(saga: &TransactionView) -> Markup {
-    html! {
-        section.saga {
-            p { (link(&saga.xid)) " " (badge(saga.outcome.unwrap_or("running"))) " for " (span(saga.age_ms)) }
-            ol.steps {
-                @for branch in &saga.branches {
-                    li class=[(branch.kind == Some("PIVOT")).then_some("pivot")] {
-                        span { (branch.resource) }
-                        (badge(branch.step.unwrap_or_default()))
-                        @if branch.kind == Some("PIVOT") { small { "pivot" } }
-                    }
-                }
-            }
-            @for problem in saga.branches.iter().filter_map(waiting_for) { p.note { (problem) } }
         }
     }
 }

@@ -50,13 +50,15 @@ pub(super) fn layout(title: &str, menu: &Markup, body: &Markup) -> Markup {
 /// The menu. `page` is missing if the state of the cluster is not known.
 pub(super) fn menu(title: &str, page: Option<&Page>) -> Markup {
     let needs_attention = page.is_some_and(|page| page.summary.blocked().next().is_some());
+    // The steps of sagas are never in doubt.
+    let marked = if page.is_some_and(|page| page.summary.status.in_doubt > 0) { "/in-doubt" } else { "/" };
     let caller = page.and_then(|page| page.summary.status.caller.as_ref());
     html! {
         nav aria-label="Pages" {
             @for (path, name) in PAGES {
                 a href=(path) aria-current=[(name == title).then_some("page")] {
                     (name)
-                    @if path == "/in-doubt" && needs_attention { span.count title="Transactions wait for a resource" { "!" } }
+                    @if path == marked && needs_attention { span.count title="Transactions wait for a resource" { "!" } }
                 }
             }
         }
@@ -113,7 +115,7 @@ pub(super) fn timestamp(at_ms: u64) -> String {
 pub(super) fn badge(text: &str) -> Markup {
     let kind = match text {
         "COMMITTED" | "up" | "leader" | "done" | "DONE" => "good",
-        "ABORTED" | "down" | "not serving" | "refused" | "given up" | "unknown" => "bad",
+        "ABORTED" | "down" | "not serving" | "refused" | "given up" | "unknown" | "needs an operator" => "bad",
         text if text.starts_with("HEURISTIC") || text.starts_with("may ") => "bad",
         "behind" | "failing" | "no relay" | "undoing" | "to undo" | "DELEGATED" => "warn",
         _ => "plain",
@@ -124,4 +126,12 @@ pub(super) fn badge(text: &str) -> Markup {
 /// A link to a transaction.
 pub(super) fn link(xid: &str) -> Markup {
     html! { a.xid href={ "/transactions/" (xid) } { (xid) } }
+}
+
+/// The beginning of a text, with all of it as a hint.
+pub(super) fn brief(text: &str, characters: usize) -> Markup {
+    match text.char_indices().nth(characters) {
+        Some((end, _)) => html! { span title=(text) { (text[..end]) "…" } },
+        None => html! { (text) },
+    }
 }

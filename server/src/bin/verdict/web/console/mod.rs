@@ -15,7 +15,9 @@ mod overview;
 mod page;
 mod resolve;
 mod saga;
+mod saga_actions;
 mod saga_calls;
+mod saga_list;
 mod timeline;
 mod transactions;
 
@@ -43,7 +45,7 @@ pub(crate) fn router() -> Router<Site> {
         .route("/transactions/{xid}/forget", post(resolve::forget))
         .route("/transactions/{xid}/signal", post(saga::signal))
         .route("/history", get(history::show))
-        .route("/sagas", get(history::sagas))
+        .route("/sagas", get(saga_list::show).post(saga_actions::apply))
         .route("/sagas/find", get(saga::find))
         .route("/outbox", get(outbox::show).post(outbox::redrive))
         .route("/resources", get(cluster::resources))

@@ -4,7 +4,7 @@ use maud::{Markup, html};
 
 use super::{
     chart::curve,
-    layout::{badge, number, show as show_page, span},
+    layout::{badge, brief, number, show as show_page, span},
     page::{Html, Page},
 };
 use crate::{
@@ -34,10 +34,13 @@ fn attention(summary: &Summary) -> Markup {
             p.notice.good { "Nothing needs attention." }
         } @else {
             ul.attention {
-                @for finding in findings {
-                    li class={ "notice " (if finding.is_urgent { "bad" } else { "warn" }) } {
-                        a href=(finding.page) { (finding.what) }
-                        p.note { (finding.advice) }
+                @for group in findings.chunk_by(|one, other| (one.is_urgent, &one.advice) == (other.is_urgent, &other.advice)) {
+                    li class={ "notice " (if group[0].is_urgent { "bad" } else { "warn" }) } {
+                        @for finding in group {
+                            @let (subject, rest) = finding.what.split_at(finding.what.find(": ").unwrap_or(finding.what.len()));
+                            p.finding { a href=(finding.page) { (subject) } (brief(rest, 120)) }
+                        }
+                        p.note { (group[0].advice) }
                     }
                 }
             }

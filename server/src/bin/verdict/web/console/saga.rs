@@ -25,15 +25,6 @@ pub(super) struct SignalForm {
     text: String,
 }
 
-pub(super) fn search_form() -> Markup {
-    html! {
-        form.filters method="get" action="/sagas/find" {
-            label { "Idempotency key " input type="search" name="key" required size="24"; }
-            button { "Find" }
-        }
-    }
-}
-
 pub(super) async fn find(page: Page, Query(query): Query<FindQuery>) -> Result<Redirect, Failure> {
     let saga = page.visitor.cluster.find_saga_details(query.key).await?;
     Ok(Redirect::to(&format!("/transactions/{}", saga.transaction.xid)))

@@ -18,6 +18,7 @@ for (const part of document.querySelectorAll("[data-refresh]")) {
   let shown = part;
   const isUsed = () =>
     (shown.contains(document.activeElement) && !document.activeElement.hasAttribute("tabindex")) ||
+    shown.querySelector("input:checked") ||
     !document.getSelection().isCollapsed;
   const refresh = async () => {
     if (isUsed() || document.hidden) return;
@@ -72,9 +73,16 @@ if (live) {
   ask();
 }
 
+document.addEventListener("change", ({ target }) => {
+  if (!target.matches("[data-select-all]")) return;
+  for (const box of target.closest("table").querySelectorAll("input")) box.checked = target.checked;
+});
+
 // A second click on the button of a form does nothing.
 document.addEventListener("submit", (event) => {
   if (event.target.method !== "post") return;
   if (event.target.dataset.sent) event.preventDefault();
   event.target.dataset.sent = "yes";
 });
+// After a step back in the history, the form can be sent again.
+addEventListener("pageshow", () => [...document.forms].forEach((form) => delete form.dataset.sent));
