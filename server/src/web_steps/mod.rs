@@ -14,7 +14,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode, Uri};
 use verdict_participant::{ErrorReply, NotAnswered};
-use verdict_protocol::{BranchNumber, Reason};
+use verdict_protocol::{BranchId, BranchNumber, Reason, StepResult};
 
 pub use self::{
     answers::{Answers, Meaning, ReplyRule},
@@ -134,6 +134,12 @@ async fn call(
 
 impl WebRules {
     pub const DEFAULT_REFUSE: [u16; 3] = [400, 402, 422];
+
+    /// A step that belongs to no saga.
+    #[must_use]
+    pub fn trial_step(branch: BranchId, payload: Bytes, results: Vec<StepResult>) -> WebStep {
+        WebStep { branch, payload, results }
+    }
 
     /// # Errors
     /// Why a step with this payload could not be done or undone, whatever the `earlier` steps return.

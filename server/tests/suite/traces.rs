@@ -21,7 +21,10 @@ use tonic::{
 };
 use verdict_client::{Outcome, State};
 
-use crate::support::{Cluster, free_addresses, name};
+use crate::{
+    support::{Answer, Cluster, WebService, free_addresses, name},
+    web_steps,
+};
 
 /// The spans that it has received, each with the node that sent it.
 #[derive(Clone, Default)]
@@ -140,5 +143,22 @@ async fn traces_reach_a_collector_that_requires_tls_and_a_client_certificate() {
         booking.add(name("wallet"), "count".into()).unwrap();
         booking.commit().await.unwrap();
         cluster.wait_for(trust, |_| !collector.names(booking.xid().as_bytes()).is_empty()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_web_step_and_its_undo_join_the_trace() {
+    let service = WebService::start().await;
+    service.answer("mail", Answer::With(422, ""));
+    let mut cluster = Cluster::start_with_config(&(service.table("pay") + &service.table("mail"))).await;
+    cluster.kill_nodes();
+    cluster.environment = [("OTEL_EXPORTER_OTLP_ENDPOINT", format!("http://{}", free_addresses(1)[0]))].into();
+    cluster.start_nodes();
+    cluster.leader().await;
+    let saga = web_steps::xid(&web_steps::run(&cluster, &json!([{"resource": "pay"}, {"resource": "mail"}])));
+    cluster.wait_for_state(saga, State::Ended).await;
+    assert!(service.lines().contains(&"POST /undo-pay".to_owned()));
+    for request in service.seen() {
+        assert!(request.headers["traceparent"].to_str().unwrap().contains(&hex::encode(saga.as_bytes())));
     }
 }

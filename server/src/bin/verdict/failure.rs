@@ -103,7 +103,7 @@ impl Failure {
         }
         match self {
             Self::Serve(ServeError::Config(_) | ServeError::Logging(_))
-            | Self::Resource(ResourceError::Config(_) | ResourceError::Unknown { .. })
+            | Self::Resource(ResourceError::Config(_) | ResourceError::Unknown { .. } | ResourceError::Invalid(_))
             | Self::Outbox(OutboxError::Config(_) | OutboxError::Logging(_))
             | Self::Certificates(CertificateError::Invalid(_)) => 2,
             #[cfg(feature = "demo")]

@@ -6,4 +6,4 @@ mod data_version;
 mod history;
 mod reload;
 pub(crate) mod serve;
-mod web_services;
+pub(crate) mod web_services;

@@ -1,7 +1,8 @@
-//! `verdict resource`: lists resources, and checks databases.
+//! `verdict resource`: lists resources, and checks databases and web services.
 
 mod confirm;
 mod list;
+mod trial;
 
 use std::{collections::BTreeMap, path::PathBuf, process::ExitCode, sync::Arc};
 
@@ -59,6 +60,10 @@ pub(crate) enum Resource {
     /// Connects from this machine, and checks versions, privileges and settings. Exits with 1 if a database cannot be
     /// reached or a setting is wrong.
     Check(Check),
+    /// Send a step and its undo to a web service several times, to see whether it honours idempotency keys.
+    ///
+    /// The requests are real, so use a test account. Needs no cluster. Exits with 1 if the service breaks a promise.
+    Try(trial::Try),
     /// Trust the new identity of a database after a failover or restore. No node needs a restart.
     ///
     /// Its prepared branches of unknown transactions are then rolled back. If the database may have lost commits,
@@ -88,6 +93,8 @@ pub(crate) enum ResourceError {
     Config(#[from] ConfigError),
     #[error("{name}: no such database in the configuration, which has {known}")]
     Unknown { name: String, known: String },
+    #[error("{0}")]
+    Invalid(String),
     #[error(transparent)]
     Client(#[from] ClientError),
 }
@@ -128,6 +135,7 @@ impl Resource {
                 confirm.run().await?;
                 return Ok(ExitCode::SUCCESS);
             }
+            Self::Try(trial) => return trial.run().await,
             Self::Check(check) => check,
         };
         let databases = select(Config::load(&config)?.databases, name)?;

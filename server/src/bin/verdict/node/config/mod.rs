@@ -32,6 +32,7 @@ use verdict_server::{
 };
 
 pub(crate) use self::sources::ConfigError;
+pub(crate) use self::web::load_web_services;
 use self::{databases::Database, sources::Sources, values::Time, web::Web};
 use super::{history::HistoryLimits, web_services::Endpoints};
 
@@ -170,9 +171,7 @@ struct Retention {
 impl Config {
     /// Reads the file, and the environment of this process.
     pub(crate) fn load(path: &Path) -> Result<Self, ConfigError> {
-        let environment = std::env::vars_os()
-            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.to_string_lossy().into_owned())));
-        Self::read(path, environment)
+        Self::read(path, sources::environment())
     }
 
     pub(crate) fn read(
@@ -312,23 +311,6 @@ impl Settings {
             hold: self.timeouts.hold.map(Duration::from),
             warnings: sources.warnings.clone(),
         })
-    }
-
-    /// Each table in `[web]` also declares its resource.
-    fn open_web_services(&mut self, sources: &Sources, folder: &Path) -> Result<Endpoints, ConfigError> {
-        let mut endpoints = Endpoints::new();
-        for (name, table) in std::mem::take(&mut self.web) {
-            let key = format!("web.{name}");
-            let resource = ResourceName::try_from(name.as_str()).map_err(|error| sources.error(&key, error))?;
-            let address = self.resources.entry(name).or_insert_with(|| ResourceKind::Web.name().to_owned());
-            if !ResourceKind::parse(address).calls_web_service() {
-                return Err(sources.error(&key, "has another address in [resources]: remove one of them"));
-            }
-            let endpoint = table.open(folder, self.insecure);
-            let endpoint = endpoint.map_err(|(last, problem)| sources.error(&format!("{key}.{last}"), problem))?;
-            endpoints.insert(resource, Arc::new(endpoint));
-        }
-        Ok(endpoints)
     }
 
     fn apply(&self, options: &mut Options, history: &mut HistoryLimits) {

@@ -49,6 +49,11 @@ impl Sources {
     }
 }
 
+pub(super) fn environment() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.to_string_lossy().into_owned())))
+}
+
 pub(super) fn read(
     path: &Path,
     environment: impl IntoIterator<Item = (String, String)>,

@@ -5,22 +5,29 @@
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
-use axum::http::{HeaderName, header};
+use axum::http::{HeaderName, Uri, header};
 use serde::Deserialize;
 use verdict_connect::{
     Secret,
     tls::{Tls, Verify},
 };
-use verdict_server::internal::{Body, Encoding, ReplyRule, Shape, WebRules};
+use verdict_protocol::{ResourceName, internal::ResourceKind};
+use verdict_server::{
+    address::is_loopback,
+    internal::{Body, Encoding, ReplyRule, Shape, WebRules},
+};
 
 use super::{
+    Settings,
+    sources::{self, ConfigError, Sources},
     values::Time,
     web_request::{BodyKind, RequestKeys},
 };
-use crate::node::web_services::{Endpoint, EndpointOptions};
+use crate::node::web_services::{Endpoint, EndpointOptions, Endpoints, Proxy};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -48,6 +55,7 @@ pub(super) struct Web {
     headers: BTreeMap<String, String>,
     header_files: BTreeMap<String, PathBuf>,
     timeout: Option<Time>,
+    proxy: Option<String>,
     ca: Option<PathBuf>,
     cert: Option<PathBuf>,
     key: Option<PathBuf>,
@@ -58,9 +66,11 @@ impl Web {
     pub(super) fn open(self, folder: &Path, insecure: bool) -> Result<Endpoint, Problem> {
         let key_header = self.key_header.as_deref().unwrap_or("idempotency-key");
         let key_header = parse_header(key_header).map_err(|problem| ("key_header".to_owned(), problem))?;
-        let headers = self.read_headers(&key_header, folder).map_err(|(key, problem)| (key.to_owned(), problem))?;
+        let mut headers = self.read_headers(&key_header, folder).map_err(|(key, problem)| (key.to_owned(), problem))?;
         let taken: Vec<_> = headers.iter().map(|(name, _)| name).chain([&key_header]).cloned().collect();
         let rules = self.read_rules(insecure, &taken)?;
+        let proxy = self.proxy.as_deref().map(|text| read_proxy(text, &rules, &mut headers, insecure));
+        let proxy = proxy.transpose().map_err(|problem| ("proxy".to_owned(), problem.to_owned()))?;
         let uses_tls = rules.undo.iter().chain([&rules.action]).any(|shape| shape.target.is_https);
         let files = [("ca", &self.ca), ("cert", &self.cert), ("key", &self.key)];
         if let Some((key, _)) = files.into_iter().find(|(_, file)| file.is_some() && !uses_tls) {
@@ -72,6 +82,7 @@ impl Web {
             rules,
             key_header,
             headers,
+            proxy,
             timeout: self.timeout.map_or(DEFAULT_TIMEOUT, Duration::from),
             tls: Tls { verify: if uses_tls { Verify::Full } else { Verify::Nothing }, ca, certificate, key },
         };
@@ -126,6 +137,49 @@ impl Web {
     }
 }
 
+/// Takes the proxy's login out of `headers`: the service must not see it.
+fn read_proxy(
+    text: &str,
+    rules: &WebRules,
+    headers: &mut Vec<(HeaderName, Secret)>,
+    insecure: bool,
+) -> Result<Proxy, &'static str> {
+    let is_plain = |it: &Uri| it.scheme_str() == Some("http") && it.port().is_some() && it.path() == "/";
+    let address = text.trim().parse().ok().filter(|it| is_plain(it) && !text.contains(['@', '?', '#']));
+    let address = address.ok_or("write http://HOST:PORT, and put a login into header_files as Proxy-Authorization")?;
+    let is_encrypted = rules.undo.iter().chain([&rules.action]).all(|shape| shape.target.is_https);
+    if !(is_encrypted || insecure || is_loopback(address.host().unwrap_or_default().trim_matches(['[', ']']))) {
+        return Err("traffic to the proxy would not be encrypted: write https:// in the URLs, or set insecure = true");
+    }
+    let place = headers.iter().position(|(name, _)| name == header::PROXY_AUTHORIZATION);
+    Ok(Proxy { address, login: place.map(|place| headers.remove(place).1) })
+}
+
+/// Reads only `[web]` of a file, which need not have a node's other keys.
+pub(crate) fn load_web_services(path: &Path) -> Result<Endpoints, ConfigError> {
+    let (mut settings, sources) = sources::read(path, sources::environment())?;
+    settings.open_web_services(&sources, path.parent().unwrap_or(Path::new("")))
+}
+
+impl Settings {
+    /// Each table in `[web]` also declares its resource.
+    pub(super) fn open_web_services(&mut self, sources: &Sources, folder: &Path) -> Result<Endpoints, ConfigError> {
+        let mut endpoints = Endpoints::new();
+        for (name, table) in std::mem::take(&mut self.web) {
+            let key = format!("web.{name}");
+            let resource = ResourceName::try_from(name.as_str()).map_err(|error| sources.error(&key, error))?;
+            let address = self.resources.entry(name).or_insert_with(|| ResourceKind::Web.name().to_owned());
+            if !ResourceKind::parse(address).calls_web_service() {
+                return Err(sources.error(&key, "has another address in [resources]: remove one of them"));
+            }
+            let endpoint = table.open(folder, self.insecure);
+            let endpoint = endpoint.map_err(|(last, problem)| sources.error(&format!("{key}.{last}"), problem))?;
+            endpoints.insert(resource, Arc::new(endpoint));
+        }
+        Ok(endpoints)
+    }
+}
+
 pub(super) fn parse_header(name: &str) -> Result<HeaderName, String> {
     let own = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING, header::ACCEPT_ENCODING];
     let parsed = HeaderName::try_from(name).ok().filter(|name| !own.contains(name));
@@ -165,6 +219,9 @@ mod tests {
             (format!("{BOTH}action_replies = [{{ status = [500], means = 'refused' }}]"), "action_replies"),
             (format!("{BOTH}action_replies = [{{ status = [200], at = 'a', means = 'done' }}]"), "action_replies"),
             (format!("{BOTH}action_replies = [{0}, {0}]", "{ status = [200], means = 'done' }"), "action_replies"),
+            (format!("{BOTH}proxy = 'localhost:3128'"), "proxy"),
+            (format!("{BOTH}proxy = 'http://me:secret@localhost:3128'"), "proxy"),
+            (format!("{BOTH}proxy = 'http://proxy.example.org:3128'"), "proxy"),
             (format!("{BOTH}refuse = [500]"), "refuse"),
             (format!("{BOTH}undone = [429]"), "undone"),
             (format!("{BOTH}headers = {{ Idempotency-Key = 'a' }}"), "headers"),

@@ -10,24 +10,23 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::{
-    client::legacy::{Client, connect::HttpConnector},
+    client::legacy::Client,
     rt::{TokioExecutor, TokioTimer},
 };
-use tokio::{net::TcpStream, sync::Mutex, task::spawn_blocking, time::timeout};
+use tokio::{sync::Mutex, task::spawn_blocking, time::timeout};
 use verdict_connect::{
     Secret,
     tls::{Tls, TlsError},
 };
 use verdict_participant::{ErrorReply, NotAnswered, RetryAfter};
 use verdict_protocol::shorten;
-use verdict_server::{
-    WebReply, WebStep,
-    internal::{Target, WebClient, WebRequest, WebRules},
+use verdict_server::internal::{Target, WebClient, WebRequest, WebRules};
+
+use super::{
+    connector::{Connector, Proxy},
+    decoding::decode,
 };
 
-use super::decoding::decode;
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Below the five seconds after which Node.js and Apache close an idle connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 const MAX_REPLY: usize = 256 << 10;
@@ -39,45 +38,36 @@ pub(crate) struct EndpointOptions {
     pub(crate) headers: Vec<(HeaderName, Secret)>,
     pub(crate) timeout: Duration,
     pub(crate) tls: Tls,
+    pub(crate) proxy: Option<Proxy>,
 }
 
 pub(crate) struct Endpoint {
     options: EndpointOptions,
-    client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    client: Client<HttpsConnector<Connector>, Full<Bytes>>,
     pauses: RetryAfter,
 }
 
 impl Endpoint {
     /// Opens no connection yet.
     pub(crate) fn new(options: EndpointOptions) -> Result<Self, TlsError> {
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
         let connector = HttpsConnectorBuilder::new().with_tls_config(options.tls.load()?).https_or_http();
         let mut client = Client::builder(TokioExecutor::new());
         client.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT);
-        let client = client.build(connector.enable_http1().wrap_connector(tcp));
+        let client = client.build(connector.enable_http1().wrap_connector(Connector(options.proxy.clone())));
         Ok(Self { options, client, pauses: RetryAfter::default() })
     }
 
-    pub(super) fn rules(&self) -> &WebRules {
+    pub(crate) fn rules(&self) -> &WebRules {
         &self.options.rules
-    }
-
-    pub(super) async fn act(&self, step: &WebStep) -> Result<WebReply, NotAnswered> {
-        self.options.rules.act(self, step).await
-    }
-
-    pub(super) async fn undo(&self, step: &WebStep, result: &[u8]) -> Result<(), NotAnswered> {
-        self.options.rules.undo(self, step, result).await
     }
 
     /// Only opens a connection, because any request might have an effect.
     pub(super) async fn probe(&self) -> Result<(), NotAnswered> {
-        let Target { host, port, .. } = &self.options.rules.action.target;
-        let connected = TcpStream::connect((host.as_str(), *port)).await;
-        connected.map(drop).map_err(|error| NotAnswered::unavailable(format!("cannot connect to {host}: {error}")))
+        let Target { host, url, .. } = &self.options.rules.action.target;
+        let connected = async { Connector(self.options.proxy.clone()).connect(url.sample().parse()?).await };
+        let failed =
+            |error| NotAnswered::Unavailable { what: format!("cannot connect to {host}"), source: Some(error) };
+        connected.await.map(drop).map_err(failed)
     }
 
     /// Reads the files each time, so that a secret can change without SIGHUP.

@@ -1,5 +1,6 @@
 //! Calls the HTTP services in `[web]` of the configuration.
 
+mod connector;
 mod decoding;
 mod endpoint;
 
@@ -8,17 +9,22 @@ use std::{
     sync::Arc,
 };
 
+use axum::http::StatusCode;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use tonic::transport::Channel;
-use verdict_participant::{NotAnswered, ResourceManager};
+use verdict_participant::{NotAnswered, ResourceManager, TraceSampling};
 use verdict_protocol::ResourceName;
 use verdict_raft_log::{NodeId, PeerLink};
 use verdict_server::{
-    GrpcTransport, Participants, Transport, WebReply, WebService, WebStep, internal::check_references,
+    GrpcTransport, Participants, Transport, WebReply, WebService, WebStep,
+    internal::{WebClient, WebRequest, check_references},
 };
 
-pub(crate) use self::endpoint::{Endpoint, EndpointOptions};
+pub(crate) use self::{
+    connector::Proxy,
+    endpoint::{Endpoint, EndpointOptions},
+};
 
 pub(crate) type Endpoints = BTreeMap<ResourceName, Arc<Endpoint>>;
 
@@ -42,7 +48,11 @@ impl Transport for WebTransport {
     }
 
     fn web_service(&self, resource: &ResourceName) -> Option<Arc<dyn WebService>> {
-        Some(Arc::new(Configured { resource: resource.clone(), services: Arc::clone(&self.services) }))
+        Some(Arc::new(Configured {
+            resource: resource.clone(),
+            services: Arc::clone(&self.services),
+            traces: self.grpc.traces,
+        }))
     }
 
     fn connect(&self, node: NodeId, endpoint: &tonic::transport::Endpoint) -> Channel {
@@ -59,6 +69,23 @@ impl Transport for WebTransport {
 struct Configured {
     resource: ResourceName,
     services: WebServices,
+    traces: TraceSampling,
+}
+
+/// An endpoint, and the trace to which its requests belong.
+struct Traced(Arc<Endpoint>, Option<String>);
+
+impl WebClient for Traced {
+    async fn send(&self, mut request: WebRequest<'_>) -> Result<(StatusCode, Option<Bytes>), NotAnswered> {
+        if let Some(trace) = self.1.as_ref().and_then(|trace| trace.parse().ok()) {
+            request.headers.entry(TraceSampling::HEADER).or_insert(trace);
+        }
+        self.0.send(request).await
+    }
+
+    async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, NotAnswered> {
+        self.0.compute(work).await
+    }
 }
 
 impl Configured {
@@ -80,11 +107,13 @@ impl WebService for Configured {
     }
 
     async fn act(&self, step: &WebStep) -> Result<WebReply, NotAnswered> {
-        self.endpoint()?.act(step).await
+        let client = Traced(self.endpoint()?, self.traces.header(step.branch.xid));
+        client.0.rules().act(&client, step).await
     }
 
     async fn undo(&self, step: &WebStep, result: &[u8]) -> Result<(), NotAnswered> {
-        self.endpoint()?.undo(step, result).await
+        let client = Traced(self.endpoint()?, self.traces.header(step.branch.xid));
+        client.0.rules().undo(&client, step, result).await
     }
 
     async fn probe(&self) -> Result<(), NotAnswered> {

@@ -1,0 +1,193 @@
+//! `verdict resource try`: whether a web service keeps the promises that sagas rely on.
+
+use std::{io, path::PathBuf, process::ExitCode, time::Duration};
+
+use clap::Args;
+use rand::{TryRng as _, rngs::SysRng};
+use serde::Serialize;
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+use verdict_client::{BranchId, Clock as _, SystemClock, Xid, with_causes};
+use verdict_participant::NotAnswered;
+use verdict_protocol::{StepOutput, StepResult, parse_duration, shorten};
+use verdict_server::{
+    WebReply, WebStep,
+    internal::{WebRules, check_references},
+};
+
+use super::ResourceError;
+use crate::{
+    admin::connect::ClientError,
+    node::{config::load_web_services, web_services::Endpoint},
+    support::{
+        escape::one_line,
+        output::{Format, print},
+    },
+};
+
+const PAUSE: Duration = Duration::from_millis(500);
+const SHOWN_BYTES: usize = 120;
+
+#[derive(Debug, Args)]
+pub(crate) struct Try {
+    /// Name of the service in the configuration.
+    name: String,
+    /// A node's configuration, or a file with only the table `[web.NAME]`.
+    #[arg(long, value_name = "FILE", env = "VERDICT_CONFIG")]
+    config: PathBuf,
+    /// The step's payload, which the service must accept.
+    #[arg(long, value_name = "TEXT")]
+    payload: String,
+    /// The result of an earlier step, if the requests use one. Repeat it for steps 1, 2 and so on.
+    #[arg(long, value_name = "TEXT")]
+    result: Vec<String>,
+    /// For how long a request without a final answer is repeated.
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
+    wait: Duration,
+    /// Output format.
+    #[arg(short, long, value_enum, default_value_t = Format::Text)]
+    output: Format,
+}
+
+#[derive(Serialize)]
+struct Report {
+    /// The idempotency keys are made of it.
+    xid: String,
+    checks: Vec<Check>,
+}
+
+#[derive(Serialize)]
+struct Check {
+    promise: &'static str,
+    problem: Option<String>,
+}
+
+type Reply = Result<WebReply, String>;
+
+struct Trial<'a> {
+    endpoint: &'a Endpoint,
+    step: WebStep,
+    wait: Duration,
+}
+
+impl Try {
+    pub(super) async fn run(self) -> Result<ExitCode, ResourceError> {
+        let services = load_web_services(&self.config)?;
+        let missing = || ResourceError::Invalid(format!("{} has no table [web.{}]", self.config.display(), self.name));
+        let (name, endpoint) = services.iter().find(|(name, _)| name.as_str() == self.name).ok_or_else(missing)?;
+        let result = |(number, value): (_, String)| StepResult { number, resource: name.clone(), value: value.into() };
+        let results: Vec<_> = (1..).zip(self.result).map(result).collect();
+        let (payload, earlier) = (self.payload.into(), results.iter().map(|result| result.number).collect());
+        let checked = check_references(&payload, &earlier).and_then(|()| endpoint.rules().check(&payload, &earlier));
+        checked.map_err(|problem| ResourceError::Invalid(format!("{name}: {problem}")))?;
+
+        let random = SysRng.try_next_u64().map_err(|error| ClientError::from(io::Error::other(error)))?;
+        let xid = Xid::new(SystemClock.now(), 0, random);
+        let number = results.last().map_or(1, |last| last.number + 1);
+        let step = WebRules::trial_step(BranchId { xid, number }, payload, results);
+        let report = Report { xid: xid.to_string(), checks: Trial { endpoint, step, wait: self.wait }.run().await };
+        print(self.output, &report, Report::text).map_err(ClientError::from)?;
+        Ok(ExitCode::from(u8::from(report.has_failed())))
+    }
+}
+
+impl Trial<'_> {
+    async fn run(&self) -> Vec<Check> {
+        let mut checks = Vec::new();
+        let mut add = |promise, problem| checks.push(Check { promise, problem });
+        let (mut first, mut copy) = tokio::join!(self.act(), self.act());
+        if result_of(&first).is_none() {
+            std::mem::swap(&mut first, &mut copy);
+        }
+        let Some(result) = result_of(&first).map(<[u8]>::to_vec) else {
+            add("the action is done", Some(describe(&first)));
+            return checks;
+        };
+        let is_too_long = first == Ok(WebReply::Done(None)) || result.len() > StepOutput::MAX_RESULT;
+        add("the action is done", is_too_long.then(|| "but its reply is too long for a result".to_owned()));
+        add("a copy at the same time gets the same answer", difference(&first, &copy));
+        let repeat = self.act().await;
+        add("a repeat gets the same answer", difference(&first, &repeat));
+        if self.endpoint.rules().undo.is_none() {
+            return checks;
+        }
+        add("the undo succeeds", self.undo(&result).await);
+        add("a repeat of the undo succeeds", self.undo(&result).await);
+        let late = self.act().await;
+        add("a repeat of the action after the undo gets the same answer", difference(&first, &late));
+        for other in [&copy, &repeat, &late].into_iter().filter(|it| difference(&first, it).is_some()) {
+            if let Some(result) = result_of(other) {
+                add("the undo of a different answer succeeds", self.undo(result).await);
+            }
+        }
+        checks
+    }
+
+    async fn act(&self) -> Reply {
+        self.until_final(|| self.endpoint.rules().act(self.endpoint, &self.step)).await
+    }
+
+    async fn undo(&self, result: &[u8]) -> Option<String> {
+        self.until_final(|| self.endpoint.rules().undo(self.endpoint, &self.step, result)).await.err()
+    }
+
+    async fn until_final<T, F: Future<Output = Result<T, NotAnswered>>>(
+        &self,
+        send: impl Fn() -> F,
+    ) -> Result<T, String> {
+        let start = Instant::now();
+        loop {
+            match send().await {
+                Err(_) if start.elapsed() < self.wait => sleep(PAUSE).await,
+                reply => return reply.map_err(|error| with_causes(&error)),
+            }
+        }
+    }
+}
+
+fn result_of(reply: &Reply) -> Option<&[u8]> {
+    if let Ok(WebReply::Done(result)) = reply { Some(result.as_deref().unwrap_or_default()) } else { None }
+}
+
+fn describe(reply: &Reply) -> String {
+    match reply {
+        Ok(WebReply::Done(result)) => {
+            shorten(&String::from_utf8_lossy(result.as_deref().unwrap_or_default()), SHOWN_BYTES).to_string()
+        }
+        Ok(WebReply::Refused(reason)) => format!("a refusal ({}): {}", reason.source_code, reason.text),
+        Err(error) => error.clone(),
+    }
+}
+
+/// JSON is compared by its values.
+fn difference(first: &Reply, other: &Reply) -> Option<String> {
+    let json = |reply| serde_json::from_slice::<Value>(result_of(reply)?).ok();
+    match (json(first), json(other)) {
+        (Some(first @ Value::Object(_)), Some(other @ Value::Object(_))) => {
+            let mut names = [&first, &other].into_iter().filter_map(Value::as_object).flat_map(|fields| fields.keys());
+            let name = names.find(|name| first.get(name) != other.get(name))?;
+            let [first, other] = [&first, &other].map(|it| shorten(&it[name].to_string(), SHOWN_BYTES).to_string());
+            Some(format!("{name} is {other} instead of {first}"))
+        }
+        (Some(first), Some(other)) if first == other => None,
+        _ => (first != other).then(|| format!("it got {}", describe(other))),
+    }
+}
+
+impl Report {
+    fn has_failed(&self) -> bool {
+        self.checks.iter().any(|check| check.problem.is_some())
+    }
+
+    fn text(&self) -> String {
+        let line = |Check { promise, problem }: &Check| match problem {
+            None => format!("ok      {promise}\n"),
+            Some(problem) => format!("FAILED  {promise}: {}\n", one_line(problem)),
+        };
+        let advice = match self.has_failed() {
+            true => "Effects may be left at the service: look into its records",
+            false => "Only the replies were compared: see in the service's records that the action has run once",
+        };
+        format!("{}\n{advice}. The keys begin with {}.", self.checks.iter().map(line).collect::<String>(), self.xid)
+    }
+}
