@@ -37,8 +37,7 @@ fn attention(summary: &Summary) -> Markup {
                 @for group in findings.chunk_by(|one, other| (one.is_urgent, &one.advice) == (other.is_urgent, &other.advice)) {
                     li class={ "notice " (if group[0].is_urgent { "bad" } else { "warn" }) } {
                         @for finding in group {
-                            @let (subject, rest) = finding.what.split_at(finding.what.find(": ").unwrap_or(finding.what.len()));
-                            p.finding { a href=(finding.page) { (subject) } (brief(rest, 120)) }
+                            p.finding { a href=(finding.page) { (brief(&finding.what, 125)) } }
                         }
                         p.note { (group[0].advice) }
                     }

@@ -89,24 +89,28 @@ pub(super) async fn show(page: Page, Query(filter): Query<Filter>, RawQuery(raw)
     let shows_ended = filter.state.is_empty() && filter.after.is_none();
     let ended = if shows_ended { Some(history::view(page.visitor.cluster.history(ended).await?)) } else { None };
     let (address, may_operate) = (format!("/sagas?{}", filter_of(raw, "after")), page.summary.may_operate());
+    let lists = html! {
+        div data-refresh="5" {
+            @match &open {
+                Ok(open) if open.sagas.is_empty() => { p.notice { "No open saga matches." } }
+                Ok(open) => { (table(open, &address, may_operate)) }
+                // That list also works while the leader runs an earlier release.
+                Err(error) => { p.notice.bad { (error) ". " a href="/transactions?sagas=true" { "List them as transactions" } } }
+            }
+            @if let Some(ended) = &ended {
+                h2 { "Ended lately" }
+                (super::history::table(ended))
+                p { a href="/history?sagas=true" { "All ended sagas" } }
+            }
+        }
+    };
     let body = html! {
         h1 { "Sagas" }
         (filter.form())
-        form method="post" action=(address) {
-            @if may_operate { (saga_actions::buttons()) }
-            div data-refresh="5" {
-                @match &open {
-                    Ok(open) if open.sagas.is_empty() => { p.notice { "No open saga matches." } }
-                    Ok(open) => { (table(open, &address, may_operate)) }
-                    // That list also works while the leader runs an earlier release.
-                    Err(error) => { p.notice.bad { (error) ". " a href="/transactions?sagas=true" { "List them as transactions" } } }
-                }
-                @if let Some(ended) = &ended {
-                    h2 { "Ended lately" }
-                    (super::history::table(ended))
-                    p { a href="/history?sagas=true" { "All ended sagas" } }
-                }
-            }
+        @if may_operate {
+            form method="post" action=(address) { (saga_actions::buttons()) (lists) }
+        } @else {
+            (lists)
         }
     };
     Ok(show_page("Sagas", &page, &body))
