@@ -104,6 +104,13 @@ impl Remarks {
         }
     }
 
+    /// Shows a problem with the running call, even if it succeeds.
+    pub(super) fn record_problem(&mut self, branch: BranchId, problem: &str) {
+        if let Some(running) = self.running.get_mut(&branch) {
+            running.call.last_error = shorten(problem, MAX_ERROR_BYTES).into();
+        }
+    }
+
     fn forget_ended(&mut self, change: &Change) {
         let Change::Ended { xid } = *change else { return };
         while let Some(branch) = self.running_of(xid).next().map(|(branch, _)| *branch) {
