@@ -40,6 +40,7 @@ mod json;
 pub mod memory;
 #[cfg(feature = "mysql")]
 pub mod mysql;
+mod parking;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 mod remote;
@@ -82,7 +83,7 @@ pub use self::{json::JsonParticipant, retry_after::RetryAfter};
 
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
 pub use self::{
-    external_step::{ExternalHandler, ExternalStep, Journal, ProviderError},
+    external_step::{DoNotRetry, ExternalHandler, ExternalStep, Journal, ProviderError},
     step::{Done, StepCall, StepError},
 };
 
