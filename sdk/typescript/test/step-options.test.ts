@@ -5,7 +5,7 @@ import { once } from "node:events";
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { text } from "node:stream/consumers";
-import { type TestContext, test } from "node:test";
+import { type TestContext, after, test } from "node:test";
 import * as grpc from "@grpc/grpc-js";
 import Database from "better-sqlite3";
 import { Client, DoNotRetry, type ExternalOptions, ExternalStep, Participants } from "verdict-client";
@@ -21,10 +21,12 @@ const CALL = {
   voteTimeoutMs: 0, fence: false, step: { results: [], retriable: false, byHand: false },
 };
 
+const files = new Servers();
+after(() => files.stop());
+
 function setUp(t: TestContext) {
-  const files = new Servers();
-  const db = new Database(`${files.folder}/steps.db`);
-  t.after(() => files.stop().finally(() => db.close()));
+  const db = new Database(`${files.folder}/${t.name}.db`);
+  t.after(() => db.close());
   const sent: string[] = [];
   const provider: { error?: Error } = { error: new Error("lost") };
   const send = async (what: string) => {
