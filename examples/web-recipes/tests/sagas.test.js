@@ -272,7 +272,7 @@ test("dtm: commit, refusal and undo, with lost and unfinished replies", async ()
 });
 
 for (const body of [undefined, null]) {
-  test(`dtm: status 200 with ${body === null ? "null" : "no body"} means done`, { todo: body === null && "no rule can match null" }, async () => {
+  test(`dtm: status 200 with ${body === null ? "null" : "no body"} means done`, async () => {
     dtm.script = [reply(200, body), reply(200, body)];
     const { xid } = await run(step("dtm"), REFUSING);
     assert.deepEqual(dtm.keys.filter((key) => key?.startsWith(xid)), [`${xid}/1`, `${xid}/1/undo`]);
@@ -280,7 +280,7 @@ for (const body of [undefined, null]) {
 }
 
 // A refusal rolls the barrier's row back, so only the undo stops a late copy.
-test("dtm: an action that arrives after the refusal of its repeat has no effect", { todo: "a refusal gets no undo" }, async () => {
+test("dtm: an action that arrives after the refusal of its repeat has no effect", async () => {
   const deliver = delayNext(dtm);
   dtm.script.push(reply(409, { dtm_result: "FAILURE" }));
   const { xid, outcome } = await run(step("dtm"));

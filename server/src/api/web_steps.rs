@@ -10,7 +10,7 @@ use verdict_proto::v1::{
 };
 use verdict_protocol::{
     BranchId, ClusterVersion, ResourceName,
-    internal::{self, ResourceKind},
+    internal::{self, KeyForm, ResourceKind, StepNotes},
 };
 
 use super::{
@@ -21,6 +21,7 @@ use super::{
     routing::LeaderCall,
     wire,
 };
+use crate::web_steps::idempotency_key;
 
 #[derive(Debug)]
 struct Service(Arc<ApiContext>);
@@ -79,7 +80,9 @@ impl LeaderCall for ListParkedRequest {
                     resource.reason.clone_from(reason);
                 }
                 if Some(step) > after && steps.len() < page_size(0) as usize {
+                    let form = StepNotes::in_ledger(ledger, step).form.map_or(KeyForm::Plain, |form| form.key);
                     steps.push(ParkedStep {
+                        action_key: idempotency_key(form, step, false),
                         step: Some(step.to_wire()),
                         resource: resource.resource.clone(),
                         key: open.key.as_ref().map(ToString::to_string).unwrap_or_default(),

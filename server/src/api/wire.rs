@@ -6,7 +6,7 @@ use verdict_protocol::{
     Blocker, Branch, BranchId, ClientVote, Credential, Instance, Instruction, Key, Ledger, ListedBranch, LogTime,
     NewBranch, OpenTransaction, OperatorNote, Outcome, Recorded, Resolution, ResourceName, Rules, SessionName,
     SessionRef, Settlement, State, Step, StepKind, Transition, Xid,
-    internal::{Coordinator, ResourceKind},
+    internal::{Coordinator, Parking, ResourceKind, StepNotes},
 };
 
 use super::call::Call;
@@ -124,7 +124,9 @@ pub(crate) fn transaction_status(
                 {
                     error.clone_into(&mut status.last_error);
                 }
-                if let Some(parking) = verdict_protocol::internal::Parking::of(ledger, id) {
+                if let Some(skip) = StepNotes::in_ledger(ledger, id).skip {
+                    skip.name().clone_into(&mut status.last_error);
+                } else if let Some(parking) = Parking::of(ledger, id) {
                     (status.last_error, status.next_attempt_ms) = (crate::group::parking::describe(parking), 0);
                 }
                 v1::BranchStatus {

@@ -86,6 +86,18 @@ impl Sending {
         self.group.lock().sent(self.step, self.term).map(change)
     }
 
+    /// For an answer whose vote may miss the log.
+    pub(crate) fn keep(&self, answer: Answer) -> Result<(), NotAnswered> {
+        let call = self.group.saga_record(self.step.xid).and_then(|saga| saga.call(self.step.number, false));
+        let mut state = self.group.lock();
+        let (now, kept) = (state.now(), answer.clone());
+        state.sent(self.step, self.term)?.answer = Some(kept);
+        if let Answer::Done(done) = answer {
+            state.remarks.record_late_result(self.step, call, &done.body.unwrap_or_default(), now);
+        }
+        Ok(())
+    }
+
     fn count(&self, sent: &mut Sent, change: i32) {
         let of_action = [&mut sent.actions, &mut sent.unanswered].into_iter().filter(|_| !self.is_undo);
         for count in of_action.chain([&mut sent.attempts[usize::from(self.is_undo)]]) {
@@ -141,7 +153,8 @@ impl Group {
             }
             let has_notes = state.ledger.version() >= ClusterVersion::V6;
             let sent = state.sent(step, term)?;
-            let is_done = saga.transaction.branches.get(&step.number).is_some_and(|branch| branch.vote.is_some());
+            let is_done = saga.transaction.branches.get(&step.number).is_some_and(|branch| branch.vote.is_some())
+                || sent.answer.is_some();
             let skip = match &rules.undo {
                 _ if sent.actions == 0 && !is_done && rules.action.is_some() && has_notes => Skip::NeverSent,
                 None if is_done => Skip::NoUndo,

@@ -108,8 +108,9 @@ impl WebParticipant {
     async fn act(&self, sending: &Sending, step: WebStep) -> Result<Answer, NotAnswered> {
         let answer = attempt_within_bounds(&*self.service, sending, step, None).await?;
         let is_decided = sending.group.read(|ledger, _| ledger.outcome(sending.step.xid).is_some());
-        if is_decided || matches!(answer, Answer::Refused(_)) {
-            sending.with_sent(|sent| sent.answer = Some(answer.clone()))?;
+        match &answer {
+            Answer::Done(Done { body: Some(result), .. }) if !is_decided && result.len() <= MAX_RESULT => {}
+            Answer::Done(_) | Answer::Refused(_) => sending.keep(answer.clone())?,
         }
         Ok(answer)
     }
@@ -134,6 +135,13 @@ pub(super) async fn settle_without_request(group: &Arc<Group>, message: &Message
         Ok(skips) => skips.then_some(Event::Acknowledged { branch: request.branch, settlement: Settlement::Done }),
         Err(error) => Some(message.failure(Failure::Unreached(error.to_string()))),
     }
+}
+
+/// Aborts the saga without the step's vote, so that the step is undone. If this fails, the next attempt comes here again.
+async fn abort(sending: &Sending, reason: Reason) -> NotAnswered {
+    let error = ErrorReply::wrap(reason.text.clone(), "");
+    drop(sending.group.request(Request::Rollback { xid: sending.step.xid, reason }).await);
+    error
 }
 
 /// The resource became a web service after the transaction began.
@@ -161,10 +169,15 @@ impl ResourceManager for WebParticipant {
             // Not a refusal: the step has taken effect, and has to be undone.
             Answer::Done(_) => {
                 let problem = format!("the reply of step {} has more than {MAX_RESULT} bytes", branch.number);
-                let reason = Reason::refused(problem.clone(), "RESULT_TOO_LONG", false);
-                // If this fails, the next attempt comes here again.
-                drop(group.request(Request::Rollback { xid: branch.xid, reason }).await);
-                Err(ErrorReply::wrap(problem, ""))
+                let reason = Reason::refused(problem, "RESULT_TOO_LONG", false);
+                Err(abort(&sending, reason).await)
+            }
+            // Such a service need not remember a refusal, so only the undo bars a late copy.
+            Answer::Refused(reason)
+                if self.service.rules()?.is_some_and(|rules| rules.is_undo_safe)
+                    && sending.with_sent(|sent| sent.unanswered > 0)? =>
+            {
+                Err(abort(&sending, reason).await)
             }
             Answer::Refused(reason) => Ok(Voted::refused(reason)),
         }
@@ -180,8 +193,8 @@ impl ResourceManager for WebParticipant {
         let answer = match (recorded.or(sending.with_sent(|sent| sent.answer.clone())?), rules) {
             // The configuration has just changed.
             (_, Some(rules)) if rules.undo.is_none() => return Err(unwanted()),
+            (_, Some(rules)) if rules.is_undo_safe || rules.action.is_none() => Answer::Done(Done::default()),
             (Some(answer), _) => answer,
-            (None, Some(rules)) if rules.is_undo_safe || rules.action.is_none() => Answer::Done(Done::default()),
             (None, _) => self.act(&sending, step.clone()).await?,
         };
         if let Answer::Done(done) = answer {

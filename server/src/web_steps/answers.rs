@@ -132,7 +132,7 @@ impl Answers {
                 let json = select(path);
                 let shown = shorten(json.as_deref().unwrap_or("nothing"), SHOWN_BYTES);
                 found = Some(format!(", and {shown} at {path:?}"));
-                text = json.and_then(|json| as_text(&json));
+                text = json.and_then(|json| as_text(&json).or((json == "null").then_some(json)));
             }
             if rule.is.is_empty() || text.is_some_and(|text| rule.is.iter().any(|it| it == text.trim())) {
                 return Reading { meaning: rule.means, is_by_default: rule.is_default, found };

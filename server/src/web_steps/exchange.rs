@@ -151,18 +151,20 @@ async fn exchange(client: &impl WebClient, request: WebRequest<'_>) -> Result<We
     let (name, target, key, answers, uri) =
         (request.name, request.target, request.key, request.answers, request.uri.clone());
     let first = client.send(request).await?;
-    let is_followed = first.status == StatusCode::SEE_OTHER && !answers.has_rule(first.status);
-    let is_same_server = |other: &Uri| (other.scheme(), other.authority()) == (uri.scheme(), uri.authority());
-    let Some(uri) = location(&uri, &first.headers).filter(|it| is_followed && is_same_server(it)) else {
+    if first.status != StatusCode::SEE_OTHER || answers.has_rule(first.status) {
         return Ok(first);
-    };
+    }
+    let failed = |why: &str| ErrorReply::wrap(format!("the {name} got status 303{}, {why}", excerpt(&first)), "");
+    let is_same_server = |other: &Uri| (other.scheme(), other.authority()) == (uri.scheme(), uri.authority());
+    let uri = location(&uri, &first.headers).filter(is_same_server);
+    let uri = uri.ok_or_else(|| failed("which names no result at the same server: add a rule for 303"))?;
     let (method, headers, body) = (Method::GET, HeaderMap::new(), Bytes::new());
     let request = WebRequest { name, target, method, uri, key, headers, content_type: None, body, answers, gate: &() };
     let mut result = client.send(request).await?;
     // Anything else may be a login page.
     let is_json = result.body.as_ref().is_some_and(|body| serde_json::from_slice::<IgnoredAny>(body).is_ok());
     if !(result.status.is_success() && is_json) {
-        return Ok(first);
+        return Err(failed(&format!("where GET finds no JSON result, with status {}", result.status.as_u16())));
     }
     result.headers.extend(first.headers);
     Ok(result)

@@ -85,7 +85,7 @@ impl Shape {
             Source::OwnResult => in_result(path),
             Source::Step(number) => earlier.get(number)?(path),
             Source::Header => headers.iter().find(|(name, _)| name == path).map(|(_, text)| json!(text).to_string()),
-            Source::Key => Some(json!(key).to_string()),
+            Source::Key { of_undo } => Some(json!(idempotency_key(form.key, step.branch, *of_undo)).to_string()),
             Source::Xid => Some(format!("\"{}\"", step.branch.xid)),
             Source::Number => Some(step.branch.number.to_string()),
         })

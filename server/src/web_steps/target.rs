@@ -61,7 +61,9 @@ impl Target {
         let mut is_path = self.url.starts_at_location();
         let encode = |text: String| {
             if std::mem::take(&mut is_path) {
-                return text.starts_with('/').then_some(text);
+                // Whatever follows would become part of its query.
+                let fits = self.url.ends_at_first_placeholder() || !text.contains('?');
+                return (fits && text.starts_with('/')).then_some(text);
             }
             (!["", ".", ".."].contains(&text.as_str())).then(|| utf8_percent_encode(&text, RESERVED).to_string())
         };
@@ -69,10 +71,13 @@ impl Target {
     }
 }
 
-/// Where the header `Location` of a reply to `asked` points. None if that is `/`, or has a segment such as `..`.
+/// Where the header `Location` of a reply to `asked` points. None if that is `/`, or has `..` after its start.
 pub(super) fn location(asked: &Uri, headers: &HeaderMap) -> Option<Uri> {
-    let text = headers.get(header::LOCATION)?.to_str().ok()?.split('#').next()?.trim_start_matches("./");
-    let (scheme, server, (folder, _)) = (asked.scheme_str()?, asked.authority()?, asked.path().rsplit_once('/')?);
+    let mut text = headers.get(header::LOCATION)?.to_str().ok()?.split('#').next()?.trim_start_matches("./");
+    let (scheme, server, (mut folder, _)) = (asked.scheme_str()?, asked.authority()?, asked.path().rsplit_once('/')?);
+    while let Some(rest) = text.strip_prefix("../") {
+        (text, folder) = (rest, folder.rsplit_once('/')?.0);
+    }
     let whole = match text.as_bytes() {
         [] => return None,
         [b'/', b'/', ..] => format!("{scheme}:{text}"),
@@ -140,7 +145,8 @@ mod tests {
             found,
             ["http://a/b/7", "http://a/b/7", "http://a/7?x=a:b", "http://a/b/c?7", "http://h/7", "https://h/7"]
         );
-        for text in ["", "/", "http://h", "../7", "/b/%2E%2e", "mailto:me@h", "a b"] {
+        assert_eq!(resolve("../d/7").unwrap(), "http://a/d/7");
+        for text in ["", "/", "http://h", "../../7", "/b/%2E%2e", "mailto:me@h", "a b"] {
             assert_eq!(resolve(text), None, "{text}");
         }
     }

@@ -10,12 +10,17 @@ pub(super) enum Source {
     Payload,
     OwnResult,
     Step(BranchNumber),
-    Key,
+    Key {
+        of_undo: bool,
+    },
     Xid,
     Number,
     /// Of the action's reply.
     Header,
 }
+
+const NAMES: [&str; 9] =
+    ["$payload", "$result", "$key", "$action_key", "$undo_key", "$xid", "$step", "$location", "$header"];
 
 /// The path and query to which the header `Location` points. No header has this name.
 pub(super) const LOCATION: &str = ":location";
@@ -42,7 +47,8 @@ impl Placeholder {
     fn parse(written: &str) -> Result<Self, String> {
         let (source, path) = match written.split_once('/').unwrap_or((written, "")) {
             ("$payload", path) => (Source::Payload, path),
-            ("$key", "") => (Source::Key, ""),
+            ("$key" | "$action_key", "") => (Source::Key { of_undo: false }, ""),
+            ("$undo_key", "") => (Source::Key { of_undo: true }, ""),
             ("$xid", "") => (Source::Xid, ""),
             ("$step", "") => (Source::Number, ""),
             ("$location", "") => (Source::Header, LOCATION),
@@ -52,6 +58,9 @@ impl Placeholder {
                 let (step, path) = rest.split_once('/').unwrap_or((rest, ""));
                 let hint = "write {$result/1/id} for the result of step 1, or {id} for the step's own";
                 (Source::Step(step.parse().map_err(|_| hint)?), path)
+            }
+            (name, _) if NAMES.contains(&&*name.to_lowercase()) => {
+                return Err(format!("{{{written}}} is no placeholder: check its case and its path"));
             }
             _ => (Source::OwnResult, written),
         };
@@ -88,6 +97,17 @@ impl Template {
     #[must_use]
     pub fn uses_own_result(&self) -> bool {
         self.placeholders().any(|placeholder| matches!(placeholder.source, Source::OwnResult | Source::Header))
+    }
+
+    /// Whether it has `{$key}`, which in an undo could mean either key.
+    #[must_use]
+    pub fn has_bare_key(&self) -> bool {
+        self.placeholders().any(|placeholder| placeholder.written == "$key")
+    }
+
+    /// Whether its only placeholder stands at its end.
+    pub(super) fn ends_at_first_placeholder(&self) -> bool {
+        self.parts.len() == 1 && self.end.is_empty()
     }
 
     pub(super) fn placeholders(&self) -> impl Iterator<Item = &Placeholder> {

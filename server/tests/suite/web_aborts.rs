@@ -62,7 +62,10 @@ async fn a_step_without_an_answer_is_not_repeated_if_it_has_no_undo_or_a_safe_on
         cancel(&cluster, saga).await;
         cluster.wait_for_state(saga, State::Ended).await;
         wait_for_calls(&cluster, saga, 2, calls).await;
+        let shown = stdout(&cluster.run(1, &["tx", "show", &saga.to_string()]));
+        assert_eq!(shown.contains("may have happened: step 2"), resource == "mail", "{shown}");
     }
+    assert!(stdout(&cluster.run(1, &["tx", "history", "-o", "json"])).contains("may have happened: step 2 (mail)"));
     assert_eq!(service.lines(), ["POST /mail", "POST /alarm", "POST /stock", "POST /undo-stock", "POST /alarm"]);
 }
 
@@ -95,8 +98,9 @@ async fn parked_steps_outlast_their_leader_and_are_retried_or_resolved_together(
     }
     let sent = || ["POST /pay", "POST /ship"].map(|line| service.count(line));
     assert_eq!(sent(), [4, 1]);
+    cancel(&cluster, paid).await;
+    assert!(cluster.run(1, &["parked", "cancel", "ship"]).status.success());
     for saga in [paid, shipped] {
-        cancel(&cluster, saga).await;
         wait_for_calls(&cluster, saga, 2, &["run: given up", "undo: parked"]).await;
     }
     wait_for_calls(&cluster, paid, 1, &["run: done", "undo: done"]).await;
@@ -121,6 +125,8 @@ async fn parked_steps_outlast_their_leader_and_are_retried_or_resolved_together(
         assert_eq!(outcome == Outcome::Committed, saga == kept);
     }
     assert_eq!((sent(), service.count("POST /undo-pay")), ([6, 1], 1));
+    let refunded = http(&cluster.http[&leader], &format!("GET /v1/sagas/{paid}"), &[], "").ok();
+    assert!(refunded["calls"].as_array().unwrap().iter().all(|call| call["state"] == "done"), "{refunded}");
     assert_eq!(run("parked list").trim(), "no step is parked");
 }
 
@@ -140,6 +146,9 @@ async fn each_kind_of_request_is_parked_when_its_key_expires_and_then_needs_forc
     for saga in &sagas {
         wait_for_error(&cluster, *saga, "parked: no final answer within the key's lifetime").await;
     }
+    let resolved = stdout(&cluster.run(1, &["parked", "resolve", "pay", "--ended", "done", "--reason", "not charged"]));
+    assert!(resolved.contains("resolved 0 of 3") && resolved.contains("--sagas committed"), "{resolved}");
+    assert!(stderr(&cluster.run(1, &["tx", "cancel", &sagas[2].to_string()])).contains("is the pivot, and parked"));
     answer(200);
     for saga in sagas {
         assert!(stderr(&cluster.run(1, &["tx", "retry", &saga.to_string()])).contains("--force"));

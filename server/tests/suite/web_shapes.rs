@@ -28,6 +28,7 @@ async fn values_are_encoded_for_their_places_and_a_missing_one_refuses_the_saga(
         action_fields = { key = "{$key}", price = "{$result/1/price}", notes = ["{{{$payload/note}}}", 2] }
         undo = "URL/free/{$payload/room}"
         undo_body = "none"
+        undo_headers = { X-Keys = "{$action_key} {$undo_key}" }
         [web.stock]
         action = "GET URL/stock"
         undo = "none"
@@ -62,6 +63,7 @@ async fn values_are_encoded_for_their_places_and_a_missing_one_refuses_the_saga(
     }
     assert_eq!(find("PUT /rooms/a%26b?for=a%26b").headers["x-note"], "\"{$key}");
     assert_eq!(find("POST /free/a%26b").headers["content-length"], "0");
+    assert_eq!(find("POST /free/a%26b").headers["x-keys"], format!("{saga}/2 {saga}/2/undo"));
 
     for (steps, hint) in [
         (steps(json!(".."), "a"), "{$payload/room}"),

@@ -12,7 +12,7 @@ use crate::{
     BranchId, BranchNumber, CallToken, Ledger, LogTime, OpenTransaction, Outcome, Phase, Reason, Recorded, ReplyWhen,
     RetryPolicy, SagaPlan, SettledItem, Settlement, StepKind, StepResult, TenantName, Vote, Xid,
     coordinator::{outcomes::RESEND_OUTCOME_MS, progress::ParticipantCall, proposals::Pending},
-    internal::{Command, Coordinator, Effect, Parking, Reply, StepNote},
+    internal::{Command, Coordinator, Effect, Parking, Refusal, Reply, StepNote},
     resource::ResourceKind,
 };
 
@@ -149,6 +149,13 @@ impl Coordinator {
     ) -> bool {
         let Some(open) = ledger.transaction(xid).filter(|open| open.saga.is_some()) else { return false };
         let Phase::Delegated { delegate, .. } = open.phase else { return false };
+        if let Some(pivot) = Parking::of(ledger, BranchId { xid, number: delegate }).and(open.branches.get(&delegate)) {
+            let problem =
+                "is the pivot, and parked: retry it, or decide with `verdict tx resolve --outcome`".to_owned();
+            let refusal = Refusal::InvalidStep { number: delegate, resource: pivot.resource.clone(), problem };
+            effects.push(Effect::Reply { token, reply: Reply::Refused(refusal) });
+            return true;
+        }
         let progress = self.progress.entry(xid).or_default();
         progress.saga.cancelled = Some(reason.clone());
         progress.callers.push(token);

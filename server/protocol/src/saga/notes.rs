@@ -53,7 +53,7 @@ pub enum Skip {
     NeverSent,
     /// It has neither an answer nor an undo.
     MayHaveHappened,
-    /// It is done, and has no undo.
+    /// It has an answer, and no undo.
     NoUndo,
 }
 
@@ -139,7 +139,8 @@ impl<'a> StepNotes<'a> {
         Self::among(&saga.remarks, step)
     }
 
-    pub(super) fn in_ledger(ledger: &'a Ledger, step: BranchId) -> Self {
+    #[must_use]
+    pub fn in_ledger(ledger: &'a Ledger, step: BranchId) -> Self {
         Self::among(ledger.remarks_on(step.xid), step.number)
     }
 

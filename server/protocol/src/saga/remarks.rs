@@ -5,7 +5,7 @@ use std::{mem::discriminant, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::notes::StepNote;
+use super::notes::{Skip, StepNote};
 use crate::{
     BranchId, BranchNumber, Change, EndedTransaction, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode,
     Settings, StepKind, Xid, internal::Entry, ledger::xid_map::XidMap, resource::ResourceKind, shorten,
@@ -201,11 +201,16 @@ impl Ledger {
         std::mem::take(&mut self.ended_sagas)
     }
 
-    /// The reason for the history, marked if branches are only presumed done. For a commit, the source code lists their
-    /// resources. An abort keeps its codes.
+    /// The reason for the history, marked if branches are only presumed done, or steps may have happened. For a commit, the
+    /// source code lists their resources. An abort keeps its codes.
     pub(crate) fn marked_reason(&self, xid: Xid, open: &OpenTransaction, reason: Option<&Reason>) -> Option<Reason> {
+        let mut start = PRESUMED_DONE;
         let presumed = self.remarks_on(xid).iter().filter_map(|remark| match remark {
             Remark::PresumedDone { number } => Some((number, open.branches.get(number)?.resource.as_str())),
+            Remark::Note { number, note } if **note == StepNote::Skipped(Skip::MayHaveHappened) => {
+                start = "may have happened: step ";
+                Some((number, open.branches.get(number)?.resource.as_str()))
+            }
             _ => None,
         });
         let (names, resources): (Vec<_>, Vec<_>) =
@@ -213,7 +218,7 @@ impl Ledger {
         if names.is_empty() {
             return reason.cloned();
         }
-        let mark = format!("{PRESUMED_DONE}{}", names.join(", "));
+        let mark = format!("{start}{}", names.join(", "));
         Some(match reason {
             Some(reason) => {
                 let text = shorten(&format!("{mark}; {}", reason.text), Reason::MAX_TEXT).to_string();

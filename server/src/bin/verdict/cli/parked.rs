@@ -1,15 +1,18 @@
-//! `verdict parked`: lists, retries and resolves the steps that wait for an operator.
+//! `verdict parked`: lists, retries, cancels and resolves the steps that wait for an operator.
 
 use std::{collections::BTreeSet, process::ExitCode};
 
 use clap::Subcommand;
 use serde::Serialize;
-use verdict_client::{BranchId, CallError, Resolution, Verdict, wire::FromWire as _};
+use verdict_client::{BranchId, CallError, RefusalCode, Resolution, Verdict, wire::FromWire as _};
 use verdict_proto::v1::{ListParkedRequest, Outcome, ParkedStep};
 
 use super::{client::ClientArgs, tx::OperatorArgs};
 use crate::{
-    admin::{choices::EndedArg, connect::ClientError},
+    admin::{
+        choices::{EndedArg, OutcomeArg},
+        connect::ClientError,
+    },
     support::{
         escape::one_line,
         format::format_count,
@@ -20,6 +23,8 @@ use crate::{
 #[derive(Debug, Subcommand)]
 pub(crate) enum Parked {
     /// List the parked steps, and why they are parked.
+    ///
+    /// JSON also has `action_key`, the idempotency key under which the service knows a step.
     List {
         /// Only those at this resource.
         resource: Option<String>,
@@ -37,13 +42,27 @@ pub(crate) enum Parked {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Record that all parked steps of a resource were finished by hand, as `tx resolve` does.
+    /// Cancel each undecided saga that has a parked step at a resource, as `tx cancel` does.
+    Cancel {
+        /// The name of the resource.
+        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        resource: String,
+        /// Reason, kept with the outcomes.
+        #[arg(long, value_name = "TEXT", default_value = "cancelled from the command line")]
+        reason: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Record that the parked steps of a resource were finished by hand, as `tx resolve` does.
     ///
-    /// Their sagas must be decided. After an abort, "done" means that the step is undone or never took effect.
+    /// In aborted sagas, "done" means that the step is undone or never took effect. In committed ones it has taken effect.
     Resolve {
         /// The name of the resource.
         #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
         resource: String,
+        /// The outcome of their sagas. Other steps stay parked.
+        #[arg(long, value_enum, default_value = "aborted", value_name = "OUTCOME")]
+        sagas: OutcomeArg,
         /// How the steps ended.
         #[arg(long, value_enum, value_name = "HOW")]
         ended: EndedArg,
@@ -62,10 +81,11 @@ struct StepView {
     step: u32,
     resource: String,
     key: String,
+    action_key: String,
     outcome: Option<&'static str>,
     key_expired: bool,
     reason: String,
-    /// Why it was not retried or resolved.
+    /// Why the command has left it as it was.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
 }
@@ -80,7 +100,8 @@ impl Parked {
             }
             Self::Retry { resource, force, client } => {
                 let mut retried = BTreeSet::new();
-                let retry = async |cluster: &Verdict, BranchId { xid, .. }| {
+                let retry = async |cluster: &Verdict, step: &StepView| {
+                    let xid = step.id.xid;
                     if !retried.contains(&xid) {
                         if force { cluster.force_retry(xid).await } else { cluster.retry(xid).await }?;
                         retried.insert(xid);
@@ -89,8 +110,22 @@ impl Parked {
                 };
                 change_all(&client, resource, "retried", retry).await
             }
-            Self::Resolve { resource, ended, operator, client } => {
-                let resolve = async |cluster: &Verdict, BranchId { xid, number }| {
+            Self::Cancel { resource, reason, client } => {
+                let cancel = async |cluster: &Verdict, step: &StepView| {
+                    let outcome = cluster.resume(step.id.xid).rollback(reason.clone()).await?.outcome;
+                    if outcome == OutcomeArg::Aborted.into() { Ok(()) } else { Err(refused("the saga has committed")) }
+                };
+                change_all(&client, resource, "cancelled the sagas of", cancel).await
+            }
+            Self::Resolve { resource, sagas, ended, operator, client } => {
+                let resolve = async |cluster: &Verdict, step: &StepView| {
+                    let outcome = step
+                        .outcome
+                        .ok_or_else(|| refused("the saga is undecided: `verdict parked cancel` aborts it"))?;
+                    if outcome != verdict_client::Outcome::from(sagas).name() {
+                        return Err(refused(&format!("the saga is {outcome}: add --sagas {}", outcome.to_lowercase())));
+                    }
+                    let BranchId { xid, number } = step.id;
                     let resolution = Resolution::Settle { number, settlement: ended.into() };
                     cluster.resolve(xid, resolution, operator.clone().into(), operator.force).await.map(drop)
                 };
@@ -98,6 +133,10 @@ impl Parked {
             }
         }
     }
+}
+
+fn refused(text: &str) -> CallError {
+    CallError::Refused { code: RefusalCode::Invalid, text: text.to_owned() }
 }
 
 async fn list(cluster: &Verdict, resource: String) -> Result<Vec<StepView>, ClientError> {
@@ -108,11 +147,22 @@ async fn list(cluster: &Verdict, resource: String) -> Result<Vec<StepView>, Clie
         request.after.clone_from(&last.step);
         for step in page {
             let outcome = (step.outcome() != Outcome::Unspecified).then(|| step.outcome().as_str_name());
-            let ParkedStep { step, resource, key, reason, key_expired, .. } = step;
+            let ParkedStep { step, resource, key, action_key, reason, key_expired, .. } = step;
             let id = BranchId::from_wire(step.unwrap_or_default())
                 .map_err(|error| ClientError::Settings(error.to_string()))?;
             let (xid, step) = (id.xid.to_string(), id.number);
-            views.push(StepView { id, xid, step, resource, key, outcome, key_expired, reason, error: None });
+            views.push(StepView {
+                id,
+                xid,
+                step,
+                resource,
+                key,
+                action_key,
+                outcome,
+                key_expired,
+                reason,
+                error: None,
+            });
         }
     }
 }
@@ -122,12 +172,12 @@ async fn change_all(
     client: &ClientArgs,
     resource: String,
     verb: &str,
-    mut change: impl AsyncFnMut(&Verdict, BranchId) -> Result<(), CallError>,
+    mut change: impl AsyncFnMut(&Verdict, &StepView) -> Result<(), CallError>,
 ) -> Result<ExitCode, ClientError> {
     let cluster = client.connect()?;
     let mut steps = list(&cluster, resource).await?;
     for step in &mut steps {
-        match change(&cluster, step.id).await {
+        match change(&cluster, step).await {
             Err(CallError::Refused { text, .. }) => step.error = Some(text),
             other => other?,
         }
@@ -143,7 +193,7 @@ fn table(steps: &[StepView]) -> String {
     if steps.is_empty() {
         return "no step is parked".to_owned();
     }
-    let mut table = new_table(&["XID", "STEP", "RESOURCE", "OUTCOME", "KEY", "REASON"]);
+    let mut table = new_table(&["XID", "STEP", "RESOURCE", "OUTCOME", "SAGA'S KEY", "REASON"]);
     wrap_columns_after(&mut table, 4);
     for StepView { xid, step, resource, key, outcome, reason, .. } in steps {
         table.add_row([

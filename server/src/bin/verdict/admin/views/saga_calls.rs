@@ -15,7 +15,7 @@ pub(crate) struct CallView {
     /// `run`, `undo`, `confirm`, or `prevent`: the undo of a step without a recorded call, which an earlier leader may have sent.
     pub(crate) action: &'static str,
     /// `not started`, `running`, `waiting`, `failing`, `parked`, `done`, `refused`, `given up`, `never sent`,
-    /// `may have happened` or `by hand`.
+    /// `may have happened`, `has no undo` or `by hand`.
     pub(crate) state: &'static str,
     pub(crate) started_ms: Option<u64>,
     pub(crate) ended_ms: Option<u64>,
@@ -46,8 +46,11 @@ pub(crate) fn calls(saga: &SagaStatus) -> Vec<CallView> {
 
 /// Why a web step of an aborted saga got no undo.
 fn skip(step: &StepDetails) -> Option<&'static str> {
-    let text = step.settle.as_ref().filter(|undo| undo.attempts == 0)?.last_error.as_ref()?;
-    [Skip::NeverSent, Skip::MayHaveHappened, Skip::NoUndo].map(Skip::name).into_iter().find(|name| name == text)
+    named_skip(step.settle.as_ref().filter(|undo| undo.attempts == 0)?.last_error.as_ref()?)
+}
+
+pub(super) fn named_skip(text: &str) -> Option<&'static str> {
+    [Skip::NeverSent, Skip::MayHaveHappened, Skip::NoUndo].map(Skip::name).into_iter().find(|name| *name == text)
 }
 
 /// A signal that is rejected has no vote: only the reason of the abort names it.
@@ -62,6 +65,7 @@ fn run(step: &StepDetails, outcome: Option<Outcome>, rejection: Option<&Reason>)
     let state = match (refusal, &step.run) {
         (Some(_), _) => "refused",
         _ if step.done => "done",
+        _ if step.by_hand && outcome == Some(Outcome::Committed) && step.settle.is_none() => "by hand",
         (None, Some(_)) if outcome == Some(Outcome::Aborted) || step.by_hand => skip(step).unwrap_or("given up"),
         (None, _) => skip(step).unwrap_or(view.state),
     };

@@ -95,6 +95,11 @@ impl Trial<'_> {
     async fn run(&self) -> Vec<Check> {
         let mut checks = Vec::new();
         let mut add = |promise, problem| checks.push(Check { promise, problem });
+        if self.endpoint.rules().action.is_none() {
+            add("the undo succeeds", self.undo(&Done::default()).await);
+            add("a repeat of the undo succeeds", self.undo(&Done::default()).await);
+            return checks;
+        }
         let (mut first, mut copy) = tokio::join!(self.act(), self.act());
         if result_of(&first).is_none() {
             std::mem::swap(&mut first, &mut copy);
@@ -124,7 +129,6 @@ impl Trial<'_> {
             let mut other = Trial { step: self.step.clone(), ..*self };
             other.step.branch.number += 1;
             add("the undo of a step that never ran succeeds", other.undo(&Done::default()).await);
-            add("its late action, which must have no effect, is answered", other.act().await.err());
         }
         checks
     }
@@ -179,6 +183,7 @@ fn difference(first: &Reply, other: &Reply) -> Option<String> {
             Some(format!("{name} is {other} instead of {first}"))
         }
         (Some(first), Some(other)) if first == other => None,
+        _ if other.is_err() => Some(describe(other)),
         _ => (first != other).then(|| format!("it got {}", describe(other))),
     }
 }
@@ -195,8 +200,8 @@ impl Report {
         };
         let advice = match self.has_failed() {
             true => "Effects may be left at the service: look into its records",
-            false => "Only the replies were compared: see in the service's records that the action has run once",
+            false => "Only the replies were compared: see in the service's records that each request has run once",
         };
-        format!("{}\n{advice}. Its key is {}.", self.checks.iter().map(line).collect::<String>(), self.key)
+        format!("{}\n{advice}. The action's key is {}.", self.checks.iter().map(line).collect::<String>(), self.key)
     }
 }

@@ -262,6 +262,8 @@ mod tests {
             (format!("{GET}undo_is_safe = true"), "undo_is_safe"),
             (format!("{GET}key_field = 'key'"), "key_field"),
             (format!("{BOTH}key_field = ''"), "key_field"),
+            (format!("{BOTH}undo_fields.a = '{{$key}}'"), "undo_fields"),
+            (format!("{BOTH}undo_fields.a = '{{$Location}}'"), "undo_fields"),
             (format!("{BOTH}attempts = 0"), "attempts"),
             (format!("{BOTH}action_replies = [{{ status = [500], header = 'a', means = 'park' }}]"), "action_replies"),
             (format!("{BOTH}ca = 'ca.pem'"), "ca"),

@@ -66,6 +66,9 @@ impl RequestKeys {
         if template.uses_own_result() && !self.is_undo {
             return Err("an action has no result yet: write {$payload/id}, {$result/1/id} or {$key}".to_owned());
         }
+        if template.has_bare_key() && self.is_undo {
+            return Err("an undo has a key of its own: write {$action_key} or {$undo_key}".to_owned());
+        }
         Ok(template)
     }
 
