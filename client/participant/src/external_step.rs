@@ -9,6 +9,8 @@
 //! step's number with bit 31 set. The time of the first undo has a record of its own, and so has that of the first call if
 //! the intention lacks it.
 
+mod journal;
+
 use std::{collections::BTreeMap, fmt, iter::successors, time::Duration};
 
 use bytes::Bytes;
@@ -16,18 +18,20 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use serde::de::DeserializeOwned;
 use verdict_client::{
+    Clock as _, SystemClock,
     wire::{FromWire as _, ToWire},
     with_causes,
 };
 use verdict_proto::v1;
 use verdict_types::{BranchId, Conclusion, Reason, StepOutput, StepResult, Vote};
 
+pub use self::journal::Journal;
+use self::journal::{DONE, NO_RECORD, REFUSED};
 use crate::{
     Done, NotAnswered, OnePhase, Prepare, Reservation, ResourceManager, Settle, Settled, StepCall, StepContext,
     StepError, Voted,
     parking::{MARKER, Parked},
     step::reservation,
-    table::now_ms,
 };
 
 // The number of a record is that of its step, with these bits inverted.
@@ -38,10 +42,6 @@ const UNDO_TIME: u32 = 0xFF << 24;
 
 const KEY_LIFETIME: Duration = Duration::from_hours(23);
 const MAX_COUNTED: usize = 10_000;
-/// What [`Journal`] records for a value with this number.
-const DONE: u32 = 0;
-const REFUSED: u32 = 1;
-const NO_RECORD: &str = "the provider's answer is not recorded";
 
 /// Why a provider has not answered. The call is repeated with the same key.
 pub type ProviderError = Box<dyn std::error::Error + Send + Sync>;
@@ -83,26 +83,6 @@ pub trait ExternalHandler: Send + Sync + 'static {
     /// # Errors
     /// Any. Then it is repeated.
     async fn undo(&self, step: &StepCall<Self::Input>) -> Result<(), ProviderError>;
-}
-
-/// The handler of the branch table of an [`ExternalStep`]. It only records.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Journal;
-
-impl Journal {
-    /// The value to record comes in the place of the results of earlier steps. Without one, the call only reads.
-    pub(crate) fn record(values: &[StepResult]) -> Reservation {
-        match values {
-            [StepResult { number: DONE, value, .. }] => {
-                Reservation::Done(StepOutput { result: value.clone(), no_confirm: true })
-            }
-            [StepResult { value, .. }] => {
-                let reason = v1::Reason::decode(value.as_slice()).ok().and_then(|it| Reason::from_wire(it).ok());
-                Reservation::Refused(reason.unwrap_or_else(cancelled))
-            }
-            _ => Reservation::Unavailable(NO_RECORD.to_owned()),
-        }
-    }
 }
 
 /// A participant for steps, pivots and retriable steps that call a provider, such as a payment service.
@@ -413,35 +393,14 @@ impl<T: fmt::Debug, H> fmt::Debug for ExternalStep<T, H> {
     }
 }
 
+fn now_ms() -> u64 {
+    SystemClock.now().as_millis()
+}
+
 fn cancelled() -> Reason {
     Reason::refused("the step was cancelled before its provider was called", "", true)
 }
 
 fn unavailable(why: impl fmt::Display) -> NotAnswered {
     NotAnswered::unavailable(why.to_string())
-}
-
-#[cfg(feature = "sqlite")]
-impl crate::sqlite::Handler for Journal {
-    fn reserve(&mut self, _: &rusqlite::Connection, _: BranchId, _: &[u8]) -> rusqlite::Result<Reservation> {
-        Ok(Self::record(&[]))
-    }
-
-    fn run_step(
-        &mut self,
-        _: &rusqlite::Connection,
-        _: BranchId,
-        _: &[u8],
-        values: &[StepResult],
-    ) -> rusqlite::Result<Reservation> {
-        Ok(Self::record(values))
-    }
-
-    fn confirm(&mut self, _: &rusqlite::Connection, _: BranchId, _: &[u8]) -> rusqlite::Result<()> {
-        Ok(())
-    }
-
-    fn cancel(&mut self, _: &rusqlite::Connection, _: BranchId, _: &[u8]) -> rusqlite::Result<()> {
-        Ok(())
-    }
 }

@@ -46,10 +46,12 @@ pub(super) struct Requests {
     pub(super) parked: BTreeMap<BranchId, Duration>,
     pub(super) retried: BTreeSet<Xid>,
     pub(super) forced: BTreeSet<Xid>,
+    /// External steps that have acknowledged the abort.
+    pub(super) rolled_back: BTreeSet<BranchId>,
 }
 
 impl State {
-    fn begin_action(&mut self, step: BranchId) -> Option<Outage> {
+    pub(super) fn begin_action(&mut self, step: BranchId) -> Option<Outage> {
         let is_expired = self.requests.sent.get(&step).is_some_and(|first| now() > *first + KEY_LIFETIME + LEASE);
         let is_bounded = self.kind(step) == Kind::Card && !self.requests.forced.contains(&step.xid);
         assert!(!(is_expired && is_bounded), "{step} was repeated after its key had expired");

@@ -3,6 +3,7 @@
 //! A web service keeps no tombstone, and sees only its own requests. So the checks are on its effects, not on the log.
 
 mod client;
+mod external;
 mod main_run;
 mod plan;
 mod services;

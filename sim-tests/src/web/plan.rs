@@ -5,12 +5,14 @@ use std::time::Duration;
 use rand::{RngExt as _, rngs::StdRng};
 use verdict_client::{CallError, Saga, SagaStep, Verdict};
 
+use super::external;
 use crate::{history::now, randomness::pick};
 
 /// Longer than the faults, and than any saga takes after them.
 pub(super) const LONG_LIMIT: Duration = Duration::from_secs(3 * 86_400);
 /// The resources, each with its address.
-pub(super) const RESOURCES: [(&str, &str); 7] = [
+pub(super) const RESOURCES: [(&str, &str); 8] = [
+    (external::RESOURCE, "http://10.3.1.2:7200"),
     ("charges", "web"),
     ("letters", "web"),
     ("stock", "web"),
@@ -75,11 +77,13 @@ pub(super) struct SagaPlan {
     pub(super) refuses: Option<u32>,
     pub(super) outage: Option<(u32, Outage, Duration)>,
     pub(super) interference: Interference,
+    /// An `ExternalStep` calls the services of letters, stock and cards.
+    pub(super) is_external: bool,
 }
 
 impl SagaPlan {
     pub(super) fn undisturbed(steps: Vec<Kind>) -> Self {
-        Self { begins: now(), steps, refuses: None, outage: None, interference: Interference::None }
+        Self { begins: now(), steps, refuses: None, outage: None, is_external: false, interference: Interference::None }
     }
 
     pub(super) fn draw(random: &mut StdRng, has_operator: bool) -> Self {
@@ -112,7 +116,8 @@ impl SagaPlan {
         let (outages, most_ms) = if kind == Kind::Card { (&outages[..], 6_000) } else { (&outages[..2], 1_500) };
         let outage = (step, *pick(random, outages), Duration::from_millis(random.random_range(0..most_ms)));
         let outage = random.random_bool(0.6).then_some(outage);
-        Self { outage, refuses: may_refuse.then_some(number), interference, ..Self::undisturbed(steps) }
+        let is_external = has_operator && random.random_bool(0.25);
+        Self { outage, is_external, refuses: may_refuse.then_some(number), interference, ..Self::undisturbed(steps) }
     }
 
     /// A web step sends the result of a step right before it.
@@ -138,6 +143,9 @@ impl SagaPlan {
                 .map_or_else(|| "work".to_owned(), |step| format!(r#"{{"$result": "{step}"}}"#));
             match kind {
                 Kind::Web => saga.step(SagaStep::raw("charges", payload.into())),
+                Kind::Letter | Kind::Stock | Kind::Card if self.is_external => {
+                    saga.step(SagaStep::new(external::RESOURCE, &()))
+                }
                 Kind::Letter => saga.step(step("letters")),
                 Kind::Stock => saga.step(step("stock")),
                 Kind::Card => saga.step(step("cards")),

@@ -15,13 +15,16 @@ use tokio::{
     sync::oneshot,
     time::{sleep, timeout},
 };
-use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
+use verdict_participant::{
+    Journal, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted, memory::Memory,
+};
 use verdict_protocol::{BranchId, Conclusion, Reason, ResourceName, StepOutput, Xid};
 use verdict_raft_log::{NodeId, PeerLink};
 use verdict_server::{Participants, Transport, WebService};
 
 use super::{
     client::{Requests, WebResource},
+    external::{self, External},
     plan::{Kind, SagaPlan},
 };
 use crate::history::now;
@@ -56,6 +59,7 @@ pub(super) struct State {
     replies: BTreeMap<String, (Bytes, (StatusCode, Bytes))>,
     tombstones: BTreeSet<BranchId>,
     pub(super) requests: Requests,
+    pub(super) journal: Memory<Journal>,
 }
 
 impl State {
@@ -72,6 +76,7 @@ impl State {
             replies,
             tombstones,
             requests: Requests::default(),
+            journal: Memory::new(Journal),
         }
     }
 
@@ -180,10 +185,17 @@ impl Services {
         handle: impl FnOnce(&mut State) -> T + Send + 'static,
     ) -> Result<T, NotAnswered> {
         let state = Arc::clone(&self.state);
-        let [there, back] = [(); 2].map(|()| state.lock().draw_delay());
+        self.deliver(async move { handle(&mut state.lock()) }).await
+    }
+
+    pub(super) async fn deliver<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, NotAnswered> {
+        let [there, back] = [(); 2].map(|()| self.state.lock().draw_delay());
         let reply = self.machine.spawn(async move {
             sleep(there?).await;
-            let reply = handle(&mut state.lock());
+            let reply = work.await;
             sleep(back?).await;
             Some(reply)
         });
@@ -228,7 +240,10 @@ impl ResourceManager for Services {
 
 impl Transport for Services {
     fn participants(&self, resources: &BTreeMap<ResourceName, String>) -> Result<Participants, String> {
-        Ok(resources.keys().map(|name| (name.clone(), Arc::new(self.clone()) as _)).collect())
+        let participant = |name: &ResourceName| -> Arc<dyn ResourceManager> {
+            if name.as_str() == external::RESOURCE { Arc::new(External(self.clone())) } else { Arc::new(self.clone()) }
+        };
+        Ok(resources.keys().map(|name| (name.clone(), participant(name))).collect())
     }
 
     fn stream(&self, _: &ResourceName, plain: Arc<dyn ResourceManager>) -> Arc<dyn ResourceManager> {

@@ -31,15 +31,11 @@ pub(super) use self::{
     txn::{Attempt, TableTxn, TxnError, TxnResult, run_call, should_commit},
 };
 
-pub(super) fn now_ms() -> u64 {
-    std::time::UNIX_EPOCH.elapsed().map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
-}
-
 /// Whether a message is old enough that the row which bars its record may have been purged. Only then is the horizon
 /// read: that needs a lock, since the sender's snapshot may be old too, and the lock holds up purges.
 #[cfg(any(feature = "mysql", feature = "postgres"))]
 pub(super) fn may_be_purged(message: verdict_types::BranchId) -> bool {
-    message.xid.created_at().plus(60_000).as_millis() < now_ms()
+    message.xid.created_at().plus(60_000) < verdict_client::Clock::now(&verdict_client::SystemClock)
 }
 
 /// Finished branches are purged again when the horizon has advanced this far, in milliseconds.
