@@ -14,12 +14,11 @@ use verdict_protocol::{BranchId, StepResult};
 
 pub use crate::{
     api::multiplexer::{CallMonitor, multiplexer},
-    group::parking::PARKED,
     late_doubts::is_recent_late_doubt,
     survivor::read_survivor,
     web_steps::{
-        Answer, Answers, Attempt, Body, Bounds, Done, Doubt, Encoding, Fields, Gate, Heard, Meaning, ReplyRule, Shape,
-        Target, Template, WebClient, WebRequest, WebResponse, WebRules, check_references, digest, idempotency_key,
+        Answers, Body, Encoding, Fields, Meaning, ReplyRule, Shape, Target, Template, WebClient, WebRequest, WebRules,
+        check_references,
     },
 };
 
@@ -27,12 +26,6 @@ pub use crate::{
 #[must_use]
 pub fn count_late_doubts(services: &crate::Services) -> usize {
     services.count_late_doubts()
-}
-
-/// The parked steps, if this node leads.
-#[must_use]
-pub fn count_parked(services: &crate::Services) -> usize {
-    services.count_parked()
 }
 
 /// How long the running operation of the log's disk has taken so far.

@@ -29,7 +29,7 @@ pub mod conformance;
 mod contract;
 mod deprecated;
 mod error_reply;
-#[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite", madsim))]
+#[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
 mod external_step;
 mod fence;
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
@@ -40,7 +40,6 @@ mod json;
 pub mod memory;
 #[cfg(feature = "mysql")]
 pub mod mysql;
-mod parking;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 mod remote;
@@ -52,7 +51,7 @@ mod running;
 mod server;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
-#[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite", madsim))]
+#[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
 mod step;
 mod sweep;
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
@@ -81,9 +80,9 @@ pub use self::{
 #[cfg(not(madsim))]
 pub use self::{json::JsonParticipant, retry_after::RetryAfter};
 
-#[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite", madsim))]
+#[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
 pub use self::{
-    external_step::{DoNotRetry, ExternalHandler, ExternalStep, Journal, ProviderError},
+    external_step::{ExternalHandler, ExternalStep, Journal, ProviderError},
     step::{Done, StepCall, StepError},
 };
 

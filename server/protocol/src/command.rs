@@ -107,9 +107,6 @@ impl Command {
             }
             Self::AbortAbandoned { .. } => Properties { first_version: ClusterVersion::V6, ..usual },
             Self::SetVersion { .. } => Properties { first_version: ClusterVersion::V5, has_answer: false, ..usual },
-            Self::Remark { remark: Remark::Note { .. }, .. } => {
-                Properties { first_version: ClusterVersion::V6, has_answer: false, ..usual }
-            }
             Self::Remark { .. } => Properties { has_answer: false, ..usual },
             Self::InitCluster { .. }
             | Self::Begin { .. }
@@ -123,12 +120,6 @@ impl Command {
             | Self::ChangeSettings { .. }
             | Self::Audit { .. } => usual,
         }
-    }
-
-    /// Whether it has a place among the answers of its entry.
-    #[must_use]
-    pub fn has_answer(&self) -> bool {
-        self.properties().has_answer
     }
 
     /// The transaction that it may abort while steps have results that are not in the log.

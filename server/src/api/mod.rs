@@ -35,8 +35,6 @@ mod thaw;
 mod transactions;
 mod versions;
 mod watch;
-mod web_plans;
-mod web_steps;
 mod wire;
 mod xa_branches;
 

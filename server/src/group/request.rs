@@ -42,7 +42,6 @@ impl Group {
             | Request::Vote { .. }
             | Request::ReportSettled { .. }
             | Request::Doubt { .. }
-            | Request::Note { .. }
             | Request::Inquire { .. }
             | Request::Resolve { .. }
             | Request::Retry { .. }

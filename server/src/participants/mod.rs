@@ -21,7 +21,6 @@ mod request_slots;
 mod streams;
 mod survey;
 mod web;
-mod web_attempts;
 mod xa;
 
 pub(crate) use self::{
