@@ -393,6 +393,10 @@ def known_faults(stack, abilities, turn):
             else:
                 writer.set_read_only(way)
             yield writer.finish(["reread", "lost_update"], "commit")
+    # It shows when the guard takes the snapshot. Few generated programs do.
+    if (writer := start(["guard"])) and (ways := [way for way in writer.ways("isolation") if way != "statement"]):
+        writer.set_isolation(ways[0], "REPEATABLE READ")
+        yield writer.finish(["guard", "reread"], "commit")
     writer = start([])
     program = writer.finish(["write"], "commit")
     program.afterwards.append({"begin": True, "steps": [writer.insert(AFTERWARDS + 9)], "end": "abandon"})
