@@ -122,6 +122,12 @@ impl Command {
         }
     }
 
+    /// Whether it has a place among the answers of its entry.
+    #[must_use]
+    pub fn has_answer(&self) -> bool {
+        self.properties().has_answer
+    }
+
     /// The transaction that it may abort while steps have results that are not in the log.
     #[must_use]
     pub fn aborted_xid(&self) -> Option<Xid> {

@@ -84,7 +84,7 @@ impl Group {
         !self.lock().settlements.is_empty()
     }
 
-    /// Gives the answers of one entry to the coordinator. `proposals` has the number of commands of each proposal.
+    /// Gives the answers of one entry to the coordinator. `proposals` has the number of answers of each proposal.
     fn handle_answers(self: &Arc<Self>, proposals: Vec<(ProposalId, usize)>, answers: Vec<Answer>) {
         let mut answers = answers.into_iter();
         let events = proposals.into_iter().map(|(proposal, commands)| {
@@ -126,8 +126,10 @@ async fn sleep_until_some(at: Option<Instant>) {
 /// Proposes one entry and gives the answers to the coordinator.
 async fn propose(group: Arc<Group>, replica: Replica, batch: Batch) {
     let Batch { version, at, proposals, settlements, remarks } = batch;
-    let command_counts: Vec<(ProposalId, usize)> =
-        proposals.iter().map(|proposal| (proposal.id, proposal.commands.len())).collect();
+    let answer_counts: Vec<(ProposalId, usize)> = proposals
+        .iter()
+        .map(|proposal| (proposal.id, proposal.commands.iter().filter(|it| it.has_answer()).count()))
+        .collect();
     let oldest = proposals.first().map(|proposal| proposal.made_at);
     let mut commands: Vec<Command> = proposals.into_iter().flat_map(|proposal| proposal.commands).collect();
     if !settlements.is_empty() {
@@ -151,14 +153,14 @@ async fn propose(group: Arc<Group>, replica: Replica, batch: Batch) {
     };
     if let Some(oldest) = oldest {
         let congestion = &mut group.lock().congestion;
-        congestion.remove(command_counts.len());
+        congestion.remove(answer_counts.len());
         congestion.record(oldest, Instant::now());
     }
     match answers {
-        Ok(answers) => group.handle_answers(command_counts, answers),
+        Ok(answers) => group.handle_answers(answer_counts, answers),
         Err(error) => {
             debug!(%error, "lost the answers to an entry");
-            for (proposal, _) in command_counts {
+            for (proposal, _) in answer_counts {
                 group.handle(Event::ProposalInterrupted { proposal });
             }
         }
