@@ -31,6 +31,11 @@ groups:
         for: 0m
         annotations:
           summary: "A branch ended against the decision of its transaction. `verdict tx list --heuristic` shows it."
+      - alert: VerdictParkedStep
+        expr: "max(verdict_parked_steps) > 0"
+        for: 0m
+        annotations:
+          summary: "A step of a saga waits for an operator. `verdict parked list` shows it."
       - alert: VerdictLateHazard
         expr: "max(verdict_late_hazards) > 0"
         for: 0m

@@ -57,6 +57,8 @@ USUAL: dict[str, tuple[Fields, list[Any]]] = {
     "XaBranches/ReportDoubt": ({"branch": {"xid": XID, "number": 1}, "resource": "xa"}, []),
     "Holds/Hold": ({"xids": [XID]}, []),
     "Sagas/Run": ({"saga": SAGA}, []),
+    "WebSteps/RunSaga": ({"saga": SAGA}, []),
+    "WebSteps/ForceRetry": ({"xid": XID}, WAITING),
     "Sagas/Find": ({"xid": XID}, WAITING),
     "Sagas/Signal": ({"xid": XID, "vote": "PREPARED"}, WAITING),
     "Backups/AdvanceRestore": ({"stage": "RESUMED", "note": NOTE}, []),

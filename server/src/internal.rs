@@ -14,11 +14,12 @@ use verdict_protocol::{BranchId, StepResult};
 
 pub use crate::{
     api::multiplexer::{CallMonitor, multiplexer},
+    group::parking::PARKED,
     late_doubts::is_recent_late_doubt,
     survivor::read_survivor,
     web_steps::{
-        Answers, Body, Encoding, Fields, Meaning, ReplyRule, Shape, Target, Template, WebClient, WebRequest, WebRules,
-        check_references,
+        Answer, Answers, Attempt, Body, Bounds, Done, Doubt, Encoding, Fields, Gate, Heard, Meaning, ReplyRule, Shape,
+        Target, Template, WebClient, WebRequest, WebResponse, WebRules, check_references, digest, idempotency_key,
     },
 };
 
@@ -26,6 +27,12 @@ pub use crate::{
 #[must_use]
 pub fn count_late_doubts(services: &crate::Services) -> usize {
     services.count_late_doubts()
+}
+
+/// The parked steps, if this node leads.
+#[must_use]
+pub fn count_parked(services: &crate::Services) -> usize {
+    services.count_parked()
 }
 
 /// How long the running operation of the log's disk has taken so far.

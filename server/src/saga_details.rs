@@ -4,7 +4,9 @@ use bytes::Bytes;
 use prost::Message;
 use verdict_client::wire::ToWire as _;
 use verdict_proto::v1::{self, StepDetails};
-use verdict_protocol::{Branch, BranchNumber, SagaRecord, Settlement, StepCall, StepKind, Vote};
+use verdict_protocol::{Branch, BranchNumber, SagaRecord, Settlement, StepCall, StepKind, Vote, internal::StepNotes};
+
+use crate::group::parking;
 
 /// The bytes of inputs and results that the history keeps of one saga.
 const KEPT_BYTES: usize = 8 << 10;
@@ -41,9 +43,19 @@ pub(crate) fn for_history(record: &SagaRecord) -> Vec<u8> {
 fn step(record: &SagaRecord, number: BranchNumber, branch: &Branch) -> StepDetails {
     let saga = record.transaction.saga.as_ref();
     let kind = saga.map_or(StepKind::Step, |saga| saga.kind(number));
-    let (run, (result, result_bytes)) = (record.call(number, false), record.result(number));
+    let (mut run, (result, result_bytes)) = (record.call(number, false), record.result(number));
     let length = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
     let has_refused = branch.vote == Some(Vote::Refused);
+    let (notes, mut settle) = (StepNotes::of(record, number), record.call(number, true));
+    let started_at = record.transaction.began_at;
+    if let Some(skip) = notes.skip {
+        let call = settle.get_or_insert(StepCall { started_at, ..StepCall::default() });
+        (call.attempts, call.last_error) = (0, skip.name().into());
+    } else if let Some(parked) = notes.parking.filter(|it| it.holds(&record.transaction, number)) {
+        let call = if parked.after_decision && kind == StepKind::Step { &mut settle } else { &mut run };
+        let unrecorded = StepCall { started_at: parked.at, attempts: 1, ..StepCall::default() };
+        call.get_or_insert(unrecorded).last_error = parking::describe(parked).into();
+    }
     StepDetails {
         number,
         resource: branch.resource.to_string(),
@@ -56,7 +68,7 @@ fn step(record: &SagaRecord, number: BranchNumber, branch: &Branch) -> StepDetai
         done: !has_refused
             && (branch.vote.is_some() || run.as_ref().is_some_and(|run| run.attempts > 0 && run.ended_at.is_some())),
         run: run.map(call),
-        settle: record.call(number, true).map(call),
+        settle: settle.map(call),
         refusal: has_refused.then(|| branch.reason.clone().map(|reason| reason.to_wire()).unwrap_or_default()),
         settlement: branch.settlement.map_or(v1::Settlement::Unspecified, Settlement::to_wire).into(),
         by_hand: saga.is_some_and(|saga| saga.is_by_hand(number)),

@@ -14,7 +14,7 @@ use verdict_proto::{
     peer::v1::peer_server::PeerServer,
     v1::{
         backups_server::BackupsServer, branches_server::BranchesServer, operator_server::OperatorServer,
-        sagas_server::SagasServer, transactions_server::TransactionsServer,
+        sagas_server::SagasServer, transactions_server::TransactionsServer, web_steps_server::WebStepsServer,
     },
 };
 use verdict_raft_log::files::{Spawn, testing::SimDisk};
@@ -77,6 +77,7 @@ pub(crate) async fn serve_node(mut options: Options, disk: SimDisk, transport: A
     let served = Server::builder()
         .add_service(TransactionsServer::new(services.transactions()))
         .add_service(SagasServer::new(services.sagas()))
+        .add_service(WebStepsServer::new(services.web_steps()))
         .add_service(BranchesServer::new(services.branches()))
         .add_service(OperatorServer::new(services.operator()))
         .add_service(BackupsServer::new(services.backups()))

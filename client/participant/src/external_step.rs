@@ -6,39 +6,71 @@
 //! ```
 //!
 //! The records are branches of an ordinary branch table, where the first value that is written stands. The intention has the
-//! step's number with bit 31 set.
+//! step's number with bit 31 set. The time of the first undo has a record of its own, and so has that of the first call if
+//! the intention lacks it.
 
-use std::{fmt, time::Duration};
+mod journal;
+
+use std::{collections::BTreeMap, fmt, iter::successors, time::Duration};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message as _;
 use serde::de::DeserializeOwned;
 use verdict_client::{
+    Clock as _, SystemClock,
     wire::{FromWire as _, ToWire},
     with_causes,
 };
 use verdict_proto::v1;
 use verdict_types::{BranchId, Conclusion, Reason, StepOutput, StepResult, Vote};
 
+pub use self::journal::Journal;
+use self::journal::{DONE, NO_RECORD, REFUSED};
 use crate::{
     Done, NotAnswered, OnePhase, Prepare, Reservation, ResourceManager, Settle, Settled, StepCall, StepContext,
-    StepError, Voted, step::reservation,
+    StepError, Voted,
+    parking::{MARKER, Parked},
+    step::reservation,
 };
 
+// The number of a record is that of its step, with these bits inverted.
+const ANSWER: u32 = 0;
 const INTENTION: u32 = 1 << 31;
-/// What [`Journal`] records for a value with this number.
-const DONE: u32 = 0;
-const REFUSED: u32 = 1;
-const NO_RECORD: &str = "the provider's answer is not recorded";
+const CALL_TIME: u32 = 0xFE << 24;
+const UNDO_TIME: u32 = 0xFF << 24;
+
+const KEY_LIFETIME: Duration = Duration::from_hours(23);
+const MAX_COUNTED: usize = 10_000;
 
 /// Why a provider has not answered. The call is repeated with the same key.
 pub type ProviderError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The [`ProviderError`] of a `call` or `undo` that a repeat cannot help. The step is parked, and may have taken effect.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct DoNotRetry(String);
+
+impl DoNotRetry {
+    /// The reason is shown to operators.
+    pub fn because(reason: impl Into<String>) -> ProviderError {
+        Box::new(Self(reason.into()))
+    }
+}
 
 /// The two calls to a provider. Both can be repeated and can overlap, so the provider must recognize their keys.
 #[tonic::async_trait]
 pub trait ExternalHandler: Send + Sync + 'static {
     /// What the client asks for, as JSON.
     type Input: DeserializeOwned + Send + Sync;
+
+    /// Runs before the first call, and must have no effect. Not for a pivot or retriable step.
+    ///
+    /// # Errors
+    /// If the provider cannot be reached. The step has then not begun, so an abort calls nothing.
+    async fn connect(&self, _step: &StepCall<Self::Input>) -> Result<(), ProviderError> {
+        Ok(())
+    }
 
     /// Calls the provider with [`StepCall::key`]. It also runs before an undo, if the answer was lost.
     ///
@@ -53,26 +85,6 @@ pub trait ExternalHandler: Send + Sync + 'static {
     async fn undo(&self, step: &StepCall<Self::Input>) -> Result<(), ProviderError>;
 }
 
-/// The handler of the branch table of an [`ExternalStep`]. It only records.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Journal;
-
-impl Journal {
-    /// The value to record comes in the place of the results of earlier steps. Without one, the call only reads.
-    pub(crate) fn record(values: &[StepResult]) -> Reservation {
-        match values {
-            [StepResult { number: DONE, value, .. }] => {
-                Reservation::Done(StepOutput { result: value.clone(), no_confirm: true })
-            }
-            [StepResult { value, .. }] => {
-                let reason = v1::Reason::decode(value.as_slice()).ok().and_then(|it| Reason::from_wire(it).ok());
-                Reservation::Refused(reason.unwrap_or_else(cancelled))
-            }
-            _ => Reservation::Unavailable(NO_RECORD.to_owned()),
-        }
-    }
-}
-
 /// A participant for steps, pivots and retriable steps that call a provider, such as a payment service.
 ///
 /// An undo never finds "no such charge" while the charge is still on its way: it repeats the call until the provider answers,
@@ -80,6 +92,29 @@ impl Journal {
 pub struct ExternalStep<T, H> {
     table: T,
     handler: H,
+    undo: Undo,
+    key_lifetime: Duration,
+    attempts: Option<u32>,
+    undo_earlier: bool,
+    /// By key, so the oldest saga is first.
+    failures: Mutex<BTreeMap<String, u32>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Undo {
+    NeedsAnswer,
+    Safe,
+    Never,
+}
+
+/// Earlier releases read and write it as a [`v1::StepContext`].
+#[derive(prost::Message)]
+struct Intention {
+    #[prost(message, repeated, tag = "1")]
+    results: Vec<v1::StepResult>,
+    /// Missing if an earlier release wrote it, or if the results leave no room.
+    #[prost(uint64, optional, tag = "15")]
+    written_ms: Option<u64>,
 }
 
 /// A message of the cluster. `is_last` for a pivot or retriable step, which cannot be undone.
@@ -87,6 +122,7 @@ struct Asked {
     about: Settle,
     is_last: bool,
     is_retriable: bool,
+    is_rollback: bool,
 }
 
 type Answer = Result<Vec<u8>, Reason>;
@@ -94,25 +130,120 @@ type Answer = Result<Vec<u8>, Reason>;
 impl<T: ResourceManager, H: ExternalHandler> ExternalStep<T, H> {
     /// `table` is a branch table of any database, opened with [`Journal`] as its handler.
     pub fn new(table: T, handler: H) -> Self {
-        Self { table, handler }
+        Self {
+            table,
+            handler,
+            undo: Undo::NeedsAnswer,
+            key_lifetime: KEY_LIFETIME,
+            attempts: None,
+            undo_earlier: false,
+            failures: Mutex::default(),
+        }
+    }
+
+    /// An abort neither undoes nor repeats a call. If it has no answer, a warning says that it may have happened. Not for a
+    /// pivot or retriable step.
+    #[must_use]
+    pub fn without_undo(self) -> Self {
+        Self { undo: Undo::Never, ..self }
+    }
+
+    /// At an abort, a call without an answer is not repeated, and the undo gets no result. The provider must then ignore a
+    /// call that comes late. Not for a pivot or retriable step.
+    #[must_use]
+    pub fn safe_undo(self) -> Self {
+        Self { undo: Undo::Safe, ..self }
+    }
+
+    /// The step is parked if its call or undo was first tried longer ago. Default: 23 hours.
+    ///
+    /// # Panics
+    /// If it is zero.
+    #[must_use]
+    pub fn key_lifetime(self, key_lifetime: Duration) -> Self {
+        assert!(!key_lifetime.is_zero(), "key_lifetime must be positive");
+        Self { key_lifetime, ..self }
+    }
+
+    /// The step is parked when its call or undo has failed this often in this process. Default: no limit.
+    ///
+    /// # Panics
+    /// If it is zero.
+    #[must_use]
+    pub fn attempts(self, attempts: u32) -> Self {
+        assert!(attempts > 0, "attempts must be positive");
+        Self { attempts: Some(attempts), ..self }
+    }
+
+    /// An abort undoes the earlier steps while this one is parked.
+    #[must_use]
+    pub fn undo_earlier_when_parked(self) -> Self {
+        Self { undo_earlier: true, ..self }
+    }
+
+    /// Sends a request to the provider, within the bounds.
+    async fn attempt<V>(
+        &self,
+        key: String,
+        since_ms: u64,
+        send: impl Future<Output = Result<V, ProviderError>>,
+    ) -> Result<V, NotAnswered> {
+        let attempt = self.failures.lock().remove(&key).unwrap_or(0) + 1;
+        if Duration::from_millis(now_ms().saturating_sub(since_ms)) > self.key_lifetime {
+            let advice = "resolve the step by hand, or raise the key lifetime and retry";
+            return Err(self.park(&format!("the key {key} has expired: {advice}")));
+        }
+        send.await.map_err(|error| {
+            let mut causes = successors(Some(&*error as &dyn std::error::Error), |cause| cause.source());
+            if let Some(DoNotRetry(reason)) = causes.find_map(|cause| cause.downcast_ref()) {
+                return self.park(reason);
+            }
+            if let Some(attempts) = self.attempts {
+                if attempt >= attempts {
+                    return self.park(&format!("attempt {attempt} was the last: {error}"));
+                }
+                let mut failures = self.failures.lock();
+                if failures.len() >= MAX_COUNTED {
+                    failures.pop_first();
+                }
+                failures.insert(key, attempt);
+            }
+            unavailable(error)
+        })
+    }
+
+    fn park(&self, reason: &str) -> NotAnswered {
+        let undo_earlier = if self.undo_earlier { "_AND_UNDO_EARLIER" } else { "" };
+        NotAnswered::Unavailable { what: format!("{MARKER}{undo_earlier}: {reason}"), source: Some(Box::new(Parked)) }
+    }
+
+    async fn first_time(&self, asked: &Asked, record: u32) -> Result<u64, NotAnswered> {
+        let now = now_ms();
+        match self.write_once(asked, record, Some(Ok(now.to_string().into_bytes()))).await? {
+            Ok(time) => String::from_utf8_lossy(&time).parse().map_err(unavailable),
+            // Behind the horizon, the table takes no new record.
+            Err(_) => Ok(now),
+        }
+    }
+
+    async fn read(&self, asked: &Asked, record: u32) -> Result<Option<Answer>, NotAnswered> {
+        match self.write_once(asked, record, None).await {
+            Err(error) if with_causes(&error).contains(NO_RECORD) => Ok(None),
+            recorded => recorded.map(Some),
+        }
     }
 
     /// Records `value` unless there is a record, and returns the record.
-    async fn write_once(
-        &self,
-        asked: &Asked,
-        is_intention: bool,
-        value: Option<Answer>,
-    ) -> Result<Answer, NotAnswered> {
+    async fn write_once(&self, asked: &Asked, record: u32, value: Option<Answer>) -> Result<Answer, NotAnswered> {
         let Settle { stamp, mut branch, resource, .. } = asked.about.clone();
-        branch.number |= if is_intention { INTENTION } else { 0 };
+        branch.number ^= record;
         let results = value.map(|value| {
             let (number, value) = value.map_or_else(|why| (REFUSED, why.to_wire().encode_to_vec()), |it| (DONE, it));
             StepResult { number, resource: resource.clone(), value }
         });
         let (step, payload) =
             (Some(StepContext { results: results.into_iter().collect(), ..StepContext::default() }), Bytes::new());
-        if asked.is_last && !is_intention {
+        if asked.is_last && record == ANSWER {
             let request = OnePhase { stamp, branch, resource, payload, fence: false, step };
             return Ok(match self.table.commit_one_phase(request).await? {
                 Conclusion::Committed(result) => Ok(result),
@@ -128,40 +259,60 @@ impl<T: ResourceManager, H: ExternalHandler> ExternalStep<T, H> {
     /// The step's answer. `intention` is the results of earlier steps, or why a step that has not begun never will.
     async fn answer(&self, asked: &Asked, intention: Answer) -> Result<Answer, NotAnswered> {
         let is_given_up = intention.is_err();
-        let earlier = match self.write_once(asked, true, Some(intention)).await? {
+        let earlier = match self.write_once(asked, INTENTION, Some(intention)).await? {
             Ok(earlier) => earlier,
             Err(reason) => return Ok(Err(reason)),
         };
-        match self.write_once(asked, false, None).await {
-            Err(error) if with_causes(&error).contains(NO_RECORD) => {}
-            recorded => return recorded,
+        let Intention { results, written_ms } = Intention::decode(earlier.as_slice()).map_err(unavailable)?;
+        let since_ms = match written_ms {
+            Some(time) => time,
+            None => self.first_time(asked, CALL_TIME).await?,
+        };
+        // The last wait before the call, because an abort may be answered during any of them.
+        if let Some(recorded) = self.read(asked, ANSWER).await? {
+            return Ok(recorded);
         }
-        let earlier = v1::StepContext::decode(earlier.as_slice()).map_err(unavailable)?;
-        let earlier: Result<Vec<_>, _> = earlier.results.into_iter().map(StepResult::from_wire).collect();
+        if asked.is_rollback && self.undo != Undo::NeedsAnswer {
+            if self.undo == Undo::Never {
+                let step = asked.about.branch;
+                tracing::warn!(%step, "the step may have happened: its saga is aborted, and it has no answer and no undo");
+            }
+            // The record bars further calls, and gives each attempt of the undo the same arguments.
+            return self.write_once(asked, ANSWER, Some(Ok(Vec::new()))).await;
+        }
+        let earlier: Result<Vec<_>, _> = results.into_iter().map(StepResult::from_wire).collect();
         let step = StepCall::parse(asked.about.branch, &asked.about.payload, &earlier.map_err(unavailable)?);
         // Not a refusal: an earlier version of the service may have made the call.
-        let answer = match self.handler.call(&step.map_err(|reason| unavailable(reason.text))?).await {
-            Err(StepError::Refused(reason)) if asked.is_retriable => return Err(unavailable(reason.text)),
-            Err(StepError::Refused(reason)) => Err(reason),
-            done => match reservation(done).map_err(unavailable)? {
-                Reservation::Done(output) => Ok(output.result),
-                // The call has taken effect, but its result cannot be kept. That is an error until the saga gives up.
-                Reservation::Refused(reason) if !is_given_up => return Err(unavailable(reason.text)),
-                Reservation::Unavailable(why) => return Err(unavailable(why)),
-                Reservation::Refused(_) | Reservation::Reserved | Reservation::ReadOnly => Ok(Vec::new()),
-            },
+        let step = step.map_err(|reason| unavailable(reason.text))?;
+        let call = async {
+            match self.handler.call(&step).await {
+                Err(StepError::Refused(reason)) if asked.is_retriable => Err(reason.text.into()),
+                Err(StepError::Refused(reason)) => Ok(Err(reason)),
+                done => match reservation(done)? {
+                    Reservation::Done(output) => Ok(Ok(output.result)),
+                    // The call has taken effect, but its result cannot be kept. That is an error until the saga gives up.
+                    Reservation::Refused(reason) if !is_given_up => Err(reason.text.into()),
+                    Reservation::Unavailable(why) => Err(why.into()),
+                    Reservation::Refused(_) | Reservation::Reserved | Reservation::ReadOnly => Ok(Ok(Vec::new())),
+                },
+            }
         };
-        self.write_once(asked, false, Some(answer)).await
+        let answer = self.attempt(step.key(), since_ms, call).await?;
+        self.write_once(asked, ANSWER, Some(answer)).await
     }
 
     /// The intention keeps the results of the earlier steps, because the message for an undo lacks them.
-    fn intention(asked: &Asked, results: Vec<StepResult>) -> Answer {
+    fn intention(asked: &Asked, results: &[StepResult]) -> Answer {
         if asked.about.branch.number & INTENTION != 0 {
             return Err(Reason::refused("the number of an external step must be below 2^31", "", false));
         }
         StepCall::<H::Input>::parse(asked.about.branch, &asked.about.payload, &[])?;
-        let results = results.into_iter().map(ToWire::to_wire).collect();
-        let bytes = v1::StepContext { results, ..v1::StepContext::default() }.encode_to_vec();
+        let results = results.iter().cloned().map(ToWire::to_wire).collect();
+        let mut intention = Intention { results, written_ms: Some(now_ms()) };
+        if intention.encoded_len() > StepOutput::MAX_RESULT {
+            intention.written_ms = None;
+        }
+        let bytes = intention.encode_to_vec();
         if bytes.len() > StepOutput::MAX_RESULT {
             let text =
                 format!("the results before it have {} bytes, and it keeps {}", bytes.len(), StepOutput::MAX_RESULT);
@@ -178,8 +329,18 @@ impl<T: ResourceManager, H: ExternalHandler> ResourceManager for ExternalStep<T,
             let text = "it takes effect at once, so it can only be a step of a saga";
             return Ok(Voted::refused(Reason::refused(text, "NO_SAGA", false)));
         };
-        let asked = Asked { about: Settle { stamp, branch, resource, payload }, is_last: false, is_retriable: false };
-        let answer = self.answer(&asked, Self::intention(&asked, step.results)).await?;
+        let asked = Asked {
+            about: Settle { stamp, branch, resource, payload },
+            is_last: false,
+            is_retriable: false,
+            is_rollback: false,
+        };
+        let intention = Self::intention(&asked, &step.results);
+        if intention.is_ok() && self.read(&asked, INTENTION).await?.is_none() {
+            let call = StepCall::parse(branch, &asked.about.payload, &step.results);
+            self.handler.connect(&call.map_err(|reason| unavailable(reason.text))?).await.map_err(unavailable)?;
+        }
+        let answer = self.answer(&asked, intention).await?;
         let done = |result| Voted { output: StepOutput { result, no_confirm: true }, ..Voted::PREPARED };
         Ok(answer.map_or_else(Voted::refused, done))
     }
@@ -189,10 +350,13 @@ impl<T: ResourceManager, H: ExternalHandler> ResourceManager for ExternalStep<T,
     }
 
     async fn rollback(&self, about: Settle) -> Result<Settled, NotAnswered> {
-        let asked = Asked { about, is_last: false, is_retriable: false };
-        if let Ok(result) = self.answer(&asked, Err(cancelled())).await? {
+        let asked = Asked { about, is_last: false, is_retriable: false, is_rollback: true };
+        if let Ok(result) = self.answer(&asked, Err(cancelled())).await?
+            && self.undo != Undo::Never
+        {
             let step = StepCall::of_done_step(asked.about.branch, &asked.about.payload, &result);
-            self.handler.undo(&step).await.map_err(unavailable)?;
+            let since_ms = self.first_time(&asked, UNDO_TIME).await?;
+            self.attempt(step.undo_key(), since_ms, async { self.handler.undo(&step).await }).await?;
         }
         self.table.rollback(asked.about).await
     }
@@ -200,13 +364,17 @@ impl<T: ResourceManager, H: ExternalHandler> ResourceManager for ExternalStep<T,
     async fn commit_one_phase(&self, request: OnePhase) -> Result<Conclusion, NotAnswered> {
         let OnePhase { stamp, branch, resource, payload, fence, step } = request.clone();
         let StepContext { results, retriable, by_hand } = step.unwrap_or_default();
-        let asked =
-            Asked { about: Settle { stamp, branch, resource, payload }, is_last: true, is_retriable: retriable };
+        let asked = Asked {
+            about: Settle { stamp, branch, resource, payload },
+            is_last: true,
+            is_retriable: retriable,
+            is_rollback: false,
+        };
         if by_hand {
-            drop(self.write_once(&asked, true, Some(Err(cancelled()))).await?);
+            drop(self.write_once(&asked, INTENTION, Some(Err(cancelled()))).await?);
             return self.table.commit_one_phase(request).await;
         }
-        let intention = match if fence { Err(cancelled()) } else { Self::intention(&asked, results) } {
+        let intention = match if fence { Err(cancelled()) } else { Self::intention(&asked, &results) } {
             Err(reason) if retriable => return Err(unavailable(reason.text)),
             intention => intention,
         };
@@ -225,35 +393,14 @@ impl<T: fmt::Debug, H> fmt::Debug for ExternalStep<T, H> {
     }
 }
 
+fn now_ms() -> u64 {
+    SystemClock.now().as_millis()
+}
+
 fn cancelled() -> Reason {
     Reason::refused("the step was cancelled before its provider was called", "", true)
 }
 
 fn unavailable(why: impl fmt::Display) -> NotAnswered {
     NotAnswered::unavailable(why.to_string())
-}
-
-#[cfg(feature = "sqlite")]
-impl crate::sqlite::Handler for Journal {
-    fn reserve(&mut self, _: &rusqlite::Connection, _: BranchId, _: &[u8]) -> rusqlite::Result<Reservation> {
-        Ok(Self::record(&[]))
-    }
-
-    fn run_step(
-        &mut self,
-        _: &rusqlite::Connection,
-        _: BranchId,
-        _: &[u8],
-        values: &[StepResult],
-    ) -> rusqlite::Result<Reservation> {
-        Ok(Self::record(values))
-    }
-
-    fn confirm(&mut self, _: &rusqlite::Connection, _: BranchId, _: &[u8]) -> rusqlite::Result<()> {
-        Ok(())
-    }
-
-    fn cancel(&mut self, _: &rusqlite::Connection, _: BranchId, _: &[u8]) -> rusqlite::Result<()> {
-        Ok(())
-    }
 }

@@ -29,7 +29,7 @@ pub mod conformance;
 mod contract;
 mod deprecated;
 mod error_reply;
-#[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
+#[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite", madsim))]
 mod external_step;
 mod fence;
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
@@ -40,6 +40,7 @@ mod json;
 pub mod memory;
 #[cfg(feature = "mysql")]
 pub mod mysql;
+mod parking;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 mod remote;
@@ -51,7 +52,7 @@ mod running;
 mod server;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
-#[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
+#[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite", madsim))]
 mod step;
 mod sweep;
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
@@ -80,9 +81,9 @@ pub use self::{
 #[cfg(not(madsim))]
 pub use self::{json::JsonParticipant, retry_after::RetryAfter};
 
-#[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite"))]
+#[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite", madsim))]
 pub use self::{
-    external_step::{ExternalHandler, ExternalStep, Journal, ProviderError},
+    external_step::{DoNotRetry, ExternalHandler, ExternalStep, Journal, ProviderError},
     step::{Done, StepCall, StepError},
 };
 

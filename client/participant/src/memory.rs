@@ -82,6 +82,9 @@ impl<L: MemoryService> Memory<L> {
     /// Records that a [`Message`](verdict_client::Message) is sent. Returns false if it was given up.
     pub fn record_message(&self, branch: BranchId) -> bool {
         let mut data = self.data();
+        if branch.xid.created_at() < data.fence.horizon {
+            return false;
+        }
         let is_new = !data.branches.contains_key(&branch);
         let row = StoredRow { row: Row::bare(Record::Committed), keep_until: branch.xid.created_at() };
         data.branches.entry(branch).or_insert(row);

@@ -31,6 +31,7 @@ use super::{
     OnePhase, Prepare, ResourceManager, Settle,
     attachment::{Attachment, StreamStatus},
     inquiry::{InquiryOptions, InquiryTasks},
+    parking::reply_status,
     running::{RequestKey, Running, Started},
 };
 
@@ -234,21 +235,27 @@ impl Dispatcher {
         let request = Prepare::from_wire(request)?;
         let manager = self.manager(&request.resource)?;
         let key = RequestKey::new(&request.stamp, request.branch, &request.resource, [request.step.is_some(), false]);
-        self.prepares.start(key, || self.admit(), async move { Ok(manager.prepare(request).await?.to_wire()) })
+        self.prepares.start(key, || self.admit(), async move {
+            Ok(manager.prepare(request).await.map_err(reply_status)?.to_wire())
+        })
     }
 
     pub(super) fn commit(&self, request: v1::SettleRequest) -> Result<Started<v1::SettleResponse>, Status> {
         let request = Settle::from_wire(request)?;
         let manager = self.manager(&request.resource)?;
         let key = RequestKey::new(&request.stamp, request.branch, &request.resource, [true, false]);
-        self.settlements.start(key, || self.admit(), async move { Ok(manager.commit(request).await?.to_wire()) })
+        self.settlements.start(key, || self.admit(), async move {
+            Ok(manager.commit(request).await.map_err(reply_status)?.to_wire())
+        })
     }
 
     pub(super) fn rollback(&self, request: v1::SettleRequest) -> Result<Started<v1::SettleResponse>, Status> {
         let request = Settle::from_wire(request)?;
         let manager = self.manager(&request.resource)?;
         let key = RequestKey::new(&request.stamp, request.branch, &request.resource, [false, false]);
-        self.settlements.start(key, || self.admit(), async move { Ok(manager.rollback(request).await?.to_wire()) })
+        self.settlements.start(key, || self.admit(), async move {
+            Ok(manager.rollback(request).await.map_err(reply_status)?.to_wire())
+        })
     }
 
     pub(super) fn commit_one_phase(
@@ -263,11 +270,9 @@ impl Dispatcher {
             &request.resource,
             [request.fence, request.step.as_ref().is_some_and(|step| step.by_hand)],
         );
-        self.decisions.start(
-            key,
-            || self.admit(),
-            async move { Ok(manager.commit_one_phase(request).await?.to_wire()) },
-        )
+        self.decisions.start(key, || self.admit(), async move {
+            Ok(manager.commit_one_phase(request).await.map_err(reply_status)?.to_wire())
+        })
     }
 
     pub(super) async fn recover(&self, request: v1::RecoverRequest) -> Result<v1::RecoverResponse, Status> {

@@ -30,6 +30,8 @@ struct Node {
     /// When it is probed next, if it is suspected.
     probe_at: Instant,
     probe: Option<Probe>,
+    /// Its probe has failed, and no node has answered since. The cluster may be merely slow, and more probes would keep it so.
+    is_spared: bool,
 }
 
 #[derive(Debug)]
@@ -63,7 +65,15 @@ impl Routes {
     fn node(&self, address: &str) -> Option<Node> {
         let address = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/').to_owned();
         let channel = self.connector.connect(&endpoint(&address, self.connect_timeout)?, Server::AnyNode);
-        Some(Node { address, channel, suspected_at: None, last_answer: None, probe_at: Instant::now(), probe: None })
+        Some(Node {
+            address,
+            channel,
+            suspected_at: None,
+            last_answer: None,
+            probe_at: Instant::now(),
+            probe: None,
+            is_spared: false,
+        })
     }
 
     /// The number of configured nodes, at least 1.
@@ -119,6 +129,7 @@ impl Routes {
             self.nodes[index].last_answer = Some(now);
             self.nodes[index].suspected_at = None;
         }
+        self.spare_none();
         if let Some(leader) = leader {
             self.prefer(leader);
         }
@@ -145,13 +156,13 @@ impl Routes {
     /// If the node is suspected, it is probed with the next attempt.
     pub(super) fn probe_next(&mut self, address: &str, now: Instant) {
         if let Some(index) = self.index(address) {
-            self.nodes[index].probe_at = now;
+            (self.nodes[index].probe_at, self.nodes[index].is_spared) = (now, false);
         }
     }
 
     /// The suspected nodes that are to be probed now.
     pub(super) fn take_due_suspects(&mut self, now: Instant) -> Vec<(String, Channel)> {
-        let due = self.nodes.iter_mut().filter(|node| node.is_suspected() && node.probe_at <= now);
+        let due = self.nodes.iter_mut().filter(|node| node.is_suspected() && !node.is_spared && node.probe_at <= now);
         due.map(|node| {
             node.probe_at = now + SUSPICION;
             (node.address.clone(), node.channel.clone())
@@ -169,7 +180,16 @@ impl Routes {
         if health == Health::Serving {
             node.suspected_at = None;
         }
-        if health == Health::Silent && node.last_answer > Some(sent_at) { Health::Serving } else { health }
+        if health == Health::Silent && node.last_answer <= Some(sent_at) {
+            node.is_spared = true;
+            return health;
+        }
+        self.spare_none();
+        if health == Health::Silent { Health::Serving } else { health }
+    }
+
+    fn spare_none(&mut self) {
+        self.nodes.iter_mut().for_each(|node| node.is_spared = false);
     }
 
     /// Gives `channels` one further connection to each node, and no others.
@@ -246,6 +266,20 @@ mod tests {
             assert_eq!(routes.pick().0, nodes[expected]);
             routes.move_on(nodes[expected]);
         }
+    }
+
+    #[tokio::test]
+    async fn suspects_are_not_probed_again_until_a_node_answers() {
+        let nodes = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"];
+        let mut routes = Routes::new(&Options::new(nodes), 0).expect("the addresses are well formed");
+        let (start, later) = (Instant::now(), Instant::now() + 10 * SUSPICION);
+        for node in nodes {
+            routes.record_no_answer(node, start, start);
+            routes.record_probe(node, Health::Silent, start);
+        }
+        assert_eq!(routes.take_due_suspects(later).len(), 0);
+        routes.record_answer(nodes[0], None, later);
+        assert_eq!(routes.take_due_suspects(later).len(), 2);
     }
 
     #[tokio::test]

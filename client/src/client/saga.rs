@@ -11,12 +11,17 @@ use std::{
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
-use verdict_proto::v1::{self, sagas_client::SagasClient, transactions_client::TransactionsClient};
+use verdict_proto::v1::{
+    self, sagas_client::SagasClient, step_references::Reference, transactions_client::TransactionsClient,
+    web_steps_client::WebStepsClient,
+};
 use verdict_types::{BranchId, BranchNumber, Outcome, Reason, ResourceName, RetryPolicy, State, StepKind, Xid};
 
 use super::{
-    CallError, RefusalCode, StartedSaga, TransactionStatus, Verdict, call::NoAnswer, handle::expired,
-    started_saga::explain,
+    CallError, RefusalCode, StartedSaga, TransactionStatus, Verdict,
+    call::NoAnswer,
+    handle::expired,
+    started_saga::{explain, explain_web_steps},
 };
 use crate::wire::{FromWire, ToWire, millis};
 
@@ -36,6 +41,7 @@ pub struct Saga {
     xid: Xid,
     key: String,
     steps: Vec<v1::SagaStep>,
+    references: Vec<v1::StepReferences>,
     time_limit: Duration,
     undo_at_once: bool,
     sender_commits: bool,
@@ -51,6 +57,7 @@ pub struct SagaStep {
     payload: Result<Bytes, String>,
     after: Option<Vec<BranchNumber>>,
     retry: RetryPolicy,
+    references: Option<Vec<Reference>>,
 }
 
 /// How a saga ended.
@@ -109,12 +116,18 @@ impl SagaStep {
     pub fn new(resource: impl Into<String>, input: &impl Serialize) -> Self {
         let json = verdict_types::check_finite(input).and_then(|()| serde_json::to_vec(input));
         let payload = json.map(Bytes::from).map_err(|error| error.to_string());
-        Self { resource: resource.into(), payload, after: None, retry: RetryPolicy::default() }
+        Self { resource: resource.into(), payload, after: None, retry: RetryPolicy::default(), references: None }
     }
 
     /// A step whose participant expects `payload` as it is.
     pub fn raw(resource: impl Into<String>, payload: Bytes) -> Self {
-        Self { resource: resource.into(), payload: Ok(payload), after: None, retry: RetryPolicy::default() }
+        Self {
+            resource: resource.into(),
+            payload: Ok(payload),
+            after: None,
+            retry: RetryPolicy::default(),
+            references: None,
+        }
     }
 
     /// The steps that have to be done before this one. Without this it follows the step that was added before it. Steps
@@ -122,6 +135,14 @@ impl SagaStep {
     #[must_use]
     pub fn after(self, steps: impl IntoIterator<Item = BranchNumber>) -> Self {
         Self { after: Some(steps.into_iter().collect()), ..self }
+    }
+
+    /// For a web service: puts values of earlier results into the payload. `("charge", "1/id")` sets its field `charge` to the
+    /// `id` that step 1 has returned. The payload is then not searched for `$result`. It needs cluster version 6.
+    #[must_use]
+    pub fn references<'a>(self, references: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
+        let references = references.into_iter().map(|(to, source)| Reference { to: to.into(), source: source.into() });
+        Self { references: Some(references.collect()), ..self }
     }
 
     /// Aborts the saga if the step is not done this long after the steps before it.
@@ -148,6 +169,7 @@ impl Verdict {
             xid: self.new_xid(),
             key: key.into(),
             steps: Vec::new(),
+            references: Vec::new(),
             time_limit: DEFAULT_TIME_LIMIT,
             undo_at_once: false,
             sender_commits: false,
@@ -304,6 +326,7 @@ impl Saga {
         let resource = ResourceName::try_from(step.resource.clone()).map_err(|error| invalid(error.to_string()))?;
         let payload = step.payload.clone().map_err(invalid)?;
         let RetryPolicy { first_pause_ms, longest_pause_ms, give_up_after_ms } = step.retry;
+        self.references.extend(step.references.map(|values| v1::StepReferences { step: number, values }));
         self.steps.push(v1::SagaStep {
             number,
             resource: resource.into(),
@@ -387,10 +410,18 @@ impl Saga {
                 Err(NoAnswer::Retry(format!("the saga has no outcome yet, its state is {:?}", status.state)))
             }
         };
-        if !self.keep_aborted {
+        if !self.keep_aborted && self.references.is_empty() {
             return self.verdict.caller.call_multiplexed(deadline, request, &self.is_sent, read).await;
         }
         self.is_sent.store(true, Relaxed);
+        if !self.references.is_empty() {
+            let send = |channel, request| async move {
+                WebStepsClient::new(channel).run_saga(request).await.map_err(explain_web_steps)
+            };
+            let (keep_aborted, references) = (self.keep_aborted, self.references.clone());
+            let request = v1::WebSagaRequest { saga: Some(request), keep_aborted, references };
+            return Box::pin(self.verdict.caller.call(deadline, request, send, read)).await;
+        }
         let send = |channel, request| async move { SagasClient::new(channel).run(request).await.map_err(explain) };
         let request = v1::SagaRequest { saga: Some(request), keep_aborted: true };
         Box::pin(self.verdict.caller.call(deadline, request, send, read)).await

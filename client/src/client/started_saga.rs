@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use tonic::Status;
-use verdict_proto::v1::{self, saga_lists_client::SagaListsClient, sagas_client::SagasClient};
+use verdict_proto::v1::{
+    self, saga_lists_client::SagaListsClient, sagas_client::SagasClient, web_steps_client::WebStepsClient,
+};
 use verdict_types::{BranchNumber, Outcome, Xid};
 
 use super::{
@@ -110,6 +112,30 @@ impl Verdict {
         self.caller.call(self.deadline, request, send, Ok).await
     }
 
+    /// For the command line.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed.
+    #[doc(hidden)]
+    pub async fn list_parked(&self, request: v1::ListParkedRequest) -> Result<v1::ListParkedResponse, CallError> {
+        let send = |channel, request| async move {
+            WebStepsClient::new(channel).list_parked(request).await.map_err(explain_web_steps)
+        };
+        self.caller.call(self.deadline, request, send, Ok).await
+    }
+
+    /// As [`Verdict::retry`], but also for a parked step whose idempotency key has expired. It may then take effect twice.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed.
+    pub async fn force_retry(&self, xid: Xid) -> Result<TransactionStatus, CallError> {
+        let send = |channel, request| async move {
+            WebStepsClient::new(channel).force_retry(request).await.map_err(explain_web_steps)
+        };
+        let read = |reply| Ok(TransactionStatus::from_wire(reply)?);
+        self.caller.call(self.deadline, v1::ForceRetryRequest { xid: xid.to_wire() }, send, read).await
+    }
+
     /// # Errors
     /// [`CallError`] if the call failed, or the saga is unknown or expired.
     pub async fn saga_status(&self, xid: Xid) -> Result<SagaStatus, CallError> {
@@ -174,4 +200,8 @@ fn read_status(v1::SagaStatus { transaction, key, inputs, steps }: v1::SagaStatu
 
 pub(super) fn explain(status: Status) -> Status {
     explain_unimplemented(status, "the service Sagas")
+}
+
+pub(super) fn explain_web_steps(status: Status) -> Status {
+    explain_unimplemented(status, "declared references and parked steps")
 }

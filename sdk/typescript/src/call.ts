@@ -159,14 +159,15 @@ export class Caller {
   /** Like `call`, for Begin, Commit and RunSaga. Under overload, work that has not begun waits for its turn. */
   async start<Reply>(
     work: Work, resources: string[], path: string, request: Message, withinMs = 0, isAnswer?: (reply: Reply) => boolean,
+    ifUnimplemented?: Refused,
   ): Promise<Reply> {
-    if (work.hasBegun) return this.call(path, request, withinMs, isAnswer);
+    if (work.hasBegun) return this.call<Reply>(path, request, withinMs, isAnswer, undefined, ifUnimplemented);
     const turn = await this.#pacer.enter(resources, this.deadlineMs / 4);
     if (!turn) throw new Refused("OVERLOADED", "the call was not sent: this client starts more work than the cluster takes now");
     work.hasBegun = true;
     let reply: Reply | undefined;
     try {
-      reply = await this.call(path, request, withinMs, isAnswer, turn);
+      reply = await this.call<Reply>(path, request, withinMs, isAnswer, turn, ifUnimplemented);
       return reply;
     } finally {
       this.#pacer.leave(turn, reply !== undefined);
@@ -184,7 +185,7 @@ export class Caller {
    */
   async call<Reply>(
     path: string, request: Message, withinMs = 0, isAnswer: (reply: Reply) => boolean = () => true, turn?: Turn,
-    ifUnimplemented?: Reply,
+    ifUnimplemented?: Reply | Refused,
   ): Promise<Reply> {
     const data = method(path).requestSerialize(request);
     const by = (turn?.askedAt ?? performance.now()) + this.deadlineMs + withinMs;
@@ -199,7 +200,10 @@ export class Caller {
         (error: grpc.ServiceError) =>
           ifUnimplemented && error.code === grpc.status.UNIMPLEMENTED ? { reply: ifUnimplemented } : this.recordFailure(node, error),
       );
-      if ("reply" in failure) return failure.reply;
+      if ("reply" in failure) {
+        if (failure.reply instanceof Refused) throw failure.reply;
+        return failure.reply;
+      }
       if (failure.refusal) throw failure.refusal;
       // An attempt that the deadline has cut short tells less than the error before it.
       if (!(failure.timedOut && last && left < attemptMs)) last = `${node}: ${failure.text}`;

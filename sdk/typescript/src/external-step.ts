@@ -8,12 +8,16 @@
  *
  * An undo comes without the results of earlier steps, but may have to repeat the call. So the column `result` of the
  * intention has them, as a PrepareRequest. What does not fit follows in further records, counted in bits 24 to 30.
+ *
+ * The intention's `vote_timeout_ms` is the time at which it was written. A long one has no time, because all its
+ * writers must cut the same bytes. Then, as for one of an earlier release, part 126 has the time. Part 127 has the undo's.
  */
 
 import { jsonBytes, method, readResult } from "./api.js";
 import { BranchTable, MAX_RESULT, Refusal, type StepCall, encodeResult, stepCall } from "./branch-table.js";
 import { Gates } from "./gates.js";
 import type { MysqlPool, PostgresPool } from "./lease.js";
+import { Bounds } from "./parking.js";
 import type {
   BranchCall, BranchId, OnePhaseCall, OnePhaseReply, Participant, PrepareCall, PrepareReply, SettleReply,
 } from "./participant.js";
@@ -34,8 +38,27 @@ export interface ExternalHandler<Input = unknown, Result = unknown> {
   undo(step: StepCall<Input>, undoKey: string, result: Result): unknown;
 }
 
+/** `connect` and `safeUndo` do not apply to a pivot or retriable step. */
+export interface ExternalOptions<Input = unknown> {
+  /** Runs before the first call, and must have no effect. While it throws, the step has not begun, so an abort calls nothing. */
+  connect?(step: StepCall<Input>): unknown;
+  /**
+   * At an abort, a call without an answer is not repeated, and `undo` gets the result `undefined`. The provider must then ignore
+   * a call that comes late.
+   */
+  safeUndo?: boolean;
+  /** The step is parked if its call or undo was first tried longer ago. Default: 23 hours. */
+  keyLifetimeMs?: number;
+  /** The step is parked when its call or undo has failed this often in this process. Default: no limit. */
+  attempts?: number;
+  /** An abort undoes the earlier steps while this one is parked. */
+  undoEarlierWhenParked?: boolean;
+}
+
 const INTENTION = 0x8000_0000;
 const NEXT_PART = 0x0100_0000;
+const CALL_TIME = 126;
+const UNDO_TIME = 127;
 const EMPTY = Buffer.alloc(0);
 const TOMBSTONE: Row = { state: State.RolledBack };
 
@@ -45,19 +68,27 @@ export class ExternalStep implements Participant {
 
   private constructor(
     private readonly table: BranchTable,
-    private readonly handler: ExternalHandler,
+    private readonly handler: ExternalHandler | { call: ExternalHandler["call"]; undo: null },
+    private readonly options: ExternalOptions,
+    private readonly bounds: Bounds,
   ) {}
 
-  /** `database` is as for `BranchTable.open`, and has the step's records. With SQLite too, the functions may be asynchronous. */
+  /**
+   * `database` is as for `BranchTable.open`, and has the step's records. With SQLite too, the functions may be asynchronous.
+   * With `undo: null`, an abort does not repeat a step's call that has no answer. A warning says that it may have happened.
+   */
   // eslint-disable-next-line @typescript-eslint/no-explicit-any
   static async open<Input = any, Result = any>(
-    database: PostgresPool | MysqlPool | SqliteDatabase, handler: ExternalHandler<Input, Result>,
+    database: PostgresPool | MysqlPool | SqliteDatabase,
+    handler: ExternalHandler<Input, Result> | { call(step: StepCall<Input>): Result | Promise<Result>; undo: null },
+    options: ExternalOptions<Input> = {},
   ): Promise<ExternalStep> {
+    const bounds = new Bounds(options.keyLifetimeMs, options.attempts, options.undoEarlierWhenParked);
     // The table works only on a branch without a record that must not be called.
     const run = () => {
       throw new Refusal(`it was already undone or fenced, or is no step of a saga with a number below ${NEXT_PART}`);
     };
-    return new ExternalStep(await BranchTable.open(database as Pool, { run, undo: () => undefined as never }), handler);
+    return new ExternalStep(await BranchTable.open(database as Pool, { run, undo: () => undefined as never }), handler, options, bounds);
   }
 
   prepare(call: PrepareCall): Promise<PrepareReply> {
@@ -88,24 +119,51 @@ export class ExternalStep implements Participant {
     return this.#branches.pass(`${xid}/${number}`, 1, async () => {
       let row = await this.table.recordOnce(call);
       if (!row && number < NEXT_PART && request.kind !== "commit") {
+        if (mayStart && request.kind === "prepare") await this.#connectFirst(request.call);
         const intention = await (mayStart ? this.#intend(call) : this.table.recordOnce(part(call, 0), TOMBSTONE, true));
         if (intention?.state === State.Done && !call.step?.byHand) {
-          row = await this.#callProvider(call, intention, request.kind === "onePhase");
+          if (request.kind === "rollback" && !this.#undoNeedsAnswer) row = await this.#assumeDone(call, intention);
+          else row = await this.#callProvider(call, intention, request.kind === "onePhase");
         }
       }
       if (row?.state === State.Prepared) {
         throw new Error(`branch ${xid}/${number} was prepared by a branch table, which has to finish it`);
       }
       const todo = plan(request, row, false);
-      if (row && todo.row && todo.run === "cancel") await this.#undo(call.branch, row);
+      if (row && todo.row && todo.run === "cancel") await this.#undo(call, row);
       return reply();
     });
+  }
+
+  get #undoNeedsAnswer(): boolean {
+    return this.handler.undo !== null && !this.options.safeUndo;
+  }
+
+  async #connectFirst(call: PrepareCall): Promise<void> {
+    if (!this.options.connect || (await this.table.recordOnce(part(call, 0)))) return;
+    throwIfError(await this.options.connect(stepCall(call.branch, call.payload, call.step)));
+  }
+
+  /** The record bars further calls, and gives each attempt of the undo the same arguments. */
+  #assumeDone(call: BranchCall, { payload }: Row): Promise<Row | undefined> {
+    if (this.handler.undo === null) {
+      const { xid, number } = call.branch;
+      warn("VERDICT_MAY_HAVE_HAPPENED", `step ${xid}/${number} may have happened: its saga is aborted, and it has no answer and no undo`);
+    }
+    return this.table.recordOnce(call, { state: State.Done, payload });
+  }
+
+  async #firstTime(call: BranchCall, index: number): Promise<number> {
+    const row = await this.table.recordOnce(part(call, index), { state: State.Done, result: Buffer.from(String(Date.now())) });
+    return Number(row?.result?.toString());
   }
 
   /** Returns the intention, or the tombstone in its place. */
   async #intend(call: BranchCall & Partial<OnePhaseCall>): Promise<Row | undefined> {
     const results = (call.step?.results ?? []).map(({ number, value }) => ({ number, value })).sort((a, b) => a.number - b.number);
-    const data = method("Participant/Prepare").requestSerialize({ step: { results } });
+    const { requestSerialize } = method("Participant/Prepare");
+    const timed = requestSerialize({ voteTimeoutMs: Date.now(), step: { results } });
+    const data = timed.length < MAX_RESULT ? timed : requestSerialize({ step: { results } });
     let row: Row | undefined;
     // The last part is shorter than the others. The first one is the intention, and is written last.
     for (let index = Math.floor(data.length / MAX_RESULT); index >= 0; index--) {
@@ -115,30 +173,33 @@ export class ExternalStep implements Participant {
     return row;
   }
 
-  async #readIntention(call: BranchCall, { payload = EMPTY, result = EMPTY }: Row): Promise<StepCall<unknown>> {
+  async #readIntention(call: BranchCall, { payload = EMPTY, result = EMPTY }: Row): Promise<{ step: StepCall<unknown>; sinceMs: number }> {
     const parts = [result];
     while (parts.at(-1)?.length === MAX_RESULT) {
       const row = await this.table.recordOnce(part(call, parts.length));
       if (!row) throw new Error(`a part of the intention of a step of ${call.branch.xid} is missing: restore the branch table`);
       parts.push(row.result ?? EMPTY);
     }
-    const { step } = method("Participant/Prepare").requestDeserialize(Buffer.concat(parts)) as Partial<PrepareCall>;
-    return stepCall(call.branch, payload, step ?? null);
+    const { step, voteTimeoutMs } = method("Participant/Prepare").requestDeserialize(Buffer.concat(parts)) as Partial<PrepareCall>;
+    return { step: stepCall(call.branch, payload, step ?? null), sinceMs: voteTimeoutMs || (await this.#firstTime(call, CALL_TIME)) };
   }
 
   /** Returns the step's record. Another process may have written it meanwhile. */
   async #callProvider(call: BranchCall & Partial<OnePhaseCall>, intention: Row, isFinal: boolean): Promise<Row | undefined> {
-    const step = await this.#readIntention(call, intention);
-    let value: unknown;
-    let refusal: Refusal | undefined;
-    try {
-      value = throwIfError(await this.handler.call(step));
-    } catch (error) {
-      if (!(error instanceof Refusal)) throw error;
-      if (call.step?.retriable) throw new Error(`a retriable step cannot refuse, and is repeated: ${error.text}`, { cause: error });
-      refusal = error;
-    }
-    const answer = refusal ? refusedRow(refusal) : await this.#keepResult(step, intention, value, isFinal);
+    const { step, sinceMs } = await this.#readIntention(call, intention);
+    // Another process may have answered an abort while this one waited.
+    const known = this.#undoNeedsAnswer ? undefined : await this.table.recordOnce(call);
+    if (known) return known;
+    const value = await this.bounds.attempt(step.key, sinceMs, async () => {
+      try {
+        return throwIfError(await this.handler.call(step));
+      } catch (error) {
+        if (!(error instanceof Refusal)) throw error;
+        if (call.step?.retriable) throw new Error(`a retriable step cannot refuse, and is repeated: ${error.text}`, { cause: error });
+        return error;
+      }
+    });
+    const answer = value instanceof Refusal ? refusedRow(value) : await this.#keepResult(call, step.key, intention, value, isFinal);
     const row = await this.table.recordOnce(call, answer);
     if (row?.state === State.RolledBack && answer.state !== State.Refused) {
       throw new Error(`step ${step.key} took effect while it was finished by hand: check it at the provider`);
@@ -147,22 +208,25 @@ export class ExternalStep implements Participant {
   }
 
   /** The call has taken effect. So if its result cannot be kept, it can refuse only after its undo. */
-  async #keepResult(step: StepCall<unknown>, { payload }: Row, value: unknown, isFinal: boolean): Promise<Row> {
+  async #keepResult(call: BranchCall, key: string, { payload }: Row, value: unknown, isFinal: boolean): Promise<Row> {
     const result = encodeResult(value);
     if (!(result instanceof Refusal)) return isFinal ? { state: State.Committed, result } : { state: State.Done, payload, result };
-    if (isFinal) {
-      warn(`VERDICT_${result.code}`, `dropped the result of step ${step.key}, which cannot be undone: ${result.text}`);
-      return { state: State.Committed };
+    if (isFinal || this.handler.undo === null) {
+      warn(`VERDICT_${result.code}`, `dropped the result of step ${key}, which cannot be undone: ${result.text}`);
+      return isFinal ? { state: State.Committed } : { state: State.Done, payload };
     }
-    if (result.code === "RESULT_TOO_LONG") await this.#undo(step.branch, { payload, result: jsonBytes(value) });
-    else await this.#undo(step.branch, { payload }, value);
+    if (result.code === "RESULT_TOO_LONG") await this.#undo(call, { payload, result: jsonBytes(value) });
+    else await this.#undo(call, { payload }, value);
     return refusedRow(result);
   }
 
   /** `value` stands for a result that has no bytes. */
-  async #undo(branch: BranchId, { payload = EMPTY, result = EMPTY }: Partial<Row>, value = readResult(result)): Promise<void> {
-    const step = { ...stepCall(branch, payload, null), result: value, rawResult: result };
-    throwIfError(await this.handler.undo(step, `${step.key}/undo`, step.result));
+  async #undo(call: BranchCall, { payload = EMPTY, result = EMPTY }: Partial<Row>, value = readResult(result)): Promise<void> {
+    const { handler } = this;
+    if (handler.undo === null) return;
+    const step = { ...stepCall(call.branch, payload, null), result: value, rawResult: result };
+    const [key, sinceMs] = [`${step.key}/undo`, await this.#firstTime(call, UNDO_TIME)];
+    await this.bounds.attempt(key, sinceMs, async () => throwIfError(await handler.undo(step, key, step.result)));
   }
 }
 

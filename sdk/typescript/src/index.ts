@@ -17,7 +17,7 @@ export type {
 export { Event, Outbox } from "./events.js";
 export type { NewEvent } from "./events.js";
 export { ExternalStep } from "./external-step.js";
-export type { ExternalHandler } from "./external-step.js";
+export type { ExternalHandler, ExternalOptions } from "./external-step.js";
 export { Inbox } from "./inbox.js";
 export type { Effect, EventHandler, InboxCounts, InboxWindow } from "./inbox.js";
 export type { Applied } from "./inbox-order.js";
@@ -26,6 +26,7 @@ export type { MysqlPool, MysqlPoolConnection, PostgresPool } from "./lease.js";
 export type { SagaMessage } from "./message.js";
 export { MysqlResource } from "./mysql.js";
 export type { MysqlSession } from "./mysql.js";
+export { DoNotRetry } from "./parking.js";
 export { Participants } from "./participant.js";
 export type * from "./participant.js";
 export { PostgresResource } from "./postgres.js";

@@ -3,12 +3,26 @@
 import { readStatus, xidBytes } from "./api.js";
 import { hasOutcome } from "./call.js";
 import { type Client, Existing } from "./client.js";
-import { type Adapter, type AnyDatabase, type Returned, execute, runWith } from "./driver.js";
+import { type Adapter, type AnyDatabase, type Returned, execute, isSqlite, runWith } from "./driver.js";
 import { State } from "./rules.js";
 import { DEFAULT_TIME_LIMIT_MS, Saga } from "./saga.js";
 import type { Work } from "./work.js";
 
-const INSERT = "INSERT INTO verdict_branch (xid, number, state, payload, keep_until_ms) VALUES (?, 1, ?, ?, ?)";
+const INSERT = "INSERT INTO verdict_branch (xid, number, state, payload, keep_until_ms) SELECT ?, 1, ?, ?, ?";
+const NO_TRANSACTION = "the connection has no transaction: record the message in the one that does the work";
+
+/**
+ * After the statements `before`, the condition holds only in a transaction. The database has to check that itself: if the INSERT
+ * waited for a reply, a `record` that is not awaited could run after the ROLLBACK.
+ */
+const IN_TRANSACTION = {
+  postgres: {
+    before: ["SELECT set_config('verdict.message', 'on', true)"], condition: "WHERE current_setting('verdict.message', true) = 'on'",
+  },
+  // In autocommit the RELEASE fails, and ROW_COUNT() is -1 after an error.
+  mysql: { before: ["SAVEPOINT verdict_message", "RELEASE SAVEPOINT verdict_message"], condition: "FROM DUAL WHERE ROW_COUNT() = 0" },
+  sqlite: { before: [], condition: "" },
+};
 
 /** Call `prepare`, then `record` in the local transaction, and `send` after its commit or rollback. */
 export class SagaMessage {
@@ -47,12 +61,16 @@ export class SagaMessage {
   /** Makes the open transaction of `db` decide the message. Its database has the sender's branch table. After an error, roll back. */
   record<Database extends AnyDatabase>(db: Database): Returned<Database, void> {
     if (!this.#isPrepared) throw new Error("the message is not prepared, so it would never be sent: await prepare() first");
+    if (isSqlite(db) && !db.inTransaction) throw new Error(NO_TRANSACTION);
     return runWith(db, "refuse", (adapter) => this.#insert(adapter));
   }
 
   *#insert(db: Adapter): Work<void> {
     const xid = xidBytes(this.xid);
-    yield* execute(db, INSERT, xid, State.Committed, Buffer.alloc(0), xid.readUIntBE(0, 6));
+    const { before, condition } = IN_TRANSACTION[db.dialect];
+    void Promise.allSettled(before.map(async (sql) => db.run(sql, [])));
+    const { changed } = yield* execute(db, `${INSERT} ${condition}`, xid, State.Committed, Buffer.alloc(0), xid.readUIntBE(0, 6));
+    if (changed === 0) throw new Error(NO_TRANSACTION);
     // The row that bars a late record is not kept for ever.
     if (Date.now() > this.#recordBy) throw new Error("the time limit of the message has passed: roll back");
   }

@@ -13,7 +13,8 @@ import {
 } from "./api.js";
 import { Unknown, pauseMs, within } from "./call.js";
 import type { Client } from "./client.js";
-import { logError, messageOf } from "./report.js";
+import { replyText } from "./parking.js";
+import { logError } from "./report.js";
 import { RunningCalls } from "./running-calls.js";
 
 /** Identifies a branch: the transaction's id, and the branch's number in it. */
@@ -177,7 +178,7 @@ export class Participants {
       }
       return this.#answer(name, call.request).then(
         (answer) => reply(null, answer),
-        (error: unknown) => reply({ code: grpc.status.UNAVAILABLE, details: messageOf(error) }),
+        (error: unknown) => reply({ code: grpc.status.UNAVAILABLE, details: replyText(error) }),
       );
     };
     server.addService(service("Participant"), Object.fromEntries(CALLS.map((name) => [name, handler(name)])));
@@ -358,7 +359,7 @@ export class Participants {
       const answer = await this.#answer(call, ask[call]!, joined);
       return { id, [call === "commit" || call === "rollback" ? "settle" : call]: answer };
     } catch (error) {
-      return { id, notAnswered: { code: grpc.status.UNAVAILABLE, text: messageOf(error) } };
+      return { id, notAnswered: { code: grpc.status.UNAVAILABLE, text: replyText(error) } };
     }
   }
 

@@ -29,6 +29,11 @@ export interface StepOptions {
   /** The pause after the first error. It doubles with each attempt. */
   firstPauseMs?: number;
   longestPauseMs?: number;
+  /**
+   * Puts values of earlier results into the payload of a web step: `{ charge: "1/id" }` sets `charge` to the `id` of step 1.
+   * With it, even if it is empty, the payload is not searched for `$result`.
+   */
+  references?: Record<string, string>;
 }
 
 type StepKind = "STEP" | "PIVOT" | "RETRIABLE";
@@ -39,6 +44,7 @@ export const DEFAULT_TIME_LIMIT_MS = 60_000;
 export class Saga {
   #xid: string;
   readonly #steps: Message[] = [];
+  readonly #references: Message[] = [];
   readonly #work: Work = { hasBegun: false };
   /** The xid that `start` returned. If that saga aborts, its key is free, and a repeat by key would start a new saga. */
   #holder?: string;
@@ -65,8 +71,8 @@ export class Saga {
   }
 
   /** Adds the step that cannot be undone. It runs after all others and decides the saga. Returns its number. */
-  pivot(resource: string, payload: unknown): number {
-    return this.#add("PIVOT", resource, payload, {});
+  pivot(resource: string, payload: unknown, options: Pick<StepOptions, "references"> = {}): number {
+    return this.#add("PIVOT", resource, payload, { references: options.references });
   }
 
   /** Adds a step that runs after the saga has committed, and is repeated until it is done. Returns its number. */
@@ -76,9 +82,11 @@ export class Saga {
 
   #add(kind: StepKind, resource: string, payload: unknown, options: StepOptions): number {
     const last = this.#steps.length;
-    const { after = last > 0 ? [last] : [], firstPauseMs, longestPauseMs, giveUpAfterMs } = options;
+    const { after = last > 0 ? [last] : [], firstPauseMs, longestPauseMs, giveUpAfterMs, references } = options;
     const retry = { firstPauseMs, longestPauseMs, giveUpAfterMs };
-    return this.#steps.push({ number: last + 1, resource, payload: jsonBytes(payload), kind, after, retry });
+    const step = this.#steps.push({ number: last + 1, resource, payload: jsonBytes(payload), kind, after, retry });
+    if (references) this.#references.push({ step, values: Object.keys(references).sort().map((to) => ({ to, source: references[to] })) });
+    return step;
   }
 
   /** @internal */
@@ -96,8 +104,13 @@ export class Saga {
     const { timeLimitMs = DEFAULT_TIME_LIMIT_MS, undoAtOnce, keepAborted } = this.options;
     const xid = xidBytes(this.#holder ?? this.xid);
     const saga = { xid, steps: this.#steps, key: this.key, timeLimitMs, undoAtOnce, senderCommits: this.senderCommits, replyWhen };
-    const [path, request] = keepAborted ? ["Sagas/Run", { saga, keepAborted }] : ["Transactions/RunSaga", saga];
     const resources = this.#steps.map(({ resource }) => resource as string);
+    if (this.#references.length > 0) {
+      const web = { saga, keepAborted, references: this.#references };
+      const tooOld = new Refused("INVALID", "references need cluster version 6: upgrade the nodes");
+      return this.client.caller.start(this.#work, resources, "WebSteps/RunSaga", web, withinMs, isAnswer, tooOld);
+    }
+    const [path, request] = keepAborted ? ["Sagas/Run", { saga, keepAborted }] : ["Transactions/RunSaga", saga];
     return this.client.caller.start(this.#work, resources, path, request, withinMs, isAnswer);
   }
 

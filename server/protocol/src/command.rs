@@ -107,6 +107,9 @@ impl Command {
             }
             Self::AbortAbandoned { .. } => Properties { first_version: ClusterVersion::V6, ..usual },
             Self::SetVersion { .. } => Properties { first_version: ClusterVersion::V5, has_answer: false, ..usual },
+            Self::Remark { remark: Remark::Note { .. }, .. } => {
+                Properties { first_version: ClusterVersion::V6, has_answer: false, ..usual }
+            }
             Self::Remark { .. } => Properties { has_answer: false, ..usual },
             Self::InitCluster { .. }
             | Self::Begin { .. }

@@ -13,5 +13,10 @@ pub use crate::{
         usage::{bytes_beside, refusal_of_postdated},
     },
     resource::{Endpoint, ResourceKind},
-    saga::{built_in::timer_delay_ms, plan::check_plan, remarks::may_be_presumed},
+    saga::{
+        built_in::timer_delay_ms,
+        notes::{KeyForm, NamedTexts, Parking, RequestForm, Skip, StepNote, StepNotes, callable_since},
+        plan::check_plan,
+        remarks::may_be_presumed,
+    },
 };

@@ -19,7 +19,7 @@ fn is_allowed(role: Role, method: &str) -> bool {
     use Role::{Admin, Client, Operator, Participant, Reader};
     let allowed: &[Role] = match method {
         "Transactions/Begin" | "Transactions/Commit" | "Transactions/RunSaga" | "Sessions/Open" => &[Client, Admin],
-        "Sagas/Run" => &[Client, Admin],
+        "Sagas/Run" | "WebSteps/RunSaga" => &[Client, Admin],
         "Transactions/Enlist" | "Multiplexer/Exchange" | "Databases/CheckDatabase" => &[Client, Participant, Admin],
         "Transactions/Rollback" | "Sagas/Signal" => &[Client, Operator, Admin],
         "Transactions/Get" => &[Client, Participant, Reader, Operator, Admin],
@@ -33,11 +33,11 @@ fn is_allowed(role: Role, method: &str) -> bool {
         | "Operator/GetLimits"
         | "Operator/GetSettings"
         | "Operator/ListAudit" => &[Reader, Operator, Admin],
-        "Cluster/ResolveUnchanged" => &[Operator, Admin],
+        "Cluster/ResolveUnchanged" | "WebSteps/ForceRetry" => &[Operator, Admin],
         "Operator/Resolve" | "Operator/Forget" | "Operator/Retry" | "Operator/TransferLeader" => &[Operator, Admin],
         "Operator/ChangeSettings" | "Cluster/Upgrade" => &[Admin],
         "Cluster/ChangeMembers" => &[Admin],
-        "Backups/GetRestore" | "SagaLists/List" => &[Reader, Operator, Admin],
+        "Backups/GetRestore" | "SagaLists/List" | "WebSteps/ListParked" => &[Reader, Operator, Admin],
         "Backups/Backup" | "Backups/AdvanceRestore" | "Backups/ListFrozen" | "Backups/Thaw" => &[Admin],
         _ => &[],
     };

@@ -100,8 +100,14 @@ impl<'a> Call<'a> {
     pub(super) fn admit(api: &'a ApiContext, caller: Option<&'a Caller>, method: &str) -> Result<Self, ApiError> {
         let settings = api.settings();
         let tenant = caller.and_then(|caller| settings.tenant_of(caller)).cloned();
-        let adds_work =
-            ["Transactions/Begin", "Transactions/Enlist", "Transactions/Commit", "Transactions/RunSaga", "Sagas/Run"];
+        let adds_work = [
+            "Transactions/Begin",
+            "Transactions/Enlist",
+            "Transactions/Commit",
+            "Transactions/RunSaga",
+            "Sagas/Run",
+            "WebSteps/RunSaga",
+        ];
         let mut call = Self { api, caller, tenant, is_counted: false, timeouts: settings.timeouts };
         if let Some(name) = call.tenant.as_ref().filter(|_| adds_work.contains(&method))
             && let Some(tenant) = settings.tenants.get(name)

@@ -35,6 +35,8 @@ mod thaw;
 mod transactions;
 mod versions;
 mod watch;
+mod web_plans;
+mod web_steps;
 mod wire;
 mod xa_branches;
 

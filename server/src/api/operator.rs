@@ -193,9 +193,7 @@ impl LeaderCall for RetryRequest {
     type Reply = TransactionStatus;
 
     async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
-        let xid = wire::xid(&self.xid).map_err(ApiError::Invalid)?;
-        api.record_action(format!("retried {xid}")).await;
-        api.change(xid, internal::Request::Retry { xid }).await
+        api.retry(&self.xid, false).await
     }
 }
 
@@ -253,7 +251,8 @@ impl ApiContext {
         self.group.read(|ledger, coordinator| {
             status.unsettled = ledger.unsettled_at(name);
             // Skip branches that wait for other branches: in a saga, that can take days.
-            let Some(oldest) = ledger.unsettled_branches(name).find(|it| coordinator.is_called(*it)) else { return };
+            let is_called = |it: &_| coordinator.is_called(*it) && internal::Parking::of(ledger, *it).is_none();
+            let Some(oldest) = ledger.unsettled_branches(name).find(is_called) else { return };
             status.oldest_ms = ledger.transaction(oldest.xid).map_or(0, |open| wire::age_ms(open, now));
             let Some(blocker) = coordinator.blocker(oldest) else { return };
             status.next_attempt_ms = blocker.next_attempt_at.map_or(0, |at| at.since(now));

@@ -18,11 +18,11 @@ use verdict_proto::{
     },
     v1::{
         AdvanceRestoreRequest, BeginRequest, ChangeMembersRequest, ChangeSettingsRequest, CheckDatabaseRequest,
-        CommitRequest, EnlistRequest, FindSagaRequest, ForgetRequest, GetLimitsRequest, GetRequest, GetRestoreRequest,
-        GetSettingsRequest, InquireRequest, ListAuditRequest, ListFrozenRequest, ListRequest, ListResourcesRequest,
-        ListSagasRequest, OpenSessionRequest, ReportDoubtRequest, ReportSettledRequest, ResolveRequest,
-        ResolveUnchangedRequest, RetryRequest, RollbackRequest, RunSagaRequest, SagaRequest, SignalRequest,
-        ThawRequest, TransferLeaderRequest, UpgradeRequest, VoteRequest,
+        CommitRequest, EnlistRequest, FindSagaRequest, ForceRetryRequest, ForgetRequest, GetLimitsRequest, GetRequest,
+        GetRestoreRequest, GetSettingsRequest, InquireRequest, ListAuditRequest, ListFrozenRequest, ListParkedRequest,
+        ListRequest, ListResourcesRequest, ListSagasRequest, OpenSessionRequest, ReportDoubtRequest,
+        ReportSettledRequest, ResolveRequest, ResolveUnchangedRequest, RetryRequest, RollbackRequest, RunSagaRequest,
+        SagaRequest, SignalRequest, ThawRequest, TransferLeaderRequest, UpgradeRequest, VoteRequest, WebSagaRequest,
     },
 };
 use verdict_raft_log::{MessageKind, NodeId};
@@ -160,6 +160,9 @@ impl Peer for Service {
             RollbackRequest::KIND => api.answer_forwarded::<RollbackRequest>(body, caller).await,
             GetRequest::KIND => api.answer_forwarded::<GetRequest>(body, caller).await,
             ListRequest::KIND => api.answer_forwarded::<ListRequest>(body, caller).await,
+            WebSagaRequest::KIND => api.answer_forwarded::<WebSagaRequest>(body, caller).await,
+            ListParkedRequest::KIND => api.answer_forwarded::<ListParkedRequest>(body, caller).await,
+            ForceRetryRequest::KIND => api.answer_forwarded::<ForceRetryRequest>(body, caller).await,
             ListSagasRequest::KIND => api.answer_forwarded::<ListSagasRequest>(body, caller).await,
             VoteRequest::KIND => api.answer_forwarded::<VoteRequest>(body, caller).await,
             ReportSettledRequest::KIND => api.answer_forwarded::<ReportSettledRequest>(body, caller).await,

@@ -23,7 +23,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a waiting call is tried again, even if no change of the leadership was noticed.
 const RETRY_EVERY: Duration = Duration::from_millis(250);
 /// The methods whose small requests are answered on Raft's threads. Their work must not depend on the size of the ledger.
-const FREQUENT: [&str; 13] = [
+const FREQUENT: [&str; 14] = [
     "Transactions/Commit",
     "Branches/ReportSettled",
     "Transactions/Begin",
@@ -32,6 +32,7 @@ const FREQUENT: [&str; 13] = [
     "Transactions/Rollback",
     "Transactions/Get",
     "Sagas/Run",
+    "WebSteps/RunSaga",
     "Sagas/Find",
     "Sagas/Signal",
     "Branches/Vote",

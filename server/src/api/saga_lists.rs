@@ -12,7 +12,7 @@ use verdict_proto::v1::{
 };
 use verdict_protocol::{
     BranchId, Ledger, LogTime, OpenTransaction, Outcome, Phase, Xid,
-    internal::{Coordinator, ResourceKind},
+    internal::{Coordinator, Parking, ResourceKind},
 };
 
 use super::{
@@ -24,7 +24,7 @@ use super::{
     transactions::SEARCHED_AT_ONCE,
     wire,
 };
-use crate::STILL_RUNNING;
+use crate::{STILL_RUNNING, group::parking};
 
 #[derive(Debug)]
 struct Service(Arc<ApiContext>);
@@ -103,8 +103,9 @@ fn describe(ledger: &Ledger, coordinator: &Coordinator, now: LogTime, xid: Xid) 
             current.push(Step { number, resource: step.resource.to_string(), is_signal });
         }
     }
+    let parked = open.branches.keys().find_map(|&number| Parking::of(ledger, BranchId { xid, number }));
     let stage = match open.phase {
-        _ if ledger.is_frozen(xid) || ledger.needs_operator(xid) => Stage::NeedsOperator,
+        _ if parked.is_some() || ledger.is_frozen(xid) || ledger.needs_operator(xid) => Stage::NeedsOperator,
         Phase::Decided { outcome: Outcome::Committed, .. } => Stage::Finishing,
         Phase::Decided { outcome: Outcome::Aborted, .. } => Stage::Undoing,
         _ if current.iter().any(|step| step.is_signal) => Stage::AwaitsSignal,
@@ -118,7 +119,7 @@ fn describe(ledger: &Ledger, coordinator: &Coordinator, now: LogTime, xid: Xid) 
         stage: stage.into(),
         current,
         step_count: u32::try_from(open.branches.len()).unwrap_or(u32::MAX),
-        error: error.unwrap_or_default().to_owned(),
+        error: parked.map_or_else(|| error.unwrap_or_default().to_owned(), parking::describe),
         age_ms: wire::age_ms(open, now),
         left_ms: None,
     })

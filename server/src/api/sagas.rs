@@ -1,6 +1,6 @@
 //! Running a saga.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use verdict_client::wire::{FromWire as _, ToWire};
 use verdict_proto::v1::{self, RunSagaRequest, SagaRequest, TransactionStatus};
@@ -10,7 +10,7 @@ use verdict_protocol::{
     internal::{self, Refusal, ResourceKind, timer_delay_ms},
 };
 
-use super::{call::Call, error::ApiError, routing::LeaderCall, wire};
+use super::{call::Call, error::ApiError, routing::LeaderCall, web_plans, wire};
 
 /// The time limit of a saga, unless the call sets one, in milliseconds.
 const DEFAULT_TIME_LIMIT_MS: u64 = 60_000;
@@ -21,7 +21,7 @@ impl LeaderCall for RunSagaRequest {
     type Reply = TransactionStatus;
 
     async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
-        run(api, self, false).await
+        run(api, self, false, Vec::new()).await
     }
 }
 
@@ -31,18 +31,32 @@ impl LeaderCall for SagaRequest {
     type Reply = TransactionStatus;
 
     async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
-        let saga = self.saga.unwrap_or_default();
-        if self.keep_aborted && saga.key.is_empty() {
-            return Err(ApiError::Invalid("keep_aborted: needs an idempotency key".to_owned()));
-        }
-        if self.keep_aborted && api.group.version() < ClusterVersion::V5 {
-            return Err(ApiError::NeedsUpgrade("keep_aborted: run `verdict cluster upgrade` first".to_owned()));
-        }
-        run(api, saga, self.keep_aborted).await
+        run(api, self.saga.unwrap_or_default(), self.keep_aborted, Vec::new()).await
     }
 }
 
-async fn run(api: &Call<'_>, wire: RunSagaRequest, keep_aborted: bool) -> Result<TransactionStatus, ApiError> {
+impl LeaderCall for v1::WebSagaRequest {
+    const KIND: u32 = 134;
+    const METHOD: &'static str = "WebSteps/RunSaga";
+    type Reply = TransactionStatus;
+
+    async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
+        run(api, self.saga.unwrap_or_default(), self.keep_aborted, self.references).await
+    }
+}
+
+async fn run(
+    api: &Call<'_>,
+    wire: RunSagaRequest,
+    keep_aborted: bool,
+    references: Vec<v1::StepReferences>,
+) -> Result<TransactionStatus, ApiError> {
+    if keep_aborted && wire.key.is_empty() {
+        return Err(ApiError::Invalid("keep_aborted: needs an idempotency key".to_owned()));
+    }
+    if keep_aborted && api.group.version() < ClusterVersion::V5 {
+        return Err(ApiError::NeedsUpgrade("keep_aborted: run `verdict cluster upgrade` first".to_owned()));
+    }
     let xid = api.own_xid(&wire.xid)?;
     let reply_when = match v1::ReplyWhen::try_from(wire.reply_when) {
         Ok(v1::ReplyWhen::Decision) => ReplyWhen::Decided,
@@ -54,7 +68,8 @@ async fn run(api: &Call<'_>, wire: RunSagaRequest, keep_aborted: bool) -> Result
     let settings = api.settings();
     let is_built_in =
         |step: &PlannedStep| ResourceKind::of(&step.branch.resource, &settings).is_some_and(ResourceKind::is_built_in);
-    if plan.steps.iter().any(is_built_in) {
+    let mut notes = Vec::new();
+    if plan.steps.iter().any(is_built_in) || !references.is_empty() {
         // Sizes first, because the next checks compare each step with all others.
         internal::check_plan(&plan, api.group.version())?;
         check_built_ins(&plan, &settings).map_err(ApiError::Invalid)?;
@@ -63,14 +78,13 @@ async fn run(api: &Call<'_>, wire: RunSagaRequest, keep_aborted: bool) -> Result
             let has_holder = plan.key.as_ref().is_some_and(|key| ledger.key_holder(key).is_some());
             has_holder || ledger.transaction(xid).is_some() || ledger.outcome(xid).is_some()
         });
-        if !is_repeat {
-            check_web_payloads(api, &plan, &settings).map_err(ApiError::Invalid)?;
-        }
+        let references = web_plans::read_references(&plan, references).map_err(ApiError::Invalid)?;
+        notes = web_plans::notes(api, &plan, references, is_repeat)?;
     }
     api.check_postdating(xid)?;
     let key = plan.key.clone();
     let tenant = api.tenant.clone();
-    match api.change(xid, internal::Request::Submit { xid, plan, tenant, keep_aborted, reply_when }).await {
+    match api.change(xid, internal::Request::Submit { xid, plan, tenant, keep_aborted, notes, reply_when }).await {
         // The same saga, submitted earlier under another xid.
         Err(ApiError::Refused(Refusal::KeyTaken { holder })) => {
             match api.request(internal::Request::Await { xid: holder, reply_when }).await {
@@ -119,26 +133,6 @@ fn plan(api: &Call<'_>, xid: Xid, wire: RunSagaRequest) -> Result<SagaPlan, wire
         undo_at_once: wire.undo_at_once,
         sender_commits: wire.sender_commits,
     })
-}
-
-fn check_web_payloads(api: &Call<'_>, plan: &SagaPlan, settings: &Settings) -> Result<(), wire::Invalid> {
-    for PlannedStep { branch: NewBranch { number, resource, payload }, order } in &plan.steps {
-        let is_web = ResourceKind::of(resource, settings).is_some_and(ResourceKind::calls_web_service);
-        let Some(service) = is_web.then(|| api.group.dispatcher.directory.web_service(resource)).flatten() else {
-            continue;
-        };
-        let mut lower: Vec<_> = plan.steps.iter().filter(|step| step.branch.number < *number).collect();
-        lower.sort_by_key(|step| step.branch.number);
-        let (mut followed, mut earlier) = (order.after.iter().collect::<BTreeSet<_>>(), BTreeSet::new());
-        for step in lower.into_iter().rev().filter(|step| step.order.kind != StepKind::Retriable) {
-            if order.kind != StepKind::Step || followed.contains(&step.branch.number) {
-                followed.extend(&step.order.after);
-                earlier.insert(step.branch.number);
-            }
-        }
-        service.check(payload, &earlier).map_err(|problem| format!("step {number} ({resource}): {problem}"))?;
-    }
-    Ok(())
 }
 
 /// Refuses steps that a built-in resource cannot carry out, and timers that cannot pass in time.

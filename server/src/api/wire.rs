@@ -6,7 +6,7 @@ use verdict_protocol::{
     Blocker, Branch, BranchId, ClientVote, Credential, Instance, Instruction, Key, Ledger, ListedBranch, LogTime,
     NewBranch, OpenTransaction, OperatorNote, Outcome, Recorded, Resolution, ResourceName, Rules, SessionName,
     SessionRef, Settlement, State, Step, StepKind, Transition, Xid,
-    internal::{Coordinator, ResourceKind},
+    internal::{Coordinator, Parking, ResourceKind, StepNotes},
 };
 
 use super::call::Call;
@@ -124,6 +124,11 @@ pub(crate) fn transaction_status(
                 {
                     error.clone_into(&mut status.last_error);
                 }
+                if let Some(skip) = StepNotes::in_ledger(ledger, id).skip {
+                    skip.name().clone_into(&mut status.last_error);
+                } else if let Some(parking) = Parking::of(ledger, id) {
+                    (status.last_error, status.next_attempt_ms) = (crate::group::parking::describe(parking), 0);
+                }
                 v1::BranchStatus {
                     kind: saga.map_or(StepKind::Step, |saga| saga.kind(*number)).to_wire().into(),
                     called: coordinator.is_called(id),
@@ -205,7 +210,7 @@ pub(crate) fn state(state: State) -> v1::State {
 }
 
 /// This is the only conversion of an outcome to a message, and it accepts only outcomes that the log has recorded.
-fn outcome(outcome: Option<Recorded<Outcome>>) -> v1::Outcome {
+pub(super) fn outcome(outcome: Option<Recorded<Outcome>>) -> v1::Outcome {
     outcome.map_or(v1::Outcome::Unspecified, |outcome| outcome.value().to_wire())
 }
 

@@ -29,6 +29,12 @@ impl Group {
         entry: &VersionedEntry,
     ) -> (LogTime, Applied, Vec<(Xid, SagaRecord)>) {
         let mut state = self.lock();
+        // Otherwise the coordinator would take the steps that another leader has called for its own.
+        if state.coordinator.leads() && position.term > state.term {
+            drop(state);
+            self.stop_leading();
+            state = self.lock();
+        }
         let (was_initialized, version) = (state.ledger.cluster().is_some(), state.ledger.settings_version());
         let (cluster_version, period) = (state.ledger.version(), digests::period(&state.ledger));
         let mut applied = apply_versioned(&mut state.ledger, position.index, entry);
@@ -47,6 +53,7 @@ impl Group {
             self.dispatcher.directory.update(&state.ledger.settings().resources);
         }
         let (changes, sagas) = (mem::take(&mut applied.changes), state.ledger.take_ended_sagas());
+        sagas.iter().for_each(|(xid, _)| state.web_requests.forget(*xid));
         self.handle_events(state, [Event::Applied { changes }]);
         if is_initialized != was_initialized {
             self.leadership_changed.notify_waiters();
@@ -91,6 +98,10 @@ impl StateMachine for LedgerStateMachine {
     }
 
     fn restore(&mut self, thawed: DecodedSnapshot) {
+        // Another leader has sent it.
+        if self.group.leads() {
+            self.group.stop_leading();
+        }
         let (index, at, mut actions) = {
             let mut state = self.group.lock();
             state.ledger.restore(thawed);

@@ -7,7 +7,7 @@ use tracing::{info, warn};
 use verdict_protocol::{Settings, internal::Event};
 use verdict_raft_log::{NodeId, Replica};
 
-use super::Group;
+use super::{Group, web_requests::WebRequests};
 use crate::participants::Streams;
 
 /// How often a leader with participants' streams confirms with a majority that it still leads.
@@ -88,19 +88,21 @@ impl Group {
     fn start_leading(self: &Arc<Self>, term: u64) {
         let mut state = self.lock();
         state.term = term;
+        state.web_requests = WebRequests::after(state.ledger.at());
         state.start_clock(&mut self.clocks.readings());
         self.handle_events(state, [Event::BecameLeader]);
         self.leadership_changed.notify_waiters();
     }
 
     /// Stops the coordinator, and drops what was to be proposed.
-    fn stop_leading(self: &Arc<Self>) {
+    pub(super) fn stop_leading(self: &Arc<Self>) {
         self.holds.stop_listening();
         let mut state = self.lock();
         let dropped = mem::take(&mut state.proposals).len();
         state.congestion.remove(dropped);
         state.settlements.clear();
         state.remarks = super::Remarks::default();
+        state.web_requests = WebRequests::default();
         state.wake_at = None;
         self.handle_events(state, [Event::LostLeadership]);
     }

@@ -26,10 +26,12 @@ pub(crate) mod leadership;
 pub(crate) mod log_time;
 mod long_results;
 pub(crate) mod lost_nodes;
+pub(crate) mod parking;
 pub(crate) mod propose;
 mod remarks;
 mod request;
 mod upgrade;
+pub(crate) mod web_requests;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -103,6 +105,7 @@ struct GroupState {
     settlements: BTreeMap<BranchId, (u64, Settlement)>,
     last_settlement: u64,
     remarks: Remarks,
+    web_requests: web_requests::WebRequests,
     /// How many bytes of payloads and results open transactions may have before new work is refused.
     max_open_bytes: usize,
     /// When the coordinator wants an [`Event::TimerFired`](verdict_protocol::internal::Event::TimerFired).
@@ -129,6 +132,7 @@ impl Group {
             settlements: BTreeMap::new(),
             last_settlement: 0,
             remarks: Remarks::default(),
+            web_requests: web_requests::WebRequests::default(),
             max_open_bytes: DEFAULT_OPEN_BYTES,
             wake_at: None,
         };

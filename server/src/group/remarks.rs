@@ -104,6 +104,21 @@ impl Remarks {
         }
     }
 
+    /// Shows a problem with the running call, even if it succeeds.
+    pub(super) fn record_problem(&mut self, branch: BranchId, problem: &str) {
+        if let Some(running) = self.running.get_mut(&branch) {
+            running.call.last_error = shorten(problem, MAX_ERROR_BYTES).into();
+        }
+    }
+
+    /// The step is done, but will have no vote.
+    pub(super) fn record_late_result(&mut self, step: BranchId, call: Option<StepCall>, result: &[u8], now: LogTime) {
+        let call = call.unwrap_or(StepCall { started_at: now, attempts: 1, ..StepCall::default() });
+        let BranchId { xid, number } = step;
+        self.push(xid, Remark::Call { number, settles: false, call: StepCall { ended_at: Some(now), ..call } });
+        self.push(xid, result_remark(number, result));
+    }
+
     fn forget_ended(&mut self, change: &Change) {
         let Change::Ended { xid } = *change else { return };
         while let Some(branch) = self.running_of(xid).next().map(|(branch, _)| *branch) {
@@ -126,11 +141,11 @@ impl Remarks {
 }
 
 fn unrecorded_results(coordinator: &Coordinator, xid: Xid) -> impl Iterator<Item = Remark> {
-    coordinator.unrecorded_results(xid).map(|(number, result)| Remark::Result {
-        number,
-        start: result[..result.len().min(MAX_RESULT_BYTES)].into(),
-        bytes: result.len(),
-    })
+    coordinator.unrecorded_results(xid).map(|(number, result)| result_remark(number, result))
+}
+
+fn result_remark(number: BranchNumber, result: &[u8]) -> Remark {
+    Remark::Result { number, start: result[..result.len().min(MAX_RESULT_BYTES)].into(), bytes: result.len() }
 }
 
 impl Group {

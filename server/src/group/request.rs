@@ -42,6 +42,7 @@ impl Group {
             | Request::Vote { .. }
             | Request::ReportSettled { .. }
             | Request::Doubt { .. }
+            | Request::Note { .. }
             | Request::Inquire { .. }
             | Request::Resolve { .. }
             | Request::Retry { .. }

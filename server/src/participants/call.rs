@@ -21,8 +21,11 @@ use verdict_protocol::{
     internal::{Coordinator, Event},
 };
 
-use super::{contacts::Failure, directory::Participant, message::Message};
-use crate::{group::Group, panics::catch_in_driver};
+use super::{contacts::Failure, directory::Participant, message::Message, web::settle_without_request};
+use crate::{
+    group::{Group, parking::Park},
+    panics::catch_in_driver,
+};
 
 /// Begins the last error of a step or an undo that has had no reply yet from a participant that is alive.
 pub const STILL_RUNNING: &str = "still running";
@@ -45,6 +48,8 @@ impl IdleCalls {
     }
 }
 
+type PendingReply = BoxFuture<'static, Result<Event, NotAnswered>>;
+
 pub(super) struct Call {
     group: Arc<Group>,
     participant: Arc<Participant>,
@@ -52,7 +57,7 @@ pub(super) struct Call {
     began: Instant,
     /// No message is sent after it.
     deadline: Option<Instant>,
-    open: Vec<BoxFuture<'static, Result<Event, NotAnswered>>>,
+    open: Vec<PendingReply>,
     pause: Duration,
     next_copy: Instant,
 }
@@ -69,6 +74,11 @@ impl Call {
                     return group.report(stamp.term, |leads| leads.map(|_| message.failure(Failure::Unreached(error))));
                 }
             };
+            if participant.kind().calls_web_service()
+                && let Some(event) = Box::pin(settle_without_request(&group, &message)).await
+            {
+                return group.report(stamp.term, |leads| leads.map(|_| event));
+            }
             let (group, began) = (Arc::clone(&group), Instant::now());
             participant.contact.begin_call(message.is_step());
             let call = Self {
@@ -174,7 +184,7 @@ impl Call {
         if self.open.len() == MAX_OPEN_MESSAGES {
             drop(self.open.remove(1));
         }
-        self.open.push(match self.participant.slots.clone() {
+        let reply = match self.participant.slots.clone() {
             None => catch_in_driver(message.send(manager)).boxed(),
             Some(slots) => Box::pin(async move {
                 let _slot = slots.take(message.head().1).await;
@@ -183,9 +193,22 @@ impl Call {
                 }
                 catch_in_driver(message.send(manager)).await
             }),
-        });
+        };
+        self.open.push(if self.message.is_step() { self.parking_if_asked(reply) } else { reply });
         self.next_copy = at + self.pause;
         self.pause = self.pause.saturating_mul(if self.pause < ATTEMPT { 2 } else { 4 });
+    }
+
+    fn parking_if_asked(&self, reply: PendingReply) -> PendingReply {
+        let (group, (step, _, stamp)) = (Arc::clone(&self.group), self.message.head());
+        let when = (stamp.term, self.message.follows_decision());
+        Box::pin(async move {
+            let reply = reply.await;
+            if let Some(park) = reply.as_ref().err().and_then(Park::in_error) {
+                Box::pin(group.park(step, when, park)).await;
+            }
+            reply
+        })
     }
 
     async fn next_reply(&mut self) -> Result<Event, Failure> {

@@ -74,12 +74,15 @@ impl Message {
         }
     }
 
-    pub(super) fn failure(&self, failure: Failure) -> Event {
-        let branch = self.head().0;
-        let follows_decision = match self {
+    pub(super) fn follows_decision(&self) -> bool {
+        match self {
             Self::Prepare(_) | Self::Decide(_) => false,
             Self::SettleStep(_) | Self::Settle { .. } => true,
-        };
+        }
+    }
+
+    pub(super) fn failure(&self, failure: Failure) -> Event {
+        let (branch, follows_decision) = (self.head().0, self.follows_decision());
         match failure {
             Failure::StillRunning(error) => Event::StillRunning { branch, follows_decision, error },
             Failure::Unreached(error) | Failure::Replied(error) if follows_decision => {

@@ -21,6 +21,7 @@ mod request_slots;
 mod streams;
 mod survey;
 mod web;
+mod web_attempts;
 mod xa;
 
 pub(crate) use self::{

@@ -1,7 +1,7 @@
 //! Steps at HTTP services that know nothing of Verdict, and remember only idempotency keys.
 //!
 //! Such a service cannot be told that a step must never run. So an undo first repeats the step with its key until it
-//! answers: after that, a late copy is a duplicate. The coordinator sends an undo only if the step may have been sent.
+//! answers: after that, a late copy is a duplicate. It is not repeated if it was never sent, has no undo, or has a safe one.
 
 use std::{
     collections::BTreeSet,
@@ -11,9 +11,19 @@ use std::{
 
 use bytes::Bytes;
 use verdict_participant::{ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
-use verdict_protocol::{BranchId, BranchNumber, Conclusion, Reason, StepOutput, StepResult, internal::Request};
+use verdict_protocol::{
+    BranchId, BranchNumber, ClusterVersion, Conclusion, Outcome, Reason, Settlement, StepOutput, StepResult,
+    internal::{Event, Request, StepNote, StepNotes},
+};
 
-use crate::group::Group;
+use super::{contacts::Failure, message::Message, web_attempts::attempt_within_bounds};
+use crate::{
+    group::{
+        Group,
+        web_requests::{Sending, unwanted},
+    },
+    web_steps::{Answer, Attempt, Done, Heard, WebRules},
+};
 
 const MAX_RESULT: usize = StepOutput::MAX_RESULT;
 const PIVOT_REPLY_TOO_LONG: &str = "the pivot has taken effect, but its reply is too long to keep; \
@@ -43,6 +53,25 @@ pub trait WebService: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// [`NotAnswered`] if the service accepts no connection.
     async fn probe(&self) -> Result<(), NotAnswered>;
+
+    /// For the services of a node's configuration. It fails while that lacks this one.
+    #[doc(hidden)]
+    fn rules(&self) -> Result<Option<Arc<WebRules>>, NotAnswered> {
+        Ok(None)
+    }
+
+    #[doc(hidden)]
+    async fn attempt(&self, Attempt { step, undoes, gate, .. }: Attempt<'_>) -> Result<Heard, NotAnswered> {
+        gate.enter()?;
+        let reply = match undoes {
+            Some(done) => self.undo(&step, &done.body.unwrap_or_default()).await.map(|()| WebReply::Done(None)),
+            None => self.act(&step).await,
+        };
+        Ok(Heard::Final(match reply? {
+            WebReply::Done(body) => Answer::Done(Done { body, ..Done::default() }),
+            WebReply::Refused(reason) => Answer::Refused(reason),
+        }))
+    }
 }
 
 /// What is sent to a [`WebService`]. It is the same for each attempt of each leader.
@@ -70,16 +99,49 @@ pub(super) struct WebParticipant {
 }
 
 impl WebParticipant {
-    /// The step of an open saga, and its output if that is in the log.
-    fn find_step(&self, branch: BranchId) -> Result<Option<(WebStep, Option<StepOutput>)>, NotAnswered> {
+    fn sending(&self, step: BranchId, term: u64, after_decision: bool) -> Result<Sending, NotAnswered> {
         let group = self.group.upgrade().ok_or_else(|| NotAnswered::unavailable("this node is stopping"))?;
-        Ok(group.read(|ledger, _| {
-            let open = ledger.transaction(branch.xid)?;
-            let output = open.saga.as_ref()?.output(branch.number).cloned();
-            let payload = open.branches.get(&branch.number)?.payload.clone();
-            Some((WebStep { branch, payload, results: open.results_before(branch.number) }, output))
-        }))
+        Ok(Sending { group, step, term, after_decision, is_undo: false })
     }
+
+    /// Keeps an answer that the undo would otherwise have to ask for again.
+    async fn act(&self, sending: &Sending, step: WebStep) -> Result<Answer, NotAnswered> {
+        let answer = attempt_within_bounds(&*self.service, sending, step, None).await?;
+        let is_decided = sending.group.read(|ledger, _| ledger.outcome(sending.step.xid).is_some());
+        match &answer {
+            Answer::Done(Done { body: Some(result), .. }) if !is_decided && result.len() <= MAX_RESULT => {}
+            Answer::Done(_) | Answer::Refused(_) => sending.keep(answer.clone())?,
+        }
+        Ok(answer)
+    }
+}
+
+/// The step of an open saga, and its answer if that is in the log.
+fn find_step(group: &Group, branch: BranchId) -> Option<(WebStep, Option<Answer>)> {
+    let saga = group.read(|ledger, _| ledger.saga_record(branch.xid))?;
+    let (open, headers) = (&saga.transaction, StepNotes::of(&saga, branch.number).headers.cloned().unwrap_or_default());
+    let done = |output: &StepOutput| Done { body: Some(output.result.clone()), headers, undo_problem: None };
+    let answer = open.saga.as_ref()?.output(branch.number).map(done).map(Answer::Done);
+    let payload = open.branches.get(&branch.number)?.payload.clone();
+    Some((WebStep { branch, payload, results: open.results_before(branch.number) }, answer))
+}
+
+/// The result of an undo that needs no request. It waits for no connection, and does not count as a reply of the service.
+pub(super) async fn settle_without_request(group: &Arc<Group>, message: &Message) -> Option<Event> {
+    let Message::Settle { request, outcome, is_step: true } = message else { return None };
+    let service = group.dispatcher.directory.web_service(&request.resource)?;
+    let rules = service.rules().ok()?.filter(|_| outcome.value() == Outcome::Aborted)?;
+    match group.skip_undo(request.branch, request.stamp.term, &rules).await {
+        Ok(skips) => skips.then_some(Event::Acknowledged { branch: request.branch, settlement: Settlement::Done }),
+        Err(error) => Some(message.failure(Failure::Unreached(error.to_string()))),
+    }
+}
+
+/// Aborts the saga without the step's vote, so that the step is undone. If this fails, the next attempt comes here again.
+async fn abort(sending: &Sending, reason: Reason) -> NotAnswered {
+    let error = ErrorReply::wrap(reason.text.clone(), "");
+    drop(sending.group.request(Request::Rollback { xid: sending.step.xid, reason }).await);
+    error
 }
 
 /// The resource became a web service after the transaction began.
@@ -89,23 +151,35 @@ fn only_in_sagas() -> Reason {
 
 #[tonic::async_trait]
 impl ResourceManager for WebParticipant {
-    async fn prepare(&self, Prepare { branch, payload, step, .. }: Prepare) -> Result<Voted, NotAnswered> {
+    async fn prepare(&self, request: Prepare) -> Result<Voted, NotAnswered> {
+        let Prepare { stamp, branch, resource, payload, step, .. } = request;
         let Some(step) = step else { return Ok(Voted::refused(only_in_sagas())) };
-        match self.service.act(&WebStep { branch, payload, results: step.results }).await? {
-            WebReply::Done(Some(result)) if result.len() <= MAX_RESULT => {
+        let sending = self.sending(branch, stamp.term, false)?;
+        let group = &sending.group;
+        match self.act(&sending, WebStep { branch, payload, results: step.results }).await? {
+            Answer::Done(Done { body: Some(result), headers, undo_problem }) if result.len() <= MAX_RESULT => {
+                if let Some(problem) = undo_problem {
+                    group.record_undo_problem(branch, &resource, &problem);
+                }
+                if !headers.is_empty() && group.version() >= ClusterVersion::V6 {
+                    group.log_note(branch, Some(StepNote::Headers(headers))).await?;
+                }
                 Ok(Voted { output: StepOutput { result, no_confirm: true }, ..Voted::PREPARED })
             }
             // Not a refusal: the step has taken effect, and has to be undone.
-            WebReply::Done(_) => {
+            Answer::Done(_) => {
                 let problem = format!("the reply of step {} has more than {MAX_RESULT} bytes", branch.number);
-                if let Some(group) = self.group.upgrade() {
-                    let reason = Reason::refused(problem.clone(), "RESULT_TOO_LONG", false);
-                    // If this fails, the next attempt comes here again.
-                    drop(group.request(Request::Rollback { xid: branch.xid, reason }).await);
-                }
-                Err(ErrorReply::wrap(problem, ""))
+                let reason = Reason::refused(problem, "RESULT_TOO_LONG", false);
+                Err(abort(&sending, reason).await)
             }
-            WebReply::Refused(reason) => Ok(Voted::refused(reason)),
+            // Such a service need not remember a refusal, so only the undo bars a late copy.
+            Answer::Refused(reason)
+                if self.service.rules()?.is_some_and(|rules| rules.is_undo_safe)
+                    && sending.with_sent(|sent| sent.unanswered > 0)? =>
+            {
+                Err(abort(&sending, reason).await)
+            }
+            Answer::Refused(reason) => Ok(Voted::refused(reason)),
         }
     }
 
@@ -114,33 +188,47 @@ impl ResourceManager for WebParticipant {
     }
 
     async fn rollback(&self, request: Settle) -> Result<Settled, NotAnswered> {
-        let Some((step, recorded)) = self.find_step(request.branch)? else { return Ok(Settled::DONE) };
-        let reply = match recorded {
-            Some(output) => WebReply::Done(Some(output.result)),
-            None => self.service.act(&step).await?,
+        let (sending, rules) = (self.sending(request.branch, request.stamp.term, true)?, self.service.rules()?);
+        let Some((step, recorded)) = find_step(&sending.group, request.branch) else { return Ok(Settled::DONE) };
+        let answer = match (recorded.or(sending.with_sent(|sent| sent.answer.clone())?), rules) {
+            // The configuration has just changed.
+            (_, Some(rules)) if rules.undo.is_none() => return Err(unwanted()),
+            (_, Some(rules)) if rules.is_undo_safe || rules.action.is_none() => Answer::Done(Done::default()),
+            (Some(answer), _) => answer,
+            (None, _) => self.act(&sending, step.clone()).await?,
         };
-        if let WebReply::Done(result) = reply {
-            self.service.undo(&step, &result.unwrap_or_default()).await?;
+        if let Answer::Done(done) = answer {
+            attempt_within_bounds(&*self.service, &Sending { is_undo: true, ..sending }, step, Some(done)).await?;
         }
         Ok(Settled::DONE)
     }
 
     /// A fence stops nothing: the pivot may have been sent, so only the service's answer tells.
     async fn commit_one_phase(&self, request: OnePhase) -> Result<Conclusion, NotAnswered> {
-        let OnePhase { branch, payload, step, fence, .. } = request;
+        let OnePhase { stamp, branch, payload, step, fence, .. } = request;
         let Some(step) = step else { return Ok(Conclusion::Fenced(Some(only_in_sagas()))) };
-        Ok(match self.service.act(&WebStep { branch, payload, results: step.results }).await? {
-            WebReply::Done(result) => {
-                if result.is_none() && !step.retriable {
-                    if !fence {
-                        return Err(ErrorReply::wrap(PIVOT_REPLY_TOO_LONG.to_owned(), ""));
+        let sending = self.sending(branch, stamp.term, step.retriable)?;
+        Ok(
+            match attempt_within_bounds(
+                &*self.service,
+                &sending,
+                WebStep { branch, payload, results: step.results },
+                None,
+            )
+            .await?
+            {
+                Answer::Done(Done { body: result, .. }) => {
+                    if result.is_none() && !step.retriable {
+                        if !fence {
+                            return Err(ErrorReply::wrap(PIVOT_REPLY_TOO_LONG.to_owned(), ""));
+                        }
+                        tracing::warn!(%branch, "dropped the result of a pivot, because it is too long");
                     }
-                    tracing::warn!(%branch, "dropped the result of a pivot, because it is too long");
+                    Conclusion::Committed(result.unwrap_or_default())
                 }
-                Conclusion::Committed(result.unwrap_or_default())
-            }
-            WebReply::Refused(reason) => Conclusion::Fenced(Some(reason)),
-        })
+                Answer::Refused(reason) => Conclusion::Fenced(Some(reason)),
+            },
+        )
     }
 
     async fn recover(&self, _: usize) -> Result<Vec<BranchId>, NotAnswered> {

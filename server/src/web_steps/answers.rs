@@ -1,10 +1,10 @@
-//! What a reply means, by its status and a value in its body.
+//! What a reply means, by its status and a value in its body or headers.
 
-use http::StatusCode;
+use http::{HeaderName, StatusCode};
 use serde::Deserialize;
 use verdict_protocol::shorten;
 
-use super::{references::selector, template::as_text};
+use super::{WebResponse, references::selector, template::as_text};
 
 /// These statuses may also be the answer to a repeat of a request that has taken effect.
 const NEVER_FINAL: [u16; 5] = [401, 407, 408, 425, 429];
@@ -16,6 +16,16 @@ pub enum Meaning {
     Done,
     Refused,
     Pending,
+    /// It is unknown what has happened, and a repeat would not help.
+    Park,
+}
+
+pub(super) struct Reading {
+    pub(super) meaning: Meaning,
+    /// No rule of the operator has matched.
+    pub(super) is_by_default: bool,
+    /// What the rules have found, to follow the status in an error.
+    pub(super) found: Option<String>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -24,6 +34,10 @@ pub struct ReplyRule {
     status: Vec<u16>,
     /// The path of a value in the body. Its text must be among those in `is`.
     at: Option<String>,
+    /// Instead of `at`.
+    header: Option<String>,
+    #[serde(skip)]
+    is_default: bool,
     #[serde(default)]
     is: Vec<String>,
     pub means: Meaning,
@@ -35,14 +49,18 @@ pub struct Answers(Vec<ReplyRule>);
 
 impl ReplyRule {
     fn check(&self) -> Result<(), String> {
-        if self.status.is_empty() || self.at.is_some() == self.is.is_empty() {
-            return Err("give it a status, and either both `at` and `is` or neither".to_owned());
+        let places = self.at.iter().chain(&self.header).count();
+        if self.status.is_empty() || places != usize::from(!self.is.is_empty()) {
+            return Err("give it a status, and either `is` with one of `at` and `header`, or none of these".to_owned());
         }
-        let is_final = self.means != Meaning::Pending;
+        if let Some(name) = self.header.as_ref().filter(|name| HeaderName::try_from(*name).is_err()) {
+            return Err(format!("{name:?} is not the name of a header"));
+        }
+        let is_final = matches!(self.means, Meaning::Done | Meaning::Refused);
         self.status.iter().try_for_each(|status| match status {
             ..200 | 600.. => Err(format!("{status} is not the status of a reply")),
             _ if is_final && NEVER_FINAL.contains(status) => Err(format!("{status} is never a final answer")),
-            500.. if is_final && self.at.is_none() => Err(format!("{status} may come from a proxy: add `at` and `is`")),
+            500.. if is_final && places == 0 => Err(format!("{status} may come from a proxy: add `at` and `is`")),
             _ => Ok(()),
         })
     }
@@ -53,7 +71,7 @@ impl Answers {
     /// A hint for people.
     pub fn new(rules: Vec<ReplyRule>) -> Result<Self, String> {
         for (place, rule) in rules.iter().enumerate() {
-            let is_taken = |status| rules[..place].iter().any(|it| it.at.is_none() && it.status.contains(status));
+            let is_taken = |status| rules[..place].iter().any(|it| it.is.is_empty() && it.status.contains(status));
             rule.check().map_err(|problem| format!("rule {}: {problem}", place + 1))?;
             if rule.status.iter().all(is_taken) {
                 return Err(format!("rule {} has no effect: move it before the rules without `at`", place + 1));
@@ -70,7 +88,7 @@ impl Answers {
         if let Some(status) = status.iter().find(|it| !(400..500).contains(*it) || NEVER_FINAL.contains(it)) {
             return Err(format!("{status} is not a final answer: list statuses 4xx, except {NEVER_FINAL:?}"));
         }
-        self.0.push(ReplyRule { status, at: None, is: Vec::new(), means });
+        self.0.push(ReplyRule { status, at: None, header: None, is_default: true, is: Vec::new(), means });
         Ok(self)
     }
 
@@ -88,34 +106,39 @@ impl Answers {
         !status.is_success() || self.rules_for(status).any(|rule| rule.means == Meaning::Pending)
     }
 
+    pub(super) fn has_rule(&self, status: StatusCode) -> bool {
+        self.rules_for(status).next().is_some()
+    }
+
+    pub(super) fn may_park(&self) -> bool {
+        self.0.iter().any(|rule| rule.means == Meaning::Park)
+    }
+
     pub(super) fn reads_body(&self, status: StatusCode) -> bool {
         self.rules_for(status).any(|rule| rule.at.is_some())
     }
 
-    /// Whether the request is done, and not refused. The error describes a reply that is not final.
-    pub(super) fn is_done(&self, status: StatusCode, body: Option<&[u8]>) -> Result<bool, String> {
-        let (select, mut found) = (selector(body.unwrap_or_default()), String::new());
-        let mut meaning = if status.is_success() { Meaning::Done } else { Meaning::Pending };
-        for rule in self.rules_for(status) {
+    pub(super) fn read(&self, WebResponse { status, headers, body }: &WebResponse) -> Reading {
+        let (select, mut found) = (selector(body.as_deref().unwrap_or_default()), None);
+        for rule in self.rules_for(*status).filter(|_| self.may_be_final(*status)) {
+            let mut text = rule.header.as_ref().and_then(|name| Some(headers.get(name)?.to_str().ok()?.to_owned()));
             if let Some(path) = &rule.at {
                 // It may be a refusal that cannot be read.
-                if body.and(select("")).is_none_or(|whole| !path.is_empty() && !whole.starts_with(['{', '['])) {
-                    return Err(format!("status {}, and a body that is too long or not JSON", status.as_u16()));
+                let whole = body.as_ref().and(select(""));
+                if whole.is_none_or(|whole| !path.is_empty() && !whole.starts_with(['{', '['])) {
+                    let found = Some(", and a body that is too long or not JSON".to_owned());
+                    return Reading { meaning: Meaning::Pending, is_by_default: true, found };
                 }
                 let json = select(path);
-                found = format!(", and {} at {path:?}", shorten(json.as_deref().unwrap_or("nothing"), SHOWN_BYTES));
-                if !json.and_then(|json| as_text(&json)).is_some_and(|text| rule.is.iter().any(|it| it == text.trim()))
-                {
-                    continue;
-                }
+                let shown = shorten(json.as_deref().unwrap_or("nothing"), SHOWN_BYTES);
+                found = Some(format!(", and {shown} at {path:?}"));
+                text = json.and_then(|json| as_text(&json).or((json == "null").then_some(json)));
             }
-            meaning = rule.means;
-            break;
+            if rule.is.is_empty() || text.is_some_and(|text| rule.is.iter().any(|it| it == text.trim())) {
+                return Reading { meaning: rule.means, is_by_default: rule.is_default, found };
+            }
         }
-        match meaning {
-            Meaning::Done => Ok(true),
-            Meaning::Refused => Ok(false),
-            Meaning::Pending => Err(format!("status {}{found}", status.as_u16())),
-        }
+        let meaning = if status.is_success() { Meaning::Done } else { Meaning::Pending };
+        Reading { meaning, is_by_default: true, found }
     }
 }

@@ -67,6 +67,15 @@ impl Fields {
         })
     }
 
+    pub(super) fn templates(&self) -> Vec<&Template> {
+        match self {
+            Self::Text(template) => vec![template],
+            Self::Literal(_) => Vec::new(),
+            Self::List(items) => items.iter().flat_map(Self::templates).collect(),
+            Self::Table(fields) => fields.iter().flat_map(|(_, value)| value.templates()).collect(),
+        }
+    }
+
     pub(super) fn json(&self, values: Values<'_>) -> Result<String, String> {
         let field = |(name, value): &(String, Self)| Ok(format!("{}:{}", serde_json::json!(name), value.json(values)?));
         let join = |members: Result<Vec<String>, String>| members.map(|members| members.join(","));

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use serde_json::value::RawValue;
 
 /// All values of a text, each after its members. A flat list, so that deep nesting needs no deep stack.
@@ -24,6 +25,39 @@ pub(super) enum Members {
     Items(Vec<usize>),
     /// Of equal keys, the last one counts.
     Fields(BTreeMap<String, usize>),
+}
+
+/// Puts JSON at paths of a text, and leaves all other bytes as they are. The last name of a path may be new.
+pub(super) fn with_values(text: &[u8], values: &[(&str, String)]) -> Result<Bytes, String> {
+    let text = if text.is_empty() { b"{}" } else { text };
+    let json = str::from_utf8(text).ok().and_then(JsonIndex::parse).ok_or("a value can only be put into JSON")?;
+    let whole = json.root().text;
+    let offset = |part: &str| part.as_ptr().addr() - whole.as_ptr().addr();
+    // Where each edit starts and ends, the name of a new field, and the value.
+    let mut edits = Vec::new();
+    for (path, value) in values {
+        let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
+        edits.push(match (json.find(path), json.find(parent).filter(|it| it.starts_with('{'))) {
+            (Some(old), _) => (offset(old), offset(old) + old.len(), None, value),
+            (None, Some(object)) => {
+                (offset(object) + object.len() - 1, offset(object) + object.len() - 1, Some(name), value)
+            }
+            (None, None) => return Err(format!("there is no object that could hold {path:?}")),
+        });
+    }
+    edits.sort();
+    if edits.windows(2).any(|pair| pair[1].0 < pair[0].1 || (pair[0].0, pair[0].2) == (pair[1].0, pair[1].2)) {
+        return Err("two values have the same place".to_owned());
+    }
+    let (mut edited, mut copied) = (String::new(), 0);
+    for (start, end, name, value) in edits {
+        edited.push_str(&whole[copied..start]);
+        let comma = if edited.trim_end().ends_with('{') { "" } else { "," };
+        edited.extend(name.map(|name| format!("{comma}{}:", serde_json::Value::from(name))));
+        edited.push_str(value);
+        copied = end;
+    }
+    Ok((edited + &whole[copied..]).into())
 }
 
 impl<'a> JsonIndex<'a> {

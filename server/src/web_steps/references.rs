@@ -6,9 +6,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use verdict_protocol::StepResult;
+use verdict_protocol::{StepResult, internal::NamedTexts};
 
-use super::json_index::{JsonIndex, Members, Value};
+use super::json_index::{JsonIndex, Members, Value, with_values};
 
 /// The only key of an object that stands for a value in an earlier result.
 pub(super) const REFERENCE: &str = "$result";
@@ -37,14 +37,34 @@ pub(super) fn with_references(payload: &[u8]) -> Option<&str> {
     str::from_utf8(payload).ok().filter(|text| text.contains(REFERENCE))
 }
 
-/// Replaces each `{"$result": "STEP/PATH"}` in a payload. A payload without any stays as it is.
-pub(super) fn resolve(payload: &Bytes, results: &[StepResult]) -> Result<Bytes, String> {
+fn among_results(results: &[StepResult]) -> impl Fn(u32, &str) -> Result<String, String> {
     let selectors: BTreeMap<_, _> = results.iter().map(|result| (result.number, selector(&result.value))).collect();
-    replace(payload, &|step, path| {
+    move |step, path| {
         let select = selectors.get(&step);
         let select = select.ok_or_else(|| format!("step {step} is not before this one, or has returned nothing"))?;
         select(path).ok_or_else(|| format!("the result of step {step} has no JSON value at {path:?}"))
-    })
+    }
+}
+
+/// Stands in for the results with `sample`.
+fn among_steps(earlier: &BTreeSet<u32>, sample: String) -> impl Fn(u32, &str) -> Result<String, String> {
+    move |step, _| match earlier.contains(&step) {
+        true => Ok(sample.clone()),
+        false => Err(format!("its payload refers to step {step}, which is not before it or has no result")),
+    }
+}
+
+/// Replaces each `{"$result": "STEP/PATH"}` in a payload. A payload without any stays as it is.
+pub(super) fn resolve(payload: &Bytes, results: &[StepResult]) -> Result<Bytes, String> {
+    replace(payload, &among_results(results))
+}
+
+pub(super) fn resolve_declared(
+    payload: &Bytes,
+    declared: &NamedTexts,
+    results: &[StepResult],
+) -> Result<Bytes, String> {
+    insert(payload, declared, &among_results(results))
 }
 
 /// Finds the references that fail whatever the `earlier` steps return.
@@ -52,11 +72,26 @@ pub(super) fn resolve(payload: &Bytes, results: &[StepResult]) -> Result<Bytes, 
 /// # Errors
 /// Why the payload cannot be sent.
 pub fn check_references(payload: &Bytes, earlier: &BTreeSet<u32>) -> Result<(), String> {
-    let look_up = |step, _: &str| match earlier.contains(&step) {
-        true => Ok(String::new()),
-        false => Err(format!("its payload refers to step {step}, which is not before it or has no result")),
-    };
-    replace(payload, &look_up).map(drop)
+    replace(payload, &among_steps(earlier, String::new())).map(drop)
+}
+
+/// The same for declared ones. Returns the payload with a `$result` in the place of each.
+pub(crate) fn check_declared(payload: &Bytes, declared: &NamedTexts, earlier: &BTreeSet<u32>) -> Result<Bytes, String> {
+    insert(payload, declared, &among_steps(earlier, format!("{{\"{REFERENCE}\":1}}")))
+}
+
+fn insert(payload: &Bytes, declared: &NamedTexts, results: LookUp<'_>) -> Result<Bytes, String> {
+    let (mut values, mut bytes) = (Vec::new(), payload.len());
+    for (to, source) in declared {
+        let (step, path) = source.split_once('/').unwrap_or((source, ""));
+        let value = results(step.parse().map_err(|_| "write the source of a reference as \"1/id\"")?, path)?;
+        bytes += value.len();
+        if bytes > MAX_BODY {
+            return Err(format!("with its references the payload is longer than {MAX_BODY} bytes"));
+        }
+        values.push((to.as_str(), value));
+    }
+    if values.is_empty() { Ok(payload.clone()) } else { with_values(payload, &values) }
 }
 
 fn replace(payload: &Bytes, results: LookUp<'_>) -> Result<Bytes, String> {
@@ -161,6 +196,26 @@ mod tests {
                 let join = |one, other| if kind == 2 { json!([one, other]) } else { json!({&text: one, "z": other}) };
                 (join(one, other), join(first, second))
             }
+        }
+    }
+
+    #[test]
+    fn declared_references_change_only_their_places() {
+        let results = [StepResult { number: 1, resource: "rooms".try_into().unwrap(), value: "[7]".into() }];
+        let fill = |payload: String, places: &[&str]| {
+            let declared = places.iter().map(|to| ((*to).to_owned(), "1/0".to_owned())).collect();
+            resolve_declared(&payload.into(), &declared, &results)
+        };
+        let mut random = StdRng::seed_from_u64(1);
+        for _ in 0..500 {
+            let (text, _) = draw(&mut random, &Value::Null, 3);
+            let payload = format!(" {:#}", json!({"a": {}, "b": [text, text], "c": text}));
+            let body = fill(payload, &["a/x", "b/1", "a/\"", "d"]).unwrap();
+            let expected = json!({"a": {"x": 7, "\"": 7}, "b": [text, 7], "c": text, "d": 7});
+            assert_eq!(serde_json::from_slice::<Value>(&body).unwrap(), expected);
+        }
+        for places in [&["a", "a/x"][..], &["x", "x"], &["a", "a"], &["x/y"], &["b/0"]] {
+            assert!(fill(r#"{"a": {}, "b": []}"#.into(), places).is_err(), "{places:?}");
         }
     }
 

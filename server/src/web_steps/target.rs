@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use http::{Method, Uri};
+use http::{HeaderMap, Method, Uri, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::template::{Template, Values};
@@ -30,8 +30,10 @@ impl Target {
         let method =
             method.parse().ok().filter(|_| is_method).ok_or("write a URL, or a method such as PUT and a URL")?;
         let url = Template::parse(url.trim_start())?;
-        if url.before_placeholders().is_some_and(|text| text.matches('/').count() < 3) {
-            return Err("only the path and the query can have a {placeholder}".to_owned());
+        if url.before_placeholders().is_some_and(|text| text.matches('/').count() < 3) && !url.starts_at_location() {
+            return Err(
+                "only the path and the query can have a {placeholder}, as in https://host{$location}".to_owned()
+            );
         }
         let sample = url.sample();
         let invalid =
@@ -56,11 +58,37 @@ impl Target {
 
     /// A value stays within its segment or parameter, whatever it contains.
     pub(super) fn uri(&self, values: Values<'_>) -> Result<Uri, String> {
+        let mut is_path = self.url.starts_at_location();
         let encode = |text: String| {
+            if std::mem::take(&mut is_path) {
+                // Whatever follows would become part of its query.
+                let fits = self.url.ends_at_first_placeholder() || !text.contains('?');
+                return (fits && text.starts_with('/')).then_some(text);
+            }
             (!["", ".", ".."].contains(&text.as_str())).then(|| utf8_percent_encode(&text, RESERVED).to_string())
         };
         self.url.fill(values, encode)?.parse().map_err(|error| format!("its values give an invalid URL: {error}"))
     }
+}
+
+/// Where the header `Location` of a reply to `asked` points. None if that is `/`, or has `..` after its start.
+pub(super) fn location(asked: &Uri, headers: &HeaderMap) -> Option<Uri> {
+    let mut text = headers.get(header::LOCATION)?.to_str().ok()?.split('#').next()?.trim_start_matches("./");
+    let (scheme, server, (mut folder, _)) = (asked.scheme_str()?, asked.authority()?, asked.path().rsplit_once('/')?);
+    while let Some(rest) = text.strip_prefix("../") {
+        (text, folder) = (rest, folder.rsplit_once('/')?.0);
+    }
+    let whole = match text.as_bytes() {
+        [] => return None,
+        [b'/', b'/', ..] => format!("{scheme}:{text}"),
+        [b'/', ..] => format!("{scheme}://{server}{text}"),
+        [b'?', ..] => format!("{scheme}://{server}{}{text}", asked.path()),
+        _ if text.split(['/', '?']).next()?.contains(':') => text.to_owned(),
+        _ => format!("{scheme}://{server}{folder}/{text}"),
+    };
+    let is_dots = |segment: &str| [".", ".."].contains(&&*segment.to_lowercase().replace("%2e", "."));
+    let is_usable = |uri: &Uri| uri.path_and_query().is_some_and(|it| it != "/") && !uri.path().split('/').any(is_dots);
+    whole.parse().ok().filter(is_usable)
 }
 
 impl fmt::Debug for Target {
@@ -103,6 +131,23 @@ mod tests {
             "http://a/#secret",
         ] {
             assert!(Target::parse(text).is_err_and(|problem| !problem.contains("secret")), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_location_is_resolved_as_by_a_browser() {
+        let resolve = |text: &str| {
+            let headers = HeaderMap::from_iter([(header::LOCATION, text.parse().unwrap())]);
+            location(&Uri::from_static("http://a/b/c?q"), &headers).map(|uri| uri.to_string())
+        };
+        let found = ["7", "./7#f", "/7?x=a:b", "?7", "//h/7", "https://h/7"].map(|text| resolve(text).unwrap());
+        assert_eq!(
+            found,
+            ["http://a/b/7", "http://a/b/7", "http://a/7?x=a:b", "http://a/b/c?7", "http://h/7", "https://h/7"]
+        );
+        assert_eq!(resolve("../d/7").unwrap(), "http://a/d/7");
+        for text in ["", "/", "http://h", "../../7", "/b/%2E%2e", "mailto:me@h", "a b"] {
+            assert_eq!(resolve(text), None, "{text}");
         }
     }
 

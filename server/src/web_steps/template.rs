@@ -10,8 +10,20 @@ pub(super) enum Source {
     Payload,
     OwnResult,
     Step(BranchNumber),
-    Key,
+    Key {
+        of_undo: bool,
+    },
+    Xid,
+    Number,
+    /// Of the action's reply.
+    Header,
 }
+
+const NAMES: [&str; 9] =
+    ["$payload", "$result", "$key", "$action_key", "$undo_key", "$xid", "$step", "$location", "$header"];
+
+/// The path and query to which the header `Location` points. No header has this name.
+pub(super) const LOCATION: &str = ":location";
 
 #[derive(Clone, Debug)]
 pub(super) struct Placeholder {
@@ -35,11 +47,20 @@ impl Placeholder {
     fn parse(written: &str) -> Result<Self, String> {
         let (source, path) = match written.split_once('/').unwrap_or((written, "")) {
             ("$payload", path) => (Source::Payload, path),
-            ("$key", "") => (Source::Key, ""),
+            ("$key" | "$action_key", "") => (Source::Key { of_undo: false }, ""),
+            ("$undo_key", "") => (Source::Key { of_undo: true }, ""),
+            ("$xid", "") => (Source::Xid, ""),
+            ("$step", "") => (Source::Number, ""),
+            ("$location", "") => (Source::Header, LOCATION),
+            ("$header", name) if http::HeaderName::try_from(name).is_ok() => (Source::Header, name),
+            ("$header", _) => return Err("write {$header/NAME}".to_owned()),
             ("$result", rest) => {
                 let (step, path) = rest.split_once('/').unwrap_or((rest, ""));
                 let hint = "write {$result/1/id} for the result of step 1, or {id} for the step's own";
                 (Source::Step(step.parse().map_err(|_| hint)?), path)
+            }
+            (name, _) if NAMES.contains(&&*name.to_lowercase()) => {
+                return Err(format!("{{{written}}} is no placeholder: check its case and its path"));
             }
             _ => (Source::OwnResult, written),
         };
@@ -75,13 +96,34 @@ impl Template {
 
     #[must_use]
     pub fn uses_own_result(&self) -> bool {
-        self.parts.iter().any(|(_, placeholder)| placeholder.source == Source::OwnResult)
+        self.placeholders().any(|placeholder| matches!(placeholder.source, Source::OwnResult | Source::Header))
+    }
+
+    /// Whether it has `{$key}`, which in an undo could mean either key.
+    #[must_use]
+    pub fn has_bare_key(&self) -> bool {
+        self.placeholders().any(|placeholder| placeholder.written == "$key")
+    }
+
+    /// Whether its only placeholder stands at its end.
+    pub(super) fn ends_at_first_placeholder(&self) -> bool {
+        self.parts.len() == 1 && self.end.is_empty()
+    }
+
+    pub(super) fn placeholders(&self) -> impl Iterator<Item = &Placeholder> {
+        self.parts.iter().map(|(_, placeholder)| placeholder)
+    }
+
+    /// Whether it is a URL whose path begins with `{$location}`.
+    pub(super) fn starts_at_location(&self) -> bool {
+        self.parts.first().is_some_and(|(text, it)| it.written == "$location" && text.matches('/').count() == 2)
     }
 
     /// With `x` for each value.
     #[must_use]
     pub fn sample(&self) -> String {
-        self.parts.iter().flat_map(|(text, _)| [text, "x"]).chain([self.end.as_str()]).collect()
+        let value = |placeholder: &Placeholder| if placeholder.written == "$location" { "/x" } else { "x" };
+        self.parts.iter().flat_map(|(text, it)| [text, value(it)]).chain([self.end.as_str()]).collect()
     }
 
     pub(super) fn before_placeholders(&self) -> Option<&str> {
@@ -89,10 +131,14 @@ impl Template {
     }
 
     /// `encode` returns None for a value that cannot stand in this place.
-    pub(super) fn fill(&self, values: Values<'_>, encode: impl Fn(String) -> Option<String>) -> Result<String, String> {
+    pub(super) fn fill(
+        &self,
+        values: Values<'_>,
+        mut encode: impl FnMut(String) -> Option<String>,
+    ) -> Result<String, String> {
         let mut filled = String::new();
         for (text, placeholder) in &self.parts {
-            let value = as_text(&placeholder.json(values)?).and_then(&encode);
+            let value = as_text(&placeholder.json(values)?).and_then(&mut encode);
             filled.push_str(text);
             filled.push_str(&value.ok_or_else(|| format!("there is no usable text or number at {placeholder}"))?);
         }

@@ -88,7 +88,8 @@ pub(crate) async fn call(cluster: &Cluster, token: &str, method: &str, body: &[u
 /// The replies to the call by itself and, if the stream of calls has the method, in that.
 async fn call_each_way(cluster: &Cluster, token: &str, name: &str, body: &[u8]) -> Vec<Result<Bytes, Status>> {
     let mut replies = vec![call(cluster, token, name, body).await];
-    let Some(method) = multiplexed().find(|method| name.ends_with(&format!("/{method:?}"))) else { return replies };
+    let is_named = |method: &_| name.ends_with(&format!("/{method:?}")) && name != "WebSteps/RunSaga";
+    let Some(method) = multiplexed().find(is_named) else { return replies };
     let calls = vec![v1::MultiplexedCall { id: 1, method: method.into(), request: body.to_vec().into() }];
     let frame = v1::CallFrame { calls, cancelled: Vec::new() };
     let is_answered = async || {
@@ -188,6 +189,7 @@ fn requests_about(id: Xid) -> BTreeMap<&'static str, Vec<u8>> {
         ("Transactions/RunSaga", saga.encode_to_vec()),
         ("Transactions/Rollback", v1::RollbackRequest { xid: xid(), ..Default::default() }.encode_to_vec()),
         ("Transactions/Get", v1::GetRequest { xid: xid() }.encode_to_vec()),
+        ("WebSteps/RunSaga", v1::WebSagaRequest { saga: Some(saga.clone()), ..Default::default() }.encode_to_vec()),
         ("Sagas/Run", v1::SagaRequest { saga: Some(saga), keep_aborted: true }.encode_to_vec()),
         ("Sagas/Find", v1::FindSagaRequest { xid: xid(), details: true, ..Default::default() }.encode_to_vec()),
         ("Sagas/Signal", v1::SignalRequest { xid: xid(), vote, ..Default::default() }.encode_to_vec()),
@@ -211,9 +213,11 @@ async fn check_hidden(cluster: &Cluster, [own, other]: [&str; 2], xid: Xid, key:
     let by_key = v1::FindSagaRequest { key: key.into(), details: true, ..Default::default() }.encode_to_vec();
     call(cluster, own, "Sagas/Find", &by_key).await.unwrap();
     let unknown = v1::TransactionStatus { xid: xid.to_wire(), state: v1::State::Unknown.into(), ..Default::default() };
-    for (method, body) in
-        requests_about(xid).into_iter().chain([("Sagas/Find", by_key), ("SagaLists/List", Vec::new())])
-    {
+    for (method, body) in requests_about(xid).into_iter().chain([
+        ("Sagas/Find", by_key),
+        ("SagaLists/List", Vec::new()),
+        ("WebSteps/ListParked", Vec::new()),
+    ]) {
         for reply in call_each_way(cluster, other, method, &body).await {
             match reply {
                 Ok(reply) => assert_eq!(reply, unknown.encode_to_vec(), "{method}, {key}"),

@@ -65,10 +65,10 @@ fn fuzz(samples: &[impl AsRef<[u8]>], inputs: usize, check: impl Fn(&[u8]) -> bo
 struct Echo;
 
 impl WebClient for Echo {
-    async fn send(&self, request: WebRequest<'_>) -> Result<(StatusCode, Option<Bytes>), NotAnswered> {
+    async fn send(&self, request: WebRequest<'_>) -> Result<internal::WebResponse, NotAnswered> {
         assert_eq!(request.uri.host().unwrap().trim_matches(['[', ']']), request.target.host);
         assert!(!request.uri.to_string().contains("?admin"), "a value has left its place");
-        Ok((StatusCode::OK, Some(request.body)))
+        Ok(internal::WebResponse { status: StatusCode::OK, body: Some(request.body), ..Default::default() })
     }
 
     async fn compute<T>(&self, work: impl FnOnce() -> T + Send) -> Result<T, NotAnswered> {
@@ -79,10 +79,10 @@ impl WebClient for Echo {
 const RESULT: &str = r#"{"id": "../@other/?admin=1#", "items": [1.50, {"a": "b"}]}"#;
 
 fn web_step(undo: Option<Target>, payload: &[u8]) -> (WebRules, WebStep) {
-    let shape = |target| Shape::new(target, Answers::default()).into();
+    let shape = |target| Shape::new(target, Answers::default());
     let branch = BranchId { xid: Xid::new(LogTime::default(), 0, 1), number: 2 };
     let results = vec![StepResult { number: 1, resource: name("pay"), value: RESULT.into() }];
-    let rules = WebRules { action: shape(Target::parse("http://a/").unwrap()), undo: undo.map(shape) };
+    let rules = WebRules::new(Target::parse("http://a/").ok().map(shape), undo.map(shape));
     (rules, internal::web_step(branch, Bytes::copy_from_slice(payload), results))
 }
 

@@ -72,6 +72,7 @@ mod user_input;
 mod versions;
 mod waiting_sagas;
 mod watch;
+mod web_aborts;
 mod web_shapes;
 mod web_steps;
 mod wrong_database;

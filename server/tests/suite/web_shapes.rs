@@ -5,10 +5,10 @@ use std::{fs, io::Read as _, time::Duration};
 use flate2::{Compression, read::GzEncoder};
 use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
-use verdict_client::State;
+use verdict_client::{SagaStep, State};
 
 use crate::{
-    support::{Answer, Cluster, WebService, http},
+    support::{Answer, Cluster, WebService, http, stdout},
     web_steps::{run, start, wait_for_error, xid},
 };
 
@@ -28,6 +28,7 @@ async fn values_are_encoded_for_their_places_and_a_missing_one_refuses_the_saga(
         action_fields = { key = "{$key}", price = "{$result/1/price}", notes = ["{{{$payload/note}}}", 2] }
         undo = "URL/free/{$payload/room}"
         undo_body = "none"
+        undo_headers = { X-Keys = "{$action_key} {$undo_key}" }
         [web.stock]
         action = "GET URL/stock"
         undo = "none"
@@ -62,6 +63,7 @@ async fn values_are_encoded_for_their_places_and_a_missing_one_refuses_the_saga(
     }
     assert_eq!(find("PUT /rooms/a%26b?for=a%26b").headers["x-note"], "\"{$key}");
     assert_eq!(find("POST /free/a%26b").headers["content-length"], "0");
+    assert_eq!(find("POST /free/a%26b").headers["x-keys"], format!("{saga}/2 {saga}/2/undo"));
 
     for (steps, hint) in [
         (steps(json!(".."), "a"), "{$payload/room}"),
@@ -114,12 +116,80 @@ async fn a_step_that_was_sent_is_not_refused_after_a_change_of_the_configuration
     let post = || xid(&http(&cluster.http[&1], "POST /v1/sagas", &[("Idempotency-Key", "a")], &body).ok());
     let saga = post();
     wait_for_error(&cluster, saga, "503").await;
-    for node in 1..=3 {
-        let old = fs::read_to_string(cluster.config(node)).unwrap();
-        fs::write(cluster.config(node), old.replace("/pay'", "/pay/{$payload/account}'")).unwrap();
-        kill_process(cluster.pid(node), Signal::HUP).unwrap();
-    }
+    service.answer("charge", Answer::With(400, "the key was used for another request"));
+    reconfigure(&cluster, "/pay'", "/charge'\nkey_form = 'uuid'\nkey_header = 'Other'");
+    wait_for_error(&cluster, saga, "configuration has changed").await;
+    assert!(service.seen().iter().all(|request| request.key() == format!("{saga}/1")));
+    reconfigure(&cluster, "/charge'", "/pay/{$payload/account}'");
     wait_for_error(&cluster, saga, "no value at {$payload/account}").await;
     assert_eq!(post(), saga);
     assert!(cluster.client().get(saga).await.unwrap().decision.is_none());
+}
+
+fn reconfigure(cluster: &Cluster, old: &str, new: &str) {
+    for node in 1..=3 {
+        fs::write(cluster.config(node), fs::read_to_string(cluster.config(node)).unwrap().replace(old, new)).unwrap();
+        kill_process(cluster.pid(node), Signal::HUP).unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_have_their_forms_and_only_declared_references_are_filled_in() {
+    let service = WebService::start().await;
+    let pay = service.table("pay") + "key_form = 'uuid'\nkey_field = 'key'\n";
+    let mail = service.table("mail") + "key_form = 'quoted'\nreferences = 'declared'\n";
+    let cluster = Cluster::start_with_config(&(pay + &mail + &service.table("ship"))).await;
+    service.answer("pay", Answer::With(200, r#"{"id": 7, "secret": "a"}"#));
+    let note = json!({"$result": "1/secret"});
+    let steps = json!([
+        {"resource": "pay", "payload": {"key": "the user's"}},
+        {"resource": "mail", "payload": note},
+        {"resource": "ship", "payload_text": note.to_string()},
+        {"resource": "ship", "payload": {"note": note}, "references": {"charge": "1/id"}}]);
+    let (saga, mut seen) = (xid(&run(&cluster, &steps)), service.seen());
+    seen.dedup_by(|one, other| one.key() == other.key());
+    let bodies: Vec<Value> = seen.iter().map(|request| request.body.parse().unwrap()).collect();
+    assert_eq!(bodies, [json!({"key": seen[0].key()}), note.clone(), note.clone(), json!({"note": note, "charge": 7})]);
+    assert_eq!(seen[0].key().parse::<uuid::Uuid>().unwrap().get_version_num(), 4);
+    assert_eq!(seen[1].key(), format!("\"{saga}/2\""));
+    for (resource, to, source) in
+        [("mail", "a", "2/id"), ("mail", "a", "id"), ("mail", "a/b", "1"), ("seats", "a", "1")]
+    {
+        let body = json!({"steps": [{"resource": "pay"}, {"resource": resource, "references": {to: source}}]});
+        let refused = http(&cluster.http[&1], "POST /v1/sagas", &[], &body.to_string());
+        assert!(refused.status == 400 && refused.body.contains("step 2"), "{body}: {refused:?}");
+    }
+
+    // Sagas share entries. Their notes have no answers, and must not take the refusals of others.
+    let client = cluster.client();
+    let copies = (0..20).map(async |_| {
+        let mut saga = client.saga("one order");
+        saga.step(SagaStep::new("ship", &1)).unwrap();
+        saga.submit().await.unwrap().xid
+    });
+    assert!(futures_util::future::join_all(copies).await.windows(2).all(|pair| pair[0] == pair[1]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_undo_gets_headers_and_redirected_results_and_a_missing_value_shows_at_once() {
+    let service = WebService::start().await;
+    let undos = [("rooms", "{$location}"), ("pay", "/refund/{id}"), ("ship", "/recall/{$header/X-Id}")];
+    let tables = undos.map(|(name, path)| service.table(name).replace(&format!("/undo-{name}"), path));
+    let mut cluster = Cluster::start_with_config(&format!("approval = 'signal'\n{}", tables.concat())).await;
+    assert_eq!(run(&cluster, &json!([{"resource": "pay"}]))["outcome"], "COMMITTED");
+    assert!(stdout(&cluster.run(1, &["doctor"])).contains("its undo cannot be sent: there is no value at {id}"));
+
+    service.answer("rooms", Answer::Header(201, "location", "http://elsewhere.invalid/bookings/a%20b?v=1"));
+    service.answer("ship", Answer::Header(200, "x-id", "a/b"));
+    service.answer("pay", Answer::Header(303, "location", "/result"));
+    service.answer("result", Answer::With(200, "<html>Please log in"));
+    let saga = start(&cluster, &["rooms", "pay", "ship", "approval"]);
+    wait_for_error(&cluster, saga, "status 303").await;
+    service.answer("result", Answer::With(200, r#"{"id": 7}"#));
+    cluster.wait_for_status(saga, "it is shipped", |status| status.branches[2].vote.is_some()).await;
+    cluster.kill(cluster.leader().await);
+    cluster.client().resume(saga).rollback("no").await.unwrap();
+    cluster.wait_for_state(saga, State::Ended).await;
+    let last = ["GET /result", "POST /ship", "POST /recall/a%2Fb", "POST /refund/7", "POST /bookings/a%20b?v=1"];
+    assert!(service.lines().ends_with(&last.map(String::from)), "{:?}", service.lines());
 }

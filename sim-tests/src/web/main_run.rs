@@ -118,7 +118,7 @@ async fn insist<T, F: Future<Output = Result<T, CallError>>>(call: impl Fn() -> 
 
 async fn run_saga(shared: &Shared, verdict: &Verdict, course: Course, mut random: StdRng) {
     let plan = match course {
-        Course::Drawn => SagaPlan::draw(&mut random),
+        Course::Drawn => SagaPlan::draw(&mut random, false),
         Course::Waiting => SagaPlan::undisturbed(vec![Kind::Signal, Kind::Web]),
         Course::Narrow => SagaPlan { interference: Interference::Cancel, ..SagaPlan::undisturbed(vec![Kind::Web; 2]) },
     };

@@ -2,6 +2,8 @@
 //!
 //! A web service keeps no tombstone, and sees only its own requests. So the checks are on its effects, not on the log.
 
+mod client;
+mod external;
 mod main_run;
 mod plan;
 mod services;
@@ -15,7 +17,7 @@ use madsim::{
 };
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
-use verdict_client::{ListQuery, SagaOutcome, Signal, Verdict};
+use verdict_client::{ListQuery, SagaOutcome, Signal, Verdict, wire::FromWire as _};
 use verdict_protocol::{BranchId, Xid};
 use verdict_raft_log::{NodeId, files::testing::SimDisk};
 use verdict_server::{Options, ParticipantAddress};
@@ -25,7 +27,7 @@ pub(crate) use self::{
     services::Services,
 };
 use self::{
-    plan::{Interference, Kind, RESOURCES, SagaPlan},
+    plan::{Interference, Kind, Outage, RESOURCES, SagaPlan},
     services::{Effect, LONGEST_DELAY, State},
 };
 use crate::{
@@ -63,11 +65,18 @@ async fn scenario(mut random: StdRng) {
     let verdict = connect(1..=3, random.random(), 0).with_deadline(ENDS_WITHIN);
     verdict.limits().await.expect("the cluster forms");
 
+    // There has been only one leader.
+    let outage = Some((1, Outage::NoConnection, Duration::from_secs(1)));
+    let unreached = SagaPlan { outage, interference: Interference::Cancel, ..SagaPlan::undisturbed(vec![Kind::Web]) };
+    run_saga(&verdict, &services, unreached, stream(random.random(), "client")).await;
+    assert!(services.state.lock().requests.sent.is_empty(), "a service was first reached after the abort");
+    drop(tokio::spawn(retry_parked(verdict.clone(), services.clone(), stream(random.random(), "operator"))));
+
     let waiting = SagaPlan::undisturbed(vec![Kind::Timer(LONG_TIMER), Kind::Web]);
     let waiting = run_saga(&verdict, &services, waiting, stream(random.random(), "client"));
     let others = (0..SAGAS).map(|_| stream(random.random(), "client")).map(async |mut random| {
         sleep(random.random_range(Duration::ZERO..FAULTS_FOR)).await;
-        run_saga(&verdict, &services, SagaPlan::draw(&mut random), random).await
+        run_saga(&verdict, &services, SagaPlan::draw(&mut random, true), random).await
     });
     let others = join_all(others.collect::<Vec<_>>());
     let all = async { tokio::join!(waiting, others, strike(&nodes, &verdict, &services, random)) };
@@ -85,6 +94,22 @@ async fn scenario(mut random: StdRng) {
     let step = BranchId { xid: waiting.0, number: 2 };
     let late = state.effects[&step].at.saturating_sub(state.turn_of(step));
     assert!(late < Duration::from_secs(1), "a timer ended {late:?} late after changes of the leader");
+}
+
+async fn retry_parked(verdict: Verdict, services: Services, mut random: StdRng) {
+    loop {
+        let parked = verdict.list_parked(Default::default()).await.map(|list| list.steps).unwrap_or_default();
+        let parked: Vec<_> = parked.into_iter().filter_map(|it| BranchId::from_wire(it.step?).ok()).collect();
+        services.state.lock().requests.parked.extend(parked.iter().map(|step| (*step, now())));
+        pause(&mut random, 3_000).await;
+        for BranchId { xid, .. } in parked {
+            services.state.lock().requests.retried.insert(xid);
+            if verdict.retry(xid).await.is_err() {
+                services.state.lock().requests.forced.insert(xid);
+                drop(verdict.force_retry(xid).await);
+            }
+        }
+    }
 }
 
 fn start_node(node: u64, services: &Services) -> (NodeHandle, SimDisk) {
@@ -166,6 +191,9 @@ async fn run_saga(verdict: &Verdict, services: &Services, plan: SagaPlan, mut ra
         Interference::None | Interference::Leave => Ok(None),
     };
     let answer = decision.expect("the cluster comes back").map(|decision| decision.outcome);
+    if matches!(started.outcome().await, Ok(SagaOutcome::Aborted(_))) {
+        services.state.lock().requests.aborted.insert(xid, now());
+    }
     let has_committed = matches!(started.end().await.expect("the cluster comes back"), SagaOutcome::Committed(_));
     let agrees = answer.is_none_or(|outcome| (outcome == verdict_protocol::Outcome::Committed) == has_committed);
     assert!(agrees, "{xid} has two outcomes");

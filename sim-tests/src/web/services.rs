@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, LazyLock},
+    sync::Arc,
     time::Duration,
 };
 
@@ -15,27 +15,22 @@ use tokio::{
     sync::oneshot,
     time::{sleep, timeout},
 };
-use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
+use verdict_participant::{
+    Journal, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted, memory::Memory,
+};
 use verdict_protocol::{BranchId, Conclusion, Reason, ResourceName, StepOutput, Xid};
 use verdict_raft_log::{NodeId, PeerLink};
-use verdict_server::{
-    Participants, Transport, WebReply, WebService, WebStep,
-    internal::{Answers, Body, Meaning, Shape, Target, WebClient, WebRequest, WebRules},
-};
+use verdict_server::{Participants, Transport, WebService};
 
-use super::plan::{Kind, SagaPlan};
+use super::{
+    client::{Requests, WebResource},
+    external::{self, External},
+    plan::{Kind, SagaPlan},
+};
 use crate::history::now;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
 pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(4);
-
-static RULES: LazyLock<WebRules> = LazyLock::new(|| {
-    let target = |url| Target::parse(url).expect("the URL is valid");
-    let answers = Answers::default().otherwise(WebRules::DEFAULT_REFUSE.into(), Meaning::Refused);
-    let action = Shape::new(target("http://pay/charges"), answers.expect("they can be final"));
-    let undo = Shape { body: Body::Result, ..Shape::new(target("http://pay/refunds"), Answers::default()) };
-    WebRules { action: action.into(), undo: Some(undo.into()) }
-});
 
 fn result_of(step: BranchId) -> String {
     format!("\"{step}\"")
@@ -63,6 +58,8 @@ pub(super) struct State {
     /// The first request and reply for each idempotency key.
     replies: BTreeMap<String, (Bytes, (StatusCode, Bytes))>,
     tombstones: BTreeSet<BranchId>,
+    pub(super) requests: Requests,
+    pub(super) journal: Memory<Journal>,
 }
 
 impl State {
@@ -78,21 +75,28 @@ impl State {
             effects,
             replies,
             tombstones,
+            requests: Requests::default(),
+            journal: Memory::new(Journal),
         }
     }
 
     /// When the steps before this one were complete. Panics if they are not.
     pub(super) fn turn_of(&self, BranchId { xid, number }: BranchId) -> Duration {
-        let plan = &self.plans[&xid];
+        let (plan, may_be_late) = (&self.plans[&xid], self.kind(BranchId { xid, number }).may_be_passed());
         (1..number).zip(&plan.steps).fold(plan.begins, |turn, (before, kind)| match kind {
             Kind::Timer(delay) => turn + *delay,
             _ => {
-                let effect = self.effects.get(&BranchId { xid, number: before }).filter(|effect| effect.stands);
+                let effect =
+                    self.effects.get(&BranchId { xid, number: before }).filter(|effect| effect.stands || may_be_late);
                 turn.max(
                     effect.unwrap_or_else(|| panic!("step {number} of {xid} ran without step {before}: {plan:?}")).at,
                 )
             }
         })
+    }
+
+    pub(super) fn kind(&self, step: BranchId) -> Kind {
+        self.plans[&step.xid].steps[step.number as usize - 1]
     }
 
     fn run(&mut self, step: BranchId) -> Result<Vec<u8>, Reason> {
@@ -113,24 +117,30 @@ impl State {
     fn undo(&mut self, step: BranchId) {
         let Some(effect) = self.effects.get_mut(&step) else { return };
         effect.stands = false;
-        for (number, _) in (1..).zip(&self.plans[&step.xid].steps).filter(|(_, kind)| kind.has_effect()) {
+        for (number, _) in
+            (1..).zip(&self.plans[&step.xid].steps).filter(|(_, kind)| kind.has_effect() && !kind.may_be_passed())
+        {
             let stands = self.effects.get(&BranchId { number, ..step }).is_some_and(|effect| effect.stands);
             assert!(number < step.number || !stands || self.is_restored, "{step} was undone before step {number}");
         }
     }
 
     /// A repeated key gets the first reply, as from an idempotency middleware.
-    fn answer(&mut self, step: BranchId, is_undo: bool, key: String, body: Bytes) -> (StatusCode, Bytes) {
+    pub(super) fn answer(&mut self, step: BranchId, is_undo: bool, key: String, body: Bytes) -> (StatusCode, Bytes) {
         if let Some((first, reply)) = self.replies.get(&key) {
             assert_eq!(*first, body, "a key came with another input");
             return reply.clone();
         }
         let referred = self.plans[&step.xid].referred_by(step.number).map(|number| BranchId { number, ..step });
-        let expected = if is_undo { Some(step) } else { referred };
+        let is_safe = self.kind(step) == Kind::Stock;
+        let expected = if is_undo && !is_safe { Some(step) } else { referred };
         assert_eq!(body, expected.map_or_else(|| "work".to_owned(), result_of), "the body of {key}");
         let reply = if is_undo {
+            self.tombstones.extend(is_safe.then_some(step));
             self.undo(step);
             (StatusCode::NO_CONTENT, Bytes::new())
+        } else if self.tombstones.contains(&step) {
+            (StatusCode::PAYMENT_REQUIRED, Bytes::new())
         } else {
             assert!(!self.effects.contains_key(&step), "{step} ran again, with the key {key}");
             self.run(step).map_or((StatusCode::PAYMENT_REQUIRED, Bytes::new()), |it| (StatusCode::OK, it.into()))
@@ -144,7 +154,9 @@ impl State {
         let plan = &self.plans[&xid];
         (1..).zip(&plan.steps).find_map(|(number, kind)| {
             let stands = self.effects.get(&BranchId { xid, number }).is_some_and(|effect| effect.stands);
-            let is_right = stands == has_committed || matches!(kind, Kind::Timer(_)) || *kind == Kind::Signal && stands;
+            let is_right = stands == has_committed
+                || matches!(kind, Kind::Timer(_))
+                || matches!(kind, Kind::Signal | Kind::Letter) && stands;
             (!is_right)
                 .then(|| format!("{xid} has committed: {has_committed}, its step {number} stands: {stands}; {plan:?}"))
         })
@@ -168,55 +180,27 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    async fn call<T: Send + 'static>(
+    pub(super) async fn call<T: Send + 'static>(
         &self,
         handle: impl FnOnce(&mut State) -> T + Send + 'static,
     ) -> Result<T, NotAnswered> {
         let state = Arc::clone(&self.state);
-        let [there, back] = [(); 2].map(|()| state.lock().draw_delay());
+        self.deliver(async move { handle(&mut state.lock()) }).await
+    }
+
+    pub(super) async fn deliver<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, NotAnswered> {
+        let [there, back] = [(); 2].map(|()| self.state.lock().draw_delay());
         let reply = self.machine.spawn(async move {
             sleep(there?).await;
-            let reply = handle(&mut state.lock());
+            let reply = work.await;
             sleep(back?).await;
             Some(reply)
         });
         let reply = timeout(REQUEST_TIMEOUT, reply).await.ok().and_then(|joined| joined.ok()?);
         reply.ok_or_else(|| NotAnswered::unavailable("no reply"))
-    }
-}
-
-/// Carries the requests of one step.
-struct StepClient<'a>(&'a Services, BranchId);
-
-impl WebClient for StepClient<'_> {
-    async fn send(
-        &self,
-        WebRequest { name, key, body, .. }: WebRequest<'_>,
-    ) -> Result<(StatusCode, Option<Bytes>), NotAnswered> {
-        let Self(services, step) = *self;
-        let (status, body) = services.call(move |state| state.answer(step, name == "undo", key, body)).await?;
-        drop(services.state.lock().listeners.remove(&step.xid));
-        Ok((status, Some(body)))
-    }
-
-    async fn compute<T>(&self, work: impl FnOnce() -> T + Send) -> Result<T, NotAnswered> {
-        Ok(work())
-    }
-}
-
-#[tonic::async_trait]
-impl WebService for Services {
-    async fn act(&self, step: &WebStep) -> Result<WebReply, NotAnswered> {
-        RULES.act(&StepClient(self, step.branch), step).await
-    }
-
-    async fn undo(&self, step: &WebStep, result: &[u8]) -> Result<(), NotAnswered> {
-        assert_eq!(result, result_of(step.branch).as_bytes(), "the undo of {} lacks its result", step.branch);
-        RULES.undo(&StepClient(self, step.branch), step, result).await
-    }
-
-    async fn probe(&self) -> Result<(), NotAnswered> {
-        self.call(|_| ()).await
     }
 }
 
@@ -256,15 +240,18 @@ impl ResourceManager for Services {
 
 impl Transport for Services {
     fn participants(&self, resources: &BTreeMap<ResourceName, String>) -> Result<Participants, String> {
-        Ok(resources.keys().map(|name| (name.clone(), Arc::new(self.clone()) as _)).collect())
+        let participant = |name: &ResourceName| -> Arc<dyn ResourceManager> {
+            if name.as_str() == external::RESOURCE { Arc::new(External(self.clone())) } else { Arc::new(self.clone()) }
+        };
+        Ok(resources.keys().map(|name| (name.clone(), participant(name))).collect())
     }
 
     fn stream(&self, _: &ResourceName, plain: Arc<dyn ResourceManager>) -> Arc<dyn ResourceManager> {
         plain
     }
 
-    fn web_service(&self, _: &ResourceName) -> Option<Arc<dyn WebService>> {
-        Some(Arc::new(self.clone()))
+    fn web_service(&self, name: &ResourceName) -> Option<Arc<dyn WebService>> {
+        Some(Arc::new(WebResource(self.clone(), name.clone())))
     }
 
     fn peers(&self, _: NodeId, plain: Arc<dyn PeerLink>) -> Arc<dyn PeerLink> {

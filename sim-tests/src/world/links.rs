@@ -68,8 +68,8 @@ impl Transport for FaultyLinks {
         })
     }
 
-    fn web_service(&self, _: &ResourceName) -> Option<Arc<dyn WebService>> {
-        Some(Arc::new(self.shared.web.clone()))
+    fn web_service(&self, name: &ResourceName) -> Option<Arc<dyn WebService>> {
+        self.shared.web.web_service(name)
     }
 
     fn peers(&self, _: NodeId, plain: Arc<dyn PeerLink>) -> Arc<dyn PeerLink> {

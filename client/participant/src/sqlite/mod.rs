@@ -203,7 +203,13 @@ impl BranchTable {
         let record =
             "INSERT INTO verdict_branch (xid, number, state, payload, keep_until_ms) VALUES (?1, ?2, ?3, x'', ?4)";
         let (state, keep_until) = committed_row(branch);
-        database.execute(record, (branch.xid.as_bytes(), branch.number, state, keep_until)).map(drop)
+        let row = (branch.xid.as_bytes(), branch.number, state, keep_until);
+        database.execute(record, row)?;
+        // The row that bars a late record is purged behind the horizon. A second insert fails in the same way.
+        if database.query_row("SELECT horizon_ms > ?1 FROM verdict_stamp", [keep_until], |found| found.get(0))? {
+            database.execute(record, row)?;
+        }
+        Ok(())
     }
 }
 

@@ -31,6 +31,13 @@ pub(super) use self::{
     txn::{Attempt, TableTxn, TxnError, TxnResult, run_call, should_commit},
 };
 
+/// Whether a message is old enough that the row which bars its record may have been purged. Only then is the horizon
+/// read: that needs a lock, since the sender's snapshot may be old too, and the lock holds up purges.
+#[cfg(any(feature = "mysql", feature = "postgres"))]
+pub(super) fn may_be_purged(message: verdict_types::BranchId) -> bool {
+    message.xid.created_at().plus(60_000) < verdict_client::Clock::now(&verdict_client::SystemClock)
+}
+
 /// Finished branches are purged again when the horizon has advanced this far, in milliseconds.
 pub(super) const PURGE_INTERVAL_MS: u64 = 1000;
 

@@ -7,12 +7,12 @@ use thiserror::Error;
 use tokio::time::{Instant, sleep};
 use verdict_types::{ClusterId, ResourceName};
 
-use verdict_client::{CallError, Verdict};
+use verdict_client::{CallError, RefusalCode, Verdict};
 
 /// Why a resource can't be used now.
 #[derive(Debug, Error)]
 pub enum ClusterError {
-    #[error("the cluster is unreachable")]
+    #[error("the cluster is unreachable or overloaded")]
     Unreachable(#[source] CallError),
     #[error("the cluster is not initialized yet: try again once it has a leader")]
     NotInitialized,
@@ -29,7 +29,10 @@ pub(crate) async fn cluster_for(verdict: &Verdict, resource: &ResourceName) -> R
     let cluster = cluster_id(verdict).await?;
     // The cluster checks the resource's name when a branch registers. So register one, and roll it back.
     let mut trial = verdict.transaction();
-    trial.enlist(resource.clone(), Bytes::new()).await.map_err(ClusterError::NotConfigured)?;
+    trial.enlist(resource.clone(), Bytes::new()).await.map_err(|error| match error.code() {
+        None | Some(RefusalCode::Overloaded) => ClusterError::Unreachable(error),
+        Some(_) => ClusterError::NotConfigured(error),
+    })?;
     // If the rollback gets lost, the transaction's timeout has the same effect.
     drop(trial.rollback("a program has checked whether the resource is configured").await);
     Ok(cluster)

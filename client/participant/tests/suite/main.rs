@@ -6,6 +6,8 @@ mod branch_tables;
 mod common;
 mod conformance;
 mod connections;
+#[cfg(feature = "sqlite")]
+mod external_options;
 mod external_steps;
 mod failover;
 mod formats;

@@ -8,7 +8,7 @@ use verdict_participant::{Done, OnePhase, Prepare, ResourceManager, StepCall, St
 
 use crate::common::{
     seats_service::Session,
-    tables::{branch, one_phase, prepare, refused, settle, unanswered},
+    tables::{branch, one_phase, prepare, refused, settle, unanswered, with_horizon},
 };
 
 /// Takes money from the only wallet.
@@ -142,6 +142,15 @@ async fn assert_a_message_is_recorded_or_given_up(table: &dyn ResourceManager, r
     assert!(!record(branch(31)).await, "the cluster has given up");
 }
 
+/// Purges the row with which the cluster has given up message 31.
+async fn purge_the_fence(table: &dyn ResourceManager, database: &mut dyn Session) {
+    table.rollback(with_horizon(settle(9_000), 5_000)).await.unwrap();
+    assert_eq!(
+        database.count("SELECT count(*) FROM verdict_branch WHERE state = 4 AND keep_until_ms % 1000 = 31").await,
+        0
+    );
+}
+
 /// s102: while another transaction has locked the wallet, a step is not refused, but repeated.
 async fn assert_a_lock_timeout_is_no_refusal(table: &dyn ResourceManager, holder: &mut dyn Session) {
     holder.run("BEGIN").await;
@@ -205,6 +214,9 @@ pub(crate) mod sqlite {
         assert_steps_keep_their_rules(&table, &mut database).await;
         let record = async |branch| BranchTable::record_message(&database, branch).is_ok();
         assert_a_message_is_recorded_or_given_up(&table, record).await;
+        purge_the_fence(&table, &mut database).await;
+        let late = BranchTable::record_message(&database, branch(31)).unwrap_err();
+        assert_eq!(late.sqlite_error_code(), Some(rusqlite::ErrorCode::ConstraintViolation));
     }
 }
 
@@ -264,6 +276,8 @@ pub(crate) mod postgres {
         assert_a_message_is_recorded_or_given_up(&table, record).await;
         assert_steps_keep_their_rules(&table, &mut *database).await;
         assert_a_lock_timeout_is_no_refusal(&table, &mut *holder).await;
+        purge_the_fence(&table, &mut *database).await;
+        assert!(!record(branch(31)).await && record(branch(5_000)).await);
     }
 }
 
@@ -321,5 +335,11 @@ pub(crate) mod mysql {
         assert_a_message_is_recorded_or_given_up(&table, record).await;
         assert_steps_keep_their_rules(&table, &mut *database).await;
         assert_a_lock_timeout_is_no_refusal(&table, &mut *holder).await;
+        // Its snapshot is older than the purge.
+        let mut late = pool.start_transaction(TxOpts::default()).await.unwrap();
+        late.query_drop("SELECT * FROM wallets").await.unwrap();
+        purge_the_fence(&table, &mut *database).await;
+        let error = BranchTable::record_message(&mut late, branch(31)).await.unwrap_err();
+        assert!(matches!(error, Error::Server(error) if error.code == 1062));
     }
 }

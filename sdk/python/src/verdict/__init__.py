@@ -15,7 +15,7 @@ from .async_participants import AsyncParticipants
 from .branch_table import AsyncBranchTable, BranchTable
 from .client import Client, Saga, Session, Transaction
 from .context import NoTransaction, TransactionContext
-from .contract import AsyncResourceManager, Branch, Done, ReadOnly, Refusal, ResourceManager, Settled, Stamp
+from .contract import AsyncResourceManager, Branch, Done, DoNotRetry, ReadOnly, Refusal, ResourceManager, Settled, Stamp
 from .events import Applied, AsyncInbox, AsyncOutbox, Effect, Event, Inbox, InboxCounts, Order, Outbox, Window
 from .external_step import AsyncExternalStep, ExternalStep
 from .message import AsyncMessage, Message
@@ -48,6 +48,7 @@ __all__ = [
     "CallDetails",
     "Client",
     "Decision",
+    "DoNotRetry",
     "Done",
     "Effect",
     "Event",

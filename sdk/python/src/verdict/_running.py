@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from ._calls import Steps, run, run_async
-from ._values import describe
+from ._parking import reply_text
 
 # Less than the credit of a stream, so that repeats and Recover always arrive.
 MAX_CALLS = 4000
@@ -178,7 +178,7 @@ class RunningCalls:
         try:
             result = yield from call.answer(self._take_request(call))
         except BaseException as error:
-            result = NotAnswered(describe(error) or type(error).__name__)
+            result = NotAnswered(reply_text(error))
         self._start(self._finish(call, result))
 
     def _take_request(self, call: Call) -> Any:

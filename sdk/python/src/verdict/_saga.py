@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from . import _api
@@ -25,34 +25,63 @@ class BaseSaga:
         self.xid: uuid.UUID = saga_xid(millis(time_limit))
         self._calls, self._key, self._time_limit, self._keep_aborted = calls, key, time_limit, keep_aborted
         self._steps: list[Any] = []
+        self._references: list[Any] = []
         self._work = Work()
 
     def step(
-        self, resource: str, payload: object, *, after: Sequence[int] | None = None, give_up_after: float = 0
+        self,
+        resource: str,
+        payload: object,
+        *,
+        after: Sequence[int] | None = None,
+        give_up_after: float = 0,
+        references: Mapping[str, str] | None = None,
     ) -> int:
         """A step that can be undone. Returns its number.
 
         It follows the step that was added before it, or those in `after`. With `after=[]` it runs at once. The saga is
         aborted if the step is not done `give_up_after` seconds after its turn has come.
+
+        `references` puts values of earlier results into the payload of a web step: `{"charge": "1/id"}` sets `charge`
+        to the `id` of step 1. With it, even if it is empty, the payload is not searched for `$result`.
         """
         retry = _api.message("Retry")(give_up_after_ms=millis(give_up_after)) if give_up_after else None
-        return self._add(resource, payload, "STEP", after, retry)
+        return self._add(resource, payload, "STEP", after, references, retry)
 
-    def pivot(self, resource: str, payload: object) -> int:
+    def pivot(self, resource: str, payload: object, *, references: Mapping[str, str] | None = None) -> int:
         """The step that can't be undone. It runs after all others and decides the saga."""
-        return self._add(resource, payload, "PIVOT", ())
+        return self._add(resource, payload, "PIVOT", (), references)
 
-    def retriable(self, resource: str, payload: object, *, after: Sequence[int] | None = None) -> int:
+    def retriable(
+        self,
+        resource: str,
+        payload: object,
+        *,
+        after: Sequence[int] | None = None,
+        references: Mapping[str, str] | None = None,
+    ) -> int:
         """A step that runs after the saga has committed, and is repeated until it is done."""
-        return self._add(resource, payload, "RETRIABLE", after)
+        return self._add(resource, payload, "RETRIABLE", after, references)
 
-    def _add(self, resource: str, payload: object, kind: str, after: Sequence[int] | None, retry: Any = None) -> int:
+    def _add(
+        self,
+        resource: str,
+        payload: object,
+        kind: str,
+        after: Sequence[int] | None,
+        references: Mapping[str, str] | None,
+        retry: Any = None,
+    ) -> int:
         number = len(self._steps) + 1
         if after is None:
             after = [number - 1] if self._steps else []
         data = encode(payload)
         values = {"resource": resource, "payload": data, "kind": _api.value("StepKind", kind), "after": after}
-        self._steps.append(_api.message("SagaStep")(number=number, retry=retry, **values))
+        step = _api.message("SagaStep")(number=number, retry=retry, **values)
+        if references is not None:
+            pairs = [{"to": to, "source": source} for to, source in sorted(references.items())]
+            self._references.append(_api.message("StepReferences")(step=number, values=pairs))
+        self._steps.append(step)
         return number
 
     def _send(self, reply_when: str, **options: Any) -> Steps[Status]:
@@ -75,10 +104,23 @@ class BaseSaga:
             reply_when=_api.value("ReplyWhen", reply_when),
         )
         resources = [step.resource for step in self._steps]
+        if self._references:
+            return self._submit_with_references(request, resources, **options)
         if not self._keep_aborted:
             return self._calls.start(self._work, resources, "RunSaga", request, **options)
         request = _api.message("SagaRequest")(saga=request, keep_aborted=True)
         return self._calls.start(self._work, resources, "Run", request, service="Sagas", **options)
+
+    def _submit_with_references(self, saga: Any, resources: list[str], **options: Any) -> Steps[Any]:
+        request = _api.message("WebSagaRequest")(
+            saga=saga, keep_aborted=self._keep_aborted, references=self._references
+        )
+        reply = yield from self._calls.start(
+            self._work, resources, "RunSaga", request, service="WebSteps", is_optional=True, **options
+        )
+        if reply is None:
+            raise Refused("INVALID", "references need cluster version 6: upgrade the nodes")
+        return reply
 
     def _start_steps(self) -> Steps[Status]:
         started = yield from self._send("SUBMITTED")

@@ -20,6 +20,10 @@ class Refusal(Exception):
         self.text, self.code, self.retryable = describe(text), describe(code), retryable
 
 
+class DoNotRetry(Exception):
+    """Raise it in `call` or `undo` of an `ExternalStep` if a repeat can't help. The step is parked, and may have taken effect."""
+
+
 @dataclass(frozen=True)
 class Done:
     """The answer of a saga's step that has taken effect, with its result for later steps and the client."""

@@ -84,6 +84,13 @@ for (const [kind, open] of Object.entries(DATABASES)) {
       await waitFor("the other receiver has it", async () => received.pop() === 2);
     });
 
+    await t.test("a connection in autocommit is refused, and records nothing", async () => {
+      const message = make("autocommit");
+      await message.prepare();
+      await assert.rejects(async () => message.record(db), /has no transaction/);
+      assert.equal(await message.send(), false);
+    });
+
     await t.test("wrong use is an error, and a record without await stays in its transaction", async () => {
       const message = make("wrong");
       assert.throws(() => message.record(db), /not prepared/);

@@ -2,7 +2,10 @@
 //! delegate answers.
 
 use super::{Coordinator, Effect, Pending};
-use crate::{BranchId, Conclusion, Ledger, LogTime, Phase, Xid, internal::Command};
+use crate::{
+    BranchId, Conclusion, Ledger, LogTime, Phase, Xid,
+    internal::{Command, Parking},
+};
 
 impl Coordinator {
     /// Asks the delegate, unless an attempt is under way, a retry is scheduled, or the answer is there.
@@ -23,7 +26,10 @@ impl Coordinator {
         }
         let call = progress.prepare_calls.get_or_default(delegate);
         let branch = BranchId { xid, number: delegate };
-        if call.due.is_none() && call.start(now, branch, &record.resource, &mut self.timers) {
+        if call.due.is_none()
+            && Parking::of(ledger, branch).is_none()
+            && call.start(now, branch, &record.resource, &mut self.timers)
+        {
             effects.push(Effect::RequestDecision {
                 branch,
                 resource: record.resource.clone(),

@@ -6,7 +6,7 @@ use crate::{
     BranchId, BranchNumber, Change, Conclusion, Instance, Instruction, Key, ListedBranch, NewBranch, OperatorNote,
     Outcome, Reason, Recorded, Resolution, ResourceName, SagaPlan, SessionName, SessionRef, Settings, SettledItem,
     Settlement, StepOutput, StepResult, TenantName, Vote, Xid,
-    internal::{Answer, Command, Refusal},
+    internal::{Answer, Command, Refusal, StepNote},
 };
 
 /// Identifies a waiting call. The server creates it, receives it back with the reply, and never uses it again.
@@ -49,6 +49,7 @@ pub enum Request {
         tenant: Option<TenantName>,
         /// The saga keeps its key after ABORTED too.
         keep_aborted: bool,
+        notes: Vec<(BranchNumber, StepNote)>,
         reply_when: ReplyWhen,
     },
     /// Waits for a saga that another call has submitted.
@@ -113,6 +114,11 @@ pub enum Request {
     Doubt {
         branch: BranchId,
         error: String,
+    },
+    /// Records notes on steps. Without any, the reply shows that this node still leads.
+    Note {
+        xid: Xid,
+        notes: Vec<(BranchNumber, StepNote)>,
     },
 }
 

@@ -60,6 +60,8 @@ pub struct Coordinator {
     last_proposal: u64,
     /// When each frozen branch inquired last.
     pub(crate) frozen_inquiries: BTreeMap<BranchId, LogTime>,
+    /// Includes all parked steps.
+    pub(crate) parked: BTreeSet<BranchId>,
 }
 
 impl Coordinator {
@@ -144,6 +146,9 @@ impl Coordinator {
             if ledger.is_held(xid) {
                 continue;
             }
+            for &number in transaction.saga.iter().flat_map(|_| transaction.branches.keys()) {
+                self.follow_parking(now, BranchId { xid, number }, ledger, effects);
+            }
             match &transaction.phase {
                 Phase::Active { expires_at } => self.set_timer(xid, *expires_at),
                 Phase::Voting { deadline, .. } => {
@@ -168,6 +173,7 @@ impl Coordinator {
         self.leads = false;
         self.timers.clear_all();
         self.disconnected.clear();
+        self.parked.clear();
         let for_outcomes = std::mem::take(&mut self.progress)
             .into_values()
             .flat_map(|progress| progress.callers.into_iter().chain(progress.end_callers));
@@ -215,8 +221,8 @@ impl Coordinator {
                 let command = Command::Prepare { xid, branches, vote_timeout_ms, delegate, session, tenant };
                 self.propose(Pending::Commit { token, xid }, vec![command], effects);
             }
-            Request::Submit { xid, plan, tenant, keep_aborted, reply_when } => {
-                self.submit(now, (token, reply_when), xid, (plan, tenant, keep_aborted), ledger, effects);
+            Request::Submit { xid, plan, tenant, keep_aborted, notes, reply_when } => {
+                self.submit(now, (token, reply_when), (xid, notes), (plan, tenant, keep_aborted), ledger, effects);
             }
             Request::Await { xid, reply_when } => self.await_saga(token, xid, reply_when, ledger, effects),
             Request::Rollback { xid, ref reason } if self.cancel_pivot(now, (token, reason), xid, ledger, effects) => {}
@@ -254,6 +260,10 @@ impl Coordinator {
             Request::Doubt { branch, error } => {
                 let command = Command::Remark { xid: branch.xid, remark: Remark::doubt(branch.number, error, now) };
                 self.propose(Pending::Record { token }, vec![command], effects);
+            }
+            Request::Note { xid, notes } => {
+                let commands = notes.into_iter().map(|(number, note)| note.command(BranchId { xid, number }));
+                self.propose(Pending::Record { token }, commands.collect(), effects);
             }
             Request::ReportSettled { xid, branches } => {
                 let reply = match ledger.status(xid).state {
@@ -295,6 +305,7 @@ impl Coordinator {
                 self.answer_session_requests(ledger, effects);
             }
             Change::ResendOutcome { branch } if ledger.is_saga(branch.xid) => {
+                self.follow_parking(now, *branch, ledger, effects);
                 self.settle_steps(now, branch.xid, ledger, effects);
             }
             Change::ResendOutcome { branch } => self.send_outcome(now, *branch, ledger, effects),
@@ -316,6 +327,7 @@ impl Coordinator {
     }
 
     fn forget_transaction(&mut self, xid: Xid) {
+        self.forget_parked(xid);
         if let Some(mut progress) = self.progress.remove(&xid) {
             progress.cancel_all(xid, &mut self.timers);
         }

@@ -177,7 +177,7 @@ impl TxnProgress {
     }
 
     /// The calls to this branch.
-    pub(super) fn calls_mut(&mut self, number: BranchNumber) -> impl Iterator<Item = &mut ParticipantCall> {
+    pub(crate) fn calls_mut(&mut self, number: BranchNumber) -> impl Iterator<Item = &mut ParticipantCall> {
         self.prepare_calls.get_mut(&number).into_iter().chain(self.outcome_calls.get_mut(&number))
     }
 

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use super::{CallToken, Coordinator, Effect, Pending, Reply, progress::TxnProgress, scheduler::Scheduler};
 use crate::{
     BranchId, BranchNumber, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode, ResourceName, Xid,
-    internal::Command, resource::ResourceKind,
+    internal::{Command, Parking},
+    resource::ResourceKind,
 };
 
 /// How long the coordinator waits for a proposed decision before it proposes again, in milliseconds.
@@ -77,7 +78,7 @@ impl Coordinator {
     }
 
     /// Nothing is repeated before the list is closed: `handle_list_closed` does that.
-    pub(super) fn retry_branch(&mut self, now: LogTime, branch: BranchId, ledger: &Ledger, effects: &mut Vec<Effect>) {
+    pub(crate) fn retry_branch(&mut self, now: LogTime, branch: BranchId, ledger: &Ledger, effects: &mut Vec<Effect>) {
         let Some(open) = ledger.transaction(branch.xid) else { return };
         let Some(record) = open.branches.get(&branch.number) else { return };
         let Some(progress) = self.progress.get_mut(&branch.xid) else { return };
@@ -90,7 +91,7 @@ impl Coordinator {
                 self.resume_built_ins(now, branch.xid, ledger, effects);
             }
             Phase::Voting { .. } => {
-                if record.vote.is_none() {
+                if record.vote.is_none() && Parking::of(ledger, branch).is_none() {
                     progress.resend_prepare(now, branch, &record.resource, &record.payload, &mut self.timers, effects);
                 }
             }

@@ -261,7 +261,10 @@ impl Ledger {
             // A repeat: the version of its entry is in force.
             Command::SetVersion { .. } => Ok(()),
             // Remarks and `keep_aborted` have taken effect before the first command.
-            Command::Remark { .. } => Ok(()),
+            Command::Remark { xid, remark } => {
+                self.report_remark(*xid, remark, changes);
+                Ok(())
+            }
         }
     }
 

@@ -258,7 +258,7 @@ impl Request {
                 LiveRequest::Commit { xid, branches, vote_timeout_ms, delegate, session, tenant }
             }
             Self::Submit { xid, plan, tenant, reply_when } => {
-                LiveRequest::Submit { xid, plan, tenant, keep_aborted: false, reply_when }
+                LiveRequest::Submit { xid, plan, tenant, keep_aborted: false, notes: Vec::new(), reply_when }
             }
             Self::Await { xid, reply_when } => LiveRequest::Await { xid, reply_when },
             Self::Rollback { xid, reason } => LiveRequest::Rollback { xid, reason },

@@ -46,6 +46,7 @@ impl Coordinator {
             | Request::ReportSettled { xid, .. }
             | Request::Resolve { xid, .. }
             | Request::Retry { xid }
+            | Request::Note { xid, .. }
             | Request::Forget { xid, .. } => *xid,
             Request::OpenSession { .. }
             | Request::ChangeSettings { .. }

@@ -12,7 +12,7 @@ use crate::{
     BranchId, BranchNumber, CallToken, Ledger, LogTime, OpenTransaction, Outcome, Phase, Reason, Recorded, ReplyWhen,
     RetryPolicy, SagaPlan, SettledItem, Settlement, StepKind, StepResult, TenantName, Vote, Xid,
     coordinator::{outcomes::RESEND_OUTCOME_MS, progress::ParticipantCall, proposals::Pending},
-    internal::{Command, Coordinator, Effect, Reply},
+    internal::{Command, Coordinator, Effect, Parking, Refusal, Reply, StepNote},
     resource::ResourceKind,
 };
 
@@ -21,7 +21,7 @@ impl Coordinator {
         &mut self,
         now: LogTime,
         (token, reply_when): (CallToken, ReplyWhen),
-        xid: Xid,
+        (xid, notes): (Xid, Vec<(BranchNumber, StepNote)>),
         (plan, tenant, keep_aborted): (SagaPlan, Option<TenantName>, bool),
         ledger: &Ledger,
         effects: &mut Vec<Effect>,
@@ -45,8 +45,9 @@ impl Coordinator {
             effects.push(Effect::Reply { token, reply: Reply::Refused(refusal) });
             return;
         }
-        let command = Command::Submit { xid, plan, tenant, keep_aborted };
-        self.propose(Pending::Saga { token, xid, reply_when }, vec![command], effects);
+        let mut commands = vec![Command::Submit { xid, plan, tenant, keep_aborted }];
+        commands.extend(notes.into_iter().map(|(number, note)| note.command(BranchId { xid, number })));
+        self.propose(Pending::Saga { token, xid, reply_when }, commands, effects);
     }
 
     /// Calls the steps that can run now. The steps before them are done, but that need not be in the log yet: a new
@@ -102,7 +103,9 @@ impl Coordinator {
                 let retry = saga.order(number).retry;
                 ParticipantCall { results: Some(results.collect()), retry, ..ParticipantCall::default() }
             });
-            progress.prepare(now, id, &branch.resource, &branch.payload, &mut self.timers, effects);
+            if Parking::of(ledger, id).is_none() {
+                progress.prepare(now, id, &branch.resource, &branch.payload, &mut self.timers, effects);
+            }
         }
         if has_timer_voted {
             return self.run_steps(now, xid, ledger, effects);
@@ -146,6 +149,13 @@ impl Coordinator {
     ) -> bool {
         let Some(open) = ledger.transaction(xid).filter(|open| open.saga.is_some()) else { return false };
         let Phase::Delegated { delegate, .. } = open.phase else { return false };
+        if let Some(pivot) = Parking::of(ledger, BranchId { xid, number: delegate }).and(open.branches.get(&delegate)) {
+            let problem =
+                "is the pivot, and parked: retry it, or decide with `verdict tx resolve --outcome`".to_owned();
+            let refusal = Refusal::InvalidStep { number: delegate, resource: pivot.resource.clone(), problem };
+            effects.push(Effect::Reply { token, reply: Reply::Refused(refusal) });
+            return true;
+        }
         let progress = self.progress.entry(xid).or_default();
         progress.saga.cancelled = Some(reason.clone());
         progress.callers.push(token);
@@ -186,9 +196,11 @@ impl Coordinator {
 
     /// Sends the outcome to the steps whose turn has come, unless that is under way.
     pub(crate) fn settle_steps(&mut self, now: LogTime, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
-        let Some(open) = ledger.transaction(xid) else { return };
+        if ledger.transaction(xid).is_none() {
+            return;
+        }
         let progress = self.progress.entry(xid).or_default();
-        let mut due = open.due_branches(&progress.saga.acknowledged);
+        let mut due = ledger.due_steps(xid, &progress.saga.acknowledged);
         due.retain(|number| !progress.outcome_calls.contains_key(number));
         for number in due {
             self.send_outcome(now, BranchId { xid, number }, ledger, effects);
@@ -210,7 +222,7 @@ impl Coordinator {
         // An acknowledged step gets the outcome again if the acknowledgement was lost on its way to the log.
         let mut acknowledged = progress.saga.acknowledged.clone();
         acknowledged.remove(&branch.number);
-        if !open.due_branches(&acknowledged).contains(&branch.number) {
+        if !ledger.due_steps(branch.xid, &acknowledged).contains(&branch.number) {
             return;
         }
         // The pauses that the client has chosen are those between attempts to do the step, not to undo it.
@@ -222,6 +234,11 @@ impl Coordinator {
         if let Some(settlement) = settlement.filter(|_| !call.in_flight) {
             call.by_hand = saga.is_by_hand(branch.number);
             return self.handle_acknowledgement(now, branch, settlement, ledger, effects);
+        }
+        if Parking::of(ledger, branch).is_some() {
+            // A thawed saga's steps are not listed yet.
+            self.parked.insert(branch);
+            return;
         }
         if !call.start(now, branch, &record.resource, &mut self.timers) {
             return;

@@ -5,5 +5,7 @@
 pub(crate) mod built_in;
 mod coordinator;
 pub(crate) mod ledger;
+pub(crate) mod notes;
+mod parking;
 pub(crate) mod plan;
 pub(crate) mod remarks;

@@ -1,13 +1,14 @@
-//! Remarks: what an entry says about open transactions without deciding anything. They need cluster version 5. Only a doubt
-//! causes an append of its own.
+//! Remarks: what an entry says about open transactions without deciding anything. They need cluster version 5. Only doubts
+//! and [notes](super::notes) cause appends of their own.
 
-use std::sync::Arc;
+use std::{mem::discriminant, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
+use super::notes::{Skip, StepNote};
 use crate::{
-    BranchId, BranchNumber, EndedTransaction, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode, Settings,
-    StepKind, Xid, internal::Entry, ledger::xid_map::XidMap, resource::ResourceKind, shorten,
+    BranchId, BranchNumber, Change, EndedTransaction, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode,
+    Settings, StepKind, Xid, internal::Entry, ledger::xid_map::XidMap, resource::ResourceKind, shorten,
 };
 
 /// The log stores variants by position: add new ones at the end.
@@ -23,6 +24,8 @@ pub enum Remark {
     Call { number: BranchNumber, settles: bool, call: StepCall },
     /// The beginning of a result, which has `bytes` in all. Its vote missed the log, because the saga was aborted.
     Result { number: BranchNumber, start: Box<[u8]>, bytes: usize },
+    #[doc(hidden)]
+    Note { number: BranchNumber, note: Arc<StepNote> },
 }
 
 /// A call of a step with all its attempts, or the wait for a signal or timer.
@@ -41,7 +44,7 @@ pub(crate) type Remarks = XidMap<[Remark]>;
 #[derive(Clone, Debug)]
 pub struct SagaRecord {
     pub transaction: Arc<OpenTransaction>,
-    remarks: Arc<[Remark]>,
+    pub(super) remarks: Arc<[Remark]>,
     settings: Arc<Settings>,
 }
 
@@ -58,6 +61,7 @@ impl Remark {
             Self::KeepAborted | Self::PresumedDone { .. } => 0,
             Self::Call { call, .. } => call.last_error.len(),
             Self::Result { start, .. } => start.len(),
+            Self::Note { note, .. } => note.size(),
         }
     }
 
@@ -67,15 +71,22 @@ impl Remark {
                 (number, settles) == (its, does)
             }
             (Self::Result { number, .. }, Self::Result { number: its, .. }) => number == its,
+            (Self::Note { number, note }, Self::Note { number: its, note: kind }) => {
+                (number, discriminant(&**note)) == (its, discriminant(&**kind))
+            }
             _ => self == other,
         }
     }
 }
 
-/// A later remark replaces an earlier one on the same subject, but the first end of a call stands.
+/// A later remark replaces an earlier one on the same subject, but the first end of a call stands, and so do most notes.
 fn with_remark(known: &[Remark], new: &Remark) -> Arc<[Remark]> {
-    let has_ended = |old: &Remark| matches!(old, Remark::Call { call, .. } if call.ended_at.is_some());
-    if known.iter().any(|old| old.has_subject_of(new) && has_ended(old)) {
+    let stands = |old: &Remark| match (old, new) {
+        (Remark::Call { call, .. }, _) => call.ended_at.is_some(),
+        (Remark::Note { note: old, .. }, Remark::Note { note, .. }) => !note.replaces(old),
+        _ => false,
+    };
+    if known.iter().any(|old| old.has_subject_of(new) && stands(old)) {
         return known.into();
     }
     known.iter().filter(|old| !old.has_subject_of(new)).chain([new]).cloned().collect()
@@ -130,8 +141,23 @@ impl Ledger {
     /// They are applied before the commands of their entry, which may begin or end their transactions.
     pub(crate) fn add_remarks(&mut self, entry: &Entry) {
         for (xid, remark) in entry.remarks() {
+            if let Remark::Note { note, .. } = remark
+                && matches!(**note, StepNote::Submitted { .. }) == self.open.contains_key(&xid)
+            {
+                continue;
+            }
             let all = with_remark(self.remarks_on(xid), remark);
             self.remarks.insert(xid, all);
+        }
+    }
+
+    /// Lets the coordinator look at a step that was parked or retried.
+    pub(crate) fn report_remark(&self, xid: Xid, remark: &Remark, changes: &mut Vec<Change>) {
+        if let Remark::Note { number, note } = remark
+            && matches!(**note, StepNote::Parking(_))
+            && self.is_saga(xid)
+        {
+            changes.push(Change::ResendOutcome { branch: BranchId { xid, number: *number } });
         }
     }
 
@@ -175,11 +201,16 @@ impl Ledger {
         std::mem::take(&mut self.ended_sagas)
     }
 
-    /// The reason for the history, marked if branches are only presumed done. For a commit, the source code lists their
-    /// resources. An abort keeps its codes.
+    /// The reason for the history, marked if branches are only presumed done, or steps may have happened. For a commit, the
+    /// source code lists their resources. An abort keeps its codes.
     pub(crate) fn marked_reason(&self, xid: Xid, open: &OpenTransaction, reason: Option<&Reason>) -> Option<Reason> {
+        let mut start = PRESUMED_DONE;
         let presumed = self.remarks_on(xid).iter().filter_map(|remark| match remark {
             Remark::PresumedDone { number } => Some((number, open.branches.get(number)?.resource.as_str())),
+            Remark::Note { number, note } if **note == StepNote::Skipped(Skip::MayHaveHappened) => {
+                start = "may have happened: step ";
+                Some((number, open.branches.get(number)?.resource.as_str()))
+            }
             _ => None,
         });
         let (names, resources): (Vec<_>, Vec<_>) =
@@ -187,7 +218,7 @@ impl Ledger {
         if names.is_empty() {
             return reason.cloned();
         }
-        let mark = format!("{PRESUMED_DONE}{}", names.join(", "));
+        let mark = format!("{start}{}", names.join(", "));
         Some(match reason {
             Some(reason) => {
                 let text = shorten(&format!("{mark}; {}", reason.text), Reason::MAX_TEXT).to_string();

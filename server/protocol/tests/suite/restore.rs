@@ -64,7 +64,14 @@ pub(crate) fn assert_frozen(log: &Log, xid: Xid) {
     assert_eq!(leader.commit(2, xid, listed(&[1, 2])), refused);
     for request in [
         Request::Rollback { xid, reason: Reason::new(ReasonCode::Rollback, "") },
-        Request::Submit { xid, plan: saga(), tenant: None, keep_aborted: false, reply_when: ReplyWhen::Ended },
+        Request::Submit {
+            xid,
+            plan: saga(),
+            tenant: None,
+            keep_aborted: false,
+            notes: Vec::new(),
+            reply_when: ReplyWhen::Ended,
+        },
         Request::Retry { xid },
     ] {
         assert_eq!(leader.request(2, request), refused);

@@ -70,6 +70,9 @@ enum Command {
     /// Commit, list, follow and resolve transactions.
     #[command(subcommand)]
     Tx(cli::tx::Tx),
+    /// List, retry and resolve steps of sagas that are not called any more.
+    #[command(subcommand)]
+    Parked(cli::parked::Parked),
     /// Describe the metrics of a node, with alerts and a dashboard for them.
     #[command(subcommand)]
     Metrics(cli::metrics::MetricsCommand),
@@ -180,6 +183,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             Command::Serve(serve) => runtime::on_worker(serve.run()).await.map_err(Failure::from),
             Command::Console(console) => console.run().await.map_err(Failure::from),
             Command::Tx(tx) => tx.run().await.map_err(Failure::from),
+            Command::Parked(parked) => parked.run().await.map_err(Failure::from),
             Command::Metrics(metrics) => metrics.run().map_err(Failure::from),
             Command::Context(context) => context.run().map_err(Failure::from),
             Command::Node(node) => node.run().await.map_err(Failure::from),

@@ -58,6 +58,7 @@ impl LocalNode {
         let router = Server::builder()
             .add_service(TransactionsServer::new(services.transactions()))
             .add_service(verdict_proto::v1::sagas_server::SagasServer::new(services.sagas()))
+            .add_service(verdict_proto::v1::web_steps_server::WebStepsServer::new(services.web_steps()))
             .add_service(BranchesServer::new(services.branches()))
             .add_service(OperatorServer::new(services.operator()))
             .add_service(verdict_proto::v1::cluster_server::ClusterServer::new(services.cluster()))

@@ -30,6 +30,7 @@ impl Seen {
 pub(crate) enum Answer {
     With(u16, &'static str),
     RetryAfter(u16, &'static str),
+    Header(u16, &'static str, &'static str),
     Gzip(Vec<u8>),
     /// Only when the test gives another answer.
     Later,
@@ -45,7 +46,11 @@ pub(crate) struct WebService {
 
 impl WebService {
     pub(crate) async fn start() -> Self {
-        let (address, seen) = (free_addresses(1).remove(0), Arc::<Mutex<Vec<Seen>>>::default());
+        Self::start_at(free_addresses(1).remove(0)).await
+    }
+
+    pub(crate) async fn start_at(address: String) -> Self {
+        let seen = Arc::<Mutex<Vec<Seen>>>::default();
         let (answers, mut told) = watch::channel(BTreeMap::new());
         let record = Arc::clone(&seen);
         let handle = move |method: Method, uri: Uri, headers, body| async move {
@@ -55,6 +60,7 @@ impl WebService {
             let (status, header, body) = match answers.ok().and_then(|answers| answers.get(segment).cloned()) {
                 Some(Answer::With(status, body)) => (status, None, body.into()),
                 Some(Answer::RetryAfter(status, pause)) => (status, Some([("retry-after", pause)]), Vec::new()),
+                Some(Answer::Header(status, name, value)) => (status, Some([(name, value)]), Vec::new()),
                 Some(Answer::Gzip(body)) => (200, Some([("content-encoding", "gzip")]), body),
                 _ => (200, None, "{}".into()),
             };
@@ -76,6 +82,10 @@ impl WebService {
 
     pub(crate) fn seen(&self) -> Vec<Seen> {
         self.seen.lock().clone()
+    }
+
+    pub(crate) fn count(&self, line: &str) -> usize {
+        self.seen.lock().iter().filter(|request| request.line == line).count()
     }
 
     /// The requests, without those that repeat the one before.

@@ -69,7 +69,7 @@ use mysql_async::{Error, IsolationLevel, Pool, Result as MysqlResult, Transactio
 use verdict_types::{BranchId, ClusterId};
 
 use self::store::MysqlStore;
-use crate::table::{CallRunner, committed_row, define_handlers};
+use crate::table::{CallRunner, committed_row, define_handlers, may_be_purged};
 
 pub use self::hold::HoldableTable;
 pub use crate::table::OpenError;
@@ -138,6 +138,13 @@ impl BranchTable {
     pub async fn record_message(database: &mut Transaction<'_>, branch: BranchId) -> MysqlResult<()> {
         let record = "INSERT INTO verdict_branch (xid, number, state, payload, keep_until_ms) VALUES (?, ?, ?, '', ?)";
         let (state, keep_until) = committed_row(branch);
-        database.exec_drop(record, (&branch.xid.as_bytes()[..], branch.number, state, keep_until)).await
+        let row = (&branch.xid.as_bytes()[..], branch.number, state, keep_until);
+        database.exec_drop(record, row).await?;
+        // The row that bars a late record is purged behind the horizon. A second insert fails in the same way.
+        let horizon = "SELECT horizon_ms FROM verdict_horizon WHERE id = 1 LOCK IN SHARE MODE";
+        if may_be_purged(branch) && database.query_first::<i64, _>(horizon).await? > Some(keep_until) {
+            database.exec_drop(record, row).await?;
+        }
+        Ok(())
     }
 }

@@ -66,7 +66,7 @@ use tokio_postgres::{Error, IsolationLevel};
 use verdict_types::{BranchId, ClusterId};
 
 use self::store::PostgresStore;
-use crate::table::{CallRunner, committed_row, define_handlers};
+use crate::table::{CallRunner, committed_row, define_handlers, may_be_purged};
 
 pub use self::hold::HoldableTable;
 pub use crate::table::OpenError;
@@ -118,12 +118,18 @@ impl BranchTable {
     ///
     /// # Errors
     /// PostgreSQL errors. A unique violation (23505) tells that the message was given up, because its time limit has passed:
-    /// roll back.
+    /// roll back. For a message that is over a minute old it locks `verdict_horizon`, which can cause a serialization failure.
     pub async fn record_message(database: &Transaction<'_>, branch: BranchId) -> Result<(), Error> {
         let record =
             "INSERT INTO verdict_branch (xid, number, state, payload, keep_until_ms) VALUES ($1, $2, $3, '', $4)";
         let (xid, number) = (&branch.xid.as_bytes()[..], i64::from(branch.number));
         let (state, keep_until) = committed_row(branch);
-        database.execute(record, &[&xid, &number, &state, &keep_until]).await.map(drop)
+        database.execute(record, &[&xid, &number, &state, &keep_until]).await?;
+        // The row that bars a late record is purged behind the horizon. A second insert fails in the same way.
+        let is_behind = "SELECT horizon_ms > $1 FROM verdict_horizon WHERE id = 1 FOR SHARE";
+        if may_be_purged(branch) && database.query_one(is_behind, &[&keep_until]).await?.try_get(0)? {
+            database.execute(record, &[&xid, &number, &state, &keep_until]).await?;
+        }
+        Ok(())
     }
 }

@@ -197,6 +197,7 @@ impl World {
             Action::Submit(node) => {
                 self.budget.submits -= 1;
                 let request = Request::Submit {
+                    notes: Vec::new(),
                     xid: x,
                     plan: self.plan(),
                     reply_when: ReplyWhen::Decided,

@@ -9,6 +9,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync;
 use verdict_client::{Caller, Clock as _, Role, SystemClock, Verdict};
+use verdict_proto::v1::{ListParkedRequest, ResourceProblems};
 use verdict_server::internal::is_recent_late_doubt;
 
 use super::{
@@ -44,6 +45,7 @@ pub(crate) struct Summary {
     restore: Option<RestoreView>,
     /// Branches that were presumed done before an XA error arrived, among the latest audit records.
     late_hazards: Vec<String>,
+    step_problems: Vec<ResourceProblems>,
 }
 
 /// Something that needs a person.
@@ -62,7 +64,14 @@ impl Summary {
         let status = cluster::status(target).await?;
         // Nodes of version 1 know only the call for the status.
         if !status.serving || status.cluster_version == Some(1) {
-            return Ok(Self { status, resources: Vec::new(), limits: None, restore: None, late_hazards: Vec::new() });
+            return Ok(Self {
+                status,
+                resources: Vec::new(),
+                limits: None,
+                restore: None,
+                late_hazards: Vec::new(),
+                step_problems: Vec::new(),
+            });
         }
         let (resources, limits, audit) =
             tokio::join!(cluster.list_resources(), cluster.limits(), cluster.audit(AUDIT_RECORDS, None));
@@ -70,7 +79,11 @@ impl Summary {
         let late_hazards = late.map(|record| record.action).collect();
         let resources = resources?.into_iter().map(resource_view).collect();
         let restore = if status.incarnation > 1 { Some(cluster.restore_status().await?.into()) } else { None };
-        Ok(Self { status, resources, limits: Some(limits::view(limits?)), restore, late_hazards })
+        let step_problems = match status.cluster_version {
+            Some(6..) => cluster.list_parked(ListParkedRequest::default()).await?.resources,
+            _ => Vec::new(),
+        };
+        Ok(Self { status, resources, limits: Some(limits::view(limits?)), restore, late_hazards, step_problems })
     }
 
     /// Resources that transactions have waited for, longer than a commit takes.
@@ -118,7 +131,28 @@ impl Summary {
             let advice = "look for the branch's work in its resource, and repair the data; this shows for 24 hours";
             add(true, "/audit", hazard.clone(), advice);
         }
-        for resource in self.blocked() {
+        for ResourceProblems { resource, parked, reason, searches_payloads, undo_problem } in &self.step_problems {
+            let page = format!("/sagas?resource={resource}");
+            if *parked > 0 {
+                let what =
+                    format!("{resource}: {}: {reason}", format_count(*parked, "step is parked", "steps are parked"));
+                add(true, &page, what, "see `verdict parked list`, look at the service, then retry or resolve them");
+            }
+            if !undo_problem.is_empty() {
+                let advice = format!("correct the undo in [web.{resource}]; this shows for an hour");
+                add(false, &page, format!("{resource}: {undo_problem}"), &advice);
+            }
+            if *searches_payloads {
+                let what = format!("{resource}: `$result` in a payload lets users' data read earlier results");
+                let advice =
+                    format!("let callers declare references, and set references = \"declared\" in [web.{resource}]");
+                add(false, &page, what, &advice);
+            }
+        }
+        let only_parks = |it: &ResourceView| {
+            it.oldest_ms == 0 && self.step_problems.iter().any(|its| its.resource == it.resource && its.parked > 0)
+        };
+        for resource in self.blocked().filter(|it| !only_parks(it)) {
             let what = format!(
                 "{}: {}, the oldest for {}: {}",
                 resource.resource,

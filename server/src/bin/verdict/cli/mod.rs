@@ -13,6 +13,7 @@ pub(crate) mod context;
 pub(crate) mod doctor;
 pub(crate) mod metrics;
 pub(crate) mod outbox;
+pub(crate) mod parked;
 pub(crate) mod participant_check;
 pub(crate) mod resource;
 pub(crate) mod restore;

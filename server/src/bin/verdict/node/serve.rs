@@ -20,7 +20,8 @@ use verdict_proto::{
         backups_server::BackupsServer, branches_server::BranchesServer, cluster_server::ClusterServer,
         databases_server::DatabasesServer, holds_server::HoldsServer, multiplexer_server::MultiplexerServer,
         operator_server::OperatorServer, saga_lists_server::SagaListsServer, sagas_server::SagasServer,
-        sessions_server::SessionsServer, transactions_server::TransactionsServer, xa_branches_server::XaBranchesServer,
+        sessions_server::SessionsServer, transactions_server::TransactionsServer, web_steps_server::WebStepsServer,
+        xa_branches_server::XaBranchesServer,
     },
 };
 use verdict_server::{
@@ -209,6 +210,7 @@ impl Serve {
             .add_service(MultiplexerServer::new(multiplexer(services.clone(), Arc::new(calls.clone()))))
             .add_service(calls.count(SagasServer::new(services.sagas())))
             .add_service(calls.count(SagaListsServer::new(services.saga_lists())))
+            .add_service(calls.count(WebStepsServer::new(services.web_steps())))
             .add_service(calls.count(DatabasesServer::new(services.databases())))
             .add_service(calls.count(HoldsServer::new(services.holds())))
             .add_service(calls.count(XaBranchesServer::new(services.xa_branches())))

@@ -118,7 +118,8 @@ pub(crate) fn describe<'a>(view: &'a TransitionView, outcome: Option<&str>) -> (
         ("SETTLED", is_saga) => match (outcome, is_saga) {
             (Some("COMMITTED"), true) => ("done", branch),
             (Some("COMMITTED"), false) => ("committed", branch),
-            (Some(_), true) => ("undone", branch),
+            // It may never have run, or have no undo.
+            (Some(_), true) => ("settled", branch),
             (Some(_), false) => ("rolled back", branch),
             // The last resource or the pivot.
             (None, _) => ("replied", branch),

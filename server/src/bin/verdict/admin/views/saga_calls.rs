@@ -3,6 +3,8 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 use verdict_client::{Outcome, Reason, SagaStatus, StepAttempts, StepDetails};
+use verdict_protocol::internal::Skip;
+use verdict_server::internal::PARKED;
 
 /// The call that does a step, undoes it or confirms it. For a signal or timer: the wait.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
@@ -12,7 +14,8 @@ pub(crate) struct CallView {
     pub(crate) resource: String,
     /// `run`, `undo`, `confirm`, or `prevent`: the undo of a step without a recorded call, which an earlier leader may have sent.
     pub(crate) action: &'static str,
-    /// `not started`, `running`, `waiting`, `failing`, `done`, `refused`, `given up` or `by hand`.
+    /// `not started`, `running`, `waiting`, `failing`, `parked`, `done`, `refused`, `given up`, `never sent`,
+    /// `may have happened`, `has no undo` or `by hand`.
     pub(crate) state: &'static str,
     pub(crate) started_ms: Option<u64>,
     pub(crate) ended_ms: Option<u64>,
@@ -31,7 +34,7 @@ pub(crate) fn calls(saga: &SagaStatus) -> Vec<CallView> {
     let settling = if outcome == Some(Outcome::Aborted) { "undo" } else { "confirm" };
     let runs = saga.steps.iter().map(|step| run(step, outcome, rejection(saga, step)));
     // Undos within one millisecond began with the last step.
-    let settled = saga.steps.iter().rev().filter_map(|step| {
+    let settled = saga.steps.iter().rev().filter(|step| skip(step).is_none()).filter_map(|step| {
         let action = if settling == "undo" && step.run.is_none() && !step.done { "prevent" } else { settling };
         let view = call(step, action, Some(step.settle.as_ref()?));
         Some(CallView { state: if step.by_hand { "by hand" } else { view.state }, ..view })
@@ -39,6 +42,15 @@ pub(crate) fn calls(saga: &SagaStatus) -> Vec<CallView> {
     let mut calls: Vec<CallView> = runs.chain(settled).collect();
     calls.sort_by_key(|call| call.started_ms.unwrap_or(u64::MAX));
     calls
+}
+
+/// Why a web step of an aborted saga got no undo.
+fn skip(step: &StepDetails) -> Option<&'static str> {
+    named_skip(step.settle.as_ref().filter(|undo| undo.attempts == 0)?.last_error.as_ref()?)
+}
+
+pub(super) fn named_skip(text: &str) -> Option<&'static str> {
+    [Skip::NeverSent, Skip::MayHaveHappened, Skip::NoUndo].map(Skip::name).into_iter().find(|name| *name == text)
 }
 
 /// A signal that is rejected has no vote: only the reason of the abort names it.
@@ -53,8 +65,9 @@ fn run(step: &StepDetails, outcome: Option<Outcome>, rejection: Option<&Reason>)
     let state = match (refusal, &step.run) {
         (Some(_), _) => "refused",
         _ if step.done => "done",
-        (None, Some(_)) if outcome == Some(Outcome::Aborted) || step.by_hand => "given up",
-        (None, _) => view.state,
+        _ if step.by_hand && outcome == Some(Outcome::Committed) && step.settle.is_none() => "by hand",
+        (None, Some(_)) if outcome == Some(Outcome::Aborted) || step.by_hand => skip(step).unwrap_or("given up"),
+        (None, _) => skip(step).unwrap_or(view.state),
     };
     CallView {
         state,
@@ -70,6 +83,7 @@ fn call(step: &StepDetails, action: &'static str, attempts: Option<&StepAttempts
         None => "not started",
         Some(StepAttempts { ended_at: Some(_), .. }) => "done",
         Some(StepAttempts { attempts: 0, .. }) => "waiting",
+        Some(StepAttempts { last_error: Some(error), .. }) if error.starts_with(PARKED) => "parked",
         Some(StepAttempts { last_error: Some(_), .. }) => "failing",
         Some(_) => "running",
     };

@@ -8,6 +8,7 @@ use verdict_client::{
     BranchStatus, CallError, Decision, Reason, Settlement, State, StepKind, TransactionPage, TransactionStatus,
     Verdict, Vote, wire::millis,
 };
+use verdict_protocol::internal::Skip;
 
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "TransactionList")]
@@ -88,7 +89,17 @@ pub(crate) struct ReasonView {
 pub(crate) async fn complete_view(cluster: &Verdict, status: TransactionStatus) -> Result<TransactionView, CallError> {
     let lacks_results = status.state == State::Ended && status.results.is_empty();
     let results_dropped = lacks_results && cluster.results(status.xid).await?.are_dropped();
-    Ok(TransactionView { results_dropped, ..view(status) })
+    let (xid, has_ended) = (status.xid, status.state == State::Ended);
+    let mut view = TransactionView { results_dropped, ..view(status) };
+    // It fails for other transactions, and once the history has dropped the saga.
+    if let Some(reason) = view.reason.as_mut().filter(|_| has_ended)
+        && let Ok(saga) = cluster.saga_details(xid).await
+    {
+        for call in super::saga_calls::calls(&saga).iter().filter(|call| call.state == Skip::MayHaveHappened.name()) {
+            reason.text = format!("{}: step {} ({}); {}", call.state, call.step, call.resource, reason.text);
+        }
+    }
+    Ok(view)
 }
 
 pub(crate) fn view(status: TransactionStatus) -> TransactionView {
@@ -150,8 +161,12 @@ pub(crate) fn reason_view(reason: Reason) -> ReasonView {
 /// The state of a saga's step.
 fn step_state(branch: &BranchStatus, outcome: Option<&str>) -> &'static str {
     let is_aborted = outcome == Some("ABORTED");
+    if let Some(skip) = super::saga_calls::named_skip(&branch.last_error) {
+        return skip;
+    }
     match (branch.settlement, branch.vote) {
         (_, Some(Vote::Refused)) => "refused",
+        (None, _) if branch.last_error.starts_with(verdict_server::internal::PARKED) => "parked",
         (Some(Settlement::Done), Some(_)) if is_aborted => "undone",
         // Undone, or it never ran: the votes of the last moments before an abort are not recorded.
         (Some(Settlement::Done), None) if is_aborted => "no effect",

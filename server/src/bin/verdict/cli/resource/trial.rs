@@ -8,11 +8,10 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use verdict_client::{BranchId, Clock as _, SystemClock, Xid, with_causes};
-use verdict_participant::NotAnswered;
 use verdict_protocol::{StepOutput, StepResult, parse_duration, shorten};
 use verdict_server::{
-    WebReply, WebStep,
-    internal::{WebRules, check_references},
+    WebStep,
+    internal::{Answer, Attempt, Done, Heard, idempotency_key, web_step},
 };
 
 use super::ResourceError;
@@ -51,8 +50,8 @@ pub(crate) struct Try {
 
 #[derive(Serialize)]
 struct Report {
-    /// The idempotency keys are made of it.
-    xid: String,
+    /// The idempotency key of the action.
+    key: String,
     checks: Vec<Check>,
 }
 
@@ -62,7 +61,7 @@ struct Check {
     problem: Option<String>,
 }
 
-type Reply = Result<WebReply, String>;
+type Reply = Result<Answer, String>;
 
 struct Trial<'a> {
     endpoint: &'a Endpoint,
@@ -78,14 +77,15 @@ impl Try {
         let result = |(number, value): (_, String)| StepResult { number, resource: name.clone(), value: value.into() };
         let results: Vec<_> = (1..).zip(self.result).map(result).collect();
         let (payload, earlier) = (self.payload.into(), results.iter().map(|result| result.number).collect());
-        let checked = check_references(&payload, &earlier).and_then(|()| endpoint.rules().check(&payload, &earlier));
+        let checked = endpoint.rules().check(&payload, None, &earlier);
         checked.map_err(|problem| ResourceError::Invalid(format!("{name}: {problem}")))?;
 
         let random = SysRng.try_next_u64().map_err(|error| ClientError::from(io::Error::other(error)))?;
         let xid = Xid::new(SystemClock.now(), 0, random);
         let number = results.last().map_or(1, |last| last.number + 1);
-        let step = WebRules::trial_step(BranchId { xid, number }, payload, results);
-        let report = Report { xid: xid.to_string(), checks: Trial { endpoint, step, wait: self.wait }.run().await };
+        let step = web_step(BranchId { xid, number }, payload, results);
+        let key = idempotency_key(endpoint.rules().form.key, step.branch, false);
+        let report = Report { key, checks: Trial { endpoint, step, wait: self.wait }.run().await };
         print(self.output, &report, Report::text).map_err(ClientError::from)?;
         Ok(ExitCode::from(u8::from(report.has_failed())))
     }
@@ -95,15 +95,20 @@ impl Trial<'_> {
     async fn run(&self) -> Vec<Check> {
         let mut checks = Vec::new();
         let mut add = |promise, problem| checks.push(Check { promise, problem });
+        if self.endpoint.rules().action.is_none() {
+            add("the undo succeeds", self.undo(&Done::default()).await);
+            add("a repeat of the undo succeeds", self.undo(&Done::default()).await);
+            return checks;
+        }
         let (mut first, mut copy) = tokio::join!(self.act(), self.act());
         if result_of(&first).is_none() {
             std::mem::swap(&mut first, &mut copy);
         }
-        let Some(result) = result_of(&first).map(<[u8]>::to_vec) else {
+        let Ok(Answer::Done(done)) = &first else {
             add("the action is done", Some(describe(&first)));
             return checks;
         };
-        let is_too_long = first == Ok(WebReply::Done(None)) || result.len() > StepOutput::MAX_RESULT;
+        let is_too_long = done.body.as_ref().is_none_or(|body| body.len() > StepOutput::MAX_RESULT);
         add("the action is done", is_too_long.then(|| "but its reply is too long for a result".to_owned()));
         add("a copy at the same time gets the same answer", difference(&first, &copy));
         let repeat = self.act().await;
@@ -111,56 +116,64 @@ impl Trial<'_> {
         if self.endpoint.rules().undo.is_none() {
             return checks;
         }
-        add("the undo succeeds", self.undo(&result).await);
-        add("a repeat of the undo succeeds", self.undo(&result).await);
+        add("the undo succeeds", self.undo(done).await);
+        add("a repeat of the undo succeeds", self.undo(done).await);
         let late = self.act().await;
         add("a repeat of the action after the undo gets the same answer", difference(&first, &late));
         for other in [&copy, &repeat, &late].into_iter().filter(|it| difference(&first, it).is_some()) {
-            if let Some(result) = result_of(other) {
-                add("the undo of a different answer succeeds", self.undo(result).await);
+            if let Ok(Answer::Done(done)) = other {
+                add("the undo of a different answer succeeds", self.undo(done).await);
             }
+        }
+        if self.endpoint.rules().is_undo_safe {
+            let mut other = Trial { step: self.step.clone(), ..*self };
+            other.step.branch.number += 1;
+            add("the undo of a step that never ran succeeds", other.undo(&Done::default()).await);
         }
         checks
     }
 
     async fn act(&self) -> Reply {
-        self.until_final(|| self.endpoint.rules().act(self.endpoint, &self.step)).await
+        self.until_final(None).await
     }
 
-    async fn undo(&self, result: &[u8]) -> Option<String> {
-        self.until_final(|| self.endpoint.rules().undo(self.endpoint, &self.step, result)).await.err()
+    async fn undo(&self, done: &Done) -> Option<String> {
+        self.until_final(Some(done)).await.err()
     }
 
-    async fn until_final<T, F: Future<Output = Result<T, NotAnswered>>>(
-        &self,
-        send: impl Fn() -> F,
-    ) -> Result<T, String> {
-        let start = Instant::now();
+    async fn until_final(&self, undoes: Option<&Done>) -> Reply {
+        let (start, rules) = (Instant::now(), self.endpoint.rules());
         loop {
-            match send().await {
-                Err(_) if start.elapsed() < self.wait => sleep(PAUSE).await,
-                reply => return reply.map_err(|error| with_causes(&error)),
+            let attempt = Attempt { form: Some(&rules.form), ..Attempt::alone(self.step.clone(), undoes.cloned()) };
+            match rules.attempt(self.endpoint, attempt).await {
+                Ok(Heard::Rejected(_)) | Err(_) if start.elapsed() < self.wait => sleep(PAUSE).await,
+                heard => return heard.and_then(Heard::into_answer).map_err(|error| with_causes(&error)),
             }
         }
     }
 }
 
 fn result_of(reply: &Reply) -> Option<&[u8]> {
-    if let Ok(WebReply::Done(result)) = reply { Some(result.as_deref().unwrap_or_default()) } else { None }
+    if let Ok(Answer::Done(done)) = reply { Some(done.body.as_deref().unwrap_or_default()) } else { None }
 }
 
 fn describe(reply: &Reply) -> String {
     match reply {
-        Ok(WebReply::Done(result)) => {
+        Ok(Answer::Done(Done { body: result, .. })) => {
             shorten(&String::from_utf8_lossy(result.as_deref().unwrap_or_default()), SHOWN_BYTES).to_string()
         }
-        Ok(WebReply::Refused(reason)) => format!("a refusal ({}): {}", reason.source_code, reason.text),
+        Ok(Answer::Refused(reason)) => format!("a refusal ({}): {}", reason.source_code, reason.text),
         Err(error) => error.clone(),
     }
 }
 
 /// JSON is compared by its values.
 fn difference(first: &Reply, other: &Reply) -> Option<String> {
+    if let (Ok(Answer::Done(first)), Ok(Answer::Done(other))) = (first, other)
+        && first.headers != other.headers
+    {
+        return Some(format!("its headers are {:?} instead of {:?}", other.headers, first.headers));
+    }
     let json = |reply| serde_json::from_slice::<Value>(result_of(reply)?).ok();
     match (json(first), json(other)) {
         (Some(first @ Value::Object(_)), Some(other @ Value::Object(_))) => {
@@ -170,6 +183,7 @@ fn difference(first: &Reply, other: &Reply) -> Option<String> {
             Some(format!("{name} is {other} instead of {first}"))
         }
         (Some(first), Some(other)) if first == other => None,
+        _ if other.is_err() => Some(describe(other)),
         _ => (first != other).then(|| format!("it got {}", describe(other))),
     }
 }
@@ -186,8 +200,8 @@ impl Report {
         };
         let advice = match self.has_failed() {
             true => "Effects may be left at the service: look into its records",
-            false => "Only the replies were compared: see in the service's records that the action has run once",
+            false => "Only the replies were compared: see in the service's records that each request has run once",
         };
-        format!("{}\n{advice}. The keys begin with {}.", self.checks.iter().map(line).collect::<String>(), self.xid)
+        format!("{}\n{advice}. The action's key is {}.", self.checks.iter().map(line).collect::<String>(), self.key)
     }
 }

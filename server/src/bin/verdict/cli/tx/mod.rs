@@ -99,10 +99,13 @@ pub(crate) enum Tx {
     },
     /// Call the participants that a transaction waits for now.
     ///
-    /// Without this, they are called at their next scheduled attempt, which `tx show` prints.
+    /// Without this, they are called at their next scheduled attempt, which `tx show` prints, and parked steps never.
     Retry {
         /// The id of the transaction.
         xid: String,
+        /// Also a parked step whose idempotency key has expired. It may take effect twice.
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         client: ClientArgs,
     },
@@ -159,7 +162,7 @@ pub(crate) struct OperatorArgs {
     by: String,
     /// Proceed even if this can break atomicity.
     #[arg(long)]
-    force: bool,
+    pub(super) force: bool,
 }
 
 impl Tx {
@@ -207,7 +210,10 @@ impl Tx {
                 print(client.output, &view(verdict.get(xid).await?), show_text)?;
                 Ok(if decision.outcome == Outcome::Aborted { ExitCode::SUCCESS } else { ExitCode::FAILURE })
             }
-            Self::Retry { xid, client } => show(&client, client.connect()?.retry(Xid::parse(&xid)?).await?).await,
+            Self::Retry { xid, force, client } => {
+                let (cluster, xid) = (client.connect()?, Xid::parse(&xid)?);
+                show(&client, if force { cluster.force_retry(xid).await } else { cluster.retry(xid).await }?).await
+            }
             Self::Commit(commit) => commit.run().await,
             Self::Saga(saga) => saga.run().await,
             Self::Find(find) => find.run().await,

@@ -135,8 +135,9 @@ fn steps_table(view: &TransactionView) -> Table {
 }
 
 fn blocker_text(branch: &BranchView) -> Option<String> {
-    let BlockerView { last_error, failed_attempts, next_attempt_ms } = branch.blocker.as_ref()?;
-    if last_error.starts_with(verdict_server::STILL_RUNNING) {
+    let BlockerView { last_error, failed_attempts, next_attempt_ms } =
+        branch.blocker.as_ref().filter(|_| branch.settlement != Some("DONE"))?;
+    if [verdict_server::STILL_RUNNING, verdict_server::internal::PARKED].iter().any(|it| last_error.starts_with(it)) {
         return Some(format!("{}: {last_error}", branch.resource));
     }
     let next = match next_attempt_ms {

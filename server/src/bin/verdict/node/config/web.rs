@@ -4,6 +4,7 @@
 
 use std::{
     collections::BTreeMap,
+    num::NonZeroU32,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -15,10 +16,13 @@ use verdict_connect::{
     Secret,
     tls::{Tls, Verify},
 };
-use verdict_protocol::{ResourceName, internal::ResourceKind};
+use verdict_protocol::{
+    ResourceName,
+    internal::{KeyForm, RequestForm, ResourceKind},
+};
 use verdict_server::{
     address::is_loopback,
-    internal::{Body, Encoding, ReplyRule, Shape, WebRules},
+    internal::{Body, Bounds, Encoding, ReplyRule, Shape, WebRules, digest},
 };
 
 use super::{
@@ -51,7 +55,14 @@ pub(super) struct Web {
     undo_replies: Vec<ReplyRule>,
     refuse: Option<Vec<u16>>,
     undone: Vec<u16>,
+    undo_is_safe: bool,
+    references: References,
     key_header: Option<String>,
+    key_form: KeyForm,
+    key_field: Option<String>,
+    key_lifetime: Option<Time>,
+    attempts: Option<u32>,
+    undo_earlier_when_parked: bool,
     headers: BTreeMap<String, String>,
     header_files: BTreeMap<String, PathBuf>,
     timeout: Option<Time>,
@@ -61,6 +72,14 @@ pub(super) struct Web {
     key: Option<PathBuf>,
 }
 
+#[derive(Clone, Copy, Default, Deserialize, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
+enum References {
+    #[default]
+    Payload,
+    Declared,
+}
+
 impl Web {
     /// Relative paths start at `folder`.
     pub(super) fn open(self, folder: &Path, insecure: bool) -> Result<Endpoint, Problem> {
@@ -68,10 +87,11 @@ impl Web {
         let key_header = parse_header(key_header).map_err(|problem| ("key_header".to_owned(), problem))?;
         let mut headers = self.read_headers(&key_header, folder).map_err(|(key, problem)| (key.to_owned(), problem))?;
         let taken: Vec<_> = headers.iter().map(|(name, _)| name).chain([&key_header]).cloned().collect();
-        let rules = self.read_rules(insecure, &taken)?;
+        let rules = Arc::new(self.read_rules(insecure, &key_header, &taken)?);
+        self.check_rules(&rules).map_err(|(key, problem)| (key.to_owned(), problem.to_owned()))?;
         let proxy = self.proxy.as_deref().map(|text| read_proxy(text, &rules, &mut headers, insecure));
         let proxy = proxy.transpose().map_err(|problem| ("proxy".to_owned(), problem.to_owned()))?;
-        let uses_tls = rules.undo.iter().chain([&rules.action]).any(|shape| shape.target.is_https);
+        let uses_tls = rules.shapes().any(|shape| shape.target.is_https);
         let files = [("ca", &self.ca), ("cert", &self.cert), ("key", &self.key)];
         if let Some((key, _)) = files.into_iter().find(|(_, file)| file.is_some() && !uses_tls) {
             return Err((key.to_owned(), "has no effect without https".to_owned()));
@@ -80,7 +100,6 @@ impl Web {
         let tls_key = if ca.is_some() { "ca" } else { "cert" };
         let options = EndpointOptions {
             rules,
-            key_header,
             headers,
             proxy,
             timeout: self.timeout.map_or(DEFAULT_TIMEOUT, Duration::from),
@@ -89,7 +108,7 @@ impl Web {
         Endpoint::new(options).map_err(|error| (tls_key.to_owned(), error.to_string()))
     }
 
-    fn read_rules(&self, insecure: bool, taken: &[HeaderName]) -> Result<WebRules, Problem> {
+    fn read_rules(&self, insecure: bool, key_header: &HeaderName, taken: &[HeaderName]) -> Result<WebRules, Problem> {
         let action = RequestKeys {
             is_undo: false,
             url: self.action.clone(),
@@ -108,12 +127,44 @@ impl Web {
             replies: self.undo_replies.clone(),
             statuses: self.undone.clone(),
         };
-        let (action, undo) = (action.read(insecure, taken)?, undo.read_optional(insecure, taken)?);
-        if self.encoding == Encoding::Form && undo.iter().chain([&action]).all(|it| matches!(it.body, Body::None)) {
-            return Err(("encoding".to_owned(), "has no effect: no request has a body".to_owned()));
-        }
-        let encoded = |shape| Shape { encoding: self.encoding, ..shape }.into();
-        Ok(WebRules { action: encoded(action), undo: undo.map(encoded) })
+        let encoded = |shape| Arc::new(Shape { encoding: self.encoding, ..shape });
+        let request = (&self.action, &self.action_fields, &self.action_headers, self.action_body.map(|it| it as u8));
+        Ok(WebRules {
+            action: action.read_optional(insecure, taken)?.map(encoded),
+            undo: undo.read_optional(insecure, taken)?.map(encoded),
+            is_undo_safe: self.undo_is_safe,
+            form: RequestForm {
+                key: self.key_form,
+                key_header: key_header.to_string(),
+                key_field: self.key_field.clone(),
+                searches_payload: self.references == References::Payload,
+                digest: digest(&serde_json::json!([request, self.encoding == Encoding::Form]).to_string()),
+            },
+            bounds: Bounds {
+                key_lifetime: self.key_lifetime.map_or(Bounds::DEFAULT.key_lifetime, Duration::from),
+                attempts: self.attempts.and_then(NonZeroU32::new),
+                undo_earlier: self.undo_earlier_when_parked,
+            },
+        })
+    }
+
+    /// Finds keys that contradict others.
+    fn check_rules(&self, rules: &WebRules) -> Result<(), (&'static str, &'static str)> {
+        let has_no_body = rules.shapes().all(|shape| matches!(shape.body, Body::None));
+        let is_nameless = |path: &String| path.split('/').any(str::is_empty);
+        let needs_reply = rules.undo.as_ref().is_some_and(|undo| undo.needs_reply());
+        let problems = [
+            (rules.shapes().count() == 0, "action", "cannot be \"none\" if the undo is"),
+            (rules.action.is_none() && needs_reply, "undo", "cannot use a reply: there is no action"),
+            (rules.action.is_none() && self.refuse.is_some(), "refuse", "has no effect: there is no action"),
+            (self.undo_is_safe && rules.undo.is_none(), "undo_is_safe", "has no effect: there is no undo"),
+            (self.undo_is_safe && needs_reply, "undo_is_safe", "such an undo cannot use the action's reply"),
+            (self.encoding == Encoding::Form && has_no_body, "encoding", "has no effect: no request has a body"),
+            (self.key_field.is_some() && has_no_body, "key_field", "has no effect: no request has a body"),
+            (self.key_field.as_ref().is_some_and(is_nameless), "key_field", "write a name, or a path such as meta/key"),
+            (self.attempts == Some(0), "attempts", "must be at least 1"),
+        ];
+        problems.into_iter().try_for_each(|(applies, key, problem)| if applies { Err((key, problem)) } else { Ok(()) })
     }
 
     fn read_headers(
@@ -147,7 +198,7 @@ fn read_proxy(
     let is_plain = |it: &Uri| it.scheme_str() == Some("http") && it.port().is_some() && it.path() == "/";
     let address = text.trim().parse().ok().filter(|it| is_plain(it) && !text.contains(['@', '?', '#']));
     let address = address.ok_or("write http://HOST:PORT, and put a login into header_files as Proxy-Authorization")?;
-    let is_encrypted = rules.undo.iter().chain([&rules.action]).all(|shape| shape.target.is_https);
+    let is_encrypted = rules.shapes().all(|shape| shape.target.is_https);
     if !(is_encrypted || insecure || is_loopback(address.host().unwrap_or_default().trim_matches(['[', ']']))) {
         return Err("traffic to the proxy would not be encrypted: write https:// in the URLs, or set insecure = true");
     }
@@ -204,6 +255,17 @@ mod tests {
             ("action = 'http://pay.example.org/'\nundo = 'none'".to_owned(), "action"),
             ("action = 'http://localhost/{id}'\nundo = 'none'".to_owned(), "action"),
             ("action = 'https://localhost/'\nundo = 'none'\nca = 'missing.pem'".to_owned(), "ca"),
+            ("action = 'none'\nundo = 'none'".to_owned(), "action"),
+            ("action = 'none'\nundo = 'http://localhost{$location}'".to_owned(), "undo"),
+            ("action = 'http://localhost/{$header/id}'\nundo = 'none'".to_owned(), "action"),
+            (format!("{BOTH}undo_is_safe = true"), "undo_is_safe"),
+            (format!("{GET}undo_is_safe = true"), "undo_is_safe"),
+            (format!("{GET}key_field = 'key'"), "key_field"),
+            (format!("{BOTH}key_field = ''"), "key_field"),
+            (format!("{BOTH}undo_fields.a = '{{$key}}'"), "undo_fields"),
+            (format!("{BOTH}undo_fields.a = '{{$Location}}'"), "undo_fields"),
+            (format!("{BOTH}attempts = 0"), "attempts"),
+            (format!("{BOTH}action_replies = [{{ status = [500], header = 'a', means = 'park' }}]"), "action_replies"),
             (format!("{BOTH}ca = 'ca.pem'"), "ca"),
             (format!("{GET}undo_body = 'result'"), "undo_body"),
             (format!("{GET}action_fields = {{}}"), "action_fields"),

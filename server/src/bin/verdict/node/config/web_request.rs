@@ -51,7 +51,7 @@ impl RequestKeys {
     }
 
     /// `taken` are the headers that all requests have.
-    pub(super) fn read(&self, insecure: bool, taken: &[HeaderName]) -> Result<Shape, Problem> {
+    fn read(&self, insecure: bool, taken: &[HeaderName]) -> Result<Shape, Problem> {
         let target = self.read_target(insecure).map_err(|text| self.problem("", text))?;
         let mut shape = Shape::new(target, self.read_answers()?);
         let suffix = if self.fields.is_some() { "_fields" } else { "_body" };
@@ -65,6 +65,9 @@ impl RequestKeys {
     fn check_template(&self, template: Template) -> Result<Template, String> {
         if template.uses_own_result() && !self.is_undo {
             return Err("an action has no result yet: write {$payload/id}, {$result/1/id} or {$key}".to_owned());
+        }
+        if template.has_bare_key() && self.is_undo {
+            return Err("an undo has a key of its own: write {$action_key} or {$undo_key}".to_owned());
         }
         Ok(template)
     }
@@ -85,7 +88,7 @@ impl RequestKeys {
 
     fn read_answers(&self) -> Result<Answers, Problem> {
         if self.is_undo && self.replies.iter().any(|rule| rule.means == Meaning::Refused) {
-            return Err(self.problem("_replies", "an undo cannot be refused: write \"done\" or \"pending\""));
+            return Err(self.problem("_replies", "an undo cannot be refused: write \"done\", \"pending\" or \"park\""));
         }
         let answers = Answers::new(self.replies.clone()).map_err(|text| self.problem("_replies", text))?;
         let (key, means) = if self.is_undo { ("undone", Meaning::Done) } else { ("refuse", Meaning::Refused) };

@@ -1,16 +1,16 @@
 //! The requests to one web service.
 
-use std::{fmt, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use axum::{
-    body::HttpBody,
-    http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, header},
+    body::HttpBody as _,
+    http::{HeaderName, HeaderValue, Method, Request, header},
 };
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::{
-    client::legacy::Client,
+    client::legacy::{Client, connect::capture_connection},
     rt::{TokioExecutor, TokioTimer},
 };
 use tokio::{sync::Mutex, task::spawn_blocking, time::timeout};
@@ -18,9 +18,8 @@ use verdict_connect::{
     Secret,
     tls::{Tls, TlsError},
 };
-use verdict_participant::{ErrorReply, NotAnswered, RetryAfter};
-use verdict_protocol::shorten;
-use verdict_server::internal::{Target, WebClient, WebRequest, WebRules};
+use verdict_participant::{NotAnswered, RetryAfter};
+use verdict_server::internal::{Target, WebClient, WebRequest, WebResponse, WebRules};
 
 use super::{
     connector::{Connector, Proxy},
@@ -30,11 +29,9 @@ use super::{
 /// Below the five seconds after which Node.js and Apache close an idle connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 const MAX_REPLY: usize = 256 << 10;
-const MAX_EXCERPT: usize = 200;
 
 pub(crate) struct EndpointOptions {
-    pub(crate) rules: WebRules,
-    pub(crate) key_header: HeaderName,
+    pub(crate) rules: Arc<WebRules>,
     pub(crate) headers: Vec<(HeaderName, Secret)>,
     pub(crate) timeout: Duration,
     pub(crate) tls: Tls,
@@ -57,13 +54,13 @@ impl Endpoint {
         Ok(Self { options, client, pauses: RetryAfter::default() })
     }
 
-    pub(crate) fn rules(&self) -> &WebRules {
+    pub(crate) fn rules(&self) -> &Arc<WebRules> {
         &self.options.rules
     }
 
     /// Only opens a connection, because any request might have an effect.
     pub(super) async fn probe(&self) -> Result<(), NotAnswered> {
-        let Target { host, url, .. } = &self.options.rules.action.target;
+        let Some(Target { host, url, .. }) = self.rules().shapes().next().map(|it| &it.target) else { return Ok(()) };
         let connected = async { Connector(self.options.proxy.clone()).connect(url.sample().parse()?).await };
         let failed =
             |error| NotAnswered::Unavailable { what: format!("cannot connect to {host}"), source: Some(error) };
@@ -74,7 +71,6 @@ impl Endpoint {
     fn add_headers(
         &self,
         request: &mut Request<Full<Bytes>>,
-        key: &str,
         content_type: Option<&'static str>,
     ) -> Result<(), String> {
         // Some servers demand a length, and hyper leaves out 0.
@@ -86,7 +82,6 @@ impl Endpoint {
         headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         headers.insert(header::ACCEPT, HeaderValue::from_static("application/json, */*;q=0.8"));
         headers.insert(header::USER_AGENT, HeaderValue::from_static(concat!("verdict/", env!("CARGO_PKG_VERSION"))));
-        headers.insert(&self.options.key_header, HeaderValue::from_str(key).map_err(|error| error.to_string())?);
         for (name, secret) in &self.options.headers {
             headers.insert(name, Self::read_header(secret).map_err(|problem| format!("header {name}: {problem}"))?);
         }
@@ -115,51 +110,41 @@ impl WebClient for Endpoint {
     }
 
     /// Returns no body if it exceeds `MAX_REPLY`.
-    async fn send(&self, request: WebRequest<'_>) -> Result<(StatusCode, Option<Bytes>), NotAnswered> {
-        let WebRequest { name, target, uri, key, headers, content_type, body, answers } = request;
+    async fn send(&self, request: WebRequest<'_>) -> Result<WebResponse, NotAnswered> {
+        let WebRequest { name, target, method, uri, key, headers, content_type, body, answers, gate } = request;
         let what = |problem: &str| format!("the {name} at {} port {} {problem}", target.host, target.port);
         let failed = |problem: &str, source| NotAnswered::Unavailable { what: what(problem), source: Some(source) };
-        self.pauses.check(&key)?;
+        self.pauses.check(key)?;
         let mut request = Request::new(Full::from(body));
-        (*request.method_mut(), *request.uri_mut()) = (target.method.clone(), uri);
-        self.add_headers(&mut request, &key, content_type)
-            .map_err(|problem| failed("cannot be sent", problem.into()))?;
+        (*request.method_mut(), *request.uri_mut()) = (method, uri);
+        self.add_headers(&mut request, content_type).map_err(|problem| failed("cannot be sent", problem.into()))?;
         request.headers_mut().extend(headers);
+        let connection = capture_connection(&mut request);
         let exchange = async {
-            let reply = self.client.request(request).await.map_err(|error| failed("did not answer", error.into()))?;
-            let status = reply.status();
+            let reply = gate.pass(self.client.request(request), || connection.connection_metadata().is_some()).await?;
+            let (head, mut body) = reply.map_err(|error| failed("did not answer", error.into()))?.into_parts();
+            let (status, headers) = (head.status, head.headers);
             if answers.may_be_pending(status) {
-                self.pauses.record(&key, status, reply.headers());
+                self.pauses.record(key, status, &headers);
             }
             if !answers.may_be_final(status) {
-                let excerpt = excerpt(reply).await;
-                return Err(ErrorReply::wrap(what(&format!("answered with status {}{excerpt}", status.as_u16())), ""));
+                let start = body.frame().await.and_then(|frame| frame.ok()?.into_data().ok());
+                return Ok(WebResponse { status, headers, body: start });
             }
-            let (head, body) = reply.into_parts();
-            match Limited::new(body, MAX_REPLY).collect().await {
-                Ok(body) => Ok((status, decode(&head.headers, body.to_bytes(), MAX_REPLY))),
-                Err(error) if error.is::<LengthLimitError>() => Ok((status, None)),
-                Err(error) => Err(failed("broke off its answer", error)),
-            }
+            let body = match Limited::new(body, MAX_REPLY).collect().await {
+                Ok(body) => decode(&headers, body.to_bytes(), MAX_REPLY),
+                Err(error) if error.is::<LengthLimitError>() => None,
+                Err(error) => return Err(failed("broke off its answer", error)),
+            };
+            Ok(WebResponse { status, headers, body })
         };
         let late = |_| NotAnswered::unavailable(what(&format!("did not answer within {:?}", self.options.timeout)));
         timeout(self.options.timeout, exchange).await.map_err(late)?
     }
 }
 
-/// The start of an error's body, or the target of a redirect without its query.
-async fn excerpt(reply: Response<impl HttpBody<Data = Bytes> + Unpin>) -> String {
-    let location = reply.headers().get(header::LOCATION).and_then(|value| value.to_str().ok()?.split('?').next());
-    let bytes = match location {
-        Some(location) => Bytes::copy_from_slice(location.as_bytes()),
-        None => reply.into_body().frame().await.and_then(|frame| frame.ok()?.into_data().ok()).unwrap_or_default(),
-    };
-    let text = String::from_utf8_lossy(&bytes).split_whitespace().collect::<Vec<_>>().join(" ");
-    if text.is_empty() { text } else { format!(": {}", shorten(&text, MAX_EXCERPT)) }
-}
-
 impl fmt::Debug for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "web service at {}", self.options.rules.action.target.host)
+        f.debug_list().entries(self.rules().shapes().map(|shape| &shape.target)).finish()
     }
 }

@@ -9,7 +9,6 @@ use std::{
     sync::Arc,
 };
 
-use axum::http::StatusCode;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use tonic::transport::Channel;
@@ -18,7 +17,7 @@ use verdict_protocol::ResourceName;
 use verdict_raft_log::{NodeId, PeerLink};
 use verdict_server::{
     GrpcTransport, Participants, Transport, WebReply, WebService, WebStep,
-    internal::{WebClient, WebRequest, check_references},
+    internal::{Attempt, Heard, WebClient, WebRequest, WebResponse, WebRules, check_references},
 };
 
 pub(crate) use self::{
@@ -76,7 +75,7 @@ struct Configured {
 struct Traced(Arc<Endpoint>, Option<String>);
 
 impl WebClient for Traced {
-    async fn send(&self, mut request: WebRequest<'_>) -> Result<(StatusCode, Option<Bytes>), NotAnswered> {
+    async fn send(&self, mut request: WebRequest<'_>) -> Result<WebResponse, NotAnswered> {
         if let Some(trace) = self.1.as_ref().and_then(|trace| trace.parse().ok()) {
             request.headers.entry(TraceSampling::HEADER).or_insert(trace);
         }
@@ -89,6 +88,10 @@ impl WebClient for Traced {
 }
 
 impl Configured {
+    fn client(&self, step: &WebStep) -> Result<Traced, NotAnswered> {
+        Ok(Traced(self.endpoint()?, self.traces.header(step.branch.xid)))
+    }
+
     fn endpoint(&self) -> Result<Arc<Endpoint>, NotAnswered> {
         self.services.read().get(&self.resource).cloned().ok_or_else(|| {
             NotAnswered::unavailable(format!(
@@ -102,17 +105,25 @@ impl Configured {
 #[tonic::async_trait]
 impl WebService for Configured {
     fn check(&self, payload: &Bytes, earlier: &BTreeSet<u32>) -> Result<(), String> {
-        check_references(payload, earlier)?;
-        self.endpoint().map_or(Ok(()), |endpoint| endpoint.rules().check(payload, earlier))
+        check_references(payload, earlier)
+    }
+
+    fn rules(&self) -> Result<Option<Arc<WebRules>>, NotAnswered> {
+        Ok(Some(Arc::clone(self.endpoint()?.rules())))
+    }
+
+    async fn attempt(&self, attempt: Attempt<'_>) -> Result<Heard, NotAnswered> {
+        let client = self.client(&attempt.step)?;
+        client.0.rules().attempt(&client, attempt).await
     }
 
     async fn act(&self, step: &WebStep) -> Result<WebReply, NotAnswered> {
-        let client = Traced(self.endpoint()?, self.traces.header(step.branch.xid));
+        let client = self.client(step)?;
         client.0.rules().act(&client, step).await
     }
 
     async fn undo(&self, step: &WebStep, result: &[u8]) -> Result<(), NotAnswered> {
-        let client = Traced(self.endpoint()?, self.traces.header(step.branch.xid));
+        let client = self.client(step)?;
         client.0.rules().undo(&client, step, result).await
     }
 

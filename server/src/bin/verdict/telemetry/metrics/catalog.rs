@@ -45,6 +45,7 @@ pub(crate) const METRICS: &[Metric] = &[
     histogram("commit_seconds", &[], "Time until this node answered a Commit"),
     histogram("prepare_seconds", &["resource"], "Time until a participant answered Prepare"),
     counter("panics", &[], "Panics of tasks. A relay exports it too"),
+    gauge("parked_steps", &[], "Steps of sagas that are not called any more. Only the leader counts them"),
     gauge("late_hazards", &[], "Branches that were presumed done before an XA error arrived, in the last 24 hours"),
     counter("branches_presumed_done", &["resource"], "Committed branches that an xa resource no longer listed"),
     counter("calls", &["method"], "Calls of clients, participants and people that this node answered"),
@@ -112,6 +113,12 @@ pub(crate) const ALERTS: &[Alert] = &[
         expression: "max(verdict_heuristic_transactions) > 0",
         lasts: "0m",
         summary: "A branch ended against the decision of its transaction. `verdict tx list --heuristic` shows it.",
+    },
+    Alert {
+        name: "VerdictParkedStep",
+        expression: "max(verdict_parked_steps) > 0",
+        lasts: "0m",
+        summary: "A step of a saga waits for an operator. `verdict parked list` shows it.",
     },
     Alert {
         name: "VerdictLateHazard",

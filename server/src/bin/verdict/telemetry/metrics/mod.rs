@@ -34,7 +34,7 @@ use verdict_proto::v1::restore_status::Stage;
 use verdict_protocol::{Outcome, Reason, ReasonCode};
 use verdict_server::{
     AppendObserver, Environment, Services,
-    internal::{count_late_doubts, disk_wait},
+    internal::{count_late_doubts, count_parked, disk_wait},
 };
 
 use self::samples::Samples;
@@ -85,6 +85,7 @@ struct Gauges {
     oldest_in_doubt: Number,
     heuristic: Number,
     late_hazards: Number,
+    parked_steps: Number,
     disk_wait_seconds: Number,
     databases: databases::DatabaseGauges,
     settle_backlog: Family<Label, Number>,
@@ -149,6 +150,7 @@ impl Metrics {
         register(all, "panics", &panics::PanicCounter);
         register(all, "disk_wait_seconds", &gauges.disk_wait_seconds);
         register(all, "late_hazards", &gauges.late_hazards);
+        register(all, "parked_steps", &gauges.parked_steps);
         register(all, "settle_backlog", &gauges.settle_backlog);
         register(all, "limit_used_ratio", &gauges.limit_used);
         register(all, "applied_index", &gauges.applied_index);
@@ -242,6 +244,7 @@ impl Metrics {
         gauges.oldest_in_doubt.set(stats.oldest_in_doubt.as_secs_f64());
         gauges.heuristic.set(stats.heuristic as f64);
         gauges.disk_wait_seconds.set(disk_wait(services).as_secs_f64());
+        gauges.parked_steps.set(count_parked(services) as f64);
         gauges.late_hazards.set(count_late_doubts(services) as f64);
         gauges.applied_index.set(stats.applied_index as f64);
         gauges.leads.set(f64::from(u8::from(stats.leads)));

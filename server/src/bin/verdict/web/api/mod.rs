@@ -182,8 +182,9 @@ async fn forget(request: Request, input: input::Forget) -> Reply<TransactionView
     Ok(view(request.visitor.cluster.forget(request.xid()?, note, input.force).await?))
 }
 
-async fn retry(request: Request, _: input::Nothing) -> Reply<TransactionView> {
-    Ok(view(request.visitor.cluster.retry(request.xid()?).await?))
+async fn retry(request: Request, input: input::Retry) -> Reply<TransactionView> {
+    let (cluster, xid) = (&request.visitor.cluster, request.xid()?);
+    Ok(view(if input.force { cluster.force_retry(xid).await } else { cluster.retry(xid).await }?))
 }
 
 /// For participants without gRPC.

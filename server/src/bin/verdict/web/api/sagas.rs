@@ -1,6 +1,6 @@
 //! The operations for sagas.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -58,6 +58,9 @@ struct NewStep {
     payload: Option<Box<RawValue>>,
     /// Instead of `payload`, for a participant that expects plain text.
     payload_text: Option<String>,
+    /// For a web service: values of earlier results that are put into the payload. `{"charge": "1/id"}` sets its field
+    /// `charge` to the `id` that step 1 has returned. With this, or as text, a payload is not searched for `$result`.
+    references: Option<BTreeMap<String, String>>,
     /// Default: `STEP`.
     kind: Option<Kind>,
     /// The numbers of the steps that it follows. Default: the step before it.
@@ -106,6 +109,7 @@ struct NewSignal {
 
 impl NewStep {
     fn add_to(self, saga: &mut Saga) -> Result<(), String> {
+        let must_stay_text = self.payload_text.as_ref().is_some_and(|text| text.contains("$result"));
         let payload = match (self.payload, self.payload_text) {
             (Some(_), Some(_)) => return Err("has both payload and payload_text".to_owned()),
             (json, text) => json.map(|json| json.get().to_owned()).or(text).unwrap_or_default(),
@@ -113,6 +117,9 @@ impl NewStep {
         let [give_up, first, longest] =
             [self.give_up_after, self.first_pause, self.longest_pause].map(|time| time.unwrap_or_default().0);
         let mut step = SagaStep::raw(self.resource, payload.into()).give_up_after(give_up).pauses(first, longest);
+        if let Some(references) = self.references.or(must_stay_text.then(BTreeMap::new)) {
+            step = step.references(references.iter().map(|(to, source)| (to.as_str(), source.as_str())));
+        }
         if let Some(after) = self.after {
             step = step.after(after);
         }

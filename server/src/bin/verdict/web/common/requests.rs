@@ -36,6 +36,13 @@ fn choice<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Re
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Nothing {}
 
+#[derive(Debug, Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Retry {
+    /// Also a parked step whose idempotency key has expired. It may take effect twice.
+    pub(crate) force: bool,
+}
+
 /// Selects open transactions.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]

@@ -115,7 +115,9 @@ pub(super) fn timestamp(at_ms: u64) -> String {
 pub(super) fn badge(text: &str) -> Markup {
     let kind = match text {
         "COMMITTED" | "up" | "leader" | "done" | "DONE" => "good",
-        "ABORTED" | "down" | "not serving" | "refused" | "given up" | "unknown" | "needs an operator" => "bad",
+        "ABORTED" | "down" | "not serving" | "refused" | "given up" | "parked" | "unknown" | "needs an operator" => {
+            "bad"
+        }
         text if text.starts_with("HEURISTIC") || text.starts_with("may ") => "bad",
         "behind" | "failing" | "no relay" | "undoing" | "to undo" | "DELEGATED" => "warn",
         _ => "plain",

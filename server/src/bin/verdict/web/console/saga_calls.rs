@@ -33,7 +33,7 @@ pub(super) fn draw(calls: &[CallView], is_open: bool) -> Markup {
                 }
                 @for (row, (call, at)) in started.iter().enumerate() {
                     @let y = ROW * row + ROW / 2;
-                    @let goes_on = is_open && call.ended_ms.is_none() && call.state != "given up";
+                    @let goes_on = is_open && call.ended_ms.is_none() && ["running", "waiting", "failing", "parked"].contains(&call.state);
                     @let end = call.ended_ms.or_else(|| given_up(call)).unwrap_or(first + length);
                     text x="0" y=(y + 4) { (name(call)) }
                     line class=(if goes_on { "waits".to_owned() } else { format!("call {}", color(call)) })

@@ -18,14 +18,22 @@ import java.util.List;
  *
  * <p>An undo comes without the results of earlier steps, but may have to repeat the call. So the column {@code result}
  * has them, as a PrepareRequest. What does not fit follows in further rows, counted in bits 24 to 30.
+ *
+ * <p>The intention's {@code vote_timeout_ms} is the time at which it was written. A long one has no time, because all
+ * its writers must cut the same bytes. Then part 126 has the time. Part 127 has the undo's.
  */
 final class Intentions {
     /** The numbers of steps are below it. */
     static final int NEXT_PART = 0x0100_0000;
     private static final int INTENTION = 0x8000_0000;
+    private static final int CALL_TIME = 126;
+    private static final int UNDO_TIME = 127;
 
-    /** The arguments of a call. */
-    record Intention(ByteString payload, List<StepResult> results) {
+    /** The arguments of a call. {@code writtenMs} is 0 if it has no time. */
+    record Intention(ByteString payload, List<StepResult> results, long writtenMs) {
+        Intention(ByteString payload, List<StepResult> results) {
+            this(payload, results, 0);
+        }
     }
 
     private final BranchTable table;
@@ -36,8 +44,10 @@ final class Intentions {
 
     /** Returns what to call, or null if the step has a tombstone or is behind the horizon. */
     Intention write(Stamp stamp, BranchId step, Intention wanted) throws Exception {
-        ByteString data = PrepareRequest.newBuilder()
-                .setStep(StepContext.newBuilder().addAllResults(wanted.results())).build().toByteString();
+        PrepareRequest plain = PrepareRequest.newBuilder()
+                .setStep(StepContext.newBuilder().addAllResults(wanted.results())).build();
+        PrepareRequest timed = plain.toBuilder().setVoteTimeoutMs(System.currentTimeMillis()).build();
+        ByteString data = (timed.getSerializedSize() < Rules.MAX_RESULT_BYTES ? timed : plain).toByteString();
         Row first = null;
         // The last part is shorter than the others. The first one is the intention, and is written last.
         for (int index = data.size() / Rules.MAX_RESULT_BYTES; index >= 0; index--) {
@@ -54,6 +64,25 @@ final class Intentions {
         return read(stamp, step, table.recordOnce(stamp, part(step, 0), new Row(State.ROLLED_BACK), true));
     }
 
+    /** Whether the step has neither an intention nor a tombstone. */
+    boolean isNew(Stamp stamp, BranchId step) throws Exception {
+        return table.recordOnce(stamp, part(step, 0), null, false) == null;
+    }
+
+    long firstCallMs(Stamp stamp, BranchId step, Intention intention) throws Exception {
+        return intention.writtenMs() != 0 ? intention.writtenMs() : firstTime(stamp, part(step, CALL_TIME));
+    }
+
+    long firstUndoMs(Stamp stamp, BranchId step) throws Exception {
+        return firstTime(stamp, part(step, UNDO_TIME));
+    }
+
+    private long firstTime(Stamp stamp, BranchId part) throws Exception {
+        ByteString now = ByteString.copyFromUtf8(Long.toString(System.currentTimeMillis()));
+        Row row = table.recordOnce(stamp, part, new Row(State.DONE, ByteString.EMPTY, null, now), false);
+        return Long.parseLong(row.result().toStringUtf8());
+    }
+
     private Intention read(Stamp stamp, BranchId step, Row first) throws Exception {
         if (first == null || first.state() != State.DONE) {
             return null;
@@ -67,7 +96,8 @@ final class Intentions {
             }
             data = data.concat(next.result());
         }
-        return new Intention(first.payload(), PrepareRequest.parseFrom(data).getStep().getResultsList());
+        PrepareRequest request = PrepareRequest.parseFrom(data);
+        return new Intention(first.payload(), request.getStep().getResultsList(), request.getVoteTimeoutMs());
     }
 
     private static BranchId part(BranchId step, int index) {

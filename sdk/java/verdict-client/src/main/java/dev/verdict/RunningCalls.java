@@ -158,7 +158,7 @@ final class RunningCalls {
             }
         } catch (Exception e) {
             failures.recordFailure(key, "did not answer " + describe(key) + ", it will come again", e);
-            reply = notAnswered(e.toString());
+            reply = notAnswered(Bounds.replyText(e));
         } finally {
             synchronized (this) {
                 joinable.remove(key, call);

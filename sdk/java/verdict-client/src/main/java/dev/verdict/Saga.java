@@ -8,11 +8,16 @@ import dev.verdict.v1.SagaStep;
 import dev.verdict.v1.SagasGrpc;
 import dev.verdict.v1.State;
 import dev.verdict.v1.StepKind;
+import dev.verdict.v1.StepReferences;
 import dev.verdict.v1.TransactionStatus;
 import dev.verdict.v1.TransactionsGrpc;
+import dev.verdict.v1.WebSagaRequest;
+import dev.verdict.v1.WebStepsGrpc;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
+import java.util.TreeMap;
 import java.util.UUID;
 import java.util.function.Predicate;
 
@@ -27,6 +32,7 @@ public final class Saga {
     private final Calls calls;
     private final String key;
     private final List<Step> steps = new ArrayList<>();
+    private final Map<Integer, StepReferences> references = new TreeMap<>();
     /** Null until the saga is sent. */
     private UUID xid;
     private long timeLimitMs;
@@ -164,6 +170,17 @@ public final class Saga {
     private Result submit(ReplyWhen when, Duration work) {
         Duration limit = calls.deadline.plus(work);
         Predicate<TransactionStatus> isAnswer = status -> when == ReplyWhen.SUBMITTED || Calls.hasOutcome(status);
+        if (!references.isEmpty()) {
+            WebSagaRequest web = WebSagaRequest.newBuilder()
+                    .setSaga(request(when)).setKeepAborted(keepsAborted).addAllReferences(references.values()).build();
+            TransactionStatus none = TransactionStatus.getDefaultInstance();
+            TransactionStatus got = calls.call(WebStepsGrpc.getRunSagaMethod(), web, xid, limit, work, isAnswer, none);
+            if (got.equals(none)) {
+                throw new RefusedException(
+                        ErrorDetail.Code.INVALID, "references need cluster version 6: upgrade the nodes", null);
+            }
+            return new Result(got);
+        }
         if (keepsAborted) {
             SagaRequest kept = SagaRequest.newBuilder().setSaga(request(when)).setKeepAborted(true).build();
             return new Result(calls.call(SagasGrpc.getRunMethod(), kept, xid, limit, work, isAnswer));
@@ -207,6 +224,18 @@ public final class Saga {
         public Step after(List<Integer> numbers) {
             requireUnsent();
             message.clearAfter().addAllAfter(numbers);
+            return this;
+        }
+
+        /**
+         * Puts values of earlier results into the payload of a web step: {@code Map.of("charge", "1/id")} sets
+         * {@code charge} to the {@code id} of step 1. Even with an empty map, it is not searched for {@code $result}.
+         */
+        public Step references(Map<String, String> sources) {
+            requireUnsent();
+            StepReferences.Builder all = StepReferences.newBuilder().setStep(number());
+            new TreeMap<>(sources).forEach((to, source) -> all.addValuesBuilder().setTo(to).setSource(source));
+            references.put(number(), all.build());
             return this;
         }
 

@@ -1,0 +1,185 @@
+//! Notes: remarks on a step that bind later leaders. They need cluster version 6.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{BranchId, BranchNumber, Ledger, LogTime, Phase, Remark, SagaRecord, StepKind, internal::Command};
+
+/// The log stores variants by position: add new ones at the end. Except for `Parking`, the first note of each kind stands.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StepNote {
+    /// It counts only in the entry that begins the saga. A web step without it is sent as version 5 sends it.
+    Submitted {
+        /// None if the leader had no configuration for the resource. Then `Form` precedes the first request.
+        form: Option<RequestForm>,
+        /// Paths in the payload, each with its source in an earlier result.
+        references: Option<NamedTexts>,
+    },
+    Form(RequestForm),
+    /// The headers of the action's reply that its undo needs.
+    Headers(NamedTexts),
+    /// The step of an aborted saga ends without a call.
+    Skipped(Skip),
+    Parking(Parking),
+}
+
+pub type NamedTexts = Vec<(String, String)>;
+
+/// What all attempts of a web step share. A repeat with another key would take effect again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestForm {
+    pub key: KeyForm,
+    pub key_header: String,
+    /// A path in the body that gets the key too.
+    pub key_field: Option<String>,
+    /// Whether `$result` in a payload is a reference, unless the caller declares references.
+    pub searches_payload: bool,
+    /// Of the action's configuration.
+    pub digest: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum KeyForm {
+    #[default]
+    Plain,
+    Uuid,
+    Quoted,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Skip {
+    NeverSent,
+    /// It has neither an answer nor an undo.
+    MayHaveHappened,
+    /// It has an answer, and no undo.
+    NoUndo,
+}
+
+/// Whether the calls of a step wait for an operator.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parking {
+    /// A step that was parked before the decision is called once more after it, because it may end without a request.
+    pub after_decision: bool,
+    /// Counts the changes, so that a late note replaces no newer one.
+    pub serial: u32,
+    pub at: LogTime,
+    /// None after a retry.
+    pub reason: Option<String>,
+    pub key_expires_at: Option<LogTime>,
+    /// A forced retry starts the key's lifetime anew.
+    pub renewed_at: LogTime,
+    /// The undos of earlier steps do not wait for it. This stays set, because they may have begun.
+    pub undo_earlier: bool,
+}
+
+impl Skip {
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::NeverSent => "never sent",
+            Self::MayHaveHappened => "may have happened",
+            Self::NoUndo => "has no undo",
+        }
+    }
+}
+
+impl Parking {
+    #[must_use]
+    pub fn has_expired(&self, now: LogTime) -> bool {
+        self.key_expires_at.is_some_and(|at| at <= now)
+    }
+}
+
+impl StepNote {
+    #[must_use]
+    pub fn on(self, number: BranchNumber) -> Remark {
+        Remark::Note { number, note: Arc::new(self) }
+    }
+
+    pub(crate) fn command(self, step: BranchId) -> Command {
+        Command::Remark { xid: step.xid, remark: self.on(step.number) }
+    }
+
+    pub(super) fn size(&self) -> usize {
+        let of_texts = |texts: &NamedTexts| texts.iter().map(|(name, text)| 8 + name.len() + text.len()).sum();
+        let of_form = |form: &RequestForm| form.key_header.len() + form.key_field.as_ref().map_or(0, String::len);
+        64 + match self {
+            Self::Submitted { form, references } => {
+                form.as_ref().map_or(0, of_form) + references.as_ref().map_or(0, of_texts)
+            }
+            Self::Form(form) => of_form(form),
+            Self::Headers(headers) => of_texts(headers),
+            Self::Skipped(_) => 0,
+            Self::Parking(parking) => parking.reason.as_ref().map_or(0, String::len),
+        }
+    }
+
+    pub(super) fn replaces(&self, old: &Self) -> bool {
+        let (Self::Parking(new), Self::Parking(old)) = (self, old) else { return false };
+        (new.after_decision, new.serial) > (old.after_decision, old.serial)
+    }
+}
+
+/// The notes on one step.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StepNotes<'a> {
+    pub is_submitted: bool,
+    pub form: Option<&'a RequestForm>,
+    pub references: Option<&'a NamedTexts>,
+    pub headers: Option<&'a NamedTexts>,
+    pub skip: Option<Skip>,
+    pub parking: Option<&'a Parking>,
+}
+
+impl<'a> StepNotes<'a> {
+    #[must_use]
+    pub fn of(saga: &'a SagaRecord, step: BranchNumber) -> Self {
+        Self::among(&saga.remarks, step)
+    }
+
+    #[must_use]
+    pub fn in_ledger(ledger: &'a Ledger, step: BranchId) -> Self {
+        Self::among(ledger.remarks_on(step.xid), step.number)
+    }
+
+    fn among(remarks: &'a [Remark], step: BranchNumber) -> Self {
+        let mut notes = Self::default();
+        for remark in remarks {
+            let Remark::Note { number, note } = remark else { continue };
+            match &**note {
+                _ if *number != step => {}
+                StepNote::Submitted { form, references } => {
+                    (notes.is_submitted, notes.form, notes.references) = (true, form.as_ref(), references.as_ref());
+                }
+                StepNote::Form(form) => notes.form = notes.form.or(Some(form)),
+                StepNote::Headers(headers) => notes.headers = Some(headers),
+                StepNote::Skipped(skip) => notes.skip = Some(*skip),
+                StepNote::Parking(parking) => notes.parking = Some(parking),
+            }
+        }
+        notes
+    }
+}
+
+/// When the step, or after an abort its undo, could be called first. None unless the log has the steps before it.
+#[must_use]
+pub fn callable_since(record: &SagaRecord, step: BranchNumber, is_undo: bool) -> Option<LogTime> {
+    let (open, saga) = (&record.transaction, record.transaction.saga.as_ref()?);
+    if !is_undo && saga.kind(step) != StepKind::Retriable {
+        return saga.recorded_since(step, open.began_at);
+    }
+    let Phase::Decided { at, .. } = open.phase else { return None };
+    // Settlements have no times. It may have waited for any other step, unless its own call is known to be older.
+    let others = record.remarks.iter().filter_map(|remark| match remark {
+        Remark::Call { number, call, .. } if *number != step => call.ended_at,
+        Remark::Note { number, note } if *number != step => match &**note {
+            StepNote::Parking(parking) => Some(parking.at),
+            _ => None,
+        },
+        _ => None,
+    });
+    let latest = others.chain(open.notes.iter().map(|(at, _)| *at)).fold(at, LogTime::max);
+    Some(record.call(step, is_undo).map_or(latest, |own| own.started_at.min(latest)))
+}

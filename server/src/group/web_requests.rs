@@ -1,0 +1,186 @@
+//! What this leader has sent to web services. Each request passes a gate under the group's lock before its first byte, so the
+//! leader knows at an abort which steps were never sent.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use tracing::warn;
+use verdict_participant::NotAnswered;
+use verdict_protocol::{
+    BranchId, BranchNumber, ClusterVersion, LogTime, Phase, ResourceName, Xid,
+    internal::{Parking, Skip, StepNote, StepNotes, callable_since},
+};
+
+use super::{Group, GroupState};
+use crate::web_steps::{Answer, Gate, WebRules};
+
+/// A leader sends requests for this long after it has proposed an entry that was applied. One that is cut off would not see
+/// an abort.
+const LEASE_MS: u64 = 250;
+/// For how long `doctor` shows that an undo could not be sent.
+const PROBLEM_SHOWN_MS: u64 = 3_600_000;
+
+#[derive(Debug, Default)]
+pub(super) struct WebRequests {
+    /// Another leader may have sent the steps whose turn had come by this time.
+    inherited_until: LogTime,
+    steps: BTreeMap<Xid, BTreeMap<BranchNumber, Box<Sent>>>,
+    undo_problems: BTreeMap<ResourceName, (LogTime, String)>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Sent {
+    /// Requests for the action. Those of earlier leaders count as one.
+    pub(crate) actions: u32,
+    /// Those of them that may still be running.
+    pub(crate) unanswered: u32,
+    /// The serial of the step's parking. The following counts start anew when it changes.
+    pub(crate) serial: u32,
+    /// Of the action, and of the undo.
+    pub(crate) attempts: [u32; 2],
+    pub(crate) doubted_refusals: u32,
+    /// The action's final answer, if its vote may miss the log.
+    pub(crate) answer: Option<Answer>,
+    is_skipped: bool,
+}
+
+/// A request of one leader for one step.
+#[derive(Debug)]
+pub(crate) struct Sending {
+    pub(crate) group: Arc<Group>,
+    pub(crate) step: BranchId,
+    pub(crate) term: u64,
+    pub(crate) after_decision: bool,
+    pub(crate) is_undo: bool,
+}
+
+impl WebRequests {
+    pub(super) fn after(inherited_until: LogTime) -> Self {
+        Self { inherited_until, ..Self::default() }
+    }
+
+    pub(super) fn forget(&mut self, xid: Xid) {
+        self.steps.remove(&xid);
+    }
+}
+
+pub(crate) fn unwanted() -> NotAnswered {
+    NotAnswered::unavailable("the request is no longer needed")
+}
+
+impl GroupState {
+    fn sent(&mut self, step: BranchId, term: u64) -> Result<&mut Sent, NotAnswered> {
+        let (ledger, WebRequests { inherited_until, steps, .. }) = (&self.ledger, &mut self.web_requests);
+        let leads = self.term == term && self.coordinator.leads();
+        let saga = ledger.saga_record(step.xid).filter(|_| leads).ok_or_else(unwanted)?;
+        Ok(steps.entry(step.xid).or_default().entry(step.number).or_insert_with(|| {
+            let is_own = callable_since(&saga, step.number, false).is_some_and(|turn| turn > *inherited_until);
+            let is_skipped = StepNotes::of(&saga, step.number).skip.is_some();
+            Box::new(Sent { actions: (!is_own).into(), unanswered: (!is_own).into(), is_skipped, ..Sent::default() })
+        }))
+    }
+}
+
+impl Sending {
+    /// Fails if the leadership or the saga has ended.
+    pub(crate) fn with_sent<T>(&self, change: impl FnOnce(&mut Sent) -> T) -> Result<T, NotAnswered> {
+        self.group.lock().sent(self.step, self.term).map(change)
+    }
+
+    /// For an answer whose vote may miss the log.
+    pub(crate) fn keep(&self, answer: Answer) -> Result<(), NotAnswered> {
+        let call = self.group.saga_record(self.step.xid).and_then(|saga| saga.call(self.step.number, false));
+        let mut state = self.group.lock();
+        let (now, kept) = (state.now(), answer.clone());
+        state.sent(self.step, self.term)?.answer = Some(kept);
+        if let Answer::Done(done) = answer {
+            state.remarks.record_late_result(self.step, call, &done.body.unwrap_or_default(), now);
+        }
+        Ok(())
+    }
+
+    fn count(&self, sent: &mut Sent, change: i32) {
+        let of_action = [&mut sent.actions, &mut sent.unanswered].into_iter().filter(|_| !self.is_undo);
+        for count in of_action.chain([&mut sent.attempts[usize::from(self.is_undo)]]) {
+            *count = count.saturating_add_signed(change);
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Gate for Sending {
+    fn has_lease(&self) -> bool {
+        let mut state = self.group.lock();
+        state.now().since(state.ledger.at()) < LEASE_MS
+    }
+
+    async fn renew_lease(&self) -> Result<(), NotAnswered> {
+        self.group.log_note(self.step, None).await
+    }
+
+    fn enter(&self) -> Result<(), NotAnswered> {
+        let (mut state, BranchId { xid, number }) = (self.group.lock(), self.step);
+        let open = state.ledger.transaction(xid).ok_or_else(unwanted)?;
+        let is_outdated = matches!(open.phase, Phase::Decided { .. }) != self.after_decision;
+        let is_by_hand = open.saga.as_ref().is_some_and(|saga| saga.is_by_hand(number));
+        let is_barred = is_outdated || is_by_hand || Parking::of(&state.ledger, self.step).is_some();
+        let sent = state.sent(self.step, self.term)?;
+        if is_barred || sent.is_skipped {
+            return Err(unwanted());
+        }
+        self.count(sent, 1);
+        Ok(())
+    }
+
+    fn withdraw(&self) {
+        drop(self.with_sent(|sent| self.count(sent, -1)));
+    }
+}
+
+impl Group {
+    /// Returns whether a web step of an aborted saga ends without a request. That is in the log by then, so no later leader
+    /// sends it after the steps before it were undone.
+    pub(crate) async fn skip_undo(
+        self: &Arc<Self>,
+        step: BranchId,
+        term: u64,
+        rules: &WebRules,
+    ) -> Result<bool, NotAnswered> {
+        let skip = {
+            let mut state = self.lock();
+            let saga = state.ledger.saga_record(step.xid).ok_or_else(unwanted)?;
+            if StepNotes::of(&saga, step.number).skip.is_some() {
+                return Ok(true);
+            }
+            let has_notes = state.ledger.version() >= ClusterVersion::V6;
+            let sent = state.sent(step, term)?;
+            let is_done = saga.transaction.branches.get(&step.number).is_some_and(|branch| branch.vote.is_some())
+                || sent.answer.is_some();
+            let skip = match &rules.undo {
+                _ if sent.actions == 0 && !is_done && rules.action.is_some() && has_notes => Skip::NeverSent,
+                None if is_done => Skip::NoUndo,
+                None => Skip::MayHaveHappened,
+                Some(_) if sent.is_skipped => Skip::MayHaveHappened,
+                Some(_) => return Ok(false),
+            };
+            sent.is_skipped = true;
+            has_notes.then_some(StepNote::Skipped(skip))
+        };
+        self.log_note(step, skip).await.map(|()| true)
+    }
+
+    pub(crate) fn record_undo_problem(&self, step: BranchId, resource: &ResourceName, problem: &str) {
+        let mut state = self.lock();
+        state.remarks.record_problem(step, problem);
+        let latest = (state.now(), format!("step {} of {} is done, but {problem}", step.number, step.xid));
+        let is_first = state.web_requests.undo_problems.insert(resource.clone(), latest).is_none();
+        drop(state);
+        if is_first {
+            warn!(%step, %resource, problem, "a step is done that could not be undone");
+        }
+    }
+
+    pub(crate) fn undo_problem(&self, resource: &ResourceName) -> Option<String> {
+        let (at, problem) = self.lock().web_requests.undo_problems.get(resource)?.clone();
+        (self.now().since(at) < PROBLEM_SHOWN_MS).then_some(problem)
+    }
+}
