@@ -99,6 +99,9 @@ impl Store {
 
     fn open(folder: &Path, limits: HistoryLimits) -> Result<Self, Error> {
         let is_new = !folder.join("db").exists();
+        if !is_new {
+            remove_unfinished_snapshots(folder)?;
+        }
         let config = Config::new().path(folder).mode(Mode::LowSpace).cache_capacity(CACHE_BYTES);
         let db = config.flush_every_ms(Some(FLUSH_INTERVAL_MS)).open()?;
         let rows =
@@ -189,6 +192,17 @@ impl Store {
         }
         Ok(())
     }
+}
+
+/// sled writes a snapshot of its index while it opens. It would take one that a crash has cut short for damage.
+fn remove_unfinished_snapshots(folder: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let file = entry?.path();
+        if file.extension().is_some_and(|it| it == "generating") {
+            fs::remove_file(file)?;
+        }
+    }
+    Ok(())
 }
 
 /// sled locks its file, and reports a locked file like a damaged one. The lock can outlast the process that held it: a

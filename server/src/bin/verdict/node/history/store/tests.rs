@@ -165,3 +165,38 @@ fn a_search_through_all_rows_is_quick() {
     println!("wrote 20,000 rows in {written:?}, searched them in {searched:?}");
     assert!(searched < Duration::from_secs(5), "{searched:?}");
 }
+
+/// The test runs itself under strace, which kills it before the first, second, ... use of a system call.
+#[test]
+fn a_kill_by_strace_at_any_call_keeps_the_flushed_rows() {
+    const FOLDER: &str = "VERDICT_TEST_HISTORY";
+    let append = |folder: &Path| {
+        let mut store = Store::open_or_recreate(folder, KEEP_ALL).unwrap();
+        let last = store.progress.index + 3;
+        store.write(batch(last - 2..=last)).unwrap();
+        store.flush().unwrap();
+        found(&store, HistoryQuery::default())
+    };
+    if let Some(folder) = std::env::var_os(FOLDER) {
+        append(Path::new(&folder));
+        return;
+    }
+    for call in ["write", "pwrite64", "fsync", "/^rename", "/^unlink"] {
+        let data = tempfile::tempdir().unwrap();
+        let folder = data.path().join("history");
+        let mut flushed = append(&folder);
+        let kills = (1..).take_while(|nth| {
+            let mut strace = std::process::Command::new("strace");
+            strace.args(["-f", "-e", &format!("inject={call}:signal=KILL:when={nth}")]).env(FOLDER, &folder);
+            strace.arg(std::env::current_exe().unwrap()).args(["--quiet", "--test-threads=2", "a_kill_by_strace"]);
+            let output = strace.output().unwrap();
+            let is_killed = output.status.code().is_none();
+            assert!(is_killed || output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+            let rows = append(&folder);
+            assert!(rows.len() > flushed.len() && rows.ends_with(&flushed), "killed at {call} {nth}: {rows:?}");
+            flushed = rows;
+            is_killed
+        });
+        assert!(kills.count() > 0, "{call}");
+    }
+}
