@@ -186,21 +186,23 @@ impl<T: ResourceManager, H: ExternalHandler> ExternalStep<T, H> {
         &self,
         key: String,
         since_ms: u64,
+        ends_at_abort: bool,
         send: impl Future<Output = Result<V, ProviderError>>,
     ) -> Result<V, NotAnswered> {
+        let park = |reason: &str| self.park(reason, ends_at_abort);
         let attempt = self.failures.lock().remove(&key).unwrap_or(0) + 1;
         if Duration::from_millis(now_ms().saturating_sub(since_ms)) > self.key_lifetime {
             let advice = "resolve the step by hand, or raise the key lifetime and retry";
-            return Err(self.park(&format!("the key {key} has expired: {advice}")));
+            return Err(park(&format!("the key {key} has expired: {advice}")));
         }
         send.await.map_err(|error| {
             let mut causes = successors(Some(&*error as &dyn std::error::Error), |cause| cause.source());
             if let Some(DoNotRetry(reason)) = causes.find_map(|cause| cause.downcast_ref()) {
-                return self.park(reason);
+                return park(reason);
             }
             if let Some(attempts) = self.attempts {
                 if attempt >= attempts {
-                    return self.park(&format!("attempt {attempt} was the last: {error}"));
+                    return park(&format!("attempt {attempt} was the last: {error}"));
                 }
                 let mut failures = self.failures.lock();
                 if failures.len() >= MAX_COUNTED {
@@ -212,9 +214,13 @@ impl<T: ResourceManager, H: ExternalHandler> ExternalStep<T, H> {
         })
     }
 
-    fn park(&self, reason: &str) -> NotAnswered {
-        let undo_earlier = if self.undo_earlier { "_AND_UNDO_EARLIER" } else { "" };
-        NotAnswered::Unavailable { what: format!("{MARKER}{undo_earlier}: {reason}"), source: Some(Box::new(Parked)) }
+    fn park(&self, reason: &str, ends_at_abort: bool) -> NotAnswered {
+        let how = match (ends_at_abort, self.undo_earlier) {
+            (true, _) => "_UNTIL_ABORT",
+            (false, true) => "_AND_UNDO_EARLIER",
+            (false, false) => "",
+        };
+        NotAnswered::Unavailable { what: format!("{MARKER}{how}: {reason}"), source: Some(Box::new(Parked)) }
     }
 
     async fn first_time(&self, asked: &Asked, record: u32) -> Result<u64, NotAnswered> {
@@ -297,7 +303,7 @@ impl<T: ResourceManager, H: ExternalHandler> ExternalStep<T, H> {
                 },
             }
         };
-        let answer = self.attempt(step.key(), since_ms, call).await?;
+        let answer = self.attempt(step.key(), since_ms, self.undo != Undo::NeedsAnswer, call).await?;
         self.write_once(asked, ANSWER, Some(answer)).await
     }
 
@@ -356,7 +362,7 @@ impl<T: ResourceManager, H: ExternalHandler> ResourceManager for ExternalStep<T,
         {
             let step = StepCall::of_done_step(asked.about.branch, &asked.about.payload, &result);
             let since_ms = self.first_time(&asked, UNDO_TIME).await?;
-            self.attempt(step.undo_key(), since_ms, async { self.handler.undo(&step).await }).await?;
+            self.attempt(step.undo_key(), since_ms, false, async { self.handler.undo(&step).await }).await?;
         }
         self.table.rollback(asked.about).await
     }

@@ -60,6 +60,8 @@ test("a REST server that ignores the key is found out, and keeps no record of th
   assert.match(report, /^exit 1\n[^]*FAILED +a repeat gets the same answer: id is 3 instead of/);
   assert.match(report, /FAILED +a repeat of the undo succeeds: .*status 404/);
   assert.deepEqual(router.db.get("bookings").value(), []);
+  writeFileSync(config, `[web.rooms]\naction = "${url}/bookings"\nundo = "DELETE ${url}/boookings/{id}"\nundone = [404]\n`);
+  assert.match(await tryService("rooms", {}), /FAILED +the undo succeeds: its first attempt got status 404/);
 });
 
 test("a saga refunds a charge after a decline, through a proxy whose login the service never sees", async (t) => {

@@ -126,14 +126,14 @@ class Blocking(Base):
 
     def test_attempts_start_anew_after_parking(self):
         step = self.open(attempts=2, safe_undo=True)
-        for method in (step.prepare, step.prepare, step.rollback):
+        for method, how in [(step.prepare, "_UNTIL_ABORT")] * 2 + [(step.rollback, "")]:
             self.fails(method)
-            self.fails(method, "^VERDICT_PARK: attempt 2 was the last: lost$")
+            self.fails(method, f"^VERDICT_PARK{how}: attempt 2 was the last: lost$")
 
     def test_do_not_retry(self):
         step, self.error = self.open(safe_undo=True, undo_earlier_when_parked=True), verdict.DoNotRetry("closed")
-        for method in (step.prepare, step.rollback):
-            self.fails(method, "^VERDICT_PARK_AND_UNDO_EARLIER: closed$")
+        self.fails(step.prepare, "^VERDICT_PARK_UNTIL_ABORT: closed$")
+        self.fails(step.rollback, "^VERDICT_PARK_AND_UNDO_EARLIER: closed$")
 
 
 class Awaited:
@@ -166,6 +166,26 @@ class WithANode(Base):
         wait_for("it is repeated", lambda: len(self.sent) > 2)
         self.error = verdict.DoNotRetry("closed")
         wait_for("it is parked", lambda: handle.details()[0].run.last_error.startswith("parked: closed"))
+
+    def cancel_parked(self, **options):
+        client, self.error = self.start({"payments": "stream"}), verdict.DoNotRetry("closed")
+        self.enterContext(verdict.Participants(client, {"payments": self.open(**options)})).attach()
+        saga = client.saga()
+        saga.step("payments", 850)
+        handle = saga.start()
+        wait_for("it is parked", lambda: "parked: closed" in repr(handle.details()))
+        self.sent, self.error = [], None
+        handle.cancel("too late")
+        return handle
+
+    def test_an_abort_does_not_repeat_a_parked_step(self):
+        handle = self.cancel_parked()
+        wait_for("it stays parked", lambda: "parked: the undo needs" in repr(handle.details()))
+        self.assertEqual(self.sent, [])
+
+    def test_an_abort_sends_the_safe_undo_of_a_parked_step(self):
+        self.cancel_parked(safe_undo=True)
+        wait_for("it is undone", lambda: self.sent == ["undo None"])
 
     def test_references_fill_in_payloads(self):
         provider = payments.Provider()

@@ -190,7 +190,7 @@ export class ExternalStep implements Participant {
     // Another process may have answered an abort while this one waited.
     const known = this.#undoNeedsAnswer ? undefined : await this.table.recordOnce(call);
     if (known) return known;
-    const value = await this.bounds.attempt(step.key, sinceMs, async () => {
+    const value = await this.bounds.attempt(step.key, sinceMs, !this.#undoNeedsAnswer, async () => {
       try {
         return throwIfError(await this.handler.call(step));
       } catch (error) {
@@ -226,7 +226,7 @@ export class ExternalStep implements Participant {
     if (handler.undo === null) return;
     const step = { ...stepCall(call.branch, payload, null), result: value, rawResult: result };
     const [key, sinceMs] = [`${step.key}/undo`, await this.#firstTime(call, UNDO_TIME)];
-    await this.bounds.attempt(key, sinceMs, async () => throwIfError(await handler.undo(step, key, step.result)));
+    await this.bounds.attempt(key, sinceMs, false, async () => throwIfError(await handler.undo(step, key, step.result)));
   }
 }
 

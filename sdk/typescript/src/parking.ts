@@ -37,24 +37,22 @@ export class Bounds {
     if (!(keyLifetimeMs > 0 && attempts > 0)) throw new RangeError("keyLifetimeMs and attempts must be positive");
   }
 
-  async attempt<T>(key: string, sinceMs: number, send: () => Promise<T>): Promise<T> {
+  async attempt<T>(key: string, sinceMs: number, endsAtAbort: boolean, send: () => Promise<T>): Promise<T> {
+    const how = endsAtAbort ? "_UNTIL_ABORT" : this.undoEarlier ? "_AND_UNDO_EARLIER" : "";
+    const park = (reason: string, options?: ErrorOptions): Parked => new Parked(`${MARKER}${how}: ${reason}`, options);
     const attempt = (this.#failures.get(key) ?? 0) + 1;
     this.#failures.delete(key);
     if (Date.now() - sinceMs > this.keyLifetimeMs) {
-      throw this.#park(`the key ${key} has expired: resolve the step by hand, or raise the key lifetime and retry`);
+      throw park(`the key ${key} has expired: resolve the step by hand, or raise the key lifetime and retry`);
     }
     try {
       return await send();
     } catch (cause) {
-      if (cause instanceof DoNotRetry) throw this.#park(messageOf(cause), { cause });
-      if (attempt >= this.attempts) throw this.#park(`attempt ${attempt} was the last: ${messageOf(cause)}`, { cause });
+      if (cause instanceof DoNotRetry) throw park(messageOf(cause), { cause });
+      if (attempt >= this.attempts) throw park(`attempt ${attempt} was the last: ${messageOf(cause)}`, { cause });
       this.#failures.set(key, attempt);
       if (this.#failures.size > MAX_COUNTED) this.#failures.delete(this.#failures.keys().next().value!);
       throw cause;
     }
-  }
-
-  #park(reason: string, options?: ErrorOptions): Parked {
-    return new Parked(`${MARKER}${this.undoEarlier ? "_AND_UNDO_EARLIER" : ""}: ${reason}`, options);
   }
 }

@@ -114,7 +114,8 @@ void test("attempts start anew after parking", async (t) => {
   const step = await setUp(t).open({ attempts: 2, safeUndo: true });
   for (const name of ["prepare", "prepare", "rollback"] as const) {
     await assert.rejects(step[name](CALL), LOST);
-    await assert.rejects(step[name](CALL), { message: "VERDICT_PARK: attempt 2 was the last: lost" });
+    const how = name === "prepare" ? "_UNTIL_ABORT" : "";
+    await assert.rejects(step[name](CALL), { message: `VERDICT_PARK${how}: attempt 2 was the last: lost` });
   }
 });
 
@@ -122,9 +123,8 @@ void test("do not retry", async (t) => {
   const { open, provider } = setUp(t);
   const step = await open({ safeUndo: true, undoEarlierWhenParked: true });
   provider.error = new DoNotRetry("closed");
-  for (const name of ["prepare", "rollback"] as const) {
-    await assert.rejects(step[name](CALL), { message: "VERDICT_PARK_AND_UNDO_EARLIER: closed" });
-  }
+  await assert.rejects(step.prepare(CALL), { message: "VERDICT_PARK_UNTIL_ABORT: closed" });
+  await assert.rejects(step.rollback(CALL), { message: "VERDICT_PARK_AND_UNDO_EARLIER: closed" });
 });
 
 void test("with a node, only the SDK parks a step", async (t) => {

@@ -15,7 +15,7 @@ pub use crate::{
     resource::{Endpoint, ResourceKind},
     saga::{
         built_in::timer_delay_ms,
-        notes::{KeyForm, NamedTexts, Parking, RequestForm, Skip, StepNote, StepNotes, callable_since},
+        notes::{AtAbort, KeyForm, NamedTexts, Parking, RequestForm, Skip, StepNote, StepNotes, callable_since},
         plan::check_plan,
         remarks::may_be_presumed,
     },

@@ -6,8 +6,8 @@ use thiserror::Error;
 use tracing::warn;
 use verdict_participant::{ErrorReply, NotAnswered};
 use verdict_protocol::{
-    BranchId, BranchNumber, ClusterVersion, LogTime, Outcome, Xid,
-    internal::{Parking, Refusal, Reply, Request, StepNote, StepNotes},
+    BranchId, BranchNumber, ClusterVersion, LogTime, Outcome, StepKind, Xid,
+    internal::{AtAbort, Parking, Refusal, Reply, Request, StepNote, StepNotes},
     shorten,
 };
 
@@ -16,7 +16,13 @@ use super::Group;
 /// Begins the last error of a parked step.
 pub const PARKED: &str = "parked: ";
 /// A participant begins an error with one of these to have its step parked.
-const MARKERS: [(&str, bool); 2] = [("VERDICT_PARK: ", false), ("VERDICT_PARK_AND_UNDO_EARLIER: ", true)];
+const MARKERS: [(&str, AtAbort); 3] = [
+    ("VERDICT_PARK: ", AtAbort::Wait),
+    ("VERDICT_PARK_AND_UNDO_EARLIER: ", AtAbort::UndoEarlier),
+    ("VERDICT_PARK_UNTIL_ABORT: ", AtAbort::RollBack),
+];
+/// Begins the reason if the undo of a step is parked because of its action.
+pub(crate) const NEEDS_ANSWER: &str = "the undo needs the action's answer: ";
 const REASON_BYTES: usize = 512;
 
 /// The cause of an error after which a step is parked.
@@ -25,7 +31,7 @@ const REASON_BYTES: usize = 512;
 pub(crate) struct Park {
     pub(crate) reason: String,
     pub(crate) key_expires_at: Option<LogTime>,
-    pub(crate) undo_earlier: bool,
+    pub(crate) at_abort: AtAbort,
 }
 
 impl Park {
@@ -37,8 +43,8 @@ impl Park {
         successors(Some(error as &dyn Error), |error| Error::source(*error)).find_map(|cause| {
             let status = cause.downcast_ref::<tonic::Status>();
             let text = status.map_or_else(|| cause.to_string(), |status| status.message().to_owned());
-            let marked = |(marker, undo_earlier)| {
-                Some(Self { reason: text.strip_prefix(marker)?.to_owned(), key_expires_at: None, undo_earlier })
+            let marked = |(marker, at_abort)| {
+                Some(Self { reason: text.strip_prefix(marker)?.to_owned(), key_expires_at: None, at_abort })
             };
             cause.downcast_ref().cloned().or_else(|| MARKERS.into_iter().find_map(marked))
         })
@@ -69,11 +75,12 @@ impl Group {
             let is_aborted = ledger.outcome(step.xid).is_some_and(|outcome| outcome.value() == Outcome::Aborted);
             let parking = Parking {
                 after_decision,
+                at_abort: park.at_abort,
                 serial: last.serial.saturating_add(1),
                 at,
                 reason: Some(shorten(&park.reason, REASON_BYTES).into_owned()),
                 key_expires_at: park.key_expires_at,
-                undo_earlier: last.undo_earlier || park.undo_earlier && is_aborted,
+                undo_earlier: last.undo_earlier || park.at_abort == AtAbort::UndoEarlier && is_aborted,
                 renewed_at: last.renewed_at,
             };
             let [is_due, is_parked] = [&parking, &last].map(|it| it.holds(&saga.transaction, step.number));
@@ -85,6 +92,24 @@ impl Group {
         if self.log_note(step, Some(StepNote::Parking(parking))).await.is_ok() {
             warn!(%step, reason = park.reason, "parked a step: see `verdict parked list`");
         }
+    }
+
+    /// Parks a participant's step again after an abort, if its rollback would repeat it. Returns the reason.
+    pub(crate) async fn keep_parked(self: &Arc<Self>, step: BranchId, term: u64) -> Option<String> {
+        let park = self.read(|ledger, _| {
+            let last = StepNotes::in_ledger(ledger, step).parking?;
+            let open = ledger.transaction(step.xid)?;
+            let is_unanswered = open.saga.as_ref()?.kind(step.number) == StepKind::Step
+                && open.branches.get(&step.number)?.vote.is_none();
+            let stays = !last.after_decision
+                && last.at_abort != AtAbort::RollBack
+                && is_unanswered
+                && Parking { after_decision: true, ..last.clone() }.holds(open, step.number);
+            let reason = format!("{NEEDS_ANSWER}{}", last.reason.as_ref()?);
+            stays.then_some(Park { reason, key_expires_at: last.key_expires_at, at_abort: last.at_abort })
+        })?;
+        self.park(step, (term, true), park.clone()).await;
+        Some(park.reason)
     }
 
     /// The notes with which the parked steps of a saga are called again.

@@ -74,8 +74,8 @@ impl Call {
                     return group.report(stamp.term, |leads| leads.map(|_| message.failure(Failure::Unreached(error))));
                 }
             };
-            if participant.kind().calls_web_service()
-                && let Some(event) = Box::pin(settle_without_request(&group, &message)).await
+            if matches!(message, Message::Settle { is_step: true, .. })
+                && let Some(event) = Box::pin(Self::answer_locally(&group, &participant, &message)).await
             {
                 return group.report(stamp.term, |leads| leads.map(|_| event));
             }
@@ -93,6 +93,15 @@ impl Call {
             };
             next = call.run_attempts().await;
         }
+    }
+
+    /// The result for a step that must not be told its outcome.
+    async fn answer_locally(group: &Arc<Group>, participant: &Participant, message: &Message) -> Option<Event> {
+        if participant.kind().calls_web_service() {
+            return settle_without_request(group, message).await;
+        }
+        let (step, _, stamp) = message.head();
+        Some(message.failure(Failure::Unreached(group.keep_parked(step, stamp.term).await?)))
     }
 
     /// Returns a request that this call cannot answer.

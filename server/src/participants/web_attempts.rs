@@ -6,13 +6,13 @@ use verdict_client::{wire::millis, with_causes};
 use verdict_participant::{ErrorReply, NotAnswered};
 use verdict_protocol::{
     ClusterVersion, SagaRecord, StepKind, format_duration,
-    internal::{StepNote, StepNotes, callable_since},
+    internal::{AtAbort, StepNote, StepNotes, callable_since},
 };
 
 use super::web::{WebService, WebStep};
 use crate::{
     group::{
-        parking::Park,
+        parking::{NEEDS_ANSWER, Park},
         web_requests::{Sending, Sent, unwanted},
     },
     web_steps::{Answer, Attempt, Bounds, Done, Doubt, Heard, WebRules},
@@ -36,7 +36,10 @@ pub(super) async fn attempt_within_bounds(
     let bounds = rules.as_ref().filter(|_| can_park).map_or(Bounds::NONE, |rules| rules.bounds);
     let (since, lifetime) = (callable_since(&saga, number, sending.is_undo), millis(bounds.key_lifetime));
     let key_expires_at = since.map(|since| since.max(parking.renewed_at).plus(lifetime));
-    let park = |reason| Park { reason, key_expires_at, undo_earlier: bounds.undo_earlier }.into_error();
+    let kind = saga.transaction.saga.as_ref().map_or(StepKind::Step, |saga| saga.kind(number));
+    let at_abort = if bounds.undo_earlier { AtAbort::UndoEarlier } else { AtAbort::Wait };
+    let why = if kind == StepKind::Step && sending.after_decision && !sending.is_undo { NEEDS_ANSWER } else { "" };
+    let park = |reason: String| Park { reason: format!("{why}{reason}"), key_expires_at, at_abort }.into_error();
 
     // It was parked before the abort.
     if let Some(reason) = parking.reason.filter(|_| !sending.is_undo) {
@@ -53,7 +56,6 @@ pub(super) async fn attempt_within_bounds(
         }
     })?;
 
-    let kind = saga.transaction.saga.as_ref().map_or(StepKind::Step, |saga| saga.kind(number));
     let attempt = Attempt { step, kind, form: notes.form, references: notes.references, undoes: done, gate: sending };
     let heard = service.attempt(attempt).await;
     sending.with_sent(|sent| {

@@ -80,6 +80,7 @@ impl WebResource {
     fn configuration(&self) -> WebRules {
         let target = |url| Target::parse(url).expect("the URL is valid");
         let answers = Answers::default().otherwise(WebRules::DEFAULT_REFUSE.into(), Meaning::Refused);
+        let answers = answers.and_then(|answers| answers.otherwise([424].into(), Meaning::Park));
         let action = Shape::new(target("http://pay/charges"), answers.expect("they can be final"));
         let undo = |body| Shape { body, ..Shape::new(target("http://pay/refunds"), Answers::default()) };
         let mut rules = WebRules::new(Some(action), Some(undo(Body::Result)));
@@ -143,6 +144,7 @@ impl WebClient for StepClient<'_> {
             let is_first = !is_undo && services.state.lock().write_action(step);
             let handle = move |state: &mut State| match outage {
                 Some(Outage::Error) => (StatusCode::INTERNAL_SERVER_ERROR, Bytes::new()),
+                Some(Outage::StoredError) => (StatusCode::FAILED_DEPENDENCY, Bytes::new()),
                 Some(_) if is_first => (StatusCode::GATEWAY_TIMEOUT, state.answer(step, false, key, body).1),
                 Some(_) => (StatusCode::UNPROCESSABLE_ENTITY, Bytes::new()),
                 None => state.answer(step, is_undo, key, body),

@@ -53,7 +53,7 @@ impl ExternalHandler for Provider {
             state.begin_action(step)
         };
         assert_ne!(outage, Some(Outage::NoConnection), "{step} began without a connection");
-        if outage == Some(Outage::Error) {
+        if matches!(outage, Some(Outage::Error | Outage::StoredError)) {
             return Err(DoNotRetry::because("a stored error").into());
         }
         let reply = self.services.call(move |state| state.answer(step, false, key, "work".into())).await;

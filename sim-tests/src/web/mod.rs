@@ -2,6 +2,7 @@
 //!
 //! A web service keeps no tombstone, and sees only its own requests. So the checks are on its effects, not on the log.
 
+mod aborts;
 mod client;
 mod external;
 mod main_run;
@@ -17,18 +18,19 @@ use madsim::{
 };
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
-use verdict_client::{ListQuery, SagaOutcome, Signal, Verdict, wire::FromWire as _};
+use verdict_client::{ListQuery, SagaOutcome, Signal, StartedSaga, Verdict, wire::FromWire as _};
 use verdict_protocol::{BranchId, Xid};
 use verdict_raft_log::{NodeId, files::testing::SimDisk};
 use verdict_server::{Options, ParticipantAddress};
 
+use self::{
+    aborts::Aborts,
+    plan::{Interference, Kind, Outage, RESOURCES, SagaPlan},
+    services::{Effect, LONGEST_DELAY, State},
+};
 pub(crate) use self::{
     main_run::{has_resource, run_sagas, wrong_steps},
     services::Services,
-};
-use self::{
-    plan::{Interference, Kind, Outage, RESOURCES, SagaPlan},
-    services::{Effect, LONGEST_DELAY, State},
 };
 use crate::{
     history::now,
@@ -70,6 +72,8 @@ async fn scenario(mut random: StdRng) {
     let unreached = SagaPlan { outage, interference: Interference::Cancel, ..SagaPlan::undisturbed(vec![Kind::Web]) };
     run_saga(&verdict, &services, unreached, stream(random.random(), "client")).await;
     assert!(services.state.lock().requests.sent.is_empty(), "a service was first reached after the abort");
+    let aborts = Aborts { nodes: &nodes, verdict: &verdict, services: &services };
+    timeout(ENDS_WITHIN, aborts.run(stream(random.random(), "aborts"))).await.expect("an abort has not ended");
     drop(tokio::spawn(retry_parked(verdict.clone(), services.clone(), stream(random.random(), "operator"))));
 
     let waiting = SagaPlan::undisturbed(vec![Kind::Timer(LONG_TIMER), Kind::Web]);
@@ -162,18 +166,22 @@ async fn strike(nodes: &[(NodeHandle, SimDisk); 3], verdict: &Verdict, services:
     services.state.lock().is_healed = true;
 }
 
-/// Returns whether it has committed, once it has ended.
-async fn run_saga(verdict: &Verdict, services: &Services, plan: SagaPlan, mut random: StdRng) -> (Xid, bool) {
+async fn start_saga(verdict: &Verdict, services: &Services, plan: &SagaPlan) -> StartedSaga {
     let saga = plan.saga(verdict).expect("the steps are valid");
-    let xid = saga.xid();
-    services.state.lock().plans.insert(xid, plan.clone());
-    let started = loop {
+    services.state.lock().plans.insert(saga.xid(), plan.clone());
+    loop {
         // It is refused while a service seems to be overloaded.
         match saga.start().await {
-            Ok(started) => break started,
+            Ok(started) => return started,
             Err(_) => sleep(Duration::from_millis(200)).await,
         }
-    };
+    }
+}
+
+/// Returns whether it has committed, once it has ended.
+async fn run_saga(verdict: &Verdict, services: &Services, plan: SagaPlan, mut random: StdRng) -> (Xid, bool) {
+    let started = start_saga(verdict, services, &plan).await;
+    let xid = started.xid();
     let mut signals = (1..).zip(&plan.steps).filter(|(_, kind)| **kind == Kind::Signal).map(|(number, _)| number);
     for number in signals.clone().filter(|_| plan.interference != Interference::Leave) {
         // Often before its turn.

@@ -55,6 +55,8 @@ impl Kind {
 pub(super) enum Outage {
     NoConnection,
     Error,
+    /// Its reply says that a repeat will not help.
+    StoredError,
     /// The request takes effect without a reply, and copies get status 422.
     Slow,
 }

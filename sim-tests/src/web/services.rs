@@ -52,6 +52,8 @@ pub(super) struct State {
     pub(super) is_restored: bool,
     /// Who waits for the next reply about a saga to reach a node.
     pub(super) listeners: BTreeMap<Xid, oneshot::Sender<()>>,
+    /// Who waits for a node to send the next undo to the participant.
+    pub(super) undo_listener: Option<oneshot::Sender<()>>,
     pub(super) plans: BTreeMap<Xid, SagaPlan>,
     /// Of steps that were done, and of signals that were sent.
     pub(super) effects: BTreeMap<BranchId, Effect>,
@@ -71,6 +73,7 @@ impl State {
             has_exact_clocks: true,
             is_restored: false,
             listeners,
+            undo_listener: None,
             plans,
             effects,
             replies,
@@ -222,6 +225,7 @@ impl ResourceManager for Services {
     }
 
     async fn rollback(&self, Settle { branch, .. }: Settle) -> Result<Settled, NotAnswered> {
+        self.state.lock().undo_listener = None;
         let undo = move |state: &mut State| {
             state.tombstones.insert(branch);
             state.undo(branch);

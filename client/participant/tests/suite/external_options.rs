@@ -144,7 +144,7 @@ async fn attempts_start_anew_after_parking() {
     let step = Provider::new().open().attempts(2).safe_undo();
     let replies = ["lost", "VERDICT_PARK: attempt 2 was the last: lost"];
     for reply in replies.repeat(2) {
-        assert_eq!(unanswered(step.prepare(run(LOST)).await), reply);
+        assert_eq!(unanswered(step.prepare(run(LOST)).await), reply.replace("PARK", "PARK_UNTIL_ABORT"));
     }
     for reply in replies {
         assert_eq!(unanswered(step.rollback(undo(LOST)).await), reply);
@@ -161,7 +161,10 @@ async fn do_not_retry_parks_a_step_and_a_quoted_marker_does_not() {
         let verdict = Verdict::new(options(&[dead()])).unwrap();
         let participants = Participants::start([(run(input).resource, step)], verdict, ParticipantOptions::default());
         let handlers = participants.handlers();
-        assert_eq!(handlers.prepare(tonic::Request::new(run(input).to_wire())).await.unwrap_err().message(), reply);
+        assert_eq!(
+            handlers.prepare(tonic::Request::new(run(input).to_wire())).await.unwrap_err().message(),
+            reply.replace("AND_UNDO_EARLIER", "UNTIL_ABORT")
+        );
         assert_eq!(handlers.rollback(tonic::Request::new(undo(input).to_wire())).await.unwrap_err().message(), reply);
     }
 }

@@ -40,24 +40,25 @@ class Bounds:
         self._failures: dict[str, int] = {}
 
     @contextlib.contextmanager
-    def attempt(self, key: str, since_ms: int) -> Iterator[None]:
+    def attempt(self, key: str, since_ms: int, *, ends_at_abort: bool = False) -> Iterator[None]:
         """Surrounds a request to the provider. A `Refusal` is an answer."""
+        marker = f"{_MARKER}_UNTIL_ABORT" if ends_at_abort else self._marker
         with self._lock:
             attempt = self._failures.pop(key, 0) + 1
         if now_ms() - since_ms > self._key_lifetime * 1000:
             advice = "resolve the step by hand, or raise the key lifetime and retry"
-            raise _Parked(f"{self._marker}: the key {key} has expired: {advice}")
+            raise _Parked(f"{marker}: the key {key} has expired: {advice}")
         try:
             yield
         except Refusal:
             raise
         except DoNotRetry as error:
-            raise _Parked(f"{self._marker}: {reply_text(error)}") from error
+            raise _Parked(f"{marker}: {reply_text(error)}") from error
         except Exception as error:
             if self._attempts is None:
                 raise
             if attempt >= self._attempts:
-                raise _Parked(f"{self._marker}: attempt {attempt} was the last: {reply_text(error)}") from error
+                raise _Parked(f"{marker}: attempt {attempt} was the last: {reply_text(error)}") from error
             with self._lock:
                 self._failures[key] = attempt
                 if len(self._failures) > _MAX_COUNTED:

@@ -273,7 +273,7 @@ class _Step:
             return row
         refusals = _never_refusing("a retriable step") if step.retriable else contextlib.nullcontext()
         try:
-            with self._bounds.attempt(step.key, since_ms), refusals:
+            with self._bounds.attempt(step.key, since_ms, ends_at_abort=not self._undo_needs_answer), refusals:
                 value = yield self._call(step)
                 _rules.raise_if_error(value)
         except Refusal as refusal:

@@ -60,8 +60,9 @@ pub enum Skip {
 /// Whether the calls of a step wait for an operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parking {
-    /// A step that was parked before the decision is called once more after it, because it may end without a request.
+    /// A step that was parked before the decision is looked at again after it, because it may end without a repeat.
     pub after_decision: bool,
+    pub at_abort: AtAbort,
     /// Counts the changes, so that a late note replaces no newer one.
     pub serial: u32,
     pub at: LogTime,
@@ -72,6 +73,16 @@ pub struct Parking {
     pub renewed_at: LogTime,
     /// The undos of earlier steps do not wait for it. This stays set, because they may have begun.
     pub undo_earlier: bool,
+}
+
+/// What an abort does to a parked step.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AtAbort {
+    #[default]
+    Wait,
+    UndoEarlier,
+    /// Its participant can end it without repeating it.
+    RollBack,
 }
 
 impl Skip {

@@ -3,15 +3,18 @@
 use std::{io, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Args;
+use http::StatusCode;
+use parking_lot::Mutex;
 use rand::{TryRng as _, rngs::SysRng};
 use serde::Serialize;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use verdict_client::{BranchId, Clock as _, SystemClock, Xid, with_causes};
+use verdict_participant::NotAnswered;
 use verdict_protocol::{StepOutput, StepResult, parse_duration, shorten};
 use verdict_server::{
     WebStep,
-    internal::{Answer, Attempt, Done, Heard, idempotency_key, web_step},
+    internal::{Answer, Attempt, Done, Heard, WebClient, WebRequest, WebResponse, idempotency_key, web_step},
 };
 
 use super::ResourceError;
@@ -67,6 +70,8 @@ struct Trial<'a> {
     endpoint: &'a Endpoint,
     step: WebStep,
     wait: Duration,
+    /// Of each request. None if it had no reply.
+    statuses: Mutex<Vec<Option<StatusCode>>>,
 }
 
 impl Try {
@@ -85,7 +90,8 @@ impl Try {
         let number = results.last().map_or(1, |last| last.number + 1);
         let step = web_step(BranchId { xid, number }, payload, results);
         let key = idempotency_key(endpoint.rules().form.key, step.branch, false);
-        let report = Report { key, checks: Trial { endpoint, step, wait: self.wait }.run().await };
+        let report =
+            Report { key, checks: Trial { endpoint, step, wait: self.wait, statuses: Mutex::default() }.run().await };
         print(self.output, &report, Report::text).map_err(ClientError::from)?;
         Ok(ExitCode::from(u8::from(report.has_failed())))
     }
@@ -116,7 +122,7 @@ impl Trial<'_> {
         if self.endpoint.rules().undo.is_none() {
             return checks;
         }
-        add("the undo succeeds", self.undo(done).await);
+        add("the undo succeeds", self.first_undo(done).await);
         add("a repeat of the undo succeeds", self.undo(done).await);
         let late = self.act().await;
         add("a repeat of the action after the undo gets the same answer", difference(&first, &late));
@@ -126,7 +132,7 @@ impl Trial<'_> {
             }
         }
         if self.endpoint.rules().is_undo_safe {
-            let mut other = Trial { step: self.step.clone(), ..*self };
+            let mut other = Trial { step: self.step.clone(), statuses: Mutex::default(), ..*self };
             other.step.branch.number += 1;
             add("the undo of a step that never ran succeeds", other.undo(&Done::default()).await);
         }
@@ -141,15 +147,38 @@ impl Trial<'_> {
         self.until_final(Some(done)).await.err()
     }
 
+    /// A status that stands for "undone already" would hide a wrong URL.
+    async fn first_undo(&self, done: &Done) -> Option<String> {
+        self.statuses.lock().clear();
+        self.undo(done).await.or_else(|| match self.statuses.lock()[..] {
+            [Some(status)] if status.is_client_error() => {
+                Some(format!("its first attempt got status {}, so it has probably undone nothing", status.as_u16()))
+            }
+            _ => None,
+        })
+    }
+
     async fn until_final(&self, undoes: Option<&Done>) -> Reply {
         let (start, rules) = (Instant::now(), self.endpoint.rules());
         loop {
             let attempt = Attempt { form: Some(&rules.form), ..Attempt::alone(self.step.clone(), undoes.cloned()) };
-            match rules.attempt(self.endpoint, attempt).await {
+            match rules.attempt(self, attempt).await {
                 Ok(Heard::Rejected(_)) | Err(_) if start.elapsed() < self.wait => sleep(PAUSE).await,
                 heard => return heard.and_then(Heard::into_answer).map_err(|error| with_causes(&error)),
             }
         }
+    }
+}
+
+impl WebClient for Trial<'_> {
+    async fn send(&self, request: WebRequest<'_>) -> Result<WebResponse, NotAnswered> {
+        let reply = self.endpoint.send(request).await;
+        self.statuses.lock().push(reply.as_ref().ok().map(|reply| reply.status));
+        reply
+    }
+
+    async fn compute<T>(&self, work: impl FnOnce() -> T + Send) -> Result<T, NotAnswered> {
+        Ok(work())
     }
 }
 

@@ -38,10 +38,11 @@ final class Bounds {
         return text.startsWith(MARKER) ? "error: " + text : text;
     }
 
-    <T> T attempt(String key, long sinceMs, Callable<T> send) throws Exception {
+    <T> T attempt(String key, long sinceMs, boolean endsAtAbort, Callable<T> send) throws Exception {
+        String start = endsAtAbort ? MARKER + "_UNTIL_ABORT: " : marker;
         long attempt = takeFailures(key) + 1;
         if (System.currentTimeMillis() - sinceMs > keyLifetimeMs) {
-            throw new Parked(marker + "the key " + key
+            throw new Parked(start + "the key " + key
                     + " has expired: resolve the step by hand, or raise the key lifetime and retry", null);
         }
         try {
@@ -49,10 +50,10 @@ final class Bounds {
         } catch (Exception e) {
             DoNotRetry last = BranchTable.findCause(e, DoNotRetry.class);
             if (last != null) {
-                throw new Parked(marker + last.getMessage(), e);
+                throw new Parked(start + last.getMessage(), e);
             }
             if (attempt >= attempts) {
-                throw new Parked(marker + "attempt " + attempt + " was the last: " + e, e);
+                throw new Parked(start + "attempt " + attempt + " was the last: " + e, e);
             }
             keepFailures(key, attempt);
             throw e;

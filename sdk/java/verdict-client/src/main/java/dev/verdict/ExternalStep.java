@@ -246,7 +246,7 @@ public final class ExternalStep implements Participant {
         if (known != null) {
             return known;
         }
-        Row answer = bounds.attempt(step.id(), sinceMs, () -> callOnce(call, step));
+        Row answer = bounds.attempt(step.id(), sinceMs, !undoNeedsAnswer, () -> callOnce(call, step));
         if (answer.result().size() > Rules.MAX_RESULT_BYTES) {
             answer = dropResult(call, step, answer);
         }
@@ -298,7 +298,7 @@ public final class ExternalStep implements Participant {
         }
         BranchCall step = call.describe(row.payload(), Map.of(call.id().getNumber(), new Payload(row.result())));
         String key = step.id() + "/undo";
-        bounds.attempt(key, intentions.firstUndoMs(call.stamp(), call.id()), () -> {
+        bounds.attempt(key, intentions.firstUndoMs(call.stamp(), call.id()), false, () -> {
             handler.undo(step, key);
             return null;
         });

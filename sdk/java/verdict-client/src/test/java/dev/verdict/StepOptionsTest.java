@@ -176,7 +176,8 @@ class StepOptionsTest implements ExternalHandler {
         Executable call = () -> step.prepare(DO);
         for (Executable request : List.of(call, call, () -> step.rollback(UNDO))) {
             fails(LOST, request);
-            fails("VERDICT_PARK: attempt 2 was the last: " + LOST, request);
+            String how = request == call ? "_UNTIL_ABORT" : "";
+            fails("VERDICT_PARK" + how + ": attempt 2 was the last: " + LOST, request);
         }
     }
 
@@ -184,7 +185,7 @@ class StepOptionsTest implements ExternalHandler {
     void doNotRetry() throws Exception {
         ExternalStep step = open(options().safeUndo().undoEarlierWhenParked());
         error = new IllegalStateException(new DoNotRetry("closed"));
-        fails("VERDICT_PARK_AND_UNDO_EARLIER: closed", () -> step.prepare(DO));
+        fails("VERDICT_PARK_UNTIL_ABORT: closed", () -> step.prepare(DO));
         fails("VERDICT_PARK_AND_UNDO_EARLIER: closed", () -> step.rollback(UNDO));
     }
 
