@@ -170,6 +170,9 @@ class Api:
             if item.exhaustive:
                 yield f"{path} has exactly the variants [{', '.join(sorted(each.name for each in variants))}]"
             for variant in variants:
+                # Programs neither see it nor have to match it.
+                if "[doc(hidden)]" in variant.attributes and not item.exhaustive:
+                    continue
                 yield from list(fields(f"{path}::{variant.name}", variant)) or [f"{path}::{variant.name}"]
         for derived in re.findall(r"\[derive\((.*?)\)", item.attributes):
             yield from (f"{path} implements {text(trait)}" for trait in split(tokenize(derived)))

@@ -51,6 +51,8 @@ class Guard(unittest.TestCase):
             ("c: u8,", "c: u8, d: u8,", "Choice::Two"),
             ("Three(u8)", "Three(u8, u8)", "Choice::Three"),
             ("First,", "", "Growing::First"),
+            ("First,", "#[doc(hidden)] First,", "Growing::First"),
+            ("One,", "One, #[doc(hidden)] Four,", "Choice"),
             ("fn provided", "fn more(&self); fn provided", "Hook"),
             ("provided(&self) {}", "provided(&self);", "Hook"),
             ("pub const fn", "pub(crate) const fn", "Closed::get"),
