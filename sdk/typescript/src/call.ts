@@ -6,6 +6,7 @@ import * as grpc from "@grpc/grpc-js";
 import { type Message, type TransactionStatus, errorDetail, method } from "./api.js";
 import type { Credentials } from "./hold-sender.js";
 import { Holds } from "./holds.js";
+import { Multiplexer } from "./multiplexer.js";
 import { Pacer, type Turn, type Work } from "./pacing.js";
 import { type Health, Probes, probeAfterMs } from "./probes.js";
 import { Routes } from "./routes.js";
@@ -130,6 +131,9 @@ export class Caller {
   readonly #connections = new Map<string, grpc.Client>();
   readonly #probes = new Probes((node, signal) => this.#askHealth(node, signal));
   readonly #pacer = new Pacer();
+  readonly #multiplexer = new Multiplexer(() => this.metadata(), (node, { members, leaderAddress }) => {
+    this.#recordReply(node, members, leaderAddress);
+  });
   #refreshAt = performance.now() + MEMBERS_MAX_AGE_MS;
 
   constructor(options: ConnectionOptions) {
@@ -233,27 +237,34 @@ export class Caller {
   async #attempt<Reply>(node: string, path: string, data: Buffer, timeoutMs: number, needsService = false, silences = 0): Promise<Reply> {
     const connection = await this.connection(node);
     const { path: fullPath, responseDeserialize } = method<Reply>(path);
-    const deadline = Date.now() + timeoutMs;
-    return new Promise((resolve, reject) => {
-      const reply = (error: grpc.ServiceError | null, value?: Reply) => {
+    const bytes = await new Promise<Buffer>((resolve, reject) => {
+      const reply = (error: grpc.ServiceError | null, value?: Buffer) => {
         stopProbing();
         if (error) reject(error);
-        else resolve(value as Reply);
+        else resolve(value as Buffer);
       };
-      const asIs = (bytes: Buffer) => bytes;
-      const call = connection.makeUnaryRequest(
-        fullPath, asIs, responseDeserialize, data, this.metadata(), { deadline }, reply,
-      );
+      const sendSingle = () => {
+        const [asIs, metadata, deadline] = [(bytes: Buffer) => bytes, this.metadata(), Date.now() + timeoutMs];
+        return connection.makeUnaryRequest(fullPath, asIs, asIs, data, metadata, { deadline }, reply).on("metadata", (headers) => {
+          this.#recordReply(node, headers.get("verdict-members").join(","), String(headers.get("verdict-leader-address")[0] ?? ""));
+          // A tracing library adds this header, for which a call in the stream has no place.
+          const isTraced = metadata.get("traceparent").length > 0;
+          if (headers.get("verdict-multiplexer").length > 0 && !isTraced) this.#multiplexer.recordSingle(node, path, connection);
+        });
+      };
+      const call = this.#multiplexer.send(node, path, data, timeoutMs, reply) ?? sendSingle();
       const stopProbing = this.#probes.watch(node, needsService, probeAfterMs(silences), (health) => {
         reject(Object.assign(new Error(`the node is ${health}`), { code: grpc.status.UNAVAILABLE, health }));
         call.cancel();
       });
-      call.on("metadata", (headers) => {
-        this.routes.recordAnswer(node);
-        this.learnMembers(headers);
-        this.routes.prefer(String(headers.get("verdict-leader-address")[0] ?? ""));
-      });
     });
+    return responseDeserialize(bytes);
+  }
+
+  #recordReply(node: string, members: string, leader: string): void {
+    this.routes.recordAnswer(node);
+    this.#setMembers(members);
+    this.routes.prefer(leader);
   }
 
   async #askHealth(node: string, signal: AbortSignal): Promise<Health> {
@@ -284,7 +295,11 @@ export class Caller {
 
   /** Records the members that a reply names. */
   learnMembers(headers: grpc.Metadata): void {
-    const members = headers.get("verdict-members").join(",").split(",").filter(Boolean);
+    this.#setMembers(headers.get("verdict-members").join(","));
+  }
+
+  #setMembers(list: string): void {
+    const members = list.split(",").filter(Boolean);
     if (members.length === 0) return;
     this.routes.setMembers(members);
     this.#refreshAt = performance.now() + MEMBERS_MAX_AGE_MS;
@@ -356,6 +371,7 @@ export class Caller {
 
   close(): void {
     this.holds.drop();
+    this.#multiplexer.close();
     for (const connection of this.#connections.values()) connection.close();
   }
 }

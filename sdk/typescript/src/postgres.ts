@@ -57,7 +57,8 @@ const BEGIN = "BEGIN; SET LOCAL verdict.branch = 'open'";
  */
 const BEFORE_PREPARE = `SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE;
   SELECT current_setting('verdict.branch', true) = 'open' AS open,
-    pg_current_xact_id_if_assigned()::text AS transaction, ${SYSTEM}::text AS system, ${TIMELINE}::text AS timeline`;
+    pg_current_xact_id_if_assigned()::text AS transaction, extract(epoch FROM pg_postmaster_start_time())::text AS started`;
+const IDENTITY = `SELECT ${SYSTEM}::text AS system, ${TIMELINE}::text AS timeline`;
 /** A write to a foreign table assigns no transaction number. This assigns one, so that PREPARE gets to refuse the branch. */
 const NUMBER_IF_FOREIGN_WRITE = `SELECT pg_current_xact_id()::text AS transaction WHERE EXISTS (SELECT FROM pg_foreign_table)
   AND EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation
@@ -67,6 +68,9 @@ const RESTORE_ROLE = "SELECT set_config('session_authorization', $1, false), set
 const INSUFFICIENT_PRIVILEGE = "42501";
 /** The prepared transaction does not exist, or another session is ending it. */
 const MISSING = ["42704", "55000"];
+
+/** By resource and the microsecond in which its server started. Neither value changes while a server takes writes. */
+const identities = new Map<string, { system: string; timeline: string }>();
 
 /** The name of a prepared transaction. The cluster finds the branch by it. */
 export function nameOf(cluster: string, xid: string, branch: number): string {
@@ -144,7 +148,7 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
     let payload: string;
     try {
       const results = (await this.#send(BEFORE_PREPARE)) as unknown as QueryResult[];
-      const { open, transaction, system, timeline } = results.at(-1)?.rows[0] ?? {};
+      const { open, transaction, started } = results.at(-1)?.rows[0] ?? {};
       if (!open) {
         return await this.#refuse("the application ended the transaction itself: its work may be committed", "25000");
       }
@@ -155,7 +159,10 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
         return { vote: "READ_ONLY", staysOpen: true };
       }
       this.#number = number;
-      payload = evidenceOf(number, system, timeline);
+      const server = `${this.resource} ${started}`;
+      const identity = identities.get(server) ?? (await this.#send(IDENTITY)).rows[0];
+      identities.set(server, identity);
+      payload = evidenceOf(number, identity.system, identity.timeline);
     } catch (error) {
       return this.#refuse(error);
     }
