@@ -137,6 +137,21 @@ class Transfers(unittest.TestCase):
             wait_for("the transaction has ended", lambda: self.client.get(transfer.xid).state == "ENDED")
             self.assertEqual(self.client.get(unreported.xid).state, "DECIDED")
 
+    def test_a_busy_client_reports_in_the_background(self):
+        resources, config = {"bank": self.server.bank, "shop": self.server.shop}, '[timeouts]\nsettle_grace = "60s"'
+        with Node(resources, binary=BINARY, config=config) as node, node.client() as self.client:
+            calls, xids = self.client._calls, []
+            with mock.patch.object(calls, "call_once", wraps=calls.call_once) as single:
+
+                def some_were_postponed():
+                    for _ in range(20):
+                        with self.transfer(0) as transfer:
+                            xids.append(transfer.xid)
+                    return len(xids) - single.call_count >= 3
+
+                wait_for("reports are postponed", some_were_postponed)
+            wait_for("all have ended", lambda: all(self.client.get(xid).state == "ENDED" for xid in xids))
+
     def test_a_swallowed_sql_error_is_a_refusal(self):
         transfer = self.transfer(5)
         with self.assertRaises(psycopg.errors.CheckViolation):

@@ -1,6 +1,7 @@
 """The messages of Verdict's gRPC API, from the descriptors in verdict.binpb."""
 
 import contextlib
+import functools
 from collections.abc import Iterable, Iterator
 from importlib import resources
 from typing import Any
@@ -42,11 +43,13 @@ def enum(name):
     return {value.number: value.name for value in _pool.FindEnumTypeByName(f"verdict.v1.{name}").values}
 
 
+@functools.cache
 def value(enum_name, name):
     """The number of an enum's value."""
     return _pool.FindEnumTypeByName(f"verdict.v1.{enum_name}").values_by_name[name].number
 
 
+@functools.cache
 def method(service, name):
     """The path of a method, and the classes of its request and reply."""
     found = _pool.FindServiceByName(f"verdict.v1.{service}").methods_by_name[name]

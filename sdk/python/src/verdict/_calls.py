@@ -26,6 +26,7 @@ from ._holds import Holds
 from ._logs import log as _log
 from ._pacing import Pacer, Turn, Work
 from ._probes import SILENT, UNANSWERED, Attempt, Probes
+from ._reports import Reports
 from .types import Refused, Unknown
 
 T = TypeVar("T")
@@ -214,6 +215,7 @@ class Calls:
         self.channels, self.router, self.deadline = channels, router, deadline
         self.probes: Probes = parent.probes if parent else Probes(channels, router)
         self.holds: Holds = parent.holds if parent else Holds(channels, router.known)
+        self.reports: Reports = parent.reports if parent else Reports(channels, lambda: router.preferred)
         self._cluster: bytes = b""
         self.trusted_databases: dict[tuple[str, str, str], float] = {}
         """Until when a resource, database and server need no check."""
@@ -264,6 +266,7 @@ class Calls:
                 self.router.record_answer(node)
                 self.router.learn(metadata.get("verdict-members"))
                 self.router.prefer(metadata.get("verdict-leader-address"))
+                self.reports.is_offered = "verdict-multiplexer" in metadata
                 if not needs_outcome or reply.outcome:
                     return reply
                 if reply.state == _api.value("State", "EXPIRED"):

@@ -55,9 +55,12 @@ class Driver:
             yield cursor.execute(*self._arguments(cursor, sql, values))
             return _result(cursor, cursor.fetchall() if cursor.description else [])
 
-    def execute_all(self, *statements: str) -> Steps[None]:
-        """Runs statements of PostgreSQL that have no values, in one round trip where the library can."""
-        yield from self.execute("; ".join(statements))
+    def execute_all(self, *statements: str) -> Steps[Result]:
+        """Runs statements of PostgreSQL that have no values, in one round trip where the library can.
+
+        Only the last one may be a query.
+        """
+        return self.execute("; ".join(statements))
 
     def _cursor(self) -> Any:
         return self.raw.cursor()
@@ -164,12 +167,15 @@ class Psycopg(Driver):
 
         # In a pipeline the reply is read only at the end of a block.
         yield from with_block(self.raw.pipeline(), send) if self.raw.pgconn.pipeline_status else send()
-        return _result(cursor, (yield cursor.fetchall()) if cursor.description else [])
+        while cursor.nextset():
+            pass
+        return _result(cursor, (yield cursor.fetchall()) if cursor.pgresult.nfields else [])
 
-    def execute_all(self, *statements: str) -> Steps[None]:
+    def execute_all(self, *statements: str) -> Steps[Result]:
         # A pipeline takes one at a time.
         for sql in statements if self.raw.pgconn.pipeline_status else ["; ".join(statements)]:
-            yield from self.execute(sql)
+            result = yield from self.execute(sql)
+        return result
 
     def commits_at_once(self) -> bool:
         return bool(self.raw.autocommit and self.raw.pgconn.transaction_status == _IDLE)
@@ -258,6 +264,13 @@ class Asyncpg(Driver):
         status = yield self.raw.execute(sql, *values)
         count = status.rpartition(" ")[2]
         return Result([], int(count) if count.isdigit() else 0, status)
+
+    def execute_all(self, *statements: str) -> Steps[Result]:
+        # It returns the rows only of a statement that is sent alone.
+        if statements[-1].startswith("SELECT"):
+            yield from super().execute_all(*statements[:-1])
+            statements = statements[-1:]
+        return (yield from super().execute_all(*statements))
 
     def commits_at_once(self) -> bool:
         return not self.raw.is_in_transaction()

@@ -29,8 +29,9 @@ _GUARD = f"DECLARE verdict_guard CURSOR WITH HOLD FOR SELECT current_setting('{M
 # checked before that, as the role that did the work.
 _OWN_ROLE = ("SET CONSTRAINTS ALL IMMEDIATE", "SET LOCAL SESSION AUTHORIZATION DEFAULT", "SET LOCAL ROLE NONE")
 # With the evidence the cluster can find out later whether the branch was committed.
-_EVIDENCE = f"""SELECT current_setting('verdict.branch', true) = ? AS is_open, current_database(),
-    {POSTGRES_SERVER} AS server, pg_current_xact_id_if_assigned()::text::int8 AS xact,
+_EVIDENCE = f"""{_READ_MARK}, current_database(), pg_current_xact_id_if_assigned()::text::int8 AS xact,
+    extract(epoch FROM pg_postmaster_start_time())::text AS started"""
+_IDENTITY = f"""SELECT {POSTGRES_SERVER} AS server,
     (SELECT system_identifier FROM pg_control_system()),
     ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8"""
 # A write to a foreign table gets no transaction number. This assigns one, so that PREPARE refuses the branch.
@@ -43,6 +44,9 @@ _IN_FAILED_TRANSACTION, _INSUFFICIENT_PRIVILEGE = "25P02", "42501"
 _MISSING = ("42704", "55000")
 # Deadlocks, lack of resources and shutdowns: the same work may succeed in another transaction.
 _RETRYABLE = ("08", "40", "53", "57")
+
+# By resource and the microsecond in which its server started. No value changes while a server takes writes.
+_identities: dict[tuple[str, str], tuple[object, ...]] = {}
 
 
 class PostgresBranch(DatabaseBranch):
@@ -60,12 +64,16 @@ class PostgresBranch(DatabaseBranch):
         yield from self._driver.execute_all(*marks, *[_GUARD] * self.has_guard)
 
     def _end_work(self) -> Steps[None]:
-        yield from self._driver.execute_all(*["CLOSE verdict_guard"] * self.has_guard, *_OWN_ROLE)
-        ((is_open, database, server, *self._numbers),) = (yield from self._driver.execute(_EVIDENCE, self._name)).rows
+        result = yield from self._driver.execute_all(*["CLOSE verdict_guard"] * self.has_guard, *_OWN_ROLE, _EVIDENCE)
+        ((mark, database, number, started),) = result.rows
         self._is_mark_read = True
-        if not is_open:
+        if as_text(mark) != self._name:
             self.may_be_committed = True
             raise Refusal(MAY_BE_COMMITTED, "25000")
+        if (key := (self.message.resource, as_text(started))) not in _identities:
+            (_identities[key],) = (yield from self._driver.execute(_IDENTITY)).rows
+        server, *identity = _identities[key]
+        self._numbers = [number, *identity]
         self._location = as_text(database), as_text(server)
 
     def _prepare(self) -> Steps[bool]:

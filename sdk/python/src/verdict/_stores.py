@@ -8,7 +8,6 @@ import sqlite3
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
-from dataclasses import replace
 from importlib import resources
 from typing import Any
 
@@ -26,10 +25,6 @@ _IDLE = 0
 _POSTGRES_OPTIONS: dict[str, Any] = {"autocommit": True, "prepare_threshold": None}
 _COLUMNS = "state, payload, reason, source_code, retryable, result"
 _IN_DOUBT = "SELECT xid, number FROM verdict_branch WHERE state = 0 ORDER BY xid, number LIMIT ?"
-
-
-class _Purged(Exception):
-    """The branch's row was deleted between two statements."""
 
 
 class Sqlite:
@@ -211,18 +206,18 @@ class Postgres:
     @_steps
     def lock(self, db: Any, branch: Branch) -> Steps[tuple[Stamp, Row | None]]:
         """The order matters: the stamp, the branch, the horizon. See postgres/table/store.rs of the Rust crate."""
-        yield db.execute("LOCK TABLE verdict_stamp IN ROW SHARE MODE")
-        stamp = yield self.read_stamp(db)
-        key = (branch.xid.bytes, branch.number)
-        insert = """INSERT INTO verdict_branch (xid, number, state, payload, keep_until_ms)
-            VALUES (%s, %s, 5, '', 0) ON CONFLICT DO NOTHING"""
-        yield db.execute(insert, key)
-        query = f"SELECT {_COLUMNS} FROM verdict_branch WHERE xid = %s AND number = %s FOR UPDATE"
-        found = yield (yield db.execute(query, key)).fetchone()
-        if found is None:
-            raise _Purged
-        (horizon,) = yield (yield db.execute("SELECT horizon_ms FROM verdict_horizon WHERE id = 1")).fetchone()
-        return replace(stamp, horizon_ms=horizon), _row(found)
+        # Several statements take no parameters. The update changes nothing: it locks and returns a row that exists.
+        cursor = yield db.execute(f"""LOCK TABLE verdict_stamp IN ROW SHARE MODE;
+            INSERT INTO verdict_branch AS branch (xid, number, state, payload, keep_until_ms)
+                VALUES (decode('{branch.xid.hex}', 'hex'), {branch.number:d}, 5, '', 0)
+                ON CONFLICT (xid, number) DO UPDATE SET state = branch.state RETURNING {_COLUMNS};
+            SELECT format, cluster, incarnation, horizon_ms FROM verdict_stamp JOIN verdict_horizon USING (id) WHERE id = 1""")
+        cursor.nextset()
+        found = yield cursor.fetchone()
+        cursor.nextset()
+        if (stamp := (yield cursor.fetchone())) is None:
+            raise RuntimeError("the row of verdict_stamp or verdict_horizon is missing: restore it")
+        return _stamp(*stamp), _row(found)
 
     @_steps
     def read_stamp(self, db: Any) -> Steps[Stamp]:
@@ -268,7 +263,7 @@ class Postgres:
 
     def is_conflict(self, error: Exception) -> bool:
         """Whether the same transaction may succeed now: after a deadlock or a serialization failure."""
-        return isinstance(error, _Purged) or getattr(error, "sqlstate", None) in ("40001", "40P01")
+        return getattr(error, "sqlstate", None) in ("40001", "40P01")
 
     def refusal(self, error: Exception) -> Refusal | None:
         """As `Sqlite.refusal`."""

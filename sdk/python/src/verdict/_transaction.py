@@ -259,7 +259,8 @@ class BaseTransaction:
                 settled.append(message(number=number, settlement=done, credential=credentials[number]))
         if settled:
             request = _api.message("ReportSettledRequest")(xid=self._hold.xid.bytes, branches=settled)
-            yield from self._calls.call_once("Branches", "ReportSettled", request)
+            if not self._calls.reports.postpone(request):
+                yield from self._calls.call_once("Branches", "ReportSettled", request)
 
     def _detach(self, committed: bool | None) -> Steps[None]:
         for database in self._databases:

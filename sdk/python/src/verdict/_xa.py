@@ -14,6 +14,7 @@ import contextlib
 import inspect
 import uuid
 import weakref
+from typing import Any
 
 from ._calls import Steps
 from ._database_check import MYSQL_SERVER, find_mismatch
@@ -34,6 +35,8 @@ _ROLLED_BACK = (1402, 1613, 1614)
 
 # Connections whose server and table were found in order.
 _checked: weakref.WeakSet[object] = weakref.WeakSet()
+# What `_identify` has found, by PyMySQL's socket. A reconnect makes a new one.
+_identities: weakref.WeakKeyDictionary[object, tuple[Any, ...]] = weakref.WeakKeyDictionary()
 
 
 class XaBranch(DatabaseBranch):
@@ -58,8 +61,7 @@ class XaBranch(DatabaseBranch):
     def _inspect_connection(self) -> Steps[None]:
         """None of these statements takes a snapshot."""
         resource, driver = self.message.resource, self._driver
-        query = f"SELECT CONNECTION_ID(), DATABASE(), {MYSQL_SERVER}"
-        ((self._connection_id, current, server),) = (yield from driver.execute(query)).rows
+        self._connection_id, current, server = yield from self._identify()
         # The application may have changed the session's database since it connected.
         database = getattr(driver.raw, "db", None) or current
         if not database:
@@ -73,6 +75,18 @@ class XaBranch(DatabaseBranch):
         with contextlib.suppress(Refused):
             if not (yield from find_mismatch(self._calls, resource, *self._location)):
                 yield from self._create_table()
+
+    def _identify(self) -> Steps[tuple[Any, ...]]:
+        raw = self._driver.raw
+        # Only a prepared branch puts it back, so that an outdated identity fails at most once.
+        self._socket = getattr(raw, "_sock", None) if getattr(raw, "db", None) else None
+        known = None if self._socket is None else _identities.pop(self._socket, None)
+        query = f"SELECT CONNECTION_ID(), DATABASE(), {MYSQL_SERVER}"
+        self._identity = known or (yield from self._driver.execute(query)).rows[0]
+        # A proxy has ids of its own, and may use another session for the next transaction.
+        if self._socket is not None and self._identity[0] != raw.thread_id():
+            self._socket = None
+        return self._identity
 
     def _start(self) -> Steps[None]:
         try:
@@ -139,6 +153,8 @@ class XaBranch(DatabaseBranch):
         self.message.payload = str(self._connection_id).encode()
         self.message.may_be_prepared = True
         yield from self._driver.execute(f"XA PREPARE {self._name}")
+        if self._socket is not None:
+            _identities[self._socket] = self._identity
         return True
 
     def _roll_back(self) -> Steps[None]:

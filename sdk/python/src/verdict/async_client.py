@@ -35,6 +35,8 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Closes the connections."""
+        if not self._calls.reports.is_empty():
+            await asyncio.to_thread(self._calls.reports.send)
         for closing in self._calls.channels.close():
             await closing
 

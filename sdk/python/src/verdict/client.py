@@ -39,6 +39,7 @@ class Client:
 
     def close(self) -> None:
         """Closes the connections."""
+        self._calls.reports.send()
         self._calls.channels.close()
 
     def __enter__(self) -> Client:
