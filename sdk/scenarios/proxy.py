@@ -23,6 +23,8 @@ class Proxy:
         self._target, self._faults, self._lock = target, [], threading.Lock()
         self.inspect = lambda request: True
         """Gets each piece of a request before the server does. If it returns false, the piece is lost."""
+        self.observe = lambda reply: None
+        """Gets each piece of a reply before the client does."""
         self._listener = socket.create_server((host, 0))
         self.port = self._listener.getsockname()[1]
         threading.Thread(target=self._accept, daemon=True).start()
@@ -57,8 +59,12 @@ class Proxy:
                         fault.connections.append(client)
             return not (fault and fault.loses_request) and self.inspect(request)
 
+        def returns(reply):
+            self.observe(reply)
+            return not fault
+
         with client, contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self._target)) as server:
-            replies = threading.Thread(target=_copy, args=(server, client, lambda _: not fault), daemon=True)
+            replies = threading.Thread(target=_copy, args=(server, client, returns), daemon=True)
             replies.start()
             _copy(client, server, passes)
             replies.join()
