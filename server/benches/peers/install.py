@@ -19,6 +19,7 @@ DRIVERS = HERE / "node"
 VERSIONS = {"etcd": "3.4.23", "Restate": "1.8.1", "DTM": "1.19.0", "Node": "22.22.3"}
 
 NODE = PEERS / "node/bin/node"
+PYTHON = PEERS / "python/bin/python"
 ETCD = PEERS / "etcd/usr/bin/etcd"
 ETCD_LOAD = PEERS / "etcd-load"
 DTM = PEERS / "dtm/dtm"
@@ -84,6 +85,15 @@ def install_node_drivers() -> None:
     if not (SDK / "node_modules").exists():
         npm(SDK, "ci", *NPM_OPTIONS)
     npm(SDK, "run", "--silent", "build")
+
+
+def install_python_drivers() -> None:
+    libraries = ["psycopg[binary]", "pymysql"]
+    version = f"{libraries} for {ROOT}"
+    if not is_installed(PEERS / "python", version):
+        with installing(PEERS / "python", version) as folder:
+            run([sys.executable, "-m", "venv", folder], PEERS)
+            run([PYTHON, "-m", "pip", "install", "--quiet", *libraries, "--editable", ROOT / "sdk/python"], PEERS)
 
 
 def install_etcd() -> None:

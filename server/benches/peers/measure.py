@@ -7,10 +7,11 @@ from pathlib import Path
 
 import install
 import servers
+from accounts import Accounts
 from processes import Command, Failure, Processes, new_processes
 
 WARM_UP_SECONDS = 2
-NODE_WARM_UP_SECONDS = 4
+NODE_WARM_UP_SECONDS = 20
 # What a driver may take beyond its load, to start and to check.
 SPARE_SECONDS = 90
 SAGA_SERVICES = ("first", "second", "third")
@@ -26,6 +27,10 @@ class Load:
     def is_saga(self) -> bool:
         return self.work.startswith("sagas")
 
+    @property
+    def is_from_node(self) -> bool:
+        return self.is_saga or self.work == "transfers-node"
+
 
 @dataclass(frozen=True)
 class Sample:
@@ -35,13 +40,19 @@ class Sample:
 
 def measure(load: Load, verdict: Path, seconds: int) -> Sample:
     with new_processes() as processes:
-        command = prepare_sagas(processes, load, verdict) if load.is_saga else prepare_commits(processes, load, verdict)
-        warm_up = NODE_WARM_UP_SECONDS if load.is_saga else WARM_UP_SECONDS
+        accounts = Accounts(processes, verdict, load.clients) if load.work.startswith("transfers-") else None
+        if accounts:
+            command = prepare_transfers(processes, load, verdict, accounts)
+        else:
+            command = (prepare_sagas if load.is_saga else prepare_commits)(processes, load, verdict)
+        warm_up = NODE_WARM_UP_SECONDS if load.is_from_node else WARM_UP_SECONDS
         options = ["--clients", str(load.clients), "--warm-up", f"{warm_up}s", "--duration", f"{seconds}s"]
         # Otherwise forced writes would wait for what the start and the previous system have left in the page cache.
         os.sync()
         output = processes.run(f"{load.system}-driver", [*command, *options], warm_up + seconds + SPARE_SECONDS)
-    result = json.loads(output)
+        result = json.loads(output)
+        if accounts:
+            accounts.check(result["total"])
     if result["failed"] != 0 or not result["rate"] > 0:
         raise Failure(f"{load.work} at {load.system} had failures, or nothing succeeded: {output}")
     return Sample(result["rate"], result["latency_ms"]["p99"])
@@ -67,6 +78,22 @@ def prepare_sagas(processes: Processes, load: Load, verdict: Path) -> Command:
         nodes = servers.Verdict(processes, verdict, SAGA_SERVICES).addresses
     database = ["--postgres", postgres] if writes else []
     return [install.NODE, install.DRIVERS / "sagas.ts", "--system", load.system, "--nodes", nodes, *database]
+
+
+def prepare_transfers(processes: Processes, load: Load, verdict: Path, accounts: Accounts) -> Command:
+    """Starts the nodes, and returns the command of the driver."""
+    databases = {"bank": accounts.bank, "shop": accounts.shop}
+    nodes = servers.Verdict(processes, verdict, databases=databases).addresses if load.system == "Verdict" else ""
+    node, python = [install.NODE, install.DRIVERS / "transfers.ts"], [install.PYTHON, install.HERE / "transfers.py"]
+    return [
+        *(node if load.is_from_node else python),
+        "--nodes",
+        nodes,
+        "--postgres",
+        accounts.bank,
+        "--mariadb",
+        accounts.shop,
+    ]
 
 
 def measure_transfers(executable: Path, seconds: int, clients: int, rounds: int) -> dict[str, Sample]:

@@ -36,6 +36,11 @@ class Comparison:
     def ratio(self) -> float:
         return self.verdict.rate / self.peer.rate
 
+    def format_ratio(self) -> str:
+        """With the range of the rounds' own ratios."""
+        each = [own.rate / other.rate for own, other in zip(self.verdict.rounds, self.peer.rounds, strict=True)]
+        return f"{self.ratio:.2f}" + (f" ({min(each):.2f} to {max(each):.2f})" if len(each) > 1 else "")
+
 
 def format_table(comparisons: list[Comparison]) -> str:
     def figures(series: Series) -> list[str]:
@@ -44,7 +49,7 @@ def format_table(comparisons: list[Comparison]) -> str:
     lines = ["| work | Verdict | p99 | beside | rate | p99 | ratio | goal |", "|---|--:|--:|---|--:|--:|--:|---|"]
     for each in comparisons:
         goal = "" if each.goal is None else f"{each.goal:g}, {'met' if each.ratio >= each.goal else 'missed'}"
-        cells = [each.title, *figures(each.verdict), each.peer.system, *figures(each.peer), f"{each.ratio:.2f}", goal]
+        cells = [each.title, *figures(each.verdict), each.peer.system, *figures(each.peer), each.format_ratio(), goal]
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
 

@@ -30,19 +30,27 @@ TITLES = {
     "votes-1": "votes brought along, one client",
     "sagas": "sagas of three empty steps, from Node",
     "sagas-postgres": "sagas of three writes to PostgreSQL, from Node",
-    "transfers": "transfers from PostgreSQL to MariaDB",
+    "transfers": "transfers from PostgreSQL to MariaDB, from Rust",
+    "transfers-node": "transfers from Node, 16 clients",
+    "transfers-python": "transfers from Python, 8 threads",
+    "transfers-python-1": "transfers from Python, one thread",
 }
 TRANSFERS = Pair("transfers", Load("Verdict", "transfers"), Load("plain client", "transfers"), 0.6)
 PAIRS = [
     Pair("votes", Load("Verdict", "votes"), Load("etcd", "puts"), 4),
-    Pair("streams", Load("Verdict", "streams"), Load("etcd", "puts"), 3),
-    Pair("endpoints", Load("Verdict", "endpoints"), Load("etcd", "puts"), 1.5),
+    Pair("streams", Load("Verdict", "streams"), Load("etcd", "puts"), 2.5),
+    Pair("endpoints", Load("Verdict", "endpoints"), Load("etcd", "puts"), 1.2),
     Pair("votes-1", Load("Verdict", "votes", clients=1), Load("etcd", "puts", clients=1), 1.3),
     Pair("sagas", Load("Verdict", "sagas"), Load("Restate", "sagas"), 8),
     Pair("sagas", Load("Verdict", "sagas"), Load("DTM", "sagas")),
     Pair("sagas-postgres", Load("Verdict", "sagas-postgres"), Load("Restate", "sagas-postgres")),
-    Pair("sagas-postgres", Load("Verdict", "sagas-postgres"), Load("DTM", "sagas-postgres")),
+    Pair("sagas-postgres", Load("Verdict", "sagas-postgres"), Load("DTM", "sagas-postgres"), 1.2),
     TRANSFERS,
+    Pair("transfers-node", Load("Verdict", "transfers-node", 16), Load("plain client", "transfers-node", 16), 0.6),
+    Pair("transfers-python", Load("Verdict", "transfers-python", 8), Load("plain client", "transfers-python", 8), 0.55),
+    Pair(
+        "transfers-python-1", Load("Verdict", "transfers-python", 1), Load("plain client", "transfers-python", 1), 0.5
+    ),
 ]
 
 
@@ -52,7 +60,7 @@ def parse_arguments() -> tuple[argparse.Namespace, list[Pair]]:
     add("--verdict", type=executable, required=True, metavar="BINARY", help="a release build of verdict")
     add("--transfers", type=executable, metavar="EXECUTABLE", help="the benchmark `transfers`, for its row")
     add("--rounds", type=positive, default=3, help="default: 3")
-    add("--seconds", type=positive, default=5, help="length of a measurement after its warm-up; default: 5")
+    add("--seconds", type=positive, default=20, help="length of a measurement after its warm-up; default: 20")
     add("--only", nargs="+", choices=TITLES, metavar="ROW", help=f"some of: {', '.join(TITLES)}")
     add("--without", nargs="+", choices=install.INSTALLERS, default=[], help="leave these peers out")
     add("--json", type=output_file, metavar="FILE", help="write the results with each round")
@@ -74,8 +82,10 @@ def install_peers(pairs: list[Pair]) -> None:
                 install_peer()
             except (Failure, OSError) as error:
                 raise Failure(f"cannot install {peer}: {error}. `--without {peer}` measures the others") from None
-    if any(pair.verdict.is_saga for pair in pairs):
+    if any(pair.verdict.is_from_node for pair in pairs):
         install.install_node_drivers()
+    if any(pair.verdict.work == "transfers-python" for pair in pairs):
+        install.install_python_drivers()
 
 
 def measure_in_turns(pairs: list[Pair], verdict: Path, rounds: int, seconds: int) -> dict[Load, list[Sample]]:

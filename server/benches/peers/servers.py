@@ -24,6 +24,7 @@ class Verdict:
         streams: Sequence[str] = (),
         retention: Mapping[str, str] | None = None,
         host: str = "127.0.0.1",
+        databases: Mapping[str, str] | None = None,
     ) -> None:
         self._host = host
         self._processes = processes
@@ -34,6 +35,10 @@ class Verdict:
             lines = ['cluster = "peers"', f"node = {node}", f'data = "verdict-{node}"', f'http = "{host}:748{node}"']
             lines += ["[nodes]", *(f'{other} = "{host}:740{other}"' for other in NODES)]
             lines += ["[resources]", *(f'{name} = "stream"' for name in streams)]
+            lines += [f'{name} = "{urlsplit(url).scheme}"' for name, url in (databases or {}).items()]
+            for name, url in (databases or {}).items():
+                (processes.folder / f"{name}.dsn").write_text(url)
+                lines += [f"[databases.{name}]", f'dsn_file = "{name}.dsn"']
             lines += ["[retention]", *(f'{key} = "{time}"' for key, time in (retention or {}).items())]
             (processes.folder / f"verdict-{node}.toml").write_text("\n".join(lines))
             self.start(node)
@@ -122,11 +127,14 @@ def read_gauge(metrics: str, name: str) -> float:
 
 
 def start_postgres(processes: Processes, verdict: Path) -> str:
-    """Returns the connection string."""
-    program = verdict.with_name("verdict-test-server")
     # DTM opens a connection for each saga that is under way.
-    command: Command = [program, "postgres", "max_connections=300", "max_prepared_transactions=0"]
-    server = processes.start("postgres", command, pipes=True, stop=signal.SIGTERM)
+    return start_database(processes, verdict, "postgres", "max_connections=300", "max_prepared_transactions=0")
+
+
+def start_database(processes: Processes, verdict: Path, kind: str, *settings: str) -> str:
+    """Returns the connection string."""
+    command: Command = [verdict.with_name("verdict-test-server"), kind, *settings]
+    server = processes.start(kind, command, pipes=True, stop=signal.SIGTERM)
     assert server.child.stdout
     if not (url := str(server.child.stdout.readline()).strip()):
         raise Failure(server.describe("did not start"))

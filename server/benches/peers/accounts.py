@@ -1,0 +1,32 @@
+"""The two databases of the transfers, with an account for each client."""
+
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import servers
+from processes import Failure, Processes
+
+
+class Accounts:
+    def __init__(self, processes: Processes, verdict: Path, count: int) -> None:
+        self._processes = processes
+        self.bank = servers.start_database(processes, verdict, "postgres")
+        self.shop = servers.start_database(
+            processes, verdict, "mariadb", "--database=shop", "innodb-buffer-pool-size=128M"
+        )
+        rows = ", ".join(f"({number}, 0)" for number in range(count))
+        self._in_both(f"CREATE TABLE account (id int PRIMARY KEY, balance bigint); INSERT INTO account VALUES {rows}")
+
+    def check(self, transfers: int) -> None:
+        sums = [int(each) for each in self._in_both("SELECT sum(balance) FROM account")]
+        if sums != [-transfers, transfers]:
+            raise Failure(f"the balances are {sums} after {transfers} transfers")
+
+    def _in_both(self, sql: str) -> list[str]:
+        url = urlsplit(self.shop)
+        login = [f"--host={url.hostname}", f"--port={url.port}", f"--user={url.username}"]
+        commands = [
+            ["psql", "-XAt", "-c", sql, self.bank],
+            ["mariadb", "--no-defaults", *login, "-Ne", sql, url.path[1:]],
+        ]
+        return [self._processes.run(command[0], command, 60) for command in commands]
