@@ -30,7 +30,7 @@ impl Aborts<'_> {
     pub(super) async fn run(&self, mut random: StdRng) {
         self.cancel_parked(Kind::Card, random.random()).await;
         self.cancel_parked(Kind::Stock, true).await;
-        for most_ms in [4, 10, 500] {
+        for most_ms in [4, 4, 10, 500] {
             self.kill_at_the_first_undo(&mut random, most_ms).await;
         }
     }
@@ -75,6 +75,12 @@ impl Aborts<'_> {
         let ((listener, undo), xid) = (oneshot::channel(), saga.xid());
         self.services.state.lock().undo_listener = Some(listener);
         self.services.state.lock().effects.insert(BranchId { xid, number: 2 }, Effect { at: now(), stands: true });
+        // Behind other appends, the approval and the cancel may share an entry.
+        for _ in 0..8 {
+            let verdict = verdict.clone();
+            drop(tokio::spawn(async move { verdict.resume(verdict.new_xid()).rollback(String::new()).await }));
+            sleep(Duration::from_millis(1)).await;
+        }
         let cancel = async {
             pause(random, most_ms).await;
             saga.cancel("the customer left").await.expect("the cluster comes back");

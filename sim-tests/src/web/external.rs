@@ -74,6 +74,7 @@ impl ExternalHandler for Provider {
 #[tonic::async_trait]
 impl ResourceManager for External {
     async fn prepare(&self, request: Prepare) -> Result<Voted, NotAnswered> {
+        self.0.state.lock().check_term(request.branch, request.stamp.term);
         let external = self.open(request.branch, false);
         self.0.deliver(async move { external.prepare(request).await }).await?
     }

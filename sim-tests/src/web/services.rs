@@ -60,6 +60,8 @@ pub(super) struct State {
     /// The first request and reply for each idempotency key.
     replies: BTreeMap<String, (Bytes, (StatusCode, Bytes))>,
     tombstones: BTreeSet<BranchId>,
+    /// The lowest term in which a step was sent to a participant.
+    terms: BTreeMap<BranchId, u64>,
     pub(super) requests: Requests,
     pub(super) journal: Memory<Journal>,
 }
@@ -78,6 +80,7 @@ impl State {
             effects,
             replies,
             tombstones,
+            terms: BTreeMap::new(),
             requests: Requests::default(),
             journal: Memory::new(Journal),
         }
@@ -100,6 +103,16 @@ impl State {
 
     pub(super) fn kind(&self, step: BranchId) -> Kind {
         self.plans[&step.xid].steps[step.number as usize - 1]
+    }
+
+    /// A leader has the result of an earlier step from its own call, or from the entry of an earlier leader.
+    pub(super) fn check_term(&mut self, step: BranchId, term: u64) {
+        let is_deposed = self.terms.range(BranchId { number: 0, ..step }..step).any(|(_, earlier)| *earlier > term);
+        assert!(
+            !is_deposed || self.is_restored,
+            "the leader of term {term} sent {step} after an entry of a later term"
+        );
+        self.terms.entry(step).and_modify(|lowest| *lowest = term.min(*lowest)).or_insert(term);
     }
 
     fn run(&mut self, step: BranchId) -> Result<Vec<u8>, Reason> {
@@ -209,7 +222,8 @@ impl Services {
 
 #[tonic::async_trait]
 impl ResourceManager for Services {
-    async fn prepare(&self, Prepare { branch, .. }: Prepare) -> Result<Voted, NotAnswered> {
+    async fn prepare(&self, Prepare { branch, stamp, .. }: Prepare) -> Result<Voted, NotAnswered> {
+        self.state.lock().check_term(branch, stamp.term);
         let run = move |state: &mut State| match state.tombstones.contains(&branch) {
             true => Err(Reason::refused("undone", "", false)),
             // A refusal is final.
