@@ -385,6 +385,13 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn hundreds_of_clients_connect_before_the_first_is_accepted() {
+        let (_listener, address) = listener::bind("127.0.0.1:0").await.unwrap();
+        let clients = futures_util::future::try_join_all((0..400).map(|_| TcpStream::connect(address)));
+        timeout(Duration::from_secs(10), clients).await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
     async fn a_connection_above_the_limit_is_closed_until_another_one_ends() {
         let (address, _stop) = serve(Duration::from_secs(60)).await;
         let mut open = Vec::new();

@@ -4,7 +4,7 @@ use std::{io, net::SocketAddr, time::Duration};
 
 use futures_util::Stream;
 use thiserror::Error;
-use tokio::net::{TcpListener, lookup_host};
+use tokio::net::{TcpListener, TcpSocket, lookup_host};
 use tonic::transport::Server;
 
 use super::connections::{self, ConnectionLimits, Identified, Security};
@@ -46,9 +46,18 @@ pub(crate) async fn bind(address: &str) -> Result<(TcpListener, SocketAddr), Lis
         io::ErrorKind::AddrInUse => ListenError::InUse { address: address.to_owned() },
         _ => ListenError::Other { address: address.to_owned(), source },
     };
-    let listener = TcpListener::bind(socket).await.map_err(other)?;
+    let listener = open_socket(socket).map_err(other)?;
     let local = listener.local_addr().map_err(other)?;
     Ok((listener, local))
+}
+
+/// After an election all clients connect at once. One that finds the backlog full tries again only a second later.
+fn open_socket(address: SocketAddr) -> io::Result<TcpListener> {
+    const BACKLOG: u32 = 4_096;
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
 /// Concurrent calls on one connection, far more than one client makes. A node also limits its calls in total.
