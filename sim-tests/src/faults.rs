@@ -120,7 +120,7 @@ async fn inject_repeatedly(world: Arc<World>, fault: Fault, gap: Duration, mut r
 /// Draws a node, more often than not the leader.
 fn pick_node(world: &World, random: &mut StdRng) -> Host {
     let any = *pick(random, &world.shared.nodes());
-    let leader = world.shared.leader().filter(|_| random.random_bool(0.6));
+    let leader = world.shared.leader().filter(|_| random.random_bool(0.6) || world.shared.plan.is_focused);
     Host::Node(leader.unwrap_or(any))
 }
 
@@ -189,6 +189,11 @@ async fn inject(world: &Arc<World>, fault: Fault, random: &mut StdRng) {
             let (world, node) = (Arc::clone(world), pick_node(world, random));
             let (lasts, only_clients) =
                 (Duration::from_millis(random.random_range(1_000..9_000)), random.random_bool(0.4));
+            let is_focused = world.shared.plan.is_focused;
+            let (lasts, only_clients) = if is_focused { (Duration::from_secs(9), true) } else { (lasts, only_clients) };
+            if is_focused && fault == Fault::HangDisk {
+                restart_with_longest_log(&world, node).await;
+            }
             // In a task of its own, because the end of the faults does not end a sync that hangs.
             let long = tokio::spawn(async move {
                 let leads = || world.shared.leader().map(Host::Node) == Some(node);
@@ -247,6 +252,16 @@ async fn half_connect(world: &World, node: Host, lasts: Duration, only_clients: 
     links().for_each(|(from, to)| world.cut(from, to));
     sleep(lasts).await;
     links().for_each(|(from, to)| world.reconnect(from, to));
+}
+
+/// Restarts all nodes. The leader dies last, so it has entries that the others lack.
+async fn restart_with_longest_log(world: &World, leader: Host) {
+    let nodes = || world.shared.nodes().into_iter().map(Host::Node);
+    nodes().filter(|node| *node != leader).for_each(|node| world.kill(node, false));
+    sleep(Duration::from_millis(200)).await;
+    world.kill(leader, false);
+    nodes().for_each(|node| world.restart(node));
+    sleep(Duration::from_millis(100)).await;
 }
 
 async fn hang_disk(world: &World, host: Host, lasts: Duration) {

@@ -233,6 +233,8 @@ pub struct Plan {
     pub watch_buffer: usize,
     /// Whether an operator resolves transactions that stay open.
     pub has_operator: bool,
+    /// Its only kind of fault hits the leader, for long and in the worst way.
+    pub is_focused: bool,
     /// The cluster starts at a released version, and an admin upgrades it.
     pub upgrades: bool,
     pub first_version: ClusterVersion,
@@ -332,12 +334,37 @@ impl Plan {
                 &mut stream(seed, "bad sagas"),
                 if fault_free { &[0, 240, 240] } else { &[0, 0, 0, 0, 0, 0, 0, 12] },
             ),
+            is_focused: false,
             has_operator: !fault_free && stream(seed, "operator").random_bool(0.25),
         };
         if random.random_bool(0.25) {
             plan.rules = Rules { retention_ms: 4_000, max_lifetime_ms: 8_000, bucket_ms: 1_000, ..plan.rules };
         }
         plan
+    }
+
+    /// The plan of a second run, for some seeds. Among other faults, the bounds on these two seldom apply.
+    pub(crate) fn focused(&self) -> Option<Self> {
+        let fault = match self.seed % 50 {
+            _ if self.is_focused => return None,
+            23 => Fault::HalfConnect,
+            47 => Fault::HangDisk,
+            _ => return None,
+        };
+        Some(Self {
+            is_focused: true,
+            faults: [(fault, Duration::from_secs(1))].into(),
+            length: Duration::from_secs(12),
+            databases: 2,
+            message_faults: MessageFaults::default(),
+            participant_faults: ParticipantFaults::default(),
+            upgrades: false,
+            is_strict: false,
+            first_version: ClusterVersion::HIGHEST,
+            loses_cluster: false,
+            bad_sagas: 0,
+            ..self.clone()
+        })
     }
 
     /// Whether nothing goes wrong in this run.

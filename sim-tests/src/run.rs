@@ -58,7 +58,7 @@ struct Finished {
 /// Runs a plan. The thread must be a new one, because hash maps take their order from it.
 #[must_use]
 pub fn run(plan: Plan, full_trace: bool) -> Report {
-    let seed = plan.seed;
+    let (seed, focused) = (plan.seed, plan.focused());
     let history = History::new(full_trace);
     let mut config = madsim::Config::default();
     config.net.send_latency = plan.latency.clone();
@@ -95,7 +95,8 @@ pub fn run(plan: Plan, full_trace: bool) -> Report {
         report.violations.extend(crate::waiting::check(seed));
         report.counters.insert("! sagas waited beyond the horizon, and for operators", 1);
     }
-    report
+    let second = focused.filter(|_| report.passed()).map(|plan| run(plan, full_trace));
+    second.filter(|second| !second.passed()).unwrap_or(report)
 }
 
 async fn scenario(plan: Plan, history: History) -> Finished {
