@@ -6,6 +6,7 @@ Usage: python test_costs.py PATH_OF_THE_VERDICT_BINARY [DRIVER...]
 import contextlib
 import re
 import sys
+import uuid
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "python/tests"))
@@ -67,7 +68,10 @@ def measure_commit(books, driver, name):
 
 def measure_step(books, driver, name):
     postgres = Meter(books["bank"].proxy)
-    assert driver.ask(do="saga", key="", steps=[{"resource": f"{name}-json", "tag": ""}])["outcome"] == "COMMITTED"
+    assert (
+        driver.ask(do="saga", key=str(uuid.uuid4()), steps=[{"resource": f"{name}-json", "tag": ""}])["outcome"]
+        == "COMMITTED"
+    )
     return postgres.read()
 
 

@@ -254,6 +254,7 @@ mod tests {
             "GetSettings",
             "GetRestore",
             "ListAudit",
+            "ListParked",
             "Find",
         ];
         for method in methods() {

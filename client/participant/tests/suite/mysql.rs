@@ -292,7 +292,7 @@ async fn open_explains_why_a_database_is_unusable() {
     assert!(refuses("bank", pool_of(&server, "root")).await.contains("a crash loses the votes"));
 
     let stranger = Node::answering(|_, call| match call {
-        Call::Enlist => fails(Code::InvalidArgument, Detail::Unspecified, None, 0),
+        Call::Enlist => fails(Code::InvalidArgument, Detail::Invalid, None, 0),
         _ => COMMITTED,
     });
     let unknown = crate::common::mariadb_bank::verdict(&stranger);

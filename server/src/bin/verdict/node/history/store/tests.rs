@@ -184,6 +184,8 @@ fn a_kill_by_strace_at_any_call_keeps_the_flushed_rows() {
     for call in ["write", "pwrite64", "fsync", "/^rename", "/^unlink"] {
         let data = tempfile::tempdir().unwrap();
         let folder = data.path().join("history");
+        // The second opening writes the first snapshot.
+        append(&folder);
         let mut flushed = append(&folder);
         let kills = (1..).take_while(|nth| {
             let mut strace = std::process::Command::new("strace");
