@@ -27,7 +27,8 @@ BOUNDS = {
     "typescript": (3, 6, 4, 3, 6),
     # Its driver has the steps in SQLite.
     "rust": (4, 8, 2, 0, 0),
-    "java": (3, 6, 4, 3, 6),
+    # Its driver has no pool, so a step includes a login.
+    "java": (3, 6, 5, 13, 12),
 }
 COMMAND_COMPLETE = re.compile(rb"C\0\0\0.[A-Z][A-Z \d]+\0", re.S)
 
