@@ -38,6 +38,8 @@ pub(crate) struct Nothing {}
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+// Clients that were generated from a release have a class of this name.
+#[schemars(rename = "Nothing")]
 pub(crate) struct Retry {
     /// Also a parked step whose idempotency key has expired. It may take effect twice.
     pub(crate) force: bool,
