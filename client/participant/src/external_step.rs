@@ -41,6 +41,8 @@ const CALL_TIME: u32 = 0xFE << 24;
 const UNDO_TIME: u32 = 0xFF << 24;
 
 const KEY_LIFETIME: Duration = Duration::from_hours(23);
+/// Makes the cluster show that the step is not undone.
+const NO_UNDO: &str = "VERDICT_NO_UNDO";
 const MAX_COUNTED: usize = 10_000;
 
 /// Why a provider has not answered. The call is repeated with the same key.
@@ -364,7 +366,9 @@ impl<T: ResourceManager, H: ExternalHandler> ResourceManager for ExternalStep<T,
             let since_ms = self.first_time(&asked, UNDO_TIME).await?;
             self.attempt(step.undo_key(), since_ms, false, async { self.handler.undo(&step).await }).await?;
         }
-        self.table.rollback(asked.about).await
+        let may_stand = self.undo == Undo::Never && matches!(self.read(&asked, INTENTION).await?, Some(Ok(_)));
+        let settled = self.table.rollback(asked.about).await?;
+        Ok(Settled { reason: settled.reason.or(may_stand.then(|| Reason::refused(NO_UNDO, "", false))), ..settled })
     }
 
     async fn commit_one_phase(&self, request: OnePhase) -> Result<Conclusion, NotAnswered> {

@@ -187,6 +187,12 @@ class WithANode(Base):
         self.cancel_parked(safe_undo=True)
         wait_for("it is undone", lambda: self.sent == ["undo None"])
 
+    def test_a_step_without_an_undo_is_not_shown_as_undone(self):
+        handle = self.cancel_parked(undo=None)
+        self.assertFalse(handle.wait())
+        wait_for("it is shown", lambda: "may have happened" in repr(handle.details()))
+        self.assertEqual(self.sent, [])
+
     def test_references_fill_in_payloads(self):
         provider = payments.Provider()
         self.addCleanup(provider.stop)

@@ -60,6 +60,8 @@ const NEXT_PART = 0x0100_0000;
 const CALL_TIME = 126;
 const UNDO_TIME = 127;
 const EMPTY = Buffer.alloc(0);
+/** Makes the cluster show that the step is not undone. */
+const NO_UNDO = reasonOf("VERDICT_NO_UNDO", "", false);
 const TOMBSTONE: Row = { state: State.RolledBack };
 
 /** A participant for a step, pivot or retriable step that calls another system. */
@@ -100,7 +102,11 @@ export class ExternalStep implements Participant {
   }
 
   rollback(call: BranchCall): Promise<SettleReply> {
-    return this.#answer({ kind: "rollback", call }, false, () => this.table.rollback(call));
+    return this.#answer({ kind: "rollback", call }, false, async (row) => {
+      const mayStand = this.handler.undo === null && (row?.state === State.Done || row?.state === State.Undone);
+      const reply = await this.table.rollback(call);
+      return mayStand && reply.settlement === "DONE" ? { ...reply, reason: NO_UNDO } : reply;
+    });
   }
 
   commitOnePhase(call: OnePhaseCall): Promise<OnePhaseReply> {
@@ -113,7 +119,7 @@ export class ExternalStep implements Participant {
   }
 
   /** Brings the step's record up to date with the provider. Then the rules of a branch table give the reply. */
-  #answer<Reply>(request: Request, mayStart: boolean, reply: () => Promise<Reply>): Promise<Reply> {
+  #answer<Reply>(request: Request, mayStart: boolean, reply: (row?: Row) => Promise<Reply>): Promise<Reply> {
     const call: BranchCall & Partial<OnePhaseCall> = request.call;
     const { xid, number } = call.branch;
     return this.#branches.pass(`${xid}/${number}`, 1, async () => {
@@ -131,7 +137,7 @@ export class ExternalStep implements Participant {
       }
       const todo = plan(request, row, false);
       if (row && todo.row && todo.run === "cancel") await this.#undo(call, row);
-      return reply();
+      return reply(row);
     });
   }
 

@@ -127,6 +127,21 @@ void test("do not retry", async (t) => {
   await assert.rejects(step.rollback(CALL), { message: "VERDICT_PARK_AND_UNDO_EARLIER: closed" });
 });
 
+void test("a step without an undo is not shown as undone", async (t) => {
+  const step = await ExternalStep.open(setUp(t).db, { call: () => "sent", undo: null });
+  const node = await startNode({ binary: VERDICT, resources: { mail: "stream", approval: "signal" } });
+  const participants = new Participants(node.client, { mail: step });
+  t.after(() => participants.stop().finally(node.stop));
+  await participants.attach();
+  const saga = node.client.saga();
+  saga.step("mail", 1);
+  saga.step("approval", 2);
+  const handle = await saga.start();
+  await waitFor("the mail is sent", async () => (await handle.details())[1]?.run);
+  await handle.cancel("too late");
+  await waitFor("it is shown", async () => JSON.stringify(await handle.details()).includes("has no undo"));
+});
+
 void test("with a node, only the SDK parks a step", async (t) => {
   const { open, provider, sent } = setUp(t);
   const node = await startNode({ binary: VERDICT, resources: { payments: "stream" } });

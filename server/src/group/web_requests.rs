@@ -168,6 +168,20 @@ impl Group {
         self.log_note(step, skip).await.map(|()| true)
     }
 
+    /// For the step of a participant, which would otherwise be shown as undone.
+    pub(crate) async fn log_missing_undo(self: &Arc<Self>, step: BranchId) -> Result<(), NotAnswered> {
+        let skip = self.read(|ledger, _| {
+            let has_voted = ledger.transaction(step.xid)?.branches.get(&step.number)?.vote.is_some();
+            (ledger.version() >= ClusterVersion::V6).then_some(if has_voted {
+                Skip::NoUndo
+            } else {
+                Skip::MayHaveHappened
+            })
+        });
+        let Some(skip) = skip else { return Ok(()) };
+        self.log_note(step, Some(StepNote::Skipped(skip))).await
+    }
+
     pub(crate) fn record_undo_problem(&self, step: BranchId, resource: &ResourceName, problem: &str) {
         let mut state = self.lock();
         state.remarks.record_problem(step, problem);

@@ -193,14 +193,15 @@ impl Call {
         if self.open.len() == MAX_OPEN_MESSAGES {
             drop(self.open.remove(1));
         }
+        let group = Arc::clone(&self.group);
         let reply = match self.participant.slots.clone() {
-            None => catch_in_driver(message.send(manager)).boxed(),
+            None => catch_in_driver(message.send(manager, group)).boxed(),
             Some(slots) => Box::pin(async move {
                 let _slot = slots.take(message.head().1).await;
                 if let Some(left) = message.time_left() {
                     *left = left.saturating_sub(queued_at.elapsed()).max(Duration::from_millis(1));
                 }
-                catch_in_driver(message.send(manager)).await
+                catch_in_driver(message.send(manager, group)).await
             }),
         };
         self.open.push(if self.message.is_step() { self.parking_if_asked(reply) } else { reply });

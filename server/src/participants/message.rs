@@ -6,6 +6,10 @@ use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settl
 use verdict_protocol::{BranchId, Conclusion, Outcome, Recorded, ResourceName, Settlement, internal::Event};
 
 use super::contacts::Failure;
+use crate::group::Group;
+
+/// The reason with which a participant acknowledges the abort of a step that it has begun, and cannot undo.
+const NO_UNDO: &str = "VERDICT_NO_UNDO";
 
 #[derive(Clone, Debug)]
 pub(crate) enum Message {
@@ -92,7 +96,7 @@ impl Message {
         }
     }
 
-    pub(super) async fn send(self, manager: Arc<dyn ResourceManager>) -> Result<Event, NotAnswered> {
+    pub(super) async fn send(self, manager: Arc<dyn ResourceManager>, group: Arc<Group>) -> Result<Event, NotAnswered> {
         let branch = self.head().0;
         Ok(match self {
             Self::Prepare(request) => {
@@ -104,12 +108,16 @@ impl Message {
                 let is_by_hand = request.step.as_ref().is_some_and(|step| step.by_hand);
                 settled_step(branch, manager.commit_one_phase(request).await?, is_by_hand)
             }
-            Self::Settle { request, outcome, .. } => {
+            Self::Settle { request, outcome, is_step } => {
                 let settled = match outcome.value() {
                     Outcome::Committed => manager.commit(request).await,
                     Outcome::Aborted => manager.rollback(request).await,
-                };
-                Event::Acknowledged { branch, settlement: settled?.settlement }
+                }?;
+                if is_step && outcome.value() == Outcome::Aborted && settled.reason.is_some_and(|it| it.text == NO_UNDO)
+                {
+                    Box::pin(group.log_missing_undo(branch)).await?;
+                }
+                Event::Acknowledged { branch, settlement: settled.settlement }
             }
         })
     }

@@ -88,7 +88,9 @@ async fn without_an_undo_an_abort_calls_nothing() {
     let step = provider.open().without_undo();
     unanswered(step.prepare(run(LOST)).await);
     unanswered(step.prepare(run(LOST)).await);
-    step.rollback(undo(LOST)).await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(step.rollback(undo(LOST)).await.unwrap().reason.unwrap().text, "VERDICT_NO_UNDO");
+    }
     assert_eq!(step.prepare(run(LOST)).await.unwrap().vote, Vote::Refused);
     assert_eq!(*provider.sent.lock(), ["connect", "call", "call"]);
 }

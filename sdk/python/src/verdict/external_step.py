@@ -39,6 +39,8 @@ _INTENTION = 0x8000_0000
 _NEXT_PART = 0x0100_0000
 _CALL_TIME, _UNDO_TIME = 126, 127
 _KEY_LIFETIME = 23 * 3600
+# Makes the cluster show that the step is not undone.
+_NO_UNDO = Settled("DONE", "VERDICT_NO_UNDO")
 # Each running transaction has a connection.
 _TRANSACTIONS = 16
 
@@ -211,7 +213,9 @@ class _Step:
             raise RuntimeError(f"branch {branch} was prepared by a branch table, which has to finish it")
         if row is not None and rule(row, False, branch).run == "cancel":
             yield from self._undo_call(branch, row)
-        return (yield from self._in_table(self._table.answer(rule, branch)))
+        answer = yield from self._in_table(self._table.answer(rule, branch))
+        may_stand = self._undo is None and row is not None and row.state in (State.DONE, State.UNDONE)
+        return _NO_UNDO if may_stand and rule is _rules.on_rollback and answer is None else answer
 
     def _in_table(self, work: Steps[_T]) -> Steps[_T]:
         result: _T = yield self._wait(self._threads.submit(run, work))

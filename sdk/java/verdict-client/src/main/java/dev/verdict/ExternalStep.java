@@ -172,7 +172,11 @@ public final class ExternalStep implements Participant {
 
     @Override
     public SettleResponse rollback(SettleRequest request) throws Exception {
-        return answer(settlement(Request.ROLLBACK, request), () -> table.rollback(request));
+        SettleResponse reply = answer(settlement(Request.ROLLBACK, request), () -> table.rollback(request));
+        Row row = hasUndo ? null : table.recordOnce(request.getStamp(), request.getBranch(), null, false);
+        // With this reason the cluster shows that the step is not undone.
+        return row == null || row.state() != State.UNDONE ? reply
+                : reply.toBuilder().setReason(Refusal.makeReason("VERDICT_NO_UNDO", "", false)).build();
     }
 
     private static Call settlement(Request kind, SettleRequest request) {

@@ -182,6 +182,14 @@ class StepOptionsTest implements ExternalHandler {
     }
 
     @Test
+    void eachRollbackSaysThatThereIsNoUndo() throws Exception {
+        ExternalStep step = open(options().withoutUndo());
+        fails(LOST, () -> step.prepare(DO));
+        assertEquals("VERDICT_NO_UNDO", step.rollback(UNDO).getReason().getText());
+        assertEquals("VERDICT_NO_UNDO", step.rollback(UNDO).getReason().getText());
+    }
+
+    @Test
     void doNotRetry() throws Exception {
         ExternalStep step = open(options().safeUndo().undoEarlierWhenParked());
         error = new IllegalStateException(new DoNotRetry("closed"));
