@@ -233,7 +233,7 @@ pub struct Plan {
     pub watch_buffer: usize,
     /// Whether an operator resolves transactions that stay open.
     pub has_operator: bool,
-    /// Its only kind of fault hits the leader, for long and in the worst way.
+    /// It has one kind of fault, which always affects the leader and lasts nine seconds.
     pub is_focused: bool,
     /// The cluster starts at a released version, and an admin upgrades it.
     pub upgrades: bool,

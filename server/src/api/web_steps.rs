@@ -66,9 +66,7 @@ impl LeaderCall for ListParkedRequest {
         let wanted = settings.resources.keys().filter(|name| ["", name.as_str()].contains(&&*self.resource));
         let mut resources: BTreeMap<_, _> = wanted.map(|name| (name.clone(), warnings(api, name))).collect();
         if resources.is_empty() && !self.resource.is_empty() {
-            return Err(ApiError::Invalid(
-                "resource: there is none of this name, see `verdict resource list`".to_owned(),
-            ));
+            return Err(ApiError::Invalid("resource: unknown name; see `verdict resource list`".to_owned()));
         }
         api.group.read(|ledger, coordinator| {
             for (step, parking) in coordinator.parked(ledger) {

@@ -78,7 +78,7 @@ class XaBranch(DatabaseBranch):
 
     def _identify(self) -> Steps[tuple[Any, ...]]:
         raw = self._driver.raw
-        # Only a prepared branch puts it back, so that an outdated identity fails at most once.
+        # It is cached again after XA PREPARE, so an outdated identity fails at most once.
         self._socket = getattr(raw, "_sock", None) if getattr(raw, "db", None) else None
         known = None if self._socket is None else _identities.pop(self._socket, None)
         query = f"SELECT CONNECTION_ID(), DATABASE(), {MYSQL_SERVER}"
