@@ -78,9 +78,9 @@ impl Xid {
 
     /// The time in the xid: when it was created, by the client's clock, unless it is [postdated](Self::postdated).
     #[must_use]
+    #[inline]
     pub fn created_at(&self) -> LogTime {
-        let bytes = self.as_bytes();
-        LogTime::from_millis(bytes[..6].iter().fold(0, |millis, byte| millis << 8 | u64::from(*byte)))
+        LogTime::from_millis(self.0.as_u64_pair().0 >> 16)
     }
 
     /// The xid for a saga with this time limit. Above one hour it is *postdated*: its time lies after the limit.

@@ -13,6 +13,7 @@
 //! openraft's types stay in this module: [`types`] names them, [`wire`] and [`entry_codec`] convert them to bytes.
 
 mod applier;
+mod commit_notices;
 mod compaction;
 mod early_election;
 mod entry_codec;

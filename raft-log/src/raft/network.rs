@@ -9,19 +9,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::select_ok;
+use futures_util::future::{BoxFuture, select_ok};
+use futures_util::stream::{BoxStream, Stream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::v2::RaftNetworkV2;
-use openraft::network::{RPCOption, RPCTypes};
+use openraft::network::{RPCOption, RPCTypes, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, RaftNetworkFactory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
+use super::commit_notices;
 use super::hello::PeerLogs;
 use super::log_storage::LogStorage;
 use super::snapshot_storage::{SnapshotData, SnapshotStorage};
@@ -47,6 +49,8 @@ const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(64);
 /// How often the snapshot is offered before the transfer starts again. Enough for the timeout to reach its maximum.
 const MAX_OFFERS: usize = 12;
+
+type Sent<T> = Result<T, RPCError<TypeConfig>>;
 
 /// Creates the clients for the peers, and holds what they share.
 pub(crate) struct PeerClients<M> {
@@ -243,6 +247,17 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
             self.shared.peer_logs.record(self.to, up_to, request.vote.leader_id);
         }
         Ok(reply)
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        appends: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Sent<BoxStream<'s, Sent<StreamAppendResult<TypeConfig>>>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        stream_append_sequential(self, Box::pin(commit_notices::merge(appends)), option)
     }
 
     async fn vote(

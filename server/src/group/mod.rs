@@ -17,6 +17,7 @@ mod apply;
 pub(crate) mod digests;
 mod effects;
 mod event_buffer;
+mod gathering;
 pub(crate) mod hand_over;
 mod hold_pace;
 pub(crate) mod holds;

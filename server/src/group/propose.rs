@@ -11,7 +11,7 @@ use verdict_protocol::{
 };
 use verdict_raft_log::{ProposeError, Replica};
 
-use super::{Group, GroupState};
+use super::{Group, GroupState, gathering::Gathering};
 
 /// Entries that are replicated at a time. While the first one is written, the next is gathered and sent; with more of
 /// them in flight, each would only hold fewer commands.
@@ -99,18 +99,27 @@ impl Group {
 pub(crate) async fn run(group: Arc<Group>, replica: Replica) {
     let mut in_flight = FuturesUnordered::new();
     let mut flush_at: Option<Instant> = None;
+    let mut gathering = Gathering::default();
     loop {
+        let mut gather_until = None;
         while in_flight.len() < MAX_IN_FLIGHT {
+            gather_until = gathering.delay_until(&group.lock().proposals, Instant::now());
+            if gather_until.is_some() {
+                break;
+            }
             let flush = flush_at.is_some_and(|at| Instant::now() >= at);
             let Some(batch) = group.take_batch(flush) else { break };
+            gathering.record_start(&batch.proposals, Instant::now());
             in_flight.push(propose(Arc::clone(&group), replica.clone(), batch));
         }
         flush_at = group.has_settlements().then(|| flush_at.unwrap_or_else(|| Instant::now() + MAX_SETTLEMENT_DELAY));
         tokio::select! {
             biased;
-            Some(()) = in_flight.next(), if !in_flight.is_empty() => {}
+            Some(()) = in_flight.next(), if !in_flight.is_empty() => {
+                gathering.record_end(&group.lock().proposals, Instant::now());
+            }
             () = group.proposals_added.notified(), if in_flight.len() < MAX_IN_FLIGHT => {}
-            () = sleep_until_some(flush_at), if in_flight.len() < MAX_IN_FLIGHT => {}
+            () = sleep_until_some(gather_until.or(flush_at)), if in_flight.len() < MAX_IN_FLIGHT => {}
         }
     }
 }

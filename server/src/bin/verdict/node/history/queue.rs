@@ -1,13 +1,13 @@
 //! A bounded queue of what to write. Adding to it never blocks.
 
-use std::{collections::BTreeMap, mem, thread, time::Duration};
+use std::{collections::BTreeMap, mem, time::Duration};
 
 use parking_lot::{Condvar, Mutex};
 use verdict_client::{AuditRecord, EndedTransaction, LogTime, Xid};
 
 const MAX_BYTES: usize = 16 << 20;
-/// How long transactions are collected for one batch.
-const BATCH_DELAY: Duration = Duration::from_millis(20);
+/// How long transactions are collected for one batch, unless a reader waits or the queue fills.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// How often progress is written when no transaction ends.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -50,6 +50,8 @@ struct Waiting {
     taken: Progress,
     /// The index up to which batches are written: the writer has asked for the next one.
     written: u64,
+    /// The highest index for which a reader has waited.
+    awaited: u64,
     closed: bool,
 }
 
@@ -83,7 +85,7 @@ impl Queue {
             }
         }
         waiting.next.progress = Progress { index, at };
-        if was_empty && !waiting.next.is_empty() {
+        if (was_empty && !waiting.next.is_empty()) || self.is_urgent(&waiting) {
             self.added.notify_one();
         }
     }
@@ -108,21 +110,20 @@ impl Queue {
             waiting.written = waiting.taken.index;
             self.written.notify_all();
             self.added.wait_while_for(&mut waiting, is_idle, PROGRESS_INTERVAL);
-            let closed = waiting.closed;
-            drop(waiting);
-            if !closed {
-                thread::sleep(BATCH_DELAY);
-            }
-            let mut waiting = self.waiting.lock();
+            self.added.wait_while_for(&mut waiting, |waiting| !self.is_urgent(waiting), BATCH_DELAY);
             if waiting.next.progress != waiting.taken {
                 let progress = waiting.next.progress;
                 (waiting.taken, waiting.bytes) = (progress, 0);
                 return Some(mem::replace(&mut waiting.next, Batch { progress, ..Batch::default() }));
             }
-            if closed {
+            if waiting.closed {
                 return None;
             }
         }
+    }
+
+    fn is_urgent(&self, waiting: &Waiting) -> bool {
+        waiting.closed || waiting.awaited > waiting.written || waiting.bytes > self.max_bytes / 64
     }
 
     /// The database was opened again. What it lacks of the batches that were taken becomes a gap.
@@ -140,6 +141,8 @@ impl Queue {
 
     pub(super) fn wait_until_written(&self, index: u64, limit: Duration) {
         let mut waiting = self.waiting.lock();
+        waiting.awaited = waiting.awaited.max(index);
+        self.added.notify_one();
         self.written.wait_while_for(&mut waiting, |waiting| waiting.written < index && !waiting.closed, limit);
     }
 
