@@ -13,7 +13,7 @@ use verdict_client::{
 use verdict_participant::{
     Done, ParticipantOptions, Participants, Reservation, ResourceManager, StepCall, StepError,
     mysql::{self, Mysql},
-    postgres::{self, Postgres},
+    postgres::{self, Postgres, deadpool_postgres::Transaction as Local, table, tokio_postgres::Error as SqlError},
     sqlite::{BranchTable, Handler, StepHandler, Steps, TableOptions},
 };
 
@@ -30,6 +30,7 @@ struct Settings {
 #[serde(tag = "do", rename_all = "lowercase")]
 enum Request {
     Serve { json: String, bytes: String },
+    Measure { json: String, database: String },
     Saga { key: String, steps: Vec<Step> },
     Wait { key: String, steps: Vec<Step> },
     Watch { xid: String },
@@ -110,6 +111,23 @@ impl Handler for ByteSteps {
     }
 }
 
+struct EmptySteps;
+
+#[tonic::async_trait]
+impl table::Handler for EmptySteps {
+    async fn reserve(&self, _: &Local<'_>, _: BranchId, _: &[u8]) -> Result<Reservation, SqlError> {
+        Ok(Reservation::Done(StepOutput { result: Default::default(), no_confirm: true }))
+    }
+
+    async fn confirm(&self, _: &Local<'_>, _: BranchId, _: &[u8]) -> Result<(), SqlError> {
+        Ok(())
+    }
+
+    async fn cancel(&self, _: &Local<'_>, _: BranchId, _: &[u8]) -> Result<(), SqlError> {
+        Ok(())
+    }
+}
+
 struct Application {
     verdict: Verdict,
     participants: Option<Participants>,
@@ -122,6 +140,13 @@ impl Application {
         match request {
             Request::Serve { json, bytes } => {
                 let tables = [open_table(json, Steps(JsonSteps::default()))?, open_table(bytes, ByteSteps)?];
+                let participants = Participants::start(tables, self.verdict.clone(), ParticipantOptions::default());
+                self.participants.insert(participants).attach();
+                Ok(json!({}))
+            }
+            Request::Measure { json, database } => {
+                let table = table::BranchTable::open(postgres::pool(&database, 1)?, EmptySteps, Default::default());
+                let tables = [(json.try_into()?, Arc::new(table.await?) as Arc<dyn ResourceManager>)];
                 let participants = Participants::start(tables, self.verdict.clone(), ParticipantOptions::default());
                 self.participants.insert(participants).attach();
                 Ok(json!({}))

@@ -207,7 +207,7 @@ pub(super) async fn read_outcome(client: &Client, evidence: Evidence) -> Result<
     read_status(client, &status).await
 }
 
-pub(super) async fn read_status(client: &Client, query: &str) -> Result<XaOutcome, tokio_postgres::Error> {
+async fn read_status(client: &Client, query: &str) -> Result<XaOutcome, tokio_postgres::Error> {
     let rows = match query_rows(client, query).await {
         // The number is in the future of this database, which was restored from an older backup.
         Err(error) if error.code() == Some(&SqlState::INVALID_PARAMETER_VALUE) => Vec::new(),

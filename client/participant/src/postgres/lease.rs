@@ -16,34 +16,41 @@ pub(super) struct Lease {
     /// `None` only in `drop`.
     connection: Option<Object>,
     clean: AtomicBool,
-    /// For an application's own statements: reset the connection before it returns to the pool.
-    reset_on_return: bool,
+    /// For an application's own statements: what resets the connection before it returns to the pool.
+    reset: Option<&'static str>,
 }
 
 /// `DISCARD ALL` without the prepared statements, some of which the driver keeps for the next user. The role becomes
 /// that of a new connection.
 const RESET: &str = "CLOSE ALL; RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; UNLISTEN *; \
                      SELECT pg_advisory_unlock_all(); DISCARD TEMP; DISCARD SEQUENCES";
+/// The role was reset for PREPARE TRANSACTION, which refuses cursors that stay open, LISTEN and temporary objects.
+const RESET_AFTER_PREPARE: &str = "RESET ALL; SELECT pg_advisory_unlock_all(); DISCARD SEQUENCES";
 
 impl Lease {
     /// Takes a connection for statements that leave nothing in the session.
     pub(super) async fn take(pool: &Pool) -> Result<Self, PoolError> {
-        Ok(Self::of(pool.get().await?, false))
+        Ok(Self::of(pool.get().await?, None))
     }
 
     /// Takes a connection for an application's own statements.
     pub(super) async fn take_for_application(pool: &Pool) -> Result<Self, PoolError> {
-        Ok(Self::of(pool.get().await?, true))
+        Ok(Self::of(pool.get().await?, Some(RESET)))
     }
 
-    fn of(connection: Object, reset_on_return: bool) -> Self {
-        Self { connection: Some(connection), clean: AtomicBool::new(false), reset_on_return }
+    fn of(connection: Object, reset: Option<&'static str>) -> Self {
+        Self { connection: Some(connection), clean: AtomicBool::new(false), reset }
     }
 
     /// Returns the connection to the pool without the settings, roles, locks and temporary tables of its last user.
     /// Closes it if that fails.
-    async fn reset(self) {
-        self.set_clean(self.batch_execute(RESET).await.is_ok());
+    async fn reset(self, statements: &str) {
+        self.set_clean(self.batch_execute(statements).await.is_ok());
+    }
+
+    /// Records that all statements of the application were in a transaction that is now prepared.
+    pub(super) fn record_prepared(&mut self) {
+        self.reset = Some(RESET_AFTER_PREPARE);
     }
 
     /// Prepares a statement, or returns the one that the connection has cached.
@@ -94,10 +101,10 @@ impl Drop for Lease {
     fn drop(&mut self) {
         let clean = self.is_clean();
         let Some(connection) = self.connection.take() else { return };
-        match Handle::try_current() {
-            _ if clean && !self.reset_on_return => drop(connection),
+        match (self.reset, Handle::try_current()) {
+            (None, _) if clean => drop(connection),
             // Resets the connection in the background.
-            Ok(runtime) if clean => drop(runtime.spawn(Self::of(connection, false).reset())),
+            (Some(reset), Ok(runtime)) if clean => drop(runtime.spawn(Self::of(connection, None).reset(reset))),
             _ => drop(Object::take(connection)),
         }
     }

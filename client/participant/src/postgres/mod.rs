@@ -27,8 +27,8 @@
 //!
 //! - A session that has written nothing votes READ_ONLY, and stays open until the outcome. If PREPARE TRANSACTION fails, for
 //!   example because of a deferred constraint, the vote is REFUSED with the database's SQLSTATE.
-//! - If a statement has failed in the block, PREPARE TRANSACTION rolls back without an error. So a branch counts as
-//!   PREPARED only if PostgreSQL shows afterwards that it was not rolled back.
+//! - If a statement has failed in the block, PREPARE TRANSACTION rolls back without an error. So it follows a
+//!   statement that fails in such a block.
 //! - "No such prepared transaction" never acknowledges a commit. `pg_xact_status` of the transaction's number, which
 //!   was sent with the vote, shows how it ended.
 //! - PostgreSQL refuses to prepare after LISTEN, NOTIFY, or work on temporary tables, and while a cursor WITH HOLD is

@@ -15,7 +15,6 @@ use std::{
 
 use bytes::Bytes;
 use deadpool::managed::Manager as _;
-use futures_util::future::join;
 use tokio::{
     sync::{Mutex, MutexGuard},
     time::timeout,
@@ -27,8 +26,7 @@ use verdict_types::{BranchId, Outcome, Reason};
 use super::{
     Postgres, PostgresError,
     database::{
-        CALL_TIMEOUT, SERVER, SYSTEM, TIMELINE, finish_failed, finish_prepared, query_rows, read_outcome, read_status,
-        unavailable,
+        CALL_TIMEOUT, SERVER, SYSTEM, TIMELINE, finish_failed, finish_prepared, query_rows, read_outcome, unavailable,
     },
     evidence::Evidence,
     gid::Gid,
@@ -92,6 +90,8 @@ const NUMBER_OF_FOREIGN_WRITER: &str = "SELECT pg_current_xact_id() WHERE EXISTS
 /// Only the role that prepares a transaction can end it. So the session returns to its login role, which the agents
 /// also use. Deferred constraints and triggers run before that, as the role that did the work.
 const OWN_ROLE: &str = "SET CONSTRAINTS ALL IMMEDIATE; RESET SESSION AUTHORIZATION; RESET ROLE";
+/// Fails outside a block and in a failed one. PREPARE TRANSACTION would succeed there, and prepare nothing.
+const IN_SOUND_BLOCK: &str = "SAVEPOINT verdict";
 /// When the server process started, in microseconds.
 const STARTED: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::int8";
 
@@ -322,7 +322,7 @@ impl LocalBranch for SessionBranch {
     async fn prepare(&self, _: BranchId) -> Result<Voted, NotAnswered> {
         let state = &mut *self.state.lock().await;
         state.set_stage(BranchStage::Unknown);
-        let (Server { started, system, timeline, .. }, xid8) = match self.finish_work(&state.connection).await {
+        let (Server { system, timeline, .. }, xid8) = match self.finish_work(&state.connection).await {
             Ok((server, Some(xid8))) => (server, xid8),
             Ok((_, None)) => {
                 state.set_stage(BranchStage::ReadOnly);
@@ -332,29 +332,14 @@ impl LocalBranch for SessionBranch {
         };
         self.evidence.get_or_init(|| Evidence { xid8, system: Some(system), timeline });
 
-        let prepare = format!("PREPARE TRANSACTION '{}'", self.gid);
-        // Through a pooler, this statement may reach another server.
-        let status = format!("SELECT pg_xact_status('{xid8}'::xid8) WHERE {STARTED} = {started}");
-        match join(state.connection.batch_execute(&prepare), read_status(&state.connection, &status)).await {
-            (Ok(()), Ok(ended)) => {
+        match state.connection.batch_execute(&format!("{IN_SOUND_BLOCK}; PREPARE TRANSACTION '{}'", self.gid)).await {
+            Ok(()) => {
                 state.set_stage(BranchStage::Detached);
-                match ended {
-                    // `Committed` if something else has committed it already.
-                    XaOutcome::Open | XaOutcome::Committed => Ok(Voted::PREPARED),
-                    XaOutcome::Aborted => {
-                        let code = SqlState::IN_FAILED_SQL_TRANSACTION.code();
-                        Ok(self.refused("a statement had failed, so PostgreSQL rolled back", code, false))
-                    }
-                    XaOutcome::Unknown => {
-                        let (resource, gid) = (&self.database.resource, self.gid);
-                        let what =
-                            format!("{resource}: the database failed over: it is unknown whether {gid} is prepared");
-                        Err(NotAnswered::unavailable(what))
-                    }
-                }
+                state.connection.record_prepared();
+                Ok(Voted::PREPARED)
             }
-            (Err(error), _) if error.as_db_error().is_some() && !is_lost(&error) => Ok(self.refuse(state, error).await),
-            (Err(error), _) | (Ok(()), Err(error)) => Err(unavailable(
+            Err(error) if error.as_db_error().is_some() && !is_lost(&error) => Ok(self.refuse(state, error).await),
+            Err(error) => Err(unavailable(
                 format!("{}: it is unknown whether {} is prepared", self.database.resource, self.gid),
                 error,
             )),
