@@ -33,6 +33,7 @@ _DETAIL = "verdict.v1.ErrorDetail"
 _SAME_AS_STATUS = (16,)
 
 
+@functools.cache
 def message(name):
     """The class of a message, such as CommitRequest."""
     return _classes[f"verdict.v1.{name}"]

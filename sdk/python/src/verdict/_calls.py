@@ -79,7 +79,7 @@ def run(steps: Steps[T]) -> T:
     value = None
     while True:
         try:
-            if isinstance(value, Coroutine):
+            if value is not None and isinstance(value, Coroutine):
                 value.close()
                 text = f"{getattr(value, '__qualname__', value)} is a coroutine, and would never run: use AsyncBranchTable or AsyncInbox"
                 value = steps.throw(TypeError(text))
@@ -266,7 +266,7 @@ class Calls:
                 self.router.record_answer(node)
                 self.router.learn(metadata.get("verdict-members"))
                 self.router.prefer(metadata.get("verdict-leader-address"))
-                self.reports.is_offered = "verdict-multiplexer" in metadata
+                self.channels.offers_stream = "verdict-multiplexer" in metadata
                 if not needs_outcome or reply.outcome:
                     return reply
                 if reply.state == _api.value("State", "EXPIRED"):

@@ -15,6 +15,7 @@ import grpc.aio
 
 from . import _api
 from ._background import Background
+from ._multiplexer import METHODS, CallStream, Multiplexer, failure
 from .types import Tls
 
 Purpose = Literal["calls", "streams", "probes", "holds"]
@@ -22,13 +23,17 @@ Purpose = Literal["calls", "streams", "probes", "holds"]
 
 
 def _interrupted() -> grpc.RpcError:
-    empty = grpc.aio.Metadata()
-    return grpc.aio.AioRpcError(grpc.StatusCode.CANCELLED, empty, empty, "the call was interrupted")
+    return failure(grpc.StatusCode.CANCELLED, "the call was interrupted")
 
 
 async def _read_reply(stub: Any, request: Any, **options: Any) -> Any:
     call = stub(request, **options)
     return await call, dict(await call.initial_metadata())
+
+
+async def _call_in_stream(stream: CallStream, name: str, request: Any, timeout: float) -> Any:
+    body, headers = await stream.call_async(name, request, timeout)
+    return _api.method("Transactions", name)[2].FromString(body), headers
 
 
 class _ForkGate:
@@ -43,13 +48,15 @@ class _ForkGate:
 
     def __enter__(self) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: not self._is_forking)
+            while self._is_forking:
+                self._changed.wait()
             self._running += 1
 
     def __exit__(self, *_: object) -> None:
         with self._changed:
             self._running -= 1
-            self._changed.notify_all()
+            if self._is_forking:
+                self._changed.notify_all()
 
     def _close(self) -> None:
         self._changed.acquire()
@@ -79,10 +86,13 @@ class Channels:
         self.tls = tls or Tls.from_environment()
         self.token = token or os.environ.get("VERDICT_TOKEN")
         self.metadata = (("authorization", f"Bearer {self.token}"),) if self.token else ()
+        self.offers_stream = False
+        """Whether the last reply came from a node that takes many calls in one."""
         self._is_async = is_async
         self._channels: dict[tuple[int, object, str, Purpose, int], Any] = {}
         self._async_calls: dict[asyncio.Event, tuple[int, asyncio.AbstractEventLoop, str, int]] = {}
         self.background = Background()
+        self._multiplexer = Multiplexer()
         self._closers: dict[object, AsyncGenerator[None, None]] = {}
 
     def drop_credentials(self) -> None:
@@ -132,12 +142,15 @@ class Channels:
     def close(self) -> Iterable[Any]:
         """Returns what has to be awaited."""
         self.background.stop()
+        self._multiplexer.close()
         own = [channel for key, channel in self._channels.copy().items() if key[0] == os.getpid()]
         self._channels.clear()
         return [closing for channel in own if (closing := channel.close())]
 
     def interrupt(self, node: str, group: int) -> None:
         """Makes a group of calls at a node fail with CANCELLED. Any thread may call it."""
+        if group == 0:
+            self._multiplexer.close(node)
         # Nothing else ends a blocking call. A future could be cancelled, but costs a new thread for each call.
         if channel := self._channels.pop((os.getpid(), None, node, "calls", group), None):
             channel.close()
@@ -148,6 +161,17 @@ class Channels:
 
     def send(self, node: str, service: str, name: str, request: Any, timeout: float, group: int = 0) -> Any:
         """Yield this: the reply, and the metadata that came before it."""
+        fits = group == 0 and service == "Transactions" and name in METHODS
+        if fits and (stream := self._multiplexer.find(node)) and stream.takes(request):
+            if self._is_async:
+                return _call_in_stream(stream, name, request, timeout)
+            with _fork_gate:
+                body, headers = stream.call(name, request, timeout)
+            return _api.method(service, name)[2].FromString(body), headers
+        if fits and self.offers_stream and self._multiplexer.count_single(node) and self.background.start():
+            # Single calls go on if no thread can start, or the files for TLS are being replaced.
+            with _fork_gate, contextlib.suppress(RuntimeError, OSError):
+                self._multiplexer.open(node, self._connect(node, "calls", False), self.metadata)
         channel = self.get(node, "calls", group)
         try:
             stub = self.stub(channel, service, name)

@@ -13,17 +13,19 @@ import uuid
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
 
 from . import _api
 from ._calls import Calls, Steps
 from ._database_check import find_mismatch
 from ._drivers import error_code
+from ._parallel import together
 from ._patches import MUST_NOT_END
 from ._session import DatabaseSession
 from ._values import describe
 from .contract import Refusal
 
+T = TypeVar("T")
 _log = logging.getLogger("verdict")
 
 MAY_BE_COMMITTED = "the application ended the transaction itself: its work may be committed"
@@ -31,6 +33,7 @@ UNCHECKED = "its session did not answer: its work is rolled back, unless the app
 _ROLLED_BACK = "the application ended the transaction itself, or lost its connection: its work is rolled back"
 # The limit of SQLAlchemy's own commit.
 _MAX_FLUSHES = 100
+_REFUSED = _api.value("Vote", "REFUSED")
 
 
 def name_of(cluster: bytes, xid: uuid.UUID, number: int) -> str:
@@ -296,30 +299,44 @@ def _end_work(branch: DatabaseBranch) -> Steps[None]:
 _HOOKS = (_run_hooks_before_flush, _run_hooks_after_flush)
 
 
+def in_parallel(branches: list[DatabaseBranch], step: Callable[[DatabaseBranch], Steps[T]]) -> Steps[dict[int, T]]:
+    """Returns the results by the branches' numbers. Drivers that block the others send last."""
+    if not branches:
+        return {}
+    ordered = sorted(branches, key=lambda branch: not branch._driver.skips_cursor())
+    results = yield from together([step(branch) for branch in ordered], is_async=ordered[0]._driver.is_async)
+    return {branch.message.number: result for branch, result in zip(ordered, results, strict=True)}
+
+
 def collect_votes(branches: list[DatabaseBranch]) -> Steps[None]:
-    """After a refusal no further branch is prepared. Raises if the cluster does not answer the check of a database."""
+    """After a refusal no further step begins. Raises if the cluster does not answer the check of a database."""
 
     def refused() -> DatabaseBranch | None:
-        return next((branch for branch in branches if branch._has_voted("REFUSED")), None)
-
-    def for_each(step: Callable[[DatabaseBranch], Steps[None]]) -> Steps[None]:
         for branch in branches:
-            if not branch.message.vote and not refused():
-                yield from step(branch)
+            if branch.message.vote == _REFUSED:
+                return branch
+        return None
 
-    def attempt_each(step: Callable[[DatabaseBranch], Steps[None]]) -> Steps[None]:
-        return for_each(lambda branch: branch.attempt(step))
+    def attempt(branch: DatabaseBranch, step: Callable[[DatabaseBranch], Steps[None]]) -> Steps[None]:
+        if not branch.message.vote and not refused():
+            yield from branch.attempt(step)
 
-    for hooks in _HOOKS:
-        yield from attempt_each(hooks)
+    with_hooks = [branch for branch in branches if branch._session.has_framework()]
+    for hooks in _HOOKS if with_hooks else ():
+        for branch in branches:
+            yield from attempt(branch, hooks)
         # The hook of one session may add objects to another.
         for _ in range(_MAX_FLUSHES):
-            yield from attempt_each(_flush)
-            if not any(branch._session.needs_flush() for branch in branches if not branch.message.vote):
+            for branch in with_hooks:
+                yield from attempt(branch, _flush)
+            if not any(branch._session.needs_flush() for branch in with_hooks if not branch.message.vote):
                 break
-    yield from attempt_each(_end_work)
-    yield from for_each(DatabaseBranch.check_database)
-    yield from attempt_each(DatabaseBranch.vote)
+    for branch in branches:
+        yield from attempt(branch, _end_work)
+    for branch in branches:
+        if not branch.message.vote and not refused():
+            yield from branch.check_database()
+    yield from in_parallel(branches, lambda branch: attempt(branch, DatabaseBranch.vote))
     if first := refused():
         for branch in branches:
             if not branch.message.vote:

@@ -32,6 +32,9 @@ def record_settlements(branches: list[DatabaseBranch], status: Any) -> None:
 def check_ends(calls: Calls, xid: uuid.UUID, outcome: str, branches: list[DatabaseBranch]) -> Steps[None]:
     """Raises if a branch has ended against the outcome, or is missing and the cluster does not say why in time."""
 
+    if not any(each.may_be_missing or each.settlement for each in branches):
+        return
+
     def must_wait() -> bool:
         return any(each.may_be_missing and not each.settlement for each in branches)
 

@@ -6,24 +6,26 @@ wait for: see _calls.py. No library is imported before the application has passe
 
 from __future__ import annotations
 
+import functools
 import inspect
 import itertools
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
-from typing import Any, Literal
+from importlib import import_module
+from typing import Any, Literal, NamedTuple
 
 from ._calls import Steps, with_block
+from ._parallel import SENT
 
 # PQTRANS_IDLE in libpq, STATUS_READY in psycopg2, and two flags in each reply of MariaDB and MySQL.
 _IDLE, _READY, _IN_TRANSACTION, _AUTOCOMMIT = 0, 1, 1, 2
 _DUPLICATE_ENTRY = 1062
+_COM_QUERY = 3
 _PSYCOPG2_LEVELS = {1: "READ COMMITTED", 2: "REPEATABLE READ", 3: "SERIALIZABLE", 4: "READ UNCOMMITTED"}
 
 
-@dataclass(frozen=True)
-class Result:
+class Result(NamedTuple):
     """The reply to a statement."""
 
     rows: list[tuple[Any, ...]]
@@ -61,6 +63,24 @@ class Driver:
         Only the last one may be a query.
         """
         return self.execute("; ".join(statements))
+
+    def control(self, *statements: str) -> Steps[Result]:
+        """Like `execute_all`, for what every branch sends. Numbers in rows may be text.
+
+        It begins no transaction after PREPARE TRANSACTION.
+        """
+        return self.execute_all(*statements)
+
+    def skips_cursor(self) -> bool:
+        """Whether `control` does without a cursor, and lets other branches go on while it waits.
+
+        A cursor class of the application sees all statements.
+        """
+        return False
+
+    def begin_with(self, *statements: str) -> Steps[None]:
+        yield from self.begin()
+        yield from self.execute_all(*statements)
 
     def _cursor(self) -> Any:
         return self.raw.cursor()
@@ -151,6 +171,23 @@ class Mysql(Driver):
         yield getattr(self.raw, "_force_close", self.raw.close)()
 
 
+class Pymysql(Mysql):
+    def skips_cursor(self) -> bool:
+        return bool(self.raw.cursorclass.__module__ == "pymysql.cursors")
+
+    def control(self, *statements: str) -> Steps[Result]:
+        if not self.skips_cursor():
+            return (yield from self.execute_all(*statements))
+        # The two halves of its `query`.
+        self.raw._execute_command(_COM_QUERY, *statements)
+        try:
+            yield SENT
+        except BaseException:
+            self.raw._force_close()
+            raise
+        return Result([], self.raw._read_query_result())
+
+
 class Psycopg(Driver):
     can_prepare = True
 
@@ -176,6 +213,23 @@ class Psycopg(Driver):
         for sql in statements if self.raw.pgconn.pipeline_status else ["; ".join(statements)]:
             result = yield from self.execute(sql)
         return result
+
+    def skips_cursor(self) -> bool:
+        package = self.raw.cursor_factory.__module__.partition(".")[0]
+        return package in ("psycopg", "django") and not self.raw.pgconn.pipeline_status
+
+    def control(self, *statements: str) -> Steps[Result]:
+        if not self.skips_cursor():
+            is_alone = len(statements) == 1 and self.raw.pgconn.transaction_status == _IDLE
+            return (yield from (self.execute_alone if is_alone else self.execute_all)(*statements))
+        rows, status = yield from _libpq().exchange(self.raw, "; ".join(statements), is_async=self.is_async)
+        return Result(rows, 0, status)
+
+    def begin_with(self, *statements: str) -> Steps[None]:
+        if self.raw.pgconn.transaction_status == _IDLE and self.skips_cursor():
+            yield from self.control(self._begin_statement(), *statements)
+        else:
+            yield from super().begin_with(*statements)
 
     def commits_at_once(self) -> bool:
         return bool(self.raw.autocommit and self.raw.pgconn.transaction_status == _IDLE)
@@ -295,7 +349,7 @@ class Asyncpg(Driver):
 
 _BLOCKING: dict[str, type[Driver]] = {
     "psycopg2": Psycopg2,
-    "pymysql": Mysql,
+    "pymysql": Pymysql,
     "MySQLdb": Mysql,
     "mysql": Mysql,
     "sqlite3": Sqlite,
@@ -319,9 +373,19 @@ def driver_for(raw: Any) -> Driver:
     )
 
 
-def libraries(value: object) -> set[str]:
+@functools.cache
+def _libpq() -> Any:
+    return import_module("._libpq", __package__)
+
+
+def libraries(value: object) -> frozenset[str]:
     """The packages of an object's classes. `__class__` sees through the proxies of tracing libraries."""
-    return {kind.__module__.partition(".")[0] for kind in value.__class__.__mro__}
+    return _packages(value.__class__.__mro__)
+
+
+@functools.lru_cache
+def _packages(kinds: tuple[type, ...]) -> frozenset[str]:
+    return frozenset(kind.__module__.partition(".")[0] for kind in kinds)
 
 
 def type_name(value: object) -> str:
@@ -347,6 +411,7 @@ def _number_placeholders(sql: str) -> str:
     return re.sub(r"\?", lambda _: f"${next(numbers)}", sql)
 
 
+@functools.cache
 def _begin_with(level: str | None, read_only: bool | None, deferrable: bool | None) -> str:
     """None leaves the session's default."""
     modes = [

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack
 from importlib import import_module
 from typing import Any, Protocol
 
@@ -29,8 +28,29 @@ class EndHandler(Protocol):
         """Begins a transaction that holds the application's later statements, and never commits."""
 
 
-class Patches(ExitStack):
-    """`close` undoes them."""
+class Patches:
+    """`close` undoes them. An `ExitStack` would cost several times as much."""
+
+    def __init__(self) -> None:
+        self._undo: list[tuple[Callable[..., object], tuple[object, ...]]] = []
+
+    def __enter__(self) -> Patches:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def callback(self, undo: Callable[..., object], *arguments: object) -> None:
+        self._undo.append((undo, arguments))
+
+    def close(self) -> None:
+        while self._undo:
+            undo, arguments = self._undo.pop()
+            try:
+                undo(*arguments)
+            except BaseException:
+                self.close()
+                raise
 
     def replace(self, target: Any, name: str, value: object) -> None:
         """Sets an attribute of one instance, also over a method of its class."""

@@ -58,13 +58,12 @@ class PostgresBranch(DatabaseBranch):
         yield from self._start()
 
     def _start(self) -> Steps[None]:
-        yield from self._driver.begin()
-        self._is_open, self._is_mark_read = True, False
         marks = [mark.format(self._name) for mark in _MARKS]
-        yield from self._driver.execute_all(*marks, *[_GUARD] * self.has_guard)
+        yield from self._driver.begin_with(*marks, *[_GUARD] * self.has_guard)
+        self._is_open, self._is_mark_read = True, False
 
     def _end_work(self) -> Steps[None]:
-        result = yield from self._driver.execute_all(*["CLOSE verdict_guard"] * self.has_guard, *_OWN_ROLE, _EVIDENCE)
+        result = yield from self._driver.control(*["CLOSE verdict_guard"] * self.has_guard, *_OWN_ROLE, _EVIDENCE)
         ((mark, database, number, started),) = result.rows
         self._is_mark_read = True
         if as_text(mark) != self._name:
@@ -83,7 +82,7 @@ class PostgresBranch(DatabaseBranch):
         self.message.payload = evidence(*[str(each).encode() for each in (number, *server)])
         self.message.may_be_prepared = True
         # PostgreSQL answers ROLLBACK, and reports no error, if it could not prepare.
-        if (yield from self._driver.execute(f"PREPARE TRANSACTION '{self._name}'")).status != "PREPARE TRANSACTION":
+        if (yield from self._driver.control(f"PREPARE TRANSACTION '{self._name}'")).status != "PREPARE TRANSACTION":
             raise Refusal("a statement had failed, so PostgreSQL rolled back", _IN_FAILED_TRANSACTION)
         self._is_open = False
         return True
@@ -121,7 +120,7 @@ class PostgresBranch(DatabaseBranch):
     def _finish(self, verb: str) -> Steps[None]:
         statement = f"{verb} PREPARED '{self._name}'"
         try:
-            yield from self._driver.execute_alone(statement)
+            yield from self._driver.control(statement)
         except Exception as error:
             if error_code(error) != _INSUFFICIENT_PRIVILEGE:
                 raise

@@ -25,8 +25,6 @@ _PER_CALL = 256
 
 class Reports:
     def __init__(self, channels: Channels, node: Callable[[], str]):
-        self.is_offered = False
-        """Whether the last reply came from a node that takes many calls in one."""
         self._channels, self._node = channels, node
         self._waiting: deque[bytes] = deque()
         self._count = self._busy_process = 0
@@ -47,7 +45,7 @@ class Reports:
     def _send_due(self, now: float) -> float:
         if now < self._next_at:
             return self._next_at
-        is_busy = self._count >= _BUSY and self.is_offered and now >= self._failed_until
+        is_busy = self._count >= _BUSY and self._channels.offers_stream and now >= self._failed_until
         self._count, self._busy_process, self._next_at = 0, os.getpid() if is_busy else 0, now + _SEND_EVERY
         if self._waiting:
             self._channels.background.submit(self.send)

@@ -50,6 +50,9 @@ class DatabaseSession:
         """False if the connection was closed or returned to a pool."""
         return not self.driver.is_released()
 
+    def has_framework(self) -> bool:
+        return type(self) is not DatabaseSession
+
     def run_hooks_before_flush(self) -> Steps[None]:
         """The first thing that the framework's own commit does."""
         yield from ()

@@ -13,7 +13,7 @@ from typing import Any
 
 from . import _api, _sessions
 from ._calls import Calls, Steps, millis
-from ._databases import MAY_BE_COMMITTED, UNCHECKED, DatabaseBranch, collect_votes
+from ._databases import MAY_BE_COMMITTED, UNCHECKED, DatabaseBranch, collect_votes, in_parallel
 from ._doubtful_ends import check_ends, record_settlements
 from ._drivers import type_name
 from ._holds import Hold
@@ -252,9 +252,10 @@ class BaseTransaction:
         """Ends the prepared branches as decided, and reports that. Otherwise the cluster looks each of them up."""
         message, settled = _api.message("SettledBranch"), []
         is_presumed = self._decision is not None and self._decision.code == "PRESUMED"
-        for database in self._databases:
-            number = database.message.number
-            if (yield from database.settle(bool(self._decision), is_presumed=is_presumed)) and number in credentials:
+        committed = bool(self._decision)
+        ended = yield from in_parallel(self._databases, lambda each: each.settle(committed, is_presumed=is_presumed))
+        for number, has_ended in ended.items():
+            if has_ended and number in credentials:
                 done = _api.value("Settlement", "DONE")
                 settled.append(message(number=number, settlement=done, credential=credentials[number]))
         if settled:

@@ -90,7 +90,7 @@ class XaBranch(DatabaseBranch):
 
     def _start(self) -> Steps[None]:
         try:
-            yield from self._driver.execute(f"XA START {self._name}")
+            yield from self._driver.control(f"XA START {self._name}")
         except Exception as error:
             if error_number(error) not in (_XAER_OUTSIDE, _XAER_RMFAIL):
                 raise
@@ -137,22 +137,30 @@ class XaBranch(DatabaseBranch):
 
     def _prepare(self) -> Steps[bool]:
         # The row proves a commit. A driver that has reconnected is outside of the branch, and must not write it.
-        insert = f"""INSERT INTO {self._table} (gtrid, bqual, connection_id)
-            SELECT {self._key}, CONNECTION_ID() FROM DUAL WHERE CONNECTION_ID() = {self._connection_id}"""
+        insert, row = f"INSERT INTO {self._table} (gtrid, bqual, connection_id)", f"{self._key}, {self._connection_id}"
+        is_same = f"CONNECTION_ID() = {self._connection_id}"
+        control, end, prepare = self._driver.control, f"XA END {self._name}", f"XA PREPARE {self._name}"
+        # MySQL has no compound statements, and a proxy may look for XA at the start.
+        is_direct = self._socket is not None and self._driver.skips_cursor()
+        is_compound = is_direct and "MariaDB" in self._driver.raw.server_version
+        self.message.payload, self.message.may_be_prepared = str(self._connection_id).encode(), is_compound
         try:
-            changed = (yield from self._driver.execute(insert)).changed
+            if is_compound:
+                result = yield from control(f"IF {is_same} THEN {insert} VALUES ({row}); {end}; {prepare}; END IF")
+            else:
+                result = yield from control(f"{insert} SELECT {row} FROM DUAL WHERE {is_same}")
         except Exception as error:
             if error_number(error) != _READ_ONLY_TRANSACTION:
                 raise
-            changed = None
-        if changed == 0:
-            raise Refusal("the connection was lost, and the branch with it", retryable=True)
-        yield from self._driver.execute(f"XA END {self._name}")
-        if changed is None:
+            self.message.payload, self.message.may_be_prepared = b"", False
+            yield from control(end)
             return False
-        self.message.payload = str(self._connection_id).encode()
-        self.message.may_be_prepared = True
-        yield from self._driver.execute(f"XA PREPARE {self._name}")
+        if result.changed == 0:
+            raise Refusal("the connection was lost, and the branch with it", retryable=True)
+        if not is_compound:
+            yield from control(end)
+            self.message.may_be_prepared = True
+            yield from control(prepare)
         if self._socket is not None:
             _identities[self._socket] = self._identity
         return True
@@ -174,7 +182,7 @@ class XaBranch(DatabaseBranch):
         self._is_open = False
 
     def _finish(self, verb: str) -> Steps[None]:
-        yield from self._driver.execute(f"XA {verb} {self._name}")
+        yield from self._driver.control(f"XA {verb} {self._name}")
         self._is_open = False
 
     def _means_missing(self, error: Exception) -> bool:
