@@ -261,7 +261,7 @@ const XID = /^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12
 
 /** Makes a transaction id: a UUID of version 7. */
 export function newXid(): string {
-  const data = randomBytes(16);
+  const data = xidRandom(16);
   data.writeUIntBE(Date.now(), 0, 6);
   // The lowest 12 bits of the seventh and eighth byte are the number of the group: 0.
   data[6] = 0x70;
@@ -282,7 +282,7 @@ const HOUR_MS = 3_600_000;
 
 /** Makes the id of a saga. */
 export function sagaXid(timeLimitMs: number): string {
-  return postdatedXid(Date.now(), timeLimitMs, randomBytes(5)) ?? newXid();
+  return postdatedXid(Date.now(), timeLimitMs, xidRandom(5)) ?? newXid();
 }
 
 /** Lets participants delete other records while a long saga waits: see verdict.proto. Undefined up to an hour. */
@@ -320,4 +320,17 @@ export function payloadBytes(payload: Uint8Array | string): Buffer {
 /** Bytes as they are, anything else as JSON. */
 export function jsonBytes(payload: unknown): Buffer {
   return payload instanceof Uint8Array ? Buffer.from(payload) : Buffer.from(writeJson(payload ?? null));
+}
+
+let unusedRandom = Buffer.alloc(0);
+
+/**
+ * Random bytes from a stock: a call of `randomBytes` costs the same for many as for a few.
+ * @internal
+ */
+export function xidRandom(length: number): Buffer {
+  if (unusedRandom.length < length) unusedRandom = randomBytes(1024);
+  const bytes = unusedRandom.subarray(0, length);
+  unusedRandom = unusedRandom.subarray(length);
+  return bytes;
 }

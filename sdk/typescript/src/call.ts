@@ -395,13 +395,12 @@ export function pauseMs(failures: number, atLeastMs: number): number {
 
 /** Waits for `work`, but not longer than `timeoutMs`. After that, the result is that of `late`, which may throw. */
 export async function within<T>(timeoutMs: number, work: Promise<T>, late: () => T): Promise<T> {
-  const timer = new AbortController();
-  const timeout = sleep(timeoutMs, undefined, { signal: timer.signal }).then(late);
+  // An AbortSignal would make two errors with stack traces for each call.
+  let timer: NodeJS.Timeout | undefined;
   try {
-    return await Promise.race([work, timeout]);
+    return await Promise.race([work, new Promise((resolve) => (timer = setTimeout(resolve, timeoutMs))).then(late)]);
   } finally {
-    timeout.catch(() => undefined);
-    timer.abort();
+    clearTimeout(timer);
   }
 }
 

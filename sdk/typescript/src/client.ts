@@ -3,7 +3,7 @@
 import { randomBytes } from "node:crypto";
 import { Aborted } from "./aborted.js";
 import {
-  type Decision, type Message, type Status, type TransactionStatus, markedXid, newXid, readDecision, readStatus, xidBytes,
+  type Decision, type Message, type Status, type TransactionStatus, markedXid, newXid, readDecision, readStatus, xidBytes, xidRandom,
 } from "./api.js";
 import { Caller, type ConnectionOptions, Refused, hasOutcome } from "./call.js";
 import { runInScope } from "./context.js";
@@ -71,7 +71,7 @@ export class Client {
   transaction(options: TransactionOptions = {}): Transaction {
     const { holds } = this.caller;
     if (!holds.start()) return new Transaction(this, newXid(), options);
-    const xid = markedXid(Date.now(), randomBytes(7));
+    const xid = markedXid(Date.now(), xidRandom(7));
     return new Transaction(this, xid, options, new Hold(holds, xid));
   }
 

@@ -10,6 +10,8 @@ const METHODS = new Map([
 const OPEN_AFTER_CALLS = 32;
 /** Short, because an open stream keeps the process alive. */
 const IDLE_MS = 200;
+/** How long a report waits for another call to share its frame. */
+const REPORT_DELAY_MS = 10;
 const REQUEST_BYTES = 8 << 10;
 const FRAME_CALLS = 32;
 const OPEN_CALLS = 1024;
@@ -40,6 +42,8 @@ class CallStream {
     this.#stream.cancel();
   }, IDLE_MS).unref();
   #unsent: object[] = [];
+  #flushSoon: NodeJS.Immediate | undefined;
+  #flushLater: NodeJS.Timeout | undefined;
   #lastId = 0;
 
   constructor(connection: grpc.Client, metadata: grpc.Metadata, onFrame: (frame: ReplyFrame) => void) {
@@ -72,12 +76,16 @@ class CallStream {
       onReply(error, reply);
     });
     const count = this.#unsent.push({ id, method: name, request });
-    if (count === 1) setImmediate(() => this.#flush());
+    if (name === "REPORT_SETTLED") this.#flushLater ??= setTimeout(() => this.#flush(), REPORT_DELAY_MS);
+    else this.#flushSoon ??= setImmediate(() => this.#flush());
     if (count === FRAME_CALLS) this.#flush();
     return { cancel: () => giveUp(grpc.status.CANCELLED, "Cancelled on client") };
   }
 
   #flush(cancelled: number[] = []): void {
+    clearTimeout(this.#flushLater);
+    clearImmediate(this.#flushSoon);
+    this.#flushLater = this.#flushSoon = undefined;
     if (this.#unsent.length + cancelled.length > 0) this.#stream.write({ calls: this.#unsent.splice(0), cancelled });
   }
 

@@ -8,7 +8,7 @@
 import { type Outcome, type Settlement, xidBytes } from "./api.js";
 import type { Client } from "./client.js";
 import type { Doubt } from "./doubtful-ends.js";
-import { type SqlResult, type SqlValue, mysqlDriver } from "./driver.js";
+import { type SqlResult, type SqlValue, hasMethod, mysqlDriver } from "./driver.js";
 import { Guard } from "./guard.js";
 import { type Connect, type Lease, type MysqlPool, type MysqlPoolConnection, connectMysql, takeLive } from "./lease.js";
 import {
@@ -38,9 +38,16 @@ function startStatements(key: string, readOnly: boolean, settings: string[] = []
   return [...settings, ...(readOnly ? ["SET TRANSACTION READ ONLY"] : []), `XA START ${key},${FORMAT_ID}`];
 }
 
+/** Runs a statement that returns no rows. With a callback, because `mysql2/promise` takes a stack trace for each. */
+function control(connection: MysqlPoolConnection, sql: string): Promise<unknown> {
+  const core = (connection as { connection?: { query(options: object, done: (error: Error | null) => void): void } }).connection;
+  if (!core || !hasMethod(core, "promise")) return mysqlDriver(connection).run(sql, []);
+  return new Promise<void>((resolve, reject) => core.query({ sql, namedPlaceholders: false }, (error) => (error ? reject(error) : resolve())));
+}
+
 /** Queues all statements at once, so that no other comes between them. */
 function runAll(connection: MysqlPoolConnection, statements: string[]): Promise<unknown> {
-  return Promise.all(statements.map((statement) => mysqlDriver(connection).run(statement, [])));
+  return Promise.all(statements.map((statement) => control(connection, statement)));
 }
 
 function verifyDatabase(client: Client, resource: string, connection: MysqlPoolConnection): Promise<void> {
@@ -58,6 +65,7 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
     private readonly cluster: string,
     private readonly database: string,
     private readonly connect: Connect<Connection>,
+    private readonly takesCompounds: boolean,
   ) {}
 
   /**
@@ -72,14 +80,17 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
       throw new RangeError(`${resource}: the name is longer than ${MAX_RESOURCE} bytes, the maximum in an XA name`);
     }
     const cluster = await client.clusterId();
-    const [lease, database] = await takeLive(connect, async (connection) => {
+    const [lease, { database, takesCompounds }] = await takeLive(connect, async (connection) => {
       const db = mysqlDriver(connection);
       const name = await checkServer(db, resource, true);
       await verifyDatabase(client, resource, connection);
       if (!(await probe(db, "SELECT 1 FROM verdict_branches LIMIT 0"))) await createTables(db, "verdict_branches_mysql.sql");
+      // MySQL has no compound statements. A proxy, which has ids of its own, may look for XA at the start of a statement.
+      const { threadId = null } = connection as { threadId?: number };
+      const direct = await db.run("SELECT 1 FROM DUAL WHERE VERSION() LIKE '%MariaDB%' AND CONNECTION_ID() = ?", [threadId]);
       // Without autocommit, the query has begun a transaction.
       await db.run(COMMIT, []);
-      return name;
+      return { database: name, takesCompounds: direct.rows.length > 0 };
     });
     lease.end(true);
     // A branch of an unknown resource could stay prepared for ever. An older cluster checks the name only when a branch registers.
@@ -87,7 +98,7 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
     await trial.enlist(resource, "");
     // If the rollback gets lost, the transaction's timeout has the same effect.
     await trial.rollback("a program has checked whether the resource is configured").catch(() => undefined);
-    return new MysqlResource(resource, client, cluster, database, connect);
+    return new MysqlResource(resource, client, cluster, database, connect, takesCompounds);
   }
 
   /** Begins a branch in a session of the database. With `readOnly` the server rejects writes, and nothing is prepared. */
@@ -98,7 +109,7 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
         await verifyDatabase(this.client, this.resource, connection);
         await runAll(connection, startStatements(key, readOnly));
       });
-      return new MysqlSession(this.resource, lease, this.database, key, readOnly);
+      return new MysqlSession(this.resource, lease, this.database, key, readOnly, this.takesCompounds);
     });
   }
 }
@@ -125,6 +136,7 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     private readonly database: string,
     private readonly key: string,
     private readonly readOnly: boolean,
+    private readonly takesCompounds: boolean,
   ) {
     this.#guard = new Guard(lease.connection, resource, (settings) => this.#restart(settings));
     this.connection = this.#guard.connection;
@@ -147,14 +159,12 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     // The connection's number is for operators. The cluster reads it from the branch's row.
     const payload = String((this.lease.connection as { threadId?: number }).threadId ?? "");
     try {
-      const hasEvidence = !this.readOnly && (await this.#writeEvidence());
-      await this.#xa("END");
-      if (!hasEvidence) {
+      if (this.readOnly || !(await this.#prepareWithEvidence())) {
+        await this.#xa("END");
         // It keeps its locks until the outcome.
         if (this.#state === "busy") this.#state = "read-only";
         return { vote: "READ_ONLY", staysOpen: true };
       }
-      await this.#xa("PREPARE");
       if (this.#state === "busy") this.#state = "prepared";
       return { vote: "PREPARED", payload };
     } catch (error) {
@@ -185,10 +195,11 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
   }
 
   /** False if the transaction is read-only. The server does not show that in another way. */
-  async #writeEvidence(): Promise<boolean> {
+  async #prepareWithEvidence(): Promise<boolean> {
+    const insert = `INSERT INTO ${this.database}.verdict_branches (gtrid, bqual, connection_id) VALUES (${this.key}, CONNECTION_ID())`;
+    const statements = [insert, ...["END", "PREPARE"].map((verb) => `XA ${verb} ${this.key},${FORMAT_ID}`)];
     try {
-      await this.#send(`INSERT INTO ${this.database}.verdict_branches (gtrid, bqual, connection_id)
-        VALUES (${this.key}, CONNECTION_ID())`);
+      for (const sql of this.takesCompounds ? [`IF 1 THEN ${statements.join("; ")}; END IF`] : statements) await this.#send(sql);
       return true;
     } catch (error) {
       if (hasErrno(error, READ_ONLY_TRANSACTION)) return false;
@@ -212,7 +223,8 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     } catch (error) {
       if (state === "prepared" && hasErrno(error, XAER_NOTA, ...XA_ROLLED_BACK)) {
         this.doubt = "missing";
-        const { rows } = await this.#send(`SELECT 1 FROM ${this.database}.verdict_branches WHERE (gtrid, bqual) = (${this.key})`);
+        const evidence = `SELECT 1 FROM ${this.database}.verdict_branches WHERE (gtrid, bqual) = (${this.key})`;
+        const { rows } = await mysqlDriver(this.lease.connection).run(evidence, []);
         if (rows.length > 0) this.doubt = "committed";
       }
       throw error;
@@ -236,10 +248,10 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     await this.#send(`XA ${verb} ${this.key},${FORMAT_ID}${option}`);
   }
 
-  async #send(sql: string): Promise<SqlResult> {
+  async #send(sql: string): Promise<void> {
     if (this.#state === "released") throw new Error("the session has ended");
     this.#state = "busy";
-    return mysqlDriver(this.lease.connection).run(sql, []);
+    await control(this.lease.connection, sql);
   }
 
   #release(isClean: boolean): void {

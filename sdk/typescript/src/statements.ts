@@ -27,6 +27,8 @@ const TOKEN = {
 };
 /** PostgreSQL joins two strings if a line break is between them. The second one has the escapes of the first. */
 const CONTINUATION = /[ \t\f]*(?:--[^\n\r]*)?[\n\r](?:\s|--[^\n\r]*[\n\r])*'/y;
+/** Most texts. They need no tokens. */
+const SINGLE_DATA_STATEMENT = /^\s*(?:select|insert|update|delete|with)\s[^;]*$/i;
 const CONTROL = /^(begin|start transaction|commit|end|rollback|abort|xa|prepare transaction)(?: work| transaction)?(?: (.*))?$/;
 const MODE = /isolation level (?:serializable|repeatable read|read (?:un)?committed)|read only|read write|(?:not )?deferrable/g;
 const DEFAULTS = {
@@ -123,6 +125,7 @@ function readStatement(statement: string, dialect: Dialect): Reading {
 
 /** What a text of one or more statements does to the transaction. */
 export function readSql(sql: string, dialect: Dialect): Reading {
+  if (SINGLE_DATA_STATEMENT.test(sql)) return { setTransaction: undefined, setsDefaults: false };
   // A setting of the session decides what a backslash in a string means. In PostgreSQL nothing else would stop a COMMIT.
   const isPostgres = dialect === "postgres";
   const usual = split(sql, dialect, !isPostgres);

@@ -7,6 +7,7 @@ import { Guard } from "./guard.js";
 import { connectPostgres, takeLive } from "./lease.js";
 import type { BranchId, Stamp } from "./participant.js";
 import { type Pool, type PoolConnection, type QueryResult, isServerError } from "./postgres.js";
+import { PreparedStatements, type Statements, byteaLiteral, isLostStatement } from "./prepared.js";
 import type { Row } from "./rules.js";
 import {
   IN_PROGRESS, type LockedBranch, PURGE_BATCH, type Store, migrate, readRow, reasonOf, valuesOf, xidPrefix,
@@ -14,15 +15,39 @@ import {
 import { type Work, runAsync } from "./work.js";
 
 const SCHEMA = new URL("../verdict_branch.sql", import.meta.url);
+const ENDED = "a function of the service has ended the local transaction: it must not";
+
+function branchStatements(schema: string) {
+  return {
+    // The update changes nothing: it locks and returns a row that exists.
+    lock: `INSERT INTO ${schema}.verdict_branch AS branch (xid, number, state, payload, keep_until_ms)
+      VALUES ($1, $2, ${IN_PROGRESS}, '', 0) ON CONFLICT (xid, number) DO UPDATE SET state = branch.state
+      RETURNING state, payload, reason, source_code, retryable, result, pg_current_xact_id()::text AS transaction`,
+    stamp: `SELECT cluster, incarnation::text, (SELECT horizon_ms::text FROM ${schema}.verdict_horizon WHERE id = 1)
+      FROM ${schema}.verdict_stamp WHERE id = 1`,
+    // An UPDATE that was planned for an empty table would go on scanning it. In another transaction, the missing setting
+    // raises an error, which stops the COMMIT behind it.
+    save: `INSERT INTO ${schema}.verdict_branch (xid, number, state, payload, reason, source_code, retryable, result, keep_until_ms)
+      VALUES ($1, $2, $3, $4, $5, $6, $7, $8, CASE WHEN pg_current_xact_id()::text = $10 THEN $9 ELSE current_setting('${ENDED}')::int8 END)
+      ON CONFLICT (xid, number) DO UPDATE SET state = excluded.state, payload = excluded.payload, reason = excluded.reason,
+        source_code = excluded.source_code, retryable = excluded.retryable, result = excluded.result, keep_until_ms = excluded.keep_until_ms`,
+  };
+}
+
+type StatementName = keyof ReturnType<typeof branchStatements>;
 
 export class PostgresStore implements Store {
+  readonly #statements: PreparedStatements<StatementName>;
+
   private constructor(
     private readonly pool: Pool,
     private readonly schema: string,
-  ) {}
+  ) {
+    this.#statements = new PreparedStatements(branchStatements(schema));
+  }
 
   static async open(pool: Pool): Promise<PostgresStore> {
-    return inTransaction(pool, "BEGIN", async (db) => {
+    return inTransaction(pool, () => "BEGIN", async (db) => {
       const settings = await db.query(`SELECT name, setting FROM pg_settings WHERE setting = 'off'
         AND name IN ('fsync', 'full_page_writes', 'synchronous_commit')`);
       const [unsafe] = settings.rows;
@@ -44,30 +69,29 @@ export class PostgresStore implements Store {
   }
 
   transaction<T>({ xid, number }: BranchId, work: (locked: LockedBranch) => Work<T>): Promise<T> {
-    const [id, branch] = [`'\\x${xidBytes(xid).toString("hex")}'`, Math.trunc(number)];
-    const key = `xid = ${id} AND number = ${branch}`;
+    const [id, branch] = [byteaLiteral(xidBytes(xid)), Math.trunc(number)];
+    let sql: Statements<StatementName>;
     // One message for all statements. The stamp can't change until the transaction ends. The horizon is read after the branch
     // is locked: a process that deletes rows raises the horizon first, so a missing row is recognized as deleted.
-    // The update changes nothing: it locks and returns a row that exists.
-    const lock = `BEGIN ISOLATION LEVEL READ COMMITTED; LOCK TABLE ${this.schema}.verdict_stamp IN ROW SHARE MODE;
-      INSERT INTO ${this.schema}.verdict_branch AS branch (xid, number, state, payload, keep_until_ms)
-        VALUES (${id}, ${branch}, ${IN_PROGRESS}, '', 0) ON CONFLICT (xid, number) DO UPDATE SET state = branch.state
-        RETURNING state, payload, reason, source_code, retryable, result, pg_current_xact_id()::text AS transaction;
-      SELECT cluster, incarnation::text, (SELECT horizon_ms::text FROM ${this.schema}.verdict_horizon WHERE id = 1)
-        FROM ${this.schema}.verdict_stamp WHERE id = 1`;
-    return inTransaction(this.pool, lock, (db, results) => {
+    const lock = async (db: PoolConnection) => {
+      sql = await this.#statements.on(db);
+      return `BEGIN ISOLATION LEVEL READ COMMITTED; LOCK TABLE ${this.schema}.verdict_stamp IN ROW SHARE MODE;
+        ${sql.lock(id, branch)}; ${sql.stamp()}`;
+    };
+    return inTransaction(this.pool, lock, (db, results, withCommit) => {
       const [found, stamp] = results.slice(2).map((result) => result.rows[0]);
       if (!stamp?.horizon_ms) throw new Error("the row of verdict_stamp or verdict_horizon is missing: restore it");
       const guard = new Guard(db, "the branch table");
       const save = async (row: Row, keepUntilMs: number) => {
         const fault = await guard.finish();
         if (fault) throw new Error(fault);
-        const written = await ownStatement(db.query(
-          `UPDATE ${this.schema}.verdict_branch SET state = $1, payload = $2, reason = $3, source_code = $4, retryable = $5,
-           keep_until_ms = $6, result = $7 WHERE ${key} AND pg_current_xact_id()::text = $8`,
-          [...valuesOf(row), keepUntilMs, row.result ?? null, found.transaction],
-        ));
-        if (written.rowCount !== 1) throw new Error("a function of the service has ended the local transaction: it must not");
+        if (row.reason) {
+          const values = [xidBytes(xid), branch, ...valuesOf(row), row.result ?? null, keepUntilMs, found.transaction];
+          await ownStatement(db.query(branchStatements(this.schema).save, values));
+        } else {
+          const [payload, result] = [byteaLiteral(row.payload ?? Buffer.alloc(0)), byteaLiteral(row.result)];
+          withCommit.push(sql.save(id, branch, row.state, payload, "NULL", "NULL", "NULL", result, keepUntilMs, `'${found.transaction}'`));
+        }
       };
       const fence = {
         ...(stamp.cluster && { cluster: stamp.cluster as Buffer }),
@@ -77,12 +101,15 @@ export class PostgresStore implements Store {
       };
       const row = found.state === IN_PROGRESS ? undefined : readRow(found);
       return runAsync(work({ db: guard.connection, fence, row, save })).finally(() => guard.close());
+    }).catch((error: unknown) => {
+      if (isLostStatement(error)) this.#statements.disable();
+      throw error instanceof Error && error.message.includes(ENDED) ? new Error(ENDED) : error;
     });
   }
 
   saveStamp(stamp: Stamp): Promise<void> {
     const lock = `BEGIN; LOCK TABLE ${this.schema}.verdict_stamp IN EXCLUSIVE MODE`;
-    return inTransaction(this.pool, lock, async (db) => {
+    return inTransaction(this.pool, () => lock, async (db) => {
       await db.query(
         `UPDATE ${this.schema}.verdict_stamp SET cluster = $1, incarnation = $2
          WHERE id = 1 AND (cluster IS NULL OR cluster = $1) AND incarnation <= $2`,
@@ -111,7 +138,7 @@ export class PostgresStore implements Store {
     return rows.map((row) => ({ xid: xidText(row.xid), number: Number(row.number) }));
   }
 
-  /** A deadlock or a serialization failure. */
+  /** A deadlock, a serialization failure, or a prepared statement that the session has lost. */
   isConflict(error: unknown): boolean {
     return isConflict(error);
   }
@@ -130,16 +157,18 @@ export class PostgresStore implements Store {
   }
 }
 
-/** Runs a function in a local transaction that `begin` begins. Rolls back if it throws. */
+/** Runs a function in a local transaction that `begin` begins. Rolls back if it throws. It may add statements to the COMMIT. */
 async function inTransaction<T>(
-  pool: Pool, begin: string, work: (db: PoolConnection, results: QueryResult[]) => Promise<T>,
+  pool: Pool, begin: (db: PoolConnection) => string | Promise<string>,
+  work: (db: PoolConnection, results: QueryResult[], withCommit: string[]) => Promise<T>,
 ): Promise<T> {
-  const [lease, results] = await ownStatement(takeLive(connectPostgres(pool), (taken) => taken.query(begin)));
+  const [lease, results] = await ownStatement(takeLive(connectPostgres(pool), async (taken) => taken.query(await begin(taken))));
   const { connection } = lease;
   let isClean = false;
   try {
-    const value = await work(connection, results as unknown as QueryResult[]);
-    const { command } = await connection.query("COMMIT");
+    const withCommit: string[] = [];
+    const value = await work(connection, results as unknown as QueryResult[], withCommit);
+    const { command } = [await connection.query([...withCommit, "COMMIT"].join("; "))].flat().at(-1)!;
     isClean = true;
     if (command !== "COMMIT") throw new Error("the service went on after a statement had failed: it must throw the error");
     return value;
@@ -157,5 +186,5 @@ async function ownStatement<T>(statement: Promise<T>): Promise<T> {
 }
 
 function isConflict(error: unknown): boolean {
-  return isServerError(error) && ["40001", "40P01"].includes(error.code);
+  return (isServerError(error) && ["40001", "40P01"].includes(error.code)) || isLostStatement(error);
 }

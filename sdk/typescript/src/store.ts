@@ -22,7 +22,7 @@ export interface LockedBranch {
   /** What is recorded about the cluster, without a term. */
   fence: Fence;
   row: Row | undefined;
-  /** Records the branch. Throws if the service has ended the local transaction. */
+  /** Records the branch. This or the commit throws if the service has ended the local transaction. */
   save(row: Row, keepUntilMs: number): unknown;
 }
 

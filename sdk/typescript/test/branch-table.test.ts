@@ -234,3 +234,24 @@ test("the package has the present schemas for MySQL", () => {
     assert.equal(readFileSync(`${copy}_mysql.sql`, "utf8"), schema, `copy ${copy}_mysql.sql again`);
   }
 });
+
+void test("steps in PostgreSQL use prepared statements, and go on when the session loses them", async (t) => {
+  const [url = ""] = await servers.startPostgres(["prepared"]);
+  const pool = new pg.Pool({ connectionString: url, max: 1 });
+  t.after(() => pool.end());
+  const text = "it's \\ $1";
+  for (const [index, discardsInStep] of [false, true].entries()) {
+    const run = async (db: pg.PoolClient, { input }: { input: unknown }) => {
+      if (input === 1) await db.query("DEALLOCATE ALL");
+      return text;
+    };
+    const table = await BranchTable.open<pg.PoolClient>(pool, { run, undo: async () => undefined });
+    await table.prepare(call(10 + index, "0"));
+    const used = await pool.query("SELECT name FROM pg_prepared_statements WHERE generic_plans + custom_plans > 0");
+    assert.equal(used.rowCount, 3);
+    if (!discardsInStep) await pool.query("DISCARD ALL");
+    assert.equal((await table.prepare(call(20 + index, String(index)))).vote, "PREPARED");
+  }
+  const { rows } = await pool.query("SELECT convert_from(result, 'utf8') AS result FROM verdict_branch");
+  assert.deepEqual(rows, Array(4).fill({ result: JSON.stringify(text) }));
+});
