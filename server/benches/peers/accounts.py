@@ -1,4 +1,4 @@
-"""The two databases of the transfers, with an account for each client."""
+"""The two databases of the transfers, with two accounts for each client."""
 
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -14,13 +14,15 @@ class Accounts:
         self.shop = servers.start_database(
             processes, verdict, "mariadb", "--database=shop", "innodb-buffer-pool-size=128M"
         )
-        rows = ", ".join(f"({number}, 0)" for number in range(count))
+        rows = ", ".join(f"({number}, 0)" for number in range(2 * count))
         self._in_both(f"CREATE TABLE account (id int PRIMARY KEY, balance bigint); INSERT INTO account VALUES {rows}")
 
     def check(self, transfers: int) -> None:
-        sums = [int(each) for each in self._in_both("SELECT sum(balance) FROM account")]
+        query = "SELECT sum(least(balance, 0)), sum(greatest(balance, 0)) FROM account"
+        rows = [map(int, row.replace("|", " ").split()) for row in self._in_both(query)]
+        sums = [sum(column) for column in zip(*rows, strict=True)]
         if sums != [-transfers, transfers]:
-            raise Failure(f"the balances are {sums} after {transfers} transfers")
+            raise Failure(f"the debits and credits are {sums} after {transfers} transfers")
 
     def _in_both(self, sql: str) -> list[str]:
         url = urlsplit(self.shop)

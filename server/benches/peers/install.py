@@ -15,6 +15,7 @@ ROOT = HERE.parents[2]
 PEERS = ROOT / "target/peers"
 SDK = ROOT / "sdk/typescript"
 DRIVERS = HERE / "node"
+JAVA = ROOT / "sdk/java"
 
 VERSIONS = {"etcd": "3.4.23", "Restate": "1.8.1", "DTM": "1.19.0", "Node": "22.22.3"}
 
@@ -96,6 +97,14 @@ def install_python_drivers() -> None:
             run([PYTHON, "-m", "pip", "install", "--quiet", *libraries, "--editable", ROOT / "sdk/python"], PEERS)
 
 
+def install_java_drivers() -> None:
+    run(["mvn", "--batch-mode", "--quiet", "-Ppeers", "package", "-DskipTests", "-pl", "peers", "-am"], JAVA)
+
+
+def java_class_path() -> str:
+    return f"{JAVA}/peers/target/classes:{(JAVA / 'peers/target/classpath').read_text()}"
+
+
 def install_etcd() -> None:
     version = VERSIONS["etcd"]
     if not is_installed(PEERS / "etcd", version):
@@ -122,3 +131,4 @@ def check_dtm() -> None:
 
 
 INSTALLERS = {"etcd": install_etcd, "Restate": install_restate, "DTM": check_dtm}
+DRIVER_INSTALLERS = {"node": install_node_drivers, "python": install_python_drivers, "java": install_java_drivers}

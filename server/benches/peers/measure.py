@@ -2,16 +2,18 @@
 
 import json
 import os
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
 import install
 import servers
 from accounts import Accounts
+from links import delay_url
 from processes import Command, Failure, Processes, new_processes
+from processor_time import average_use
 
-WARM_UP_SECONDS = 2
-NODE_WARM_UP_SECONDS = 20
+WARM_UP_SECONDS = {"rust": 2, "python": 2, "node": 20, "java": 40}
 # What a driver may take beyond its load, to start and to check.
 SPARE_SECONDS = 90
 SAGA_SERVICES = ("first", "second", "third")
@@ -28,34 +30,44 @@ class Load:
         return self.work.startswith("sagas")
 
     @property
-    def is_from_node(self) -> bool:
-        return self.is_saga or self.work == "transfers-node"
+    def language(self) -> str:
+        """That of Verdict's application."""
+        return "node" if self.is_saga else self.work.split("-")[1] if "-" in self.work else "rust"
+
+    @property
+    def has_databases(self) -> bool:
+        return self.work.startswith("transfers") or self.work == "sagas-postgres"
 
 
 @dataclass(frozen=True)
 class Sample:
     rate: float
-    p99_ms: float | None = None
+    p99_ms: float
+    processor_ms: float | None
+    """Of the application and its databases, for one operation."""
 
 
 def measure(load: Load, verdict: Path, seconds: int) -> Sample:
     with new_processes() as processes:
-        accounts = Accounts(processes, verdict, load.clients) if load.work.startswith("transfers-") else None
+        accounts = Accounts(processes, verdict, load.clients) if load.work.startswith("transfers") else None
         if accounts:
             command = prepare_transfers(processes, load, verdict, accounts)
         else:
             command = (prepare_sagas if load.is_saga else prepare_commits)(processes, load, verdict)
-        warm_up = NODE_WARM_UP_SECONDS if load.is_from_node else WARM_UP_SECONDS
+        warm_up = WARM_UP_SECONDS[load.language]
         options = ["--clients", str(load.clients), "--warm-up", f"{warm_up}s", "--duration", f"{seconds}s"]
         # Otherwise forced writes would wait for what the start and the previous system have left in the page cache.
         os.sync()
+        # The margin allows for the driver's start.
+        use = ThreadPoolExecutor(1).submit(average_use, verdict, warm_up + 0.15 * seconds, 0.8 * seconds)
         output = processes.run(f"{load.system}-driver", [*command, *options], warm_up + seconds + SPARE_SECONDS)
         result = json.loads(output)
         if accounts:
             accounts.check(result["total"])
     if result["failed"] != 0 or not result["rate"] > 0:
         raise Failure(f"{load.work} at {load.system} had failures, or nothing succeeded: {output}")
-    return Sample(result["rate"], result["latency_ms"]["p99"])
+    processor_ms = 1000 * use.result() / result["rate"] if load.has_databases else None
+    return Sample(result["rate"], result["latency_ms"]["p99"], processor_ms)
 
 
 def prepare_commits(processes: Processes, load: Load, verdict: Path) -> Command:
@@ -82,25 +94,19 @@ def prepare_sagas(processes: Processes, load: Load, verdict: Path) -> Command:
 
 def prepare_transfers(processes: Processes, load: Load, verdict: Path, accounts: Accounts) -> Command:
     """Starts the nodes, and returns the command of the driver."""
-    databases = {"bank": accounts.bank, "shop": accounts.shop}
-    nodes = servers.Verdict(processes, verdict, databases=databases).addresses if load.system == "Verdict" else ""
-    node, python = [install.NODE, install.DRIVERS / "transfers.ts"], [install.PYTHON, install.HERE / "transfers.py"]
-    return [
-        *(node if load.is_from_node else python),
-        "--nodes",
-        nodes,
-        "--postgres",
-        accounts.bank,
-        "--mariadb",
-        accounts.shop,
-    ]
-
-
-def measure_transfers(executable: Path, seconds: int, clients: int, rounds: int) -> dict[str, Sample]:
-    """The executable starts its own servers, takes turns itself, and prints medians."""
-    with new_processes() as processes:
-        command: Command = [executable, "json", str(seconds), str(clients), str(rounds)]
-        rates = json.loads(processes.run("transfers", command, 4 * seconds * rounds + SPARE_SECONDS))
-    if not (rates["verdict"] > 0 and rates["plain"] > 0):
-        raise Failure(f"no transfer succeeded: {rates}")
-    return {"Verdict": Sample(rates["verdict"]), "plain client": Sample(rates["plain"])}
+    has_delay, nodes = load.work.endswith("-delay"), ""
+    bank, shop = (delay_url(processes, url) if has_delay else url for url in (accounts.bank, accounts.shop))
+    if load.system == "Verdict":
+        databases = {"bank": bank, "shop": shop}
+        nodes = servers.Verdict(processes, verdict, databases=databases, has_delay=has_delay).addresses
+    options = ["--nodes", nodes, "--postgres", bank, "--mariadb", "" if load.work.endswith("-local") else shop]
+    match load.language:
+        case "java":
+            program = ["java", "-cp", install.java_class_path(), "dev.verdict.peers.Rate"]
+            return [*program, "--system", load.system, *options]
+        case "node":
+            return [install.NODE, install.DRIVERS / "transfers.ts", *options]
+        case "python":
+            return [install.PYTHON, install.HERE / "transfers.py", *options]
+        case _:
+            return [verdict.with_name("verdict-bench-transfers"), *options]

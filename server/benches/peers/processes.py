@@ -117,7 +117,7 @@ class Processes:
 
     def __init__(self, folder: Path, cleanup: ExitStack) -> None:
         self.folder = folder
-        self._cleanup = cleanup
+        self.cleanup = cleanup
         self._running: list[Process] = []
 
     def start(
@@ -133,7 +133,7 @@ class Processes:
         # The kernel sends the signal if this script is killed.
         tied = ["setpriv", f"--pdeathsig={stop.name}", *command]
         process = Process(name, tied, self.folder, pipes)
-        self._cleanup.callback(process.stop, stop)
+        self.cleanup.callback(process.stop, stop)
         self._running.append(process)
         return process
 

@@ -14,14 +14,16 @@ class Series:
 
     system: str
     rate: float
-    p99_ms: float | None
+    p99_ms: float
+    processor_ms: float | None
     rounds: list[Sample]
 
     @staticmethod
     def of(system: str, rounds: list[Sample]) -> "Series":
-        p99s = [sample.p99_ms for sample in rounds if sample.p99_ms is not None]
+        times = [sample.processor_ms for sample in rounds if sample.processor_ms is not None]
+        p99_ms = statistics.median(sample.p99_ms for sample in rounds)
         rate = statistics.median(sample.rate for sample in rounds)
-        return Series(system, rate, statistics.median(p99s) if p99s else None, rounds)
+        return Series(system, rate, p99_ms, statistics.median(times) if times else None, rounds)
 
 
 @dataclass(frozen=True)
@@ -44,12 +46,17 @@ class Comparison:
 
 def format_table(comparisons: list[Comparison]) -> str:
     def figures(series: Series) -> list[str]:
-        return [f"{series.rate:,.0f}/s", "" if series.p99_ms is None else f"{series.p99_ms:,.1f} ms"]
+        return [f"{series.rate:,.0f}/s", f"{series.p99_ms:,.1f} ms"]
 
-    lines = ["| work | Verdict | p99 | beside | rate | p99 | ratio | goal |", "|---|--:|--:|---|--:|--:|--:|---|"]
+    lines = [
+        "| work | Verdict | p99 | beside | rate | p99 | ratio | processor time | goal |",
+        "|---|--:|--:|---|--:|--:|--:|--:|---|",
+    ]
     for each in comparisons:
         goal = "" if each.goal is None else f"{each.goal:g}, {'met' if each.ratio >= each.goal else 'missed'}"
-        cells = [each.title, *figures(each.verdict), each.peer.system, *figures(each.peer), each.format_ratio(), goal]
+        cells = [each.title, *figures(each.verdict), each.peer.system, *figures(each.peer), each.format_ratio()]
+        own, other = each.verdict.processor_ms, each.peer.processor_ms
+        cells += [f"{own / other:.2f}" if own and other else "", goal]
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
 

@@ -1,4 +1,4 @@
-"""Measures Verdict in turns with etcd, Restate and DTM, and prints a Markdown table. README.md has the method."""
+"""Measures Verdict in turns with other systems, and prints a Markdown table. README.md has the method."""
 
 import argparse
 import json
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import install
 from arguments import executable, output_file, positive
-from measure import Load, Sample, measure, measure_transfers
+from measure import Load, Sample, measure
 from processes import Failure, isolate, progress, run_script
 from report import Comparison, Series, draw_plot, format_table
 
@@ -24,33 +24,44 @@ class Pair:
 
 
 TITLES = {
+    "sagas-postgres": "sagas of three writes to PostgreSQL, Node, 64 clients",
+    "transfers-java": "transfers, Java, 16 threads",
+    "transfers-java-delay": "transfers, Java, one thread, 1 ms on each link",
+    "transfers-java-local": "transfers within one database, Java, 16 threads",
+    "transfers": "transfers, Rust, 64 clients",
+    "transfers-node": "transfers, Node, 16 clients",
+    "transfers-python": "transfers, Python, 8 threads",
+    "transfers-python-1": "transfers, Python, one thread",
     "votes": "votes brought along",
     "streams": "participants on streams",
     "endpoints": "participants at endpoints",
     "votes-1": "votes brought along, one client",
-    "sagas": "sagas of three empty steps, from Node",
-    "sagas-postgres": "sagas of three writes to PostgreSQL, from Node",
-    "transfers": "transfers from PostgreSQL to MariaDB, from Rust",
-    "transfers-node": "transfers from Node, 16 clients",
-    "transfers-python": "transfers from Python, 8 threads",
-    "transfers-python-1": "transfers from Python, one thread",
+    "sagas": "sagas of three empty steps, Node",
 }
-TRANSFERS = Pair("transfers", Load("Verdict", "transfers"), Load("plain client", "transfers"), 0.6)
+
+
+def beside(row: str, peer: str, clients: int, goal: float | None = None) -> Pair:
+    work = row.removesuffix("-1")
+    return Pair(row, Load("Verdict", work, clients), Load(peer, "puts" if peer == "etcd" else work, clients), goal)
+
+
 PAIRS = [
-    Pair("votes", Load("Verdict", "votes"), Load("etcd", "puts"), 4),
-    Pair("streams", Load("Verdict", "streams"), Load("etcd", "puts"), 2.5),
-    Pair("endpoints", Load("Verdict", "endpoints"), Load("etcd", "puts"), 1.2),
-    Pair("votes-1", Load("Verdict", "votes", clients=1), Load("etcd", "puts", clients=1), 1.3),
-    Pair("sagas", Load("Verdict", "sagas"), Load("Restate", "sagas"), 8),
-    Pair("sagas", Load("Verdict", "sagas"), Load("DTM", "sagas")),
-    Pair("sagas-postgres", Load("Verdict", "sagas-postgres"), Load("Restate", "sagas-postgres")),
-    Pair("sagas-postgres", Load("Verdict", "sagas-postgres"), Load("DTM", "sagas-postgres"), 1.2),
-    TRANSFERS,
-    Pair("transfers-node", Load("Verdict", "transfers-node", 16), Load("plain client", "transfers-node", 16), 0.6),
-    Pair("transfers-python", Load("Verdict", "transfers-python", 8), Load("plain client", "transfers-python", 8), 0.55),
-    Pair(
-        "transfers-python-1", Load("Verdict", "transfers-python", 1), Load("plain client", "transfers-python", 1), 0.5
-    ),
+    beside("sagas-postgres", "DTM", 64, 1.2),
+    beside("sagas-postgres", "Restate", 64),
+    beside("transfers-java", "Narayana", 16, 0.85),
+    beside("transfers-java", "Atomikos", 16, 1),
+    beside("transfers-java-delay", "Narayana", 1, 1),
+    beside("transfers-java-local", "Narayana", 16, 1),
+    beside("transfers", "drivers alone", 64, 0.6),
+    beside("transfers-node", "drivers alone", 16, 0.6),
+    beside("transfers-python", "drivers alone", 8, 0.55),
+    beside("transfers-python-1", "drivers alone", 1, 0.5),
+    beside("votes", "etcd", 64, 4),
+    beside("streams", "etcd", 64, 2.5),
+    beside("endpoints", "etcd", 64, 1.2),
+    beside("votes-1", "etcd", 1, 1.3),
+    beside("sagas", "DTM", 64),
+    beside("sagas", "Restate", 64, 8),
 ]
 
 
@@ -58,7 +69,6 @@ def parse_arguments() -> tuple[argparse.Namespace, list[Pair]]:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
     add("--verdict", type=executable, required=True, metavar="BINARY", help="a release build of verdict")
-    add("--transfers", type=executable, metavar="EXECUTABLE", help="the benchmark `transfers`, for its row")
     add("--rounds", type=positive, default=3, help="default: 3")
     add("--seconds", type=positive, default=20, help="length of a measurement after its warm-up; default: 20")
     add("--only", nargs="+", choices=TITLES, metavar="ROW", help=f"some of: {', '.join(TITLES)}")
@@ -66,9 +76,9 @@ def parse_arguments() -> tuple[argparse.Namespace, list[Pair]]:
     add("--json", type=output_file, metavar="FILE", help="write the results with each round")
     add("--plot", type=output_file, metavar="FILE.svg", help="draw the results")
     arguments = parser.parse_args()
-    rows = arguments.only or [row for row in TITLES if row != "transfers" or arguments.transfers]
-    if "transfers" in rows and not arguments.transfers:
-        parser.error("the row transfers needs --transfers")
+    rows = arguments.only or TITLES
+    if "transfers" in rows and not arguments.verdict.with_name("verdict-bench-transfers").exists():
+        parser.error("the row transfers needs verdict-bench-transfers beside the binary")
     pairs = [pair for pair in PAIRS if pair.row in rows and pair.peer.system not in arguments.without]
     if not pairs:
         parser.error("--without leaves no row to measure")
@@ -82,10 +92,9 @@ def install_peers(pairs: list[Pair]) -> None:
                 install_peer()
             except (Failure, OSError) as error:
                 raise Failure(f"cannot install {peer}: {error}. `--without {peer}` measures the others") from None
-    if any(pair.verdict.is_from_node for pair in pairs):
-        install.install_node_drivers()
-    if any(pair.verdict.work == "transfers-python" for pair in pairs):
-        install.install_python_drivers()
+    for language, install_drivers in install.DRIVER_INSTALLERS.items():
+        if any(pair.verdict.language == language for pair in pairs):
+            install_drivers()
 
 
 def measure_in_turns(pairs: list[Pair], verdict: Path, rounds: int, seconds: int) -> dict[Load, list[Sample]]:
@@ -104,14 +113,7 @@ def main() -> None:
     arguments, pairs = parse_arguments()
     isolate(lambda: install_peers(pairs))
     rounds, seconds = arguments.rounds, arguments.seconds
-    if not arguments.only and not arguments.transfers:
-        progress("left out the row transfers: it needs --transfers")
-
-    samples = measure_in_turns([pair for pair in pairs if pair != TRANSFERS], arguments.verdict, rounds, seconds)
-    if TRANSFERS in pairs:
-        progress("measuring transfers")
-        medians = measure_transfers(arguments.transfers, seconds, TRANSFERS.verdict.clients, rounds)
-        samples |= {load: [medians[load.system]] for load in (TRANSFERS.verdict, TRANSFERS.peer)}
+    samples = measure_in_turns(pairs, arguments.verdict, rounds, seconds)
     series = {load: Series.of(load.system, each) for load, each in samples.items()}
     results = [
         Comparison(pair.row, TITLES[pair.row], series[pair.verdict], series[pair.peer], pair.goal) for pair in pairs

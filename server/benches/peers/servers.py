@@ -8,6 +8,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import install
+from links import delay_port
 from processes import Command, Failure, Process, Processes, fetch, replies
 
 NODES = (1, 2, 3)
@@ -25,19 +26,23 @@ class Verdict:
         retention: Mapping[str, str] | None = None,
         host: str = "127.0.0.1",
         databases: Mapping[str, str] | None = None,
+        has_delay: bool = False,
     ) -> None:
         self._host = host
         self._processes = processes
         self._binary = binary
         self._nodes: dict[int, Process] = {}
-        self.addresses = ",".join(f"{host}:740{node}" for node in NODES)
+        ports = {node: delay_port(processes, 7400 + node) if has_delay else 7400 + node for node in NODES}
+        self.addresses = ",".join(f"{host}:{port}" for port in ports.values())
+        for name, url in (databases or {}).items():
+            (processes.folder / f"{name}.dsn").write_text(url)
         for node in NODES:
             lines = ['cluster = "peers"', f"node = {node}", f'data = "verdict-{node}"', f'http = "{host}:748{node}"']
-            lines += ["[nodes]", *(f'{other} = "{host}:740{other}"' for other in NODES)]
+            lines += [f'listen = "{host}:740{node}"', "[nodes]"]
+            lines += [f'{other} = "{host}:{port}"' for other, port in ports.items()]
             lines += ["[resources]", *(f'{name} = "stream"' for name in streams)]
             lines += [f'{name} = "{urlsplit(url).scheme}"' for name, url in (databases or {}).items()]
-            for name, url in (databases or {}).items():
-                (processes.folder / f"{name}.dsn").write_text(url)
+            for name in databases or {}:
                 lines += [f"[databases.{name}]", f'dsn_file = "{name}.dsn"']
             lines += ["[retention]", *(f'{key} = "{time}"' for key, time in (retention or {}).items())]
             (processes.folder / f"verdict-{node}.toml").write_text("\n".join(lines))
