@@ -78,6 +78,24 @@ final class LocalTransaction implements AutoCloseable {
         return found.get(0);
     }
 
+    /** Runs several statements in one round trip, and reads the row of each query among them. */
+    void readEach(String sql, List<RowReader<?>> readers, Object... values) throws SQLException {
+        try (PreparedStatement statement = connection.prepareStatement(sql)) {
+            boolean hasRows = bind(statement, values).execute();
+            for (RowReader<?> reader : readers) {
+                while (!hasRows && statement.getUpdateCount() != -1) {
+                    hasRows = statement.getMoreResults();
+                }
+                ResultSet row = statement.getResultSet();
+                if (row == null || !row.next()) {
+                    throw new SQLException("a row of the branch table is missing: " + sql);
+                }
+                reader.read(row);
+                hasRows = statement.getMoreResults();
+            }
+        }
+    }
+
     private static PreparedStatement bind(PreparedStatement statement, Object... values) throws SQLException {
         for (int i = 0; i < values.length; i++) {
             statement.setObject(i + 1, values[i] instanceof ByteString bytes ? bytes.toByteArray() : values[i]);

@@ -1,5 +1,6 @@
 package dev.verdict;
 
+import dev.verdict.Rules.Row;
 import dev.verdict.v1.BranchId;
 import dev.verdict.v1.Reason;
 import dev.verdict.v1.Stamp;
@@ -103,8 +104,19 @@ final class MysqlStore extends Store {
     }
 
     @Override
-    String keepExisting() {
-        return "ON DUPLICATE KEY UPDATE number = number";
+    Locked lock(LocalTransaction db, BranchId id) throws SQLException {
+        Stamp stamp = lockStamp(db, false);
+        long number = Integer.toUnsignedLong(id.getNumber());
+        List<Row> rows = List.of();
+        // A purge may delete the row between the two statements.
+        while (rows.isEmpty()) {
+            db.execute("INSERT INTO " + branches + " (xid, number, state, payload, keep_until_ms)"
+                    + " VALUES (?, ?, 5, '', 0) ON DUPLICATE KEY UPDATE number = number", id.getXid(), number);
+            rows = db.query("SELECT state, payload, reason, source_code, retryable, result FROM " + branches
+                    + " WHERE xid = ? AND number = ? FOR UPDATE", Store::readRow, id.getXid(), number);
+        }
+        long horizonMs = db.queryOne("SELECT horizon_ms FROM " + horizons + " WHERE id = 1", row -> row.getLong(1));
+        return new Locked(stamp.toBuilder().setHorizonMs(horizonMs).build(), rows.get(0));
     }
 
     @Override

@@ -1,8 +1,11 @@
 package dev.verdict;
 
+import dev.verdict.Rules.Row;
+import dev.verdict.v1.BranchId;
 import dev.verdict.v1.Reason;
 import dev.verdict.v1.Stamp;
 import java.sql.SQLException;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Set;
 import javax.sql.DataSource;
@@ -53,13 +56,25 @@ final class PostgresStore extends Store {
     }
 
     @Override
-    String keepExisting() {
-        return "ON CONFLICT DO NOTHING";
+    Locked lock(LocalTransaction db, BranchId id) throws SQLException {
+        // The update changes nothing: it locks and returns a row that exists.
+        String sql = "LOCK TABLE " + stamps + " IN ROW SHARE MODE; SET LOCAL verdict.handler = 'running';"
+                + " INSERT INTO " + branches + " AS branch (xid, number, state, payload, keep_until_ms)"
+                + " VALUES (?, ?, 5, '', 0) ON CONFLICT (xid, number) DO UPDATE SET state = branch.state"
+                + " RETURNING state, payload, reason, source_code, retryable, result;"
+                + " SELECT format, cluster, incarnation, horizon_ms FROM " + stamps + " JOIN " + horizons
+                + " USING (id) WHERE id = 1";
+        List<Row> rows = new ArrayList<>();
+        Stamp.Builder stamp = Stamp.newBuilder();
+        db.readEach(sql, List.of(row -> rows.add(readRow(row)),
+                        row -> stamp.mergeFrom(toStamp(row)).setHorizonMs(row.getLong(4))),
+                id.getXid(), Integer.toUnsignedLong(id.getNumber()));
+        return new Locked(stamp.build(), rows.get(0));
     }
 
     @Override
-    void mark(LocalTransaction db) throws SQLException {
-        db.execute("SET LOCAL verdict.handler = 'running'");
+    void mark(LocalTransaction db) {
+        // The statements of the lock have done it.
     }
 
     @Override

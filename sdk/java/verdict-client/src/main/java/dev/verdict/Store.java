@@ -59,9 +59,6 @@ abstract class Store {
     /** The exclusive lock waits for all transactions that have the shared one. */
     abstract Stamp lockStamp(LocalTransaction db, boolean exclusive) throws SQLException;
 
-    /** The clause with which an INSERT leaves an existing row as it is. */
-    abstract String keepExisting();
-
     /** Marks the transaction, so that {@link #checkMark} fails if the service's code has ended it. */
     abstract void mark(LocalTransaction db) throws SQLException;
 
@@ -80,22 +77,9 @@ abstract class Store {
      * The order matters. With the stamp locked, a restored cluster waits for this vote. A process that deletes rows
      * raises the horizon first, so the horizon, read last, shows whether a missing row may have been deleted.
      */
-    Locked lock(LocalTransaction db, BranchId id) throws SQLException {
-        Stamp stamp = lockStamp(db, false);
-        long number = Integer.toUnsignedLong(id.getNumber());
-        List<Row> rows = List.of();
-        // A purge may delete the row between the two statements.
-        while (rows.isEmpty()) {
-            db.execute("INSERT INTO " + branches + " (xid, number, state, payload, keep_until_ms)"
-                    + " VALUES (?, ?, 5, '', 0) " + keepExisting(), id.getXid(), number);
-            rows = db.query("SELECT state, payload, reason, source_code, retryable, result FROM " + branches
-                    + " WHERE xid = ? AND number = ? FOR UPDATE", Store::readRow, id.getXid(), number);
-        }
-        long horizonMs = db.queryOne("SELECT horizon_ms FROM " + horizons + " WHERE id = 1", row -> row.getLong(1));
-        return new Locked(stamp.toBuilder().setHorizonMs(horizonMs).build(), rows.get(0));
-    }
+    abstract Locked lock(LocalTransaction db, BranchId id) throws SQLException;
 
-    private static Row readRow(ResultSet row) throws SQLException {
+    static Row readRow(ResultSet row) throws SQLException {
         int state = row.getInt(1);
         if (state < 0 || state >= Rules.State.values().length) {
             throw new SQLException("the branch has the unknown state " + state + ": upgrade verdict-client");
@@ -113,10 +97,12 @@ abstract class Store {
 
     Stamp readStamp(LocalTransaction db, String lockClause) throws SQLException {
         String select = "SELECT format, cluster, incarnation FROM " + stamps + " WHERE id = 1 " + lockClause;
-        return db.queryOne(select, row -> {
-            requireFormat(row.getLong(1));
-            return Stamp.newBuilder().setCluster(readBytes(row, 2)).setIncarnation(row.getLong(3)).build();
-        });
+        return db.queryOne(select, Store::toStamp);
+    }
+
+    static Stamp toStamp(ResultSet row) throws SQLException {
+        requireFormat(row.getLong(1));
+        return Stamp.newBuilder().setCluster(readBytes(row, 2)).setIncarnation(row.getLong(3)).build();
     }
 
     private static void requireFormat(long format) throws SQLException {

@@ -145,7 +145,7 @@ class FailuresTest {
     void rollbackThatOvertakesPrepareEndsTheTransaction() throws Exception {
         try (Application application = new Application(servers.settings("overtaken"))) {
             Transfer transfer = Transfer.begin(servers, application);
-            Observed.LISTENER.set(event -> {
+            Observed.listen(event -> {
                 if (event.equals(Stop.BEFORE_PREPARE.event)) {
                     assertEquals(State.ENDED, servers.client.rollback(transfer.xid(), "overtaken").getState());
                 }
@@ -154,7 +154,7 @@ class FailuresTest {
                 RollbackException error = assertThrows(RollbackException.class, application.manager::commit);
                 assertTrue(error.getMessage().contains("overtaken"), error::getMessage);
             } finally {
-                Observed.LISTENER.remove();
+                Observed.listen(event -> { });
             }
             transfer.assertEnds(false);
         }

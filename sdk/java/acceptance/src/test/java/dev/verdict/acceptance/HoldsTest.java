@@ -40,7 +40,7 @@ class HoldsTest {
     void branchThatTheSweepCommitsFirstIsNoHazard() throws Exception {
         try (Application application = new Application(servers.settings(""))) {
             Transfer transfer = Transfer.begin(servers, application);
-            Observed.LISTENER.set(event -> {
+            Observed.listen(event -> {
                 if (event.equals(Stop.AFTER_DECISION.event)) {
                     assertDoesNotThrow(() -> transfer.await(
                             "bank has committed", () -> servers.bank.isUnlocked(transfer.account())));
@@ -49,7 +49,7 @@ class HoldsTest {
             try {
                 application.manager.commit();
             } finally {
-                Observed.LISTENER.remove();
+                Observed.listen(event -> { });
             }
             transfer.assertEnds(true);
         }
@@ -89,7 +89,7 @@ class HoldsTest {
         long seconds = "1".equals(System.getenv("VERDICT_TEST_FULL")) ? 30 : 4;
         try (Application application = new Application(servers.settings("slow"))) {
             Transfer transfer = Transfer.begin(servers, application);
-            Observed.LISTENER.set(event -> {
+            Observed.listen(event -> {
                 if (event.equals("before prepare shop")) {
                     long by = System.nanoTime() + TimeUnit.SECONDS.toNanos(seconds);
                     Runnable block = () -> {
@@ -106,7 +106,7 @@ class HoldsTest {
             try {
                 application.manager.commit();
             } finally {
-                Observed.LISTENER.remove();
+                Observed.listen(event -> { });
             }
             transfer.assertEnds(true);
         }

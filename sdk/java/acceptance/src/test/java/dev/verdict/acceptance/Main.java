@@ -47,7 +47,7 @@ final class Main {
     }
 
     private static void transfer(Application application, int account, Stop stop, Semaphore permit) {
-        Observed.LISTENER.set(event -> {
+        Observed.listen(event -> {
             if (event.equals(stop.event)) {
                 System.out.println(account + " stopped");
                 permit.acquireUninterruptibly();

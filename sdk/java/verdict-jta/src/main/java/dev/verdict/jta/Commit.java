@@ -19,6 +19,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.UUID;
+import java.util.concurrent.Executor;
 import java.util.function.Consumer;
 import javax.transaction.xa.XAException;
 import javax.transaction.xa.XAResource;
@@ -60,17 +61,19 @@ final class Commit {
     private final UUID xid;
     private final List<XaBranch> branches;
     private final Cluster cluster;
+    private final Executor workers;
     private final Consumer<Integer> onStatus;
     private final List<XaBranch> writers = new ArrayList<>();
     private final List<XaBranch> readers = new ArrayList<>();
     private boolean hasCalledCluster;
     private boolean isDecidedToCommit;
 
-    Commit(Hold hold, List<XaBranch> branches, Cluster cluster, Consumer<Integer> onStatus) {
+    Commit(Hold hold, List<XaBranch> branches, Cluster cluster, Executor workers, Consumer<Integer> onStatus) {
         this.hold = hold;
         xid = hold.xid();
         this.branches = branches.stream().filter(XaBranch::hasStarted).toList();
         this.cluster = cluster;
+        this.workers = workers;
         this.onStatus = onStatus;
     }
 
@@ -146,16 +149,26 @@ final class Commit {
         }
     }
 
-    private Result commitTwoPhases() {
-        hold.start();
-        Result refusal = null;
-        for (XaBranch branch : writers) {
-            if (!branch.prepare()) {
-                refusal = refused(branch, branch.refusal());
-                abandonUnprepared();
-                break;
+    /** Returns null unless a branch has refused. */
+    private Result prepareWriters() {
+        for (List<XaBranch> group : Parallel.group(writers)) {
+            Parallel.run(group, workers, XaBranch::prepare);
+            for (XaBranch branch : group) {
+                if (branch.refusal() != null) {
+                    abandonUnprepared();
+                    return refused(branch, branch.refusal());
+                }
+                if (branch.isIdle()) {
+                    readers.add(branch);
+                }
             }
         }
+        return null;
+    }
+
+    private Result commitTwoPhases() {
+        hold.start();
+        Result refusal = prepareWriters();
         List<XaBranch> prepared = writers.stream().filter(XaBranch::mayBePrepared).toList();
         if (prepared.isEmpty()) {
             return refusal == null ? Result.COMMITTED : refusal;
@@ -188,11 +201,13 @@ final class Commit {
         onStatus.accept(commit ? Status.STATUS_COMMITTING : Status.STATUS_ROLLING_BACK);
         Map<BranchXid, Settlement> settlements = new LinkedHashMap<>();
         List<SettledBranch> report = new ArrayList<>();
+        boolean isPresumed = !commit && decided.getReason().getCode().equals("PRESUMED");
+        for (List<XaBranch> group : Parallel.group(prepared)) {
+            Parallel.run(group, workers, branch -> branch.settle(commit, isPresumed
+                    && decided.getBranchesList().stream().noneMatch(each -> each.getNumber() == branch.xid.number())));
+        }
         for (XaBranch branch : prepared) {
             int number = branch.xid.number();
-            boolean isSwept = !commit && decided.getReason().getCode().equals("PRESUMED")
-                    && decided.getBranchesList().stream().noneMatch(each -> each.getNumber() == number);
-            branch.settle(commit, isSwept);
             if (branch.settlement() == Settlement.SETTLEMENT_UNSPECIFIED) {
                 // After a slow reply the cluster may have settled the branch already.
                 settlements.put(branch.xid, Cluster.settlementOf(decided, number));

@@ -29,6 +29,10 @@ class DatabaseResource extends NamedResource {
         return location != null;
     }
 
+    /** The application is about to work in the branch. {@code isHarmless}: that cannot end the transaction. */
+    void beforeWork(boolean isHarmless) throws SQLException {
+    }
+
     /** Whether the text has a statement that the database would take for the commit of a branch. */
     boolean wouldCommit(String sql) {
         return false;

@@ -28,6 +28,9 @@ final class DatabaseSession implements XAConnection {
     final Connection connection;
     final VerdictTransactionManager manager;
     final DatabaseResource resource;
+    final LazyAutoCommit autoCommit;
+    /** Whether the application may hold an object of the driver, whose calls nothing sees. */
+    volatile boolean isExposed;
     /** The flag of the connection. MySQL's driver would ask the server for it. */
     volatile boolean isReadOnly;
     /** By the name of the setter. The catalog comes first, because it contains the schema. */
@@ -59,6 +62,7 @@ final class DatabaseSession implements XAConnection {
         this.manager = manager;
         this.driver = driver;
         connection = driver.getConnection();
+        autoCommit = new LazyAutoCommit(connection);
         resource = resources.create(this, driver.getXAResource());
     }
 
@@ -89,17 +93,34 @@ final class DatabaseSession implements XAConnection {
         return own != null && own.hasStarted();
     }
 
-    /** Does nothing outside of a transaction, or if the branch has started. */
+    /** Call it before the application gets an object of the driver. */
+    void expose() throws SQLException {
+        isExposed = true;
+        if (hasStartedBranch()) {
+            startBranch();
+        }
+    }
+
+    /** Call it before any work. Does nothing outside of a transaction. */
     void startBranch() throws SQLException {
+        startBranch(TextKind.OTHER);
+    }
+
+    private void startBranch(TextKind next) throws SQLException {
         JtaTransaction own = transaction;
         XaBranch added = branch;
-        if (own == null || added == null || added.hasStarted()) {
+        if (own == null || added == null) {
             return;
         }
         try {
-            own.startBranch(added);
+            if (!added.hasStarted()) {
+                own.startBranch(added);
+            }
         } catch (SystemException error) {
             throw new SQLException(error.getMessage(), "25000", error);
+        }
+        if (own.isRunning()) {
+            resource.beforeWork(next == TextKind.DATA && !isExposed);
         }
     }
 
@@ -114,13 +135,12 @@ final class DatabaseSession implements XAConnection {
         }
     }
 
-    /** Returns whether the text would commit a branch. */
-    boolean inspectSql(String sql) {
+    TextKind inspectSql(String sql) {
         // A transaction that began with a statement is open although the connection reports auto-commit.
         if (transaction == null && BEGINS.matcher(sql).lookingAt()) {
             mayHaveBegunInSql = true;
         }
-        return resource.wouldCommit(sql);
+        return TextKind.isData(sql) ? TextKind.DATA : resource.wouldCommit(sql) ? TextKind.COMMIT : TextKind.OTHER;
     }
 
     /** The application is about to call {@code setSchema} or {@code setCatalog}, which the pool does not undo. */
@@ -234,13 +254,13 @@ final class DatabaseSession implements XAConnection {
         }
     }
 
-    /** Runs a statement of the application. {@code hasCommit} is from {@link #inspectSql}. */
-    Object run(Statement statement, boolean hasCommit, Proxies.Call call) throws Throwable {
+    /** Runs a statement of the application. {@code kind} is from {@link #inspectSql}. */
+    Object run(Statement statement, TextKind kind, Proxies.Call call) throws Throwable {
         running = statement;
         try {
             checkTransaction();
-            startBranch();
-            if (hasCommit && transaction != null) {
+            startBranch(kind);
+            if (kind == TextKind.COMMIT && transaction != null) {
                 resource.expectCommitByStatement();
             }
             Object result;

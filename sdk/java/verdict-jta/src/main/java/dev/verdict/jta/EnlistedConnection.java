@@ -2,6 +2,7 @@ package dev.verdict.jta;
 
 import io.agroal.pool.ConnectionHandler;
 import java.lang.reflect.Method;
+import java.sql.Array;
 import java.sql.Connection;
 import java.sql.DatabaseMetaData;
 import java.sql.ResultSet;
@@ -103,10 +104,16 @@ final class EnlistedConnection {
      * Makes the result of a call lead back to this handle. The pool's own objects lead to one that does not doom the
      * transaction, and those of the driver to one that commits. {@code parent} has created {@code source}.
      */
-    private Object adopt(Object source, Object parent, Method method, Object[] arguments, Object result) {
+    private Object adopt(Object source, Object parent, Method method, Object[] arguments, Object result)
+            throws SQLException {
         Class<?> type = method.getReturnType();
         if (result == null || !type.isInterface() && type != Object.class) {
             return result;
+        }
+        // An array leads to the driver's connection, through its result set.
+        if (method.getName().equals("unwrap") || result instanceof Array || result instanceof ResultSet
+                && type == Object.class) {
+            resource.session.expose();
         }
         if (method.getName().equals("unwrap")) {
             return ((Class<?>) arguments[0]).isInstance(source) ? Proxies.combine(source, result) : result;

@@ -346,7 +346,7 @@ final class JtaTransaction implements Transaction {
     }
 
     private Exception commitBranches() {
-        Commit commit = new Commit(hold, branches, manager.cluster, next -> status = next);
+        Commit commit = new Commit(hold, branches, manager.cluster, manager.workers, next -> status = next);
         int last = Status.STATUS_UNKNOWN;
         try {
             Commit.Result result = commit.run();

@@ -19,6 +19,10 @@ final class MysqlResource extends DatabaseResource {
     private final String table;
     private final BranchesTable branches;
     private final BooleanSupplier isAutoCommitOnServer;
+    private final boolean takesCompounds;
+    /** Whether the branch's row and its XA END are left to {@link #prepare}. */
+    private boolean isEndDeferred;
+    private boolean staysOpen;
 
     MysqlResource(String name, DatabaseSession session, XAResource driver, BranchesTable branches) throws SQLException {
         super(DatabaseLocations.locateMysql(name, session.connection), session, driver);
@@ -26,10 +30,24 @@ final class MysqlResource extends DatabaseResource {
         isAutoCommitOnServer = findStatusFlag(session.connection);
         // Read now: the application may change the session's database.
         try (Statement statement = session.connection.createStatement();
-                ResultSet row = statement.executeQuery("SELECT CONNECTION_ID(), DATABASE()")) {
+                ResultSet row = statement.executeQuery("SELECT CONNECTION_ID(), DATABASE(), VERSION()")) {
             row.next();
             connectionId = row.getString(1);
             table = "`" + row.getString(2).replace("`", "``") + "`.verdict_branches";
+            takesCompounds = row.getString(3).contains("MariaDB") && isDirect();
+        }
+    }
+
+    /**
+     * The XAResource of MariaDB's driver has no state, so a statement can stand for its calls. A proxy, which has ids
+     * of its own, may look for XA at the start of a statement.
+     */
+    private boolean isDirect() {
+        try {
+            return driver.getClass().getName().startsWith("org.mariadb.") && connectionId.equals(
+                    session.connection.getClass().getMethod("getThreadId").invoke(session.connection).toString());
+        } catch (ReflectiveOperationException error) {
+            return false;
         }
     }
 
@@ -61,6 +79,8 @@ final class MysqlResource extends DatabaseResource {
 
     @Override
     public void start(Xid xid, int flags) throws XAException {
+        isEndDeferred = false;
+        staysOpen = false;
         try {
             // Some drivers, such as MariaDB's 3.5.7, do not send the flag. This holds for the next transaction only.
             if (session.isReadOnly && flags == TMNOFLAGS) {
@@ -92,14 +112,11 @@ final class MysqlResource extends DatabaseResource {
 
     @Override
     boolean beforePrepare(BranchXid xid) throws XAException {
-        // A driver that has reconnected is outside of the branch, and must not write the row.
-        String insert = "INSERT INTO " + table + " (gtrid, bqual, connection_id) SELECT " + key(xid)
-                + ", CONNECTION_ID() FROM DUAL WHERE CONNECTION_ID() = " + connectionId;
-        try (Statement statement = session.connection.createStatement()) {
+        try {
             branches.createIfMissing();
-            if (statement.executeUpdate(insert) != 1) {
-                session.disconnect();
-                throw new SQLException("the connection was lost, and the branch with it", "08006");
+            isEndDeferred = takesCompounds && !session.isReadOnly;
+            if (!isEndDeferred) {
+                writeRow(insert() + " SELECT " + key(xid) + ", CONNECTION_ID() FROM DUAL WHERE " + isSameSession());
             }
             return true;
         } catch (SQLException error) {
@@ -108,6 +125,24 @@ final class MysqlResource extends DatabaseResource {
                 return false;
             }
             throw XaErrors.create(XAException.XA_RBROLLBACK, error.getMessage(), error);
+        }
+    }
+
+    private String insert() {
+        return "INSERT INTO " + table + " (gtrid, bqual, connection_id)";
+    }
+
+    /** A driver that has reconnected is outside of the branch, and must not write the row. */
+    private String isSameSession() {
+        return "CONNECTION_ID() = " + connectionId;
+    }
+
+    private void writeRow(String sql) throws SQLException {
+        try (Statement statement = session.connection.createStatement()) {
+            if (statement.executeUpdate(sql) == 0) {
+                session.disconnect();
+                throw new SQLException("the connection was lost, and the branch with it", "08006");
+            }
         }
     }
 
@@ -126,7 +161,62 @@ final class MysqlResource extends DatabaseResource {
     }
 
     @Override
+    public void end(Xid xid, int flags) throws XAException {
+        if (!isEndDeferred) {
+            driver.end(xid, flags);
+        }
+    }
+
+    private void catchUpOnEnd(Xid xid) throws XAException {
+        if (isEndDeferred) {
+            isEndDeferred = false;
+            driver.end(xid, TMSUCCESS);
+        }
+    }
+
+    @Override
+    boolean staysOpen() {
+        return staysOpen;
+    }
+
+    private int prepareInOneStatement(BranchXid xid) throws XAException {
+        String key = key(xid);
+        String name = key + ", " + xid.getFormatId();
+        try {
+            writeRow("IF " + isSameSession() + " THEN " + insert() + " VALUES (" + key + ", " + connectionId
+                    + "); XA END " + name + "; XA PREPARE " + name + "; END IF");
+            isEndDeferred = false;
+            return XA_OK;
+        } catch (SQLException error) {
+            staysOpen = error.getErrorCode() == READ_ONLY_TRANSACTION;
+            if (staysOpen) {
+                catchUpOnEnd(xid);
+                return XA_RDONLY;
+            }
+            try {
+                rollback(xid);
+            } catch (XAException lost) {
+                throw XaErrors.create(XAException.XAER_RMFAIL, error.getMessage(), error);
+            }
+            throw XaErrors.create(XAException.XA_RBROLLBACK, error.getMessage(), error);
+        }
+    }
+
+    @Override
+    public void rollback(Xid xid) throws XAException {
+        try {
+            catchUpOnEnd(xid);
+        } catch (XAException error) {
+            // Usual after a deadlock. The rollback shows whether the connection works.
+        }
+        driver.rollback(xid);
+    }
+
+    @Override
     public int prepare(Xid xid) throws XAException {
+        if (isEndDeferred) {
+            return prepareInOneStatement((BranchXid) xid);
+        }
         try {
             return driver.prepare(xid);
         } catch (XAException error) {
@@ -137,7 +227,15 @@ final class MysqlResource extends DatabaseResource {
     @Override
     public void commit(Xid xid, boolean onePhase) throws XAException {
         try {
+            catchUpOnEnd(xid);
+        } catch (XAException error) {
+            throw disconnectIfRolledBack(XaErrors.create(XAException.XA_RBROLLBACK, XaErrors.describe(error), error));
+        }
+        try {
             driver.commit(xid, onePhase);
+            if (!session.isExposed) {
+                session.autoCommit.allowDelay();
+            }
         } catch (XAException error) {
             throw disconnectIfRolledBack(error);
         }

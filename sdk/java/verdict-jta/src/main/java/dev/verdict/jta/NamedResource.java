@@ -37,6 +37,11 @@ class NamedResource implements XAResource {
         return true;
     }
 
+    /** Whether the branch has yet to end although {@code prepare} has returned XA_RDONLY. */
+    boolean staysOpen() {
+        return false;
+    }
+
     /** Whether the application may have committed work of the branch itself. Read after the rollback. */
     boolean mayHaveCommitted() {
         return false;

@@ -8,7 +8,10 @@ import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.ArrayList;
 import java.util.List;
-import java.util.function.BooleanSupplier;
+import java.util.Map;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Supplier;
 import javax.transaction.xa.XAException;
 import javax.transaction.xa.XAResource;
 import javax.transaction.xa.Xid;
@@ -26,7 +29,9 @@ final class PostgresResource extends DatabaseResource {
     private static final String EVIDENCE = """
             SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE;
             SELECT current_setting('verdict.branch', true), pg_current_xact_id_if_assigned()::text::int8,
-                (SELECT system_identifier FROM pg_control_system()),
+                extract(epoch FROM pg_postmaster_start_time())::text""";
+    private static final String IDENTITY = """
+            SELECT (SELECT system_identifier FROM pg_control_system()),
                 ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8""";
     private static final String MARK = "SELECT current_setting('verdict.branch', true)";
     /** A write to a foreign table takes no transaction number. With one, PREPARE refuses the branch. */
@@ -37,10 +42,20 @@ final class PostgresResource extends DatabaseResource {
     /** A COMMIT has to run the query of such a cursor, fails with this text, and rolls back. */
     private static final String GUARD = "DECLARE verdict_guard CURSOR WITH HOLD FOR "
             + "SELECT current_setting('the application must not end the transaction')";
+    /** After a longer pause, a query precedes COMMIT: if the session is lost, that makes the rollback certain. */
+    private static final long FRESH_REPLY_NANOS = 1_000_000;
+    /** System and timeline, by resource and the start of its server. Neither changes while a server takes writes. */
+    private static final Map<String, List<String>> IDENTITIES = new ConcurrentHashMap<>();
 
     private final boolean isGuarded;
     private final String searchPath;
-    private final BooleanSupplier isIdle;
+    /** IDLE, OPEN or FAILED. Empty if the driver does not tell. */
+    private final Supplier<String> state;
+    /** The mark costs a round trip, so it is set only before work that could end the transaction. */
+    private final AtomicBoolean isMarked = new AtomicBoolean();
+    /** Whether the server has reported the branch's transaction as open. */
+    private volatile boolean hasBegun;
+    private volatile long repliedAt;
     /** Null until it is read. Empty if the branch has written nothing. */
     private String evidence;
     /** Whether the mark was found after the application's last statement. */
@@ -54,7 +69,7 @@ final class PostgresResource extends DatabaseResource {
     PostgresResource(String name, DatabaseSession session, XAResource driver, boolean isGuarded) throws SQLException {
         super(DatabaseLocations.locatePostgres(name, session.connection), session, driver);
         this.isGuarded = isGuarded;
-        isIdle = watchTransactionState(session.connection);
+        state = watchTransactionState(session.connection);
         try (Statement statement = session.connection.createStatement();
                 ResultSet row = statement.executeQuery("SHOW search_path")) {
             row.next();
@@ -75,7 +90,7 @@ final class PostgresResource extends DatabaseResource {
     }
 
     /** The server sends its state with each reply. With another driver than pgJDBC, only the mark shows an end. */
-    private static BooleanSupplier watchTransactionState(Connection connection) {
+    private static Supplier<String> watchTransactionState(Connection connection) {
         try {
             Class<?> type = Class.forName("org.postgresql.core.BaseConnection", false,
                     connection.getClass().getClassLoader());
@@ -83,13 +98,13 @@ final class PostgresResource extends DatabaseResource {
             Method state = type.getMethod("getTransactionState");
             return () -> {
                 try {
-                    return state.invoke(driver).toString().equals("IDLE");
+                    return state.invoke(driver).toString();
                 } catch (ReflectiveOperationException error) {
                     throw new IllegalStateException("could not read the state of a connection to PostgreSQL", error);
                 }
             };
         } catch (ReflectiveOperationException | SQLException error) {
-            return () -> false;
+            return () -> "";
         }
     }
 
@@ -113,12 +128,31 @@ final class PostgresResource extends DatabaseResource {
         mayHaveCommitted = false;
         isCommitSuspected = false;
         current = xid;
+        hasBegun = false;
+        isMarked.set(false);
         try {
-            // The mark is gone if the application ends the transaction itself. Only a commit leaves the first value.
-            session.execute("SET verdict.branch = '" + afterCommit(xid) + "'; SET LOCAL verdict.branch = '" + gid(xid)
-                    + "'" + (isGuarded ? "; " + GUARD : ""));
+            beforeWork(!isGuarded && state.get().equals("IDLE") && !session.connection.getAutoCommit());
         } catch (SQLException error) {
             throw XaErrors.create(XAException.XAER_RMFAIL, error.getMessage(), error);
+        }
+    }
+
+    @Override
+    void beforeWork(boolean isHarmless) throws SQLException {
+        noticeUnseenEnd();
+        // A failed transaction accepts no mark, and would lose it with its end anyway.
+        if (!isHarmless && !isMarked.getAndSet(true) && !state.get().equals("FAILED")) {
+            // The mark is gone if the application ends the transaction itself. Only a commit leaves the first value.
+            session.execute("SET verdict.branch = '" + afterCommit(current) + "'; SET LOCAL verdict.branch = '"
+                    + gid(current) + "'" + (isGuarded ? "; " + GUARD : ""));
+        }
+    }
+
+    /** The branch then counts as one that has lost its mark. */
+    private void noticeUnseenEnd() {
+        if (hasBegun && !isMarked.get() && state.get().equals("IDLE")) {
+            isMarked.set(true);
+            mayHaveCommitted = true;
         }
     }
 
@@ -141,7 +175,13 @@ final class PostgresResource extends DatabaseResource {
 
     @Override
     boolean hasEndedByStatement(boolean hasFailed) {
-        boolean hasEnded = isIdle.getAsBoolean();
+        boolean hasEnded = state.get().equals("IDLE");
+        repliedAt = System.nanoTime() - (hasFailed ? FRESH_REPLY_NANOS : 0);
+        hasBegun |= !hasEnded;
+        if (!hasBegun && !isMarked.get()) {
+            // The driver has sent nothing, as for an empty batch.
+            return false;
+        }
         // A COMMIT that fails rolls back. The mark shows whether an earlier one in the same text did not.
         if (hasEnded && !hasFailed) {
             mayHaveCommitted = true;
@@ -181,7 +221,12 @@ final class PostgresResource extends DatabaseResource {
             if (number == null) {
                 number = queryRow(NUMBER_IF_FOREIGN_WRITE).stream().findFirst().orElse(null);
             }
-            evidence = number == null ? "" : formatEvidence(number, row.get(2), row.get(3));
+            String server = name + " " + row.get(2);
+            if (number != null && !IDENTITIES.containsKey(server)) {
+                IDENTITIES.put(server, queryRow(IDENTITY));
+            }
+            List<String> identity = IDENTITIES.get(server);
+            evidence = number == null ? "" : formatEvidence(number, identity.get(0), identity.get(1));
         } catch (SQLException error) {
             throw XaErrors.create(XAException.XA_RBROLLBACK, error.getMessage(), error);
         }
@@ -192,8 +237,9 @@ final class PostgresResource extends DatabaseResource {
      * has failed.
      */
     private List<String> queryInBranch(String sql, Xid xid) throws SQLException {
+        noticeUnseenEnd();
         List<String> row = queryRow(isGuarded ? "CLOSE verdict_guard; " + sql : sql);
-        if (!gid(xid).equals(row.get(0))) {
+        if (isMarked.get() && !gid(xid).equals(row.get(0))) {
             mayHaveCommitted = true;
             throw new SQLException("the application ended the transaction itself", "25000");
         }
@@ -234,6 +280,8 @@ final class PostgresResource extends DatabaseResource {
     public void end(Xid xid, int flags) throws XAException {
         // Without evidence the branch commits in one phase, and COMMIT would hide an earlier error.
         try {
+            isIntact |= !isMarked.get() && state.get().equals("OPEN")
+                    && System.nanoTime() - repliedAt < FRESH_REPLY_NANOS;
             if (flags == TMSUCCESS && !isIntact) {
                 queryInBranch(MARK, xid);
             }
@@ -275,7 +323,8 @@ final class PostgresResource extends DatabaseResource {
             return;
         }
         try {
-            if (!isIntact && queryRow("ROLLBACK; " + MARK).contains(afterCommit(xid))) {
+            noticeUnseenEnd();
+            if (!isIntact && isMarked.get() && queryRow("ROLLBACK; " + MARK).contains(afterCommit(xid))) {
                 mayHaveCommitted = true;
             }
             isCommitSuspected = false;
@@ -287,6 +336,7 @@ final class PostgresResource extends DatabaseResource {
     }
 
     private void finishWork(String sql) throws XAException {
+        hasBegun = false;
         try {
             session.execute(sql);
         } catch (SQLException error) {

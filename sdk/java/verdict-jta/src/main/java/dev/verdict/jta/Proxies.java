@@ -27,8 +27,9 @@ final class Proxies {
 
     /** The proxy has the first type, and those of the others that the target has. */
     static <T> T wrap(Object target, Interceptor interceptor, Class<T> type, Class<?>... others) {
-        Class<?>[] types = Stream.concat(Stream.of(type), Stream.of(others).filter(each -> each.isInstance(target)))
-                .toArray(Class<?>[]::new);
+        Class<?>[] types = others.length == 0 ? new Class<?>[] {type}
+                : Stream.concat(Stream.of(type), Stream.of(others).filter(each -> each.isInstance(target)))
+                        .toArray(Class<?>[]::new);
         return type.cast(Proxy.newProxyInstance(Proxies.class.getClassLoader(), types, (proxy, method, arguments) -> {
             if (isEquals(method)) {
                 return proxy == arguments[0];

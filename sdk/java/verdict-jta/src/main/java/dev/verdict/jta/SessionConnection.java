@@ -6,7 +6,7 @@ import java.sql.DatabaseMetaData;
 import java.sql.ResultSet;
 import java.sql.Statement;
 import java.util.Set;
-import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicReference;
 
 /**
  * The connection that the pool sees. It passes each statement through its session, which starts the branch with the
@@ -55,7 +55,10 @@ final class SessionConnection {
         if (name.equals("setSchema") || name.equals("setCatalog")) {
             session.saveSetting(name);
         }
-        Object result = call.proceed();
+        if (name.equals("unwrap")) {
+            session.expose();
+        }
+        Object result = session.autoCommit.intercept(name, arguments, call);
         if (name.equals("setReadOnly")) {
             session.isReadOnly = (boolean) arguments[0];
         }
@@ -72,16 +75,19 @@ final class SessionConnection {
     }
 
     private Object guard(Statement statement, Class<?> type, Object[] creation) {
-        boolean isCommitPrepared = inspectSql(creation);
-        AtomicBoolean isCommitInBatch = new AtomicBoolean();
+        TextKind prepared = inspectSql(creation);
+        AtomicReference<TextKind> batch = new AtomicReference<>(TextKind.DATA);
         return Proxies.wrap(statement, (method, arguments, call) -> {
             String name = method.getName();
             if (name.startsWith("execute")) {
-                boolean hasCommit = name.endsWith("Batch") ? isCommitInBatch.get() : inspectSql(arguments);
-                return session.run(statement, hasCommit || isCommitPrepared, call);
+                TextKind given = name.endsWith("Batch") ? batch.get() : inspectSql(arguments);
+                return session.run(statement, given.and(prepared), call);
             }
-            if (name.equals("addBatch") && inspectSql(arguments)) {
-                isCommitInBatch.set(true);
+            if (name.equals("addBatch")) {
+                batch.accumulateAndGet(inspectSql(arguments), TextKind::and);
+            }
+            if (name.equals("unwrap")) {
+                session.expose();
             }
             // PostgreSQL's driver writes large objects at once.
             if (name.equals("unwrap") || name.endsWith("lob")) {
@@ -91,8 +97,8 @@ final class SessionConnection {
         }, type);
     }
 
-    private boolean inspectSql(Object[] arguments) {
-        return arguments != null && arguments[0] instanceof String sql && session.inspectSql(sql);
+    private TextKind inspectSql(Object[] arguments) {
+        return arguments != null && arguments[0] instanceof String sql ? session.inspectSql(sql) : TextKind.DATA;
     }
 
     private DatabaseMetaData guard(DatabaseMetaData metadata) {

@@ -52,7 +52,7 @@ public final class VerdictTransactionManager implements TransactionManager, User
     private static final Duration SHUTDOWN_MARGIN = Duration.ofSeconds(15);
 
     final Cluster cluster;
-    final ExecutorService workers = Executors.newCachedThreadPool(Threads.named("rollback"));
+    final ExecutorService workers = Executors.newCachedThreadPool(Threads.named("branches"));
     private final ScheduledThreadPoolExecutor timer = new ScheduledThreadPoolExecutor(1, Threads.named("timeouts"));
     private final ThreadLocal<JtaTransaction> current = new ThreadLocal<>();
     private final ThreadLocal<Duration> threadTimeout = new ThreadLocal<>();

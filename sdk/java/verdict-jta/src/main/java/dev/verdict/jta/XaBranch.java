@@ -99,8 +99,8 @@ final class XaBranch {
         return Branch.newBuilder().setNumber(xid.number()).setResource(xid.resource());
     }
 
-    /** Sets the vote, and returns whether the transaction can still commit. */
-    boolean prepare() {
+    /** Sets the vote. */
+    void prepare() {
         Branch.Builder next = newVote();
         try {
             next.setPayload(ByteString.copyFromUtf8(resource.payload()));
@@ -108,11 +108,11 @@ final class XaBranch {
             int answer = resource.prepare(xid);
             preparedAt = System.nanoTime();
             if (answer == XAResource.XA_RDONLY) {
-                phase = Phase.FINISHED;
+                phase = resource.staysOpen() ? Phase.IDLE : Phase.FINISHED;
             } else if (answer != XAResource.XA_OK) {
                 throw XaErrors.create(XAException.XAER_PROTO, "prepare returned " + answer, null);
             }
-            next.setVote(phase == Phase.FINISHED ? Vote.READ_ONLY : Vote.PREPARED);
+            next.setVote(mayBePrepared() ? Vote.PREPARED : Vote.READ_ONLY);
         } catch (XAException | RuntimeException error) {
             refusal = error;
             if (XaErrors.isRolledBack(error)) {
@@ -122,7 +122,11 @@ final class XaBranch {
             next.setMayBePrepared(mayBePrepared());
         }
         vote = next.build();
-        return refusal == null;
+    }
+
+    /** After {@link #prepare}: whether it has proved read-only, and stays open until the outcome. */
+    boolean isIdle() {
+        return phase == Phase.IDLE;
     }
 
     /** Null if the branch was not asked to prepare. */

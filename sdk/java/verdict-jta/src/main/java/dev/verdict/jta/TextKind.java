@@ -1,0 +1,22 @@
+package dev.verdict.jta;
+
+import java.util.regex.Pattern;
+
+/** What a text of SQL can do to its transaction, from the least to the most. */
+enum TextKind {
+    /** One statement that reads or writes rows. It cannot end the transaction. */
+    DATA,
+    OTHER,
+    /** The database would take one of its statements for the commit of a branch. */
+    COMMIT;
+
+    private static final Pattern DATA_VERB = Pattern.compile("(?i)\\s*+(?:SELECT|INSERT|UPDATE|DELETE|WITH)\\s");
+
+    static boolean isData(String sql) {
+        return sql.indexOf(';') < 0 && DATA_VERB.matcher(sql).lookingAt();
+    }
+
+    TextKind and(TextKind other) {
+        return compareTo(other) >= 0 ? this : other;
+    }
+}
