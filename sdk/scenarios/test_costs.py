@@ -1,16 +1,23 @@
 """Bounds for what each SDK sends to its databases. Lower a bound with an improvement.
 
+It also checks that branches wait for their databases at the same time, and that no shortcut fails behind PgBouncer.
+
 Usage: python test_costs.py PATH_OF_THE_VERDICT_BINARY [DRIVER...]
 """
 
 import contextlib
+import os
 import re
 import sys
+import tempfile
+import threading
 import uuid
 from pathlib import Path
+from urllib.parse import urlsplit
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "python/tests"))
-from fixtures import Driver, Servers
+from fixtures import Driver, Servers, start
+from servers import free_ports, is_listening, wait_for
 from test_scenarios import DRIVERS, ONLY_POSTGRES
 
 FIGURES = (
@@ -21,14 +28,14 @@ FIGURES = (
     "step: statements",
 )
 BOUNDS = {
-    "python": (3, 6, 4, 4, 6),
+    "python": (3, 6, 2, 4, 6),
     # Two branches in PostgreSQL, on new connections of asyncpg.
     "asyncio": (14, 16, 0, 4, 6),
-    "typescript": (3, 6, 4, 3, 6),
-    # Its driver has the steps in SQLite.
-    "rust": (4, 8, 2, 0, 0),
+    "typescript": (3, 6, 2, 2, 6),
+    # With the reset of the session, which runs in the background.
+    "rust": (4, 8, 2, 5, 16),
     # Its driver has no pool, so a step includes a login.
-    "java": (3, 6, 5, 13, 12),
+    "java": (3, 6, 2, 8, 10),
 }
 COMMAND_COMPLETE = re.compile(rb"C\0\0\0.[A-Z][A-Z \d]+\0", re.S)
 
@@ -51,17 +58,21 @@ class Meter:
         return self.trips, len(COMMAND_COMPLETE.findall(self.replies))
 
 
-def measure_commit(books, driver, name):
+def begin_transfer(books, driver, name, **urls):
     resources = ["bank", "bank" if name in ONLY_POSTGRES else "shop"]
     work = [
         {
             "resource": each,
-            "url": books[each].proxied_url,
+            "url": urls.get(each, books[each].proxied_url),
             "sql": f"UPDATE account SET balance = balance + 1 WHERE id = {n}",
         }
         for n, each in enumerate(resources)
     ]
     driver.ask(do="transfer", work=work)
+
+
+def measure_commit(books, driver, name):
+    begin_transfer(books, driver, name)
     postgres, mariadb = Meter(books["bank"].proxy), Meter(books["shop"].proxy)
     assert driver.ask(do="commit")["outcome"] == "COMMITTED"
     return *postgres.read(), mariadb.trips
@@ -76,6 +87,45 @@ def measure_step(books, driver, name):
     return postgres.read()
 
 
+def check_parallel(books, driver, name):
+    """The proxies hold each branch's statement back until that of the other has arrived."""
+    both, met = threading.Barrier(2, timeout=8), []
+
+    def meet(request):
+        if re.search(rb"PREPARE TRANSACTION|COMMIT PREPARED|XA PREPARE|XA COMMIT", request):
+            with contextlib.suppress(threading.BrokenBarrierError):
+                met.append(both.wait())
+        return True
+
+    begin_transfer(books, driver, name)
+    books["bank"].proxy.inspect = books["shop"].proxy.inspect = meet
+    assert driver.ask(do="commit")["outcome"] == "COMMITTED"
+    books["bank"].proxy.inspect = books["shop"].proxy.inspect = lambda _: True
+    assert len(met) == 4, f"{name} drives its branches one after the other"
+
+
+def start_pgbouncer(stack, url):
+    """Each transaction gets a session without any state. Returns its URL."""
+    (port,), server = free_ports(1), urlsplit(url)
+    config = Path(stack.enter_context(tempfile.TemporaryDirectory()), "pgbouncer.ini")
+    lines = ["[databases]", f"* = host=127.0.0.1 port={server.port} user={server.username}", "[pgbouncer]"]
+    lines += ["listen_addr = 127.0.0.1", f"listen_port = {port}", "unix_socket_dir =", "auth_type = any"]
+    lines += ["pool_mode = transaction", "server_reset_query_always = 1"]
+    config.write_text("\n".join([*lines, "ignore_startup_parameters = extra_float_digits\n"]))
+    start(stack, ["/usr/sbin/pgbouncer", "-q", *["-u", "nobody"] * (os.geteuid() == 0), config])
+    wait_for("PgBouncer listens", lambda: is_listening(f"127.0.0.1:{port}"))
+    return url.replace(f":{server.port}/", f":{port}/")
+
+
+def check_pgbouncer(books, driver, name, url):
+    driver.ask(do="serve", database=url.removesuffix("bank") + name, json=f"{name}-json", bytes=f"{name}-bytes")
+    for _ in range(7):
+        begin_transfer(books, driver, name, bank=url)
+        reply = driver.ask(do="commit")
+        assert reply["outcome"] == "COMMITTED", (name, reply)
+        measure_step(books, driver, name)
+
+
 def least(measure, *arguments):
     """The first runs fill caches, and others meet a participant's periodic work."""
     return [min(runs) for runs in zip(*[measure(*arguments) for _ in range(8)], strict=True)]
@@ -85,13 +135,18 @@ def main(names):
     wrong = []
     with contextlib.ExitStack() as stack:
         servers = Servers(stack, names, accounts=2)
+        pooled = start_pgbouncer(stack, servers.books["bank"].url)
         for name in names:
             with contextlib.ExitStack() as own:
                 driver = Driver(own, DRIVERS[name], servers.cluster.nodes)
                 figures = least(measure_commit, servers.books, driver, name)
                 database = servers.books["bank"].proxied_url.removesuffix("bank") + name
-                driver.ask(do="serve", database=database, json=f"{name}-json", bytes=f"{name}-bytes")
+                serve = "measure" if name == "rust" else "serve"
+                driver.ask(do=serve, database=database, json=f"{name}-json", bytes=f"{name}-bytes")
                 figures += least(measure_step, servers.books, driver, name)
+                check_parallel(servers.books, driver, name)
+            with contextlib.ExitStack() as own:
+                check_pgbouncer(servers.books, Driver(own, DRIVERS[name], servers.cluster.nodes), name, pooled)
             print(name, figures)
             for what, figure, bound in zip(FIGURES, figures, BOUNDS[name], strict=True):
                 if not min(bound, 1) <= figure <= bound:

@@ -32,7 +32,7 @@ DRIVERS = {
     "rust": [BINARY.parent / "examples/scenario_driver"],
     "java": ["java", *SMALL_JVM, "-jar", HERE.parent / "java/scenario-driver/target/scenario-driver.jar"],
 }
-# These SDKs check deferred constraints before they prepare anything, and then prepare one branch after the other.
+# These SDKs check deferred constraints before they prepare anything.
 CHECKS_FIRST = {"python", "asyncio", "java"}
 # These SDKs support no library for MariaDB, so the second branch of their transfers is in PostgreSQL too.
 ONLY_POSTGRES = {"asyncio"}
@@ -85,7 +85,7 @@ class Transfer:
         self.name, self.scenario, self.fault = name, scenario, scenario.get("fault", {})
         self.cluster = servers.single if self.fault.get("at") == "cluster" else servers.cluster
         self.resources = {"debit": "bank", "credit": "bank" if name in ONLY_POSTGRES else "shop"}
-        # Such an SDK has a prepared credit to roll back only if the debit comes last, and fails in PREPARE itself.
+        # Such an SDK has a prepared credit to roll back only if the debit comes last and fails in PREPARE itself.
         self.refuses_late = name in CHECKS_FIRST and scenario.get("debit_refuses") and self.fault
         if self.refuses_late:
             self.resources = dict(reversed(self.resources.items()))
