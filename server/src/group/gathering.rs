@@ -1,7 +1,8 @@
 //! Decides how long commands wait for others to share their entry.
 //!
-//! An entry costs the nodes far more than a command in it. So the next entry waits for as many transactions as have lately
-//! used the log at the same time. A transaction that has the log to itself does not wait.
+//! An entry costs the nodes far more than a command in it. So if load slows entries down, the next one waits for as many
+//! transactions as have lately used the log at the same time. Nodes that keep up do not wait, because that would only keep
+//! rows locked for longer. Nor does a transaction that has the log to itself.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -15,7 +16,11 @@ use super::propose::Proposal;
 
 /// An entry with this many transactions does not wait: more would save little.
 const FULL: usize = 32;
-/// A command waits for up to twice the time of an entry, but no longer than this.
+/// Entries that take less than this beyond their best time count as unhindered.
+const JITTER: Duration = Duration::from_micros(500);
+/// The best time rises by this with each entry, and so follows a disk or a network that has become slower.
+const DRIFT: Duration = Duration::from_micros(1);
+/// A command waits for up to four times the slowdown, but no longer than this.
 const LONGEST_WAIT: Duration = Duration::from_millis(5);
 /// After such a pause, earlier entries say nothing about the load.
 const IDLE_AFTER: Duration = Duration::from_millis(25);
@@ -28,8 +33,10 @@ pub(super) struct Gathering {
     in_flight: VecDeque<(Instant, BTreeSet<Xid>)>,
     /// The average number of transactions that were in flight or waiting when an entry ended.
     concurrency: f64,
-    /// The average time of an entry.
+    /// The average time of an entry, without its wait for the one before.
     latency: Duration,
+    /// The best time of an entry that had none before it.
+    best: Option<Duration>,
     last_end: Option<Instant>,
 }
 
@@ -39,7 +46,8 @@ impl Gathering {
         if now - self.last_end? > IDLE_AFTER {
             self.concurrency = 0.0;
         }
-        let due = waiting.first()?.made_at + (2 * self.latency).min(LONGEST_WAIT);
+        let slowdown = self.latency.checked_sub(self.best? + JITTER)?;
+        let due = waiting.first()?.made_at + (4 * slowdown).min(LONGEST_WAIT);
         let present = transactions(waiting).len().max(1);
         let expects_more = present < FULL && (present + 1) as f64 <= self.concurrency;
         (expects_more && now < due).then_some(due)
@@ -54,7 +62,12 @@ impl Gathering {
         all.extend(self.in_flight.iter().flat_map(|(_, others)| others));
         all.extend(transactions(waiting));
         self.concurrency += WEIGHT * (all.len() as f64 - self.concurrency);
-        self.latency = self.latency.mul_f64(1.0 - WEIGHT) + (now - began).mul_f64(WEIGHT);
+        let turn = self.last_end.map_or(began, |end| end.max(began));
+        let took = now - turn;
+        if turn == began {
+            self.best = Some(self.best.map_or(took, |best| took.min(best + DRIFT)));
+        }
+        self.latency = self.latency.mul_f64(1.0 - WEIGHT) + took.mul_f64(WEIGHT);
         self.last_end = Some(now);
     }
 }
@@ -111,6 +124,7 @@ mod tests {
     #[test]
     fn a_transaction_that_is_alone_does_not_wait() {
         let mut log = Log(Gathering::default(), Instant::now());
+        log.repeat(&[1], &[], 1);
         log.repeat(&[1], &[1, 1, 1], 2);
         assert_eq!(log.wait_ms(&[2]), None);
         log.repeat(&many(40), &[], 2);
@@ -119,12 +133,14 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_log_waits_for_a_full_entry_but_not_long() {
+    fn only_a_slowed_log_waits_for_a_full_entry_and_not_long() {
         let mut log = Log(Gathering::default(), Instant::now());
+        log.repeat(&[1], &many(40), 10);
+        assert_eq!(log.wait_ms(&[1]), None);
         log.repeat(&[1], &many(40), 20);
         assert_eq!((log.wait_ms(&many(FULL - 1)), log.wait_ms(&many(FULL))), (Some(5), None));
         assert_eq!(log.0.delay_until(&log.proposals(&[1]), log.1 + LONGEST_WAIT), None);
-        log.repeat(&many(40), &[], 1);
-        assert_eq!(log.wait_ms(&[1]), Some(2));
+        log.repeat(&many(40), &[], 10);
+        assert_eq!(log.wait_ms(&[1]), None);
     }
 }

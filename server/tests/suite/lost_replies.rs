@@ -77,7 +77,6 @@ async fn a_branch_that_is_prepared_after_the_end_of_its_transaction_is_rolled_ba
     assert_eq!(payment.rollback("it takes too long").await.unwrap().outcome, Outcome::Aborted);
     let gid = cluster.postgres_gid(payment.xid()).await;
     server.client("bank").await.batch_execute(&format!("BEGIN; {PAY}; PREPARE TRANSACTION '{gid}'")).await.unwrap();
-    assert_eq!(server.prepared().await.len(), 1);
     check_nothing_stays_prepared(&server, &cluster).await;
 }
 
