@@ -10,6 +10,7 @@ import unittest
 import warnings
 
 import asyncpg
+import psycopg
 import verdict
 from branches import PAY, BranchTest
 from databases import new_event
@@ -39,6 +40,28 @@ class Awaiting(BranchTest, unittest.IsolatedAsyncioTestCase):
         self.client, self.db = self.node.async_client(), await asyncpg.connect(self.postgres.url)
         self.addAsyncCleanup(self.client.close)
         self.addAsyncCleanup(self.db.close)
+
+    async def test_a_cancelled_enlist_leaves_no_transaction(self):
+        other = await psycopg.AsyncConnection.connect(self.postgres.url, autocommit=True)
+        self.addAsyncCleanup(other.close)
+
+        async def work(db):
+            async with self.client.atomic() as order:
+                await order.enlist_database("bank", db)
+
+        balance = 100
+        for db in (self.db, other):
+            for turns in range(1, 9):
+                await work(db)
+                task = asyncio.create_task(work(db))
+                for _ in range(turns):
+                    await asyncio.sleep(0)
+                task.cancel()
+                await asyncio.wait([task])
+                await db.execute(PAY)
+                self.assertEqual(
+                    self.postgres.value("SELECT balance FROM account WHERE id = 1"), balance := balance - 5
+                )
 
     async def test_each_way_to_wait_works(self):
         inbox, event = verdict.AsyncInbox("ways"), new_event()

@@ -14,6 +14,7 @@ import verdict
 from branches import PAY, Account, BranchTest
 from databases import new_event
 from libraries import SqlAlchemy, engine_for, for_each
+from servers import wait_for
 from sqlalchemy import event, orm, text
 from sqlalchemy.exc import IntegrityError
 from verdict._calls import with_block
@@ -137,6 +138,30 @@ class Sessions(BranchTest):
                         last()
                 self.assertEqual((self.balances(), self.postgres.count_prepared()), ((90, 100), 0))
 
+    def test_an_exception_from_a_signal_leaves_no_reply_unread(self):
+        class TimeLimit(BaseException):
+            pass
+
+        with self.postgres.connect() as bank, self.mariadb.connect() as shop:
+            order = self.client.transaction()
+            for name, db in [("bank", bank), ("shop", shop)]:
+                order.enlist_database(name, db)
+                db.cursor().execute(PAY)
+            wait = bank.wait
+
+            def interrupt_prepare(*arguments, **options):
+                if order._databases[1].message.payload:
+                    raise TimeLimit
+                return wait(*arguments, **options)
+
+            bank.wait = interrupt_prepare
+            self.assertRaises(TimeLimit, order.commit)
+            self.assertEqual((bank.closed, shop.open), (True, False))
+        self.assertFalse(order.commit())
+        wait_for("it has ended", lambda: self.client.get(order.xid).state == "ENDED")
+        self.assertEqual((self.postgres.count_prepared(), self.mariadb.count_prepared()), (0, 0))
+        self.assertEqual(self.balances(), (100, 100))
+
     def test_nothing_is_prepared_on_the_applications_connection(self):
         with psycopg.connect(self.postgres.url, prepare_threshold=0) as db:
             with self.client.atomic() as order:
@@ -159,9 +184,11 @@ class Sessions(BranchTest):
 
         self.assertEqual(asyncio.run(run()), ([], 5))
 
-    def test_a_branch_table_prepares_no_statement(self):
+    def test_a_branch_table_prepares_only_its_lock_and_stops_after_a_loss(self):
         def reserve(db, _):
-            found.extend(db.execute(PREPARED).fetchall())
+            found.append(len(db.execute(PREPARED).fetchall()))
+            if len(found) >= 10:
+                db.execute("DEALLOCATE ALL")
 
         found = []
         self.addCleanup((table := verdict.BranchTable(self.postgres.url, reserve, lambda *_: None, print)).close)
@@ -169,7 +196,7 @@ class Sessions(BranchTest):
         for _ in range(20):
             with self.client.atomic() as order:
                 order.add("seats", "7")
-        self.assertEqual(found, [])
+        self.assertEqual((found[:10], found[-1]), ([2] * 10, 0))
 
 
 if __name__ == "__main__":

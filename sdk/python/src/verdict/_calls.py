@@ -76,17 +76,23 @@ def read_error(error: grpc.RpcError) -> tuple[Retry | str, Any]:
 
 def run(steps: Steps[T]) -> T:
     """Runs steps that block while they wait."""
-    value = None
+    interruption: BaseException | None = None
     while True:
         try:
-            if value is not None and isinstance(value, Coroutine):
-                value.close()
-                text = f"{getattr(value, '__qualname__', value)} is a coroutine, and would never run: use AsyncBranchTable or AsyncInbox"
-                value = steps.throw(TypeError(text))
-            else:
+            value = steps.throw(interruption) if interruption else steps.send(None)
+            while True:
+                if value is not None and isinstance(value, Coroutine):
+                    value.close()
+                    name = getattr(value, "__qualname__", value)
+                    raise TypeError(f"{name} is a coroutine, and would never run: use AsyncBranchTable or AsyncInbox")
                 value = steps.send(value)
         except StopIteration as end:
             return end.value
+        except BaseException as error:
+            if getattr(steps, "gi_frame", None) is None or error is interruption:
+                raise
+            # It was raised between two steps, perhaps by a signal. They still have to clean up.
+            interruption = error
 
 
 async def run_async(steps: Steps[T]) -> T:

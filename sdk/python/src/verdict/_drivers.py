@@ -116,6 +116,14 @@ class Driver:
     def _begin_statement(self) -> str:
         return "BEGIN"
 
+    def has_no_transaction(self) -> bool:
+        """False also if the library does not tell."""
+        return False
+
+    def undo_begin(self) -> Steps[None]:
+        """After `begin_with` was interrupted."""
+        yield from self.execute("ROLLBACK")
+
     def is_released(self) -> bool:
         """Whether the application has closed the connection, or given it back to its pool."""
         return False
@@ -178,14 +186,16 @@ class Pymysql(Mysql):
     def control(self, *statements: str) -> Steps[Result]:
         if not self.skips_cursor():
             return (yield from self.execute_all(*statements))
-        # The two halves of its `query`.
-        self.raw._execute_command(_COM_QUERY, *statements)
         try:
+            # The two halves of its `query`.
+            self.raw._execute_command(_COM_QUERY, *statements)
             yield SENT
-        except BaseException:
-            self.raw._force_close()
+            return Result([], self.raw._read_query_result())
+        except BaseException as error:
+            # The next statement would get the unread reply.
+            if not error_number(error):
+                self.raw._force_close()
             raise
-        return Result([], self.raw._read_query_result())
 
 
 class Psycopg(Driver):
@@ -220,19 +230,22 @@ class Psycopg(Driver):
 
     def control(self, *statements: str) -> Steps[Result]:
         if not self.skips_cursor():
-            is_alone = len(statements) == 1 and self.raw.pgconn.transaction_status == _IDLE
+            is_alone = len(statements) == 1 and self.has_no_transaction()
             return (yield from (self.execute_alone if is_alone else self.execute_all)(*statements))
         rows, status = yield from _libpq().exchange(self.raw, "; ".join(statements), is_async=self.is_async)
         return Result(rows, 0, status)
 
     def begin_with(self, *statements: str) -> Steps[None]:
-        if self.raw.pgconn.transaction_status == _IDLE and self.skips_cursor():
+        if self.has_no_transaction() and self.skips_cursor():
             yield from self.control(self._begin_statement(), *statements)
         else:
             yield from super().begin_with(*statements)
 
     def commits_at_once(self) -> bool:
         return bool(self.raw.autocommit and self.raw.pgconn.transaction_status == _IDLE)
+
+    def has_no_transaction(self) -> bool:
+        return bool(self.raw.pgconn.transaction_status == _IDLE)
 
     def _begin_statement(self) -> str:
         level = self.raw.isolation_level
@@ -328,6 +341,14 @@ class Asyncpg(Driver):
 
     def commits_at_once(self) -> bool:
         return not self.raw.is_in_transaction()
+
+    has_no_transaction = commits_at_once
+
+    def undo_begin(self) -> Steps[None]:
+        # A transaction object whose start was cancelled refuses to roll back, and stays the connection's.
+        connection: Any = self.identity()
+        connection._top_xact = self._transaction = None
+        yield from super().undo_begin()
 
     def is_released(self) -> bool:
         return self.identity() is None

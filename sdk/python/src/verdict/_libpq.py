@@ -18,12 +18,13 @@ def exchange(connection: Any, sql: str, *, is_async: bool) -> Steps[tuple[list[t
     try:
         pgconn.send_query(sql.encode())
         if not is_async:
-            try:
-                yield SENT
-            except BaseException:
-                pgconn.finish()
-                raise
+            yield SENT
         results = yield connection.wait(generators.execute(pgconn))
+    except BaseException:
+        # After a signal's exception, the unread reply would make each later statement fail.
+        if pgconn.transaction_status == pq.TransactionStatus.ACTIVE:
+            pgconn.finish()
+        raise
     finally:
         connection.lock.release()
     for result in results:

@@ -43,7 +43,7 @@ _IN_FAILED_TRANSACTION, _INSUFFICIENT_PRIVILEGE = "25P02", "42501"
 # The prepared transaction does not exist, or another session is ending it.
 _MISSING = ("42704", "55000")
 # Deadlocks, lack of resources and shutdowns: the same work may succeed in another transaction.
-_RETRYABLE = ("08", "40", "53", "57")
+_RETRYABLE = ("08", "40", "53", "55P03", "57")
 
 # By resource and the microsecond in which its server started. No value changes while a server takes writes.
 _identities: dict[tuple[str, str], tuple[object, ...]] = {}
@@ -55,7 +55,17 @@ class PostgresBranch(DatabaseBranch):
 
     def _begin(self, cluster: bytes, xid: uuid.UUID) -> Steps[None]:
         self._name = name_of(cluster, xid, self.message.number)
-        yield from self._start()
+        had_no_transaction = self._driver.has_no_transaction()
+        try:
+            yield from self._start()
+        except BaseException:
+            # With autocommit, the application's later statements would join a transaction that nobody commits.
+            if had_no_transaction:
+                try:
+                    yield from self._driver.undo_begin()
+                except BaseException:
+                    yield from self._close()
+            raise
 
     def _start(self) -> Steps[None]:
         marks = [mark.format(self._name) for mark in _MARKS]

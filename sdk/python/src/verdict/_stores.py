@@ -6,6 +6,7 @@ import asyncio
 import functools
 import sqlite3
 import threading
+import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from importlib import resources
@@ -24,6 +25,12 @@ _IDLE = 0
 # Prepared statements fail behind a pooler in transaction mode.
 _POSTGRES_OPTIONS: dict[str, Any] = {"autocommit": True, "prepare_threshold": None}
 _COLUMNS = "state, payload, reason, source_code, retryable, result"
+# The update changes nothing: it locks and returns a row that exists.
+_LOCK_BRANCH = f"""INSERT INTO verdict_branch AS branch (xid, number, state, payload, keep_until_ms) VALUES (%s, 5, '', 0)
+    ON CONFLICT (xid, number) DO UPDATE SET state = branch.state RETURNING {_COLUMNS}"""
+_READ_FENCE = "SELECT format, cluster, incarnation, horizon_ms FROM verdict_stamp JOIN verdict_horizon USING (id) WHERE id = 1"
+# A prepared statement is missing, or exists already.
+_OTHER_SESSION = ("26000", "42P05")
 _IN_DOUBT = "SELECT xid, number FROM verdict_branch WHERE state = 0 ORDER BY xid, number LIMIT ?"
 
 
@@ -146,6 +153,8 @@ class Postgres:
         keepalive = postgres_keepalive(psycopg.conninfo.conninfo_to_dict(url))
         self._psycopg, self._url = psycopg, psycopg.conninfo.make_conninfo(url, **keepalive)
         self._idle: list[Any] = []
+        self._may_prepare = True
+        self._is_prepared: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
         try:
             self._create_tables()
         except BaseException:
@@ -206,18 +215,31 @@ class Postgres:
     @_steps
     def lock(self, db: Any, branch: Branch) -> Steps[tuple[Stamp, Row | None]]:
         """The order matters: the stamp, the branch, the horizon. See postgres/table/store.rs of the Rust crate."""
-        # Several statements take no parameters. The update changes nothing: it locks and returns a row that exists.
-        cursor = yield db.execute(f"""LOCK TABLE verdict_stamp IN ROW SHARE MODE;
-            INSERT INTO verdict_branch AS branch (xid, number, state, payload, keep_until_ms)
-                VALUES (decode('{branch.xid.hex}', 'hex'), {branch.number:d}, 5, '', 0)
-                ON CONFLICT (xid, number) DO UPDATE SET state = branch.state RETURNING {_COLUMNS};
-            SELECT format, cluster, incarnation, horizon_ms FROM verdict_stamp JOIN verdict_horizon USING (id) WHERE id = 1""")
+        # Several statements take no parameters.
+        key = f"decode('{branch.xid.hex}', 'hex'), {branch.number:d}"
+        try:
+            is_prepared = self._may_prepare and (yield from self._prepare(db))
+            sql = f"EXECUTE verdict_lock({key}); EXECUTE verdict_fence" if is_prepared else f"{_LOCK_BRANCH % key}; {_READ_FENCE}"
+            cursor = yield db.execute(f"LOCK TABLE verdict_stamp IN ROW SHARE MODE; {sql}")
+        except self._psycopg.Error as error:
+            if error.sqlstate in _OTHER_SESSION:
+                self._may_prepare = False
+            raise
         cursor.nextset()
         found = yield cursor.fetchone()
         cursor.nextset()
         if (stamp := (yield cursor.fetchone())) is None:
             raise RuntimeError("the row of verdict_stamp or verdict_horizon is missing: restore it")
         return _stamp(*stamp), _row(found)
+
+    def _prepare(self, db: Any) -> Steps[bool]:
+        """Not behind a pooler, which has ids of its own, and may use another session for the next transaction."""
+        if db not in self._is_prepared:
+            (session,) = yield (yield db.execute("SELECT pg_backend_pid()")).fetchone()
+            if is_direct := session == db.pgconn.backend_pid:
+                yield db.execute(f"PREPARE verdict_lock AS {_LOCK_BRANCH % '$1, $2'}; PREPARE verdict_fence AS {_READ_FENCE}")
+            self._is_prepared[db] = is_direct
+        return self._is_prepared[db]
 
     @_steps
     def read_stamp(self, db: Any) -> Steps[Stamp]:
@@ -262,8 +284,9 @@ class Postgres:
         return with_block(self.transaction(), execute)
 
     def is_conflict(self, error: Exception) -> bool:
-        """Whether the same transaction may succeed now: after a deadlock or a serialization failure."""
-        return getattr(error, "sqlstate", None) in ("40001", "40P01")
+        """Whether the same transaction may succeed now: after a deadlock, a serialization failure or a lost statement."""
+        code = getattr(error, "sqlstate", None)
+        return code in ("40001", "40P01") or (code in _OTHER_SESSION and "verdict_" in str(error))
 
     def refusal(self, error: Exception) -> Refusal | None:
         """As `Sqlite.refusal`."""
