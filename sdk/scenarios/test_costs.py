@@ -11,6 +11,7 @@ import re
 import sys
 import tempfile
 import threading
+import time
 import uuid
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -58,8 +59,8 @@ class Meter:
         return self.trips, len(COMMAND_COMPLETE.findall(self.replies))
 
 
-def begin_transfer(books, driver, name, **urls):
-    resources = ["bank", "bank" if name in ONLY_POSTGRES else "shop"]
+def begin_transfer(books, driver, name, second="shop", **urls):
+    resources = ["bank", "bank" if name in ONLY_POSTGRES else second]
     work = [
         {
             "resource": each,
@@ -78,12 +79,14 @@ def measure_commit(books, driver, name):
     return *postgres.read(), mariadb.trips
 
 
+def run_step(driver, name):
+    reply = driver.ask(do="saga", key=str(uuid.uuid4()), steps=[{"resource": f"{name}-json", "tag": ""}])
+    assert reply["outcome"] == "COMMITTED", (name, reply)
+
+
 def measure_step(books, driver, name):
     postgres = Meter(books["bank"].proxy)
-    assert (
-        driver.ask(do="saga", key=str(uuid.uuid4()), steps=[{"resource": f"{name}-json", "tag": ""}])["outcome"]
-        == "COMMITTED"
-    )
+    run_step(driver, name)
     return postgres.read()
 
 
@@ -104,6 +107,24 @@ def check_parallel(books, driver, name):
     assert len(met) == 4, f"{name} drives its branches one after the other"
 
 
+def check_order_of_triggers(books, driver, name):
+    """Deferred triggers may lock rows, so they run in the order of the branches, even if the first is slow."""
+    connection, order = threading.local(), []
+
+    def delay_first(request):
+        if found := re.search(rb"WHERE id = (\d)", request):
+            connection.account = int(found[1])
+        if b"SET CONSTRAINTS" in request:
+            time.sleep(0.3 * (connection.account == 0))
+            order.append(connection.account)
+        return True
+
+    books["bank"].proxy.inspect = delay_first
+    begin_transfer(books, driver, name, second="bank")
+    assert driver.ask(do="commit")["outcome"] == "COMMITTED"
+    assert order == [0, 1], (name, order)
+
+
 def start_pgbouncer(stack, url):
     """Each transaction gets a session without any state. Returns its URL."""
     (port,), server = free_ports(1), urlsplit(url)
@@ -119,11 +140,13 @@ def start_pgbouncer(stack, url):
 
 def check_pgbouncer(books, driver, name, url):
     driver.ask(do="serve", database=url.removesuffix("bank") + name, json=f"{name}-json", bytes=f"{name}-bytes")
+    postgres = Meter(books["bank"].proxy)
     for _ in range(7):
         begin_transfer(books, driver, name, bank=url)
         reply = driver.ask(do="commit")
         assert reply["outcome"] == "COMMITTED", (name, reply)
-        measure_step(books, driver, name)
+        run_step(driver, name)
+    assert b"DISCARD ALL\0" in postgres.replies and b"PREPARE\0" not in postgres.replies, name
 
 
 def least(measure, *arguments):
@@ -135,7 +158,7 @@ def main(names):
     wrong = []
     with contextlib.ExitStack() as stack:
         servers = Servers(stack, names, accounts=2)
-        pooled = start_pgbouncer(stack, servers.books["bank"].url)
+        pooled = start_pgbouncer(stack, servers.books["bank"].proxied_url)
         for name in names:
             with contextlib.ExitStack() as own:
                 driver = Driver(own, DRIVERS[name], servers.cluster.nodes)
@@ -144,6 +167,9 @@ def main(names):
                 serve = "measure" if name == "rust" else "serve"
                 driver.ask(do=serve, database=database, json=f"{name}-json", bytes=f"{name}-bytes")
                 figures += least(measure_step, servers.books, driver, name)
+                # In Java, a resource has one branch.
+                if name != "java":
+                    check_order_of_triggers(servers.books, driver, name)
                 check_parallel(servers.books, driver, name)
             with contextlib.ExitStack() as own:
                 check_pgbouncer(servers.books, Driver(own, DRIVERS[name], servers.cluster.nodes), name, pooled)

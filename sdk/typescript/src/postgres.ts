@@ -72,6 +72,12 @@ const MISSING = ["42704", "55000"];
 /** By resource and the microsecond in which its server started. Neither value changes while a server takes writes. */
 const identities = new Map<string, { system: string; timeline: string }>();
 
+/**
+ * The end of a transaction's latest BEFORE_PREPARE. Deferred triggers may lock rows, so its branches run them in order. Otherwise
+ * two transactions could wait for each other in two databases, and neither database would see a deadlock.
+ */
+const latestChecks = new WeakMap<object, Promise<unknown>>();
+
 /** The name of a prepared transaction. The cluster finds the branch by it. */
 export function nameOf(cluster: string, xid: string, branch: number): string {
   return `verdict:${cluster}:${xid}:${branch}`;
@@ -106,7 +112,7 @@ export class PostgresResource<Connection extends PoolConnection = PoolConnection
         await this.client.databases.verify(this.resource, postgresDriver(connection), connection);
         await connection.query(BEGIN);
       });
-      return new PostgresSession(this.resource, lease, nameOf(cluster, transaction.id, number));
+      return new PostgresSession(this.resource, lease, nameOf(cluster, transaction.id, number), transaction.work);
     });
   }
 }
@@ -128,6 +134,8 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
     private readonly resource: string,
     private readonly lease: Lease<Connection>,
     private readonly name: string,
+    /** The same for all branches of a transaction. */
+    private readonly siblings: object,
   ) {
     this.#guard = new Guard(lease.connection, resource, async () => {
       return ((await this.#send(`ROLLBACK; ${BEGIN}`)) as unknown as QueryResult[])[0];
@@ -143,11 +151,13 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
   /** Called by `Transaction.commit`. */
   async prepare(): Promise<LocalVote> {
     if (this.#state === "open") this.#state = "busy";
-    const fault = await this.#guard.finish();
-    if (fault) return this.#refuse(fault, "25000");
+    const checked = Promise.all([this.#guard.finish(), latestChecks.get(this.siblings)])
+      .then(async ([fault]) => fault || ((await this.#send(BEFORE_PREPARE)) as unknown as QueryResult[]));
+    latestChecks.set(this.siblings, checked.catch(() => undefined));
     let payload: string;
     try {
-      const results = (await this.#send(BEFORE_PREPARE)) as unknown as QueryResult[];
+      const results = await checked;
+      if (typeof results === "string") return await this.#refuse(results, "25000");
       const { open, transaction, started } = results.at(-1)?.rows[0] ?? {};
       if (!open) {
         return await this.#refuse("the application ended the transaction itself: its work may be committed", "25000");
@@ -206,7 +216,7 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
     await this.#end("ROLLBACK");
     const text = `${this.resource}: ${messageOf(error)}`;
     // Deadlocks, lack of resources, and shutdowns: the same work may succeed in another transaction.
-    return { vote: "REFUSED", reason: { text, sourceCode, retryable: /^(|08...|40...|53...|57...)$/.test(sourceCode) } };
+    return { vote: "REFUSED", reason: { text, sourceCode, retryable: /^(|08...|40...|53...|55P03|57...)$/.test(sourceCode) } };
   }
 
   /** Runs the last statement, and returns the connection to its pool, or closes it after an error. */

@@ -46,6 +46,7 @@ mod lease;
 mod pools;
 mod session;
 pub mod table;
+mod turns;
 
 use std::sync::Arc;
 

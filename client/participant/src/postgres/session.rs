@@ -31,6 +31,7 @@ use super::{
     evidence::Evidence,
     gid::Gid,
     lease::{Lease, is_lost},
+    turns::Turn,
 };
 use crate::{
     MAX_DEAD_CONNECTIONS, NotAnswered, Settled, Voted,
@@ -58,6 +59,8 @@ struct SessionBranch {
 struct BranchState {
     connection: Lease,
     stage: BranchStage,
+    /// Only while it is open.
+    turn: Option<Turn>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,7 +131,7 @@ impl XaSession {
         let connection = Self::begin_block(database, transaction.next_branch()).await?;
         let branch = transaction.add(database.resource.clone(), Bytes::new()).map_err(PostgresError::Enlist)?;
         let gid = Gid(BranchName { cluster: database.cluster, branch });
-        let state = Mutex::new(BranchState { connection, stage: BranchStage::Open });
+        let state = Mutex::new(BranchState { connection, stage: BranchStage::Open, turn: Some(Turn::of(branch)) });
         let branch_session = Arc::new(SessionBranch {
             database: database.clone(),
             gid,
@@ -179,7 +182,7 @@ impl XaSession {
 
 impl BranchState {
     fn set_stage(&mut self, stage: BranchStage) {
-        self.stage = stage;
+        (self.stage, self.turn) = (stage, None);
         self.connection.set_clean(stage == BranchStage::Detached);
     }
 }
@@ -217,7 +220,7 @@ impl SessionBranch {
         }
         let code = error.code().map(|code| code.code().to_owned()).unwrap_or_default();
         // Deadlocks, lack of resources, and shutdowns: the same work may succeed in another transaction.
-        let retryable = ["", "08", "40", "53", "57"].iter().any(|class| code.get(..2).unwrap_or("") == *class);
+        let retryable = code.is_empty() || ["08", "40", "53", "55P03", "57"].iter().any(|it| code.starts_with(it));
         let text = error.as_db_error().map_or_else(
             || error.to_string(),
             |error| {
@@ -248,7 +251,10 @@ impl SessionBranch {
     }
 
     /// Ends the application's work. Returns the server, and the transaction's number if it has written anything.
-    async fn finish_work(&self, connection: &Client) -> Result<(Server, Option<u64>), Obstacle> {
+    async fn finish_work(&self, connection: &Client, turn: Option<Turn>) -> Result<(Server, Option<u64>), Obstacle> {
+        if let Some(turn) = &turn {
+            turn.wait().await;
+        }
         let query =
             format!("{OWN_ROLE}; SELECT {MARK}, pg_current_xact_id_if_assigned(), {STARTED}, current_database()");
         // Fails in a block in which a statement has failed.
@@ -321,8 +327,9 @@ impl SessionBranch {
 impl LocalBranch for SessionBranch {
     async fn prepare(&self, _: BranchId) -> Result<Voted, NotAnswered> {
         let state = &mut *self.state.lock().await;
+        let turn = state.turn.take();
         state.set_stage(BranchStage::Unknown);
-        let (Server { system, timeline, .. }, xid8) = match self.finish_work(&state.connection).await {
+        let (Server { system, timeline, .. }, xid8) = match self.finish_work(&state.connection, turn).await {
             Ok((server, Some(xid8))) => (server, xid8),
             Ok((_, None)) => {
                 state.set_stage(BranchStage::ReadOnly);
