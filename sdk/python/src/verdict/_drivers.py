@@ -22,6 +22,7 @@ from ._parallel import SENT
 _IDLE, _READY, _IN_TRANSACTION, _AUTOCOMMIT = 0, 1, 1, 2
 _DUPLICATE_ENTRY = 1062
 _COM_QUERY = 3
+_CURSOR_PACKAGES = ("psycopg", "pymysql.", "django.")
 _PSYCOPG2_LEVELS = {1: "READ COMMITTED", 2: "REPEATABLE READ", 3: "SERIALIZABLE", 4: "READ UNCOMMITTED"}
 
 
@@ -74,7 +75,7 @@ class Driver:
     def skips_cursor(self) -> bool:
         """Whether `control` does without a cursor, and lets other branches go on while it waits.
 
-        A cursor class of the application sees all statements.
+        A cursor class that the application has made or patched sees all statements.
         """
         return False
 
@@ -181,7 +182,7 @@ class Mysql(Driver):
 
 class Pymysql(Mysql):
     def skips_cursor(self) -> bool:
-        return bool(self.raw.cursorclass.__module__ == "pymysql.cursors")
+        return _is_unchanged(self.raw.cursorclass)
 
     def control(self, *statements: str) -> Steps[Result]:
         if not self.skips_cursor():
@@ -225,8 +226,7 @@ class Psycopg(Driver):
         return result
 
     def skips_cursor(self) -> bool:
-        package = self.raw.cursor_factory.__module__.partition(".")[0]
-        return package in ("psycopg", "django") and not self.raw.pgconn.pipeline_status
+        return _is_unchanged(self.raw.cursor_factory) and not self.raw.pgconn.pipeline_status
 
     def control(self, *statements: str) -> Steps[Result]:
         if not self.skips_cursor():
@@ -392,6 +392,13 @@ def driver_for(raw: Any) -> Driver:
         "expected one connection of psycopg 3 or 2, asyncpg, PyMySQL or sqlite3, or over one of these a Session or "
         f"Connection of SQLAlchemy or Django's `connection`; got {type_name(raw)}"
     )
+
+
+def _is_unchanged(cursor_class: Any) -> bool:
+    if not cursor_class.__module__.startswith(_CURSOR_PACKAGES):
+        return False
+    execute = cursor_class.execute
+    return str(getattr(execute, "__module__", "")).startswith(_CURSOR_PACKAGES) and not hasattr(execute, "__wrapped__")
 
 
 @functools.cache
