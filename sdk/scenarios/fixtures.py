@@ -120,10 +120,20 @@ class Cluster:
         self.client.rollback(new_xid(), "the cluster serves")
 
 
+CONTENDED = (
+    "CREATE TABLE contended ()",
+    "CREATE FUNCTION time_out() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE lock_not_available; END'",
+    "CREATE CONSTRAINT TRIGGER late AFTER INSERT ON contended INITIALLY DEFERRED"
+    " FOR EACH ROW EXECUTE FUNCTION time_out()",
+)
+
+
 class Servers:
     def __init__(self, stack, drivers, accounts):
         self.books = {"bank": Book(stack, Postgres(), accounts), "shop": Book(stack, MariaDb(), accounts)}
         execute(self.books["bank"].url, "CREATE TABLE receipt (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
+        for statement in CONTENDED:
+            execute(self.books["bank"].url, statement)
         for name in drivers:
             execute(self.books["bank"].url, f"CREATE DATABASE {name}")
         streams = [f"{name}-{kind}" for name in drivers for kind in ("json", "bytes")]

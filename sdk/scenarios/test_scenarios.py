@@ -103,6 +103,10 @@ class Transfer:
                 sql += "; CREATE TEMPORARY TABLE cannot_be_prepared ()"
             elif side == "debit" and self.scenario.get("debit_refuses"):
                 sql = f"WITH twice AS (INSERT INTO receipt VALUES ({account}), ({account})) {sql}"
+            elif side == "debit" and self.scenario.get("debit_resets"):
+                sql = f"DO $$ BEGIN {sql}; RESET ALL; END $$"
+            elif side == "debit" and self.scenario.get("debit_times_out"):
+                sql = f"WITH late AS (INSERT INTO contended DEFAULT VALUES) {sql}"
             work.append({"resource": self.resources[side], "url": book.proxied_url, "sql": sql})
         self.xid = uuid.UUID(driver.ask(do="transfer", work=work)["xid"])
 

@@ -49,8 +49,12 @@ export interface ServerError extends Error {
 
 const SYSTEM = "(SELECT system_identifier FROM pg_control_system())";
 const TIMELINE = "('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8";
-/** This setting is gone if the application ends the transaction block itself. */
-const BEGIN = "BEGIN; SET LOCAL verdict.branch = 'open'";
+/**
+ * The setting and the lock are gone if the application ends the transaction block itself. The setting is cheaper to read, but
+ * only the lock outlasts RESET ALL. Neither takes a snapshot.
+ */
+const BEGIN = "BEGIN; SET LOCAL verdict.branch = 'open'; LOCK pg_catalog.pg_timezone_abbrevs IN ACCESS SHARE MODE";
+const FIND_LOCK = "SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid() AND relation = 'pg_catalog.pg_timezone_abbrevs'::regclass";
 /**
  * Only the role that prepares a transaction can end it. So the session returns to its login role, which the cluster also uses.
  * Deferred constraints and triggers run before that, as the role that did the work.
@@ -159,7 +163,7 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
       const results = await checked;
       if (typeof results === "string") return await this.#refuse(results, "25000");
       const { open, transaction, started } = results.at(-1)?.rows[0] ?? {};
-      if (!open) {
+      if (!open && !(await this.#send(FIND_LOCK)).rows.length) {
         return await this.#refuse("the application ended the transaction itself: its work may be committed", "25000");
       }
       const number = transaction ?? (await this.#send(NUMBER_IF_FOREIGN_WRITE)).rows[0]?.transaction;

@@ -79,6 +79,10 @@ enum BranchStage {
 /// This setting is [`OPEN`] until the application ends the transaction block itself. A commit leaves [`ended_mark`].
 const MARK: &str = "current_setting('verdict.branch', true)";
 const OPEN: &str = "open";
+/// RESET ALL empties the mark. This lock then shows that the block is still the same. It takes no snapshot.
+const LOCK: &str = "LOCK pg_catalog.pg_timezone_abbrevs IN ACCESS SHARE MODE";
+const FIND_LOCK: &str =
+    "SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid() AND relation = 'pg_catalog.pg_timezone_abbrevs'::regclass";
 const ENDED: &str = "the application ended the transaction itself: its work may be committed";
 const UNCHECKED: &str =
     "its session did not answer: its work is rolled back, unless the application ran COMMIT or ROLLBACK as a statement";
@@ -101,6 +105,10 @@ const STARTED: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000
 /// It names the branch, because a session may keep it.
 fn ended_mark(branch: BranchId) -> String {
     format!("after {branch}")
+}
+
+async fn is_same_block(connection: &Client, mark: &str) -> Result<bool, tokio_postgres::Error> {
+    Ok(mark == OPEN || mark.is_empty() && !query_rows(connection, FIND_LOCK).await?.is_empty())
 }
 
 /// A server process that accepts writes. Its system and timeline never change, and cost more to read than its start.
@@ -151,7 +159,8 @@ impl XaSession {
         const MAX_HUNG_CONNECTIONS: usize = 8;
         let (mut dead, mut hung) = (0, 0);
         let (ended, guard) = (ended_mark(branch), if database.guards_commit { GUARD } else { "" });
-        let begin = &format!("BEGIN; SET verdict.branch = '{ended}'; SET LOCAL verdict.branch = '{OPEN}'; {guard}");
+        let begin =
+            &format!("BEGIN; SET verdict.branch = '{ended}'; SET LOCAL verdict.branch = '{OPEN}'; {LOCK}; {guard}");
         loop {
             let connection = database.connect(Lease::take_for_application).await?;
             match timeout(CALL_TIMEOUT / 5, connection.batch_execute(begin)).await {
@@ -194,7 +203,8 @@ impl SessionBranch {
             let rows = query_rows(&state.connection, statements).await?;
             Ok::<_, tokio_postgres::Error>(rows.first().and_then(|row| row.get(0)).unwrap_or_default().to_owned())
         };
-        let is_intact = match read(&format!("SELECT {MARK}; ROLLBACK")).await {
+        let mark = format!("CASE WHEN {MARK} = '' AND EXISTS ({FIND_LOCK}) THEN '{OPEN}' ELSE {MARK} END");
+        let is_intact = match read(&format!("SELECT {mark}; ROLLBACK")).await {
             Err(error) if error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION) => {
                 // The failed block may be a later one. The chain keeps the server's session behind a pooler.
                 let mark = read(&format!("ROLLBACK AND CHAIN; SELECT {MARK}; ROLLBACK")).await;
@@ -260,7 +270,8 @@ impl SessionBranch {
         // Fails in a block in which a statement has failed.
         let reply = query_rows(connection, &query).await?;
         let column = |at| reply.first().and_then(|row| row.get(at));
-        if !self.is_intact.get_or_init(|| column(0) == Some(OPEN)) {
+        let is_intact = is_same_block(connection, column(0).unwrap_or_default()).await?;
+        if !self.is_intact.get_or_init(|| is_intact) {
             return Err(Obstacle::EndedByApplication);
         }
         let started = column(2).and_then(|started| started.parse().ok()).ok_or(Obstacle::Unreadable)?;

@@ -23,6 +23,10 @@ from .contract import Refusal
 # The setting has the second value in the branch's transaction. It gets the first if the application commits that.
 _MARKS = ("SET verdict.branch = '{} has ended'", "SET LOCAL verdict.branch = '{}'")
 _READ_MARK = "SELECT current_setting('verdict.branch', true)"
+# RESET ALL empties the mark. This lock then shows that the transaction is still the same. It takes no snapshot.
+_LOCK = "LOCK pg_catalog.pg_timezone_abbrevs IN ACCESS SHARE MODE"
+_FIND_LOCK = """SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid()
+    AND relation = 'pg_catalog.pg_timezone_abbrevs'::regclass"""
 # A commit reads the rows of such a cursor, and fails with the name of the missing setting.
 _GUARD = f"DECLARE verdict_guard CURSOR WITH HOLD FOR SELECT current_setting('{MUST_NOT_END}')"
 # Only the role that prepares a transaction can end it, so this is the role that logged in. Deferred constraints are
@@ -69,14 +73,19 @@ class PostgresBranch(DatabaseBranch):
 
     def _start(self) -> Steps[None]:
         marks = [mark.format(self._name) for mark in _MARKS]
-        yield from self._driver.begin_with(*marks, *[_GUARD] * self.has_guard)
+        yield from self._driver.begin_with(*marks, _LOCK, *[_GUARD] * self.has_guard)
         self._is_open, self._is_mark_read = True, False
+
+    def _restore(self, mark: object) -> Steps[str]:
+        """The mark as it would be without a RESET ALL."""
+        return self._name if not mark and (yield from self._driver.value(_FIND_LOCK)) else as_text(mark)
 
     def _end_work(self) -> Steps[None]:
         result = yield from self._driver.control(*["CLOSE verdict_guard"] * self.has_guard, *_OWN_ROLE, _EVIDENCE)
         ((mark, database, number, started),) = result.rows
+        mark = yield from self._restore(mark)
         self._is_mark_read = True
-        if as_text(mark) != self._name:
+        if mark != self._name:
             self.may_be_committed = True
             raise Refusal(MAY_BE_COMMITTED, "25000")
         if (key := (self.message.resource, as_text(started))) not in _identities:
@@ -106,7 +115,7 @@ class PostgresBranch(DatabaseBranch):
     def _has_statement_ended_it(self) -> Steps[bool]:
         """After a ROLLBACK, too, later statements may have committed."""
         try:
-            mark = as_text((yield from self._driver.value(_READ_MARK)))
+            mark = yield from self._restore((yield from self._driver.value(_READ_MARK)))
         except Exception as error:
             if error_code(error) != _IN_FAILED_TRANSACTION:
                 raise

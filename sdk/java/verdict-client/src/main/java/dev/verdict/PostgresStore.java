@@ -81,7 +81,10 @@ final class PostgresStore extends Store {
     void checkMark(LocalTransaction db) throws SQLException {
         // The query also fails after an error that the handler has ignored.
         String mark = db.queryOne("SELECT current_setting('verdict.handler', true)", row -> row.getString(1));
-        if (!"running".equals(mark)) {
+        // RESET ALL empties the mark, but leaves the lock.
+        String findLock = "SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid() AND relation = to_regclass(?)"
+                + " AND mode = 'RowShareLock'";
+        if (!"running".equals(mark) && db.query(findLock, row -> 1, stamps).isEmpty()) {
             throw new SQLException("a handler has ended the transaction of its branch");
         }
     }

@@ -223,6 +223,10 @@ class BranchTableTest {
         assertEquals("0 0", run(source, "SELECT count(*) FROM work UNION ALL SELECT count(*) FROM verdict_branch"));
         BranchTable closing = open(source, (db, branch) -> db.close());
         assertEquals(Vote.PREPARED, closing.prepare(prepare(Xids.next(), "yes")).getVote());
+        if (server.isPostgres()) {
+            BranchTable resetting = open(source, (db, branch) -> Work.execute(db, "RESET ALL"));
+            assertEquals(Vote.PREPARED, resetting.prepare(prepare(Xids.next(), "yes")).getVote());
+        }
     }
 
     @ParameterizedTest(autoCloseArguments = false)

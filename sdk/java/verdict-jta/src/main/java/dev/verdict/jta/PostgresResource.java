@@ -34,6 +34,10 @@ final class PostgresResource extends DatabaseResource {
             SELECT (SELECT system_identifier FROM pg_control_system()),
                 ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8""";
     private static final String MARK = "SELECT current_setting('verdict.branch', true)";
+    /** RESET ALL empties the mark. This lock then shows that the transaction is the same. It takes no snapshot. */
+    private static final String LOCK = "LOCK pg_catalog.pg_timezone_abbrevs IN ACCESS SHARE MODE";
+    private static final String FIND_LOCK = "SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid() "
+            + "AND relation = 'pg_catalog.pg_timezone_abbrevs'::regclass";
     /** A write to a foreign table takes no transaction number. With one, PREPARE refuses the branch. */
     private static final String NUMBER_IF_FOREIGN_WRITE = """
             SELECT pg_current_xact_id()::text::int8 WHERE EXISTS (SELECT FROM pg_foreign_table)
@@ -144,7 +148,7 @@ final class PostgresResource extends DatabaseResource {
         if (!isHarmless && !isMarked.getAndSet(true) && !state.get().equals("FAILED")) {
             // The mark is gone if the application ends the transaction itself. Only a commit leaves the first value.
             session.execute("SET verdict.branch = '" + afterCommit(current) + "'; SET LOCAL verdict.branch = '"
-                    + gid(current) + "'" + (isGuarded ? "; " + GUARD : ""));
+                    + gid(current) + "'; " + LOCK + (isGuarded ? "; " + GUARD : ""));
         }
     }
 
@@ -193,7 +197,7 @@ final class PostgresResource extends DatabaseResource {
         // After COMMIT AND CHAIN, or a BEGIN in the same text, the server reports an open transaction.
         try {
             String mark = queryRow(MARK).get(0);
-            boolean isMarkLost = !gid(current).equals(mark);
+            boolean isMarkLost = !isSameTransaction(mark, current);
             if (afterCommit(current).equals(mark) || isMarkLost && !hasFailed) {
                 mayHaveCommitted = true;
             }
@@ -239,12 +243,16 @@ final class PostgresResource extends DatabaseResource {
     private List<String> queryInBranch(String sql, Xid xid) throws SQLException {
         noticeUnseenEnd();
         List<String> row = queryRow(isGuarded ? "CLOSE verdict_guard; " + sql : sql);
-        if (isMarked.get() && !gid(xid).equals(row.get(0))) {
+        if (isMarked.get() && !isSameTransaction(row.get(0), xid)) {
             mayHaveCommitted = true;
             throw new SQLException("the application ended the transaction itself", "25000");
         }
         isIntact = true;
         return row;
+    }
+
+    private boolean isSameTransaction(String mark, Xid xid) throws SQLException {
+        return gid(xid).equals(mark) || "".equals(mark) && !queryRow(FIND_LOCK).isEmpty();
     }
 
     /** Empty if there is no row. As a prepared statement the query is planned once for each connection. */
