@@ -48,7 +48,7 @@ pub(crate) async fn watch_disk(replica: Replica) {
 }
 
 /// It logs afterwards, because the log may be a file on the disk that hangs.
-async fn transfer(replica: &Replica, to: Option<NodeId>, reason: &str) {
+pub(crate) async fn transfer(replica: &Replica, to: Option<NodeId>, reason: &str) {
     match timeout(TRANSFER_TIMEOUT, replica.transfer_leadership(to)).await {
         Ok(Ok(())) => warn!("handed the leadership over: {reason}"),
         Ok(Err(error)) => warn!(%error, "could not hand the leadership over, will retry: {reason}"),
@@ -137,7 +137,11 @@ impl Reach {
         // Checked last, because participants that have just come back are reached by this node as well.
         let (endpoints, databases) = join(self.group.dispatcher.reached_endpoints(), self.agents.reached()).await;
         let own = endpoints.into_iter().chain(databases).chain(self.sweeps.working());
-        let own: BTreeSet<String> = own.map(ResourceName::into).collect();
+        let mut own: BTreeSet<String> = own.map(ResourceName::into).collect();
+        // One lost probe is no reason to change the leader.
+        let missed = others.iter().flat_map(|(_, reached)| reached.difference(&own)).collect();
+        let found = self.group.dispatcher.probe_again(missed).await;
+        own.extend(found.into_iter().map(String::from));
         let able = others.into_iter().filter(|(node, reached)| self.stays(*node) && reached.is_superset(&own));
         able.map(|(node, reached)| (node, reached.difference(&own).cloned().collect())).collect()
     }

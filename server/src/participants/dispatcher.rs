@@ -1,6 +1,6 @@
 //! Starts calls to participants, and knows which participants reply.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
@@ -16,6 +16,8 @@ use crate::{group::Group, panics::catch_in_driver, tasks::Tasks};
 
 /// The time for a participant to show that this node reaches it.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// It delays a handover.
+const SECOND_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Calls to participants. Each is a task of its own, which returns an event for every attempt.
 #[derive(Debug)]
@@ -64,6 +66,16 @@ impl Dispatcher {
             self.directory.all().into_iter().filter(|(_, participant)| participant.kind().has_endpoint());
         let probes =
             participants.map(|(name, participant)| async move { self.probe(&participant).await.then_some(name) });
+        join_all(probes).await.into_iter().flatten().collect()
+    }
+
+    /// Returns those of these participants that have an endpoint, and reply at once.
+    pub(crate) async fn probe_again(&self, names: BTreeSet<&String>) -> Vec<ResourceName> {
+        let participants = self.directory.all().into_iter();
+        let named = participants.filter(|(name, it)| it.kind().has_endpoint() && names.contains(&name.to_string()));
+        let probes = named.map(|(name, participant)| async move {
+            timeout(SECOND_PROBE_TIMEOUT, self.probe(&participant)).await.ok()?.then_some(name)
+        });
         join_all(probes).await.into_iter().flatten().collect()
     }
 
