@@ -54,6 +54,8 @@ async fn failures_are_counted_and_an_interrupted_run_cleans_up() {
     let cluster = Cluster::start().await;
     for (line, problem) in [
         ("--payload 5000", "at most 4096"),
+        ("--repeats 5", "--keys"),
+        ("--keys --repeats 101", "0..=100"),
         ("--duration 0s", "above 0"),
         ("--rate 1 --clients 1", "cannot be used"),
         ("--listen 127.0.0.1:0", "only for --work endpoints"),
@@ -81,4 +83,19 @@ async fn failures_are_counted_and_an_interrupted_run_cleans_up() {
     assert!(cluster.run(1, &words("cluster limits set open=1")).status.success());
     let output = cluster.run(1, &words("bench --warm-up 0s --count 64"));
     assert!(output.status.code() == Some(1) && stdout(&output).contains("limited to 1"), "{output:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_commit_takes_a_key_and_repeats_take_none() {
+    let cluster = Cluster::start().await;
+    for (runs, work) in (1..).zip(["votes", "sagas"]) {
+        let line = format!("bench --work {work} --keys --repeats 100 --clients 8 --warm-up 0s --count 200 -o json");
+        let output = cluster.run(2, &words(&line));
+        assert!(output.status.success(), "{output:?}");
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!((&report["committed"], &report["repeated"]), (&200.into(), &200.into()), "{report}");
+        let limits: Value = serde_json::from_slice(&cluster.run(2, &words("cluster limits -o json")).stdout).unwrap();
+        let keys = limits["limits"].as_array().unwrap().iter().find(|limit| limit["name"] == "keys").unwrap();
+        assert_eq!(keys["used"], runs * 200);
+    }
 }

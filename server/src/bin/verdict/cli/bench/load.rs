@@ -15,6 +15,7 @@ use tokio::{
 };
 
 use super::{
+    keys::{Keys, UsedKey},
     report::Recorder,
     work::{Failure, Workload},
 };
@@ -38,6 +39,7 @@ pub(super) enum Length {
 /// A measurement.
 pub(super) struct Run {
     workload: Workload,
+    keys: Option<Mutex<Keys>>,
     length: Length,
     /// The end of the warm-up.
     start: Instant,
@@ -47,9 +49,10 @@ pub(super) struct Run {
 }
 
 impl Run {
-    pub(super) fn new(workload: Workload, length: Length, recorder: Recorder) -> Arc<Self> {
+    pub(super) fn new(workload: Workload, keys: Option<Keys>, length: Length, recorder: Recorder) -> Arc<Self> {
         let (start, recorder) = (recorder.start(), Mutex::new(recorder));
-        Arc::new(Self { workload, length, start, begun: AtomicU64::new(0), waiting: AtomicU64::new(0), recorder })
+        let keys = keys.map(Mutex::new);
+        Arc::new(Self { workload, keys, length, start, begun: AtomicU64::new(0), waiting: AtomicU64::new(0), recorder })
     }
 
     /// What was measured so far.
@@ -68,9 +71,16 @@ impl Run {
 
     async fn run_one(&self, began: Instant) {
         self.waiting.fetch_add(1, Relaxed);
-        let result = self.workload.run_one().await;
+        let key = self.keys.as_ref().map(|keys| keys.lock().fresh());
+        let result = self.workload.run_one(key.as_deref()).await;
         self.waiting.fetch_sub(1, Relaxed);
-        self.recorder.lock().record(began, result);
+        let used = key.zip(result.as_ref().ok()).map(|(key, &xid)| UsedKey { key, xid, began });
+        self.recorder.lock().record(began, result.map(drop));
+        let now = Instant::now();
+        if let Some(earlier) = self.keys.as_ref().zip(used).and_then(|(keys, used)| keys.lock().record(used, now)) {
+            let result = self.workload.repeat(&earlier).await;
+            self.recorder.lock().record_repeat(now, result);
+        }
     }
 
     async fn run_client(self: Arc<Self>) {

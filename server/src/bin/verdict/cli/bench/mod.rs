@@ -1,5 +1,6 @@
 //! `verdict bench`: measures how many transactions a cluster commits, and how fast.
 
+mod keys;
 mod load;
 mod report;
 mod work;
@@ -8,17 +9,18 @@ use std::{process::ExitCode, time::Duration};
 
 use clap::{Args, value_parser};
 use tokio::signal::unix::{SignalKind, signal};
-use verdict_client::Transaction;
+use verdict_client::{Transaction, Verdict};
 use verdict_server::settings::parse_duration;
 
 use self::{
+    keys::Keys,
     load::{Length, Load, Run},
     report::Recorder,
     work::{Shape, Work, Workload},
 };
 use super::client::ClientArgs;
 use crate::{
-    admin::connect::ClientError,
+    admin::{connect::ClientError, settings::read_table},
     support::{
         output::{Format, print},
         shutdown::{INTERRUPTED, StopSignals},
@@ -29,7 +31,7 @@ use crate::{
 ///
 /// The participants run in this process and do no work, so the figures show the cluster's own cost. The command needs an
 /// admin: it adds resources named bench-…, and removes them at the end. Its transactions are real: they take capacity
-/// from others, and fill the history. They have no idempotency keys. Exits with 1 if a transaction failed.
+/// from others, and fill the history. Exits with 1 if a transaction or a repeat failed.
 #[derive(Debug, Args)]
 pub(crate) struct Bench {
     /// The kind of transaction.
@@ -47,6 +49,12 @@ pub(crate) struct Bench {
     /// Size of each branch's payload, up to 4096.
     #[arg(long, value_name = "BYTES", default_value_t = 16)]
     payload: usize,
+    /// Give each transaction a random idempotency key. The keys count towards limits.keys until they expire.
+    #[arg(long)]
+    keys: bool,
+    /// After this share of the commits, also repeat an earlier key, and check that it gets its first outcome.
+    #[arg(long, value_name = "PERCENT", requires = "keys", value_parser = value_parser!(u32).range(0..=100))]
+    repeats: Option<u32>,
     /// How long to run before the measurement begins.
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "2s")]
     warm_up: Duration,
@@ -62,7 +70,7 @@ pub(crate) struct Bench {
     listen: Option<String>,
     /// Measure nothing: end the transactions that killed benchmarks have left, and remove their resources. No other
     /// benchmark may be running.
-    #[arg(long, conflicts_with_all = ["work", "clients", "rate", "branches", "payload", "duration", "count", "listen"])]
+    #[arg(long, conflicts_with_all = ["work", "clients", "rate", "branches", "payload", "keys", "repeats", "duration", "count", "listen"])]
     clean: bool,
     #[command(flatten)]
     client: ClientArgs,
@@ -88,7 +96,9 @@ impl Bench {
         }
         let (mut signals, mut hangup) = (StopSignals::listen()?, signal(SignalKind::hangup())?);
         let branches = self.branches.unwrap_or(if self.work == Work::Sagas { 3 } else { 2 });
-        let shape = Shape { work: self.work, branches, payload: self.payload };
+        let shape = Shape { work: self.work, branches, payload: self.payload, keys: self.keys };
+        let retention = if self.keys { Some(key_retention(&verdict).await?) } else { None };
+        let keys = retention.map(|retention| Keys::new(verdict.new_xid(), self.repeats.unwrap_or(0), retention));
         let listen = self.listen.as_deref().unwrap_or("127.0.0.1:0");
         let (workload, services) = Workload::start(&verdict, shape, listen).await?;
         let load = self.rate.map_or(Load::Closed { clients: self.clients }, |rate| Load::Open { rate });
@@ -99,7 +109,7 @@ impl Bench {
             let term = verdict.cluster_status().await?.term;
             let duration = self.count.is_none().then_some(self.duration);
             let recorder = Recorder::new(self.warm_up, duration, self.client.output != Format::Json);
-            load.run(&begun.insert((Run::new(workload.clone(), length, recorder), term)).0).await;
+            load.run(&begun.insert((Run::new(workload.clone(), keys, length, recorder), term)).0).await;
             Ok::<_, ClientError>(true)
         };
         let is_complete = tokio::select! {
@@ -121,4 +131,10 @@ impl Bench {
         let stopped = services.stop(&verdict).await;
         code.and_then(|code| stopped.map(|()| ExitCode::from(code)))
     }
+}
+
+async fn key_retention(verdict: &Verdict) -> Result<Duration, ClientError> {
+    let retention = read_table(&verdict.settings().await?.toml, "retention")?;
+    parse_duration(retention.get("keys").and_then(toml::Value::as_str).unwrap_or_default())
+        .map_err(|error| ClientError::Settings(format!("retention.keys: {error}")))
 }

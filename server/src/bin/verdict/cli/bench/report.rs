@@ -31,6 +31,7 @@ pub(super) struct Recorder {
     commits_in_time: u64,
     shows_progress: bool,
     committed: Histogram<u64>,
+    repeated: Histogram<u64>,
     failed: Histogram<u64>,
     failures: BTreeMap<String, Failures>,
     this_second: (Histogram<u64>, u64),
@@ -51,10 +52,13 @@ pub(super) struct Report {
     rate: f64,
     /// Of the transactions that began within `seconds`, whenever they ended.
     committed: u64,
+    /// Repeats of a key that got its first outcome. They are no commits.
+    repeated: u64,
     pub(super) failed: u64,
     /// Terms that began during the run. None if the cluster had no leader afterwards.
     pub(super) elections: Option<u64>,
     latency_ms: Latencies,
+    repeat_latency_ms: Latencies,
     failure_latency_ms: Latencies,
     /// By cause.
     failures: BTreeMap<String, Failures>,
@@ -115,6 +119,7 @@ impl Recorder {
             commits_in_time: 0,
             shows_progress,
             committed: empty.clone(),
+            repeated: empty.clone(),
             failed: empty.clone(),
             failures: BTreeMap::new(),
             this_second: (empty, 0),
@@ -155,6 +160,15 @@ impl Recorder {
                 self.this_second.1 += 1;
                 self.failures.entry(cause).or_insert(Failures { count: 0, first: text }).count += 1;
             }
+        }
+    }
+
+    /// A failure counts in the warm-up too, because it may be a wrong answer.
+    pub(super) fn record_repeat(&mut self, began: Instant, result: Result<(), Failure>) {
+        if result.is_err() {
+            self.record(began.max(self.start), result);
+        } else if began >= self.start {
+            self.repeated.saturating_record(u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX));
         }
     }
 
@@ -207,9 +221,11 @@ impl Recorder {
             seconds,
             rate: if seconds > 0.0 { self.commits_in_time as f64 / seconds } else { 0.0 },
             committed,
+            repeated: self.repeated.len(),
             failed: self.failed.len(),
             elections: None,
             latency_ms: (&self.committed).into(),
+            repeat_latency_ms: (&self.repeated).into(),
             failure_latency_ms: (&self.failed).into(),
             histogram: buckets.skip_while(|bucket| bucket.count == 0).collect(),
             failures: self.failures,
@@ -220,8 +236,11 @@ impl Recorder {
 
 pub(super) fn text(report: &Report) -> String {
     let mut figures = new_table(&["", "COUNT", "P50 MS", "P90 MS", "P99 MS", "P99.9 MS", "MAX MS"]);
-    let rows =
-        [("committed", report.committed, &report.latency_ms), ("failed", report.failed, &report.failure_latency_ms)];
+    let rows = [
+        ("committed", report.committed, &report.latency_ms),
+        ("repeated", report.repeated, &report.repeat_latency_ms),
+        ("failed", report.failed, &report.failure_latency_ms),
+    ];
     for (name, count, Latencies { p50, p90, p99, p999, max }) in rows.into_iter().filter(|row| row.1 > 0) {
         let head = [name.to_owned(), format_number(count)];
         figures.add_row(head.into_iter().chain([p50, p90, p99, p999, max].map(|time| format!("{time:.2}"))));
@@ -258,7 +277,7 @@ fn headline(report: &Report) -> String {
 mod tests {
     use super::{super::work::Work, *};
 
-    const SHAPE: Shape = Shape { work: Work::Votes, branches: 2, payload: 16 };
+    const SHAPE: Shape = Shape { work: Work::Votes, branches: 2, payload: 16, keys: false };
 
     /// Each of the transactions that began at these times commits now.
     fn commit(recorder: &mut Recorder, began: impl IntoIterator<Item = Instant>) {

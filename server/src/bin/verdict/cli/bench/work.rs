@@ -16,8 +16,8 @@ use tokio::{
 };
 use toml::Table;
 use verdict_client::{
-    BranchId, CallError, Conclusion, LocalBranch, Outcome, Reason, RefusalCode, ResourceName, SagaOutcome, SagaStep,
-    Verdict,
+    BeginOnce, BranchId, CallError, Conclusion, LocalBranch, Outcome, Reason, RefusalCode, ResourceName, Saga,
+    SagaOutcome, SagaStep, Verdict, Xid,
 };
 use verdict_participant::{
     NotAnswered, OnePhase, ParticipantOptions, Participants, Prepare, ResourceManager, Settle, Settled, StepOutput,
@@ -26,6 +26,7 @@ use verdict_participant::{
 use verdict_proto::v1::participant_server::ParticipantServer;
 use verdict_protocol::internal::ResourceKind;
 
+use super::keys::UsedKey;
 use crate::{
     admin::{
         connect::ClientError,
@@ -59,12 +60,14 @@ pub(super) struct Shape {
     pub(super) branches: u32,
     /// In bytes.
     pub(super) payload: usize,
+    pub(super) keys: bool,
 }
 
 impl fmt::Display for Shape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (work, parts) = (format!("{:?}", self.work), if self.work == Work::Sagas { "steps" } else { "branches" });
-        write!(f, "{work}; {parts}: {}; payload: {} bytes", self.branches, self.payload)
+        let keys = if self.keys { " with keys" } else { "" };
+        write!(f, "{work}{keys}; {parts}: {}; payload: {} bytes", self.branches, self.payload)
     }
 }
 
@@ -84,6 +87,24 @@ pub(super) struct Failure {
     pub(super) text: String,
 }
 
+impl Failure {
+    fn aborted(reason: Option<Reason>) -> Self {
+        let text = reason.map_or_else(|| "the reason is not kept".to_owned(), |reason| reason.text);
+        Self { cause: "ABORTED".to_owned(), text }
+    }
+
+    fn wrong_key(text: String) -> Self {
+        Self { cause: "WRONG_KEY".to_owned(), text }
+    }
+}
+
+impl From<CallError> for Failure {
+    fn from(error: CallError) -> Self {
+        let cause = error.code().map_or_else(|| "UNKNOWN".to_owned(), |code| code.to_string());
+        Self { cause, text: error.to_string() }
+    }
+}
+
 /// The participants of a workload, and their entries in the cluster's settings.
 pub(super) struct Services {
     participants: Participants,
@@ -93,7 +114,7 @@ pub(super) struct Services {
 
 impl Workload {
     pub(super) async fn start(verdict: &Verdict, shape: Shape, listen: &str) -> Result<(Self, Services), ClientError> {
-        let Shape { work, branches, payload } = shape;
+        let Shape { work, branches, payload, .. } = shape;
         // Several benchmarks may run at once.
         let run = hex::encode(&verdict.new_xid().as_bytes()[12..]);
         let resources: Arc<[ResourceName]> =
@@ -104,41 +125,58 @@ impl Workload {
     }
 
     /// Runs one transaction until it has an outcome.
-    pub(super) async fn run_one(&self) -> Result<(), Failure> {
-        let aborted = if self.work == Work::Sagas { self.run_saga().await } else { self.commit().await };
-        match aborted {
-            Ok(None) => Ok(()),
-            Ok(Some(reason)) => Err(Failure { cause: "ABORTED".to_owned(), text: reason.text }),
-            Err(error) => {
-                let cause = error.code().map_or_else(|| "UNKNOWN".to_owned(), |code| code.to_string());
-                Err(Failure { cause, text: error.to_string() })
-            }
+    pub(super) async fn run_one(&self, key: Option<&str>) -> Result<Xid, Failure> {
+        if self.work != Work::Sagas {
+            return self.commit(key).await;
+        }
+        let saga = self.saga(key.unwrap_or_default())?;
+        match saga.run().await? {
+            SagaOutcome::Committed(_) => Ok(saga.xid()),
+            SagaOutcome::Aborted(reason) => Err(Failure::aborted(Some(reason))),
         }
     }
 
-    /// Returns the reason of an abort.
-    async fn commit(&self) -> Result<Option<Reason>, CallError> {
-        let mut transaction = self.verdict.transaction();
+    /// Fails unless the key gets its first outcome.
+    pub(super) async fn repeat(&self, UsedKey { key, xid, .. }: &UsedKey) -> Result<(), Failure> {
+        let wrong = |got: String| Failure::wrong_key(format!("{key} committed as {xid}, but its repeat got {got}"));
+        let status = if self.work == Work::Sagas {
+            self.saga(key)?.submit().await?
+        } else {
+            match self.verdict.begin_once(key, Duration::ZERO).await? {
+                BeginOnce::Existing(status) => status,
+                BeginOnce::Started(_) => return Err(wrong("a new transaction".to_owned())),
+            }
+        };
+        match status.decision.map(|decision| decision.outcome) {
+            Some(Outcome::Committed) if status.xid == *xid => Ok(()),
+            outcome => Err(wrong(format!("{}, {}", status.xid, outcome.map_or("undecided", Outcome::name)))),
+        }
+    }
+
+    async fn commit(&self, key: Option<&str>) -> Result<Xid, Failure> {
+        let mut transaction = match key {
+            None => self.verdict.transaction(),
+            Some(key) => match self.verdict.begin_once(key, Duration::ZERO).await? {
+                BeginOnce::Started(transaction) => transaction,
+                BeginOnce::Existing(other) => return Err(Failure::wrong_key(format!("{} has {key}", other.xid))),
+            },
+        };
         for resource in self.resources.iter() {
             let branch = transaction.add(resource.clone(), self.payload.clone())?;
             if self.work == Work::Votes {
                 transaction.drive_locally(branch.number, Arc::new(NoWork))?;
             }
         }
-        let decision = transaction.commit().await?;
-        let unknown = || Reason::refused("the reason is not kept", "", false);
-        Ok((decision.outcome == Outcome::Aborted).then(|| decision.reason.unwrap_or_else(unknown)))
+        let (xid, decision) = (transaction.xid(), transaction.commit().await?);
+        if decision.outcome == Outcome::Committed { Ok(xid) } else { Err(Failure::aborted(decision.reason)) }
     }
 
-    async fn run_saga(&self) -> Result<Option<Reason>, CallError> {
-        let mut saga = self.verdict.saga("");
+    fn saga(&self, key: &str) -> Result<Saga, CallError> {
+        let mut saga = self.verdict.saga(key);
         for resource in self.resources.iter() {
             saga.step(SagaStep::raw(resource.as_str(), self.payload.clone()))?;
         }
-        Ok(match saga.run().await? {
-            SagaOutcome::Committed(_) => None,
-            SagaOutcome::Aborted(reason) => Some(reason),
-        })
+        Ok(saga)
     }
 }
 
@@ -202,7 +240,7 @@ impl Services {
             }
         }
         let failed = |Failure { text, .. }| ClientError::Settings(format!("the first transaction failed: {text}"));
-        workload.run_one().await.map_err(failed)
+        workload.run_one(None).await.map(drop).map_err(failed)
     }
 
     /// Removes the resources, which the cluster allows once their branches are settled.
