@@ -91,6 +91,16 @@ groups:
         for: 1m
         annotations:
           summary: "More than 80 % of a limit are in use. `verdict cluster limits` shows and changes it."
+      - alert: VerdictCapacityEnds
+        expr: "verdict_capacity_left_seconds > 0 < 21600"
+        for: 5m
+        annotations:
+          summary: "At the present rate, a disk is full or a limit is reached within six hours. `verdict doctor` names it."
+      - alert: VerdictDiskFull
+        expr: "verdict_capacity_left_seconds{of=\"disk\"} == 0"
+        for: 0m
+        annotations:
+          summary: "The disk of a node is full. New work is refused unless a majority of the nodes has room."
       - alert: VerdictOutboxLate
         expr: "max by (job, lane) (verdict_outbox_oldest_seconds) > 30"
         for: 0m

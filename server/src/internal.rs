@@ -1,6 +1,21 @@
 //! What the `verdict` binary and the simulation need of the library besides its API. It is not offered to users: any release
 //! may change or remove it.
 
+pub mod capacity {
+    use crate::Services;
+    pub use crate::capacity::{DISK, DiskSpace, Forecast};
+
+    /// Keeps the [`forecast`] up to date, and refuses new work while disks are full. Never returns.
+    pub async fn follow<F: Future<Output = Option<DiskSpace>>>(services: Services, measure: impl Fn() -> F) {
+        services.follow_capacity(measure).await;
+    }
+
+    #[must_use]
+    pub fn forecast(services: &Services) -> Forecast {
+        services.forecast()
+    }
+}
+
 pub mod heavy_work {
     pub use crate::heavy_work::{LIGHT_BYTES, run};
 }

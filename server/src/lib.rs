@@ -20,6 +20,7 @@
 pub mod address;
 mod api;
 pub mod backup;
+mod capacity;
 mod cluster;
 mod congestion;
 mod deprecated;

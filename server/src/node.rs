@@ -181,6 +181,7 @@ impl Node {
             events,
             history,
             readiness: Readiness::default(),
+            forecast: Default::default(),
             refused_nodes: RefusedNodes::default(),
             sweep_results,
             agents,

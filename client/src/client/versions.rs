@@ -1,6 +1,8 @@
 //! The versions of a cluster and of its nodes.
 
-use tonic::{Code, Response, Status, transport::Channel};
+use std::{collections::BTreeMap, time::Duration};
+
+use tonic::{Code, Response, Status, metadata::MetadataMap, transport::Channel};
 use verdict_proto::v1::{self, cluster_client::ClusterClient, operator_client::OperatorClient};
 use verdict_types::OperatorNote;
 
@@ -29,6 +31,16 @@ pub struct NodeVersion {
     pub wall_ms: Option<u64>,
     /// For people: the latest panic of its process, within a day.
     pub panic: Option<String>,
+    /// When `disk` is full, and each limit is reached, at the present rate.
+    #[doc(hidden)]
+    pub time_left: BTreeMap<String, Duration>,
+}
+
+/// A proxy may join the values with commas.
+fn read_time_left(metadata: &MetadataMap) -> BTreeMap<String, Duration> {
+    let texts = metadata.get_all("verdict-seconds-left").into_iter().filter_map(|text| text.to_str().ok());
+    let pairs = texts.flat_map(|text| text.split(',')).filter_map(|pair| pair.trim().split_once('='));
+    pairs.filter_map(|(name, seconds)| Some((name.to_owned(), Duration::from_secs(seconds.parse().ok()?)))).collect()
 }
 
 /// The result of [`Verdict::upgrade_cluster`].
@@ -55,9 +67,10 @@ impl Verdict {
                 reply => reply,
             }?;
             let panic = reply.metadata().get("verdict-panic").and_then(|text| text.to_str().ok()).map(str::to_owned);
-            Ok(reply.map(|version| (version, panic)))
+            let time_left = read_time_left(reply.metadata());
+            Ok(reply.map(|version| (version, panic, time_left)))
         };
-        let (mut reply, panic) = self.caller.call(self.deadline, v1::GetVersionRequest {}, send, Ok).await?;
+        let (mut reply, panic, time_left) = self.caller.call(self.deadline, v1::GetVersionRequest {}, send, Ok).await?;
         Ok(NodeVersion {
             program: Some(reply.program).filter(|program| !program.is_empty()),
             highest_version: reply.highest_version,
@@ -68,6 +81,7 @@ impl Verdict {
             certificate_ends_ms: Some(reply.certificate_ends_ms).filter(|ms| *ms > 0),
             wall_ms: Some(reply.wall_ms).filter(|ms| *ms > 0),
             panic,
+            time_left,
         })
     }
 

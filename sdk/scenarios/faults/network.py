@@ -30,7 +30,7 @@ HUB = Host([])
 """Where this program and the databases run."""
 
 
-def enter_own_network():
+def enter_own_network(*flags):
     """Runs this program again in a new namespace. Returns the reason if the system forbids that."""
     current = os.readlink("/proc/self/ns/net")
     if os.environ.get(OUTER_NAMESPACE, current) != current:
@@ -41,7 +41,7 @@ def enter_own_network():
     variables = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
     variables |= {OUTER_NAMESPACE: current, "PATH": os.environ["PATH"] + ":/usr/sbin:/sbin"}
     # Not --map-root-user: PostgreSQL refuses to run as root.
-    unshare = ["unshare", "--net", *([] if os.geteuid() == 0 else ["--map-current-user", "--keep-caps"])]
+    unshare = ["unshare", "--net", *flags, *([] if os.geteuid() == 0 else ["--map-current-user", "--keep-caps"])]
     command = [*unshare, "sh", "-c", "ip link add type bridge && ip link add type veth"]
     trial = subprocess.run(command, env=variables, capture_output=True, text=True)
     if trial.returncode:

@@ -8,7 +8,9 @@ pub use crate::{
     ledger::{
         Applied,
         aborting::needs_holds,
-        apply, refusal_of_new,
+        apply,
+        keys::longest_key_life_ms,
+        refusal_of_new,
         tenants::{Owner, owner},
         usage::{bytes_beside, refusal_of_postdated},
     },

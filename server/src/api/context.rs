@@ -38,6 +38,7 @@ pub(crate) struct ApiContext {
     pub(crate) watchers: Arc<Semaphore>,
     pub(crate) history: Option<Arc<dyn History>>,
     pub(crate) readiness: Readiness,
+    pub(crate) forecast: parking_lot::Mutex<crate::capacity::Forecast>,
     pub(crate) refused_nodes: RefusedNodes,
     pub(crate) sweep_results: Arc<SweepResults>,
     pub(crate) agents: Agents,
@@ -51,6 +52,7 @@ impl ApiContext {
             Busy::Calls => self.too_many_calls(),
             Busy::Log => ApiError::Congested("the cluster".to_owned()),
             Busy::Participant(resource) => ApiError::Congested(format!("participant {resource}")),
+            Busy::Disks(nodes) => ApiError::DisksFull { nodes },
             Busy::Bytes(limit) => ApiError::TooManyBytes { limit },
             Busy::Result(problem) => ApiError::Invalid(format!("the step is not recorded as done: {problem}")),
         };

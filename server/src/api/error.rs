@@ -32,6 +32,8 @@ pub(crate) enum ApiError {
     TooManyCalls { limit: usize },
     #[error("the payloads and results of open work would exceed {limit} bytes: call again, or raise limits.open_bytes")]
     TooManyBytes { limit: usize },
+    #[error("no new work is taken while the disk is full at {nodes}: make room there, then call again")]
+    DisksFull { nodes: String },
     #[error("{0} receives more work than it can do: call again later")]
     Congested(String),
     #[error(
@@ -99,6 +101,7 @@ impl ApiError {
             | Self::Refused(_)
             | Self::TooManyCalls { .. }
             | Self::TooManyBytes { .. }
+            | Self::DisksFull { .. }
             | Self::Congested(_)
             | Self::TooManyWatchers { .. }
             | Self::TooManyTenantCalls { .. }
@@ -133,6 +136,7 @@ impl ApiError {
             Self::Congested(_)
             | Self::TooManyCalls { .. }
             | Self::TooManyBytes { .. }
+            | Self::DisksFull { .. }
             | Self::TooManyWatchers { .. }
             | Self::TooManyTenantCalls { .. } => (Code::ResourceExhausted, Detail::Overloaded, OVERLOAD_MS),
             Self::Stopped { .. } | Self::NoHistory { .. } => (Code::Unavailable, Detail::Storage, ELECTION_MS),

@@ -15,6 +15,7 @@ mod database_check;
 mod databases;
 mod error;
 mod expectations;
+mod full_disks;
 mod holds;
 mod members;
 mod multiplexed;

@@ -32,7 +32,7 @@ use super::{
     context::ApiContext,
     routing::LeaderCall,
 };
-use crate::cluster::{ANY_NODE, ATTEMPTS, Attempts, MEMBER_STATE, REACHED, VERSION};
+use crate::cluster::{ANY_NODE, ATTEMPTS, Attempts, DISK_FULL, MEMBER_STATE, REACHED, VERSION};
 
 /// Frames of one stream that are processed at a time.
 const MAX_CONCURRENT_FRAMES: usize = 64;
@@ -145,7 +145,7 @@ impl Peer for Service {
             None => None,
         };
         let caller = caller.as_ref();
-        if caller.is_none() && node.is_certified() && ![REACHED, MEMBER_STATE, ATTEMPTS].contains(&kind) {
+        if caller.is_none() && node.is_certified() && ![REACHED, MEMBER_STATE, ATTEMPTS, DISK_FULL].contains(&kind) {
             return Err(Status::permission_denied("a forwarded call must name its caller"));
         }
         let api = &self.0;
@@ -190,6 +190,7 @@ impl Peer for Service {
             ForwardedHold::KIND => api.answer_forwarded::<ForwardedHold>(body, caller).await,
             REACHED => api.answer_reached(!body.is_empty()).await,
             ATTEMPTS => api.reply_to_node(&Attempts { by_resource: api.streams.attempts() }),
+            DISK_FULL => api.reply_to_node(&api.forecast.lock().is_disk_full()),
             VERSION => api.reply_to_node(&api.node_version()),
             other => {
                 return Err(Status::unimplemented(format!(

@@ -38,18 +38,25 @@ impl Services {
         *self.0.group.append_observer.lock() = Some(observer);
     }
 
+    pub(super) fn limits_in_use(&self) -> BTreeMap<&'static str, (u64, u64)> {
+        let max_open_bytes = self.0.group.max_open_bytes() as u64;
+        self.0.group.read(|ledger, _| {
+            let limits = Limit::ALL.into_iter();
+            let limits =
+                limits.filter_map(|limit| Some((limit.name(), (ledger.used(limit)?, ledger.rules().limit(limit)))));
+            limits.chain([("open_bytes", (ledger.open_bytes() as u64, max_open_bytes))]).collect()
+        })
+    }
+
     #[must_use]
     pub fn stats(&self) -> NodeStats {
         let group = &self.0.group;
         let (now, leads, has_leader) = (group.now(), group.leads(), group.leader().is_some());
-        let max_open_bytes = group.max_open_bytes() as u64;
+        let limits = self.limits_in_use();
         group.read(|ledger, _| {
             let in_doubt = ledger.in_doubt_count();
             let oldest = || ledger.open().find(|(_, open)| open.is_in_doubt()).map(|(_, open)| wire::age_ms(open, now));
             let oldest_ms = if in_doubt > 0 { oldest().unwrap_or(0) } else { 0 };
-            let limits = Limit::ALL.into_iter();
-            let limits =
-                limits.filter_map(|limit| Some((limit.name(), (ledger.used(limit)?, ledger.rules().limit(limit)))));
             let resources = ledger.settings().resources.keys();
             NodeStats {
                 leads,
@@ -60,7 +67,7 @@ impl Services {
                 oldest_in_doubt: Duration::from_millis(oldest_ms),
                 heuristic: ledger.heuristic_count(),
                 unsettled: resources.map(|name| (name.clone(), ledger.unsettled_at(name))).collect(),
-                limits: limits.chain([("open_bytes", (ledger.open_bytes() as u64, max_open_bytes))]).collect(),
+                limits,
             }
         })
     }

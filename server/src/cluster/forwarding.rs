@@ -22,6 +22,9 @@ const REACHED_TIMEOUT: Duration = Duration::from_secs(2);
 /// The kind of a forwarded call that asks a node how often participants have tried to attach there.
 pub(crate) const ATTEMPTS: u32 = 112;
 const ATTEMPTS_TIMEOUT: Duration = Duration::from_millis(500);
+/// The kind of a forwarded call that asks a node whether its disk is full. The reply is a boolean.
+pub(crate) const DISK_FULL: u32 = 113;
+const DISK_FULL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reply to [`ATTEMPTS`].
 #[derive(prost::Message)]
@@ -66,6 +69,11 @@ impl GrpcPeers {
 
     pub(crate) async fn attempts_to_attach(&self) -> Vec<(NodeId, Attempts)> {
         self.ask_all(ATTEMPTS, Bytes::new(), ATTEMPTS_TIMEOUT).await
+    }
+
+    /// Whether each is full.
+    pub(crate) async fn ask_disks(&self) -> Vec<(NodeId, bool)> {
+        self.ask_all(DISK_FULL, Bytes::new(), DISK_FULL_TIMEOUT).await
     }
 
     /// Nodes that do not reply are left out.

@@ -10,7 +10,7 @@ mod versions;
 pub use self::peers::MAX_MESSAGE_BYTES;
 pub(crate) use self::{
     clocks::PeerClocks,
-    forwarding::{ATTEMPTS, Attempts, REACHED},
+    forwarding::{ATTEMPTS, Attempts, DISK_FULL, REACHED},
     members::{ANY_NODE, MEMBER_STATE},
     peers::GrpcPeers,
     versions::VERSION,

@@ -34,7 +34,10 @@ mod request;
 mod upgrade;
 pub(crate) mod web_requests;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
@@ -109,6 +112,8 @@ struct GroupState {
     web_requests: web_requests::WebRequests,
     /// How many bytes of payloads and results open transactions may have before new work is refused.
     max_open_bytes: usize,
+    /// Unless it is empty, new work is refused because of these nodes.
+    full_disks: BTreeSet<NodeId>,
     /// When the coordinator wants an [`Event::TimerFired`](verdict_protocol::internal::Event::TimerFired).
     wake_at: Option<LogTime>,
 }
@@ -135,6 +140,7 @@ impl Group {
             remarks: Remarks::default(),
             web_requests: web_requests::WebRequests::default(),
             max_open_bytes: DEFAULT_OPEN_BYTES,
+            full_disks: BTreeSet::new(),
             wake_at: None,
         };
         Self {
@@ -178,6 +184,10 @@ impl Group {
 
     pub(crate) fn set_max_open_bytes(&self, limit: usize) {
         self.lock().max_open_bytes = limit;
+    }
+
+    pub(crate) fn refuse_for_disks(&self, nodes: BTreeSet<NodeId>) {
+        self.lock().full_disks = nodes;
     }
 
     /// The stamp of a reply to a branch. Its horizon is 0, so the participant forgets nothing because of it.

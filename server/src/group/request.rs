@@ -19,6 +19,8 @@ pub(crate) enum Busy {
     Participant(ResourceName),
     /// Open transactions have too many bytes, with this limit.
     Bytes(usize),
+    /// Those of these nodes are full.
+    Disks(String),
     /// A result is not taken, for this reason.
     Result(String),
 }
@@ -65,6 +67,7 @@ impl Group {
             }
             self.check_congestion(&state, &request)?;
             state.check_room(&request)?;
+            state.check_disks(&request)?;
             // A repeated call for an open saga proposes no command that could carry `keep_aborted`.
             if let Request::Submit { xid, keep_aborted: true, .. } = request
                 && state.coordinator.leads()
@@ -108,6 +111,24 @@ impl Group {
 }
 
 impl GroupState {
+    /// Whether it would begin a transaction. A repeat does not.
+    fn is_new_work(&self, request: &Request) -> bool {
+        let (xid, key) = match request {
+            Request::Begin { xid, key, .. } => (xid, key.as_ref()),
+            Request::Submit { xid, plan, .. } => (xid, plan.key.as_ref()),
+            Request::Enlist { xid, .. } | Request::Commit { xid, .. } => (xid, None),
+            _ => return false,
+        };
+        self.ledger.status(*xid).state == State::Unknown && key.is_none_or(|key| self.ledger.key_holder(key).is_none())
+    }
+
+    fn check_disks(&self, request: &Request) -> Result<(), Busy> {
+        if self.full_disks.is_empty() || !self.coordinator.leads() || !self.is_new_work(request) {
+            return Ok(());
+        }
+        Err(Busy::Disks(self.full_disks.iter().map(|node| format!("node {node}")).collect::<Vec<_>>().join(", ")))
+    }
+
     /// Beyond the limit, each tenant has one reserve for its long sagas and one for its other work, and so do the clients
     /// without a tenant. All reserves together are half of the limit.
     pub(super) fn has_room(&self, xid: Xid, tenant: Option<&TenantName>, bytes: usize, limit: usize) -> bool {
@@ -134,12 +155,7 @@ impl GroupState {
             _ => return Ok(()),
         };
         let is_full = bytes > 0 && !self.has_room(*xid, tenant.as_ref(), bytes, self.max_open_bytes);
-        let is_repeat = || {
-            let key = if let Request::Submit { plan, .. } = request { plan.key.as_ref() } else { None };
-            self.ledger.status(*xid).state != State::Unknown
-                || key.is_some_and(|key| self.ledger.key_holder(key).is_some())
-        };
-        if is_full && !is_repeat() {
+        if is_full && self.is_new_work(request) {
             return Err(Busy::Bytes(self.max_open_bytes));
         }
         Ok(())

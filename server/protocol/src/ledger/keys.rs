@@ -120,3 +120,9 @@ fn number(at: LogTime, rules: &Rules) -> u64 {
 pub(crate) fn width_ms(rules: &Rules) -> u64 {
     rules.bucket_ms.saturating_mul(WIDTH_FACTOR)
 }
+
+/// For how long a key is kept at most.
+#[must_use]
+pub fn longest_key_life_ms(rules: &Rules) -> u64 {
+    rules.key_retention_ms.saturating_add(width_ms(rules))
+}

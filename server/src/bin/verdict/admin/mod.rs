@@ -1,5 +1,6 @@
 //! What the command line and the web port share: calls to a cluster or an outbox, and views of the replies.
 
+mod capacity;
 pub(crate) mod choices;
 pub(crate) mod commit;
 pub(crate) mod connect;

@@ -21,7 +21,7 @@ use super::{
         resource::{ResourceView, resource_view},
     },
 };
-use crate::support::format::{format_count, format_duration, format_number};
+use crate::support::format::{format_count, format_duration};
 
 /// How old a summary may be that a page shows.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -29,8 +29,6 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 const MAX_TOKENS: usize = 256;
 /// A branch that has waited this long is worth a look. Others are about to be settled.
 const WAITS_LONG_MS: u64 = 5_000;
-/// From this share in percent on, a limit is worth a look.
-const LIMIT_WARNING: u64 = 80;
 pub(crate) const PANIC_ADVICE: &str = "this is a bug in Verdict: report it with the message in that log";
 const AUDIT_RECORDS: u32 = 100;
 pub(crate) const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 24 * 3_600);
@@ -183,18 +181,7 @@ impl Summary {
                 format!("node {} runs an older program than other nodes: {}", node.node, node.describe_program());
             add(false, "/cluster", what, "restart it with the new program: see docs/upgrading.md");
         }
-        for limit in self.limits.iter().flat_map(|limits| &limits.limits) {
-            let used = limit.used.unwrap_or_default();
-            if used * 100 > limit.value * LIMIT_WARNING {
-                let (used, value) = (format_number(used), format_number(limit.value));
-                let what = format!("the limit {} is nearly reached: {used} of {value}", limit.name);
-                let advice = match limit.name.as_str() {
-                    "open_bytes" => "raise limits.open_bytes in the configuration of each node",
-                    _ => "`verdict cluster limits set` raises it",
-                };
-                add(false, "/cluster", what, advice);
-            }
-        }
+        findings.extend(super::capacity::findings(&status.nodes, self.limits.as_ref()));
         findings.extend(self.resources.iter().flat_map(super::databases::findings));
         findings.sort_by_key(|finding| !finding.is_urgent);
         findings

@@ -7,7 +7,6 @@ use std::{
 };
 
 use clap::Args;
-use rustix::fs::statvfs;
 use serde::Serialize;
 
 use super::client::ClientArgs;
@@ -18,7 +17,7 @@ use crate::{
         summary::{CERTIFICATE_WARNING, Finding, Summary, describe_expiry},
         views::cluster::{NodeView, StatusView},
     },
-    node::config::Config,
+    node::{config::Config, disk_space},
     support::{escape::one_line, format::format_duration, output::print},
 };
 
@@ -28,7 +27,7 @@ const MIN_FREE_BYTES: u64 = 2 << 30;
 
 /// Look for problems, and say what to do about each.
 ///
-/// It checks the nodes with their versions, certificates and clocks, the participants and the limits. On a node, --config also checks its
+/// It checks the nodes with their versions, certificates, clocks and disks, the participants and the limits. On a node, --config also checks its
 /// configuration, its disk and its certificate. `verdict resource check` tries a new login at each database.
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
@@ -121,9 +120,9 @@ fn check_node(path: &Path) -> Vec<Finding> {
         Err(error) => return vec![problem(true, error.to_string(), "correct the configuration")],
     };
     let mut findings = Vec::new();
-    match statvfs(&config.data) {
-        Ok(disk) if disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES => {
-            let free = (disk.f_bavail * disk.f_frsize) >> 20;
+    match disk_space::measure(&config.data) {
+        Ok(disk) if disk.free < MIN_FREE_BYTES => {
+            let free = disk.free >> 20;
             let what = format!("the disk of {} has only {free} MiB left", config.data.display());
             findings.push(problem(true, what, "make room: a node with a full disk stops"));
         }

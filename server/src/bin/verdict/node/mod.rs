@@ -3,6 +3,7 @@
 mod calls;
 pub(crate) mod config;
 mod data_version;
+pub(crate) mod disk_space;
 mod history;
 mod reload;
 pub(crate) mod serve;

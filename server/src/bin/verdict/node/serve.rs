@@ -33,6 +33,7 @@ use super::{
     calls::Calls,
     config::{Config, ConfigError, HttpPort},
     data_version::DataVersion,
+    disk_space,
     history::SledHistory,
     reload::follow_files,
     web_services::{WebServices, WebTransport},
@@ -189,6 +190,7 @@ impl Serve {
             services.set_hold_timeout(timeout);
         }
         verdict_server::internal::set_max_http_requests(services, connections::max_http_requests());
+        tokio::spawn(keep_running("measuring the disk", (services.clone(), data.clone()), disk_space::follow));
         services.observe_appends(Arc::new(metrics.clone()));
         if let Some(tls) = tls.clone() {
             tokio::spawn(keep_running("following the certificate", (services.clone(), tls), |(services, tls)| {

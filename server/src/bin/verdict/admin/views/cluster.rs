@@ -1,6 +1,9 @@
 //! The state of a cluster and of each node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use futures_util::future::try_join_all;
 use schemars::JsonSchema;
@@ -73,6 +76,8 @@ pub(crate) struct NodeView {
     pub(crate) clock_difference_ms: Option<u64>,
     #[serde(skip)]
     pub(crate) panic: Option<String>,
+    #[serde(skip)]
+    pub(crate) time_left: BTreeMap<String, Duration>,
 }
 
 impl NodeView {
@@ -191,6 +196,7 @@ fn view(mut replies: BTreeMap<u64, Reply>) -> StatusView {
             certificate_ends_ms: version.as_ref().and_then(|version| version.certificate_ends_ms),
             clock_difference_ms: version.as_ref().and_then(|version| version.wall_ms).map(|ms| ms.abs_diff(now_ms)),
             panic: version.as_ref().and_then(|version| version.panic.clone()),
+            time_left: version.as_ref().map(|version| version.time_left.clone()).unwrap_or_default(),
             ledger_digest: digest.map(|(index, sha256)| format!("{index}:{}", hex::encode(sha256))),
             ledger_differs_from: version.map(|version| version.differs_from).unwrap_or_default(),
         }

@@ -42,6 +42,12 @@ pub(crate) const METRICS: &[Metric] = &[
     gauge("database_identity_unconfirmed", &["resource"], "1 if this node leads and the database has a new identity"),
     gauge("database_prepared_oldest_seconds", &["resource"], "How long the leader has seen the oldest branch prepared"),
     gauge("limit_used_ratio", &["limit"], "How much of a limit of the cluster is in use, from 0 to 1"),
+    gauge(
+        "capacity_left_seconds",
+        &["of"],
+        "When the disk is full or a limit is reached at the present rate, up to 30 days",
+    ),
+    gauge("disk_free_bytes", &[], "Free room on the disk of the data folder"),
     histogram("commit_seconds", &[], "Time until this node answered a Commit"),
     histogram("prepare_seconds", &["resource"], "Time until a participant answered Prepare"),
     counter("panics", &[], "Panics of tasks. A relay exports it too"),
@@ -186,6 +192,18 @@ pub(crate) const ALERTS: &[Alert] = &[
         lasts: "1m",
         summary: "More than 80 % of a limit are in use. `verdict cluster limits` shows and changes it.",
     },
+    Alert {
+        name: "VerdictCapacityEnds",
+        expression: "verdict_capacity_left_seconds > 0 < 21600",
+        lasts: "5m",
+        summary: "At the present rate, a disk is full or a limit is reached within six hours. `verdict doctor` names it.",
+    },
+    Alert {
+        name: "VerdictDiskFull",
+        expression: "verdict_capacity_left_seconds{of=\"disk\"} == 0",
+        lasts: "0m",
+        summary: "The disk of a node is full. New work is refused unless a majority of the nodes has room.",
+    },
 ];
 
 /// A chart of the dashboard.
@@ -303,6 +321,7 @@ pub(crate) const CHARTS: &[Chart] = &[
         unit: "ops",
         lines: &[("sum by (code) (rate(verdict_calls_rejected_total[1m]))", "{{code}}")],
     },
+    Chart { title: "Free room on disks", unit: "bytes", lines: &[("verdict_disk_free_bytes", "{{instance}}")] },
     Chart {
         title: "Limits in use",
         unit: "percentunit",

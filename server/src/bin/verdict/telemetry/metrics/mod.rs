@@ -34,7 +34,7 @@ use verdict_proto::v1::restore_status::Stage;
 use verdict_protocol::{Outcome, Reason, ReasonCode};
 use verdict_server::{
     AppendObserver, Environment, Services,
-    internal::{count_late_doubts, count_parked, disk_wait},
+    internal::{capacity::forecast, count_late_doubts, count_parked, disk_wait},
 };
 
 use self::samples::Samples;
@@ -87,6 +87,8 @@ struct Gauges {
     late_hazards: Number,
     parked_steps: Number,
     disk_wait_seconds: Number,
+    disk_free_bytes: Number,
+    capacity_left: Family<Label, Number>,
     databases: databases::DatabaseGauges,
     settle_backlog: Family<Label, Number>,
     limit_used: Family<Label, Number>,
@@ -149,6 +151,8 @@ impl Metrics {
         register(all, "heuristic_transactions", &gauges.heuristic);
         register(all, "panics", &panics::PanicCounter);
         register(all, "disk_wait_seconds", &gauges.disk_wait_seconds);
+        register(all, "disk_free_bytes", &gauges.disk_free_bytes);
+        register(all, "capacity_left_seconds", &gauges.capacity_left);
         register(all, "late_hazards", &gauges.late_hazards);
         register(all, "parked_steps", &gauges.parked_steps);
         register(all, "settle_backlog", &gauges.settle_backlog);
@@ -244,6 +248,11 @@ impl Metrics {
         gauges.oldest_in_doubt.set(stats.oldest_in_doubt.as_secs_f64());
         gauges.heuristic.set(stats.heuristic as f64);
         gauges.disk_wait_seconds.set(disk_wait(services).as_secs_f64());
+        let forecast = forecast(services);
+        gauges.disk_free_bytes.set(forecast.free_bytes.map_or(f64::NAN, |bytes| bytes as f64));
+        for (name, time) in forecast.time_left {
+            gauges.capacity_left.get_or_create(&[("of", name.to_owned())]).set(time.as_secs_f64());
+        }
         gauges.parked_steps.set(count_parked(services) as f64);
         gauges.late_hazards.set(count_late_doubts(services) as f64);
         gauges.applied_index.set(stats.applied_index as f64);
