@@ -38,6 +38,7 @@ pub(super) struct Queue {
     added: Condvar,
     written: Condvar,
     max_bytes: usize,
+    batch_delay: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -57,7 +58,13 @@ struct Waiting {
 
 impl Queue {
     pub(super) fn new() -> Self {
-        Self { waiting: Mutex::default(), added: Condvar::new(), written: Condvar::new(), max_bytes: MAX_BYTES }
+        Self {
+            waiting: Mutex::default(),
+            added: Condvar::new(),
+            written: Condvar::new(),
+            max_bytes: MAX_BYTES,
+            batch_delay: BATCH_DELAY,
+        }
     }
 
     pub(super) fn record_saga(&self, xid: Xid, details: Vec<u8>) {
@@ -110,7 +117,7 @@ impl Queue {
             waiting.written = waiting.taken.index;
             self.written.notify_all();
             self.added.wait_while_for(&mut waiting, is_idle, PROGRESS_INTERVAL);
-            self.added.wait_while_for(&mut waiting, |waiting| !self.is_urgent(waiting), BATCH_DELAY);
+            self.added.wait_while_for(&mut waiting, |waiting| !self.is_urgent(waiting), self.batch_delay);
             if waiting.next.progress != waiting.taken {
                 let progress = waiting.next.progress;
                 (waiting.taken, waiting.bytes) = (progress, 0);
@@ -193,6 +200,21 @@ mod tests {
         let last = queue.take().unwrap();
         assert_eq!((last.ended, last.gap), (vec![ended(6)], None));
         assert_eq!(queue.take(), None);
+    }
+
+    #[test]
+    fn a_reader_does_not_wait_for_a_fuller_batch() {
+        let queue = Queue { batch_delay: Duration::from_secs(3_600), ..Queue::new() };
+        queue.record(1, at(1), vec![ended(1)], vec![]);
+        let written = std::thread::scope(|scope| {
+            scope.spawn(|| while queue.take().is_some() {});
+            std::thread::sleep(Duration::from_millis(50));
+            queue.wait_until_written(1, Duration::from_secs(30));
+            let written = queue.waiting.lock().written;
+            queue.close();
+            written
+        });
+        assert_eq!(written, 1);
     }
 
     #[test]
