@@ -97,15 +97,27 @@ def install_peers(pairs: list[Pair]) -> None:
             install_drivers()
 
 
+def measure_again_if_peer_fails(load: Load, verdict: Path, seconds: int) -> Sample:
+    try:
+        return measure(load, verdict, seconds)
+    except Failure as failure:
+        if load.system == "Verdict":
+            raise
+        progress(f"{load.system} failed, and is measured once more: {failure}")
+        return measure(load, verdict, seconds)
+
+
 def measure_in_turns(pairs: list[Pair], verdict: Path, rounds: int, seconds: int) -> dict[Load, list[Sample]]:
     samples: dict[Load, list[Sample]] = {load: [] for pair in pairs for load in (pair.verdict, pair.peer)}
     for number in range(1, rounds + 1):
         # Every second round runs backwards, so that a machine that slows down favours no system.
         for load in list(samples)[:: 1 if number % 2 else -1]:
-            sample = measure(load, verdict, seconds)
+            sample = measure_again_if_peer_fails(load, verdict, seconds)
             samples[load].append(sample)
             what = f"{load.system}, {load.work}, {load.clients} at a time"
-            progress(f"round {number} of {rounds}: {what}: {sample.rate:,.0f}/s, p99 {sample.p99_ms:,.1f} ms")
+            figures = f"{sample.rate:,.1f}/s, p99 {sample.p99_ms:,.1f} ms"
+            figures += f", processor {sample.processor_ms:.2f} ms" if sample.processor_ms else ""
+            progress(f"round {number} of {rounds}: {what}: {figures}")
     return samples
 
 
