@@ -82,7 +82,9 @@ class Capacity(unittest.TestCase):
         for key, xid in commits:
             with self.assertRaises(verdict.Existing) as caught:
                 self.client.begin_once(key)
-            self.assertEqual((caught.exception.status.xid, caught.exception.status.decision.outcome), (xid, "COMMITTED"))
+            self.assertEqual(
+                (caught.exception.status.xid, caught.exception.status.decision.outcome), (xid, "COMMITTED")
+            )
 
     def test_full_disks_refuse_only_new_work_and_lose_nothing(self):
         def leader():
@@ -128,7 +130,9 @@ class Capacity(unittest.TestCase):
             (self.folder / "next").replace(self.folder / "clock")
 
         set_clock(0)
-        libraries = [each for at in ("lib*/*", "lib*") for each in Path("/usr").glob(f"{at}/faketime/libfaketimeMT.so.1")]
+        libraries = [
+            each for at in ("lib*/*", "lib*") for each in Path("/usr").glob(f"{at}/faketime/libfaketimeMT.so.1")
+        ]
         clock = {"LD_PRELOAD": str(libraries[0]), "FAKETIME_TIMESTAMP_FILE": str(self.folder / "clock")}
         with mock.patch.dict(os.environ, clock, FAKETIME_NO_CACHE="1", FAKETIME_DONT_FAKE_MONOTONIC="1"):
             self.start(1)
