@@ -69,7 +69,7 @@ final class Transfer {
             // The cluster does not learn of a refusal before the first prepare. The application has the SQLSTATE.
             if (error.getCause() != null && error.getCause().getCause() instanceof SQLException refusal) {
                 return Map.of("outcome", "ABORTED", "code", "REFUSED", "source_code", refusal.getSQLState(),
-                        "reason", error.getMessage(), "retryable", refusal.getSQLState().startsWith("40"));
+                        "reason", error.getMessage(), "retryable", refusal.getSQLState().matches("40...|55P03"));
             }
             return Driver.describe(verdict.status(xid));
         }
