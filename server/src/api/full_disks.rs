@@ -1,4 +1,4 @@
-//! Keeps a majority of the disks from filling up, so that open transactions can always end.
+//! Keeps a majority of the disks from filling up, so that open transactions can still end.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

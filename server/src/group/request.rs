@@ -19,7 +19,7 @@ pub(crate) enum Busy {
     Participant(ResourceName),
     /// Open transactions have too many bytes, with this limit.
     Bytes(usize),
-    /// Those of these nodes are full.
+    /// The names of the nodes whose disks are full.
     Disks(String),
     /// A result is not taken, for this reason.
     Result(String),
