@@ -79,6 +79,12 @@
       <scope>test</scope>
     </dependency>
     <dependency>
+      <groupId>org.hibernate.orm</groupId>
+      <artifactId>hibernate-envers</artifactId>
+      <version>6.2.24.Final</version>
+      <scope>test</scope>
+    </dependency>
+    <dependency>
       <groupId>dev.verdict</groupId>
       <artifactId>verdict-test-servers</artifactId>
       <version>${project.version}</version>

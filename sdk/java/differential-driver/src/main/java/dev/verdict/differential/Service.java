@@ -35,8 +35,8 @@ final class Service {
         TomcatServletWebServerFactory tomcat = new TomcatServletWebServerFactory(0);
         tomcat.setAddress(InetAddress.getLoopbackAddress());
         var context = new AnnotationConfigServletWebServerApplicationContext();
-        context.getEnvironment().getPropertySources()
-                .addFirst(new MapPropertySource("service", Map.of("verdict.join-http-calls", "true")));
+        context.getEnvironment().getPropertySources().addFirst(new MapPropertySource(
+                "service", Map.of("verdict.join-http-calls", "true", "verdict.compatibility", "plain")));
         Map.of("tomcat", tomcat, "verdict", verdict, "manager", manager, "servlet", new Endpoint())
                 .forEach(context.getBeanFactory()::registerSingleton);
         context.register(VerdictAutoConfiguration.class);

@@ -9,7 +9,9 @@ final class Threads {
 
     static ThreadFactory named(String name) {
         return task -> {
-            Thread thread = new Thread(task, "verdict-" + name);
+            // Inherited thread-locals would show one request's user or tenant to the callbacks of later requests.
+            Thread thread = new Thread(null, task, "verdict-" + name, 0, false);
+            thread.setContextClassLoader(Thread.currentThread().getContextClassLoader());
             thread.setDaemon(true);
             return thread;
         };

@@ -3,6 +3,7 @@ package dev.verdict.spring;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import org.springframework.transaction.support.ResourceHolderSynchronization;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.util.ClassUtils;
@@ -11,6 +12,8 @@ import org.springframework.util.ClassUtils;
 final class BoundEntityManagers {
     static final boolean HAS_HIBERNATE =
             ClassUtils.isPresent("org.hibernate.Session", BoundEntityManagers.class.getClassLoader());
+    static final boolean HAS_JPA =
+            ClassUtils.isPresent("jakarta.persistence.EntityManager", BoundEntityManagers.class.getClassLoader());
 
     private static final String HOLDER = "org.springframework.orm.jpa.EntityManagerHolder";
     private static final String SYNCHRONIZATION = "org.springframework.orm.jpa.EntityManagerFactoryUtils$";
@@ -27,11 +30,19 @@ final class BoundEntityManagers {
 
     static boolean canServeListeners() {
         Map<Object, Object> holders = holders();
-        return HAS_HIBERNATE && !holders.isEmpty() && Sessions.canServeListeners(holders.values());
+        return HAS_HIBERNATE && !holders.isEmpty() && holders.values().stream().noneMatch(Sessions::closesItself);
     }
 
     static boolean isForJpa(TransactionSynchronization synchronization) {
         return synchronization.getClass().getName().startsWith(SYNCHRONIZATION);
+    }
+
+    /** Whether one of them does more than to manage connections and entity managers. */
+    static boolean haveListener(List<TransactionSynchronization> all) {
+        return all.stream().anyMatch(each -> !(each instanceof ResourceHolderSynchronization
+                || each instanceof UsedFactories || each instanceof EntityManagersInListeners
+                || each instanceof JoinedMethodStart || each instanceof JoinedMethodEnd
+                || each.getClass().getName().startsWith("org.springframework.jdbc.")));
     }
 
     /** Spring no longer calls the returned ones. */

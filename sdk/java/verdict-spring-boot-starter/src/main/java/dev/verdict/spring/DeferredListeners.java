@@ -8,18 +8,18 @@ import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.util.List;
 import java.util.Queue;
-import java.util.Set;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.function.Function;
-import java.util.function.IntConsumer;
 import org.springframework.transaction.jta.JtaAfterCompletionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationUtils;
 
 /** The callbacks of a called service's methods, which wait for the caller's outcome. */
 final class DeferredListeners implements Synchronization {
     private static final Logger LOG = System.getLogger(DeferredListeners.class.getName());
 
-    private final Queue<IntConsumer> methods = new ConcurrentLinkedQueue<>();
+    private final Queue<Runnable> methods = new ConcurrentLinkedQueue<>();
+    private int outcome;
 
     /** Registers them first, so that they run before Hibernate closes the sessions of their entities. */
     static IncomingCall join(VerdictTransactionManager manager, Function<String, List<String>> headers) {
@@ -34,7 +34,7 @@ final class DeferredListeners implements Synchronization {
         return call;
     }
 
-    static DeferredListeners of(TransactionSynchronizationRegistry registry) {
+    private static DeferredListeners of(TransactionSynchronizationRegistry registry) {
         var listeners = (DeferredListeners) registry.getResource(DeferredListeners.class);
         if (listeners == null) {
             listeners = new DeferredListeners();
@@ -44,9 +44,22 @@ final class DeferredListeners implements Synchronization {
         return listeners;
     }
 
-    void add(List<TransactionSynchronization> callbacks, Set<Object> factories) {
-        methods.add(status -> EntityManagersInListeners.runWithNew(factories,
-                () -> new JtaAfterCompletionSynchronization(callbacks).afterCompletion(status)));
+    static void add(TransactionSynchronizationRegistry registry, List<TransactionSynchronization> callbacks,
+            UsedFactories factories, ListenerThreads threads) {
+        try {
+            DeferredListeners listeners = of(registry);
+            Runnable run = () -> new JtaAfterCompletionSynchronization(callbacks).afterCompletion(listeners.outcome);
+            listeners.methods.add(BoundEntityManagers.haveListener(callbacks)
+                    ? threads.prepare(() -> EntityManagersInListeners.runWithNew(factories, run)) : run);
+        } catch (RuntimeException error) {
+            // The transaction has timed out, or a decorator has failed.
+            if (!registry.getRollbackOnly()) {
+                LOG.log(Level.ERROR, "rolling back, because listeners cannot wait for the caller's outcome", error);
+                registry.setRollbackOnly();
+            }
+            TransactionSynchronizationUtils.invokeAfterCompletion(
+                    callbacks, TransactionSynchronization.STATUS_ROLLED_BACK);
+        }
     }
 
     @Override
@@ -55,9 +68,10 @@ final class DeferredListeners implements Synchronization {
 
     @Override
     public void afterCompletion(int status) {
-        for (IntConsumer each : methods) {
+        outcome = status;
+        for (Runnable each : methods) {
             try {
-                each.accept(status);
+                each.run();
             } catch (RuntimeException | Error error) {
                 LOG.log(Level.WARNING, "a synchronization failed after the caller's transaction had ended", error);
             }

@@ -3,7 +3,6 @@ package dev.verdict.spring;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
-import java.util.Set;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.support.ResourceHolderSupport;
 import org.springframework.transaction.support.TransactionSynchronization;
@@ -19,6 +18,7 @@ final class EntityManagersInListeners implements TransactionSynchronization {
     private static final ThreadLocal<EntityManagersInListeners> LISTENED_TO = new ThreadLocal<>();
 
     private final List<TransactionSynchronization> taken = new ArrayList<>();
+    private final List<Runnable> closes = new ArrayList<>();
     /** Of the transaction whose listener has begun this one. */
     private EntityManagersInListeners outer;
     private Map<Object, Object> hidden = Map.of();
@@ -28,17 +28,33 @@ final class EntityManagersInListeners implements TransactionSynchronization {
     private int status = STATUS_UNKNOWN;
 
     /** For a called service, whose listeners run after its request. */
-    static void runWithNew(Set<Object> factories, Runnable listeners) {
+    static void runWithNew(UsedFactories factories, Runnable listeners) {
         EntityManagersInListeners scope = new EntityManagersInListeners();
-        List<Runnable> closes = new ArrayList<>();
         try {
-            factories.forEach(factory -> closes.add(OpenInView.open(factory)));
-            scope.beforeListeners();
+            scope.beforeListeners(factories, true);
             listeners.run();
         } finally {
             scope.afterListeners();
-            closes.forEach(Runnable::run);
         }
+    }
+
+    /** Within {@code afterCommit}, or within a listener's SUPPORTS method. */
+    static boolean isListeningWithCallbacks() {
+        return LISTENED_TO.get() != null && TransactionSynchronizationManager.isSynchronizationActive();
+    }
+
+    static void enterNotSupported(TransactionDefinition definition) {
+        if (LISTENED_TO.get() == null) {
+            return;
+        }
+        EntityManagersInListeners scope = new EntityManagersInListeners();
+        scope.begin(definition);
+        TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
+            @Override
+            public void afterCompletion(int outcome) {
+                scope.afterListeners();
+            }
+        });
     }
 
     void begin(TransactionDefinition definition) {
@@ -49,13 +65,23 @@ final class EntityManagersInListeners implements TransactionSynchronization {
         }
         LISTENED_TO.remove();
         // What a read-only transaction has changed in its entities must not be written.
-        if (definition.getPropagationBehavior() == TransactionDefinition.PROPAGATION_REQUIRES_NEW
-                || outer.isReadOnly && !isReadOnly) {
-            hidden = BoundEntityManagers.holders();
-            hidden.keySet().forEach(TransactionSynchronizationManager::unbindResource);
-        }
+        boolean isApart = outer.isReadOnly && !isReadOnly
+                || definition.getPropagationBehavior() != TransactionDefinition.PROPAGATION_REQUIRED;
+        hidden = BoundEntityManagers.holders();
+        hidden.values().removeIf(
+                holder -> !isApart && !(BoundEntityManagers.HAS_HIBERNATE && Sessions.hasOtherTenant(holder)));
+        hidden.keySet().forEach(TransactionSynchronizationManager::unbindResource);
+        markSynchronized(false);
+    }
+
+    boolean isInListener() {
+        return outer != null;
+    }
+
+    /** Spring registers no callback for a marked one, so that it stays bound in the listeners' methods. */
+    private static void markSynchronized(boolean isMarked) {
         BoundEntityManagers.holders().values()
-                .forEach(holder -> ((ResourceHolderSupport) holder).setSynchronizedWithTransaction(false));
+                .forEach(holder -> ((ResourceHolderSupport) holder).setSynchronizedWithTransaction(isMarked));
     }
 
     @Override
@@ -79,9 +105,17 @@ final class EntityManagersInListeners implements TransactionSynchronization {
         }
     }
 
-    void beforeListeners() {
+    /** Spring has closed the entity managers before a rollback. That loses nothing, as Hibernate would clear them. */
+    void beforeListeners(UsedFactories factories, boolean hasListeners) {
+        if (hasEnded) {
+            return;
+        }
+        factories.releaseConnections();
+        if (hasListeners) {
+            factories.get().forEach(factory -> closes.add(OpenInView.open(factory)));
+        }
         Map<Object, Object> holders = BoundEntityManagers.holders();
-        if (hasEnded || holders.isEmpty()) {
+        if (holders.isEmpty()) {
             return;
         }
         hasEnded = true;
@@ -105,6 +139,10 @@ final class EntityManagersInListeners implements TransactionSynchronization {
         LISTENED_TO.set(outer);
         restoreFlushes.run();
         TransactionSynchronizationUtils.invokeAfterCompletion(taken, status);
+        closes.forEach(Runnable::run);
         hidden.forEach(TransactionSynchronizationManager::bindResource);
+        if (outer != null) {
+            markSynchronized(true);
+        }
     }
 }

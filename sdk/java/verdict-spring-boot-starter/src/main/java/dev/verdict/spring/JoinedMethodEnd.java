@@ -2,7 +2,6 @@ package dev.verdict.spring;
 
 import jakarta.transaction.TransactionSynchronizationRegistry;
 import java.util.List;
-import java.util.Set;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionSynchronizationUtils;
@@ -13,10 +12,13 @@ import org.springframework.transaction.support.TransactionSynchronizationUtils;
  */
 final class JoinedMethodEnd implements TransactionSynchronization {
     private final TransactionSynchronizationRegistry registry;
-    private Set<Object> factoriesForListeners = Set.of();
+    private final ListenerThreads threads;
+    private final UsedFactories factories;
 
-    JoinedMethodEnd(TransactionSynchronizationRegistry registry) {
+    JoinedMethodEnd(TransactionSynchronizationRegistry registry, ListenerThreads threads, UsedFactories factories) {
         this.registry = registry;
+        this.threads = threads;
+        this.factories = factories;
     }
 
     /** The request's next method may have another entity manager, and has to see these changes. */
@@ -29,10 +31,9 @@ final class JoinedMethodEnd implements TransactionSynchronization {
             TransactionSynchronizationUtils.triggerFlush();
         }
         List<TransactionSynchronization> all = TransactionSynchronizationManager.getSynchronizations();
-        boolean hasListeners = all.stream().anyMatch(
-                each -> each != this && !(each instanceof JoinedMethodStart) && !BoundEntityManagers.isForJpa(each));
-        if (hasListeners && BoundEntityManagers.canServeListeners()) {
-            factoriesForListeners = BoundEntityManagers.holders().keySet();
+        boolean hasListeners = BoundEntityManagers.haveListener(all);
+        if (hasListeners) {
+            threads.requireTenantsToFollow();
         }
         for (TransactionSynchronization each : all) {
             if (each instanceof JoinedMethodStart start) {
@@ -49,10 +50,6 @@ final class JoinedMethodEnd implements TransactionSynchronization {
         TransactionSynchronizationManager.initSynchronization();
         // With open-in-view, the next method would inherit a read-only method's flush mode, and lose its changes.
         TransactionSynchronizationUtils.invokeAfterCompletion(now, STATUS_COMMITTED);
-        try {
-            DeferredListeners.of(registry).add(later, factoriesForListeners);
-        } catch (IllegalStateException timedOut) {
-            TransactionSynchronizationUtils.invokeAfterCompletion(later, STATUS_ROLLED_BACK);
-        }
+        DeferredListeners.add(registry, later, factories, threads);
     }
 }

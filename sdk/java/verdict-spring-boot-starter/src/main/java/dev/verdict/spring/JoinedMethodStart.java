@@ -1,8 +1,6 @@
 package dev.verdict.spring;
 
-import java.util.Map;
 import java.util.Set;
-import org.springframework.orm.jpa.EntityManagerHolder;
 import org.springframework.transaction.support.TransactionSynchronization;
 
 /** What an outermost {@code @Transactional} method in a caller's transaction has to take back at its end. */
@@ -17,13 +15,14 @@ final class JoinedMethodStart implements TransactionSynchronization {
 
     /** Listeners need the entities for lazy loading. */
     void endEntityManagers(boolean hasListeners) {
-        Map<Object, Object> own = BoundEntityManagers.holders();
-        own.keySet().removeAll(outerFactories);
-        own.forEach((factory, holder) -> {
-            if (BoundEntityManagers.HAS_HIBERNATE) {
+        BoundEntityManagers.holders().forEach((factory, holder) -> {
+            boolean isOwn = !outerFactories.contains(factory);
+            if (BoundEntityManagers.HAS_HIBERNATE && isOwn) {
                 Sessions.endEarly(factory, holder, hasListeners);
-            } else {
-                ((EntityManagerHolder) holder).getEntityManager().clear();
+            } else if (BoundEntityManagers.HAS_HIBERNATE) {
+                Sessions.endMethod(factory, holder);
+            } else if (isOwn) {
+                OpenInView.clear(holder);
             }
         });
     }

@@ -19,16 +19,29 @@ final class OpenInView {
         }
     }
 
+    static void clear(Object holder) {
+        ((EntityManagerHolder) holder).getEntityManager().clear();
+    }
+
     /** Gives the thread an entity manager, unless it has one. Returns what closes it. */
     static Runnable open(Object key) {
         if (!(key instanceof EntityManagerFactory factory) || !factory.isOpen()
-                || TransactionSynchronizationManager.hasResource(key)) {
+                || TransactionSynchronizationManager.hasResource(key) || SuspendedRequest.holds(key)) {
             return () -> { };
         }
-        EntityManagerHolder holder = new EntityManagerHolder(factory.createEntityManager());
-        TransactionSynchronizationManager.bindResource(key, holder);
+        EntityManagerHolder holder;
+        try {
+            holder = new EntityManagerHolder(factory.createEntityManager());
+        } catch (RuntimeException error) {
+            // Such as a missing tenant. A listener that needs JPA gets the error again.
+            return () -> { };
+        }
+        holder.setSynchronizedWithTransaction(true);
+        if (!Sessions.closesItself(holder)) {
+            TransactionSynchronizationManager.bindResource(key, holder);
+        }
         return () -> {
-            TransactionSynchronizationManager.unbindResource(key);
+            TransactionSynchronizationManager.unbindResourceIfPossible(key);
             EntityManagerFactoryUtils.closeEntityManager(holder.getEntityManager());
         };
     }

@@ -21,6 +21,11 @@ class Services {
     private static final String FILTER = "verdictJoinFilter";
 
     @Bean
+    JpaFactories verdictJpaFactories() {
+        return new JpaFactories();
+    }
+
+    @Bean
     VerdictGrpc verdictGrpc(VerdictTransactionManager manager, ObjectProvider<JtaTransactionManager> spring) {
         return new VerdictGrpc(manager, spring);
     }
@@ -29,10 +34,10 @@ class Services {
     SmartInitializingSingleton verdictJoinCheck(VerdictProperties properties, BeanFactory beans) {
         return () -> {
             if (properties.joinHttpCalls()) {
-                requireStartersManager(beans.getBeanProvider(JtaTransactionManager.class));
                 if (beans.containsBean("webHandler") && !beans.containsBean(FILTER)) {
                     throw new IllegalStateException(WebFluxRefusalFilter.REASON);
                 }
+                requireStartersManager(beans.getBeanProvider(JtaTransactionManager.class));
             }
         };
     }
@@ -44,9 +49,13 @@ class Services {
     }
 
     static void requireStartersManager(ObjectProvider<JtaTransactionManager> spring) {
-        if (!(spring.getIfUnique() instanceof SpringTransactionManager)) {
+        if (!(spring.getIfUnique() instanceof SpringTransactionManager starters)) {
             throw new IllegalStateException("remove your transaction manager bean: a service that joins the "
                     + "transactions of its callers needs the starter's, or afterCommit would run before the outcome");
+        }
+        if (BoundEntityManagers.HAS_JPA && !starters.isPlain()) {
+            throw new IllegalStateException("set verdict.compatibility=plain: in its caller's transaction, a service "
+                    + "cannot share the request's entities with its listeners, as other JTA managers do");
         }
     }
 
@@ -59,13 +68,15 @@ class Services {
          * returns. At a real timeout, Verdict calls it in the application's thread anyway.
          */
         @Bean
-        static BeanPostProcessor verdictHibernateThreads(ObjectProvider<VerdictTransactionManager> managers) {
+        static BeanPostProcessor verdictHibernateThreads(
+                ObjectProvider<VerdictTransactionManager> managers, ObjectProvider<JpaFactories> factories) {
             return new BeanPostProcessor() {
                 @Override
                 public Object postProcessBeforeInitialization(Object bean, String name) {
                     if (bean instanceof AbstractEntityManagerFactoryBean factory) {
                         factory.getJpaPropertyMap().putIfAbsent("hibernate.jta.track_by_thread", "false");
                         EntityManagersOutsideMethods.watch(factory, managers);
+                        factories.getObject().add(factory::getObject);
                     }
                     return bean;
                 }

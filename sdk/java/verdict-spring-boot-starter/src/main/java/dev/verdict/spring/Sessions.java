@@ -3,13 +3,14 @@ package dev.verdict.spring;
 import jakarta.persistence.EntityManager;
 import java.util.Collection;
 import java.util.List;
-import org.hibernate.ConnectionReleaseMode;
 import org.hibernate.FlushMode;
+import org.hibernate.LockMode;
 import org.hibernate.engine.spi.SessionImplementor;
 import org.springframework.dao.InvalidDataAccessApiUsageException;
 import org.springframework.dao.support.DataAccessUtils;
 import org.springframework.orm.jpa.EntityManagerFactoryInfo;
 import org.springframework.orm.jpa.EntityManagerHolder;
+import org.springframework.orm.jpa.EntityManagerProxy;
 
 /** Operations on Hibernate's sessions that JPA lacks. Loaded only in an application with Hibernate. */
 final class Sessions {
@@ -17,9 +18,15 @@ final class Sessions {
     }
 
     private static List<SessionImplementor> of(Collection<Object> holders) {
-        return holders.stream().map(holder -> ((EntityManagerHolder) holder).getEntityManager())
-                .filter(EntityManager::isOpen).map(EntityManager::getDelegate)
-                .filter(SessionImplementor.class::isInstance).map(SessionImplementor.class::cast).toList();
+        return holders.stream().map(holder -> unwrap(((EntityManagerHolder) holder).getEntityManager()))
+                .filter(SessionImplementor.class::isInstance).map(SessionImplementor.class::cast)
+                .filter(session -> !session.isClosed()).toList();
+    }
+
+    /** Avoids {@code isOpen}, which joins a session to the thread's transaction. */
+    private static Object unwrap(EntityManager entities) {
+        EntityManager target = entities instanceof EntityManagerProxy proxy ? proxy.getTargetEntityManager() : entities;
+        return target instanceof SessionImplementor || !target.isOpen() ? target : target.getDelegate();
     }
 
     /** Returns what restores the modes. */
@@ -32,17 +39,59 @@ final class Sessions {
         return () -> restores.forEach(Runnable::run);
     }
 
-    /** Not one that closes itself, holds the transaction's connection, or has a tenant that a listener may change. */
-    static boolean canServeListeners(Collection<Object> holders) {
-        return of(holders).stream().allMatch(session -> {
-            var options = session.getFactory().getSessionFactoryOptions();
-            return !options.isAutoCloseSessionEnabled() && session.getTenantIdentifier() == null
-                    && options.getPhysicalConnectionHandlingMode().getReleaseMode() != ConnectionReleaseMode.ON_CLOSE;
+    static boolean closesItself(Object holder) {
+        return of(List.of(holder)).stream()
+                .anyMatch(session -> session.getFactory().getSessionFactoryOptions().isAutoCloseSessionEnabled());
+    }
+
+    static boolean hasOtherTenant(Object holder) {
+        return of(List.of(holder)).stream().anyMatch(Tenants::hasOther);
+    }
+
+    /** The result also works on sessions that Spring has closed since. It spares those with an open stream. */
+    static Runnable connectionReleaser(Collection<Object> holders) {
+        var connections = of(holders).stream().map(each -> each.getJdbcCoordinator().getLogicalConnection()).toList();
+        return () -> connections.forEach(each -> {
+            if (each.isOpen() && each.isPhysicallyConnected() && !each.getResourceRegistry().hasRegisteredResources()) {
+                each.manualDisconnect();
+            }
         });
     }
 
-    static boolean haveChanges(Collection<Object> holders) {
-        return of(holders).stream().anyMatch(SessionImplementor::isDirty);
+    static void join(Collection<Object> holders) {
+        of(holders).forEach(SessionImplementor::joinTransaction);
+    }
+
+    static boolean isJoined(Object holder) {
+        return of(List.of(holder)).stream().anyMatch(session -> session.getTransactionCoordinator().isJoined());
+    }
+
+    static boolean hasChanges(Object holder) {
+        try {
+            return of(List.of(holder)).stream().anyMatch(SessionImplementor::isDirty);
+        } catch (RuntimeException notYetFitForAFlush) {
+            return true;
+        }
+    }
+
+    static RuntimeException translate(Object factory, RuntimeException error) {
+        return factory instanceof EntityManagerFactoryInfo info && info.getJpaDialect() != null
+                ? DataAccessUtils.translateIfNecessary(error, info.getJpaDialect()) : error;
+    }
+
+    /** Does what a commit would do for a session of open-in-view, which stays in its caller's transaction. */
+    static void endMethod(Object factory, Object holder) {
+        for (SessionImplementor session : of(List.of(holder))) {
+            try {
+                CompletionProcesses.runRepeatable(session);
+            } catch (RuntimeException error) {
+                throw translate(factory, error);
+            }
+            // Hibernate skips a lock that it has already, and with it the next method's check or increment.
+            for (var entry : session.getPersistenceContextInternal().reentrantSafeEntityEntries()) {
+                entry.getValue().setLockMode(LockMode.NONE);
+            }
+        }
     }
 
     /**
@@ -55,8 +104,7 @@ final class Sessions {
             try {
                 session.getActionQueue().beforeTransactionCompletion();
             } catch (RuntimeException error) {
-                throw factory instanceof EntityManagerFactoryInfo info && info.getJpaDialect() != null
-                        ? DataAccessUtils.translateIfNecessary(error, info.getJpaDialect()) : error;
+                throw translate(factory, error);
             }
             session.setHibernateFlushMode(FlushMode.MANUAL);
             if (!keepsEntities) {

@@ -16,6 +16,7 @@ import org.springframework.transaction.InvalidIsolationLevelException;
 import org.springframework.transaction.NestedTransactionNotSupportedException;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.TransactionStatus;
+import org.springframework.transaction.UnexpectedRollbackException;
 import org.springframework.transaction.jta.JtaTransactionManager;
 import org.springframework.transaction.jta.JtaTransactionObject;
 import org.springframework.transaction.support.DefaultTransactionStatus;
@@ -33,9 +34,12 @@ class SpringTransactionManager extends JtaTransactionManager {
     private static final class MethodCall extends JtaTransactionObject {
         private final EntityManagersInListeners entityManagers = new EntityManagersInListeners();
         private Transaction begun;
-        /** These two are set by {@link #enterFromSupports}. */
+        /** Null in an inner method, and where listeners and errors are as under other JTA managers. */
+        private UsedFactories factories;
+        private JtaOpenInView openInView;
+        /** These two are set by {@link #enterAgain}. */
         private TransactionStatus outermost;
-        private SuspendedResourcesHolder supports;
+        private SuspendedResourcesHolder around;
 
         MethodCall(UserTransaction transaction) {
             super(transaction);
@@ -44,18 +48,46 @@ class SpringTransactionManager extends JtaTransactionManager {
         static MethodCall of(DefaultTransactionStatus status) {
             return (MethodCall) status.getTransaction();
         }
+
+        void beforeListeners() {
+            if (factories != null) {
+                entityManagers.beforeListeners(factories,
+                        BoundEntityManagers.haveListener(TransactionSynchronizationManager.getSynchronizations()));
+            }
+        }
     }
 
     private final transient VerdictTransactionManager manager;
+    private final transient JpaFactories factories;
+    private final transient ListenerThreads threads;
+    private final boolean isPlain;
 
-    SpringTransactionManager(VerdictTransactionManager manager) {
+    SpringTransactionManager(
+            VerdictTransactionManager manager, boolean isPlain, JpaFactories factories, ListenerThreads threads) {
         super(manager, manager);
         this.manager = manager;
+        this.isPlain = isPlain;
+        this.factories = factories;
+        this.threads = threads;
+    }
+
+    boolean isPlain() {
+        return isPlain;
     }
 
     @Override
     protected JtaTransactionObject doGetJtaTransaction(UserTransaction transaction) {
         return new MethodCall(transaction);
+    }
+
+    /** As for {@code JpaTransactionManager}, an ended one counts, so that NOT_SUPPORTED leaves its entity managers. */
+    @Override
+    protected boolean isExistingTransaction(Object transaction) {
+        return super.isExistingTransaction(transaction) || isInEndedTransaction();
+    }
+
+    private boolean isInEndedTransaction() {
+        return manager.getTransaction() == null && EntityManagersInListeners.isListeningWithCallbacks();
     }
 
     @Override
@@ -66,6 +98,9 @@ class SpringTransactionManager extends JtaTransactionManager {
     @Override
     protected void doJtaBegin(JtaTransactionObject transaction, TransactionDefinition definition)
             throws NotSupportedException, SystemException {
+        if (isInEndedTransaction()) {
+            throw new NestedTransactionNotSupportedException("a listener cannot use NESTED: use REQUIRES_NEW");
+        }
         try {
             super.doJtaBegin(transaction, definition);
         } catch (NotSupportedException error) {
@@ -93,9 +128,10 @@ class SpringTransactionManager extends JtaTransactionManager {
             enterSupports(status, definition);
             return;
         }
-        if (IncomingCall.isJoined(manager) && TransactionSynchronizationManager.isSynchronizationActive()
+        if (isInEndedTransaction() && !onlySupports
+                || IncomingCall.isJoined(manager) && TransactionSynchronizationManager.isSynchronizationActive()
                 && !TransactionSynchronizationManager.isActualTransactionActive()) {
-            enterFromSupports(MethodCall.of(status), definition);
+            enterAgain(MethodCall.of(status), definition);
             return;
         }
         if (isOutermostJoined(status) && definition.getIsolationLevel() != TransactionDefinition.ISOLATION_DEFAULT) {
@@ -108,12 +144,42 @@ class SpringTransactionManager extends JtaTransactionManager {
             }
         }
         super.prepareSynchronization(status, definition);
-        if (status.isNewSynchronization() && status.hasTransaction() && !status.isRollbackOnly()) {
-            BoundEntityManagers.holders().forEach((factory, holder) -> OpenInView.join(factory, holder));
+        if (status.isNewSynchronization() && status.hasTransaction()) {
+            prepareEntityManagers(status);
+        } else if (status.isNewSynchronization()
+                && definition.getPropagationBehavior() == TransactionDefinition.PROPAGATION_NOT_SUPPORTED) {
+            EntityManagersInListeners.enterNotSupported(definition);
         }
         if (isOutermostJoined(status)) {
             startJoinedMethod(IncomingCall.enterMethod(manager, definition.isReadOnly(), determineTimeout(definition)));
         }
+    }
+
+    private void prepareEntityManagers(DefaultTransactionStatus status) {
+        MethodCall call = MethodCall.of(status);
+        Map<Object, Object> holders = BoundEntityManagers.holders();
+        if (isPlain || IncomingCall.isJoined(manager)) {
+            noteFactories(call);
+        }
+        if (holders.isEmpty() || status.isRollbackOnly()) {
+            return;
+        }
+        boolean isNewWithHibernate = BoundEntityManagers.HAS_HIBERNATE && status.isNewTransaction();
+        if (isNewWithHibernate) {
+            // A connection from before the transaction is no part of it.
+            Sessions.connectionReleaser(holders.values()).run();
+        }
+        if (isNewWithHibernate && !isPlain && !call.entityManagers.isInListener()) {
+            call.openInView = new JtaOpenInView();
+            TransactionSynchronizationManager.registerSynchronization(call.openInView);
+        } else {
+            holders.forEach(OpenInView::join);
+        }
+    }
+
+    private void noteFactories(MethodCall call) {
+        call.factories = new UsedFactories(factories.all());
+        TransactionSynchronizationManager.registerSynchronization(call.factories);
     }
 
     private void startJoinedMethod(Runnable leave) {
@@ -130,27 +196,28 @@ class SpringTransactionManager extends JtaTransactionManager {
         if (status.isNewSynchronization()) {
             TransactionSynchronizationManager.setActualTransactionActive(false);
             TransactionSynchronizationManager.setCurrentTransactionReadOnly(true);
+            noteFactories(MethodCall.of(status));
             startJoinedMethod(() -> { });
         }
     }
 
-    /** Spring has taken the method for an inner one, so this enters it again. */
-    private void enterFromSupports(MethodCall call, TransactionDefinition definition) {
-        call.supports = suspend(null);
+    /** For a method that Spring has taken for an inner one, within SUPPORTS or an ended transaction. */
+    private void enterAgain(MethodCall call, TransactionDefinition definition) {
+        call.around = suspend(null);
         try {
             call.outermost = getTransaction(definition);
         } catch (RuntimeException | Error error) {
-            resume(null, call.supports);
+            resume(null, call.around);
             throw error;
         }
     }
 
-    private void returnToSupports(MethodCall call, Consumer<TransactionStatus> end) {
+    private void leaveAgain(MethodCall call, Consumer<TransactionStatus> end) {
         if (call.outermost != null && !call.outermost.isCompleted()) {
             try {
                 end.accept(call.outermost);
             } finally {
-                resume(null, call.supports);
+                resume(null, call.around);
             }
         }
     }
@@ -159,29 +226,38 @@ class SpringTransactionManager extends JtaTransactionManager {
     protected void prepareForCommit(DefaultTransactionStatus status) {
         if (isOutermostJoined(status)) {
             TransactionSynchronizationManager.registerSynchronization(
-                    new JoinedMethodEnd(manager.synchronizationRegistry()));
+                    new JoinedMethodEnd(manager.synchronizationRegistry(), threads, MethodCall.of(status).factories));
         } else if (status.isNewTransaction() && status.isNewSynchronization()) {
             if (!status.isReadOnly()) {
                 SuspendedRequest.checkCommit();
             }
-            TransactionSynchronizationManager.registerSynchronization(MethodCall.of(status).entityManagers);
+            if (isPlain) {
+                TransactionSynchronizationManager.registerSynchronization(MethodCall.of(status).entityManagers);
+            }
         } else if (status.hasTransaction()) {
-            returnToSupports(MethodCall.of(status), this::commit);
+            leaveAgain(MethodCall.of(status), this::commit);
         }
     }
 
     @Override
     protected void doSetRollbackOnly(DefaultTransactionStatus status) {
-        returnToSupports(MethodCall.of(status), this::rollback);
+        leaveAgain(MethodCall.of(status), this::rollback);
         super.doSetRollbackOnly(status);
     }
 
     @Override
     protected void doCommit(DefaultTransactionStatus status) {
+        MethodCall call = MethodCall.of(status);
+        boolean isDoomed = status.isGlobalRollbackOnly();
+        if (call.openInView != null && !isDoomed) {
+            call.openInView.joinForCommit();
+        }
         try {
             super.doCommit(status);
+        } catch (UnexpectedRollbackException error) {
+            throw isDoomed || call.factories == null ? error : CommitErrors.translate(error, call.factories.get());
         } finally {
-            MethodCall.of(status).entityManagers.beforeListeners();
+            MethodCall.of(status).beforeListeners();
         }
     }
 
@@ -190,7 +266,7 @@ class SpringTransactionManager extends JtaTransactionManager {
         try {
             super.doRollback(status);
         } finally {
-            MethodCall.of(status).entityManagers.beforeListeners();
+            MethodCall.of(status).beforeListeners();
         }
     }
 
@@ -221,18 +297,26 @@ class SpringTransactionManager extends JtaTransactionManager {
             later.removeIf(BoundEntityManagers::isForJpa);
             invokeAfterCompletion(synchronizations.stream().filter(BoundEntityManagers::isForJpa).toList(),
                     TransactionSynchronization.STATUS_ROLLED_BACK);
+            DeferredListeners.add(
+                    manager.synchronizationRegistry(), later, ((MethodCall) transaction).factories, threads);
+        } else {
+            super.registerAfterCompletionWithExistingTransaction(transaction, later);
         }
-        super.registerAfterCompletionWithExistingTransaction(transaction, later);
     }
 
-    /** Within a method, Spring has unbound the entity managers already. A doomed request has no changes to lose. */
+    /** Spring has unbound the entity managers that a method has used. A doomed request has no changes to lose. */
     @Override
     protected Object doSuspend(Object transaction) {
-        Map<Object, Object> holders = IncomingCall.isJoined(manager) ? BoundEntityManagers.holders() : Map.of();
-        boolean isChecked = !holders.isEmpty() && !manager.synchronizationRegistry().getRollbackOnly();
-        SuspendedRequest request = new SuspendedRequest((Transaction) super.doSuspend(transaction), holders);
+        if (manager.getTransaction() == null) {
+            return null;
+        }
+        boolean isJoined = IncomingCall.isJoined(manager);
+        boolean mayCommit = !manager.synchronizationRegistry().getRollbackOnly();
+        Transaction suspended = (Transaction) super.doSuspend(transaction);
+        Map<Object, Object> holders = isJoined ? BoundEntityManagers.holders() : JtaOpenInView.holdersInUse();
+        SuspendedRequest request = new SuspendedRequest(suspended, holders);
         holders.keySet().forEach(TransactionSynchronizationManager::unbindResource);
-        if (isChecked) {
+        if (isJoined && mayCommit && !holders.isEmpty()) {
             TransactionSynchronizationManager.bindResource(SuspendedRequest.class, request);
         }
         return request;

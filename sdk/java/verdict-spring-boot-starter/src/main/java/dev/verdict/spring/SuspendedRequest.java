@@ -16,17 +16,21 @@ record SuspendedRequest(Transaction transaction, Map<Object, Object> holders) {
         return (SuspendedRequest) TransactionSynchronizationManager.getResource(SuspendedRequest.class);
     }
 
+    static boolean holds(Object factory) {
+        return current() != null && current().holders.containsKey(factory);
+    }
+
     static void checkNewEntityManager(Object factory, Runnable close) {
-        SuspendedRequest request = current();
-        if (request != null && request.holders.containsKey(factory)) {
+        if (holds(factory)) {
             close.run();
-            throw request.refuse();
+            throw current().refuse();
         }
     }
 
     static void checkCommit() {
         SuspendedRequest request = current();
-        if (request != null && BoundEntityManagers.HAS_HIBERNATE && Sessions.haveChanges(request.holders.values())) {
+        if (request != null && BoundEntityManagers.HAS_HIBERNATE
+                && request.holders.values().stream().anyMatch(Sessions::hasChanges)) {
             throw request.refuse();
         }
     }

@@ -34,6 +34,7 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.context.annotation.Import;
 import org.springframework.core.env.Environment;
+import org.springframework.core.task.TaskDecorator;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.annotation.Isolation;
 import org.springframework.transaction.jta.JtaTransactionManager;
@@ -105,7 +106,16 @@ public class VerdictAutoConfiguration {
     @ConditionalOnMissingBean(org.springframework.transaction.TransactionManager.class)
     JtaTransactionManager transactionManager(VerdictTransactionManager manager, BeanFactory beans)
             throws ReflectiveOperationException {
-        JtaTransactionManager spring = new SpringTransactionManager(manager);
+        VerdictProperties.Compatibility compatibility = beans.getBean(VerdictProperties.class).compatibility();
+        if (compatibility == null && BoundEntityManagers.HAS_JPA) {
+            System.getLogger(VerdictAutoConfiguration.class.getName()).log(System.Logger.Level.WARNING,
+                    "JPA in listeners and errors at commit behave as under other JTA managers, unlike in plain Spring "
+                    + "Boot. Set verdict.compatibility=plain if the application was written without JTA, or else jta");
+        }
+        JpaFactories factories = beans.getBean(JpaFactories.class);
+        JtaTransactionManager spring = new SpringTransactionManager(manager,
+                compatibility == VerdictProperties.Compatibility.PLAIN, factories,
+                new ListenerThreads(factories, beans.getBeanProvider(TaskDecorator.class)));
         spring.setTransactionSynchronizationRegistry(manager.synchronizationRegistry());
         ClassLoader loader = getClass().getClassLoader();
         for (String name : CUSTOMIZERS) {

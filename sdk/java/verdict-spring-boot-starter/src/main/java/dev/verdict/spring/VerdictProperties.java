@@ -30,6 +30,7 @@ import org.springframework.transaction.annotation.Isolation;
  * @param startTimeout How long each step of the start waits for the cluster. Defaults to 60s. Not used with cluster-id.
  * @param testMode Whether to run without a cluster, and so without recovery. Only for tests.
  * @param joinHttpCalls Whether an HTTP request with a transaction context works in the transaction of its caller.
+ * @param compatibility Which behaviour of JPA and of errors at commit the application expects. Defaults to jta.
  */
 @ConfigurationProperties(value = "verdict", ignoreUnknownFields = false)
 public record VerdictProperties(
@@ -49,7 +50,8 @@ public record VerdictProperties(
         @DefaultValue List<String> localTransactionManagers,
         Duration startTimeout,
         @DefaultValue("false") boolean testMode,
-        @DefaultValue("false") boolean joinHttpCalls) {
+        @DefaultValue("false") boolean joinHttpCalls,
+        Compatibility compatibility) {
 
     /** With all properties. */
     @ConstructorBinding
@@ -61,7 +63,15 @@ public record VerdictProperties(
             Duration outcomeTimeout, Duration lifetime, MissingBranch missingBranch, boolean recoveryOnly,
             Datasource datasource, Map<String, FurtherDatasource> datasources, Jms jms) {
         this(nodes, clusterId, token, tokenFile, tls, outcomeTimeout, lifetime, missingBranch, recoveryOnly, datasource,
-                datasources, jms, List.of(), List.of(), null, false, false);
+                datasources, jms, List.of(), List.of(), null, false, false, null);
+    }
+
+    /** The kind of transaction manager for which an application was written. */
+    public enum Compatibility {
+        /** Plain Spring Boot's, such as JpaTransactionManager. */
+        PLAIN,
+        /** One for JTA, such as Atomikos or Narayana. */
+        JTA
     }
 
     /**

@@ -6,6 +6,7 @@ import jakarta.persistence.Entity;
 import jakarta.persistence.Id;
 import jakarta.persistence.Version;
 import java.util.List;
+import org.hibernate.envers.Audited;
 
 @Entity
 public class Basket {
@@ -13,6 +14,7 @@ public class Basket {
     int id;
     @Version
     int version;
+    @Audited
     String label;
     @ElementCollection
     @CollectionTable(name = "basket_items")

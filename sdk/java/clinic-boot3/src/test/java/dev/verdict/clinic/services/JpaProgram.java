@@ -14,6 +14,8 @@ import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
+import org.hibernate.Session;
+import org.springframework.dao.DataAccessException;
 import org.springframework.orm.jpa.SharedEntityManagerCreator;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.UnexpectedRollbackException;
@@ -59,22 +61,32 @@ final class JpaProgram {
             case "supports{", "supportsRead{" -> method(PROPAGATION_SUPPORTS, word.equals("supportsRead{"), body);
             case "new{" -> method(PROPAGATION_REQUIRES_NEW, false, body);
             case "without{" -> method(PROPAGATION_NOT_SUPPORTED, false, body);
-            case "beforeCommit{", "afterCommit{", "after{" -> listen(word, body);
+            case "beforeCommit{", "afterCommit{", "after{", "afterFirst{" -> listen(word, body);
             case "try{" -> attempt(body);
             case "fail" -> throw new ArithmeticException();
             case "refuse" -> throw new UnexpectedRollbackException("as from a failed REQUIRES_NEW");
             case "load" -> basket = entities.find(Basket.class, 1);
             case "change" -> basket.label = "change " + ++count;
             case "see" -> seen.add(basket.label);
+            case "version" -> seen.add("version " + basket.version);
+            case "use" -> entities.getFlushMode();
+            case "remove" -> entities.remove(basket);
+            case "save" -> entities.merge(basket);
+            case "tooLong" -> basket.label = "x".repeat(30);
+            case "badAtCommit" -> entities.createNativeQuery("INSERT INTO basket_tag VALUES (1), (1)").executeUpdate();
+            case "lockAndRaise" -> entities.lock(basket, LockModeType.PESSIMISTIC_FORCE_INCREMENT);
+            case "red", "blue" -> TenantsTest.TENANT.set(word);
+            case "tenant" -> seen.add("" + entities.unwrap(Session.class).getTenantIdentifier());
             case "items" -> seen.add(String.join(",", basket.items));
             case "check" -> entities.lock(basket, LockModeType.OPTIMISTIC);
             case "raise" -> entities.lock(basket, LockModeType.OPTIMISTIC_FORCE_INCREMENT);
             case "update" -> entities.createQuery("update Basket set label = 'updated'").executeUpdate();
             case "rival" -> otherSession.accept("UPDATE basket SET version = version + 1");
-            case "insert" -> {
+            case "insert", "create" -> {
                 Basket added = new Basket();
                 added.id = ++count;
                 entities.persist(added);
+                basket = word.equals("create") ? added : basket;
             }
             default -> throw new AssertionError(word);
         }
@@ -90,8 +102,8 @@ final class JpaProgram {
     private void attempt(Runnable body) {
         try {
             body.run();
-        } catch (ArithmeticException | UnexpectedRollbackException error) {
-            seen.add("caught");
+        } catch (ArithmeticException | UnexpectedRollbackException | DataAccessException error) {
+            seen.add(error.getClass().getSimpleName());
         }
     }
 
@@ -102,6 +114,11 @@ final class JpaProgram {
                 if (reached.equals(phase)) {
                     body.run();
                 }
+            }
+
+            @Override
+            public int getOrder() {
+                return phase.equals("afterFirst{") ? 1 : LOWEST_PRECEDENCE;
             }
 
             @Override
@@ -117,6 +134,7 @@ final class JpaProgram {
             @Override
             public void afterCompletion(int status) {
                 try {
+                    reach("afterFirst{");
                     reach("after{");
                 } finally {
                     waitingListeners.decrementAndGet();

@@ -55,7 +55,8 @@ public abstract class ServicesBase {
                 "--logging.level.root=warn", "--spring.flyway.enabled=false", "--server.address=127.0.0.1",
                 "--spring.datasource.url=" + (resource.equals("bank") ? bankData : shopData).jdbcUrl(),
                 "--verdict.nodes=" + cluster.nodes().get(0), "--verdict.datasource.resource=" + resource,
-                "--verdict.join-http-calls=true"), Stream.of(more)).toArray(String[]::new);
+                "--verdict.compatibility=plain", "--verdict.join-http-calls=true"), Stream.of(more))
+                .toArray(String[]::new);
     }
 
     protected static int openAccount() throws Exception {

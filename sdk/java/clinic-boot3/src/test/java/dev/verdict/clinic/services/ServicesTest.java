@@ -255,6 +255,16 @@ class ServicesTest extends ServicesBase {
     }
 
     @Test
+    void joiningWithJpaNeedsPlainCompatibility() {
+        var application = new WebApplicationContextRunner().withPropertyValues("verdict.test-mode=true")
+                .withConfiguration(AutoConfigurations.of(VerdictAutoConfiguration.class));
+        application.run(context ->
+                assertThrows(IllegalStateException.class, context.getBean(VerdictGrpc.class)::serverInterceptor));
+        application.withPropertyValues("verdict.join-http-calls=true").run(
+                context -> assertTrue(context.getStartupFailure().getMessage().contains("compatibility=plain")));
+    }
+
+    @Test
     void hibernateClosesItsSessionAfterTheCallersRollback() throws Exception {
         var sessions = shop.context.getBean(EntityManagerFactory.class).unwrap(SessionFactory.class).getStatistics();
         sessions.setStatisticsEnabled(true);

@@ -1,0 +1,67 @@
+package dev.verdict.spring;
+
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Supplier;
+import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.core.task.TaskDecorator;
+import org.springframework.util.function.SingletonSupplier;
+
+/** Takes a request's thread-local state to the thread in which a called service runs its listeners. */
+final class ListenerThreads {
+    private static final String LOST_TENANT = "listeners wait for the caller's outcome in another thread, where "
+            + "Hibernate would not get the request's tenant: add a TaskDecorator bean that passes the tenant on";
+
+    private final JpaFactories factories;
+    private final Supplier<List<TaskDecorator>> decorators;
+
+    ListenerThreads(JpaFactories factories, ObjectProvider<TaskDecorator> decorators) {
+        this.factories = factories;
+        this.decorators = SingletonSupplier.of(() -> decorators.orderedStream().toList());
+    }
+
+    /** Tries it out, while the request can still be refused. */
+    void requireTenantsToFollow() {
+        Map<Object, Object> tenants = tenants();
+        if (tenants.isEmpty()) {
+            return;
+        }
+        AtomicBoolean haveFollowed = new AtomicBoolean();
+        CompletableFuture.runAsync(decorate(() -> haveFollowed.set(areCurrent(tenants))),
+                probe -> new Thread(null, probe, "verdict-tenant-check", 0, false).start()).join();
+        if (!haveFollowed.get()) {
+            throw new IllegalStateException(LOST_TENANT);
+        }
+    }
+
+    Runnable prepare(Runnable listeners) {
+        Map<Object, Object> tenants = tenants();
+        return decorate(() -> {
+            if (!areCurrent(tenants)) {
+                throw new IllegalStateException("did not run a method's listeners; " + LOST_TENANT);
+            }
+            listeners.run();
+        });
+    }
+
+    private Runnable decorate(Runnable task) {
+        Runnable decorated = task;
+        for (TaskDecorator each : decorators.get()) {
+            decorated = each.decorate(decorated);
+        }
+        return decorated;
+    }
+
+    private boolean areCurrent(Map<Object, Object> tenants) {
+        return tenants().entrySet().containsAll(tenants.entrySet());
+    }
+
+    private Map<Object, Object> tenants() {
+        Map<Object, Object> tenants = new HashMap<>();
+        factories.all().forEach(each -> Tenants.current(each).ifPresent(tenant -> tenants.put(each, tenant)));
+        return tenants;
+    }
+}
