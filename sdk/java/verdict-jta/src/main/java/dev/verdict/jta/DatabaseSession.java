@@ -9,6 +9,8 @@ import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.Arrays;
 import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ConcurrentSkipListMap;
 import java.util.regex.Pattern;
 import javax.sql.ConnectionEventListener;
@@ -25,12 +27,16 @@ import javax.transaction.xa.XAResource;
 final class DatabaseSession implements XAConnection {
     private static final Logger LOG = System.getLogger(DatabaseSession.class.getName());
     private static final Pattern BEGINS = Pattern.compile("(?i)\\s*(BEGIN|START)\\b");
+    private static final Pattern CHANGES_SESSION =
+            Pattern.compile("(?i)\\s*(USE|SET(?!\\s+(LOCAL|TRANSACTION|CONSTRAINTS)\\b))\\b");
 
     /** Without the checks: for the statements of the transaction manager. */
     final Connection connection;
     final VerdictTransactionManager manager;
     final DatabaseResource resource;
     final LazyAutoCommit autoCommit;
+    /** Those that the application has taken in the transaction, and not closed. */
+    final Set<EnlistedConnection> openHandles = ConcurrentHashMap.newKeySet();
     /** Whether the application may hold an object of the driver, whose calls nothing sees. */
     volatile boolean isExposed;
     /** The flag of the connection. MySQL's driver would ask the server for it. */
@@ -48,6 +54,7 @@ final class DatabaseSession implements XAConnection {
     /** Why the branch accepts no further statement, or null. */
     private volatile String earlyEnd;
     private volatile boolean mayHaveBegunInSql;
+    private volatile boolean wasChangedInSql;
     /** Saves the round trip of a rollback after each branch. */
     private volatile boolean isBranchFinished;
 
@@ -86,6 +93,8 @@ final class DatabaseSession implements XAConnection {
         pooled = handle;
         branch = null;
         earlyEnd = null;
+        wasChangedInSql = false;
+        openHandles.clear();
         isForReadOnlyMethod = false;
     }
 
@@ -200,7 +209,13 @@ final class DatabaseSession implements XAConnection {
         if (transaction == null && BEGINS.matcher(sql).lookingAt()) {
             mayHaveBegunInSql = true;
         }
-        return TextKind.isData(sql) ? TextKind.DATA : resource.wouldCommit(sql) ? TextKind.COMMIT : TextKind.OTHER;
+        if (TextKind.isData(sql)) {
+            return TextKind.DATA;
+        }
+        if (CHANGES_SESSION.matcher(sql).lookingAt()) {
+            wasChangedInSql = true;
+        }
+        return resource.wouldCommit(sql) ? TextKind.COMMIT : TextKind.OTHER;
     }
 
     /** The application is about to call {@code setSchema} or {@code setCatalog}, which the pool does not undo. */
@@ -253,7 +268,8 @@ final class DatabaseSession implements XAConnection {
         TransactionAware handle = pooled;
         // Closes the application's handles before the next user can get the connection.
         handle.transactionBeforeCompletion(false);
-        if (isDisconnected) {
+        // The owner of an open handle can no longer undo its USE or SET.
+        if (isDisconnected || wasChangedInSql && !openHandles.isEmpty()) {
             handle.setFlushOnly();
         }
         isBranchFinished = hasStartedBranch();

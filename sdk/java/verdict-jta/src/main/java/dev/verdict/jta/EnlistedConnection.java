@@ -42,6 +42,7 @@ final class EnlistedConnection {
     private final DatabaseResource resource;
     private final JtaTransaction transaction;
     private final Connection proxy;
+    private volatile boolean isClosed;
 
     private EnlistedConnection(Connection pooled, ConnectionHandler handler, JtaTransaction transaction) {
         this.pooled = pooled;
@@ -49,6 +50,7 @@ final class EnlistedConnection {
         this.transaction = transaction;
         resource = (DatabaseResource) handler.getXaResource();
         proxy = Proxies.wrap(pooled, this::intercept, Connection.class);
+        resource.session.openHandles.add(this);
     }
 
     static Connection wrap(Connection pooled, ConnectionHandler handler, JtaTransaction transaction) {
@@ -82,6 +84,16 @@ final class EnlistedConnection {
                 requireOpen();
                 setReadOnly(handler, (boolean) arguments[0]);
                 return null;
+            }
+            case "setSchema", "setCatalog" -> {
+                // Hibernate resets a tenant's connection after the transaction. The pool has done that by then.
+                if (!isClosed && transaction.isCompleted()) {
+                    return null;
+                }
+            }
+            case "close" -> {
+                isClosed = true;
+                resource.session.openHandles.remove(this);
             }
             case "setSavepoint" -> {
                 if (resource.hasSqlSavepoints()) {

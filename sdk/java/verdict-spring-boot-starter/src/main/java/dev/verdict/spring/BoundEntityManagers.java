@@ -33,6 +33,14 @@ final class BoundEntityManagers {
         return HAS_HIBERNATE && !holders.isEmpty() && holders.values().stream().noneMatch(Sessions::closesItself);
     }
 
+    /** A connection from before a transaction would be no part of it. */
+    static void releaseConnections() {
+        Map<Object, Object> holders = holders();
+        if (HAS_HIBERNATE && !holders.isEmpty()) {
+            Sessions.connectionReleaser(holders.values()).run();
+        }
+    }
+
     static boolean isForJpa(TransactionSynchronization synchronization) {
         return synchronization.getClass().getName().startsWith(SYNCHRONIZATION);
     }
@@ -40,7 +48,7 @@ final class BoundEntityManagers {
     /** Whether one of them does more than to manage connections and entity managers. */
     static boolean haveListener(List<TransactionSynchronization> all) {
         return all.stream().anyMatch(each -> !(each instanceof ResourceHolderSynchronization
-                || each instanceof UsedFactories || each instanceof EntityManagersInListeners
+                || each instanceof JpaScope || each instanceof EntityManagersInListeners
                 || each instanceof JoinedMethodStart || each instanceof JoinedMethodEnd
                 || each.getClass().getName().startsWith("org.springframework.jdbc.")));
     }

@@ -2,6 +2,7 @@ package dev.verdict.spring;
 
 import java.util.List;
 import java.util.Queue;
+import org.hibernate.LockMode;
 import org.hibernate.action.spi.AfterTransactionCompletionProcess;
 import org.hibernate.engine.spi.ActionQueue;
 import org.hibernate.engine.spi.SessionImplementor;
@@ -20,10 +21,16 @@ final class CompletionProcesses {
      * for a transaction, and would miss the session's later work.
      */
     static void runRepeatable(SessionImplementor session) {
-        ActionQueue actions = session.getActionQueue();
-        if (!actions.hasBeforeTransactionActions()) {
-            return;
+        if (session.getActionQueue().hasBeforeTransactionActions()) {
+            runRepeatable(session, session.getActionQueue());
         }
+        // Hibernate skips a lock that it has already, and with it the next method's check or increment.
+        for (var entry : session.getPersistenceContextInternal().reentrantSafeEntityEntries()) {
+            entry.getValue().setLockMode(LockMode.NONE);
+        }
+    }
+
+    private static void runRepeatable(SessionImplementor session, ActionQueue actions) {
         Queue<Object> before = queue(actions, "beforeTransactionProcesses");
         List<Object> others = before.stream().filter(each -> !isIn(VERSIONS, each) && !isIn(ENVERS, each)).toList();
         before.removeAll(others);

@@ -6,10 +6,11 @@ import jakarta.transaction.Synchronization;
 import jakarta.transaction.TransactionSynchronizationRegistry;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
+import java.util.Deque;
 import java.util.List;
-import java.util.Queue;
-import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.ConcurrentLinkedDeque;
 import java.util.function.Function;
+import java.util.function.IntConsumer;
 import org.springframework.transaction.jta.JtaAfterCompletionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationUtils;
@@ -18,7 +19,7 @@ import org.springframework.transaction.support.TransactionSynchronizationUtils;
 final class DeferredListeners implements Synchronization {
     private static final Logger LOG = System.getLogger(DeferredListeners.class.getName());
 
-    private final Queue<Runnable> methods = new ConcurrentLinkedQueue<>();
+    private final Deque<Runnable> methods = new ConcurrentLinkedDeque<>();
     private int outcome;
 
     /** Registers them first, so that they run before Hibernate closes the sessions of their entities. */
@@ -27,6 +28,9 @@ final class DeferredListeners implements Synchronization {
         try {
             if (call.refusal().isEmpty()) {
                 of(manager.synchronizationRegistry());
+                if (BoundEntityManagers.HAS_HIBERNATE && !BoundEntityManagers.holders().isEmpty()) {
+                    HibernateSetup.enterCallWithBound(manager);
+                }
             }
         } catch (IllegalStateException timedOut) {
             call.setRollbackOnly(timedOut.getMessage());
@@ -34,7 +38,7 @@ final class DeferredListeners implements Synchronization {
         return call;
     }
 
-    private static DeferredListeners of(TransactionSynchronizationRegistry registry) {
+    static DeferredListeners of(TransactionSynchronizationRegistry registry) {
         var listeners = (DeferredListeners) registry.getResource(DeferredListeners.class);
         if (listeners == null) {
             listeners = new DeferredListeners();
@@ -44,13 +48,17 @@ final class DeferredListeners implements Synchronization {
         return listeners;
     }
 
+    void addBeforeListeners(IntConsumer task) {
+        methods.addFirst(() -> task.accept(outcome));
+    }
+
     static void add(TransactionSynchronizationRegistry registry, List<TransactionSynchronization> callbacks,
-            UsedFactories factories, ListenerThreads threads) {
+            JpaScope jpa, ListenerThreads threads) {
         try {
             DeferredListeners listeners = of(registry);
             Runnable run = () -> new JtaAfterCompletionSynchronization(callbacks).afterCompletion(listeners.outcome);
             listeners.methods.add(BoundEntityManagers.haveListener(callbacks)
-                    ? threads.prepare(() -> EntityManagersInListeners.runWithNew(factories, run)) : run);
+                    ? threads.prepare(() -> EntityManagersInListeners.runWithNew(jpa, run)) : run);
         } catch (RuntimeException error) {
             // The transaction has timed out, or a decorator has failed.
             if (!registry.getRollbackOnly()) {

@@ -28,10 +28,10 @@ final class EntityManagersInListeners implements TransactionSynchronization {
     private int status = STATUS_UNKNOWN;
 
     /** For a called service, whose listeners run after its request. */
-    static void runWithNew(UsedFactories factories, Runnable listeners) {
+    static void runWithNew(JpaScope jpa, Runnable listeners) {
         EntityManagersInListeners scope = new EntityManagersInListeners();
         try {
-            scope.beforeListeners(factories, true);
+            scope.beforeListeners(jpa, true);
             listeners.run();
         } finally {
             scope.afterListeners();
@@ -49,6 +49,9 @@ final class EntityManagersInListeners implements TransactionSynchronization {
         }
         EntityManagersInListeners scope = new EntityManagersInListeners();
         scope.begin(definition);
+        if (BoundEntityManagers.HAS_HIBERNATE) {
+            scope.hidden.putAll(TenantJdbc.take());
+        }
         TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
             @Override
             public void afterCompletion(int outcome) {
@@ -106,13 +109,13 @@ final class EntityManagersInListeners implements TransactionSynchronization {
     }
 
     /** Spring has closed the entity managers before a rollback. That loses nothing, as Hibernate would clear them. */
-    void beforeListeners(UsedFactories factories, boolean hasListeners) {
+    void beforeListeners(JpaScope jpa, boolean hasListeners) {
         if (hasEnded) {
             return;
         }
-        factories.releaseConnections();
-        if (hasListeners) {
-            factories.get().forEach(factory -> closes.add(OpenInView.open(factory)));
+        jpa.releaseConnections();
+        if (hasListeners && closes.isEmpty()) {
+            closes.addAll(jpa.openForListeners());
         }
         Map<Object, Object> holders = BoundEntityManagers.holders();
         if (holders.isEmpty()) {

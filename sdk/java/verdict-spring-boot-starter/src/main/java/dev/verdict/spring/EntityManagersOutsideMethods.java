@@ -1,7 +1,5 @@
 package dev.verdict.spring;
 
-import dev.verdict.jta.IncomingCall;
-import dev.verdict.jta.VerdictTransactionManager;
 import jakarta.persistence.EntityManager;
 import jakarta.persistence.FlushModeType;
 import jakarta.transaction.Synchronization;
@@ -10,12 +8,7 @@ import java.util.Collections;
 import java.util.IdentityHashMap;
 import java.util.Map;
 import java.util.Set;
-import java.util.function.Consumer;
-import org.springframework.beans.DirectFieldAccessor;
-import org.springframework.beans.factory.ObjectProvider;
-import org.springframework.orm.jpa.AbstractEntityManagerFactoryBean;
 import org.springframework.orm.jpa.EntityManagerHolder;
-import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /**
  * The entity managers that a called service makes outside of {@code @Transactional} methods: for open-in-view, or for
@@ -28,23 +21,8 @@ final class EntityManagersOutsideMethods implements Synchronization {
     /** Spring unbinds them while their method is suspended. */
     private final Set<Object> everBound = Collections.newSetFromMap(new IdentityHashMap<>());
 
-    /** A factory has one initializer and no getter for it, so the application's own is read from its field. */
-    @SuppressWarnings("unchecked")
-    static void watch(AbstractEntityManagerFactoryBean factory, ObjectProvider<VerdictTransactionManager> managers) {
-        var own = (Consumer<EntityManager>) new DirectFieldAccessor(factory)
-                .getPropertyValue("entityManagerInitializer");
-        Consumer<EntityManager> added = entities -> {
-            SuspendedRequest.checkNewEntityManager(factory.getObject(), entities::close);
-            if (!TransactionSynchronizationManager.isSynchronizationActive()) {
-                managers.ifUnique(manager -> add(manager, entities));
-            }
-        };
-        factory.setEntityManagerInitializer(own == null ? added : own.andThen(added));
-    }
-
-    private static void add(VerdictTransactionManager manager, EntityManager entities) {
-        TransactionSynchronizationRegistry registry = manager.synchronizationRegistry();
-        if (!IncomingCall.isJoined(manager) || registry.getRollbackOnly()) {
+    static void add(TransactionSynchronizationRegistry registry, EntityManager entities) {
+        if (registry.getRollbackOnly()) {
             return;
         }
         var all = (EntityManagersOutsideMethods) registry.getResource(EntityManagersOutsideMethods.class);

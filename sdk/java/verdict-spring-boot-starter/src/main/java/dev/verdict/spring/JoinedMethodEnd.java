@@ -13,12 +13,12 @@ import org.springframework.transaction.support.TransactionSynchronizationUtils;
 final class JoinedMethodEnd implements TransactionSynchronization {
     private final TransactionSynchronizationRegistry registry;
     private final ListenerThreads threads;
-    private final UsedFactories factories;
+    private final JpaScope jpa;
 
-    JoinedMethodEnd(TransactionSynchronizationRegistry registry, ListenerThreads threads, UsedFactories factories) {
+    JoinedMethodEnd(TransactionSynchronizationRegistry registry, ListenerThreads threads, JpaScope jpa) {
         this.registry = registry;
         this.threads = threads;
-        this.factories = factories;
+        this.jpa = jpa;
     }
 
     /** The request's next method may have another entity manager, and has to see these changes. */
@@ -50,6 +50,7 @@ final class JoinedMethodEnd implements TransactionSynchronization {
         TransactionSynchronizationManager.initSynchronization();
         // With open-in-view, the next method would inherit a read-only method's flush mode, and lose its changes.
         TransactionSynchronizationUtils.invokeAfterCompletion(now, STATUS_COMMITTED);
-        DeferredListeners.add(registry, later, factories, threads);
+        jpa.leaveTenant(registry);
+        DeferredListeners.add(registry, later, jpa, threads);
     }
 }

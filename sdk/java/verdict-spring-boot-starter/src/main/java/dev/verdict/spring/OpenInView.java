@@ -23,6 +23,14 @@ final class OpenInView {
         ((EntityManagerHolder) holder).getEntityManager().clear();
     }
 
+    static void openInTransaction(Object factory) {
+        try {
+            EntityManagerFactoryUtils.doGetTransactionalEntityManager((EntityManagerFactory) factory, null);
+        } catch (RuntimeException error) {
+            // Spring could not end the transaction from here. A method that needs JPA gets the error again.
+        }
+    }
+
     /** Gives the thread an entity manager, unless it has one. Returns what closes it. */
     static Runnable open(Object key) {
         if (!(key instanceof EntityManagerFactory factory) || !factory.isOpen()

@@ -12,7 +12,6 @@ import org.springframework.boot.web.servlet.FilterRegistrationBean;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.core.Ordered;
-import org.springframework.orm.jpa.AbstractEntityManagerFactoryBean;
 import org.springframework.transaction.jta.JtaTransactionManager;
 
 /** The beans for transactions across services. None is an interceptor, which other code might add to all clients. */
@@ -63,24 +62,9 @@ class Services {
     @ConditionalOnClass(name = {
         "org.hibernate.Session", "org.springframework.orm.jpa.AbstractEntityManagerFactoryBean"})
     static class Hibernate {
-        /**
-         * Hibernate would take a called service's rollback for a timeout, and leave its cleanup to a thread that never
-         * returns. At a real timeout, Verdict calls it in the application's thread anyway.
-         */
         @Bean
-        static BeanPostProcessor verdictHibernateThreads(
-                ObjectProvider<VerdictTransactionManager> managers, ObjectProvider<JpaFactories> factories) {
-            return new BeanPostProcessor() {
-                @Override
-                public Object postProcessBeforeInitialization(Object bean, String name) {
-                    if (bean instanceof AbstractEntityManagerFactoryBean factory) {
-                        factory.getJpaPropertyMap().putIfAbsent("hibernate.jta.track_by_thread", "false");
-                        EntityManagersOutsideMethods.watch(factory, managers);
-                        factories.getObject().add(factory::getObject);
-                    }
-                    return bean;
-                }
-            };
+        static BeanPostProcessor verdictHibernateSetup(BeanFactory beans) {
+            return new HibernateSetup(beans);
         }
     }
 

@@ -4,8 +4,10 @@ import jakarta.persistence.EntityManager;
 import java.util.Collection;
 import java.util.List;
 import org.hibernate.FlushMode;
-import org.hibernate.LockMode;
+import org.hibernate.engine.spi.SessionFactoryImplementor;
 import org.hibernate.engine.spi.SessionImplementor;
+import org.hibernate.resource.jdbc.spi.LogicalConnectionImplementor;
+import org.hibernate.resource.transaction.spi.TransactionCoordinatorBuilder;
 import org.springframework.dao.InvalidDataAccessApiUsageException;
 import org.springframework.dao.support.DataAccessUtils;
 import org.springframework.orm.jpa.EntityManagerFactoryInfo;
@@ -17,7 +19,7 @@ final class Sessions {
     private Sessions() {
     }
 
-    private static List<SessionImplementor> of(Collection<Object> holders) {
+    static List<SessionImplementor> of(Collection<Object> holders) {
         return holders.stream().map(holder -> unwrap(((EntityManagerHolder) holder).getEntityManager()))
                 .filter(SessionImplementor.class::isInstance).map(SessionImplementor.class::cast)
                 .filter(session -> !session.isClosed()).toList();
@@ -48,14 +50,22 @@ final class Sessions {
         return of(List.of(holder)).stream().anyMatch(Tenants::hasOther);
     }
 
-    /** The result also works on sessions that Spring has closed since. It spares those with an open stream. */
+    static boolean isForJta(SessionFactoryImplementor factory) {
+        return factory.getServiceRegistry().getService(TransactionCoordinatorBuilder.class).isJta();
+    }
+
+    /** The result also works on sessions that Spring has closed since. */
     static Runnable connectionReleaser(Collection<Object> holders) {
         var connections = of(holders).stream().map(each -> each.getJdbcCoordinator().getLogicalConnection()).toList();
-        return () -> connections.forEach(each -> {
-            if (each.isOpen() && each.isPhysicallyConnected() && !each.getResourceRegistry().hasRegisteredResources()) {
-                each.manualDisconnect();
-            }
-        });
+        return () -> connections.forEach(Sessions::release);
+    }
+
+    /** Spares one with an open stream. */
+    static void release(LogicalConnectionImplementor connection) {
+        if (connection.isOpen() && connection.isPhysicallyConnected()
+                && !connection.getResourceRegistry().hasRegisteredResources()) {
+            connection.manualDisconnect();
+        }
     }
 
     static void join(Collection<Object> holders) {
@@ -86,10 +96,6 @@ final class Sessions {
                 CompletionProcesses.runRepeatable(session);
             } catch (RuntimeException error) {
                 throw translate(factory, error);
-            }
-            // Hibernate skips a lock that it has already, and with it the next method's check or increment.
-            for (var entry : session.getPersistenceContextInternal().reentrantSafeEntityEntries()) {
-                entry.getValue().setLockMode(LockMode.NONE);
             }
         }
     }

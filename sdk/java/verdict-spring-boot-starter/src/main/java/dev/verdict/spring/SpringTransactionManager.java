@@ -35,7 +35,7 @@ class SpringTransactionManager extends JtaTransactionManager {
         private final EntityManagersInListeners entityManagers = new EntityManagersInListeners();
         private Transaction begun;
         /** Null in an inner method, and where listeners and errors are as under other JTA managers. */
-        private UsedFactories factories;
+        private JpaScope jpa;
         private JtaOpenInView openInView;
         /** These two are set by {@link #enterAgain}. */
         private TransactionStatus outermost;
@@ -50,8 +50,8 @@ class SpringTransactionManager extends JtaTransactionManager {
         }
 
         void beforeListeners() {
-            if (factories != null) {
-                entityManagers.beforeListeners(factories,
+            if (jpa != null) {
+                entityManagers.beforeListeners(jpa,
                         BoundEntityManagers.haveListener(TransactionSynchronizationManager.getSynchronizations()));
             }
         }
@@ -101,6 +101,9 @@ class SpringTransactionManager extends JtaTransactionManager {
         if (isInEndedTransaction()) {
             throw new NestedTransactionNotSupportedException("a listener cannot use NESTED: use REQUIRES_NEW");
         }
+        if (manager.getTransaction() == null) {
+            BoundEntityManagers.releaseConnections();
+        }
         try {
             super.doJtaBegin(transaction, definition);
         } catch (NotSupportedException error) {
@@ -146,6 +149,9 @@ class SpringTransactionManager extends JtaTransactionManager {
         super.prepareSynchronization(status, definition);
         if (status.isNewSynchronization() && status.hasTransaction()) {
             prepareEntityManagers(status);
+            if (isPlain && (status.isNewTransaction() || isOutermostJoined(status))) {
+                MethodCall.of(status).jpa.bindTenant();
+            }
         } else if (status.isNewSynchronization()
                 && definition.getPropagationBehavior() == TransactionDefinition.PROPAGATION_NOT_SUPPORTED) {
             EntityManagersInListeners.enterNotSupported(definition);
@@ -159,17 +165,13 @@ class SpringTransactionManager extends JtaTransactionManager {
         MethodCall call = MethodCall.of(status);
         Map<Object, Object> holders = BoundEntityManagers.holders();
         if (isPlain || IncomingCall.isJoined(manager)) {
-            noteFactories(call);
+            openScope(call);
         }
         if (holders.isEmpty() || status.isRollbackOnly()) {
             return;
         }
-        boolean isNewWithHibernate = BoundEntityManagers.HAS_HIBERNATE && status.isNewTransaction();
-        if (isNewWithHibernate) {
-            // A connection from before the transaction is no part of it.
-            Sessions.connectionReleaser(holders.values()).run();
-        }
-        if (isNewWithHibernate && !isPlain && !call.entityManagers.isInListener()) {
+        if (BoundEntityManagers.HAS_HIBERNATE && status.isNewTransaction() && !isPlain
+                && !call.entityManagers.isInListener()) {
             call.openInView = new JtaOpenInView();
             TransactionSynchronizationManager.registerSynchronization(call.openInView);
         } else {
@@ -177,9 +179,9 @@ class SpringTransactionManager extends JtaTransactionManager {
         }
     }
 
-    private void noteFactories(MethodCall call) {
-        call.factories = new UsedFactories(factories.all());
-        TransactionSynchronizationManager.registerSynchronization(call.factories);
+    private void openScope(MethodCall call) {
+        call.jpa = new JpaScope(factories.all());
+        TransactionSynchronizationManager.registerSynchronization(call.jpa);
     }
 
     private void startJoinedMethod(Runnable leave) {
@@ -196,7 +198,7 @@ class SpringTransactionManager extends JtaTransactionManager {
         if (status.isNewSynchronization()) {
             TransactionSynchronizationManager.setActualTransactionActive(false);
             TransactionSynchronizationManager.setCurrentTransactionReadOnly(true);
-            noteFactories(MethodCall.of(status));
+            openScope(MethodCall.of(status));
             startJoinedMethod(() -> { });
         }
     }
@@ -226,7 +228,7 @@ class SpringTransactionManager extends JtaTransactionManager {
     protected void prepareForCommit(DefaultTransactionStatus status) {
         if (isOutermostJoined(status)) {
             TransactionSynchronizationManager.registerSynchronization(
-                    new JoinedMethodEnd(manager.synchronizationRegistry(), threads, MethodCall.of(status).factories));
+                    new JoinedMethodEnd(manager.synchronizationRegistry(), threads, MethodCall.of(status).jpa));
         } else if (status.isNewTransaction() && status.isNewSynchronization()) {
             if (!status.isReadOnly()) {
                 SuspendedRequest.checkCommit();
@@ -255,7 +257,7 @@ class SpringTransactionManager extends JtaTransactionManager {
         try {
             super.doCommit(status);
         } catch (UnexpectedRollbackException error) {
-            throw isDoomed || call.factories == null ? error : CommitErrors.translate(error, call.factories.get());
+            throw isDoomed || call.jpa == null ? error : CommitErrors.translate(error, call.jpa.factories());
         } finally {
             MethodCall.of(status).beforeListeners();
         }
@@ -284,6 +286,9 @@ class SpringTransactionManager extends JtaTransactionManager {
         } finally {
             super.doCleanupAfterCompletion(transaction);
             call.entityManagers.afterListeners();
+            if (call.jpa != null) {
+                call.jpa.unbindTenant();
+            }
         }
     }
 
@@ -297,8 +302,9 @@ class SpringTransactionManager extends JtaTransactionManager {
             later.removeIf(BoundEntityManagers::isForJpa);
             invokeAfterCompletion(synchronizations.stream().filter(BoundEntityManagers::isForJpa).toList(),
                     TransactionSynchronization.STATUS_ROLLED_BACK);
-            DeferredListeners.add(
-                    manager.synchronizationRegistry(), later, ((MethodCall) transaction).factories, threads);
+            JpaScope jpa = ((MethodCall) transaction).jpa;
+            jpa.leaveTenant(manager.synchronizationRegistry());
+            DeferredListeners.add(manager.synchronizationRegistry(), later, jpa, threads);
         } else {
             super.registerAfterCompletionWithExistingTransaction(transaction, later);
         }

@@ -1,7 +1,9 @@
 package dev.verdict.spring;
 
+import java.lang.reflect.Method;
 import java.util.Optional;
 import org.hibernate.SharedSessionContract;
+import org.hibernate.boot.spi.SessionFactoryOptions;
 import org.hibernate.context.spi.CurrentTenantIdentifierResolver;
 import org.hibernate.engine.spi.SessionFactoryImplementor;
 import org.hibernate.engine.spi.SessionImplementor;
@@ -11,20 +13,34 @@ import org.springframework.util.ReflectionUtils;
 
 /** Hibernate's tenants. They are read by reflection, because their type was String before Hibernate 6.4. */
 final class Tenants {
+    /** From Hibernate 7.1 on. */
+    private static final Method SCHEMA_MAPPER =
+            ClassUtils.getMethodIfAvailable(SessionFactoryOptions.class, "getTenantSchemaMapper");
+
     private Tenants() {
     }
 
     /** That of a session which this thread would open. Many resolvers throw if the thread has none. */
     static Optional<Object> current(Object factory) {
-        Object own = factory instanceof EntityManagerFactoryInfo info ? info.getNativeEntityManagerFactory() : factory;
-        Object resolver = own instanceof SessionFactoryImplementor sessions
-                ? sessions.getCurrentTenantIdentifierResolver() : null;
         try {
-            return Optional.ofNullable(resolver)
+            return unwrap(factory).map(SessionFactoryImplementor::getCurrentTenantIdentifierResolver)
                     .map(each -> call(CurrentTenantIdentifierResolver.class, each, "resolveCurrentTenantIdentifier"));
         } catch (RuntimeException none) {
             return Optional.empty();
         }
+    }
+
+    /** A schema or a database for each, as opposed to a column. */
+    static boolean haveOwnConnections(Object factory) {
+        return unwrap(factory).map(SessionFactoryImplementor::getSessionFactoryOptions).filter(options ->
+                options.isMultiTenancyEnabled()
+                || SCHEMA_MAPPER != null && ReflectionUtils.invokeMethod(SCHEMA_MAPPER, options) != null).isPresent();
+    }
+
+    private static Optional<SessionFactoryImplementor> unwrap(Object factory) {
+        Object own = factory instanceof EntityManagerFactoryInfo info ? info.getNativeEntityManagerFactory() : factory;
+        return own instanceof SessionFactoryImplementor sessions && sessions.isOpen() && Sessions.isForJta(sessions)
+                ? Optional.of(sessions) : Optional.empty();
     }
 
     static boolean hasOther(SessionImplementor session) {

@@ -29,7 +29,8 @@ import org.springframework.web.client.RestClientException;
 /** Runs a {@link JpaProgram} on the bank's database, and reads what it has left. */
 abstract class JpaBase extends ServicesBase {
     protected static EntityManagerFactory plain;
-    private static HikariDataSource pool;
+    protected static HikariDataSource pool;
+    private static final List<String> TENANTS = List.of("red", "blue");
     private static JdbcTemplate jdbc;
 
     record Result(boolean hasSucceeded, List<String> seen, List<String> rows, List<String> revisions) {
@@ -51,6 +52,8 @@ abstract class JpaBase extends ServicesBase {
                 CREATE TABLE basket_aud (rev int, id int, revtype smallint, label text, PRIMARY KEY (rev, id));
                 CREATE TABLE revinfo (rev int PRIMARY KEY, revtstmp bigint);
                 CREATE SEQUENCE revinfo_seq INCREMENT 50""");
+        TENANTS.forEach(each -> jdbc.execute(("CREATE SCHEMA %1$s; CREATE TABLE %1$s.basket (LIKE basket); CREATE "
+                + "TABLE %1$s.basket_items AS SELECT 1 AS basket_id, '%1$s tea' AS items").formatted(each)));
         plain = newFactory(factory -> factory.setDataSource(pool));
     }
 
@@ -66,6 +69,8 @@ abstract class JpaBase extends ServicesBase {
     static Result observe(JpaProgram program, String text, Consumer<Runnable> request) throws Exception {
         jdbc.execute("DELETE FROM basket; DELETE FROM basket_items; DELETE FROM basket_aud; "
                 + "INSERT INTO basket VALUES (1, 0, 'first'); INSERT INTO basket_items VALUES (1, 'tea')");
+        TENANTS.forEach(each -> jdbc.execute(
+                "DELETE FROM %1$s.basket; INSERT INTO %1$s.basket VALUES (1, 0, '%1$s')".formatted(each)));
         boolean hasSucceeded = true;
         AtomicBoolean isThreadClean = new AtomicBoolean();
         try {
@@ -75,6 +80,7 @@ abstract class JpaBase extends ServicesBase {
                 try {
                     program.run(text);
                 } finally {
+                    TenantsTest.TENANT.remove();
                     isThreadClean.set(bank.manager.getTransaction() == transaction
                             && bound.equals(TransactionSynchronizationManager.getResourceMap()));
                 }
@@ -86,7 +92,11 @@ abstract class JpaBase extends ServicesBase {
         assertTrue(isThreadClean.get(), text);
         Await.until("all has ended", () -> program.waitingListeners.get() + bank.manager.activeTransactions() == 0);
         return new Result(hasSucceeded, program.seen,
-                jdbc.queryForList("SELECT basket::text FROM basket ORDER BY id", String.class),
+                jdbc.queryForList("""
+                        SELECT b::text FROM basket b
+                        UNION ALL SELECT 'red' || b FROM red.basket b WHERE b::text <> '(1,0,red)'
+                        UNION ALL SELECT 'blue' || b FROM blue.basket b WHERE b::text <> '(1,0,blue)'
+                        ORDER BY 1""", String.class),
                 jdbc.queryForList("SELECT (dense_rank() OVER (ORDER BY rev), id, revtype, label)::text "
                         + "FROM basket_aud ORDER BY rev, id", String.class));
     }

@@ -16,6 +16,8 @@ import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
 import org.hibernate.Session;
 import org.springframework.dao.DataAccessException;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.orm.jpa.EntityManagerFactoryInfo;
 import org.springframework.orm.jpa.SharedEntityManagerCreator;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.UnexpectedRollbackException;
@@ -28,6 +30,8 @@ final class JpaProgram {
     final List<String> seen = new CopyOnWriteArrayList<>();
     final AtomicInteger waitingListeners = new AtomicInteger();
     private final PlatformTransactionManager manager;
+    private final EntityManagerFactory factory;
+    private final JdbcTemplate jdbc;
     private final EntityManager entities;
     private final Consumer<String> otherSession;
     private Basket basket;
@@ -36,6 +40,8 @@ final class JpaProgram {
     JpaProgram(PlatformTransactionManager manager, EntityManagerFactory factory, Consumer<String> otherSession) {
         this.manager = manager;
         this.otherSession = otherSession;
+        this.factory = factory;
+        jdbc = new JdbcTemplate(((EntityManagerFactoryInfo) factory).getDataSource());
         entities = SharedEntityManagerCreator.createSharedEntityManager(factory);
     }
 
@@ -77,6 +83,12 @@ final class JpaProgram {
             case "lockAndRaise" -> entities.lock(basket, LockModeType.PESSIMISTIC_FORCE_INCREMENT);
             case "red", "blue" -> TenantsTest.TENANT.set(word);
             case "tenant" -> seen.add("" + entities.unwrap(Session.class).getTenantIdentifier());
+            case "schema" -> seen.add(jdbc.queryForObject("SELECT current_schema", String.class));
+            case "sql" -> jdbc.update("INSERT INTO basket VALUES (?, 0, 'sql')", ++count);
+            case "sqlUpdate" -> jdbc.update("UPDATE basket SET label = 'sql'");
+            case "query" -> seen.addAll(entities.createQuery("select label from Basket", String.class)
+                    .setHint("org.hibernate.cacheable", true).getResultList());
+            case "peek", "ownCommit" -> useSecondEntityManager(word.equals("ownCommit"));
             case "items" -> seen.add(String.join(",", basket.items));
             case "check" -> entities.lock(basket, LockModeType.OPTIMISTIC);
             case "raise" -> entities.lock(basket, LockModeType.OPTIMISTIC_FORCE_INCREMENT);
@@ -97,6 +109,19 @@ final class JpaProgram {
         template.setPropagationBehavior(propagation);
         template.setReadOnly(isReadOnly);
         template.executeWithoutResult(status -> body.run());
+    }
+
+    private void useSecondEntityManager(boolean commits) {
+        try (EntityManager second = factory.createEntityManager()) {
+            Basket found = second.find(Basket.class, 1);
+            seen.add(found.label);
+            if (commits) {
+                second.getTransaction().begin();
+                found.label = "own " + ++count;
+                second.getTransaction().commit();
+                found.label = "too late";
+            }
+        }
     }
 
     private void attempt(Runnable body) {

@@ -19,6 +19,7 @@ import org.springframework.orm.jpa.EntityManagerHolder;
 import org.springframework.orm.jpa.JpaTransactionManager;
 import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
 import org.springframework.test.util.ReflectionTestUtils;
+import org.springframework.transaction.IllegalTransactionStateException;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.UnexpectedRollbackException;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
@@ -62,6 +63,7 @@ class PlainJpaTest extends JpaBase {
         "write{ load change } write{ load raise } version",
         "write{ load check } write{ load check insert rival }",
         "write{ load change } write{ load change insert } write{ load remove }",
+        "ownCommit ownCommit write{ load see }",
         "write{ after{ load items } }",
         "write{ load update after{ without{ load see } } }",
         "read{ load afterFirst{ new{ insert } } }",
@@ -135,6 +137,12 @@ class PlainJpaTest extends JpaBase {
     void aListenersMethodCommitsByItself(String phase) throws Exception {
         String text = "write{ load " + phase + " write{ insert } supports{ write{ insert } } } }";
         assertEquals(3, call(bank, text, "http", Runnable::run).rows().size());
+    }
+
+    @Test
+    void anEntityManagersOwnTransactionIsRefusedWithinAnother() {
+        assertThrows(IllegalTransactionStateException.class,
+                () -> observe(program(bank.context), "write{ ownCommit }", Runnable::run));
     }
 
     @Test

@@ -1,0 +1,127 @@
+package dev.verdict.clinic.services;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import jakarta.persistence.EntityManagerFactory;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.ConcurrentHashMap;
+import org.hibernate.SessionFactory;
+import org.hibernate.boot.spi.SessionFactoryOptions;
+import org.hibernate.cache.cfg.spi.DomainDataRegionBuildingContext;
+import org.hibernate.cache.cfg.spi.DomainDataRegionConfig;
+import org.hibernate.cache.spi.DomainDataRegion;
+import org.hibernate.cache.spi.support.DomainDataRegionImpl;
+import org.hibernate.cache.spi.support.DomainDataStorageAccess;
+import org.hibernate.cache.spi.support.RegionFactoryTemplate;
+import org.hibernate.cache.spi.support.StorageAccess;
+import org.hibernate.engine.spi.SessionFactoryImplementor;
+import org.hibernate.engine.spi.SharedSessionContractImplementor;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.boot.SpringApplication;
+
+/** Hibernate's second-level cache in a called service, with each of its strategies over a map. */
+public class CacheTest extends JpaBase {
+    private static class Storage implements DomainDataStorageAccess {
+        private final Map<Object, Object> entries = new ConcurrentHashMap<>();
+
+        @Override
+        public Object getFromCache(Object key, SharedSessionContractImplementor session) {
+            return entries.get(key);
+        }
+
+        @Override
+        public void putIntoCache(Object key, Object value, SharedSessionContractImplementor session) {
+            entries.put(key, value);
+        }
+
+        @Override
+        public boolean contains(Object key) {
+            return entries.containsKey(key);
+        }
+
+        @Override
+        public void evictData() {
+            entries.clear();
+        }
+
+        @Override
+        public void evictData(Object key) {
+            entries.remove(key);
+        }
+
+        @Override
+        public void release() {
+        }
+    }
+
+    @SuppressWarnings("serial")
+    public static class Regions extends RegionFactoryTemplate {
+        @Override
+        public DomainDataRegion buildDomainDataRegion(
+                DomainDataRegionConfig config, DomainDataRegionBuildingContext in) {
+            return new DomainDataRegionImpl(config, this, new Storage(), getImplicitCacheKeysFactory(), in);
+        }
+
+        @Override
+        protected StorageAccess createQueryResultsRegionStorageAccess(String name, SessionFactoryImplementor factory) {
+            return new Storage();
+        }
+
+        @Override
+        protected StorageAccess createTimestampsRegionStorageAccess(String name, SessionFactoryImplementor factory) {
+            return new Storage();
+        }
+
+        @Override
+        protected void prepareForUse(SessionFactoryOptions options, Map<String, Object> settings) {
+        }
+
+        @Override
+        protected void releaseFromUse() {
+        }
+    }
+
+    /** Returns what the service sees, and then what a later request does. */
+    private static List<String> run(Service service, String transport, String before, String text, boolean commits)
+            throws Exception {
+        service.context.getBean(EntityManagerFactory.class).unwrap(SessionFactory.class).getCache().evictAllRegions();
+        JpaProgram program = program(service.context);
+        // The last listener shows that the service has ended its work.
+        Result result = observe(program, text + " write{ after{ } }", work -> {
+            program(service.context).run(before);
+            shop.methods.run(() -> {
+                shop.call(transport, service, work);
+                if (!commits) {
+                    shop.manager.setRollbackOnly();
+                }
+            });
+        });
+        assertEquals(commits, result.hasSucceeded());
+        program.run("read{ load see query }");
+        return program.seen;
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"read-write", "nonstrict-read-write", "transactional"})
+    void nobodySeesOutdatedOrUncommittedEntries(String strategy) throws Exception {
+        String prefix = "--spring.jpa.properties.hibernate.";
+        try (var context = SpringApplication.run(Service.class, arguments("bank", "--server.port=0",
+                prefix + "cache.region.factory_class=" + Regions.class.getName(), prefix + "cache.use_query_cache=true",
+                prefix + "classcache." + Basket.class.getName() + "=" + strategy))) {
+            Service service = context.getBean(Service.class);
+            String warm = "read{ load query }";
+            for (String transport : List.of("http", "grpc")) {
+                assertEquals(List.of("updated", "updated", "updated", "updated"), run(service, transport, warm,
+                        "write{ update after{ new{ load see } } } read{ load see }", true));
+                assertEquals(List.of("change 2", "change 2", "change 2"),
+                        run(service, transport, warm, "write{ load change } query", true));
+                assertEquals(List.of("sql", "sql", "first", "first"),
+                        run(service, transport, "read{ }", "write{ sqlUpdate } read{ load see query }", false));
+                assertTrue(context.getBean(EntityManagerFactory.class).getCache().contains(Basket.class, 1));
+            }
+        }
+    }
+}

@@ -1,0 +1,82 @@
+package dev.verdict.spring;
+
+import dev.verdict.jta.IncomingCall;
+import dev.verdict.jta.VerdictTransactionManager;
+import jakarta.persistence.EntityManager;
+import java.util.function.Consumer;
+import java.util.function.Supplier;
+import org.hibernate.engine.spi.SessionImplementor;
+import org.springframework.beans.DirectFieldAccessor;
+import org.springframework.beans.factory.BeanFactory;
+import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.orm.jpa.AbstractEntityManagerFactoryBean;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.util.function.SingletonSupplier;
+
+/** Connects each entity manager factory, and each entity manager that it makes, to the starter. */
+final class HibernateSetup implements BeanPostProcessor {
+    private final BeanFactory beans;
+    private final Supplier<VerdictTransactionManager> manager;
+
+    HibernateSetup(BeanFactory beans) {
+        this.beans = beans;
+        manager = SingletonSupplier.of(() -> beans.getBean(VerdictTransactionManager.class));
+    }
+
+    @Override
+    public Object postProcessBeforeInitialization(Object bean, String name) {
+        if (bean instanceof AbstractEntityManagerFactoryBean factory) {
+            setUp(factory);
+        }
+        return bean;
+    }
+
+    @SuppressWarnings("unchecked")
+    private void setUp(AbstractEntityManagerFactoryBean factory) {
+        boolean isPlain =
+                beans.getBean(VerdictProperties.class).compatibility() == VerdictProperties.Compatibility.PLAIN;
+        JpaFactories factories = beans.getBean(JpaFactories.class);
+        factories.add(factory::getObject);
+        // Hibernate would take a called service's rollback for a timeout, and leave its cleanup to a thread that never
+        // returns. At a real timeout, Verdict calls it in the application's thread anyway.
+        factory.getJpaPropertyMap().putIfAbsent("hibernate.jta.track_by_thread", "false");
+        boolean hasProvider = factory.getJpaPropertyMap().computeIfPresent(TenantProvider.SETTING,
+                (key, own) -> new TenantProvider(own, factory, manager.get(), isPlain, factories).proxy()) != null;
+
+        // A factory has one initializer, and no getter for it.
+        var own = (Consumer<EntityManager>) new DirectFieldAccessor(factory)
+                .getPropertyValue("entityManagerInitializer");
+        Consumer<EntityManager> added = entities -> {
+            SuspendedRequest.checkNewEntityManager(factory.getObject(), entities::close);
+            if (!(entities instanceof SessionImplementor session) || !Sessions.isForJta(session.getFactory())) {
+                return;
+            }
+            if (isPlain && !hasProvider && session.getFactory().getSessionFactoryOptions().isMultiTenancyEnabled()) {
+                session.close();
+                throw new IllegalStateException("set " + TenantProvider.SETTING + " in spring.jpa.properties or in a "
+                        + "HibernatePropertiesCustomizer, so that the starter can keep tenants apart in a transaction");
+            }
+            if (isPlain) {
+                OwnTransaction.watch(session, manager.get());
+            }
+            if (IncomingCall.isJoined(manager.get())) {
+                enterCall(session, manager.get());
+            }
+        };
+        factory.setEntityManagerInitializer(own == null ? added : own.andThen(added));
+    }
+
+    /** A filter before the starter's may have opened them. */
+    static void enterCallWithBound(VerdictTransactionManager manager) {
+        Sessions.of(BoundEntityManagers.holders().values()).stream()
+                .filter(session -> Sessions.isForJta(session.getFactory()))
+                .forEach(session -> enterCall(session, manager));
+    }
+
+    private static void enterCall(SessionImplementor session, VerdictTransactionManager manager) {
+        CachesInCall.bypass(session, manager.synchronizationRegistry());
+        if (!TransactionSynchronizationManager.isSynchronizationActive()) {
+            EntityManagersOutsideMethods.add(manager.synchronizationRegistry(), session);
+        }
+    }
+}

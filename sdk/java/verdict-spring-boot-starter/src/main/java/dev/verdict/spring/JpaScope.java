@@ -1,0 +1,93 @@
+package dev.verdict.spring;
+
+import jakarta.transaction.TransactionSynchronizationRegistry;
+import java.util.ArrayList;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import org.springframework.core.Ordered;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+
+/** What {@code JpaTransactionManager} would bind for a method and its listeners, even if the method uses no JPA. */
+final class JpaScope implements TransactionSynchronization, Ordered {
+    /** Null unless the application has exactly one. */
+    private final Object soleFactory;
+    private final Set<Object> factories = new HashSet<>();
+    private Runnable releaseConnections = () -> { };
+    private Runnable unbindJdbc = () -> { };
+    private Map<Object, Object> suspendedJdbc = Map.of();
+
+    JpaScope(List<Object> ofApplication) {
+        soleFactory = ofApplication.size() == 1 ? ofApplication.get(0) : null;
+        if (soleFactory != null) {
+            factories.add(soleFactory);
+        }
+    }
+
+    /** The tenant at the start of a transaction holds until its end. */
+    void bindTenant() {
+        if (soleFactory != null) {
+            if (Tenants.current(soleFactory).isPresent() && !SuspendedRequest.holds(soleFactory)) {
+                OpenInView.openInTransaction(soleFactory);
+            }
+            unbindJdbc = TenantJdbc.bind(soleFactory);
+        }
+    }
+
+    void unbindTenant() {
+        unbindJdbc.run();
+        unbindJdbc = () -> { };
+    }
+
+    /** In a called service, whose connection goes on to the rest of the request. */
+    void leaveTenant(TransactionSynchronizationRegistry registry) {
+        unbindTenant();
+        TenantSwitch.resetAll(registry);
+    }
+
+    @Override
+    public int getOrder() {
+        return HIGHEST_PRECEDENCE;
+    }
+
+    @Override
+    public void suspend() {
+        suspendedJdbc = soleFactory == null ? Map.of() : TenantJdbc.take();
+    }
+
+    @Override
+    public void resume() {
+        suspendedJdbc.forEach(TransactionSynchronizationManager::bindResource);
+    }
+
+    /** Before Spring unbinds the entity managers. */
+    @Override
+    public void beforeCompletion() {
+        Map<Object, Object> holders = BoundEntityManagers.holders();
+        if (BoundEntityManagers.HAS_HIBERNATE && !holders.isEmpty()) {
+            factories.addAll(holders.keySet());
+            releaseConnections = Sessions.connectionReleaser(holders.values());
+        }
+    }
+
+    Set<Object> factories() {
+        return factories;
+    }
+
+    /** A session may still hold the connection of its ended transaction. */
+    void releaseConnections() {
+        releaseConnections.run();
+    }
+
+    /** Returns what closes them. */
+    List<Runnable> openForListeners() {
+        List<Runnable> closes = new ArrayList<>();
+        factories.forEach(factory -> closes.add(OpenInView.open(factory)));
+        if (soleFactory != null) {
+            closes.add(TenantJdbc.bind(soleFactory));
+        }
+        return closes;
+    }
+}

@@ -1,0 +1,83 @@
+package dev.verdict.spring;
+
+import jakarta.persistence.EntityManager;
+import jakarta.persistence.EntityManagerFactory;
+import java.sql.Connection;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import org.hibernate.engine.jdbc.spi.JdbcCoordinator;
+import org.hibernate.engine.spi.SessionImplementor;
+import org.springframework.jdbc.datasource.ConnectionHandle;
+import org.springframework.jdbc.datasource.ConnectionHolder;
+import org.springframework.orm.jpa.EntityManagerFactoryInfo;
+import org.springframework.orm.jpa.EntityManagerFactoryUtils;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+
+/** Gives Spring's JDBC classes the connection of the session, with its tenant, as JpaTransactionManager does. */
+final class TenantJdbc implements ConnectionHandle {
+    private final EntityManagerFactory factory;
+    private JdbcCoordinator lender;
+
+    private TenantJdbc(EntityManagerFactory factory) {
+        this.factory = factory;
+    }
+
+    /** Returns what undoes it. */
+    static Runnable bind(Object factory) {
+        Object source = factory instanceof EntityManagerFactoryInfo info ? info.getDataSource() : null;
+        if (source == null || !Tenants.haveOwnConnections(factory)) {
+            return () -> { };
+        }
+        Object outer = TransactionSynchronizationManager.unbindResourceIfPossible(source);
+        TransactionSynchronizationManager.bindResource(
+                source, new ConnectionHolder(new TenantJdbc((EntityManagerFactory) factory)));
+        return () -> {
+            TransactionSynchronizationManager.unbindResourceIfPossible(source);
+            if (outer != null) {
+                TransactionSynchronizationManager.bindResource(source, outer);
+            }
+        };
+    }
+
+    /** Unbinds them, and returns them by their data sources. */
+    static Map<Object, Object> take() {
+        Map<Object, Object> holders = new HashMap<>(TransactionSynchronizationManager.getResourceMap());
+        holders.values().removeIf(each ->
+                !(each instanceof ConnectionHolder holder && holder.getConnectionHandle() instanceof TenantJdbc));
+        holders.keySet().forEach(TransactionSynchronizationManager::unbindResource);
+        return holders;
+    }
+
+    /** A provider that asks Spring for a connection needs one from the pool. Returns what undoes it. */
+    static Runnable hideFromProvider(Object source) {
+        Object bound = source == null ? null : TransactionSynchronizationManager.unbindResourceIfPossible(source);
+        Map<Object, Object> holders = bound == null ? Map.of() : Map.of(source, bound);
+        if (!TransactionSynchronizationManager.isSynchronizationActive()) {
+            return () -> holders.forEach(TransactionSynchronizationManager::bindResource);
+        }
+        List<TransactionSynchronization> callbacks = TransactionSynchronizationManager.getSynchronizations();
+        TransactionSynchronizationManager.clearSynchronization();
+        return () -> {
+            TransactionSynchronizationManager.initSynchronization();
+            callbacks.forEach(TransactionSynchronizationManager::registerSynchronization);
+            holders.forEach(TransactionSynchronizationManager::bindResource);
+        };
+    }
+
+    @Override
+    public Connection getConnection() {
+        EntityManager entities = EntityManagerFactoryUtils.doGetTransactionalEntityManager(factory, null);
+        if (entities == null) {
+            throw new IllegalStateException("the tenant's session is closed: use JDBC in a REQUIRES_NEW method");
+        }
+        lender = entities.unwrap(SessionImplementor.class).getJdbcCoordinator();
+        return lender.getLogicalConnection().getPhysicalConnection();
+    }
+
+    @Override
+    public void releaseConnection(Connection connection) {
+        Sessions.release(lender.getLogicalConnection());
+    }
+}

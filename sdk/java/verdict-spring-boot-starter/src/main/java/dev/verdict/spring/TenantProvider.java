@@ -1,0 +1,113 @@
+package dev.verdict.spring;
+
+import dev.verdict.jta.IncomingCall;
+import dev.verdict.jta.VerdictTransactionManager;
+import java.lang.reflect.Method;
+import java.lang.reflect.Modifier;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.stream.Stream;
+import org.aopalliance.intercept.MethodInterceptor;
+import org.aopalliance.intercept.MethodInvocation;
+import org.hibernate.engine.jdbc.connections.spi.MultiTenantConnectionProvider;
+import org.hibernate.engine.spi.SessionFactoryImplementor;
+import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.aop.support.AopUtils;
+import org.springframework.beans.BeanUtils;
+import org.springframework.orm.jpa.EntityManagerFactoryInfo;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.util.ClassUtils;
+import org.springframework.util.ReflectionUtils;
+
+/**
+ * Stands between Hibernate and the application's {@code MultiTenantConnectionProvider}. That expects each session to
+ * have a connection of its own until it releases it. A transaction has one for all, and takes it away at its end.
+ */
+final class TenantProvider implements MethodInterceptor {
+    static final String SETTING = "hibernate.multi_tenant_connection_provider";
+
+    /** By name, because a tenant's type was String before Hibernate 6.4. */
+    private static final Method GET = find("getConnection");
+    private static final Method RELEASE = find("releaseConnection");
+
+    final VerdictTransactionManager manager;
+    private final MultiTenantConnectionProvider<?> target;
+    private final EntityManagerFactoryInfo factory;
+    private final boolean isPlain;
+    private final JpaFactories factories;
+
+    TenantProvider(Object setting, EntityManagerFactoryInfo factory, VerdictTransactionManager manager, boolean isPlain,
+            JpaFactories factories) {
+        Object own = setting instanceof String name
+                ? ClassUtils.resolveClassName(name, factory.getBeanClassLoader()) : setting;
+        target = (MultiTenantConnectionProvider<?>) (own instanceof Class<?> type
+                ? BeanUtils.instantiateClass(type) : own);
+        this.factory = factory;
+        this.manager = manager;
+        this.isPlain = isPlain;
+        this.factories = factories;
+    }
+
+    private static Method find(String name) {
+        return ClassUtils.getMethod(MultiTenantConnectionProvider.class, name, (Class<?>[]) null);
+    }
+
+    /** Where possible a subclass, as the application may cast what it gets from Hibernate's registry. */
+    Object proxy() {
+        ProxyFactory proxy = new ProxyFactory(target);
+        proxy.setProxyTargetClass(!Modifier.isFinal(target.getClass().getModifiers())
+                && Stream.of(target.getClass().getMethods()).noneMatch(
+                        each -> Modifier.isFinal(each.getModifiers()) && each.getDeclaringClass() != Object.class));
+        proxy.addAdvice(this);
+        return proxy.getProxy(factory.getBeanClassLoader());
+    }
+
+    @Override
+    public Object invoke(MethodInvocation call) throws Throwable {
+        String name = call.getMethod().getName();
+        Object[] arguments = call.getArguments();
+        if (arguments.length == 2 && arguments[1] instanceof TenantConnection.Handle connection) {
+            connection.close();
+            return null;
+        }
+        // A transaction has no second connection for a read-only session.
+        boolean isGet = name.equals(GET.getName())
+                || name.equals("getReadOnlyConnection") && manager.getTransaction() != null;
+        return isGet && arguments.length == 1 && isNeeded()
+                ? TenantConnection.open(this, arguments[0]) : call.proceed();
+    }
+
+    /** Under JTA, an application may rely on a reset after each statement. */
+    private boolean isNeeded() {
+        return factory.getNativeEntityManagerFactory() instanceof SessionFactoryImplementor sessions
+                && Sessions.isForJta(sessions) && (isPlain || !target.supportsAggressiveRelease());
+    }
+
+    /** Whether the transaction's next statement may be one that expects no tenant. */
+    boolean mustResetAtOnce() {
+        return isPlain && factories.all().size() > 1
+                || IncomingCall.isJoined(manager) && !TransactionSynchronizationManager.isActualTransactionActive();
+    }
+
+    Connection get(Object tenant) throws SQLException {
+        return (Connection) call(GET, tenant);
+    }
+
+    void release(Object tenant, Connection connection) throws SQLException {
+        call(RELEASE, tenant, connection);
+    }
+
+    private Object call(Method method, Object... arguments) throws SQLException {
+        Runnable restore = TenantJdbc.hideFromProvider(factory.getDataSource());
+        try {
+            return AopUtils.invokeJoinpointUsingReflection(target, method, arguments);
+        } catch (SQLException error) {
+            throw error;
+        } catch (Throwable error) {
+            ReflectionUtils.rethrowRuntimeException(error);
+            throw new AssertionError(error);
+        } finally {
+            restore.run();
+        }
+    }
+}

@@ -1,0 +1,108 @@
+package dev.verdict.spring;
+
+import jakarta.transaction.Synchronization;
+import jakarta.transaction.TransactionSynchronizationRegistry;
+import java.lang.System.Logger;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import org.springframework.transaction.TransactionSystemException;
+
+/**
+ * Points a transaction's connection at one tenant after another. Only the provider knows how, so a switch takes a
+ * further handle from it. The handles that have statements stay open until the end.
+ */
+final class TenantSwitch implements Synchronization {
+    private static final Logger LOG = System.getLogger(TenantSwitch.class.getName());
+
+    private final TenantProvider provider;
+    private final Map<Object, Connection> handles = new HashMap<>();
+    private Object selected;
+    private Connection further;
+
+    private TenantSwitch(TenantProvider provider) {
+        this.provider = provider;
+    }
+
+    static TenantSwitch of(TenantProvider provider) {
+        return all(provider.manager.synchronizationRegistry()).computeIfAbsent(provider, TenantSwitch::new);
+    }
+
+    static void resetAll(TransactionSynchronizationRegistry registry) {
+        try {
+            for (TenantSwitch each : all(registry).values()) {
+                each.reset();
+            }
+        } catch (SQLException | RuntimeException error) {
+            if (!registry.getRollbackOnly()) {
+                LOG.log(Logger.Level.ERROR, "rolling back, because a connection could not leave its tenant", error);
+                registry.setRollbackOnly();
+            }
+        }
+    }
+
+    @SuppressWarnings("unchecked")
+    private static Map<TenantProvider, TenantSwitch> all(TransactionSynchronizationRegistry registry) {
+        if (registry.getResource(TenantSwitch.class) == null) {
+            registry.putResource(TenantSwitch.class, new HashMap<>());
+        }
+        return (Map<TenantProvider, TenantSwitch>) registry.getResource(TenantSwitch.class);
+    }
+
+    Connection select(Object tenant) throws SQLException {
+        if (!tenant.equals(selected)) {
+            reset();
+            Connection taken = provider.get(tenant);
+            // Again if Hibernate flushes after this one's beforeCompletion.
+            if (handles.isEmpty()) {
+                provider.manager.synchronizationRegistry().registerInterposedSynchronization(this);
+            }
+            further = handles.putIfAbsent(tenant, taken) == null ? null : taken;
+            selected = tenant;
+        }
+        return handles.get(tenant);
+    }
+
+    void reset() throws SQLException {
+        Object tenant = selected;
+        Connection taken = further;
+        selected = null;
+        further = null;
+        if (tenant != null) {
+            provider.release(tenant, taken == null ? provider.get(tenant) : taken);
+        }
+    }
+
+    private void releaseAll() throws SQLException {
+        if (further != null) {
+            reset();
+        }
+        selected = null;
+        for (Object tenant : List.copyOf(handles.keySet())) {
+            provider.release(tenant, handles.remove(tenant));
+        }
+    }
+
+    @Override
+    public void beforeCompletion() {
+        try {
+            releaseAll();
+        } catch (SQLException error) {
+            throw new TransactionSystemException("could not release a tenant's connection", error);
+        }
+    }
+
+    /** After a rollback, the pool has already reset or dropped the connection. */
+    @Override
+    public void afterCompletion(int status) {
+        while (!handles.isEmpty()) {
+            try {
+                releaseAll();
+            } catch (SQLException | RuntimeException error) {
+                LOG.log(Logger.Level.DEBUG, "a tenant's connection was closed before its release", error);
+            }
+        }
+    }
+}
