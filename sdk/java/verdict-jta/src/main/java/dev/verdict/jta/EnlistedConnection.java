@@ -1,6 +1,7 @@
 package dev.verdict.jta;
 
 import io.agroal.pool.ConnectionHandler;
+import jakarta.transaction.Transaction;
 import java.lang.reflect.Method;
 import java.sql.Array;
 import java.sql.Connection;
@@ -9,6 +10,7 @@ import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Savepoint;
 import java.sql.Statement;
+import java.sql.Wrapper;
 import java.util.concurrent.atomic.AtomicInteger;
 
 /**
@@ -64,6 +66,10 @@ final class EnlistedConnection {
     }
 
     private Object intercept(Method method, Object[] arguments, Proxies.Call call) throws Throwable {
+        // With these, the starter recognizes the connection through other libraries' wrappers.
+        if (method.getDeclaringClass() == Wrapper.class && arguments[0] == Transaction.class) {
+            return method.getName().equals("unwrap") ? transaction : (Object) true;
+        }
         switch (method.getName()) {
             case "commit" -> throw refuseEnd("commit()");
             case "rollback" -> {

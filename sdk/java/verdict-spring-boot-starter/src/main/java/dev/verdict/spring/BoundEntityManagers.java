@@ -10,15 +10,18 @@ import org.springframework.util.ClassUtils;
 
 /** What Spring keeps of JPA in this thread. Classes are compared by name, because an application need not have them. */
 final class BoundEntityManagers {
-    static final boolean HAS_HIBERNATE =
-            ClassUtils.isPresent("org.hibernate.Session", BoundEntityManagers.class.getClassLoader());
     static final boolean HAS_JPA =
-            ClassUtils.isPresent("jakarta.persistence.EntityManager", BoundEntityManagers.class.getClassLoader());
+            has("jakarta.persistence.EntityManager") && has("org.springframework.orm.jpa.JpaDialect");
+    static final boolean HAS_HIBERNATE = HAS_JPA && has("org.hibernate.Session");
 
     private static final String HOLDER = "org.springframework.orm.jpa.EntityManagerHolder";
     private static final String SYNCHRONIZATION = "org.springframework.orm.jpa.EntityManagerFactoryUtils$";
 
     private BoundEntityManagers() {
+    }
+
+    private static boolean has(String name) {
+        return ClassUtils.isPresent(name, BoundEntityManagers.class.getClassLoader());
     }
 
     /** By their factories. */

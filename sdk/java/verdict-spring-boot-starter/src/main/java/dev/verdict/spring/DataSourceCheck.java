@@ -66,6 +66,21 @@ final class DataSourceCheck implements SmartInitializingSingleton {
                     + "that replaces Spring Boot's, or remove the property");
         }
         beans.getBeansOfType(TransactionManager.class).forEach(this::checkManager);
+        if (BoundEntityManagers.HAS_JPA) {
+            FactoryCheck.run(beans, properties.isPlain(), this::leadsToVerdict);
+        }
+    }
+
+    /** For use while beans are being made. It does not see through all wrappers. */
+    static boolean isVerdicts(DataSource source) {
+        Collection<DataSource> targets = SpringJdbc.findTargets(source);
+        return targets == null || targets.isEmpty()
+                ? wrapsVerdict(source) : targets.stream().allMatch(DataSourceCheck::isVerdicts);
+    }
+
+    static boolean isRouting(DataSource source) {
+        return source instanceof AbstractRoutingDataSource
+                || source instanceof DelegatingDataSource wrapper && isRouting(wrapper.getTargetDataSource());
     }
 
     private void addPrototype(String name) {

@@ -57,10 +57,14 @@ final class DeferredListeners implements Synchronization {
         try {
             DeferredListeners listeners = of(registry);
             Runnable run = () -> new JtaAfterCompletionSynchronization(callbacks).afterCompletion(listeners.outcome);
-            listeners.methods.add(BoundEntityManagers.haveListener(callbacks)
-                    ? threads.prepare(() -> EntityManagersInListeners.runWithNew(jpa, run)) : run);
+            boolean hasListeners = BoundEntityManagers.haveListener(callbacks);
+            if (hasListeners && registry.getRollbackOnly()) {
+                threads.requireTenantsToFollow();
+            }
+            listeners.methods.add(
+                    hasListeners ? threads.prepare(() -> EntityManagersInListeners.runWithNew(jpa, run)) : run);
         } catch (RuntimeException error) {
-            // The transaction has timed out, or a decorator has failed.
+            // After a timeout, or if they cannot have their tenant later, they hear of the rollback at once.
             if (!registry.getRollbackOnly()) {
                 LOG.log(Level.ERROR, "rolling back, because listeners cannot wait for the caller's outcome", error);
                 registry.setRollbackOnly();

@@ -3,13 +3,18 @@ package dev.verdict.spring;
 import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.VerdictTransactionManager;
 import jakarta.persistence.EntityManager;
+import java.util.Map;
 import java.util.function.Consumer;
 import java.util.function.Supplier;
+import javax.sql.DataSource;
 import org.hibernate.engine.spi.SessionImplementor;
+import org.hibernate.jpa.HibernatePersistenceProvider;
 import org.springframework.beans.DirectFieldAccessor;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.orm.jpa.AbstractEntityManagerFactoryBean;
+import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
+import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.util.function.SingletonSupplier;
 
@@ -31,10 +36,31 @@ final class HibernateSetup implements BeanPostProcessor {
         return bean;
     }
 
+    /** A factory that the application declares is for local transactions, unless it says otherwise. */
+    private void setUpJta(LocalContainerEntityManagerFactoryBean factory, VerdictProperties properties) {
+        Map<String, Object> settings = factory.getJpaPropertyMap();
+        settings.putIfAbsent("hibernate.transaction.jta.platform", new StartersJtaPlatform(manager.get()));
+        DataSource source = factory.getDataSource();
+        boolean isHibernates = factory.getJpaVendorAdapter() instanceof HibernateJpaVendorAdapter
+                || factory.getPersistenceProvider() instanceof HibernatePersistenceProvider;
+        if (isHibernates && source != null && DataSourceCheck.isVerdicts(source)
+                && properties.localTransactionManagers().isEmpty()) {
+            factory.setJtaDataSource(source);
+        }
+        // Hibernate would ask again for each statement, and flush to wherever the key points by then.
+        if (properties.isPlain() && DataSourceCheck.isRouting(source)) {
+            settings.putIfAbsent(
+                    "hibernate.connection.handling_mode", "DELAYED_ACQUISITION_AND_RELEASE_AFTER_TRANSACTION");
+        }
+    }
+
     @SuppressWarnings("unchecked")
     private void setUp(AbstractEntityManagerFactoryBean factory) {
-        boolean isPlain =
-                beans.getBean(VerdictProperties.class).compatibility() == VerdictProperties.Compatibility.PLAIN;
+        VerdictProperties properties = beans.getBean(VerdictProperties.class);
+        boolean isPlain = properties.isPlain();
+        if (factory instanceof LocalContainerEntityManagerFactoryBean container) {
+            setUpJta(container, properties);
+        }
         JpaFactories factories = beans.getBean(JpaFactories.class);
         factories.add(factory::getObject);
         // Hibernate would take a called service's rollback for a timeout, and leave its cleanup to a thread that never

@@ -16,13 +16,14 @@ final class JoinedMethodStart implements TransactionSynchronization {
     /** Listeners need the entities for lazy loading. */
     void endEntityManagers(boolean hasListeners) {
         BoundEntityManagers.holders().forEach((factory, holder) -> {
-            boolean isOwn = !outerFactories.contains(factory);
-            if (BoundEntityManagers.HAS_HIBERNATE && isOwn) {
-                Sessions.endEarly(factory, holder, hasListeners);
-            } else if (BoundEntityManagers.HAS_HIBERNATE) {
+            if (!BoundEntityManagers.HAS_HIBERNATE || !Sessions.isHibernates(factory)) {
+                throw new IllegalStateException("in its caller's transaction, a service can use JPA only with "
+                        + "Hibernate: another provider would write and cache entities beyond their methods");
+            }
+            if (outerFactories.contains(factory)) {
                 Sessions.endMethod(factory, holder);
-            } else if (isOwn) {
-                OpenInView.clear(holder);
+            } else {
+                Sessions.endEarly(factory, holder, hasListeners);
             }
         });
     }

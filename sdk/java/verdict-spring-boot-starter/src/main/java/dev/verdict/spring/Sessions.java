@@ -3,6 +3,7 @@ package dev.verdict.spring;
 import jakarta.persistence.EntityManager;
 import java.util.Collection;
 import java.util.List;
+import java.util.Optional;
 import org.hibernate.FlushMode;
 import org.hibernate.engine.spi.SessionFactoryImplementor;
 import org.hibernate.engine.spi.SessionImplementor;
@@ -50,8 +51,22 @@ final class Sessions {
         return of(List.of(holder)).stream().anyMatch(Tenants::hasOther);
     }
 
+    static boolean isHibernates(Object factory) {
+        return unwrapFactory(factory) instanceof SessionFactoryImplementor;
+    }
+
+    private static Object unwrapFactory(Object factory) {
+        return factory instanceof EntityManagerFactoryInfo info ? info.getNativeEntityManagerFactory() : factory;
+    }
+
     static boolean isForJta(SessionFactoryImplementor factory) {
         return factory.getServiceRegistry().getService(TransactionCoordinatorBuilder.class).isJta();
+    }
+
+    static Optional<SessionFactoryImplementor> unwrapJta(Object factory) {
+        Object own = unwrapFactory(factory);
+        return own instanceof SessionFactoryImplementor sessions && sessions.isOpen() && isForJta(sessions)
+                ? Optional.of(sessions) : Optional.empty();
     }
 
     /** The result also works on sessions that Spring has closed since. */

@@ -149,15 +149,16 @@ class SpringTransactionManager extends JtaTransactionManager {
         super.prepareSynchronization(status, definition);
         if (status.isNewSynchronization() && status.hasTransaction()) {
             prepareEntityManagers(status);
-            if (isPlain && (status.isNewTransaction() || isOutermostJoined(status))) {
-                MethodCall.of(status).jpa.bindTenant();
-            }
         } else if (status.isNewSynchronization()
                 && definition.getPropagationBehavior() == TransactionDefinition.PROPAGATION_NOT_SUPPORTED) {
             EntityManagersInListeners.enterNotSupported(definition);
         }
         if (isOutermostJoined(status)) {
             startJoinedMethod(IncomingCall.enterMethod(manager, definition.isReadOnly(), determineTimeout(definition)));
+        }
+        // Last, or JoinedMethodStart would take the method's entity manager for that of open-in-view.
+        if (isPlain && status.isNewSynchronization() && (status.isNewTransaction() || isOutermostJoined(status))) {
+            MethodCall.of(status).jpa.bindTenant();
         }
     }
 

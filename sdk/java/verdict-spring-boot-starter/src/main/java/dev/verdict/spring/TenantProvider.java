@@ -2,15 +2,16 @@ package dev.verdict.spring;
 
 import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.VerdictTransactionManager;
+import jakarta.transaction.Transaction;
 import java.lang.reflect.Method;
 import java.lang.reflect.Modifier;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.stream.Stream;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.aopalliance.intercept.MethodInvocation;
 import org.hibernate.engine.jdbc.connections.spi.MultiTenantConnectionProvider;
-import org.hibernate.engine.spi.SessionFactoryImplementor;
 import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.aop.support.AopUtils;
 import org.springframework.beans.BeanUtils;
@@ -35,6 +36,7 @@ final class TenantProvider implements MethodInterceptor {
     private final EntityManagerFactoryInfo factory;
     private final boolean isPlain;
     private final JpaFactories factories;
+    private final AtomicBoolean hasWarned = new AtomicBoolean();
 
     TenantProvider(Object setting, EntityManagerFactoryInfo factory, VerdictTransactionManager manager, boolean isPlain,
             JpaFactories factories) {
@@ -79,8 +81,7 @@ final class TenantProvider implements MethodInterceptor {
 
     /** Under JTA, an application may rely on a reset after each statement. */
     private boolean isNeeded() {
-        return factory.getNativeEntityManagerFactory() instanceof SessionFactoryImplementor sessions
-                && Sessions.isForJta(sessions) && (isPlain || !target.supportsAggressiveRelease());
+        return Sessions.unwrapJta(factory).isPresent() && (isPlain || !target.supportsAggressiveRelease());
     }
 
     /** Whether the transaction's next statement may be one that expects no tenant. */
@@ -90,7 +91,19 @@ final class TenantProvider implements MethodInterceptor {
     }
 
     Connection get(Object tenant) throws SQLException {
-        return (Connection) call(GET, tenant);
+        Connection connection = (Connection) call(GET, tenant);
+        if (manager.getTransaction() != null && !connection.isWrapperFor(Transaction.class)) {
+            String problem = "a tenant's connection is no part of the transaction: take it from a data source in "
+                    + "verdict.datasources, or from one that the XADataSourceWrapper has made";
+            if (isPlain) {
+                release(tenant, connection);
+                throw new SQLException(problem, "25000");
+            }
+            if (!hasWarned.getAndSet(true)) {
+                System.getLogger(TenantProvider.class.getName()).log(System.Logger.Level.WARNING, problem);
+            }
+        }
+        return connection;
     }
 
     void release(Object tenant, Connection connection) throws SQLException {

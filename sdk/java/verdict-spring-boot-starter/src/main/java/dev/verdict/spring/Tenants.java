@@ -7,7 +7,6 @@ import org.hibernate.boot.spi.SessionFactoryOptions;
 import org.hibernate.context.spi.CurrentTenantIdentifierResolver;
 import org.hibernate.engine.spi.SessionFactoryImplementor;
 import org.hibernate.engine.spi.SessionImplementor;
-import org.springframework.orm.jpa.EntityManagerFactoryInfo;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
 
@@ -23,7 +22,7 @@ final class Tenants {
     /** That of a session which this thread would open. Many resolvers throw if the thread has none. */
     static Optional<Object> current(Object factory) {
         try {
-            return unwrap(factory).map(SessionFactoryImplementor::getCurrentTenantIdentifierResolver)
+            return Sessions.unwrapJta(factory).map(SessionFactoryImplementor::getCurrentTenantIdentifierResolver)
                     .map(each -> call(CurrentTenantIdentifierResolver.class, each, "resolveCurrentTenantIdentifier"));
         } catch (RuntimeException none) {
             return Optional.empty();
@@ -32,15 +31,17 @@ final class Tenants {
 
     /** A schema or a database for each, as opposed to a column. */
     static boolean haveOwnConnections(Object factory) {
-        return unwrap(factory).map(SessionFactoryImplementor::getSessionFactoryOptions).filter(options ->
-                options.isMultiTenancyEnabled()
-                || SCHEMA_MAPPER != null && ReflectionUtils.invokeMethod(SCHEMA_MAPPER, options) != null).isPresent();
+        return haveSchemaMapper(factory)
+                || options(factory).filter(SessionFactoryOptions::isMultiTenancyEnabled).isPresent();
     }
 
-    private static Optional<SessionFactoryImplementor> unwrap(Object factory) {
-        Object own = factory instanceof EntityManagerFactoryInfo info ? info.getNativeEntityManagerFactory() : factory;
-        return own instanceof SessionFactoryImplementor sessions && sessions.isOpen() && Sessions.isForJta(sessions)
-                ? Optional.of(sessions) : Optional.empty();
+    static boolean haveSchemaMapper(Object factory) {
+        return SCHEMA_MAPPER != null
+                && options(factory).map(each -> ReflectionUtils.invokeMethod(SCHEMA_MAPPER, each)).isPresent();
+    }
+
+    private static Optional<SessionFactoryOptions> options(Object factory) {
+        return Sessions.unwrapJta(factory).map(SessionFactoryImplementor::getSessionFactoryOptions);
     }
 
     static boolean hasOther(SessionImplementor session) {

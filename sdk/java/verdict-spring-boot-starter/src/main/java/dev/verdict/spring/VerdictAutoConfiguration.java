@@ -106,15 +106,14 @@ public class VerdictAutoConfiguration {
     @ConditionalOnMissingBean(org.springframework.transaction.TransactionManager.class)
     JtaTransactionManager transactionManager(VerdictTransactionManager manager, BeanFactory beans)
             throws ReflectiveOperationException {
-        VerdictProperties.Compatibility compatibility = beans.getBean(VerdictProperties.class).compatibility();
-        if (compatibility == null && BoundEntityManagers.HAS_JPA) {
+        VerdictProperties properties = beans.getBean(VerdictProperties.class);
+        if (properties.compatibility() == null && BoundEntityManagers.HAS_JPA) {
             System.getLogger(VerdictAutoConfiguration.class.getName()).log(System.Logger.Level.WARNING,
                     "JPA in listeners and errors at commit behave as under other JTA managers, unlike in plain Spring "
                     + "Boot. Set verdict.compatibility=plain if the application was written without JTA, or else jta");
         }
         JpaFactories factories = beans.getBean(JpaFactories.class);
-        JtaTransactionManager spring = new SpringTransactionManager(manager,
-                compatibility == VerdictProperties.Compatibility.PLAIN, factories,
+        JtaTransactionManager spring = new SpringTransactionManager(manager, properties.isPlain(), factories,
                 new ListenerThreads(factories, beans.getBeanProvider(TaskDecorator.class)));
         spring.setTransactionSynchronizationRegistry(manager.synchronizationRegistry());
         ClassLoader loader = getClass().getClassLoader();

@@ -66,6 +66,10 @@ public record VerdictProperties(
                 datasources, jms, List.of(), List.of(), null, false, false, null);
     }
 
+    boolean isPlain() {
+        return compatibility == Compatibility.PLAIN;
+    }
+
     /** The kind of transaction manager for which an application was written. */
     public enum Compatibility {
         /** Plain Spring Boot's, such as JpaTransactionManager. */

@@ -30,11 +30,11 @@ import org.springframework.transaction.PlatformTransactionManager;
 /** With a schema for each tenant, programs store and see the same as with Spring's JpaTransactionManager. */
 public class SchemasTest extends JpaBase {
     private static final String PROVIDER = "hibernate.multi_tenant_connection_provider";
-    private static final Map<String, String> SETTINGS = Map.of(PROVIDER, Provider.class.getName(),
+    static final Map<String, String> SETTINGS = Map.of(PROVIDER, Provider.class.getName(),
             "hibernate.tenant_identifier_resolver", Resolver.class.getName(),
             "hibernate.integration.envers.enabled", "false");
     private static final AtomicInteger TAKEN = new AtomicInteger();
-    private static volatile DataSource source;
+    static volatile DataSource source;
     private static volatile boolean usesSql;
     private static EntityManagerFactory plainTenants;
 
@@ -136,13 +136,14 @@ public class SchemasTest extends JpaBase {
         Stream<String> listed = Stream.of(
                 "read{ load } change write{ save } sql",
                 "write{ sql insert } blue write{ sql } sql load see sql",
+                "write{ load } change",
                 "write{ insert blue peek insert sql }",
                 "write{ blue insert new{ sql } without{ sql } sql }",
                 "sql write{ load after{ items schema new{ sql } without{ schema } schema } }",
                 "write{ load afterCommit{ schema blue new{ sql } without{ schema } schema red } }");
         try (var context = start("plain")) {
             Service service = context.getBean(Service.class);
-            Stream<String> generated = generate("load see red blue schema schema peek", "write{ read{");
+            Stream<String> generated = generate("load change see red blue schema schema peek", "write{ read{");
             for (String text : Stream.concat(listed, generated).toList()) {
                 for (String transport : List.of("http", "grpc")) {
                     boolean isOpen = transport.equals("http");

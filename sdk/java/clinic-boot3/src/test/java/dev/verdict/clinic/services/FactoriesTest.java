@@ -1,0 +1,107 @@
+package dev.verdict.clinic.services;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import dev.verdict.Verdict;
+import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.VerdictAutoConfiguration;
+import jakarta.persistence.EntityManagerFactory;
+import java.util.List;
+import java.util.Map;
+import javax.sql.DataSource;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.beans.factory.BeanFactory;
+import org.springframework.boot.autoconfigure.AutoConfigurations;
+import org.springframework.boot.test.context.runner.ApplicationContextRunner;
+import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
+import org.springframework.orm.jpa.JpaTransactionManager;
+import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
+import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
+import org.springframework.transaction.PlatformTransactionManager;
+
+/** Entity manager factories that the application declares, as it did without JTA. */
+class FactoriesTest extends JpaBase {
+    private static final String PLAIN = "verdict.compatibility=plain";
+
+    private static DataSource source() {
+        return bank.context.getBean(DataSource.class);
+    }
+
+    private static LocalContainerEntityManagerFactoryBean declare(DataSource source, Map<String, String> settings) {
+        var factory = new LocalContainerEntityManagerFactoryBean();
+        factory.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
+        factory.setPackagesToScan(Basket.class.getPackageName());
+        factory.setDataSource(source);
+        factory.setJpaPropertyMap(settings);
+        return factory;
+    }
+
+    private static ApplicationContextRunner application(DataSource source, Map<String, String> settings) {
+        return new ApplicationContextRunner().withConfiguration(AutoConfigurations.of(VerdictAutoConfiguration.class))
+                .withBean(Verdict.class, () -> client, bean -> bean.setDestroyMethodName(""))
+                .withBean(VerdictTransactionManager.class, () -> bank.manager, bean -> bean.setDestroyMethodName(""))
+                .withBean("own", LocalContainerEntityManagerFactoryBean.class, () -> declare(source, settings));
+    }
+
+    private static Result run(BeanFactory beans, String text, boolean isOpenInView) throws Exception {
+        return runHere(beans.getBean(PlatformTransactionManager.class),
+                beans.getBean("own", EntityManagerFactory.class), text, isOpenInView);
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"plain", "jta"})
+    void itJoinsTransactions(String compatibility) {
+        String text = "write{ load change insert sql } try{ write{ update insert fail } } ownCommit";
+        application(source(), Map.of()).withPropertyValues("verdict.compatibility=" + compatibility).run(context -> {
+            for (boolean isOpen : List.of(true, false)) {
+                assertEquals(runHere(new JpaTransactionManager(plain), plain, text, isOpen),
+                        run(context, text, isOpen));
+            }
+        });
+    }
+
+    @Test
+    void oneThatCannotJoinStopsTheStart() {
+        SchemasTest.source = source();
+        for (var each : List.of(application(null, SchemasTest.SETTINGS),
+                application(source(), Map.of()).withPropertyValues("verdict.local-transaction-managers=other"))) {
+            each.run(context -> assertTrue(context.getStartupFailure().getMessage().contains("own is not set up")));
+        }
+    }
+
+    @Test
+    void aFlushGoesToTheDatabaseFromWhichTheEntityCame() {
+        var router = new AbstractRoutingDataSource() {
+            @Override
+            protected Object determineCurrentLookupKey() {
+                return TenantsTest.TENANT.get();
+            }
+        };
+        router.setTargetDataSources(Map.of("blue", shop.context.getBean("dataSource")));
+        router.setDefaultTargetDataSource(source());
+        router.afterPropertiesSet();
+        application(router, Map.of()).withPropertyValues(PLAIN).run(context -> assertEquals(
+                List.of("(1,1,\"change 2\")"), run(context, "write{ load change blue }", false).rows()));
+    }
+
+    @Test
+    void besideASecondFactoryOnlyItsOwnStatementsHaveTheTenant() {
+        SchemasTest.source = source();
+        application(source(), SchemasTest.SETTINGS).withPropertyValues(PLAIN)
+                .withBean("master", LocalContainerEntityManagerFactoryBean.class, () -> declare(source(), Map.of()))
+                .run(context -> assertEquals(List.of("red", "public", "red tea"),
+                        run(context, "write{ load see schema items }", false).seen()));
+    }
+
+    @Test
+    void aTenantsPoolOutsideOfTransactionsIsRefused() {
+        SchemasTest.source = pool;
+        application(source(), SchemasTest.SETTINGS).withPropertyValues(PLAIN).run(context -> assertTrue(
+                assertThrows(RuntimeException.class, () -> run(context, "write{ update }", false)).getMessage()
+                        .contains("verdict.datasources")));
+    }
+}

@@ -1,0 +1,58 @@
+package dev.verdict.spring;
+
+import jakarta.persistence.EntityManagerFactory;
+import java.lang.System.Logger;
+import java.util.List;
+import java.util.Map;
+import java.util.function.BiPredicate;
+import javax.sql.DataSource;
+import org.springframework.beans.factory.BeanFactoryUtils;
+import org.springframework.beans.factory.ListableBeanFactory;
+import org.springframework.orm.jpa.AbstractEntityManagerFactoryBean;
+import org.springframework.orm.jpa.JpaTransactionManager;
+
+/** Stops the start if no transaction would flush the entities of a factory, or if it would mix up schemas. */
+final class FactoryCheck {
+    private static final Logger LOG = System.getLogger(FactoryCheck.class.getName());
+
+    private FactoryCheck() {
+    }
+
+    static void run(ListableBeanFactory beans, boolean isPlain, BiPredicate<DataSource, String> leadsToVerdict) {
+        List<EntityManagerFactory> local = beans.getBeansOfType(JpaTransactionManager.class).values().stream()
+                .map(JpaTransactionManager::getEntityManagerFactory).toList();
+        Map<String, AbstractEntityManagerFactoryBean> factories =
+                beans.getBeansOfType(AbstractEntityManagerFactoryBean.class, false, true);
+        factories.forEach((bean, factory) -> {
+            String name = BeanFactoryUtils.transformedBeanName(bean);
+            DataSource source = factory.getDataSource();
+            boolean shouldJoin = source == null ? factory.getJpaPropertyMap().containsKey(TenantProvider.SETTING)
+                    : leadsToVerdict.test(source, name);
+            if (shouldJoin && !isForJta(factory) && !local.contains(factory.getObject())) {
+                throw new IllegalStateException("the entity manager factory " + name + " is not set up for JTA, so "
+                        + "changes to its entities would be lost: call setJtaDataSource, or jta(true) on its builder");
+            }
+            if (isPlain && factories.size() > 1 && BoundEntityManagers.HAS_HIBERNATE) {
+                checkTenants(name, factory.getObject(),
+                        factories.values().stream().filter(each -> each.getDataSource() == source).count() > 1);
+            }
+        });
+    }
+
+    private static boolean isForJta(AbstractEntityManagerFactoryBean factory) {
+        var unit = factory.getPersistenceUnitInfo();
+        return unit != null && unit.getJtaDataSource() != null
+                || BoundEntityManagers.HAS_HIBERNATE && Sessions.unwrapJta(factory).isPresent();
+    }
+
+    private static void checkTenants(String name, Object factory, boolean sharesDataSource) {
+        if (sharesDataSource && Tenants.haveSchemaMapper(factory)) {
+            throw new IllegalStateException("the TenantSchemaMapper of " + name + " would also change the schema of "
+                    + "another entity manager factory: use a MultiTenantConnectionProvider, or a second data source");
+        }
+        if (Tenants.haveOwnConnections(factory)) {
+            LOG.log(Logger.Level.WARNING, "JdbcTemplate does not follow the tenant of " + name + ", because the "
+                    + "application has several factories. Run a tenant's SQL through its entity manager");
+        }
+    }
+}
