@@ -24,10 +24,11 @@ final class BoundEntityManagers {
         return ClassUtils.isPresent(name, BoundEntityManagers.class.getClassLoader());
     }
 
-    /** By their factories. */
+    /** By their factories. Those of local transactions are left alone. */
     static Map<Object, Object> holders() {
         Map<Object, Object> holders = new HashMap<>(TransactionSynchronizationManager.getResourceMap());
         holders.values().removeIf(each -> !each.getClass().getName().equals(HOLDER) || OpenInView.isEmpty(each));
+        holders.keySet().removeIf(factory -> HAS_HIBERNATE && Sessions.isLocal(factory));
         return holders;
     }
 

@@ -1,20 +1,18 @@
 package dev.verdict.spring;
 
 import jakarta.persistence.EntityManagerFactory;
-import java.lang.System.Logger;
 import java.util.List;
 import java.util.Map;
 import java.util.function.BiPredicate;
 import javax.sql.DataSource;
 import org.springframework.beans.factory.BeanFactoryUtils;
 import org.springframework.beans.factory.ListableBeanFactory;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.orm.jpa.AbstractEntityManagerFactoryBean;
 import org.springframework.orm.jpa.JpaTransactionManager;
 
 /** Stops the start if no transaction would flush the entities of a factory, or if it would mix up schemas. */
 final class FactoryCheck {
-    private static final Logger LOG = System.getLogger(FactoryCheck.class.getName());
-
     private FactoryCheck() {
     }
 
@@ -33,8 +31,8 @@ final class FactoryCheck {
                         + "changes to its entities would be lost: call setJtaDataSource, or jta(true) on its builder");
             }
             if (isPlain && factories.size() > 1 && BoundEntityManagers.HAS_HIBERNATE) {
-                checkTenants(name, factory.getObject(),
-                        factories.values().stream().filter(each -> each.getDataSource() == source).count() > 1);
+                factories.values().stream().filter(other -> other != factory && source != null)
+                        .forEach(other -> checkTenants(name, factory, other.getDataSource()));
             }
         });
     }
@@ -45,14 +43,19 @@ final class FactoryCheck {
                 || BoundEntityManagers.HAS_HIBERNATE && Sessions.unwrapJta(factory).isPresent();
     }
 
-    private static void checkTenants(String name, Object factory, boolean sharesDataSource) {
-        if (sharesDataSource && Tenants.haveSchemaMapper(factory)) {
+    private static void checkTenants(String name, AbstractEntityManagerFactoryBean factory, DataSource other) {
+        if (Tenants.haveSchemaMapper(factory) && unwrap(factory.getDataSource()) == unwrap(other)) {
             throw new IllegalStateException("the TenantSchemaMapper of " + name + " would also change the schema of "
-                    + "another entity manager factory: use a MultiTenantConnectionProvider, or a second data source");
+                    + "another entity manager factory: use a MultiTenantConnectionProvider");
         }
-        if (Tenants.haveOwnConnections(factory)) {
-            LOG.log(Logger.Level.WARNING, "JdbcTemplate does not follow the tenant of " + name + ", because the "
-                    + "application has several factories. Run a tenant's SQL through its entity manager");
+        if (Tenants.haveOwnConnections(factory) && factory.getDataSource() == other) {
+            throw new IllegalStateException("the entity manager factory " + name + " has tenants, and shares its data "
+                    + "source with another, so a JdbcTemplate could mean either: give one of the two, and its "
+                    + "JdbcTemplates, a DelegatingDataSource around it");
         }
+    }
+
+    private static DataSource unwrap(DataSource source) {
+        return source instanceof DelegatingDataSource wrapper ? unwrap(wrapper.getTargetDataSource()) : source;
     }
 }

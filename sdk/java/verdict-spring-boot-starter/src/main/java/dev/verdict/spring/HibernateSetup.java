@@ -94,9 +94,7 @@ final class HibernateSetup implements BeanPostProcessor {
 
     /** A filter before the starter's may have opened them. */
     static void enterCallWithBound(VerdictTransactionManager manager) {
-        Sessions.of(BoundEntityManagers.holders().values()).stream()
-                .filter(session -> Sessions.isForJta(session.getFactory()))
-                .forEach(session -> enterCall(session, manager));
+        Sessions.of(BoundEntityManagers.holders().values()).forEach(session -> enterCall(session, manager));
     }
 
     private static void enterCall(SessionImplementor session, VerdictTransactionManager manager) {

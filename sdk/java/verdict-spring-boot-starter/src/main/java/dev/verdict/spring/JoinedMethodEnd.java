@@ -14,6 +14,7 @@ final class JoinedMethodEnd implements TransactionSynchronization {
     private final TransactionSynchronizationRegistry registry;
     private final ListenerThreads threads;
     private final JpaScope jpa;
+    private boolean hasSucceeded;
 
     JoinedMethodEnd(TransactionSynchronizationRegistry registry, ListenerThreads threads, JpaScope jpa) {
         this.registry = registry;
@@ -40,10 +41,15 @@ final class JoinedMethodEnd implements TransactionSynchronization {
                 start.endEntityManagers(hasListeners);
             }
         }
+        hasSucceeded = true;
     }
 
     @Override
     public void beforeCompletion() {
+        if (!hasSucceeded) {
+            // Spring would do it only after this.
+            registry.setRollbackOnly();
+        }
         List<TransactionSynchronization> now = BoundEntityManagers.takeSynchronizations();
         List<TransactionSynchronization> later = TransactionSynchronizationManager.getSynchronizations();
         TransactionSynchronizationManager.clearSynchronization();

@@ -12,14 +12,16 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 
 /** What {@code JpaTransactionManager} would bind for a method and its listeners, even if the method uses no JPA. */
 final class JpaScope implements TransactionSynchronization, Ordered {
+    private final List<Object> ofApplication;
     /** Null unless the application has exactly one. */
     private final Object soleFactory;
     private final Set<Object> factories = new HashSet<>();
     private Runnable releaseConnections = () -> { };
-    private Runnable unbindJdbc = () -> { };
+    private List<Runnable> unbindJdbc = List.of();
     private Map<Object, Object> suspendedJdbc = Map.of();
 
     JpaScope(List<Object> ofApplication) {
+        this.ofApplication = ofApplication;
         soleFactory = ofApplication.size() == 1 ? ofApplication.get(0) : null;
         if (soleFactory != null) {
             factories.add(soleFactory);
@@ -28,17 +30,19 @@ final class JpaScope implements TransactionSynchronization, Ordered {
 
     /** The tenant at the start of a transaction holds until its end. */
     void bindTenant() {
-        if (soleFactory != null) {
-            if (Tenants.current(soleFactory).isPresent() && !SuspendedRequest.holds(soleFactory)) {
-                OpenInView.openInTransaction(soleFactory);
-            }
-            unbindJdbc = TenantJdbc.bind(soleFactory);
+        if (soleFactory != null && Tenants.current(soleFactory).isPresent() && !SuspendedRequest.holds(soleFactory)) {
+            OpenInView.openInTransaction(soleFactory);
         }
+        unbindJdbc = bindJdbc();
+    }
+
+    private List<Runnable> bindJdbc() {
+        return ofApplication.stream().map(factory -> TenantJdbc.bind(factory)).toList();
     }
 
     void unbindTenant() {
-        unbindJdbc.run();
-        unbindJdbc = () -> { };
+        unbindJdbc.forEach(Runnable::run);
+        unbindJdbc = List.of();
     }
 
     /** In a called service, whose connection goes on to the rest of the request. */
@@ -54,7 +58,7 @@ final class JpaScope implements TransactionSynchronization, Ordered {
 
     @Override
     public void suspend() {
-        suspendedJdbc = soleFactory == null ? Map.of() : TenantJdbc.take();
+        suspendedJdbc = ofApplication.isEmpty() ? Map.of() : TenantJdbc.take();
     }
 
     @Override
@@ -78,16 +82,20 @@ final class JpaScope implements TransactionSynchronization, Ordered {
 
     /** A session may still hold the connection of its ended transaction. */
     void releaseConnections() {
-        releaseConnections.run();
+        try {
+            releaseConnections.run();
+        } catch (RuntimeException error) {
+            // Spring would report the commit as a rollback.
+            System.getLogger(JpaScope.class.getName())
+                    .log(System.Logger.Level.WARNING, "a session could not release its connection", error);
+        }
     }
 
     /** Returns what closes them. */
     List<Runnable> openForListeners() {
         List<Runnable> closes = new ArrayList<>();
         factories.forEach(factory -> closes.add(OpenInView.open(factory)));
-        if (soleFactory != null) {
-            closes.add(TenantJdbc.bind(soleFactory));
-        }
+        closes.addAll(bindJdbc());
         return closes;
     }
 }

@@ -33,7 +33,7 @@ final class OpenInView {
 
     /** Gives the thread an entity manager, unless it has one. Returns what closes it. */
     static Runnable open(Object key) {
-        if (!(key instanceof EntityManagerFactory factory) || !factory.isOpen()
+        if (!(key instanceof EntityManagerFactory factory) || !factory.isOpen() || Sessions.isLocal(key)
                 || TransactionSynchronizationManager.hasResource(key) || SuspendedRequest.holds(key)) {
             return () -> { };
         }

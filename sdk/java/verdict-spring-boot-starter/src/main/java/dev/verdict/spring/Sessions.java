@@ -55,6 +55,10 @@ final class Sessions {
         return unwrapFactory(factory) instanceof SessionFactoryImplementor;
     }
 
+    static boolean isLocal(Object factory) {
+        return isHibernates(factory) && unwrapJta(factory).isEmpty();
+    }
+
     private static Object unwrapFactory(Object factory) {
         return factory instanceof EntityManagerFactoryInfo info ? info.getNativeEntityManagerFactory() : factory;
     }

@@ -260,7 +260,7 @@ class SpringTransactionManager extends JtaTransactionManager {
         } catch (UnexpectedRollbackException error) {
             throw isDoomed || call.jpa == null ? error : CommitErrors.translate(error, call.jpa.factories());
         } finally {
-            MethodCall.of(status).beforeListeners();
+            call.beforeListeners();
         }
     }
 

@@ -6,6 +6,7 @@ import java.sql.Connection;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.function.Predicate;
 import org.hibernate.engine.jdbc.spi.JdbcCoordinator;
 import org.hibernate.engine.spi.SessionImplementor;
 import org.springframework.jdbc.datasource.ConnectionHandle;
@@ -43,17 +44,19 @@ final class TenantJdbc implements ConnectionHandle {
 
     /** Unbinds them, and returns them by their data sources. */
     static Map<Object, Object> take() {
+        return take(holder -> holder.getConnectionHandle() instanceof TenantJdbc);
+    }
+
+    private static Map<Object, Object> take(Predicate<ConnectionHolder> isWanted) {
         Map<Object, Object> holders = new HashMap<>(TransactionSynchronizationManager.getResourceMap());
-        holders.values().removeIf(each ->
-                !(each instanceof ConnectionHolder holder && holder.getConnectionHandle() instanceof TenantJdbc));
+        holders.values().removeIf(each -> !(each instanceof ConnectionHolder holder && isWanted.test(holder)));
         holders.keySet().forEach(TransactionSynchronizationManager::unbindResource);
         return holders;
     }
 
     /** A provider that asks Spring for a connection needs one from the pool. Returns what undoes it. */
-    static Runnable hideFromProvider(Object source) {
-        Object bound = source == null ? null : TransactionSynchronizationManager.unbindResourceIfPossible(source);
-        Map<Object, Object> holders = bound == null ? Map.of() : Map.of(source, bound);
+    static Runnable hideFromProvider() {
+        Map<Object, Object> holders = take(holder -> true);
         if (!TransactionSynchronizationManager.isSynchronizationActive()) {
             return () -> holders.forEach(TransactionSynchronizationManager::bindResource);
         }

@@ -111,7 +111,7 @@ final class TenantProvider implements MethodInterceptor {
     }
 
     private Object call(Method method, Object... arguments) throws SQLException {
-        Runnable restore = TenantJdbc.hideFromProvider(factory.getDataSource());
+        Runnable restore = TenantJdbc.hideFromProvider();
         try {
             return AopUtils.invokeJoinpointUsingReflection(target, method, arguments);
         } catch (SQLException error) {

@@ -10,6 +10,7 @@ import dev.verdict.spring.VerdictAutoConfiguration;
 import jakarta.persistence.EntityManagerFactory;
 import java.util.List;
 import java.util.Map;
+import java.util.function.Function;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
@@ -17,11 +18,13 @@ import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
 import org.springframework.orm.jpa.JpaTransactionManager;
 import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
 import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
 import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.support.TransactionTemplate;
 
 /** Entity manager factories that the application declares, as it did without JTA. */
 class FactoriesTest extends JpaBase {
@@ -64,6 +67,20 @@ class FactoriesTest extends JpaBase {
         });
     }
 
+    @ParameterizedTest
+    @ValueSource(strings = {"plain", "jta"})
+    void aLocalTransactionAroundVerdictsIsLeftAlone(String compatibility) {
+        var local = new JpaTransactionManager(plain);
+        application(source(), Map.of()).withPropertyValues("verdict.compatibility=" + compatibility).run(context -> {
+            Result result = observe(new JpaProgram(local, plain, null), "sql load change",
+                    work -> new TransactionTemplate(local).executeWithoutResult(status -> {
+                        work.run();
+                        program(context).run("try{ write{ fail } } write{ }");
+                    }));
+            assertEquals(List.of("(1,1,\"change 3\")", "(2,0,sql)"), result.rows());
+        });
+    }
+
     @Test
     void oneThatCannotJoinStopsTheStart() {
         SchemasTest.source = source();
@@ -91,10 +108,24 @@ class FactoriesTest extends JpaBase {
     @Test
     void besideASecondFactoryOnlyItsOwnStatementsHaveTheTenant() {
         SchemasTest.source = source();
-        application(source(), SchemasTest.SETTINGS).withPropertyValues(PLAIN)
-                .withBean("master", LocalContainerEntityManagerFactoryBean.class, () -> declare(source(), Map.of()))
-                .run(context -> assertEquals(List.of("red", "public", "red tea"),
-                        run(context, "write{ load see schema items }", false).seen()));
+        Function<DataSource, ApplicationContextRunner> both = tenants -> application(tenants, SchemasTest.SETTINGS)
+                .withPropertyValues(PLAIN)
+                .withBean("master", LocalContainerEntityManagerFactoryBean.class, () -> declare(source(), Map.of()));
+        both.apply(source()).run(context -> assertTrue(context.getStartupFailure().getMessage().contains("either")));
+        both.apply(new DelegatingDataSource(source())).run(context -> {
+            var manager = context.getBean(PlatformTransactionManager.class);
+            var tenant = new JpaProgram(manager, context.getBean("own", EntityManagerFactory.class), null);
+            var master = new JpaProgram(manager, context.getBean("master", EntityManagerFactory.class), null);
+            Result result = observe(tenant, "load change sql", work -> new TransactionTemplate(manager)
+                    .executeWithoutResult(status -> {
+                        master.run("sql");
+                        tenant.run("load");
+                        work.run();
+                        master.run("load change insert");
+                    }));
+            assertEquals(List.of("(1,1,\"change 3\")", "(2,0,sql)", "(4,0,)", "red(1,1,\"change 2\")", "red(3,0,sql)"),
+                    result.rows());
+        });
     }
 
     @Test
