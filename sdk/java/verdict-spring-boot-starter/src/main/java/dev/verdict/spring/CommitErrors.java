@@ -5,19 +5,15 @@ import java.util.Collection;
 import org.springframework.dao.DataAccessException;
 import org.springframework.jdbc.support.SQLStateSQLExceptionTranslator;
 import org.springframework.transaction.UnexpectedRollbackException;
-import org.springframework.util.ClassUtils;
 
 /** Finds the exception that Spring's local transaction managers throw for a commit that has rolled back. */
 final class CommitErrors {
-    private static final boolean HAS_JDBC = ClassUtils.isPresent(
-            "org.springframework.jdbc.support.SQLExceptionTranslator", CommitErrors.class.getClassLoader());
-
     private CommitErrors() {
     }
 
     static RuntimeException translate(UnexpectedRollbackException error, Collection<Object> factories) {
         for (Throwable cause = error.getCause(); cause != null; cause = cause.getCause()) {
-            if (cause instanceof SQLException sql && HAS_JDBC && isConflictOrConstraint(sql)) {
+            if (cause instanceof SQLException sql && DataSourceCheck.HAS_SPRING_JDBC && isConflictOrConstraint(sql)) {
                 return new SQLStateSQLExceptionTranslator().translate("commit", null, sql);
             }
             // Spring takes these two for a misuse of JPA, but any synchronization may have thrown them.

@@ -27,7 +27,7 @@ import org.springframework.util.ReflectionUtils;
  * local transaction manager would commit it alone.
  */
 final class DataSourceCheck implements SmartInitializingSingleton {
-    private static final boolean HAS_SPRING_JDBC = ClassUtils.isPresent(
+    static final boolean HAS_SPRING_JDBC = ClassUtils.isPresent(
             "org.springframework.jdbc.datasource.DelegatingDataSource", DataSourceCheck.class.getClassLoader());
 
     private final ConfigurableListableBeanFactory beans;
@@ -76,11 +76,6 @@ final class DataSourceCheck implements SmartInitializingSingleton {
         Collection<DataSource> targets = SpringJdbc.findTargets(source);
         return targets == null || targets.isEmpty()
                 ? wrapsVerdict(source) : targets.stream().allMatch(DataSourceCheck::isVerdicts);
-    }
-
-    static boolean isRouting(DataSource source) {
-        return source instanceof AbstractRoutingDataSource
-                || source instanceof DelegatingDataSource wrapper && isRouting(wrapper.getTargetDataSource());
     }
 
     private void addPrototype(String name) {

@@ -48,7 +48,7 @@ final class HibernateSetup implements BeanPostProcessor {
             factory.setJtaDataSource(source);
         }
         // Hibernate would ask again for each statement, and flush to wherever the key points by then.
-        if (properties.isPlain() && DataSourceCheck.isRouting(source)) {
+        if (properties.isPlain() && RoutingKeys.findRouter(source).isPresent()) {
             settings.putIfAbsent(
                     "hibernate.connection.handling_mode", "DELAYED_ACQUISITION_AND_RELEASE_AFTER_TRANSACTION");
         }

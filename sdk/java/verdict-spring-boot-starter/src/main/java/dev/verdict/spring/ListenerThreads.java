@@ -6,21 +6,26 @@ import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
-import org.springframework.beans.factory.ObjectProvider;
+import javax.sql.DataSource;
+import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.core.task.TaskDecorator;
 import org.springframework.util.function.SingletonSupplier;
 
 /** Takes a request's thread-local state to the thread in which a called service runs its listeners. */
 final class ListenerThreads {
     private static final String LOST_TENANT = "listeners wait for the caller's outcome in another thread, where "
-            + "Hibernate would not get the request's tenant: add a TaskDecorator bean that passes the tenant on";
+            + "they would lack the request's tenant or routing key: add a TaskDecorator bean that passes it on";
 
     private final JpaFactories factories;
     private final Supplier<List<TaskDecorator>> decorators;
+    private final Supplier<List<DataSource>> routers;
 
-    ListenerThreads(JpaFactories factories, ObjectProvider<TaskDecorator> decorators) {
+    ListenerThreads(JpaFactories factories, ListableBeanFactory beans) {
         this.factories = factories;
-        this.decorators = SingletonSupplier.of(() -> decorators.orderedStream().toList());
+        decorators = SingletonSupplier.of(() -> beans.getBeanProvider(TaskDecorator.class).orderedStream().toList());
+        routers = SingletonSupplier.of(() -> beans.getBeansOfType(DataSource.class, false, true).values().stream()
+                .filter(each -> DataSourceCheck.HAS_SPRING_JDBC)
+                .flatMap(each -> RoutingKeys.findRouter(each).stream()).toList());
     }
 
     /** Tries it out, while the request can still be refused. */
@@ -62,6 +67,7 @@ final class ListenerThreads {
     private Map<Object, Object> tenants() {
         Map<Object, Object> tenants = new HashMap<>();
         factories.all().forEach(each -> Tenants.current(each).ifPresent(tenant -> tenants.put(each, tenant)));
+        routers.get().forEach(each -> RoutingKeys.current(each).ifPresent(key -> tenants.put(each, key)));
         return tenants;
     }
 }

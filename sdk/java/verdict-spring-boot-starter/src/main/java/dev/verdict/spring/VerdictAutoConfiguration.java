@@ -17,7 +17,7 @@ import java.util.Optional;
 import java.util.stream.Stream;
 import javax.sql.DataSource;
 import javax.sql.XADataSource;
-import org.springframework.beans.factory.BeanFactory;
+import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.beans.factory.config.BeanPostProcessor;
@@ -34,7 +34,6 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.context.annotation.Import;
 import org.springframework.core.env.Environment;
-import org.springframework.core.task.TaskDecorator;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.annotation.Isolation;
 import org.springframework.transaction.jta.JtaTransactionManager;
@@ -104,7 +103,7 @@ public class VerdictAutoConfiguration {
 
     @Bean
     @ConditionalOnMissingBean(org.springframework.transaction.TransactionManager.class)
-    JtaTransactionManager transactionManager(VerdictTransactionManager manager, BeanFactory beans)
+    JtaTransactionManager transactionManager(VerdictTransactionManager manager, ListableBeanFactory beans)
             throws ReflectiveOperationException {
         VerdictProperties properties = beans.getBean(VerdictProperties.class);
         if (properties.compatibility() == null && BoundEntityManagers.HAS_JPA) {
@@ -114,7 +113,7 @@ public class VerdictAutoConfiguration {
         }
         JpaFactories factories = beans.getBean(JpaFactories.class);
         JtaTransactionManager spring = new SpringTransactionManager(manager, properties.isPlain(), factories,
-                new ListenerThreads(factories, beans.getBeanProvider(TaskDecorator.class)));
+                new ListenerThreads(factories, beans));
         spring.setTransactionSynchronizationRegistry(manager.synchronizationRegistry());
         ClassLoader loader = getClass().getClassLoader();
         for (String name : CUSTOMIZERS) {

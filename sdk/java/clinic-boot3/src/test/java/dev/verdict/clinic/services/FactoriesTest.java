@@ -14,6 +14,7 @@ import java.util.function.Function;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
@@ -90,8 +91,7 @@ class FactoriesTest extends JpaBase {
         }
     }
 
-    @Test
-    void aFlushGoesToTheDatabaseFromWhichTheEntityCame() {
+    private static DataSource router() {
         var router = new AbstractRoutingDataSource() {
             @Override
             protected Object determineCurrentLookupKey() {
@@ -101,7 +101,20 @@ class FactoriesTest extends JpaBase {
         router.setTargetDataSources(Map.of("blue", shop.context.getBean("dataSource")));
         router.setDefaultTargetDataSource(source());
         router.afterPropertiesSet();
-        application(router, Map.of()).withPropertyValues(PLAIN).run(context -> assertEquals(
+        return router;
+    }
+
+    @ParameterizedTest
+    @CsvSource({"load, true", "red, false"})
+    void aCalledServiceRefusesListenersThatWouldLoseTheRoutingKey(String step, boolean succeeds) {
+        application(source(), Map.of()).withPropertyValues(PLAIN).withBean(DataSource.class, FactoriesTest::router)
+                .run(context -> assertEquals(succeeds, observe(program(context), "write{ " + step + " after{ } }",
+                        work -> shop.methods.run(() -> shop.call("grpc", bank, work))).hasSucceeded()));
+    }
+
+    @Test
+    void aFlushGoesToTheDatabaseFromWhichTheEntityCame() {
+        application(router(), Map.of()).withPropertyValues(PLAIN).run(context -> assertEquals(
                 List.of("(1,1,\"change 2\")"), run(context, "write{ load change blue }", false).rows()));
     }
 
