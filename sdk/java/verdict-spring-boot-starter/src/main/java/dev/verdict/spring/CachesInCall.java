@@ -4,9 +4,11 @@ import jakarta.persistence.CacheRetrieveMode;
 import jakarta.persistence.CacheStoreMode;
 import jakarta.transaction.Status;
 import jakarta.transaction.TransactionSynchronizationRegistry;
+import org.hibernate.CacheMode;
 import org.hibernate.cache.spi.access.AccessType;
 import org.hibernate.engine.spi.SessionFactoryImplementor;
 import org.hibernate.engine.spi.SessionImplementor;
+import org.hibernate.engine.spi.SharedSessionContractImplementor;
 
 /**
  * Keeps a called service away from Hibernate's second-level cache. The request's earlier methods have not committed, so
@@ -18,8 +20,7 @@ final class CachesInCall {
 
     static void bypass(SessionImplementor session, TransactionSynchronizationRegistry registry) {
         SessionFactoryImplementor factory = session.getFactory();
-        var options = factory.getSessionFactoryOptions();
-        if (!options.isSecondLevelCacheEnabled() && !options.isQueryCacheEnabled()) {
+        if (!hasCache(session)) {
             return;
         }
         session.setProperty("jakarta.persistence.cache.retrieveMode", CacheRetrieveMode.BYPASS);
@@ -31,6 +32,18 @@ final class CachesInCall {
             }
             actions.afterTransactionCompletion(status == Status.STATUS_COMMITTED);
         });
+    }
+
+    /** An operation may set a mode of its own. A stateless session of Hibernate 6 has none. */
+    static void keepBypassing(SharedSessionContractImplementor session) {
+        if (hasCache(session) && session.getCacheMode() != CacheMode.IGNORE) {
+            session.setCacheMode(CacheMode.IGNORE);
+        }
+    }
+
+    private static boolean hasCache(SharedSessionContractImplementor session) {
+        var options = session.getFactory().getSessionFactoryOptions();
+        return options.isSecondLevelCacheEnabled() || options.isQueryCacheEnabled();
     }
 
     /** With this strategy, Hibernate 6 neither updates nor removes an entry that it bypasses. */

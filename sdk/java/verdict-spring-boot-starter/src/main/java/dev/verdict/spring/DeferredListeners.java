@@ -29,7 +29,7 @@ final class DeferredListeners implements Synchronization {
             if (call.refusal().isEmpty()) {
                 of(manager.synchronizationRegistry());
                 if (BoundEntityManagers.HAS_HIBERNATE && !BoundEntityManagers.holders().isEmpty()) {
-                    HibernateSetup.enterCallWithBound(manager);
+                    HibernateSetup.enterCallWithBound();
                 }
             }
         } catch (IllegalStateException timedOut) {

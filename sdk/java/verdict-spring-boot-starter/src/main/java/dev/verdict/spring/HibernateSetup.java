@@ -1,9 +1,9 @@
 package dev.verdict.spring;
 
-import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.VerdictTransactionManager;
 import jakarta.persistence.EntityManager;
 import java.util.Map;
+import java.util.Properties;
 import java.util.function.Consumer;
 import java.util.function.Supplier;
 import javax.sql.DataSource;
@@ -11,15 +11,20 @@ import org.hibernate.engine.spi.SessionImplementor;
 import org.hibernate.jpa.HibernatePersistenceProvider;
 import org.springframework.beans.DirectFieldAccessor;
 import org.springframework.beans.factory.BeanFactory;
+import org.springframework.beans.factory.FactoryBean;
 import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.orm.jpa.AbstractEntityManagerFactoryBean;
 import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
 import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
-import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.util.ClassUtils;
+import org.springframework.util.ReflectionUtils;
 import org.springframework.util.function.SingletonSupplier;
 
 /** Connects each entity manager factory, and each entity manager that it makes, to the starter. */
 final class HibernateSetup implements BeanPostProcessor {
+    /** Of LocalSessionFactoryBean, which Spring 7 has moved. */
+    private static final String NATIVE_SETTINGS = "getHibernateProperties";
+
     private final BeanFactory beans;
     private final Supplier<VerdictTransactionManager> manager;
 
@@ -32,6 +37,11 @@ final class HibernateSetup implements BeanPostProcessor {
     public Object postProcessBeforeInitialization(Object bean, String name) {
         if (bean instanceof AbstractEntityManagerFactoryBean factory) {
             setUp(factory);
+            setUpSessions(factory.getJpaPropertyMap());
+        } else if (bean instanceof FactoryBean<?> && ClassUtils.hasMethod(bean.getClass(), NATIVE_SETTINGS)
+                && ReflectionUtils.invokeMethod(ClassUtils.getMethod(bean.getClass(), NATIVE_SETTINGS), bean)
+                        instanceof Properties settings) {
+            setUpSessions(settings);
         }
         return bean;
     }
@@ -63,9 +73,6 @@ final class HibernateSetup implements BeanPostProcessor {
         }
         JpaFactories factories = beans.getBean(JpaFactories.class);
         factories.add(factory::getObject);
-        // Hibernate would take a called service's rollback for a timeout, and leave its cleanup to a thread that never
-        // returns. At a real timeout, Verdict calls it in the application's thread anyway.
-        factory.getJpaPropertyMap().putIfAbsent("hibernate.jta.track_by_thread", "false");
         boolean hasProvider = factory.getJpaPropertyMap().computeIfPresent(TenantProvider.SETTING,
                 (key, own) -> new TenantProvider(own, factory, manager.get(), isPlain, factories).proxy()) != null;
 
@@ -82,25 +89,23 @@ final class HibernateSetup implements BeanPostProcessor {
                 throw new IllegalStateException("set " + TenantProvider.SETTING + " in spring.jpa.properties or in a "
                         + "HibernatePropertiesCustomizer, so that the starter can keep tenants apart in a transaction");
             }
-            if (isPlain) {
-                OwnTransaction.watch(session, manager.get());
-            }
-            if (IncomingCall.isJoined(manager.get())) {
-                enterCall(session, manager.get());
-            }
+            // So SessionCoordinator sees it in the method that has made it.
+            session.getTransactionCoordinator().pulse();
         };
         factory.setEntityManagerInitializer(own == null ? added : own.andThen(added));
     }
 
-    /** A filter before the starter's may have opened them. */
-    static void enterCallWithBound(VerdictTransactionManager manager) {
-        Sessions.of(BoundEntityManagers.holders().values()).forEach(session -> enterCall(session, manager));
+    private void setUpSessions(Map<? super String, Object> settings) {
+        // Hibernate would take a called service's rollback for a timeout, and leave its cleanup to a thread that never
+        // returns. At a real timeout, Verdict calls it in the application's thread anyway.
+        settings.putIfAbsent("hibernate.jta.track_by_thread", "false");
+        if (beans.getBean(VerdictProperties.class).isPlain()) {
+            settings.put(HibernateServices.SETTING, manager.get());
+        }
     }
 
-    private static void enterCall(SessionImplementor session, VerdictTransactionManager manager) {
-        CachesInCall.bypass(session, manager.synchronizationRegistry());
-        if (!TransactionSynchronizationManager.isSynchronizationActive()) {
-            EntityManagersOutsideMethods.add(manager.synchronizationRegistry(), session);
-        }
+    /** A filter before the starter's may have opened them. */
+    static void enterCallWithBound() {
+        Sessions.of(BoundEntityManagers.holders().values()).forEach(each -> each.getTransactionCoordinator().pulse());
     }
 }

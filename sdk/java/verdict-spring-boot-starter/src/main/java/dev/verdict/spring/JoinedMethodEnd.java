@@ -31,6 +31,9 @@ final class JoinedMethodEnd implements TransactionSynchronization {
         if (!TransactionSynchronizationManager.isCurrentTransactionReadOnly()) {
             TransactionSynchronizationUtils.triggerFlush();
         }
+        if (registry.getResource(JoinedMethodStart.Observer.class) instanceof JoinedMethodStart.Observer sessions) {
+            sessions.endMethod();
+        }
         List<TransactionSynchronization> all = TransactionSynchronizationManager.getSynchronizations();
         boolean hasListeners = BoundEntityManagers.haveListener(all);
         if (hasListeners) {

@@ -5,6 +5,13 @@ import org.springframework.transaction.support.TransactionSynchronization;
 
 /** What an outermost {@code @Transactional} method in a caller's transaction has to take back at its end. */
 final class JoinedMethodStart implements TransactionSynchronization {
+    /** A resource of the JTA transaction. Its class cannot be loaded without Hibernate. */
+    interface Observer {
+        void startMethod();
+
+        void endMethod();
+    }
+
     private final Runnable leave;
     /** Those of open-in-view. */
     private final Set<Object> outerFactories = BoundEntityManagers.holders().keySet();

@@ -13,9 +13,13 @@ import org.springframework.transaction.support.TransactionSynchronizationUtils;
  * or would outlive a rollback.
  */
 final class JtaOpenInView implements TransactionSynchronization, Ordered {
-    private final Map<Object, Object> holders = BoundEntityManagers.holders();
+    private final Map<Object, Object> holders;
     private final boolean isReadOnly = TransactionSynchronizationManager.isCurrentTransactionReadOnly();
     private List<TransactionSynchronization> springs = List.of();
+
+    JtaOpenInView(Map<Object, Object> holders) {
+        this.holders = holders;
+    }
 
     /** Those that hold work of the transaction that has just been suspended. */
     static Map<Object, Object> holdersInUse() {

@@ -13,8 +13,8 @@ import org.springframework.util.function.SingletonSupplier;
 
 /** Takes a request's thread-local state to the thread in which a called service runs its listeners. */
 final class ListenerThreads {
-    private static final String LOST_TENANT = "listeners wait for the caller's outcome in another thread, where "
-            + "they would lack the request's tenant or routing key: add a TaskDecorator bean that passes it on";
+    private static final String LOST_TENANT = "listeners and caches wait for the caller's outcome in another thread, "
+            + "which would lack the request's tenant or routing key: add a TaskDecorator bean that passes it on";
 
     private final JpaFactories factories;
     private final Supplier<List<TaskDecorator>> decorators;
@@ -46,7 +46,7 @@ final class ListenerThreads {
         Map<Object, Object> tenants = tenants();
         return decorate(() -> {
             if (!areCurrent(tenants)) {
-                throw new IllegalStateException("did not run a method's listeners; " + LOST_TENANT);
+                throw new IllegalStateException("skipped a request's listeners or caches; " + LOST_TENANT);
             }
             listeners.run();
         });
@@ -64,7 +64,8 @@ final class ListenerThreads {
         return tenants().entrySet().containsAll(tenants.entrySet());
     }
 
-    private Map<Object, Object> tenants() {
+    /** By the factories and routers that use them. */
+    Map<Object, Object> tenants() {
         Map<Object, Object> tenants = new HashMap<>();
         factories.all().forEach(each -> Tenants.current(each).ifPresent(tenant -> tenants.put(each, tenant)));
         routers.get().forEach(each -> RoutingKeys.current(each).ifPresent(key -> tenants.put(each, key)));

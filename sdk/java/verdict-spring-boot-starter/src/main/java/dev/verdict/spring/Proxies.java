@@ -1,9 +1,16 @@
 package dev.verdict.spring;
 
 import java.lang.reflect.Method;
+import java.lang.reflect.Modifier;
 import java.lang.reflect.Proxy;
+import java.util.function.Predicate;
+import java.util.stream.Stream;
+import org.aopalliance.intercept.MethodInterceptor;
+import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.util.ClassUtils;
+import org.springframework.util.ReflectionUtils;
 
-/** Proxies that equal only themselves. */
+/** Makes proxies. */
 final class Proxies {
     @FunctionalInterface
     interface Handler {
@@ -13,6 +20,7 @@ final class Proxies {
     private Proxies() {
     }
 
+    /** It equals only itself. */
     static <T> T of(Class<T> type, Handler handler) {
         return type.cast(Proxy.newProxyInstance(Proxies.class.getClassLoader(), new Class<?>[] {type},
                 (proxy, method, arguments) -> switch (method.getName()) {
@@ -20,5 +28,27 @@ final class Proxies {
                     case "hashCode" -> System.identityHashCode(proxy);
                     default -> handler.handle(method, arguments);
                 }));
+    }
+
+    /**
+     * Intercepts the methods with the given names. Where possible it is a subclass, as the application may cast it. Its
+     * final methods cannot reach the target, so they get a copy of the target's fields.
+     */
+    @SuppressWarnings("unchecked")
+    static <T> T around(T target, Predicate<String> names, MethodInterceptor advice) {
+        Class<?> type = ClassUtils.getUserClass(target);
+        boolean isSubclass = !Modifier.isFinal(type.getModifiers()) && Stream.of(type.getMethods())
+                .noneMatch(each -> Modifier.isFinal(each.getModifiers()) && names.test(each.getName()));
+        ProxyFactory factory = new ProxyFactory(target);
+        // Unlike setProxyTargetClass, it logs no warning for final methods.
+        factory.setOptimize(isSubclass);
+        factory.addAdvice((MethodInterceptor) call ->
+                names.test(call.getMethod().getName()) ? advice.invoke(call) : call.proceed());
+        T proxy = (T) factory.getProxy(type.getClassLoader());
+        if (isSubclass) {
+            ReflectionUtils.doWithFields(type, field -> field.set(proxy, field.get(target)),
+                    field -> !Modifier.isStatic(field.getModifiers()) && field.trySetAccessible());
+        }
+        return proxy;
     }
 }

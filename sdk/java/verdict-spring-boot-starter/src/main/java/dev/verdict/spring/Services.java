@@ -3,6 +3,7 @@ package dev.verdict.spring;
 import dev.verdict.jta.VerdictTransactionManager;
 import jakarta.servlet.Filter;
 import org.springframework.beans.factory.BeanFactory;
+import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.beans.factory.config.BeanPostProcessor;
@@ -25,8 +26,18 @@ class Services {
     }
 
     @Bean
-    VerdictGrpc verdictGrpc(VerdictTransactionManager manager, ObjectProvider<JtaTransactionManager> spring) {
-        return new VerdictGrpc(manager, spring);
+    ListenerThreads verdictListenerThreads(JpaFactories factories, ListableBeanFactory beans) {
+        return new ListenerThreads(factories, beans);
+    }
+
+    @Bean
+    static BeanPostProcessor verdictDeferredCaches(ListableBeanFactory beans) {
+        return new DeferredCaches(beans);
+    }
+
+    @Bean
+    VerdictGrpc verdictGrpc(VerdictTransactionManager manager, ListableBeanFactory beans) {
+        return new VerdictGrpc(manager, beans);
     }
 
     @Bean

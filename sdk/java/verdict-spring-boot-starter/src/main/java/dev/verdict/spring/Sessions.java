@@ -51,6 +51,16 @@ final class Sessions {
         return of(List.of(holder)).stream().anyMatch(Tenants::hasOther);
     }
 
+    static boolean hasTenant(Object holder) {
+        return of(List.of(holder)).stream().anyMatch(session -> Tenants.of(session).isPresent());
+    }
+
+    /** That of the request's entity manager. */
+    static Optional<Object> boundTenant(Object factory) {
+        return Optional.ofNullable(BoundEntityManagers.holders().get(factory))
+                .flatMap(holder -> of(List.of(holder)).stream().findFirst()).flatMap(Tenants::of);
+    }
+
     static boolean isHibernates(Object factory) {
         return unwrapFactory(factory) instanceof SessionFactoryImplementor;
     }
@@ -139,9 +149,8 @@ final class Sessions {
     }
 
     /** Without a caller, Spring refuses such a call at once if there is no transaction. */
-    static void requireWritten(Object delegate) {
-        if (delegate instanceof SessionImplementor session && session.isOpenOrWaitingForAutoClose()
-                && session.getHibernateFlushMode() == FlushMode.MANUAL
+    static void requireWritten(SessionImplementor session) {
+        if (session.isOpenOrWaitingForAutoClose() && session.getHibernateFlushMode() == FlushMode.MANUAL
                 && session.getActionQueue().areInsertionsOrDeletionsQueued()) {
             throw new InvalidDataAccessApiUsageException("an entity was persisted or removed, but never written: do "
                     + "that in a @Transactional method that is neither readOnly nor SUPPORTS");

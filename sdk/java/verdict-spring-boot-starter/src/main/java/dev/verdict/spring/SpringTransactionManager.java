@@ -2,6 +2,7 @@ package dev.verdict.spring;
 
 import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.VerdictProperties.Compatibility;
 import jakarta.transaction.NotSupportedException;
 import jakarta.transaction.Synchronization;
 import jakarta.transaction.SystemException;
@@ -37,6 +38,7 @@ class SpringTransactionManager extends JtaTransactionManager {
         /** Null in an inner method, and where listeners and errors are as under other JTA managers. */
         private JpaScope jpa;
         private JtaOpenInView openInView;
+        private JtaTenants tenants;
         /** These two are set by {@link #enterAgain}. */
         private TransactionStatus outermost;
         private SuspendedResourcesHolder around;
@@ -61,12 +63,15 @@ class SpringTransactionManager extends JtaTransactionManager {
     private final transient JpaFactories factories;
     private final transient ListenerThreads threads;
     private final boolean isPlain;
+    /** Null if the application has chosen its compatibility. */
+    private final transient TenantTables tenantTables;
 
-    SpringTransactionManager(
-            VerdictTransactionManager manager, boolean isPlain, JpaFactories factories, ListenerThreads threads) {
+    SpringTransactionManager(VerdictTransactionManager manager, Compatibility compatibility, JpaFactories factories,
+            ListenerThreads threads) {
         super(manager, manager);
         this.manager = manager;
-        this.isPlain = isPlain;
+        isPlain = compatibility == Compatibility.PLAIN;
+        tenantTables = compatibility == null && BoundEntityManagers.HAS_HIBERNATE ? new TenantTables(manager) : null;
         this.factories = factories;
         this.threads = threads;
     }
@@ -87,7 +92,8 @@ class SpringTransactionManager extends JtaTransactionManager {
     }
 
     private boolean isInEndedTransaction() {
-        return manager.getTransaction() == null && EntityManagersInListeners.isListeningWithCallbacks();
+        return manager.getTransaction() == null
+                && (EntityManagersInListeners.isListeningWithCallbacks() || JtaTenants.hasListenerChangedTenant());
     }
 
     @Override
@@ -117,6 +123,13 @@ class SpringTransactionManager extends JtaTransactionManager {
         MethodCall call = (MethodCall) transaction;
         call.begun = manager.getTransaction();
         call.entityManagers.begin(definition);
+        if (!isPlain && BoundEntityManagers.HAS_HIBERNATE) {
+            call.tenants = JtaTenants.enterTransaction();
+            if (tenantTables != null) {
+                factories.all()
+                        .forEach(each -> TenantGuard.of(manager, tenantTables, each).ifPresent(call.tenants::add));
+            }
+        }
     }
 
     private boolean isOutermostJoined(DefaultTransactionStatus status) {
@@ -152,6 +165,7 @@ class SpringTransactionManager extends JtaTransactionManager {
         } else if (status.isNewSynchronization()
                 && definition.getPropagationBehavior() == TransactionDefinition.PROPAGATION_NOT_SUPPORTED) {
             EntityManagersInListeners.enterNotSupported(definition);
+            JtaTenants.enterNotSupported();
         }
         if (isOutermostJoined(status)) {
             startJoinedMethod(IncomingCall.enterMethod(manager, definition.isReadOnly(), determineTimeout(definition)));
@@ -168,12 +182,15 @@ class SpringTransactionManager extends JtaTransactionManager {
         if (isPlain || IncomingCall.isJoined(manager)) {
             openScope(call);
         }
+        if (call.tenants != null) {
+            holders.putAll(call.tenants.hidden());
+        }
         if (holders.isEmpty() || status.isRollbackOnly()) {
             return;
         }
         if (BoundEntityManagers.HAS_HIBERNATE && status.isNewTransaction() && !isPlain
                 && !call.entityManagers.isInListener()) {
-            call.openInView = new JtaOpenInView();
+            call.openInView = new JtaOpenInView(holders);
             TransactionSynchronizationManager.registerSynchronization(call.openInView);
         } else {
             holders.forEach(OpenInView::join);
@@ -187,9 +204,9 @@ class SpringTransactionManager extends JtaTransactionManager {
 
     private void startJoinedMethod(Runnable leave) {
         TransactionSynchronizationManager.registerSynchronization(new JoinedMethodStart(leave));
-        // Left by EntityManagersOutsideMethods, which cannot be loaded without JPA.
-        if (manager.synchronizationRegistry().getResource(JoinedMethodStart.class) instanceof Runnable hook) {
-            hook.run();
+        if (manager.synchronizationRegistry().getResource(JoinedMethodStart.Observer.class)
+                instanceof JoinedMethodStart.Observer sessions) {
+            sessions.startMethod();
         }
     }
 
@@ -289,6 +306,9 @@ class SpringTransactionManager extends JtaTransactionManager {
             call.entityManagers.afterListeners();
             if (call.jpa != null) {
                 call.jpa.unbindTenant();
+            }
+            if (call.tenants != null) {
+                call.tenants.leave();
             }
         }
     }

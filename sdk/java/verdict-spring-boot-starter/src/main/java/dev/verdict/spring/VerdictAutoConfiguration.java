@@ -111,9 +111,8 @@ public class VerdictAutoConfiguration {
                     "JPA in listeners and errors at commit behave as under other JTA managers, unlike in plain Spring "
                     + "Boot. Set verdict.compatibility=plain if the application was written without JTA, or else jta");
         }
-        JpaFactories factories = beans.getBean(JpaFactories.class);
-        JtaTransactionManager spring = new SpringTransactionManager(manager, properties.isPlain(), factories,
-                new ListenerThreads(factories, beans));
+        JtaTransactionManager spring = new SpringTransactionManager(manager, properties.compatibility(),
+                beans.getBean(JpaFactories.class), beans.getBean(ListenerThreads.class));
         spring.setTransactionSynchronizationRegistry(manager.synchronizationRegistry());
         ClassLoader loader = getClass().getClassLoader();
         for (String name : CUSTOMIZERS) {

@@ -4,17 +4,17 @@ import dev.verdict.jta.VerdictTransactionManager;
 import io.grpc.ClientInterceptor;
 import io.grpc.Metadata;
 import io.grpc.ServerInterceptor;
-import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.transaction.jta.JtaTransactionManager;
 
 /** A bean with the interceptors that take a transaction along with unary gRPC calls. */
 public final class VerdictGrpc {
     private final VerdictTransactionManager manager;
-    private final ObjectProvider<JtaTransactionManager> spring;
+    private final ListableBeanFactory beans;
 
-    VerdictGrpc(VerdictTransactionManager manager, ObjectProvider<JtaTransactionManager> spring) {
+    VerdictGrpc(VerdictTransactionManager manager, ListableBeanFactory beans) {
         this.manager = manager;
-        this.spring = spring;
+        this.beans = beans;
     }
 
     /** For a channel to one of your own services. A thread without a transaction gets FAILED_PRECONDITION. */
@@ -29,7 +29,8 @@ public final class VerdictGrpc {
 
     /** Runs each call that has a context in its caller's transaction. Authenticate the caller before it. */
     public ServerInterceptor serverInterceptor() {
-        Services.requireStartersManager(spring);
+        Services.requireStartersManager(beans.getBeanProvider(JtaTransactionManager.class));
+        DeferredCaches.requireChoice(beans);
         return new GrpcCallee(manager);
     }
 

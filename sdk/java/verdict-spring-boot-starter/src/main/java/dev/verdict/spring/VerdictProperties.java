@@ -31,6 +31,7 @@ import org.springframework.transaction.annotation.Isolation;
  * @param testMode Whether to run without a cluster, and so without recovery. Only for tests.
  * @param joinHttpCalls Whether an HTTP request with a transaction context works in the transaction of its caller.
  * @param compatibility Which behaviour of JPA and of errors at commit the application expects. Defaults to jta.
+ * @param deferCaches Whether Spring's caches wait for the outcome of a calling service. Defaults to join-http-calls.
  */
 @ConfigurationProperties(value = "verdict", ignoreUnknownFields = false)
 public record VerdictProperties(
@@ -51,7 +52,8 @@ public record VerdictProperties(
         Duration startTimeout,
         @DefaultValue("false") boolean testMode,
         @DefaultValue("false") boolean joinHttpCalls,
-        Compatibility compatibility) {
+        Compatibility compatibility,
+        Boolean deferCaches) {
 
     /** With all properties. */
     @ConstructorBinding
@@ -63,11 +65,15 @@ public record VerdictProperties(
             Duration outcomeTimeout, Duration lifetime, MissingBranch missingBranch, boolean recoveryOnly,
             Datasource datasource, Map<String, FurtherDatasource> datasources, Jms jms) {
         this(nodes, clusterId, token, tokenFile, tls, outcomeTimeout, lifetime, missingBranch, recoveryOnly, datasource,
-                datasources, jms, List.of(), List.of(), null, false, false, null);
+                datasources, jms, List.of(), List.of(), null, false, false, null, null);
     }
 
     boolean isPlain() {
         return compatibility == Compatibility.PLAIN;
+    }
+
+    boolean defersCaches() {
+        return deferCaches == null ? joinHttpCalls : deferCaches;
     }
 
     /** The kind of transaction manager for which an application was written. */

@@ -120,6 +120,11 @@ public class CacheTest extends JpaBase {
                         run(service, transport, warm, "write{ load change } query", true));
                 assertEquals(List.of("sql", "sql", "first", "first"),
                         run(service, transport, "read{ }", "write{ sqlUpdate } read{ load see query }", false));
+                assertEquals(List.of("sql", "sql", "0 added", "first", "first"), run(service, transport, "read{ }",
+                        "write{ sqlUpdate } sessionLoad statelessLoad", false));
+                assertEquals(List.of("sql", "sql", "0 added", "first", "first"), run(service, transport, warm,
+                        "write{ sqlUpdate sessionLoad statelessLoad }", false));
+                assertEquals(List.of("first", "own 2", "own 2"), run(service, transport, warm, "sessionCommit", true));
                 assertTrue(context.getBean(EntityManagerFactory.class).getCache().contains(Basket.class, 1));
             }
         }

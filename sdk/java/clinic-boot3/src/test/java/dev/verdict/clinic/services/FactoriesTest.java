@@ -12,13 +12,18 @@ import java.util.List;
 import java.util.Map;
 import java.util.function.Function;
 import javax.sql.DataSource;
+import org.hibernate.Session;
+import org.hibernate.SessionFactory;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.beans.BeanWrapperImpl;
 import org.springframework.beans.factory.BeanFactory;
+import org.springframework.beans.factory.FactoryBean;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
+import org.springframework.core.SpringVersion;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
 import org.springframework.orm.jpa.JpaTransactionManager;
@@ -26,6 +31,7 @@ import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
 import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.support.TransactionTemplate;
+import org.springframework.util.ClassUtils;
 
 /** Entity manager factories that the application declares, as it did without JTA. */
 class FactoriesTest extends JpaBase {
@@ -35,7 +41,7 @@ class FactoriesTest extends JpaBase {
         return bank.context.getBean(DataSource.class);
     }
 
-    private static LocalContainerEntityManagerFactoryBean declare(DataSource source, Map<String, String> settings) {
+    static LocalContainerEntityManagerFactoryBean declare(DataSource source, Map<String, String> settings) {
         var factory = new LocalContainerEntityManagerFactoryBean();
         factory.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
         factory.setPackagesToScan(Basket.class.getPackageName());
@@ -45,10 +51,16 @@ class FactoriesTest extends JpaBase {
     }
 
     private static ApplicationContextRunner application(DataSource source, Map<String, String> settings) {
+        return application(bank)
+                .withBean("own", LocalContainerEntityManagerFactoryBean.class, () -> declare(source, settings));
+    }
+
+    /** With the service's transaction manager. */
+    static ApplicationContextRunner application(Service service) {
         return new ApplicationContextRunner().withConfiguration(AutoConfigurations.of(VerdictAutoConfiguration.class))
                 .withBean(Verdict.class, () -> client, bean -> bean.setDestroyMethodName(""))
-                .withBean(VerdictTransactionManager.class, () -> bank.manager, bean -> bean.setDestroyMethodName(""))
-                .withBean("own", LocalContainerEntityManagerFactoryBean.class, () -> declare(source, settings));
+                .withBean(VerdictTransactionManager.class, () -> service.manager,
+                        bean -> bean.setDestroyMethodName(""));
     }
 
     private static Result run(BeanFactory beans, String text, boolean isOpenInView) throws Exception {
@@ -89,6 +101,47 @@ class FactoriesTest extends JpaBase {
                 application(source(), Map.of()).withPropertyValues("verdict.local-transaction-managers=other"))) {
             each.run(context -> assertTrue(context.getStartupFailure().getMessage().contains("own is not set up")));
         }
+    }
+
+    @Test
+    void aProviderThatHibernateFindsElsewhereIsRefused() {
+        SchemasTest.source = source();
+        var factory = declare(source(), Map.of());
+        factory.setPersistenceUnitPostProcessors(unit -> SchemasTest.SETTINGS.forEach(unit::addProperty));
+        application(bank).withPropertyValues(PLAIN)
+                .withBean("own", LocalContainerEntityManagerFactoryBean.class, () -> factory)
+                .run(context -> assertTrue(assertThrows(IllegalStateException.class, () -> run(context, "load", false))
+                        .getMessage().contains("multi_tenant_connection_provider")));
+    }
+
+    /** By name, because Spring 7 has moved the class. */
+    private static Object declareNative(PlatformTransactionManager manager) {
+        String name = SpringVersion.getVersion().startsWith("6") ? "hibernate5" : "jpa.hibernate";
+        var factory = new BeanWrapperImpl(ClassUtils.resolveClassName(
+                "org.springframework.orm." + name + ".LocalSessionFactoryBean", null));
+        factory.setPropertyValues(Map.of("dataSource", source(), "jtaTransactionManager", manager,
+                "packagesToScan", Basket.class.getPackageName()));
+        return factory.getWrappedInstance();
+    }
+
+    @Test
+    void aCalledServiceWritesWhatANativeSessionCommitsAndNothingElse() {
+        Object factory = declareNative(bank.context.getBean(PlatformTransactionManager.class));
+        application(bank).withPropertyValues(PLAIN).withBean("own", FactoryBean.class, () -> (FactoryBean<?>) factory)
+                .run(context -> {
+                    SessionFactory sessions = context.getBean("own", SessionFactory.class);
+                    shop.methods.run(() -> shop.call("grpc", bank, () -> {
+                        try (Session session = sessions.openSession()) {
+                            session.beginTransaction();
+                            session.find(Account.class, account).balance -= 5;
+                            session.getTransaction().commit();
+                        }
+                        Account[] loaded = new Account[1];
+                        bank.methods.run(() -> loaded[0] = sessions.getCurrentSession().find(Account.class, account));
+                        loaded[0].balance = 0;
+                    }));
+                    assertEquals(95, bankData.balance(account));
+                });
     }
 
     private static DataSource router() {

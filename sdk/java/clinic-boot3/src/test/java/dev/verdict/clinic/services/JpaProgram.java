@@ -15,6 +15,8 @@ import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
 import org.hibernate.Session;
+import org.hibernate.SessionFactory;
+import org.hibernate.StatelessSession;
 import org.springframework.dao.DataAccessException;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.orm.jpa.EntityManagerFactoryInfo;
@@ -67,6 +69,8 @@ final class JpaProgram {
             case "supports{", "supportsRead{" -> method(PROPAGATION_SUPPORTS, word.equals("supportsRead{"), body);
             case "new{" -> method(PROPAGATION_REQUIRES_NEW, false, body);
             case "without{" -> method(PROPAGATION_NOT_SUPPORTED, false, body);
+            case "newRed{", "newBlue{" -> runFor(word, () -> method(PROPAGATION_REQUIRES_NEW, false, body));
+            case "withoutRed{", "withoutBlue{" -> method(PROPAGATION_NOT_SUPPORTED, false, () -> runFor(word, body));
             case "beforeCommit{", "afterCommit{", "after{", "afterFirst{" -> listen(word, body);
             case "try{" -> attempt(body);
             case "fail" -> throw new ArithmeticException();
@@ -85,10 +89,14 @@ final class JpaProgram {
             case "tenant" -> seen.add("" + entities.unwrap(Session.class).getTenantIdentifier());
             case "schema" -> seen.add(jdbc.queryForObject("SELECT current_schema", String.class));
             case "sql" -> jdbc.update("INSERT INTO basket VALUES (?, 0, 'sql')", ++count);
+            case "sqlShared" -> jdbc.update("DELETE FROM basket_tag");
+            case "sqlQualified" -> jdbc.update("INSERT INTO public.basket VALUES (?, 0, 'from basket')", ++count);
             case "sqlUpdate" -> jdbc.update("UPDATE basket SET label = 'sql'");
             case "query" -> seen.addAll(entities.createQuery("select label from Basket", String.class)
                     .setHint("org.hibernate.cacheable", true).getResultList());
             case "peek", "ownCommit" -> useSecondEntityManager(word.equals("ownCommit"));
+            case "sessionLoad", "sessionCommit" -> useSession(word.equals("sessionCommit"));
+            case "statelessLoad", "statelessCommit" -> useStatelessSession(word.equals("statelessCommit"));
             case "items" -> seen.add(String.join(",", basket.items));
             case "check" -> entities.lock(basket, LockModeType.OPTIMISTIC);
             case "raise" -> entities.lock(basket, LockModeType.OPTIMISTIC_FORCE_INCREMENT);
@@ -121,6 +129,43 @@ final class JpaProgram {
                 second.getTransaction().commit();
                 found.label = "too late";
             }
+        }
+    }
+
+    private void useSession(boolean commits) {
+        try (Session session = factory.unwrap(SessionFactory.class).openSession()) {
+            basket = session.find(Basket.class, 1);
+            seen.add(basket.label);
+            if (commits) {
+                session.beginTransaction();
+                basket.label = "own " + ++count;
+                session.getTransaction().commit();
+            }
+        }
+    }
+
+    private void useStatelessSession(boolean commits) {
+        try (StatelessSession session = factory.unwrap(SessionFactory.class).openStatelessSession()) {
+            seen.add(session.get(Basket.class, 1).label);
+            if (commits) {
+                session.setJdbcBatchSize(10);
+                session.beginTransaction();
+                Account added = new Account();
+                added.id = -1;
+                session.insert(added);
+                session.getTransaction().commit();
+            }
+        }
+        seen.add(jdbc.update("DELETE FROM account WHERE id = -1") + " added");
+    }
+
+    private static void runFor(String word, Runnable body) {
+        String outer = TenantsTest.TENANT.get();
+        TenantsTest.TENANT.set(word.endsWith("Red{") ? "red" : "blue");
+        try {
+            body.run();
+        } finally {
+            TenantsTest.TENANT.set(outer);
         }
     }
 

@@ -64,6 +64,11 @@ class PlainJpaTest extends JpaBase {
         "write{ load check } write{ load check insert rival }",
         "write{ load change } write{ load change insert } write{ load remove }",
         "ownCommit ownCommit write{ load see }",
+        "sessionCommit change sessionCommit write{ load see }",
+        "sessionLoad change query write{ }",
+        "write{ sessionLoad } change write{ } query",
+        "supports{ sessionLoad change }",
+        "statelessCommit",
         "write{ after{ load items } }",
         "write{ load update after{ without{ load see } } }",
         "read{ load afterFirst{ new{ insert } } }",
@@ -139,10 +144,19 @@ class PlainJpaTest extends JpaBase {
         assertEquals(3, call(bank, text, "http", Runnable::run).rows().size());
     }
 
-    @Test
-    void anEntityManagersOwnTransactionIsRefusedWithinAnother() {
+    @ParameterizedTest
+    @ValueSource(strings = {"ownCommit", "sessionCommit", "statelessCommit"})
+    void aSessionsOwnTransactionIsRefusedWithinAnother(String step) {
         assertThrows(IllegalTransactionStateException.class,
-                () -> observe(program(bank.context), "write{ ownCommit }", Runnable::run));
+                () -> observe(program(bank.context), "write{ " + step + " }", Runnable::run));
+    }
+
+    @Test
+    void aSessionThatAMethodOpensIsWrittenAtItsEnd() throws Exception {
+        String text = "write{ sessionLoad change } change query";
+        Result alone = call(bank, text, "grpc", Runnable::run);
+        assertEquals(List.of("first", "change 2"), alone.seen());
+        assertEquals(alone, call(bank, text, "grpc", shop.methods::run));
     }
 
     @Test

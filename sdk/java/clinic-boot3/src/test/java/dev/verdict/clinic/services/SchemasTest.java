@@ -33,10 +33,10 @@ public class SchemasTest extends JpaBase {
     static final Map<String, String> SETTINGS = Map.of(PROVIDER, Provider.class.getName(),
             "hibernate.tenant_identifier_resolver", Resolver.class.getName(),
             "hibernate.integration.envers.enabled", "false");
-    private static final AtomicInteger TAKEN = new AtomicInteger();
+    static final AtomicInteger TAKEN = new AtomicInteger();
     static volatile DataSource source;
     private static volatile boolean usesSql;
-    private static EntityManagerFactory plainTenants;
+    static EntityManagerFactory plainTenants;
 
     public static class Resolver extends TenantsTest.Resolver {
         @Override
@@ -48,7 +48,11 @@ public class SchemasTest extends JpaBase {
     @SuppressWarnings({"rawtypes", "serial"}) // The tenant is a String in Hibernate 6.2, and later an Object.
     public static class Provider implements MultiTenantConnectionProvider {
         private static Connection select(Connection connection, Object schema) throws SQLException {
-            if (usesSql) {
+            if (connection.getMetaData().getURL().startsWith("jdbc:mariadb")) {
+                try (Statement statement = connection.createStatement()) {
+                    statement.execute("USE " + (schema.equals("public") ? "services" : schema));
+                }
+            } else if (usesSql) {
                 try (Statement statement = connection.createStatement()) {
                     statement.execute("SET search_path TO " + schema);
                 }
@@ -111,10 +115,12 @@ public class SchemasTest extends JpaBase {
         });
     }
 
-    private static ConfigurableApplicationContext start(String compatibility) {
+    /** The compatibility may be empty. */
+    static ConfigurableApplicationContext start(String compatibility) {
         source = pool;
         Stream<String> general = Stream.of(arguments("bank", "--server.port=0"))
-                .filter(each -> compatibility.equals("plain") || !each.matches("--verdict.(compatibility|join).*"));
+                .filter(each -> compatibility.equals("plain") || !each.startsWith("--verdict.join"))
+                .map(each -> each.replace("=plain", "=" + compatibility)).filter(each -> !each.endsWith("="));
         return SpringApplication.run(compatibility.equals("plain") ? Service.class : JtaJpaTest.Application.class,
                 Stream.concat(general, SETTINGS.entrySet().stream().map(each -> "--spring.jpa.properties." + each))
                         .toArray(String[]::new));
@@ -158,7 +164,7 @@ public class SchemasTest extends JpaBase {
 
     @ParameterizedTest
     @ValueSource(booleans = {true, false})
-    void aProviderResetsItsConnectionWithTheDefaultCompatibility(boolean withSql) throws Exception {
+    void aProviderResetsItsConnectionUnderJta(boolean withSql) throws Exception {
         usesSql = withSql;
         String text = "read{ load } change write{ save } sql write{ update sql blue peek insert }";
         try (var context = start("jta")) {

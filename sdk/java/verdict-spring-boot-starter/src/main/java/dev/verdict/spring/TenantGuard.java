@@ -1,0 +1,119 @@
+package dev.verdict.spring;
+
+import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.TenantTables.Schema;
+import java.lang.reflect.Method;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Statement;
+import java.util.List;
+import java.util.Optional;
+import java.util.stream.Stream;
+import javax.sql.DataSource;
+import org.springframework.aop.support.AopUtils;
+import org.springframework.jdbc.datasource.ConnectionHandle;
+import org.springframework.jdbc.datasource.ConnectionHolder;
+import org.springframework.jdbc.support.JdbcUtils;
+import org.springframework.orm.jpa.EntityManagerFactoryInfo;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+
+/**
+ * The connection of Spring's JDBC classes in a transaction, while {@code verdict.compatibility} is not set. Plain
+ * Spring Boot runs their SQL for the tenant, and a JTA manager wherever the connection points. This does the latter,
+ * but refuses a statement that would reach a tenant's table in another schema or database.
+ */
+final class TenantGuard implements ConnectionHandle {
+    private final VerdictTransactionManager manager;
+    private final TenantTables tables;
+    private final Object factory;
+    private final DataSource source;
+    private final Schema atStart;
+    private final ConnectionHolder holder = new ConnectionHolder(this);
+    private Connection taken;
+    private Object takenIn;
+
+    private TenantGuard(VerdictTransactionManager manager, TenantTables tables, Object factory, Schema atStart) {
+        this.manager = manager;
+        this.tables = tables;
+        this.factory = factory;
+        this.atStart = atStart;
+        source = ((EntityManagerFactoryInfo) factory).getDataSource();
+    }
+
+    /** Call it before the transaction has a connection, because it may need one. A router finds the tenant itself. */
+    static Optional<TenantGuard> of(VerdictTransactionManager manager, TenantTables tables, Object factory) {
+        DataSource source = ((EntityManagerFactoryInfo) factory).getDataSource();
+        if (source == null || !Tenants.haveOwnConnections(factory) || RoutingKeys.findRouter(source).isPresent()) {
+            return Optional.empty();
+        }
+        return Sessions.boundTenant(factory).or(() -> Tenants.current(factory))
+                .flatMap(tenant -> tables.find(factory, tenant))
+                .map(schema -> new TenantGuard(manager, tables, factory, schema));
+    }
+
+    /** Leaves the connection of a local transaction, or of another factory's guard. */
+    void bind() {
+        if (!TransactionSynchronizationManager.hasResource(source)) {
+            TransactionSynchronizationManager.bindResource(source, holder);
+        }
+    }
+
+    void unbind() {
+        if (TransactionSynchronizationManager.getResource(source) == holder) {
+            TransactionSynchronizationManager.unbindResource(source);
+        }
+    }
+
+    void close() {
+        unbind();
+        releaseConnection(taken);
+    }
+
+    @Override
+    public Connection getConnection() {
+        return Proxies.of(Connection.class, (method, arguments) -> {
+            Connection connection = take();
+            Object result = checkAndCall(connection, connection, method, arguments);
+            return method.getReturnType() != Statement.class ? result
+                    : Proxies.of(Statement.class, (call, values) -> checkAndCall(connection, result, call, values));
+        });
+    }
+
+    @Override
+    public void releaseConnection(Connection proxy) {
+        JdbcUtils.closeConnection(taken);
+        taken = null;
+    }
+
+    /** If the method has not released the transaction's connection, its listeners still need another. */
+    private Connection take() throws SQLException {
+        if (taken == null || takenIn != manager.getTransaction()) {
+            releaseConnection(taken);
+            taken = source.getConnection();
+            takenIn = manager.getTransaction();
+        }
+        return taken;
+    }
+
+    private Object checkAndCall(Connection connection, Object target, Method method, Object[] arguments)
+            throws Throwable {
+        if (Stream.of("prepare", "execute", "addBatch").anyMatch(method.getName()::startsWith)
+                && arguments != null && arguments[0] instanceof String sql) {
+            check(connection, sql);
+        }
+        return AopUtils.invokeJoinpointUsingReflection(target, method, arguments);
+    }
+
+    private void check(Connection connection, String sql) throws SQLException {
+        List<Schema> meant = Stream.concat(Stream.of(atStart),
+                Tenants.current(factory).flatMap(tenant -> tables.find(factory, tenant)).stream()).toList();
+        Optional<String> table = TableNames.findUnqualified(sql).stream()
+                .filter(name -> meant.stream().anyMatch(schema -> schema.tables().contains(name))).findFirst();
+        if (table.isPresent()
+                && !meant.stream().map(Schema::location).toList().contains(TenantTables.locate(connection))) {
+            throw new SQLException("the tenant has a table " + table.get() + ", but this connection points to another "
+                    + "schema or database. Set verdict.compatibility=plain to run the statement for the tenant, as "
+                    + "plain Spring Boot does, or jta to run it there", "25000");
+        }
+    }
+}

@@ -1,0 +1,34 @@
+package dev.verdict.spring;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+
+import java.util.List;
+import java.util.Random;
+import org.junit.jupiter.api.Test;
+
+class TableNamesTest {
+    private static final List<String> STATEMENTS = List.of("SELECT a FROM @ WHERE b = ?", "INSERT INTO @(a) VALUES (1)",
+            "update @ set a = 1", "DELETE FROM ONLY @", "INSERT IGNORE @ SET a = 1", "TRUNCATE TABLE @",
+            "SELECT 1 FROM other o LEFT JOIN @ b ON true", "MERGE INTO other USING @ ON true",
+            "WITH t AS (SELECT * FROM @) SELECT 'it''s' FROM t");
+    private static final List<String> UNQUALIFIED = List.of("basket", "BASKET", "\"basket\"", "`Basket`");
+    private static final List<String> OTHERS = List.of("red.basket", "\"red\".\"basket\"", "basket . item",
+            "`basket`.x", "basket_items", "basketé", "other basket");
+    private static final List<String> GAPS = List.of(" ", "\n\t", " /* it's from basket */ ", " -- join basket\n");
+    private static final List<String> ENDS = List.of("", ";", " AND c = 'from basket'", " AND valid_from basket");
+
+    private static String pick(Random random, List<String> choices) {
+        return choices.get(random.nextInt(choices.size()));
+    }
+
+    @Test
+    void aTableIsFoundIfItHasNoSchema() {
+        Random random = new Random(1);
+        for (int run = 0; run < 5000; run++) {
+            boolean isUnqualified = random.nextBoolean();
+            String sql = pick(random, STATEMENTS).replace(" ", pick(random, GAPS))
+                    .replace("@", pick(random, isUnqualified ? UNQUALIFIED : OTHERS)) + pick(random, ENDS);
+            assertEquals(isUnqualified, TableNames.findUnqualified(sql).contains("basket"), sql);
+        }
+    }
+}
