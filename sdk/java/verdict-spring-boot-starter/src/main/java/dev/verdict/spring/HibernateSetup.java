@@ -4,10 +4,12 @@ import dev.verdict.jta.VerdictTransactionManager;
 import jakarta.persistence.EntityManager;
 import java.util.Map;
 import java.util.Properties;
+import java.util.concurrent.Future;
 import java.util.function.Consumer;
 import java.util.function.Supplier;
 import javax.sql.DataSource;
 import org.hibernate.engine.spi.SessionImplementor;
+import org.hibernate.internal.SessionFactoryImpl;
 import org.hibernate.jpa.HibernatePersistenceProvider;
 import org.springframework.beans.DirectFieldAccessor;
 import org.springframework.beans.factory.BeanFactory;
@@ -46,6 +48,17 @@ final class HibernateSetup implements BeanPostProcessor {
         return bean;
     }
 
+    @Override
+    public Object postProcessAfterInitialization(Object bean, String name) {
+        if (bean instanceof SessionFactoryImpl && beans.getBean(VerdictProperties.class).isPlain()
+                && Tenants.haveOwnConnections(bean)) {
+            throw new IllegalStateException("the session factory " + name + " has a schema or a database for each "
+                    + "tenant, which verdict.compatibility=plain supports only with JPA: declare a "
+                    + "LocalContainerEntityManagerFactoryBean, which also makes a SessionFactory");
+        }
+        return bean;
+    }
+
     /** A factory that the application declares is for local transactions, unless it says otherwise. */
     private void setUpJta(LocalContainerEntityManagerFactoryBean factory, VerdictProperties properties) {
         Map<String, Object> settings = factory.getJpaPropertyMap();
@@ -72,7 +85,9 @@ final class HibernateSetup implements BeanPostProcessor {
             setUpJta(container, properties);
         }
         JpaFactories factories = beans.getBean(JpaFactories.class);
-        factories.add(factory::getObject);
+        factories.add(factory::getObject, () -> factory.getBootstrapExecutor() != null
+                && new DirectFieldAccessor(factory).getPropertyValue("nativeEntityManagerFactoryFuture")
+                        instanceof Future<?> start && !start.isDone());
         boolean hasProvider = factory.getJpaPropertyMap().computeIfPresent(TenantProvider.SETTING,
                 (key, own) -> new TenantProvider(own, factory, manager.get(), isPlain, factories).proxy()) != null;
 

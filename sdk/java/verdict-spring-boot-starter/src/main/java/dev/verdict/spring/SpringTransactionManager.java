@@ -126,7 +126,7 @@ class SpringTransactionManager extends JtaTransactionManager {
         if (!isPlain && BoundEntityManagers.HAS_HIBERNATE) {
             call.tenants = JtaTenants.enterTransaction();
             if (tenantTables != null) {
-                factories.all()
+                factories.started()
                         .forEach(each -> TenantGuard.of(manager, tenantTables, each).ifPresent(call.tenants::add));
             }
         }

@@ -29,8 +29,10 @@ final class TenantGuard implements ConnectionHandle {
     private final DataSource source;
     private final Schema atStart;
     private final ConnectionHolder holder = new ConnectionHolder(this);
+    private final Connection proxy = Proxies.of(Connection.class, this::intercept);
     private Connection taken;
     private Object takenIn;
+    private boolean hasEnded;
 
     private TenantGuard(VerdictTransactionManager manager, TenantTables tables, Object factory, Schema atStart) {
         this.manager = manager;
@@ -65,30 +67,43 @@ final class TenantGuard implements ConnectionHandle {
     }
 
     void close() {
+        hasEnded = true;
         unbind();
-        releaseConnection(taken);
+        releaseConnection(proxy);
     }
 
     @Override
     public Connection getConnection() {
-        return Proxies.of(Connection.class, (method, arguments) -> {
-            Connection connection = take();
-            Object result = checkAndCall(connection, connection, method, arguments);
-            return method.getReturnType() != Statement.class ? result
-                    : Proxies.of(Statement.class, (call, values) -> checkAndCall(connection, result, call, values));
-        });
+        return proxy;
     }
 
     @Override
-    public void releaseConnection(Connection proxy) {
+    public void releaseConnection(Connection released) {
         JdbcUtils.closeConnection(taken);
         taken = null;
     }
 
+    private Object intercept(Method method, Object[] arguments) throws Throwable {
+        if (method.getName().equals("close")) {
+            releaseConnection(proxy);
+            return null;
+        }
+        if (hasEnded && method.getName().equals("isClosed")) {
+            return true;
+        }
+        Connection connection = take();
+        Object result = checkAndCall(connection, connection, method, arguments);
+        return method.getReturnType() != Statement.class ? result
+                : Proxies.of(Statement.class, (call, values) -> checkAndCall(connection, result, call, values));
+    }
+
     /** If the method has not released the transaction's connection, its listeners still need another. */
     private Connection take() throws SQLException {
+        if (hasEnded) {
+            throw new SQLException("the connection was closed at the end of its transaction", "08003");
+        }
         if (taken == null || takenIn != manager.getTransaction()) {
-            releaseConnection(taken);
+            releaseConnection(proxy);
             taken = source.getConnection();
             takenIn = manager.getTransaction();
         }

@@ -17,6 +17,7 @@ import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.TimeUnit;
 import org.hibernate.Session;
 
 /** Where each tenant's connections point, and which tables are there. It asks the database once for each tenant. */
@@ -24,9 +25,13 @@ final class TenantTables {
     record Schema(List<String> location, Set<String> tables) {
     }
 
+    /** A tenant without tables may be about to get them, or be a placeholder that most transactions have. */
+    private static final long EMPTY_NANOS = TimeUnit.SECONDS.toNanos(1);
+
     private final VerdictTransactionManager manager;
     /** By factory and tenant. */
     private final Map<List<Object>, Schema> schemas = new ConcurrentHashMap<>();
+    private final Map<List<Object>, Long> foundEmptyAt = new ConcurrentHashMap<>();
     /** Most tenants have the same ones. */
     private final Map<Set<String>, Set<String>> distinctTables = new ConcurrentHashMap<>();
 
@@ -38,7 +43,12 @@ final class TenantTables {
     Optional<Schema> find(Object factory, Object tenant) {
         List<Object> key = List.of(factory, tenant);
         if (!schemas.containsKey(key)) {
-            readAlone(factory, tenant).ifPresent(schema -> schemas.put(key, schema));
+            long now = System.nanoTime();
+            foundEmptyAt.values().removeIf(then -> now - then > EMPTY_NANOS);
+            if (!foundEmptyAt.containsKey(key)) {
+                readAlone(factory, tenant).ifPresentOrElse(
+                        schema -> schemas.put(key, schema), () -> foundEmptyAt.put(key, System.nanoTime()));
+            }
         }
         return Optional.ofNullable(schemas.get(key));
     }

@@ -8,6 +8,7 @@ import dev.verdict.Verdict;
 import dev.verdict.jta.VerdictTransactionManager;
 import dev.verdict.spring.VerdictAutoConfiguration;
 import jakarta.persistence.EntityManagerFactory;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.function.Function;
@@ -19,11 +20,13 @@ import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.beans.BeanWrapperImpl;
+import org.springframework.beans.factory.BeanCreationException;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.FactoryBean;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
 import org.springframework.core.SpringVersion;
+import org.springframework.core.task.support.TaskExecutorAdapter;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
 import org.springframework.orm.jpa.JpaTransactionManager;
@@ -115,33 +118,57 @@ class FactoriesTest extends JpaBase {
     }
 
     /** By name, because Spring 7 has moved the class. */
-    private static Object declareNative(PlatformTransactionManager manager) {
+    private static ApplicationContextRunner nativeApplication(Map<String, String> settings) {
         String name = SpringVersion.getVersion().startsWith("6") ? "hibernate5" : "jpa.hibernate";
         var factory = new BeanWrapperImpl(ClassUtils.resolveClassName(
                 "org.springframework.orm." + name + ".LocalSessionFactoryBean", null));
-        factory.setPropertyValues(Map.of("dataSource", source(), "jtaTransactionManager", manager,
-                "packagesToScan", Basket.class.getPackageName()));
-        return factory.getWrappedInstance();
+        factory.setPropertyValues(Map.of("dataSource", source(), "packagesToScan", Basket.class.getPackageName(),
+                "jtaTransactionManager", bank.context.getBean(PlatformTransactionManager.class),
+                "hibernateProperties", settings));
+        return application(bank).withPropertyValues(PLAIN)
+                .withBean("own", FactoryBean.class, () -> (FactoryBean<?>) factory.getWrappedInstance());
+    }
+
+    @Test
+    void aNativeFactoryWithTenantsIsRefused() {
+        SchemasTest.source = source();
+        nativeApplication(SchemasTest.SETTINGS).run(context -> assertTrue(assertThrows(BeanCreationException.class,
+                () -> context.getBean("own")).getCause().getMessage().contains("only with JPA")));
+    }
+
+    /** It has a transaction before the factory can start. */
+    record EarlyWork(PlatformTransactionManager manager, EntityManagerFactory factory, Runnable start) {
+        EarlyWork {
+            new TransactionTemplate(manager).executeWithoutResult(status -> start.run());
+        }
+    }
+
+    @Test
+    void aTransactionDoesNotWaitForAFactoryThatStartsInTheBackground() {
+        List<Runnable> starts = new ArrayList<>();
+        var factory = declare(source(), Map.of());
+        factory.setBootstrapExecutor(new TaskExecutorAdapter(starts::add));
+        application(bank).withBean(LocalContainerEntityManagerFactoryBean.class, () -> factory)
+                .withBean(EarlyWork.class).withBean(Runnable.class, () -> () -> starts.remove(0).run())
+                .run(context -> assertEquals(List.of(), starts));
     }
 
     @Test
     void aCalledServiceWritesWhatANativeSessionCommitsAndNothingElse() {
-        Object factory = declareNative(bank.context.getBean(PlatformTransactionManager.class));
-        application(bank).withPropertyValues(PLAIN).withBean("own", FactoryBean.class, () -> (FactoryBean<?>) factory)
-                .run(context -> {
-                    SessionFactory sessions = context.getBean("own", SessionFactory.class);
-                    shop.methods.run(() -> shop.call("grpc", bank, () -> {
-                        try (Session session = sessions.openSession()) {
-                            session.beginTransaction();
-                            session.find(Account.class, account).balance -= 5;
-                            session.getTransaction().commit();
-                        }
-                        Account[] loaded = new Account[1];
-                        bank.methods.run(() -> loaded[0] = sessions.getCurrentSession().find(Account.class, account));
-                        loaded[0].balance = 0;
-                    }));
-                    assertEquals(95, bankData.balance(account));
-                });
+        nativeApplication(Map.of()).run(context -> {
+            SessionFactory sessions = context.getBean("own", SessionFactory.class);
+            shop.methods.run(() -> shop.call("grpc", bank, () -> {
+                try (Session session = sessions.openSession()) {
+                    session.beginTransaction();
+                    session.find(Account.class, account).balance -= 5;
+                    session.getTransaction().commit();
+                }
+                Account[] loaded = new Account[1];
+                bank.methods.run(() -> loaded[0] = sessions.getCurrentSession().find(Account.class, account));
+                loaded[0].balance = 0;
+            }));
+            assertEquals(95, bankData.balance(account));
+        });
     }
 
     private static DataSource router() {
