@@ -7,6 +7,8 @@ import jakarta.transaction.RollbackException;
 import jakarta.transaction.SystemException;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.util.function.Consumer;
+import javax.sql.DataSource;
 import javax.transaction.xa.XAResource;
 
 /** Gives each transaction one connection of an Agroal pool, and keeps it until the transaction ends. */
@@ -69,6 +71,15 @@ final class PoolIntegration implements TransactionIntegration {
         }
         if (settings.isReadOnly()) {
             EnlistedConnection.setReadOnly(handler, true);
+        }
+    }
+
+    /** The starter leaves this observer, so that a further user of the connection does not get a tenant's schema. */
+    @SuppressWarnings("unchecked")
+    void announce(DataSource source) {
+        JtaTransaction transaction = manager.current();
+        if (transaction != null && transaction.values.get(DataSource.class) instanceof Consumer<?> observer) {
+            ((Consumer<DataSource>) observer).accept(source);
         }
     }
 

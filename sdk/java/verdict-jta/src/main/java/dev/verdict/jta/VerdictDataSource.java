@@ -246,6 +246,7 @@ public final class VerdictDataSource implements DataSource {
 
     @Override
     public Connection getConnection() throws SQLException {
+        integration.announce(this);
         return integration.wrap(pool.getConnection());
     }
 

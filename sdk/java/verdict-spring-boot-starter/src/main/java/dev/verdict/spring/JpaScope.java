@@ -29,7 +29,10 @@ final class JpaScope implements TransactionSynchronization, Ordered {
     }
 
     /** The tenant at the start of a transaction holds until its end. */
-    void bindTenant() {
+    void bindTenant(TransactionSynchronizationRegistry registry) {
+        if (ofApplication.stream().anyMatch(factory -> Tenants.haveOwnConnections(factory))) {
+            PoolUsers.watch(registry);
+        }
         if (soleFactory != null && Tenants.current(soleFactory).isPresent() && !SuspendedRequest.holds(soleFactory)) {
             OpenInView.openInTransaction(soleFactory);
         }

@@ -172,7 +172,7 @@ class SpringTransactionManager extends JtaTransactionManager {
         }
         // Last, or JoinedMethodStart would take the method's entity manager for that of open-in-view.
         if (isPlain && status.isNewSynchronization() && (status.isNewTransaction() || isOutermostJoined(status))) {
-            MethodCall.of(status).jpa.bindTenant();
+            MethodCall.of(status).jpa.bindTenant(manager.synchronizationRegistry());
         }
     }
 

@@ -86,7 +86,7 @@ final class TenantProvider implements MethodInterceptor {
 
     /** Whether the transaction's next statement may be one that expects no tenant. */
     boolean mustResetAtOnce() {
-        return isPlain && factories.all().size() > 1
+        return isPlain && factories.all().size() > 1 || PoolUsers.shareATenantsConnection(manager)
                 || IncomingCall.isJoined(manager) && !TransactionSynchronizationManager.isActualTransactionActive();
     }
 
@@ -112,6 +112,7 @@ final class TenantProvider implements MethodInterceptor {
 
     private Object call(Method method, Object... arguments) throws SQLException {
         Runnable restore = TenantJdbc.hideFromProvider();
+        Runnable leave = PoolUsers.enterProvider(manager);
         try {
             return AopUtils.invokeJoinpointUsingReflection(target, method, arguments);
         } catch (SQLException error) {
@@ -120,6 +121,7 @@ final class TenantProvider implements MethodInterceptor {
             ReflectionUtils.rethrowRuntimeException(error);
             throw new AssertionError(error);
         } finally {
+            leave.run();
             restore.run();
         }
     }

@@ -8,6 +8,8 @@ import static org.springframework.transaction.TransactionDefinition.PROPAGATION_
 import jakarta.persistence.EntityManager;
 import jakarta.persistence.EntityManagerFactory;
 import jakarta.persistence.LockModeType;
+import java.sql.Connection;
+import java.sql.SQLException;
 import java.util.ArrayList;
 import java.util.Iterator;
 import java.util.List;
@@ -88,6 +90,7 @@ final class JpaProgram {
             case "red", "blue" -> TenantsTest.TENANT.set(word);
             case "tenant" -> seen.add("" + entities.unwrap(Session.class).getTenantIdentifier());
             case "schema" -> seen.add(jdbc.queryForObject("SELECT current_schema", String.class));
+            case "own{" -> useOwnConnection(body);
             case "sql" -> jdbc.update("INSERT INTO basket VALUES (?, 0, 'sql')", ++count);
             case "sqlShared" -> jdbc.update("DELETE FROM basket_tag");
             case "sqlQualified" -> jdbc.update("INSERT INTO public.basket VALUES (?, 0, 'from basket')", ++count);
@@ -129,6 +132,16 @@ final class JpaProgram {
                 second.getTransaction().commit();
                 found.label = "too late";
             }
+        }
+    }
+
+    private void useOwnConnection(Runnable meanwhile) {
+        try (Connection connection = jdbc.getDataSource().getConnection()) {
+            seen.add(connection.getSchema());
+            meanwhile.run();
+            seen.add(connection.getSchema());
+        } catch (SQLException error) {
+            throw new AssertionError(error);
         }
     }
 

@@ -143,6 +143,8 @@ public class SchemasTest extends JpaBase {
                 "read{ load } change write{ save } sql",
                 "write{ sql insert } blue write{ sql } sql load see sql",
                 "write{ load } change",
+                "write{ load own{ sql change } schema }",
+                "write{ own{ load sql } insert }",
                 "write{ insert blue peek insert sql }",
                 "write{ blue insert new{ sql } without{ sql } sql }",
                 "sql write{ load after{ items schema new{ sql } without{ schema } schema } }",
