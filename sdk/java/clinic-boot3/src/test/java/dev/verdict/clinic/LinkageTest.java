@@ -19,11 +19,15 @@ import org.springframework.core.io.support.PathMatchingResourcePatternResolver;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
 
-/** The starter is compiled with one version of Hibernate. Each method that it calls must exist in this one. */
+/** The starter is compiled with one Hibernate. Each method and field that it uses must exist in this one. */
 class LinkageTest {
     private record Call(String owner, String name, String descriptor) {
         boolean exists() {
             Class<?> type = ClassUtils.resolveClassName(owner.replace('/', '.'), null);
+            if (!descriptor.startsWith("(")) {
+                return Stream.of(type.getFields()).anyMatch(
+                        each -> each.getName().equals(name) && Type.getDescriptor(each.getType()).equals(descriptor));
+            }
             if (name.equals("<init>")) {
                 return Stream.of(type.getDeclaredConstructors())
                         .anyMatch(each -> Type.getConstructorDescriptor(each).equals(descriptor));
@@ -56,6 +60,11 @@ class LinkageTest {
         }
 
         @Override
+        public void visitFieldInsn(int opcode, String owner, String name, String descriptor) {
+            check(new Call(owner, name, descriptor));
+        }
+
+        @Override
         public void visitInvokeDynamicInsn(String name, String descriptor, Handle bootstrap, Object... arguments) {
             for (Object argument : arguments) {
                 if (argument instanceof Handle reference) {
@@ -66,7 +75,7 @@ class LinkageTest {
     }
 
     @Test
-    void eachMethodExists() throws IOException {
+    void eachMemberExists() throws IOException {
         for (Resource each : new PathMatchingResourcePatternResolver()
                 .getResources("classpath*:dev/verdict/spring/*.class")) {
             new ClassReader(each.getContentAsByteArray()).accept(new ClassVisitor(SpringAsmInfo.ASM_VERSION) {

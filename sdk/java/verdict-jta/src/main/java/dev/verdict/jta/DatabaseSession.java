@@ -32,6 +32,7 @@ final class DatabaseSession implements XAConnection {
 
     /** Without the checks: for the statements of the transaction manager. */
     final Connection connection;
+    final HandleSetup setup = new HandleSetup();
     final VerdictTransactionManager manager;
     final DatabaseResource resource;
     final LazyAutoCommit autoCommit;
@@ -163,6 +164,10 @@ final class DatabaseSession implements XAConnection {
     /** Call it before the application gets an object of the driver. */
     void expose() throws SQLException {
         isExposed = true;
+        JtaTransaction own = transaction;
+        if (own != null) {
+            own.noticeWrite();
+        }
         if (hasStartedBranch()) {
             startBranch();
         }
@@ -208,6 +213,12 @@ final class DatabaseSession implements XAConnection {
         // A transaction that began with a statement is open although the connection reports auto-commit.
         if (transaction == null && BEGINS.matcher(sql).lookingAt()) {
             mayHaveBegunInSql = true;
+        }
+        JtaTransaction own = transaction;
+        if (HandleSetup.isSetting(sql)) {
+            setup.add(sql);
+        } else if (own != null && own.isJoined() && !TextKind.isQuery(sql)) {
+            own.noticeWrite();
         }
         if (TextKind.isData(sql)) {
             return TextKind.DATA;

@@ -98,6 +98,14 @@ public final class IncomingCall {
     }
 
     /**
+     * Whether the thread's {@link #isJoined joined} transaction has run SQL other than queries, or has called a
+     * service. What it reads may then be uncommitted.
+     */
+    public static boolean mayHaveWritten(VerdictTransactionManager manager) {
+        return manager.requireCurrent().mayHaveWritten();
+    }
+
+    /**
      * Applies the settings of a method that would begin a transaction if the thread had not {@link #isJoined joined}
      * one. Run the result when the method ends. A timeout of 0 or less sets no limit.
      */

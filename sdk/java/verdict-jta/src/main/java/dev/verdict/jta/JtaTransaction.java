@@ -49,6 +49,7 @@ final class JtaTransaction implements Transaction {
     final CompletableFuture<Void> released = new CompletableFuture<>();
     /** See {@link IncomingCall#enterMethod}. */
     volatile boolean isInReadOnlyMethod;
+    private volatile boolean mayHaveWritten;
 
     /** Null in a called service. */
     private final Hold hold;
@@ -94,6 +95,16 @@ final class JtaTransaction implements Transaction {
 
     boolean isJoined() {
         return hold == null;
+    }
+
+    void noticeWrite() {
+        if (!isInReadOnlyMethod) {
+            mayHaveWritten = true;
+        }
+    }
+
+    boolean mayHaveWritten() {
+        return mayHaveWritten || !callees.isEmpty();
     }
 
     /** Negative after the timeout. */

@@ -39,6 +39,9 @@ final class SessionConnection {
         if (name.equals("close") || session.isDisconnected() && RESET_CALLS.contains(name)) {
             return null;
         }
+        if (name.equals("getClientInfo") && arguments != null && HandleSetup.CLIENT_INFO.equals(arguments[0])) {
+            return session.setup.take(session.resource.name);
+        }
         if (name.equals("setReadOnly")) {
             session.restartAfterReadOnlyMethod();
         }
@@ -57,6 +60,7 @@ final class SessionConnection {
         }
         if (name.equals("setSchema") || name.equals("setCatalog")) {
             session.saveSetting(name);
+            session.setup.add(arguments[0]);
         }
         if (name.equals("unwrap")) {
             session.expose();
@@ -79,12 +83,16 @@ final class SessionConnection {
 
     private Object guard(Statement statement, Class<?> type, Object[] creation) {
         TextKind prepared = inspectSql(creation);
+        boolean isSetting = creation != null && creation[0] instanceof String sql && HandleSetup.isSetting(sql);
         AtomicReference<TextKind> batch = new AtomicReference<>(TextKind.DATA);
         return Proxies.wrap(statement, (method, arguments, call) -> {
             String name = method.getName();
             if (name.startsWith("execute")) {
                 TextKind given = name.endsWith("Batch") ? batch.get() : inspectSql(arguments);
                 return session.run(statement, given.and(prepared), call);
+            }
+            if (isSetting && name.startsWith("set") && arguments.length > 1) {
+                session.setup.add(arguments[1]);
             }
             if (name.equals("addBatch")) {
                 batch.accumulateAndGet(inspectSql(arguments), TextKind::and);

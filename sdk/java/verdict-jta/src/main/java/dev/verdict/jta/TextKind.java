@@ -11,6 +11,12 @@ enum TextKind {
     COMMIT;
 
     private static final Pattern DATA_VERB = Pattern.compile("(?i)\\s*+(?:SELECT|INSERT|UPDATE|DELETE|WITH)\\s");
+    private static final Pattern QUERY = Pattern.compile("(?is)\\s*+(?:/\\*.*?\\*/\\s*+)?SELECT\\s[^;]*+");
+
+    /** It can still write through a function. */
+    static boolean isQuery(String sql) {
+        return QUERY.matcher(sql).matches();
+    }
 
     static boolean isData(String sql) {
         return sql.indexOf(';') < 0 && DATA_VERB.matcher(sql).lookingAt();

@@ -247,7 +247,10 @@ public final class VerdictDataSource implements DataSource {
     @Override
     public Connection getConnection() throws SQLException {
         integration.announce(this);
-        return integration.wrap(pool.getConnection());
+        Connection pooled = pool.getConnection();
+        // Forgets the settings of its last user.
+        pooled.getClientInfo(HandleSetup.CLIENT_INFO);
+        return integration.wrap(pooled);
     }
 
     @Override

@@ -2,10 +2,15 @@ package dev.verdict.spring;
 
 import jakarta.transaction.Status;
 import java.lang.System.Logger;
+import java.util.ArrayList;
+import java.util.HashSet;
+import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.Callable;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.BooleanSupplier;
 import java.util.function.Supplier;
 import org.springframework.cache.Cache;
 import org.springframework.cache.Cache.ValueWrapper;
@@ -17,6 +22,8 @@ import org.springframework.cache.support.SimpleValueWrapper;
  * and again at the outcome, because another request may have loaded the old value since.
  */
 final class CacheChanges {
+    private static final Logger LOG = System.getLogger(CacheChanges.class.getName());
+
     /** Equal for all wrappers of one cache. Native caches are compared by identity, because some are maps. */
     record Id(Cache cache, Map<Object, Object> tenants) {
         boolean isOf(Cache other) {
@@ -34,25 +41,31 @@ final class CacheChanges {
         }
     }
 
-    private static final class Entry {
-        private ValueWrapper value;
-        /** False if the request has only missed the key, and then loaded it. */
-        private boolean isChange;
-        /** Somebody else has changed the key since, and either value may be the newer one. */
-        private volatile boolean isOutdated;
+    /** Without a value, it only removes the entry. Another thread takes the value away if it changes the key too. */
+    private record Change(ValueWrapper value, Optional<Long> fingerprint) {
+        static final Change REMOVAL = new Change(null, Optional.empty());
+
+        static Change to(Object value) {
+            return new Change(new SimpleValueWrapper(value), Fingerprint.of(value));
+        }
     }
 
     private final Id id;
     private final Cache cache;
     private final Set<CacheChanges> pending;
-    private final Map<Object, Entry> entries = new ConcurrentHashMap<>();
-    private boolean isCleared;
+    private final BooleanSupplier mayHaveWritten;
+    private final Map<Object, Change> changes = new ConcurrentHashMap<>();
+    private final Set<Object> missed = new HashSet<>();
+    /** They are in the cache already, and a rollback removes them. */
+    private final Set<Object> stored = new HashSet<>();
+    private final List<Supplier<?>> clears = new ArrayList<>();
     private boolean hasCommitted;
     private boolean isCallingCache;
 
-    CacheChanges(Id id, Set<CacheChanges> pending) {
+    CacheChanges(Id id, Set<CacheChanges> pending, BooleanSupplier mayHaveWritten) {
         this.id = id;
         this.pending = pending;
+        this.mayHaveWritten = mayHaveWritten;
         cache = id.cache;
     }
 
@@ -72,16 +85,16 @@ final class CacheChanges {
 
     /** Whether the shared entry may be older than the request's work. */
     boolean hides(Object key) {
-        return isCleared || entries.containsKey(key);
-    }
-
-    private Entry entry(Object key) {
-        return entries.computeIfAbsent(key, absent -> new Entry());
+        return !clears.isEmpty() || changes.containsKey(key);
     }
 
     ValueWrapper get(Object key) {
-        ValueWrapper shared = hides(key) ? null : callCache(() -> cache.get(key));
-        return shared != null ? shared : entry(key).value;
+        ValueWrapper found = hides(key) ? changes.getOrDefault(key, Change.REMOVAL).value
+                : callCache(() -> cache.get(key));
+        if (found == null) {
+            missed.add(key);
+        }
+        return found;
     }
 
     Object get(Object key, Class<?> type) {
@@ -98,59 +111,71 @@ final class CacheChanges {
         if (found != null) {
             return found.get();
         }
+        Object value;
         try {
-            Object value = loader.call();
-            put(key, value);
-            return value;
+            value = loader.call();
         } catch (Exception error) {
             throw new Cache.ValueRetrievalException(key, loader, error);
         }
+        put(key, value, () -> true);
+        return value;
     }
 
-    Void put(Object key, Object value) {
-        if (!entries.containsKey(key) || entry(key).value != null) {
+    /**
+     * A loaded value cannot wait: no lock protects its rows, and another instance's eviction would go unnoticed. So it
+     * is stored at once if it has only committed data, and otherwise dropped, if it can be loaded again.
+     */
+    Void put(Object key, Object value, BooleanSupplier canBeLoadedAgain) {
+        boolean wasMissed = missed.remove(key);
+        if (wasMissed && !hides(key) && !mayHaveWritten.getAsBoolean()) {
+            stored.add(key);
+            callCache(() -> {
+                cache.put(key, value);
+                return null;
+            });
+        } else if (wasMissed && canBeLoadedAgain.getAsBoolean()) {
+            changes.put(key, Change.REMOVAL);
+        } else {
             evict(key);
+            changes.put(key, Change.to(value));
         }
-        entry(key).value = new SimpleValueWrapper(value);
         return null;
     }
 
-    /** Applications use it as a lock, so it cannot wait. A rollback removes the entry. */
+    /** Applications use it as a lock, so it cannot wait. */
     ValueWrapper putIfAbsent(Object key, Object value) {
-        Entry own = entries.get(key);
-        ValueWrapper present = own != null && own.value != null ? own.value
-                : callCache(() -> cache.putIfAbsent(key, value));
+        ValueWrapper own = changes.getOrDefault(key, Change.REMOVAL).value;
+        ValueWrapper present = own != null ? own : callCache(() -> cache.putIfAbsent(key, value));
         if (present == null) {
-            entry(key).isChange = true;
-            entry(key).value = new SimpleValueWrapper(value);
+            stored.add(key);
+            if (hides(key)) {
+                changes.put(key, Change.to(value));
+            }
         }
         return present;
     }
 
     boolean evict(Object key) {
-        Entry entry = entry(key);
-        boolean wasPresent = entry.value != null;
-        entry.isChange = true;
-        entry.value = null;
-        return callCache(() -> cache.evictIfPresent(key)) || wasPresent;
+        Change last = changes.put(key, Change.REMOVAL);
+        return callCache(() -> cache.evictIfPresent(key)) || last != null && last.value != null;
     }
 
-    boolean clear() {
-        isCleared = true;
-        entries.clear();
-        return callCache(cache::invalidate);
+    /** The call may clear only a part, and the request cannot tell which. */
+    Object clear(Supplier<?> call) {
+        clears.add(call);
+        outdateAll(cache);
+        return callCache(call);
     }
 
     void outdate(Id changed, Object key) {
-        Entry entry = id.equals(changed) ? entries.get(key) : null;
-        if (entry != null) {
-            entry.isOutdated = true;
+        if (id.equals(changed)) {
+            changes.replace(key, Change.REMOVAL);
         }
     }
 
     void outdateAll(Cache cleared) {
         if (id.isOf(cleared)) {
-            entries.values().forEach(entry -> entry.isOutdated = true);
+            changes.replaceAll((key, change) -> Change.REMOVAL);
         }
     }
 
@@ -160,29 +185,35 @@ final class CacheChanges {
 
     void apply() {
         pending.remove(this);
-        if (isCleared) {
+        for (Supplier<?> clear : clears) {
             pending.forEach(each -> each.outdateAll(cache));
-            attempt(cache::invalidate);
+            attempt(clear::get);
         }
-        entries.forEach((key, entry) -> {
-            boolean isStored = hasCommitted && entry.value != null;
-            if (entry.isChange) {
-                pending.forEach(each -> each.outdate(id, key));
-            }
-            if (entry.isChange || isStored && entry.isOutdated) {
-                attempt(() -> cache.evictIfPresent(key));
-            }
-            if (isStored && !entry.isOutdated) {
-                attempt(() -> cache.put(key, entry.value.get()));
-            }
-        });
+        if (!hasCommitted) {
+            stored.forEach(key -> attempt(() -> cache.evictIfPresent(key)));
+        }
+        changes.forEach((key, change) -> attempt(() -> apply(key, change)));
+    }
+
+    private void apply(Object key, Change change) {
+        pending.forEach(each -> each.outdate(id, key));
+        cache.evictIfPresent(key);
+        if (!hasCommitted || change.value == null) {
+            return;
+        }
+        if (change.fingerprint.isPresent() && change.fingerprint.equals(Fingerprint.of(change.value.get()))) {
+            cache.put(key, change.value.get());
+        } else {
+            LOG.log(Logger.Level.WARNING, "did not store a value in the cache " + cache.getName()
+                    + ", because the object may have changed after it was put there");
+        }
     }
 
     private void attempt(Runnable change) {
         try {
             change.run();
         } catch (RuntimeException error) {
-            System.getLogger(CacheChanges.class.getName()).log(Logger.Level.ERROR,
+            LOG.log(Logger.Level.ERROR,
                     "could not update the cache " + cache.getName() + " after the caller's outcome", error);
         }
     }

@@ -4,11 +4,9 @@ import jakarta.persistence.CacheRetrieveMode;
 import jakarta.persistence.CacheStoreMode;
 import jakarta.transaction.Status;
 import jakarta.transaction.TransactionSynchronizationRegistry;
-import org.hibernate.CacheMode;
 import org.hibernate.cache.spi.access.AccessType;
 import org.hibernate.engine.spi.SessionFactoryImplementor;
 import org.hibernate.engine.spi.SessionImplementor;
-import org.hibernate.engine.spi.SharedSessionContractImplementor;
 
 /**
  * Keeps a called service away from Hibernate's second-level cache. The request's earlier methods have not committed, so
@@ -20,8 +18,13 @@ final class CachesInCall {
 
     static void bypass(SessionImplementor session, TransactionSynchronizationRegistry registry) {
         SessionFactoryImplementor factory = session.getFactory();
-        if (!hasCache(session)) {
+        var options = factory.getSessionFactoryOptions();
+        if (!options.isSecondLevelCacheEnabled() && !options.isQueryCacheEnabled()) {
             return;
+        }
+        if (!factory.getProperties().containsKey(HibernateServices.DEFERS_CACHES)) {
+            registry.setRollbackOnly();
+            throw new IllegalStateException(DeferredCaches.MUST_CHOOSE);
         }
         session.setProperty("jakarta.persistence.cache.retrieveMode", CacheRetrieveMode.BYPASS);
         session.setProperty("jakarta.persistence.cache.storeMode", CacheStoreMode.BYPASS);
@@ -32,18 +35,6 @@ final class CachesInCall {
             }
             actions.afterTransactionCompletion(status == Status.STATUS_COMMITTED);
         });
-    }
-
-    /** An operation may set a mode of its own. A stateless session of Hibernate 6 has none. */
-    static void keepBypassing(SharedSessionContractImplementor session) {
-        if (hasCache(session) && session.getCacheMode() != CacheMode.IGNORE) {
-            session.setCacheMode(CacheMode.IGNORE);
-        }
-    }
-
-    private static boolean hasCache(SharedSessionContractImplementor session) {
-        var options = session.getFactory().getSessionFactoryOptions();
-        return options.isSecondLevelCacheEnabled() || options.isQueryCacheEnabled();
     }
 
     /** With this strategy, Hibernate 6 neither updates nor removes an entry that it bypasses. */

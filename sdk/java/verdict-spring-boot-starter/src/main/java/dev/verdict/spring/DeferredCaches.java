@@ -4,6 +4,7 @@ import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.VerdictTransactionManager;
 import jakarta.transaction.TransactionSynchronizationRegistry;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.Callable;
 import java.util.concurrent.ConcurrentHashMap;
@@ -13,6 +14,10 @@ import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.cache.Cache;
 import org.springframework.cache.CacheManager;
+import org.springframework.cache.annotation.CachingConfigurer;
+import org.springframework.cache.interceptor.AbstractCacheInvoker;
+import org.springframework.cache.interceptor.AbstractCacheResolver;
+import org.springframework.util.ReflectionUtils;
 import org.springframework.util.function.SingletonSupplier;
 
 /**
@@ -20,6 +25,9 @@ import org.springframework.util.function.SingletonSupplier;
  * a cache waits in the request's {@link CacheChanges}. Other threads use the cache as it is.
  */
 final class DeferredCaches implements BeanPostProcessor {
+    static final String MUST_CHOOSE = "set verdict.defer-caches=true, so that caches keep no work that a caller rolls "
+            + "back, or false if they hold nothing from a transaction";
+
     private static final Set<String> KEY_CHANGES = Set.of("put", "putIfAbsent", "evict", "evictIfPresent");
     private static final Set<String> CLEARS = Set.of("clear", "invalidate");
     private static final Set<String> READS = Set.of("get", "retrieve");
@@ -43,9 +51,22 @@ final class DeferredCaches implements BeanPostProcessor {
         VerdictProperties properties = beans.getBean(VerdictProperties.class);
         if (properties.deferCaches() == null && !properties.defersCaches()
                 && beans.getBeanNamesForType(CacheManager.class, true, false).length > 0) {
-            throw new IllegalStateException("set verdict.defer-caches=true, so that Spring's caches keep no work that "
-                    + "a caller rolls back, or false if they hold nothing from a transaction");
+            throw new IllegalStateException(MUST_CHOOSE);
         }
+    }
+
+    static void requireBeans(ListableBeanFactory beans) {
+        if (!beans.getBean(VerdictProperties.class).defersCaches()) {
+            return;
+        }
+        beans.getBeansOfType(CachingConfigurer.class).forEach((name, configurer) -> {
+            CacheManager own = configurer.cacheResolver() instanceof AbstractCacheResolver resolver
+                    ? resolver.getCacheManager() : configurer.cacheManager();
+            if (own != null && !Proxies.isAround(own)) {
+                throw new IllegalStateException("the cache manager of " + name + " is no bean, so it would keep work "
+                        + "that a caller rolls back: add @Bean to the method that makes it");
+            }
+        });
     }
 
     @Override
@@ -58,7 +79,11 @@ final class DeferredCaches implements BeanPostProcessor {
             return wrap(cache);
         }
         Map<String, Wrapped> caches = new ConcurrentHashMap<>();
-        return Proxies.around(bean, "getCache"::equals, call -> {
+        return Proxies.around(bean, Set.of("getCache", "resetCaches")::contains, call -> {
+            if (call.getArguments().length == 0) {
+                ((CacheManager) bean).getCacheNames().stream().map(((CacheManager) bean)::getCache)
+                        .filter(Objects::nonNull).forEach(this::noticeClear);
+            }
             Object result = call.proceed();
             // A manager may return another object each time, or for each tenant.
             return !(result instanceof Cache cache) ? result : caches.compute(cache.getName(),
@@ -70,6 +95,15 @@ final class DeferredCaches implements BeanPostProcessor {
         return Proxies.around(cache,
                 name -> KEY_CHANGES.contains(name) || CLEARS.contains(name) || READS.contains(name),
                 call -> IncomingCall.isJoined(manager.get()) ? callInRequest(cache, call) : callAlone(cache, call));
+    }
+
+    /** For {@code resetCaches}, which clears them without their proxies. */
+    private void noticeClear(Cache cache) {
+        if (IncomingCall.isJoined(manager.get())) {
+            changesOfRequest(cache).clear(cache::invalidate);
+        } else {
+            pending.forEach(each -> each.outdateAll(cache));
+        }
     }
 
     private Object callAlone(Cache cache, MethodInvocation call) throws Throwable {
@@ -96,12 +130,22 @@ final class DeferredCaches implements BeanPostProcessor {
             case "retrieve/1" -> changes.hides(arguments[0]) ? null : call.proceed();
             // Its value may come in another thread, so it is not stored.
             case "retrieve/2" -> ((Supplier<?>) arguments[1]).get();
-            case "put/2" -> changes.put(arguments[0], arguments[1]);
+            case "put/2" -> changes.put(arguments[0], arguments[1], DeferredCaches::isCalledForAnAnnotation);
             case "putIfAbsent/2" -> changes.putIfAbsent(arguments[0], arguments[1]);
             case "evict/1", "evictIfPresent/1" -> changes.evict(arguments[0]);
-            case "clear/0", "invalidate/0" -> changes.clear();
+            case "clear/0", "invalidate/0" -> changes.clear(cache::invalidate);
+            // Redis can clear by a pattern.
+            case "clear/1" -> changes.clear(() -> ReflectionUtils.invokeMethod(call.getMethod(), cache, arguments));
             default -> call.proceed();
         };
+    }
+
+    /** After a miss, that is {@code @Cacheable}. The application's own put may be the only copy of its value. */
+    private static boolean isCalledForAnAnnotation() {
+        return StackWalker.getInstance().walk(frames -> frames.filter(each -> !each.getMethodName().equals("put")
+                && !each.getClassName().matches("(dev\\.verdict\\.spring|org\\.springframework\\.aop)\\..*"))
+                .findFirst()).filter(each -> each.getClassName().equals(AbstractCacheInvoker.class.getName()))
+                .isPresent();
     }
 
     private CacheChanges changesOfRequest(Cache cache) {
@@ -110,7 +154,7 @@ final class DeferredCaches implements BeanPostProcessor {
         if (registry.getResource(id) instanceof CacheChanges known) {
             return known;
         }
-        CacheChanges changes = new CacheChanges(id, pending);
+        CacheChanges changes = new CacheChanges(id, pending, () -> IncomingCall.mayHaveWritten(manager.get()));
         // A cache may derive its keys from the thread's tenant.
         threads.get().requireTenantsToFollow();
         Runnable apply = threads.get().prepare(changes::apply);

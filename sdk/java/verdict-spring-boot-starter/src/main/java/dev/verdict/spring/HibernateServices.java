@@ -1,22 +1,31 @@
 package dev.verdict.spring;
 
 import dev.verdict.jta.VerdictTransactionManager;
+import java.util.Locale;
 import java.util.Map;
+import java.util.function.UnaryOperator;
 import org.hibernate.boot.registry.StandardServiceInitiator;
 import org.hibernate.boot.registry.StandardServiceRegistryBuilder;
+import org.hibernate.cache.internal.NoCachingRegionFactory;
+import org.hibernate.cache.internal.RegionFactoryInitiator;
+import org.hibernate.engine.jdbc.connections.internal.ConnectionProviderInitiator;
 import org.hibernate.engine.spi.SharedSessionContractImplementor;
 import org.hibernate.resource.transaction.backend.jta.internal.JtaTransactionCoordinatorBuilderImpl;
 import org.hibernate.resource.transaction.internal.TransactionCoordinatorBuilderInitiator;
 import org.hibernate.resource.transaction.spi.TransactionCoordinator;
-import org.hibernate.resource.transaction.spi.TransactionCoordinatorBuilder;
 import org.hibernate.resource.transaction.spi.TransactionCoordinatorOwner;
+import org.hibernate.service.Service;
 import org.hibernate.service.spi.ServiceContributor;
 import org.hibernate.service.spi.ServiceRegistryImplementor;
 
-/** Shows the starter each session of a factory, however it is opened. Public only for Hibernate's service loader. */
+/** Shows the starter each session and cache region of a factory. Public only for Hibernate's service loader. */
 public final class HibernateServices implements ServiceContributor {
-    /** Factories without it are left alone. */
-    static final String SETTING = "dev.verdict.transaction_manager";
+    /** Factories without this setting are left alone. */
+    static final String MANAGER = "dev.verdict.transaction_manager";
+    /** Missing if the application has not chosen. */
+    static final String DEFERS_CACHES = "dev.verdict.defer_caches";
+    static final String WRAPPED_POOL = "dev.verdict.wrapped_pool";
+    private static final String HANDLING_MODE = "hibernate.connection.handling_mode";
 
     /** For the service loader. */
     public HibernateServices() {
@@ -24,39 +33,55 @@ public final class HibernateServices implements ServiceContributor {
 
     @Override
     public void contribute(StandardServiceRegistryBuilder registry) {
-        if (registry.getSettings().get(SETTING) instanceof VerdictTransactionManager manager) {
-            registry.addInitiator(new Initiator(manager));
+        if (!(registry.getSettings().get(MANAGER) instanceof VerdictTransactionManager manager)) {
+            return;
+        }
+        // Spring makes the sessions of local transactions hold their connections.
+        boolean wouldHold = String.valueOf(registry.getSettings().getOrDefault(HANDLING_MODE, "HOLD"))
+                .toUpperCase(Locale.ROOT).endsWith("HOLD");
+        registry.addInitiator(new Replacement<>(TransactionCoordinatorBuilderInitiator.INSTANCE,
+                own -> own.getClass() == JtaTransactionCoordinatorBuilderImpl.class
+                        ? new Builder(manager, wouldHold) : own));
+        if (registry.getSettings().get(WRAPPED_POOL) instanceof WrappedPool pool) {
+            registry.addInitiator(new Replacement<>(ConnectionProviderInitiator.INSTANCE,
+                    own -> own == null ? null : pool.proxy(own)));
+        }
+        if (Boolean.TRUE.equals(registry.getSettings().get(DEFERS_CACHES))) {
+            registry.addInitiator(new Replacement<>(RegionFactoryInitiator.INSTANCE,
+                    own -> own instanceof NoCachingRegionFactory ? own : RegionsInCall.guard(own, manager)));
         }
     }
 
-    private record Initiator(VerdictTransactionManager manager)
-            implements StandardServiceInitiator<TransactionCoordinatorBuilder> {
+    private record Replacement<S extends Service>(StandardServiceInitiator<S> standard, UnaryOperator<S> replace)
+            implements StandardServiceInitiator<S> {
         @Override
-        public Class<TransactionCoordinatorBuilder> getServiceInitiated() {
-            return TransactionCoordinatorBuilder.class;
+        public Class<S> getServiceInitiated() {
+            return standard.getServiceInitiated();
         }
 
         @Override
-        public TransactionCoordinatorBuilder initiateService(
-                Map<String, Object> settings, ServiceRegistryImplementor services) {
-            var builder = TransactionCoordinatorBuilderInitiator.INSTANCE.initiateService(settings, services);
-            return builder.getClass() == JtaTransactionCoordinatorBuilderImpl.class ? new Builder(manager) : builder;
+        public S initiateService(Map<String, Object> settings, ServiceRegistryImplementor services) {
+            return replace.apply(standard.initiateService(settings, services));
         }
     }
 
     @SuppressWarnings("serial") // Hibernate does not serialize services.
     private static final class Builder extends JtaTransactionCoordinatorBuilderImpl {
         private final VerdictTransactionManager manager;
+        private final boolean wouldHold;
 
-        Builder(VerdictTransactionManager manager) {
+        Builder(VerdictTransactionManager manager, boolean wouldHold) {
             this.manager = manager;
+            this.wouldHold = wouldHold;
         }
 
         @Override
         public TransactionCoordinator buildTransactionCoordinator(TransactionCoordinatorOwner owner, Options options) {
-            return options instanceof SharedSessionContractImplementor session
-                    ? new SessionCoordinator(this, owner, options.shouldAutoJoinTransaction(), session, manager)
-                    : super.buildTransactionCoordinator(owner, options);
+            if (!(options instanceof SharedSessionContractImplementor session)) {
+                return super.buildTransactionCoordinator(owner, options);
+            }
+            session.getEventListenerManager().addListener(new SessionAnchor(manager, wouldHold));
+            return new SessionCoordinator(this, owner, options, session, manager);
         }
     }
 }

@@ -1,5 +1,6 @@
 package dev.verdict.spring;
 
+import dev.verdict.jta.VerdictDataSource;
 import dev.verdict.jta.VerdictTransactionManager;
 import jakarta.persistence.EntityManager;
 import java.util.Map;
@@ -70,10 +71,9 @@ final class HibernateSetup implements BeanPostProcessor {
                 && properties.localTransactionManagers().isEmpty()) {
             factory.setJtaDataSource(source);
         }
-        // Hibernate would ask again for each statement, and flush to wherever the key points by then.
-        if (properties.isPlain() && RoutingKeys.findRouter(source).isPresent()) {
-            settings.putIfAbsent(
-                    "hibernate.connection.handling_mode", "DELAYED_ACQUISITION_AND_RELEASE_AFTER_TRANSACTION");
+        if (properties.isPlain() && source != null && !(source instanceof VerdictDataSource)) {
+            settings.put(HibernateServices.WRAPPED_POOL,
+                    new WrappedPool(source, manager.get(), beans.getBean(JpaFactories.class)));
         }
     }
 
@@ -114,8 +114,12 @@ final class HibernateSetup implements BeanPostProcessor {
         // Hibernate would take a called service's rollback for a timeout, and leave its cleanup to a thread that never
         // returns. At a real timeout, Verdict calls it in the application's thread anyway.
         settings.putIfAbsent("hibernate.jta.track_by_thread", "false");
-        if (beans.getBean(VerdictProperties.class).isPlain()) {
-            settings.put(HibernateServices.SETTING, manager.get());
+        VerdictProperties properties = beans.getBean(VerdictProperties.class);
+        if (properties.isPlain()) {
+            settings.put(HibernateServices.MANAGER, manager.get());
+        }
+        if (properties.deferCaches() != null || properties.defersCaches()) {
+            settings.put(HibernateServices.DEFERS_CACHES, properties.defersCaches());
         }
     }
 

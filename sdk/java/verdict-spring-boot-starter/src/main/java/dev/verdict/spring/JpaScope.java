@@ -30,17 +30,23 @@ final class JpaScope implements TransactionSynchronization, Ordered {
 
     /** The tenant at the start of a transaction holds until its end. */
     void bindTenant(TransactionSynchronizationRegistry registry) {
-        if (ofApplication.stream().anyMatch(factory -> Tenants.haveOwnConnections(factory))) {
+        if (ofApplication.stream().anyMatch(factory -> Tenants.mayHaveOwnConnections(factory))) {
             PoolUsers.watch(registry);
         }
-        if (soleFactory != null && Tenants.current(soleFactory).isPresent() && !SuspendedRequest.holds(soleFactory)) {
-            OpenInView.openInTransaction(soleFactory);
+        if (soleFactory != null && !SuspendedRequest.holds(soleFactory)) {
+            boolean connects = Tenants.mayHaveOwnConnections(soleFactory);
+            if (connects || Tenants.current(soleFactory).isPresent()) {
+                OpenInView.openInTransaction(soleFactory, connects);
+            }
         }
         unbindJdbc = bindJdbc();
     }
 
+    /** Two factories may have one data source, so the last binding is undone first. */
     private List<Runnable> bindJdbc() {
-        return ofApplication.stream().map(factory -> TenantJdbc.bind(factory)).toList();
+        List<Runnable> undos = new ArrayList<>();
+        ofApplication.forEach(factory -> undos.add(0, TenantJdbc.bind(factory)));
+        return undos;
     }
 
     void unbindTenant() {

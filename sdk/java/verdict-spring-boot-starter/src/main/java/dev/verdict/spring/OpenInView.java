@@ -1,6 +1,7 @@
 package dev.verdict.spring;
 
 import jakarta.persistence.EntityManagerFactory;
+import org.springframework.orm.jpa.EntityManagerFactoryInfo;
 import org.springframework.orm.jpa.EntityManagerFactoryUtils;
 import org.springframework.orm.jpa.EntityManagerHolder;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
@@ -23,9 +24,14 @@ final class OpenInView {
         ((EntityManagerHolder) holder).getEntityManager().clear();
     }
 
-    static void openInTransaction(Object factory) {
+    /** As in plain Spring Boot, a data source then chooses its tenant at the start of the transaction. */
+    static void openInTransaction(Object factory, boolean connects) {
         try {
-            EntityManagerFactoryUtils.doGetTransactionalEntityManager((EntityManagerFactory) factory, null);
+            var entities =
+                    EntityManagerFactoryUtils.doGetTransactionalEntityManager((EntityManagerFactory) factory, null);
+            if (connects && !WrappedPool.isLazy(((EntityManagerFactoryInfo) factory).getDataSource())) {
+                Sessions.connect(entities);
+            }
         } catch (RuntimeException error) {
             // Spring could not end the transaction from here. A method that needs JPA gets the error again.
         }

@@ -2,6 +2,7 @@ package dev.verdict.spring;
 
 import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.VerdictTransactionManager;
+import jakarta.transaction.Synchronization;
 import java.lang.reflect.Field;
 import java.lang.reflect.Method;
 import org.hibernate.FlushMode;
@@ -18,7 +19,7 @@ import org.springframework.util.ReflectionUtils;
  * The result of a session's {@code getTransaction()}. Within a JTA transaction, Hibernate would ignore its begin and
  * commit. In a called service it counts as an outermost method. Within a method it is refused.
  */
-final class OwnTransaction {
+final class OwnTransaction implements Synchronization {
     private static final String REFUSAL = "a session or entity manager cannot have a transaction of its own within "
             + "another: use REQUIRES_NEW, or joinTransaction()";
     private static final Field FIELD = ReflectionUtils.findField(SessionImpl.class, "currentHibernateTransaction");
@@ -30,8 +31,6 @@ final class OwnTransaction {
     private final SharedSessionContractImplementor session;
     private final VerdictTransactionManager manager;
     private final Transaction target;
-    /** The JTA transaction that Hibernate has begun for it. */
-    private Object begun;
     private boolean isInCall;
 
     private OwnTransaction(
@@ -52,38 +51,54 @@ final class OwnTransaction {
     }
 
     private Object intercept(Method method, Object[] arguments) throws Throwable {
-        if (method.getName().equals("begin")) {
-            begin();
-            return null;
-        }
-        // Hibernate 7's beginTransaction() skips begin() within a JTA transaction, and so may an application.
-        if (method.getName().equals("commit") && isWithinAnother()) {
-            commitWithinAnother();
+        if (manager.getTransaction() != null && !((SessionCoordinator) session.getTransactionCoordinator()).isLocal()) {
+            switch (method.getName()) {
+                // Hibernate 7 would skip begin().
+                case "isActive" -> {
+                    if (!isInCall && isCalledByBeginTransaction()) {
+                        return false;
+                    }
+                }
+                case "begin" -> beginWithinAnother();
+                // An application may skip begin() if isActive().
+                case "commit" -> commitWithinAnother();
+                default -> { }
+            }
         }
         return AopUtils.invokeJoinpointUsingReflection(target, method, arguments);
     }
 
-    private boolean isWithinAnother() {
-        return manager.getTransaction() != null && manager.getTransaction() != begun;
+    private static boolean isCalledByBeginTransaction() {
+        return StackWalker.getInstance().walk(frames -> frames.limit(6).anyMatch(
+                each -> each.getMethodName().equals("beginTransaction")
+                        && each.getClassName().startsWith("org.hibernate.")));
     }
 
     private boolean isOutermostInCall() {
         return IncomingCall.isJoined(manager) && !TransactionSynchronizationManager.isActualTransactionActive();
     }
 
-    private void begin() {
-        if (!isWithinAnother()) {
-            // A stateless session may hold the connection of an earlier read, which would be no part of it.
-            Sessions.release(session.getJdbcCoordinator().getLogicalConnection());
-            target.begin();
-            begun = manager.getTransaction();
-        } else if (isOutermostInCall()) {
-            isInCall = true;
-            setFlushMode(FlushMode.AUTO);
-            target.begin();
-        } else {
+    private void beginWithinAnother() {
+        if (!isOutermostInCall()) {
             throw new IllegalTransactionStateException(REFUSAL);
         }
+        isInCall = true;
+        setFlushMode(FlushMode.AUTO);
+        manager.synchronizationRegistry().registerInterposedSynchronization(this);
+    }
+
+    /** Without a caller, its work would be rolled back. */
+    @Override
+    public void beforeCompletion() {
+        if (isInCall) {
+            throw new IllegalTransactionStateException("a session or entity manager has begun a transaction, and has "
+                    + "not committed it: in a caller's transaction, its work cannot be rolled back alone");
+        }
+    }
+
+    @Override
+    public void afterCompletion(int status) {
+        isInCall = false;
     }
 
     private void commitWithinAnother() {

@@ -6,6 +6,8 @@ import java.lang.reflect.Proxy;
 import java.util.function.Predicate;
 import java.util.stream.Stream;
 import org.aopalliance.intercept.MethodInterceptor;
+import org.aopalliance.intercept.MethodInvocation;
+import org.springframework.aop.framework.Advised;
 import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
@@ -17,7 +19,20 @@ final class Proxies {
         Object handle(Method method, Object[] arguments) throws Throwable;
     }
 
+    private record Around(Predicate<String> names, MethodInterceptor advice) implements MethodInterceptor {
+        @Override
+        public Object invoke(MethodInvocation call) throws Throwable {
+            return names.test(call.getMethod().getName()) ? advice.invoke(call) : call.proceed();
+        }
+    }
+
     private Proxies() {
+    }
+
+    /** Whether it is from {@link #around}. */
+    static boolean isAround(Object proxy) {
+        return proxy instanceof Advised advised
+                && Stream.of(advised.getAdvisors()).anyMatch(each -> each.getAdvice() instanceof Around);
     }
 
     /** It equals only itself. */
@@ -42,8 +57,7 @@ final class Proxies {
         ProxyFactory factory = new ProxyFactory(target);
         // Unlike setProxyTargetClass, it logs no warning for final methods.
         factory.setOptimize(isSubclass);
-        factory.addAdvice((MethodInterceptor) call ->
-                names.test(call.getMethod().getName()) ? advice.invoke(call) : call.proceed());
+        factory.addAdvice(new Around(names, advice));
         T proxy = (T) factory.getProxy(type.getClassLoader());
         if (isSubclass) {
             ReflectionUtils.doWithFields(type, field -> field.set(proxy, field.get(target)),

@@ -36,6 +36,11 @@ class Services {
     }
 
     @Bean
+    SmartInitializingSingleton verdictCacheCheck(ListableBeanFactory beans) {
+        return () -> DeferredCaches.requireBeans(beans);
+    }
+
+    @Bean
     VerdictGrpc verdictGrpc(VerdictTransactionManager manager, ListableBeanFactory beans) {
         return new VerdictGrpc(manager, beans);
     }
@@ -100,6 +105,13 @@ class Services {
             filter.setName(FILTER);
             // After the filters that authenticate the caller.
             filter.setOrder(Ordered.LOWEST_PRECEDENCE);
+            return filter;
+        }
+
+        @Bean
+        FilterRegistrationBean<Filter> verdictLeftoverFilter(ObjectProvider<VerdictTransactionManager> manager) {
+            FilterRegistrationBean<Filter> filter = new FilterRegistrationBean<>(new LeftoverFilter(manager));
+            filter.setOrder(Ordered.HIGHEST_PRECEDENCE);
             return filter;
         }
     }

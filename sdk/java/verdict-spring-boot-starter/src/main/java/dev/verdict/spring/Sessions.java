@@ -1,6 +1,7 @@
 package dev.verdict.spring;
 
 import jakarta.persistence.EntityManager;
+import java.sql.Connection;
 import java.util.Collection;
 import java.util.List;
 import java.util.Optional;
@@ -87,6 +88,11 @@ final class Sessions {
     static Runnable connectionReleaser(Collection<Object> holders) {
         var connections = of(holders).stream().map(each -> each.getJdbcCoordinator().getLogicalConnection()).toList();
         return () -> connections.forEach(Sessions::release);
+    }
+
+    /** The call starts no branch. It makes a {@link TenantConnection} take the transaction's connection. */
+    static void connect(EntityManager entities) {
+        entities.unwrap(SessionImplementor.class).doWork(Connection::getAutoCommit);
     }
 
     /** Spares one with an open stream. */

@@ -11,18 +11,21 @@ final class TenantConnection {
     interface Handle extends Connection {
     }
 
-    private final TenantProvider provider;
+    private final ConnectionSource provider;
     private final Object tenant;
+    /** Null unless the compatibility is plain. */
+    private final SessionAnchor anchor;
     /** For work outside of transactions. */
     private Connection own;
 
-    private TenantConnection(TenantProvider provider, Object tenant) {
+    private TenantConnection(ConnectionSource provider, Object tenant, SessionAnchor anchor) {
         this.provider = provider;
         this.tenant = tenant;
+        this.anchor = anchor;
     }
 
-    static Connection open(TenantProvider provider, Object tenant) {
-        return Proxies.of(Handle.class, new TenantConnection(provider, tenant)::intercept);
+    static Connection open(ConnectionSource provider, Object tenant, SessionAnchor anchor) {
+        return Proxies.of(Handle.class, new TenantConnection(provider, tenant, anchor)::intercept);
     }
 
     private Object intercept(Method method, Object[] arguments) throws Throwable {
@@ -52,13 +55,26 @@ final class TenantConnection {
     private Object run(TenantSwitch tenants, Object statement, Method method, Object[] arguments) throws Throwable {
         Connection shared = tenants.select(tenant);
         try (AutoCloseable reset = provider.mustResetAtOnce() ? tenants::reset : null) {
+            check(tenants.setup());
             return AopUtils.invokeJoinpointUsingReflection(statement == null ? shared : statement, method, arguments);
+        }
+    }
+
+    private void check(String setup) throws SQLException {
+        if (anchor != null) {
+            anchor.check(setup, () -> provider.isThreadsTenant(tenant));
         }
     }
 
     private Connection own() throws SQLException {
         if (own == null) {
             own = provider.get(tenant);
+            try {
+                check(ConnectionSource.readSetup(own));
+            } catch (SQLException refusal) {
+                close();
+                throw refusal;
+            }
         }
         return own;
     }

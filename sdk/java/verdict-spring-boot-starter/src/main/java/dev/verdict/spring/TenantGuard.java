@@ -49,7 +49,7 @@ final class TenantGuard implements ConnectionHandle {
             return Optional.empty();
         }
         return Sessions.boundTenant(factory).or(() -> Tenants.current(factory))
-                .flatMap(tenant -> tables.find(factory, tenant))
+                .map(tenant -> tables.find(factory, tenant, true))
                 .map(schema -> new TenantGuard(manager, tables, factory, schema));
     }
 
@@ -92,9 +92,19 @@ final class TenantGuard implements ConnectionHandle {
             return true;
         }
         Connection connection = take();
-        Object result = checkAndCall(connection, connection, method, arguments);
-        return method.getReturnType() != Statement.class ? result
-                : Proxies.of(Statement.class, (call, values) -> checkAndCall(connection, result, call, values));
+        Object result = AopUtils.invokeJoinpointUsingReflection(connection, method, arguments);
+        if (!Statement.class.isAssignableFrom(method.getReturnType())) {
+            return result;
+        }
+        return Proxies.of(method.getReturnType(), (call, values) -> {
+            Object[] withSql = method.getName().startsWith("prepare") ? arguments : values;
+            boolean runsSql = call.getName().startsWith("execute")
+                    || call.getName().equals("addBatch") && values != null;
+            if (runsSql && withSql != null && withSql[0] instanceof String sql) {
+                check(connection, sql);
+            }
+            return AopUtils.invokeJoinpointUsingReflection(result, call, values);
+        });
     }
 
     /** If the method has not released the transaction's connection, its listeners still need another. */
@@ -110,18 +120,9 @@ final class TenantGuard implements ConnectionHandle {
         return taken;
     }
 
-    private Object checkAndCall(Connection connection, Object target, Method method, Object[] arguments)
-            throws Throwable {
-        if (Stream.of("prepare", "execute", "addBatch").anyMatch(method.getName()::startsWith)
-                && arguments != null && arguments[0] instanceof String sql) {
-            check(connection, sql);
-        }
-        return AopUtils.invokeJoinpointUsingReflection(target, method, arguments);
-    }
-
     private void check(Connection connection, String sql) throws SQLException {
         List<Schema> meant = Stream.concat(Stream.of(atStart),
-                Tenants.current(factory).flatMap(tenant -> tables.find(factory, tenant)).stream()).toList();
+                Tenants.current(factory).map(tenant -> tables.find(factory, tenant, false)).stream()).toList();
         Optional<String> table = TableNames.findUnqualified(sql).stream()
                 .filter(name -> meant.stream().anyMatch(schema -> schema.tables().contains(name))).findFirst();
         if (table.isPresent()

@@ -3,14 +3,17 @@ package dev.verdict.spring;
 import jakarta.persistence.EntityManager;
 import jakarta.persistence.EntityManagerFactory;
 import java.sql.Connection;
+import java.sql.SQLException;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.function.Predicate;
-import org.hibernate.engine.jdbc.spi.JdbcCoordinator;
 import org.hibernate.engine.spi.SessionImplementor;
+import org.springframework.aop.support.AopUtils;
+import org.springframework.jdbc.CannotGetJdbcConnectionException;
 import org.springframework.jdbc.datasource.ConnectionHandle;
 import org.springframework.jdbc.datasource.ConnectionHolder;
+import org.springframework.jdbc.support.JdbcUtils;
 import org.springframework.orm.jpa.EntityManagerFactoryInfo;
 import org.springframework.orm.jpa.EntityManagerFactoryUtils;
 import org.springframework.transaction.support.TransactionSynchronization;
@@ -19,7 +22,7 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 /** Gives Spring's JDBC classes the connection of the session, with its tenant, as JpaTransactionManager does. */
 final class TenantJdbc implements ConnectionHandle {
     private final EntityManagerFactory factory;
-    private JdbcCoordinator lender;
+    private Runnable release;
 
     private TenantJdbc(EntityManagerFactory factory) {
         this.factory = factory;
@@ -28,7 +31,7 @@ final class TenantJdbc implements ConnectionHandle {
     /** Returns what undoes it. */
     static Runnable bind(Object factory) {
         Object source = factory instanceof EntityManagerFactoryInfo info ? info.getDataSource() : null;
-        if (source == null || !Tenants.haveOwnConnections(factory)) {
+        if (source == null || !Tenants.mayHaveOwnConnections(factory)) {
             return () -> { };
         }
         Object outer = TransactionSynchronizationManager.unbindResourceIfPossible(source);
@@ -73,14 +76,30 @@ final class TenantJdbc implements ConnectionHandle {
     public Connection getConnection() {
         EntityManager entities = EntityManagerFactoryUtils.doGetTransactionalEntityManager(factory, null);
         if (entities == null) {
+            return getWithoutSession();
+        }
+        var lender = entities.unwrap(SessionImplementor.class).getJdbcCoordinator().getLogicalConnection();
+        release = () -> Sessions.release(lender);
+        // MyBatis keeps it, while Hibernate releases its own after each statement.
+        return Proxies.of(Connection.class, (method, arguments) -> AopUtils.invokeJoinpointUsingReflection(
+                lender.getPhysicalConnection(), method, arguments));
+    }
+
+    private Connection getWithoutSession() {
+        if (Tenants.haveOwnConnections(factory)) {
             throw new IllegalStateException("the tenant's session is closed: use JDBC in a REQUIRES_NEW method");
         }
-        lender = entities.unwrap(SessionImplementor.class).getJdbcCoordinator();
-        return lender.getLogicalConnection().getPhysicalConnection();
+        try {
+            Connection own = ((EntityManagerFactoryInfo) factory).getDataSource().getConnection();
+            release = () -> JdbcUtils.closeConnection(own);
+            return own;
+        } catch (SQLException error) {
+            throw new CannotGetJdbcConnectionException("could not get a connection", error);
+        }
     }
 
     @Override
     public void releaseConnection(Connection connection) {
-        Sessions.release(lender.getLogicalConnection());
+        release.run();
     }
 }

@@ -1,6 +1,5 @@
 package dev.verdict.spring;
 
-import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.VerdictTransactionManager;
 import jakarta.transaction.Transaction;
 import java.lang.reflect.Method;
@@ -16,38 +15,28 @@ import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.aop.support.AopUtils;
 import org.springframework.beans.BeanUtils;
 import org.springframework.orm.jpa.EntityManagerFactoryInfo;
-import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.util.ClassUtils;
-import org.springframework.util.ReflectionUtils;
 
-/**
- * Stands between Hibernate and the application's {@code MultiTenantConnectionProvider}. That expects each session to
- * have a connection of its own until it releases it. A transaction has one for all, and takes it away at its end.
- */
-final class TenantProvider implements MethodInterceptor {
+/** Stands between Hibernate and the application's {@code MultiTenantConnectionProvider}. */
+final class TenantProvider extends ConnectionSource implements MethodInterceptor {
     static final String SETTING = "hibernate.multi_tenant_connection_provider";
 
     /** By name, because a tenant's type was String before Hibernate 6.4. */
     private static final Method GET = find("getConnection");
     private static final Method RELEASE = find("releaseConnection");
 
-    final VerdictTransactionManager manager;
     private final MultiTenantConnectionProvider<?> target;
     private final EntityManagerFactoryInfo factory;
-    private final boolean isPlain;
-    private final JpaFactories factories;
     private final AtomicBoolean hasWarned = new AtomicBoolean();
 
     TenantProvider(Object setting, EntityManagerFactoryInfo factory, VerdictTransactionManager manager, boolean isPlain,
             JpaFactories factories) {
+        super(manager, isPlain, factories);
         Object own = setting instanceof String name
                 ? ClassUtils.resolveClassName(name, factory.getBeanClassLoader()) : setting;
         target = (MultiTenantConnectionProvider<?>) (own instanceof Class<?> type
                 ? BeanUtils.instantiateClass(type) : own);
         this.factory = factory;
-        this.manager = manager;
-        this.isPlain = isPlain;
-        this.factories = factories;
     }
 
     private static Method find(String name) {
@@ -76,7 +65,7 @@ final class TenantProvider implements MethodInterceptor {
         boolean isGet = name.equals(GET.getName())
                 || name.equals("getReadOnlyConnection") && manager.getTransaction() != null;
         return isGet && arguments.length == 1 && isNeeded()
-                ? TenantConnection.open(this, arguments[0]) : call.proceed();
+                ? TenantConnection.open(this, arguments[0], SessionAnchor.takeAcquiring()) : call.proceed();
     }
 
     /** Under JTA, an application may rely on a reset after each statement. */
@@ -84,12 +73,7 @@ final class TenantProvider implements MethodInterceptor {
         return Sessions.unwrapJta(factory).isPresent() && (isPlain || !target.supportsAggressiveRelease());
     }
 
-    /** Whether the transaction's next statement may be one that expects no tenant. */
-    boolean mustResetAtOnce() {
-        return isPlain && factories.all().size() > 1 || PoolUsers.shareATenantsConnection(manager)
-                || IncomingCall.isJoined(manager) && !TransactionSynchronizationManager.isActualTransactionActive();
-    }
-
+    @Override
     Connection get(Object tenant) throws SQLException {
         Connection connection = (Connection) call(GET, tenant);
         if (manager.getTransaction() != null && !connection.isWrapperFor(Transaction.class)) {
@@ -106,23 +90,17 @@ final class TenantProvider implements MethodInterceptor {
         return connection;
     }
 
+    @Override
     void release(Object tenant, Connection connection) throws SQLException {
         call(RELEASE, tenant, connection);
     }
 
+    @Override
+    boolean isThreadsTenant(Object tenant) {
+        return Tenants.current(factory).filter(tenant::equals).isPresent();
+    }
+
     private Object call(Method method, Object... arguments) throws SQLException {
-        Runnable restore = TenantJdbc.hideFromProvider();
-        Runnable leave = PoolUsers.enterProvider(manager);
-        try {
-            return AopUtils.invokeJoinpointUsingReflection(target, method, arguments);
-        } catch (SQLException error) {
-            throw error;
-        } catch (Throwable error) {
-            ReflectionUtils.rethrowRuntimeException(error);
-            throw new AssertionError(error);
-        } finally {
-            leave.run();
-            restore.run();
-        }
+        return callApplication(() -> AopUtils.invokeJoinpointUsingReflection(target, method, arguments));
     }
 }

@@ -17,16 +17,17 @@ import org.springframework.transaction.TransactionSystemException;
 final class TenantSwitch implements Synchronization {
     private static final Logger LOG = System.getLogger(TenantSwitch.class.getName());
 
-    private final TenantProvider provider;
+    private final ConnectionSource provider;
     private final Map<Object, Connection> handles = new HashMap<>();
     private Object selected;
     private Connection further;
+    private String setup;
 
-    private TenantSwitch(TenantProvider provider) {
+    private TenantSwitch(ConnectionSource provider) {
         this.provider = provider;
     }
 
-    static TenantSwitch of(TenantProvider provider) {
+    static TenantSwitch of(ConnectionSource provider) {
         return all(provider.manager.synchronizationRegistry()).computeIfAbsent(provider, TenantSwitch::new);
     }
 
@@ -44,11 +45,11 @@ final class TenantSwitch implements Synchronization {
     }
 
     @SuppressWarnings("unchecked")
-    private static Map<TenantProvider, TenantSwitch> all(TransactionSynchronizationRegistry registry) {
+    private static Map<ConnectionSource, TenantSwitch> all(TransactionSynchronizationRegistry registry) {
         if (registry.getResource(TenantSwitch.class) == null) {
             registry.putResource(TenantSwitch.class, new HashMap<>());
         }
-        return (Map<TenantProvider, TenantSwitch>) registry.getResource(TenantSwitch.class);
+        return (Map<ConnectionSource, TenantSwitch>) registry.getResource(TenantSwitch.class);
     }
 
     Connection select(Object tenant) throws SQLException {
@@ -61,8 +62,16 @@ final class TenantSwitch implements Synchronization {
             }
             further = handles.putIfAbsent(tenant, taken) == null ? null : taken;
             selected = tenant;
+            String now = ConnectionSource.readSetup(taken);
+            // A provider may skip a setting that the connection still has.
+            setup = setup != null && now.equals(SessionAnchor.resource(setup)) ? setup : now;
         }
         return handles.get(tenant);
+    }
+
+    /** Of the selected tenant. */
+    String setup() {
+        return setup;
     }
 
     void reset() throws SQLException {

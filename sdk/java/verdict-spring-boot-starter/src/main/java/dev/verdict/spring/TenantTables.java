@@ -14,24 +14,26 @@ import java.util.List;
 import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
-import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
 import org.hibernate.Session;
 
-/** Where each tenant's connections point, and which tables are there. It asks the database once for each tenant. */
+/** Where each tenant's connections point, and which tables are there. */
 final class TenantTables {
     record Schema(List<String> location, Set<String> tables) {
     }
 
+    private record Known(Schema schema, long until) {
+    }
+
+    private static final long LIFETIME_NANOS = TimeUnit.MINUTES.toNanos(1);
     /** A tenant without tables may be about to get them, or be a placeholder that most transactions have. */
-    private static final long EMPTY_NANOS = TimeUnit.SECONDS.toNanos(1);
+    private static final long EMPTY_LIFETIME_NANOS = TimeUnit.SECONDS.toNanos(1);
 
     private final VerdictTransactionManager manager;
     /** By factory and tenant. */
-    private final Map<List<Object>, Schema> schemas = new ConcurrentHashMap<>();
-    private final Map<List<Object>, Long> foundEmptyAt = new ConcurrentHashMap<>();
+    private final Map<List<Object>, Known> schemas = new ConcurrentHashMap<>();
     /** Most tenants have the same ones. */
     private final Map<Set<String>, Set<String>> distinctTables = new ConcurrentHashMap<>();
 
@@ -39,34 +41,43 @@ final class TenantTables {
         this.manager = manager;
     }
 
-    /** Empty for a tenant that has no tables yet. */
-    Optional<Schema> find(Object factory, Object tenant) {
+    /** Reading takes a connection, so a transaction that has one does not renew what is known. */
+    Schema find(Object factory, Object tenant, boolean renews) {
         List<Object> key = List.of(factory, tenant);
-        if (!schemas.containsKey(key)) {
+        Known known = schemas.get(key);
+        if (known == null || renews && System.nanoTime() - known.until > 0) {
+            Schema schema = readAlone(factory, tenant);
             long now = System.nanoTime();
-            foundEmptyAt.values().removeIf(then -> now - then > EMPTY_NANOS);
-            if (!foundEmptyAt.containsKey(key)) {
-                readAlone(factory, tenant).ifPresentOrElse(
-                        schema -> schemas.put(key, schema), () -> foundEmptyAt.put(key, System.nanoTime()));
-            }
+            boolean isEmpty = schema.tables.isEmpty() || schema.location.isEmpty();
+            known = new Known(schema, now + (isEmpty ? EMPTY_LIFETIME_NANOS : LIFETIME_NANOS));
+            schemas.values().removeIf(each -> now - each.until > LIFETIME_NANOS);
+            schemas.put(key, known);
         }
-        return Optional.ofNullable(schemas.get(key));
+        return known.schema;
     }
 
     /** The provider would change the schema of the transaction's connection. */
-    private Optional<Schema> readAlone(Object factory, Object tenant) {
+    private Schema readAlone(Object factory, Object tenant) {
         Transaction suspended = manager.suspend();
         Runnable restore = TenantJdbc.hideFromProvider();
         try (Session session = Tenants.openSession(factory, tenant)) {
-            return Optional.of(session.doReturningWork(this::read)).filter(schema -> !schema.tables.isEmpty());
+            return session.doReturningWork(this::read);
         } catch (RuntimeException error) {
             // Many resolvers return a placeholder for a thread without a tenant, which the provider does not know.
             System.getLogger(TenantTables.class.getName()).log(Logger.Level.DEBUG, "found no tenant's tables", error);
-            return Optional.empty();
+            return new Schema(List.of(), listMapped(factory));
         } finally {
             restore.run();
             resume(suspended);
         }
+    }
+
+    private static Set<String> listMapped(Object factory) {
+        Set<String> tables = new HashSet<>();
+        Sessions.unwrapJta(factory).orElseThrow().getMappingMetamodel().forEachEntityDescriptor(
+                entity -> entity.visitQuerySpaces(
+                        name -> tables.add(name.replaceAll("[\"`]", "").toLowerCase(Locale.ROOT))));
+        return tables;
     }
 
     private void resume(Transaction suspended) {

@@ -38,6 +38,12 @@ final class Tenants {
                 || options(factory).filter(SessionFactoryOptions::isMultiTenancyEnabled).isPresent();
     }
 
+    /** Also if Hibernate knows no tenants, but its data source may choose one. */
+    static boolean mayHaveOwnConnections(Object factory) {
+        return haveOwnConnections(factory) || Sessions.unwrapJta(factory)
+                .filter(each -> each.getProperties().containsKey(HibernateServices.WRAPPED_POOL)).isPresent();
+    }
+
     static boolean haveSchemaMapper(Object factory) {
         return SCHEMA_MAPPER != null
                 && options(factory).map(each -> ReflectionUtils.invokeMethod(SCHEMA_MAPPER, each)).isPresent();

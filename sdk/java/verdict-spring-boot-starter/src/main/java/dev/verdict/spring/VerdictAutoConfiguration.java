@@ -108,8 +108,9 @@ public class VerdictAutoConfiguration {
         VerdictProperties properties = beans.getBean(VerdictProperties.class);
         if (properties.compatibility() == null && BoundEntityManagers.HAS_JPA) {
             System.getLogger(VerdictAutoConfiguration.class.getName()).log(System.Logger.Level.WARNING,
-                    "JPA in listeners and errors at commit behave as under other JTA managers, unlike in plain Spring "
-                    + "Boot. Set verdict.compatibility=plain if the application was written without JTA, or else jta");
+                    "listeners, tenants and errors at commit behave with JPA as under other JTA managers, so a program "
+                    + "for plain Spring Boot can write elsewhere than it expects. Set verdict.compatibility=plain if "
+                    + "the application was written without JTA, or else jta");
         }
         JtaTransactionManager spring = new SpringTransactionManager(manager, properties.compatibility(),
                 beans.getBean(JpaFactories.class), beans.getBean(ListenerThreads.class));
@@ -183,6 +184,12 @@ public class VerdictAutoConfiguration {
         @ConditionalOnClass(name = "org.springframework.jdbc.datasource.embedded.EmbeddedDatabase")
         static BeanPostProcessor verdictEmbeddedDatabases(ConfigurableListableBeanFactory beans) {
             return new EmbeddedDatabases(beans);
+        }
+
+        @Bean
+        @ConditionalOnClass(name = "org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy")
+        static BeanPostProcessor verdictLazyProxies() {
+            return new LazyProxies();
         }
 
         @Bean

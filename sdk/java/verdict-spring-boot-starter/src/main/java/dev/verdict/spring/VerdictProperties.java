@@ -31,7 +31,7 @@ import org.springframework.transaction.annotation.Isolation;
  * @param testMode Whether to run without a cluster, and so without recovery. Only for tests.
  * @param joinHttpCalls Whether an HTTP request with a transaction context works in the transaction of its caller.
  * @param compatibility Which behaviour of JPA and of errors at commit the application expects. Defaults to jta.
- * @param deferCaches Whether Spring's caches wait for the outcome of a calling service. Defaults to join-http-calls.
+ * @param deferCaches Whether caches wait for the outcome of a calling service. Defaults to join-http-calls.
  */
 @ConfigurationProperties(value = "verdict", ignoreUnknownFields = false)
 public record VerdictProperties(

@@ -1,12 +1,16 @@
 package dev.verdict.clinic.services;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import jakarta.persistence.EntityManagerFactory;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.CopyOnWriteArrayList;
+import javax.sql.DataSource;
 import org.hibernate.SessionFactory;
 import org.hibernate.boot.spi.SessionFactoryOptions;
 import org.hibernate.cache.cfg.spi.DomainDataRegionBuildingContext;
@@ -18,9 +22,11 @@ import org.hibernate.cache.spi.support.RegionFactoryTemplate;
 import org.hibernate.cache.spi.support.StorageAccess;
 import org.hibernate.engine.spi.SessionFactoryImplementor;
 import org.hibernate.engine.spi.SharedSessionContractImplementor;
+import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.boot.SpringApplication;
+import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
 
 /** Hibernate's second-level cache in a called service, with each of its strategies over a map. */
 public class CacheTest extends JpaBase {
@@ -87,6 +93,11 @@ public class CacheTest extends JpaBase {
     /** Returns what the service sees, and then what a later request does. */
     private static List<String> run(Service service, String transport, String before, String text, boolean commits)
             throws Exception {
+        return run(service, transport, before, text, "read{ }", commits);
+    }
+
+    private static List<String> run(Service service, String transport, String before, String text, String meanwhile,
+            boolean commits) throws Exception {
         service.context.getBean(EntityManagerFactory.class).unwrap(SessionFactory.class).getCache().evictAllRegions();
         JpaProgram program = program(service.context);
         // The last listener shows that the service has ended its work.
@@ -94,6 +105,7 @@ public class CacheTest extends JpaBase {
             program(service.context).run(before);
             shop.methods.run(() -> {
                 shop.call(transport, service, work);
+                CompletableFuture.runAsync(() -> program(service.context).run(meanwhile)).join();
                 if (!commits) {
                     shop.manager.setRollbackOnly();
                 }
@@ -125,8 +137,29 @@ public class CacheTest extends JpaBase {
                 assertEquals(List.of("sql", "sql", "0 added", "first", "first"), run(service, transport, warm,
                         "write{ sqlUpdate sessionLoad statelessLoad }", false));
                 assertEquals(List.of("first", "own 2", "own 2"), run(service, transport, warm, "sessionCommit", true));
+                assertEquals(List.of("sql", "first", "first"),
+                        run(service, transport, "read{ }", "write{ sqlUpdate queryAndStore }", false));
+                assertEquals(List.of("sql", "sql"),
+                        run(service, transport, warm, "write{ sqlUpdate } evictAll", warm, true));
+                assertEquals("sql", run(service, transport, warm, "write{ sqlUpdate } evict", warm, true).get(0));
+                assertEquals("updated", run(service, transport, warm, "statelessUpdate", warm, true).get(0));
                 assertTrue(context.getBean(EntityManagerFactory.class).getCache().contains(Basket.class, 1));
             }
         }
+    }
+
+    @Test
+    void aServiceForGrpcAloneMustChoose() {
+        var factory = FactoriesTest.declare(bank.context.getBean(DataSource.class),
+                Map.of("hibernate.cache.region.factory_class", Regions.class.getName()));
+        FactoriesTest.application(bank).withPropertyValues("verdict.compatibility=plain")
+                .withBean(LocalContainerEntityManagerFactoryBean.class, () -> factory)
+                .run(context -> {
+                    List<String> errors = new CopyOnWriteArrayList<>();
+                    Runnable load = () -> errors.add(
+                            assertThrows(RuntimeException.class, () -> program(context).run("load")).getMessage());
+                    assertThrows(RuntimeException.class, () -> shop.methods.run(() -> shop.call("grpc", bank, load)));
+                    assertTrue(errors.get(0).contains("verdict.defer-caches"));
+                });
     }
 }

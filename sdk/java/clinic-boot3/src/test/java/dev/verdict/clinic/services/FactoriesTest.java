@@ -53,7 +53,7 @@ class FactoriesTest extends JpaBase {
         return factory;
     }
 
-    private static ApplicationContextRunner application(DataSource source, Map<String, String> settings) {
+    static ApplicationContextRunner application(DataSource source, Map<String, String> settings) {
         return application(bank)
                 .withBean("own", LocalContainerEntityManagerFactoryBean.class, () -> declare(source, settings));
     }
@@ -66,7 +66,7 @@ class FactoriesTest extends JpaBase {
                         bean -> bean.setDestroyMethodName(""));
     }
 
-    private static Result run(BeanFactory beans, String text, boolean isOpenInView) throws Exception {
+    static Result run(BeanFactory beans, String text, boolean isOpenInView) throws Exception {
         return runHere(beans.getBean(PlatformTransactionManager.class),
                 beans.getBean("own", EntityManagerFactory.class), text, isOpenInView);
     }

@@ -7,6 +7,7 @@ import static org.springframework.transaction.TransactionDefinition.PROPAGATION_
 
 import jakarta.persistence.EntityManager;
 import jakarta.persistence.EntityManagerFactory;
+import jakarta.persistence.EntityTransaction;
 import jakarta.persistence.LockModeType;
 import java.sql.Connection;
 import java.sql.SQLException;
@@ -33,6 +34,7 @@ import org.springframework.transaction.support.TransactionTemplate;
 final class JpaProgram {
     final List<String> seen = new CopyOnWriteArrayList<>();
     final AtomicInteger waitingListeners = new AtomicInteger();
+    final List<EntityTransaction> abandoned = new CopyOnWriteArrayList<>();
     private final PlatformTransactionManager manager;
     private final EntityManagerFactory factory;
     private final JdbcTemplate jdbc;
@@ -97,6 +99,14 @@ final class JpaProgram {
             case "sqlUpdate" -> jdbc.update("UPDATE basket SET label = 'sql'");
             case "query" -> seen.addAll(entities.createQuery("select label from Basket", String.class)
                     .setHint("org.hibernate.cacheable", true).getResultList());
+            case "queryAndStore" -> seen.addAll(entities.createQuery("select label from Basket", String.class)
+                    .setHint("org.hibernate.cacheable", true).setHint("org.hibernate.cacheMode", "NORMAL")
+                    .getResultList());
+            case "evict" -> factory.getCache().evict(Basket.class, 1);
+            case "evictAll" -> factory.unwrap(SessionFactory.class).getCache().evictAllRegions();
+            case "statelessUpdate" -> updateStatelessly();
+            case "abandon", "abandonAndClose" -> abandon(word.equals("abandonAndClose"));
+            case "ownRollback{" -> rollBackAround(body);
             case "peek", "ownCommit" -> useSecondEntityManager(word.equals("ownCommit"));
             case "sessionLoad", "sessionCommit" -> useSession(word.equals("sessionCommit"));
             case "statelessLoad", "statelessCommit" -> useStatelessSession(word.equals("statelessCommit"));
@@ -170,6 +180,39 @@ final class JpaProgram {
             }
         }
         seen.add(jdbc.update("DELETE FROM account WHERE id = -1") + " added");
+    }
+
+    private void updateStatelessly() {
+        try (StatelessSession session = factory.unwrap(SessionFactory.class).openStatelessSession()) {
+            session.beginTransaction();
+            session.createMutationQuery("update Basket set label = 'updated'").executeUpdate();
+            session.getTransaction().commit();
+        }
+    }
+
+    private Session beginAndInsert() {
+        Session session = factory.unwrap(SessionFactory.class).openSession();
+        session.beginTransaction();
+        Basket added = new Basket();
+        added.id = ++count;
+        session.persist(added);
+        session.flush();
+        return session;
+    }
+
+    private void abandon(boolean closes) {
+        Session session = beginAndInsert();
+        abandoned.add(session.getTransaction());
+        if (closes) {
+            session.close();
+        }
+    }
+
+    private void rollBackAround(Runnable body) {
+        try (Session session = beginAndInsert()) {
+            body.run();
+            session.getTransaction().rollback();
+        }
     }
 
     private static void runFor(String word, Runnable body) {

@@ -7,8 +7,11 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import dev.verdict.jta.VerdictTransactionManager;
 import dev.verdict.servers.Await;
 import jakarta.persistence.EntityManagerFactory;
+import java.sql.Connection;
+import java.sql.SQLException;
 import java.util.Collections;
 import java.util.List;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.stream.Stream;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.AfterAll;
@@ -24,6 +27,7 @@ import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.dao.DataAccessException;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DataSourceUtils;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.orm.jpa.JpaTransactionManager;
 import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
 import org.springframework.transaction.PlatformTransactionManager;
@@ -140,6 +144,25 @@ class JtaTenantsTest extends JpaBase {
                     return null;
                 }));
         assertEquals(2, result.rows().size());
+    }
+
+    @Test
+    void aTenantWhoseProviderFailsIsStillGuarded() throws Exception {
+        DataSource source = bank.context.getBean(DataSource.class);
+        AtomicBoolean isDown = new AtomicBoolean();
+        SchemasTest.source = new DelegatingDataSource(source) {
+            @Override
+            public Connection getConnection() throws SQLException {
+                if (isDown.get()) {
+                    throw new SQLException("the registry of tenants is down");
+                }
+                return super.getConnection();
+            }
+        };
+        FactoriesTest.application(source, SchemasTest.SETTINGS).run(context -> {
+            isDown.set(true);
+            assertEquals(List.of(REFUSAL), FactoriesTest.run(context, "write{ try{ sql } sqlShared }", false).seen());
+        });
     }
 
     @Test

@@ -1,9 +1,11 @@
 package dev.verdict.clinic.services;
 
+import static org.junit.jupiter.api.Assertions.assertDoesNotThrow;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import jakarta.persistence.EntityManagerFactory;
+import jakarta.persistence.EntityTransaction;
 import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.function.Consumer;
@@ -97,6 +99,7 @@ class PlainJpaTest extends JpaBase {
         "try{ write{ load check insert rival } }",
         "write{ load afterCommit{ try{ write{ insert fail } } try{ supports{ fail } } new{ insert } } }",
         "try{ write{ load tooLong } } write{ insert }",
+        "ownRollback{ write{ insert } sql }",
         "try{ write{ try{ write{ fail } } load see change } }",
         "try{ write{ load change after{ new{ load see insert } } fail } } write{ insert }",
         "write{ load after{ try{ new{ insert fail } } } } write{ change }",
@@ -149,6 +152,24 @@ class PlainJpaTest extends JpaBase {
     void aSessionsOwnTransactionIsRefusedWithinAnother(String step) {
         assertThrows(IllegalTransactionStateException.class,
                 () -> observe(program(bank.context), "write{ " + step + " }", Runnable::run));
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"abandon", "abandonAndClose"})
+    void aSessionsAbandonedTransactionHoldsUpNoLaterWork(String step) throws Exception {
+        JpaProgram program = program(bank.context);
+        Result result = observe(program, step + " write{ insert } sql", Runnable::run);
+        program.abandoned.forEach(EntityTransaction::rollback);
+        assertEquals(List.of("(1,0,first)", "(3,0,)", "(4,0,sql)"), result.rows());
+    }
+
+    @Test
+    void aTransactionThatARequestLeavesOpenIsRolledBack() throws Exception {
+        Result result = observe(program(bank.context), "write{ insert }", work -> shop.call("http", bank, () -> {
+            assertDoesNotThrow(bank.manager::begin);
+            work.run();
+        }));
+        assertEquals(List.of("(1,0,first)"), result.rows());
     }
 
     @Test
@@ -212,6 +233,7 @@ class PlainJpaTest extends JpaBase {
     @ValueSource(strings = {
         "insert",
         "supports{ insert }",
+        "abandonAndClose",
         "try{ write{ insert beforeCommit{ refuse } } }",
         "supports{ try{ write{ insert fail } } write{ insert } }",
         "read{ load } new{ change }",

@@ -63,8 +63,9 @@ public class SchemasTest extends JpaBase {
         }
 
         public Connection getConnection(Object tenant) throws SQLException {
+            Connection connection = select(getAnyConnection(), tenant);
             TAKEN.incrementAndGet();
-            return select(getAnyConnection(), tenant);
+            return connection;
         }
 
         public Connection getConnection(String tenant) throws SQLException {

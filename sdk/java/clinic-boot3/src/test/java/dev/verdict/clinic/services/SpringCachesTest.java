@@ -3,6 +3,7 @@ package dev.verdict.clinic.services;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertNull;
+import static org.junit.jupiter.api.Assertions.assertSame;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -10,12 +11,14 @@ import dev.verdict.spring.VerdictGrpc;
 import java.util.List;
 import java.util.Random;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.aop.support.AopUtils;
 import org.springframework.boot.SpringApplication;
@@ -24,13 +27,14 @@ import org.springframework.cache.CacheManager;
 import org.springframework.cache.annotation.CacheEvict;
 import org.springframework.cache.annotation.CachePut;
 import org.springframework.cache.annotation.Cacheable;
+import org.springframework.cache.annotation.CachingConfigurer;
 import org.springframework.cache.annotation.EnableCaching;
 import org.springframework.cache.caffeine.CaffeineCache;
 import org.springframework.cache.caffeine.CaffeineCacheManager;
 import org.springframework.cache.concurrent.ConcurrentMapCacheManager;
 import org.springframework.cache.transaction.TransactionAwareCacheManagerProxy;
 import org.springframework.context.annotation.Bean;
-import org.springframework.context.annotation.Primary;
+import org.springframework.context.annotation.Configuration;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.transaction.UnexpectedRollbackException;
 import org.springframework.transaction.annotation.Transactional;
@@ -47,15 +51,17 @@ class SpringCachesTest extends ServicesBase {
     private static volatile boolean isTransactionAware;
 
     @EnableCaching
-    static class Caching {
+    @Configuration
+    static class Caching implements CachingConfigurer {
         @Bean
         CaffeineCacheManager caffeine() {
             return new CaffeineCacheManager();
         }
 
         @Bean
-        @Primary
-        CacheManager chosen(CaffeineCacheManager caffeine) {
+        @Override
+        public CacheManager cacheManager() {
+            CacheManager caffeine = caffeine();
             return new TransactionAwareCacheManagerProxy(caffeine) {
                 @Override
                 public Cache getCache(String name) {
@@ -149,7 +155,7 @@ class SpringCachesTest extends ServicesBase {
         } else {
             assertThrows(UnexpectedRollbackException.class, caller::run);
         }
-        applied.join();
+        applied.orTimeout(30, TimeUnit.SECONDS).join();
     }
 
     private void step(String word) {
@@ -162,6 +168,7 @@ class SpringCachesTest extends ServicesBase {
             case "evict" -> balances.evict(account);
             case "clear" -> balances.clear(account);
             case "byHand" -> cache.put(account, balances.add(account));
+            case "missAndPut" -> cache.put(account, cache.get(account) == null ? balances.add(account) : null);
             default -> throw new AssertionError(word);
         }
     }
@@ -189,11 +196,64 @@ class SpringCachesTest extends ServicesBase {
     }
 
     @ParameterizedTest
-    @ValueSource(strings = {"read", "readOnce", "put", "byHand"})
-    void aCommitFillsTheCache(String word) throws Exception {
+    @ValueSource(strings = {"put", "byHand", "missAndPut"})
+    void aPutWaitsForTheCommit(String word) throws Exception {
         isTransactionAware = false;
         call("http", true, () -> step(word), () -> assertNull(cache.get(account)));
-        assertEquals(bankData.balance(account), cache.get(account, Long.class));
+        assertEquals(101L, cache.get(account, Long.class));
+    }
+
+    /** As another instance would, the test evicts behind the starter's back. */
+    @ParameterizedTest
+    @CsvSource({"read, false", "readOnce, false", "read, true", "readOnce, true"})
+    void aLoadedValueIsStoredAtOnceOrNever(String word, boolean hasWritten) throws Exception {
+        isTransactionAware = false;
+        int other = openAccount();
+        call("http", true, () -> {
+            if (hasWritten) {
+                balances.add(other);
+            }
+            step(word);
+        }, () -> {
+            assertEquals(hasWritten, cache.get(account) == null);
+            elsewhere(() -> balances.add(account));
+            ((CaffeineCache) cache).getNativeCache().invalidate(account);
+        });
+        step("read");
+    }
+
+    @Test
+    void aValueThatChangesAfterItsPutIsNotStored() {
+        List<StringBuilder> changed = List.of(new StringBuilder("name"));
+        Account kept = new Account();
+        call("http", true, () -> {
+            cache.put("changed", changed);
+            cache.put("kept", kept);
+            changed.get(0).append(" masked");
+        }, () -> { });
+        assertNull(cache.get("changed"));
+        assertSame(kept, cache.get("kept").get());
+    }
+
+    @Test
+    void aRequestSeesWhatItsIndependentMethodEvicts() {
+        isTransactionAware = false;
+        call("grpc", true, () -> {
+            step("read");
+            service.methods.runAlone(() -> step("evict"));
+            step("read");
+        }, () -> { });
+    }
+
+    @Test
+    void aCacheManagerThatIsNoBeanStopsTheStart() {
+        FactoriesTest.application(service).withPropertyValues("verdict.defer-caches=true")
+                .withBean(CachingConfigurer.class, () -> new CachingConfigurer() {
+                    @Override
+                    public CacheManager cacheManager() {
+                        return new ConcurrentMapCacheManager();
+                    }
+                }).run(context -> assertTrue(context.getStartupFailure().getMessage().contains("add @Bean")));
     }
 
     @ParameterizedTest
@@ -201,9 +261,8 @@ class SpringCachesTest extends ServicesBase {
     void aValueThatAnotherRequestHasOutdatedIsNotStored(String word) {
         isTransactionAware = false;
         for (boolean isJoined : List.of(false, true)) {
-            cache.clear();
             Runnable change = isJoined ? () -> call("grpc", true, () -> step(word), () -> { }) : () -> step(word);
-            call("http", true, () -> step("read"), () -> elsewhere(() -> {
+            call("http", true, () -> cache.put(account, balances.query(account)), () -> elsewhere(() -> {
                 change.run();
                 return null;
             }));

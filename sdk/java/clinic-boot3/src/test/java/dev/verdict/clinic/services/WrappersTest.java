@@ -1,0 +1,135 @@
+package dev.verdict.clinic.services;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import jakarta.persistence.EntityManagerFactory;
+import java.lang.reflect.Proxy;
+import java.sql.Connection;
+import java.sql.PreparedStatement;
+import java.sql.SQLException;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.stream.Stream;
+import javax.sql.DataSource;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.aop.support.AopUtils;
+import org.springframework.core.NestedExceptionUtils;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
+import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
+import org.springframework.orm.jpa.JpaTransactionManager;
+import org.springframework.transaction.PlatformTransactionManager;
+
+/** A data source that takes its tenant from the thread has the same effects as in plain Spring Boot, or is refused. */
+public class WrappersTest extends JpaBase {
+    private static class Wrapper extends DelegatingDataSource {
+        private final boolean usesSql;
+
+        Wrapper(DataSource target, boolean usesSql) {
+            super(target);
+            this.usesSql = usesSql;
+        }
+
+        private void select(Connection connection, String schema) throws SQLException {
+            if (!usesSql) {
+                connection.setSchema(schema);
+                return;
+            }
+            try (PreparedStatement set = connection.prepareStatement("SELECT set_config('search_path', ?, false)")) {
+                set.setString(1, schema);
+                set.execute();
+            }
+        }
+
+        @Override
+        public Connection getConnection() throws SQLException {
+            Connection target = super.getConnection();
+            select(target, new SchemasTest.Resolver().resolveCurrentTenantIdentifier());
+            Class<?>[] types = {Connection.class};
+            return (Connection) Proxy.newProxyInstance(getClass().getClassLoader(), types, (own, call, values) -> {
+                if (call.getName().equals("close")) {
+                    select(target, "public");
+                }
+                return AopUtils.invokeJoinpointUsingReflection(target, call, values);
+            });
+        }
+    }
+
+    /** It leaves the choice to its data source. */
+    @SuppressWarnings("serial")
+    public static class PassiveProvider extends SchemasTest.Provider {
+        @Override
+        public Connection getConnection(Object tenant) throws SQLException {
+            return SchemasTest.source.getConnection();
+        }
+
+        @Override
+        public void releaseConnection(Object tenant, Connection connection) throws SQLException {
+            connection.close();
+        }
+    }
+
+    private static DataSource wrap(DataSource pool, String style) {
+        DataSource wrapper = new Wrapper(pool, style.equals("sql"));
+        return style.equals("lazy") ? new LazyConnectionDataSourceProxy(wrapper) : wrapper;
+    }
+
+    private static Map<String, String> settings(String style) {
+        Map<String, String> settings = new HashMap<>(Map.of("hibernate.integration.envers.enabled", "false"));
+        if (style.equals("provider")) {
+            settings.putAll(SchemasTest.SETTINGS);
+            settings.put("hibernate.multi_tenant_connection_provider", PassiveProvider.class.getName());
+        }
+        return settings;
+    }
+
+    private static Stream<String> programs() {
+        return Stream.concat(generate("load change see schema sql", "write{ write{ supports{"), Stream.of(
+                "write{ blue load see change }",
+                "write{ load change insert blue }",
+                "write{ insert blue }",
+                "write{ sql load sql blue sql schema }",
+                "write{ load change newBlue{ insert sql } items sql }",
+                "write{ load new{ items } }",
+                "write{ load change blue peek red sql }",
+                "write{ load after{ items schema newBlue{ insert } } }"));
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"schema", "sql", "lazy", "provider"})
+    void aSessionStaysWithItsFirstTenant(String style) {
+        DataSource plainSource = wrap(pool, style);
+        DataSource source = wrap(bank.context.getBean(DataSource.class), style);
+        SchemasTest.source = source;
+        var application = FactoriesTest.application(source, settings(style)).withBean(DataSource.class, () -> source);
+        application.withPropertyValues("verdict.compatibility=plain").run(app -> {
+            var manager = app.getBean(PlatformTransactionManager.class);
+            var own = app.getBean(EntityManagerFactory.class);
+            try (EntityManagerFactory plainOne = newFactory(factory -> {
+                factory.setDataSource(plainSource);
+                factory.setJpaPropertyMap(settings(style));
+            })) {
+                for (String text : programs().toList()) {
+                    for (boolean isOpen : List.of(true, false)) {
+                        SchemasTest.source = plainSource;
+                        Result expected = runHere(new JpaTransactionManager(plainOne), plainOne, text, isOpen);
+                        SchemasTest.source = source;
+                        assertEquals(expected, runHere(manager, own, text, isOpen), text);
+                    }
+                }
+            }
+            String inCall = "write{ load change sql } blue write{ insert } sql";
+            assertEquals(runHere(manager, own, inCall, false), observe(program(app), inCall,
+                    work -> shop.methods.run(() -> shop.call("grpc", bank, work))));
+
+            for (String text : List.of("load change blue write{ insert }", "write{ load } blue items",
+                    "write{ load newBlue{ items } }")) {
+                var refusal = assertThrows(RuntimeException.class, () -> runHere(manager, own, text, true), text);
+                assertTrue(NestedExceptionUtils.getMostSpecificCause(refusal).getMessage().contains("one tenant"));
+            }
+        });
+    }
+}

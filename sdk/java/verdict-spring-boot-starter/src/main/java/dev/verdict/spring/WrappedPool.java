@@ -1,0 +1,68 @@
+package dev.verdict.spring;
+
+import dev.verdict.jta.VerdictTransactionManager;
+import java.sql.Connection;
+import java.sql.SQLException;
+import javax.sql.DataSource;
+import org.hibernate.engine.jdbc.connections.spi.ConnectionProvider;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
+import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+
+/**
+ * A factory's data source that is a wrapper or a router, and so may choose a tenant from the thread's state. Each
+ * session counts as a tenant of its own, named by its {@link SessionAnchor}.
+ */
+final class WrappedPool extends ConnectionSource {
+    private final DataSource source;
+
+    WrappedPool(DataSource source, VerdictTransactionManager manager, JpaFactories factories) {
+        super(manager, true, factories);
+        this.source = source;
+    }
+
+    static boolean isLazy(DataSource source) {
+        return source instanceof LazyConnectionDataSourceProxy
+                || source instanceof DelegatingDataSource wrapper && isLazy(wrapper.getTargetDataSource());
+    }
+
+    ConnectionProvider proxy(ConnectionProvider standard) {
+        return Proxies.around(standard, "getConnection"::equals, call -> {
+            SessionAnchor anchor = SessionAnchor.takeAcquiring();
+            return anchor == null ? call.proceed() : TenantConnection.open(this, anchor, anchor);
+        });
+    }
+
+    /** A router for replicas must see the read-only flag as it would when the session takes its only connection. */
+    @Override
+    Connection get(Object tenant) throws SQLException {
+        boolean isReadOnly = TransactionSynchronizationManager.isCurrentTransactionReadOnly();
+        TransactionSynchronizationManager.setCurrentTransactionReadOnly(
+                isLazy(source) && ((SessionAnchor) tenant).chooseReadOnly(isReadOnly));
+        try {
+            return (Connection) callApplication(() -> {
+                Connection connection = source.getConnection();
+                if (isLazy(source)) {
+                    // It would take its connection later.
+                    connection.getMetaData();
+                }
+                return connection;
+            });
+        } finally {
+            TransactionSynchronizationManager.setCurrentTransactionReadOnly(isReadOnly);
+        }
+    }
+
+    @Override
+    void release(Object tenant, Connection connection) throws SQLException {
+        callApplication(() -> {
+            connection.close();
+            return null;
+        });
+    }
+
+    @Override
+    boolean isThreadsTenant(Object tenant) {
+        return false;
+    }
+}
