@@ -88,6 +88,9 @@ final class HibernateSetup implements BeanPostProcessor {
         factories.add(factory::getObject, () -> factory.getBootstrapExecutor() != null
                 && new DirectFieldAccessor(factory).getPropertyValue("nativeEntityManagerFactoryFuture")
                         instanceof Future<?> start && !start.isDone());
+        if (isPlain) {
+            MapperProvider.replaceMapper(factory);
+        }
         boolean hasProvider = factory.getJpaPropertyMap().computeIfPresent(TenantProvider.SETTING,
                 (key, own) -> new TenantProvider(own, factory, manager.get(), isPlain, factories).proxy()) != null;
 

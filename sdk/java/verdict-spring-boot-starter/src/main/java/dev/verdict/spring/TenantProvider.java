@@ -32,11 +32,14 @@ final class TenantProvider extends ConnectionSource implements MethodInterceptor
     TenantProvider(Object setting, EntityManagerFactoryInfo factory, VerdictTransactionManager manager, boolean isPlain,
             JpaFactories factories) {
         super(manager, isPlain, factories);
-        Object own = setting instanceof String name
-                ? ClassUtils.resolveClassName(name, factory.getBeanClassLoader()) : setting;
-        target = (MultiTenantConnectionProvider<?>) (own instanceof Class<?> type
-                ? BeanUtils.instantiateClass(type) : own);
+        target = (MultiTenantConnectionProvider<?>) instantiate(setting, factory.getBeanClassLoader());
         this.factory = factory;
+    }
+
+    /** A setting of Hibernate may be an object, a class, or the name of one. */
+    static Object instantiate(Object setting, ClassLoader loader) {
+        Object own = setting instanceof String name ? ClassUtils.resolveClassName(name, loader) : setting;
+        return own instanceof Class<?> type ? BeanUtils.instantiateClass(type) : own;
     }
 
     private static Method find(String name) {

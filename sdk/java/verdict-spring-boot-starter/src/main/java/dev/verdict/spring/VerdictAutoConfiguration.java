@@ -187,12 +187,6 @@ public class VerdictAutoConfiguration {
         }
 
         @Bean
-        @ConditionalOnClass(name = "org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy")
-        static BeanPostProcessor verdictLazyProxies() {
-            return new LazyProxies();
-        }
-
-        @Bean
         @ConditionalOnMissingBean
         XADataSourceWrapper verdictDataSourceWrapper(VerdictTransactionManager manager, VerdictProperties properties,
                 Environment environment, ConfigurableListableBeanFactory beans) {

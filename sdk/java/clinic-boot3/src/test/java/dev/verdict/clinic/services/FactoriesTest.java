@@ -44,7 +44,7 @@ class FactoriesTest extends JpaBase {
         return bank.context.getBean(DataSource.class);
     }
 
-    static LocalContainerEntityManagerFactoryBean declare(DataSource source, Map<String, String> settings) {
+    static LocalContainerEntityManagerFactoryBean declare(DataSource source, Map<String, ?> settings) {
         var factory = new LocalContainerEntityManagerFactoryBean();
         factory.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
         factory.setPackagesToScan(Basket.class.getPackageName());
@@ -53,7 +53,7 @@ class FactoriesTest extends JpaBase {
         return factory;
     }
 
-    static ApplicationContextRunner application(DataSource source, Map<String, String> settings) {
+    static ApplicationContextRunner application(DataSource source, Map<String, ?> settings) {
         return application(bank)
                 .withBean("own", LocalContainerEntityManagerFactoryBean.class, () -> declare(source, settings));
     }

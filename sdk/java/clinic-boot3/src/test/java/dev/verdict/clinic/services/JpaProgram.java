@@ -92,6 +92,7 @@ final class JpaProgram {
             case "red", "blue" -> TenantsTest.TENANT.set(word);
             case "tenant" -> seen.add("" + entities.unwrap(Session.class).getTenantIdentifier());
             case "schema" -> seen.add(jdbc.queryForObject("SELECT current_schema", String.class));
+            case "sqlToBlue" -> jdbc.execute("SET LOCAL search_path TO blue");
             case "own{" -> useOwnConnection(body);
             case "sql" -> jdbc.update("INSERT INTO basket VALUES (?, 0, 'sql')", ++count);
             case "sqlShared" -> jdbc.update("DELETE FROM basket_tag");

@@ -2,12 +2,15 @@ package dev.verdict.clinic.services;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertTrue;
+import static org.junit.jupiter.api.Assumptions.assumeTrue;
 
 import dev.verdict.servers.Await;
 import jakarta.persistence.EntityManagerFactory;
+import java.lang.reflect.Proxy;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
@@ -17,6 +20,7 @@ import java.util.stream.Stream;
 import javax.sql.DataSource;
 import org.hibernate.engine.jdbc.connections.spi.MultiTenantConnectionProvider;
 import org.junit.jupiter.api.BeforeAll;
+import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.beans.factory.BeanFactory;
@@ -26,6 +30,7 @@ import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DataSourceUtils;
 import org.springframework.orm.jpa.JpaTransactionManager;
 import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.util.ClassUtils;
 
 /** With a schema for each tenant, programs store and see the same as with Spring's JpaTransactionManager. */
 public class SchemasTest extends JpaBase {
@@ -174,6 +179,29 @@ public class SchemasTest extends JpaBase {
             compare(context, text, true, () -> runHere(context.getBean(PlatformTransactionManager.class),
                     context.getBean(EntityManagerFactory.class), text, true));
         }
+    }
+
+    @Test
+    void aSchemaMapperWorksAsAProvider() {
+        String type = "org.hibernate.context.spi.TenantSchemaMapper";
+        assumeTrue(ClassUtils.isPresent(type, null), "it is new in Hibernate 7.1");
+        Map<String, Object> settings = new HashMap<>(SETTINGS);
+        settings.remove(PROVIDER);
+        settings.put("hibernate.multi_tenant.schema_mapper", Proxy.newProxyInstance(getClass().getClassLoader(),
+                new Class<?>[] {ClassUtils.resolveClassName(type, null)},
+                (proxy, method, tenant) -> tenant == null ? method.invoke(this) : tenant[0]));
+        var application = FactoriesTest.application(bank.context.getBean(DataSource.class), settings);
+        application.withPropertyValues("verdict.compatibility=plain").run(context -> {
+            try (EntityManagerFactory local = newFactory(factory -> {
+                factory.setDataSource(pool);
+                factory.setJpaPropertyMap(settings);
+            })) {
+                for (String text : List.of("write{ sql load change blue peek sql }", "write{ sqlToBlue sql insert }")) {
+                    assertEquals(runHere(new JpaTransactionManager(local), local, text, false),
+                            FactoriesTest.run(context, text, false), text);
+                }
+            }
+        });
     }
 
     @ParameterizedTest

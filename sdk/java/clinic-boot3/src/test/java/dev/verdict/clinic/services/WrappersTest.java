@@ -3,6 +3,7 @@ package dev.verdict.clinic.services;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
+import static org.junit.jupiter.api.Assumptions.assumeFalse;
 
 import jakarta.persistence.EntityManagerFactory;
 import java.lang.reflect.Proxy;
@@ -18,6 +19,7 @@ import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.aop.support.AopUtils;
 import org.springframework.core.NestedExceptionUtils;
+import org.springframework.core.SpringVersion;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
 import org.springframework.orm.jpa.JpaTransactionManager;
@@ -101,10 +103,11 @@ public class WrappersTest extends JpaBase {
     @ParameterizedTest
     @ValueSource(strings = {"schema", "sql", "lazy", "provider"})
     void aSessionStaysWithItsFirstTenant(String style) {
+        assumeFalse(style.equals("lazy") && SpringVersion.getVersion().startsWith("6.0"), "it cannot work with JTA");
         DataSource plainSource = wrap(pool, style);
         DataSource source = wrap(bank.context.getBean(DataSource.class), style);
         SchemasTest.source = source;
-        var application = FactoriesTest.application(source, settings(style)).withBean(DataSource.class, () -> source);
+        var application = FactoriesTest.application(source, settings(style));
         application.withPropertyValues("verdict.compatibility=plain").run(app -> {
             var manager = app.getBean(PlatformTransactionManager.class);
             var own = app.getBean(EntityManagerFactory.class);
