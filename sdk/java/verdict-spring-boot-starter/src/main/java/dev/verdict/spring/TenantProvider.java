@@ -79,7 +79,9 @@ final class TenantProvider extends ConnectionSource implements MethodInterceptor
     @Override
     Connection get(Object tenant) throws SQLException {
         Connection connection = (Connection) call(GET, tenant);
-        if (manager.getTransaction() != null && !connection.isWrapperFor(Transaction.class)) {
+        // A lazy proxy takes its connection only for this call.
+        if (manager.getTransaction() != null
+                && !(Boolean) callApplication(() -> connection.isWrapperFor(Transaction.class))) {
             String problem = "a tenant's connection is no part of the transaction: take it from a data source in "
                     + "verdict.datasources, or from one that the XADataSourceWrapper has made";
             if (isPlain) {

@@ -2,6 +2,7 @@ package dev.verdict.clinic.services;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertTrue;
+import static org.junit.jupiter.api.Assumptions.assumeFalse;
 import static org.junit.jupiter.api.Assumptions.assumeTrue;
 
 import dev.verdict.servers.Await;
@@ -26,8 +27,10 @@ import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.boot.SpringApplication;
 import org.springframework.context.ConfigurableApplicationContext;
+import org.springframework.core.SpringVersion;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DataSourceUtils;
+import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
 import org.springframework.orm.jpa.JpaTransactionManager;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.util.ClassUtils;
@@ -179,6 +182,16 @@ public class SchemasTest extends JpaBase {
             compare(context, text, true, () -> runHere(context.getBean(PlatformTransactionManager.class),
                     context.getBean(EntityManagerFactory.class), text, true));
         }
+    }
+
+    @Test
+    void anOwnConnectionHasNoTenantBehindALazyProxy() {
+        assumeFalse(SpringVersion.getVersion().startsWith("6.0"), "its proxy cannot work with JTA");
+        usesSql = false;
+        source = new LazyConnectionDataSourceProxy(bank.context.getBean(DataSource.class));
+        FactoriesTest.application(source, SETTINGS).withPropertyValues("verdict.compatibility=plain")
+                .run(context -> assertEquals(List.of("public", "red", "public"),
+                        FactoriesTest.run(context, "write{ load own{ schema } }", false).seen()));
     }
 
     @Test
