@@ -55,6 +55,11 @@ class Blocking(unittest.TestCase):
     def setUp(self):
         self.stack = contextlib.ExitStack()
         self.addCleanup(self.stack.close)
+        # A session of the last test's killed participant may still run a statement, and deadlock with the DROP.
+        self.postgres.sql(
+            "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity"
+            " WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
+        )
         self.postgres.sql("DROP TABLE IF EXISTS verdict_branch, verdict_stamp, verdict_horizon")
         (self.port,) = free_ports(1)
         self.address = f"127.0.0.1:{self.port}"

@@ -101,7 +101,13 @@ class Watching(unittest.TestCase):
         for booking in bookings:
             steps = [event.step for event in seen if event.xid == booking.xid]
             self.assertEqual((steps.count("DECIDED"), steps.count("ENDED")), (1, 1))
-        self.assertEqual(asyncio.run(follow_async()), seen, "every node sends the same")
+        again = asyncio.run(follow_async())
+        # A node takes a snapshot after it has sealed a bucket. If it restarts from that, it lacks the earlier events.
+        if isinstance(again[0], verdict.Gap):
+            gap = again.pop(0)
+            self.assertEqual(gap.first, start + 1)
+            seen[:] = [event for event in seen if event.index > gap.last]
+        self.assertEqual(again, seen, "every node sends the same")
 
     def test_a_node_that_sends_nothing_is_left(self):
         watch = self.client.watch()
