@@ -83,6 +83,9 @@ class Watching(unittest.TestCase):
 
         thread = threading.Thread(target=lambda: seen.extend(until(watch, last.xid, "ENDED")), daemon=True)
         thread.start()
+        seen_async = []
+        async_thread = threading.Thread(target=lambda: seen_async.extend(asyncio.run(follow_async())), daemon=True)
+        async_thread.start()
         for number in (1, 2, 3):
             bookings += [self.book(f"bus 2, seat {number}{seat}") for seat in range(5)]
             self.cluster.kill(number)
@@ -101,6 +104,8 @@ class Watching(unittest.TestCase):
         for booking in bookings:
             steps = [event.step for event in seen if event.xid == booking.xid]
             self.assertEqual((steps.count("DECIDED"), steps.count("ENDED")), (1, 1))
+        async_thread.join(timeout=20)
+        self.assertEqual(seen_async, seen, "both watches get every event")
         again = asyncio.run(follow_async())
         # A node takes a snapshot after it has sealed a bucket. If it restarts from that, it lacks the earlier events.
         if isinstance(again[0], verdict.Gap):
