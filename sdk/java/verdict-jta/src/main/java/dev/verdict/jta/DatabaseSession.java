@@ -48,6 +48,7 @@ final class DatabaseSession implements XAConnection {
     volatile boolean isForReadOnlyMethod;
     /** By the name of the setter. The catalog comes first, because it contains the schema. */
     private final Map<String, SavedSetting> savedSettings = new ConcurrentSkipListMap<>();
+    private final Routines routines = new Routines(this);
     private final XAConnection driver;
     private volatile JtaTransaction transaction;
     private volatile TransactionAware pooled;
@@ -218,9 +219,10 @@ final class DatabaseSession implements XAConnection {
             mayHaveBegunInSql = true;
         }
         JtaTransaction own = transaction;
-        if (HandleSetup.isSetting(sql)) {
-            setup.add(sql);
-        } else if (own != null && own.isJoined() && !TextKind.isQuery(sql)) {
+        if (HandleSetup.mayCount(sql)) {
+            setup.add(sql, sql);
+        }
+        if (own != null && own.isJoined() && !HandleSetup.isSetting(sql) && !TextKind.isQuery(sql)) {
             own.noticeWrite();
         }
         if (TextKind.isData(sql)) {
@@ -230,6 +232,15 @@ final class DatabaseSession implements XAConnection {
             wasChangedInSql = true;
         }
         return resource.wouldCommit(sql) ? TextKind.COMMIT : TextKind.OTHER;
+    }
+
+    /** See {@link Routines#findChanges}. */
+    Map<String, Boolean> findChanges(String call) throws SQLException {
+        Map<String, Boolean> changes = routines.findChanges(call);
+        if (changes.containsValue(false)) {
+            wasChangedInSql = true;
+        }
+        return changes;
     }
 
     /** The application is about to call {@code setSchema} or {@code setCatalog}, which the pool does not undo. */

@@ -190,7 +190,7 @@ final class EnlistedConnection {
 
     private void selectSettings(Method method, Object[] arguments) throws SQLException {
         if (switchesSettings()) {
-            switched.beforeCall(method, arguments);
+            switched.beforeCall(pooled, method, arguments);
         }
     }
 

@@ -1,5 +1,9 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.SettingNames;
+import java.sql.SQLException;
+import java.util.ArrayList;
+import java.util.List;
 import java.util.regex.Pattern;
 
 /**
@@ -8,27 +12,51 @@ import java.util.regex.Pattern;
  */
 final class HandleSetup {
     static final String CLIENT_INFO = "dev.verdict.setup";
+    /** This one only forgets them. */
+    static final String CLEAR = "dev.verdict.clear";
 
-    private static final int MAX_LENGTH = 1000;
+    private static final int MAX_PARTS = 100;
     private static final Pattern SETTING =
             Pattern.compile("(?i)\\s*+(?:USE|SET|ALTER\\s++SESSION|SELECT\\s++(?:pg_catalog\\.)?set_config)\\b");
 
-    private final StringBuffer settings = new StringBuffer();
+    /** {@code call} is null for a setting. Otherwise the text counts only if that statement's routines make one. */
+    private record Part(String call, String text) {
+    }
+
+    private final List<Part> parts = new ArrayList<>();
 
     static boolean isSetting(String sql) {
         return SETTING.matcher(sql).lookingAt();
     }
 
-    void add(Object setting) {
-        if (settings.length() < MAX_LENGTH) {
-            settings.append(' ').append(setting);
+    static boolean mayCount(String sql) {
+        return isSetting(sql) || SettingNames.isCall(sql);
+    }
+
+    /** The value is a statement that {@link #mayCount}, one of its parameters, or without a statement a schema. */
+    synchronized void add(String sql, Object value) {
+        if (parts.size() < MAX_PARTS) {
+            parts.add(new Part(sql == null || isSetting(sql) ? null : sql, String.valueOf(value)));
         }
     }
 
+    synchronized void clear() {
+        parts.clear();
+    }
+
     /** The resource and a colon, then the settings. It forgets them. */
-    String take(String resource) {
-        String all = resource + ":" + settings;
-        settings.setLength(0);
-        return all;
+    String take(DatabaseSession session) throws SQLException {
+        List<Part> taken;
+        synchronized (this) {
+            taken = List.copyOf(parts);
+            clear();
+        }
+        StringBuilder all = new StringBuilder(session.resource.name + ":");
+        for (Part each : taken) {
+            if (each.call == null || !session.findChanges(each.call).isEmpty()) {
+                all.append(' ').append(each.text);
+            }
+        }
+        return all.toString();
     }
 }

@@ -1,5 +1,6 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.SettingNames;
 import java.lang.reflect.Method;
 import java.sql.Connection;
 import java.sql.DatabaseMetaData;
@@ -7,6 +8,7 @@ import java.sql.ResultSet;
 import java.sql.Statement;
 import java.util.Set;
 import java.util.concurrent.atomic.AtomicReference;
+import java.util.stream.Collectors;
 
 /**
  * The connection that the pool sees. It passes each statement through its session, which starts the branch with the
@@ -39,8 +41,8 @@ final class SessionConnection {
         if (name.equals("close") || session.isDisconnected() && RESET_CALLS.contains(name)) {
             return null;
         }
-        if (name.equals("getClientInfo") && arguments != null && HandleSetup.CLIENT_INFO.equals(arguments[0])) {
-            return session.setup.take(session.resource.name);
+        if (name.equals("getClientInfo") && arguments != null && arguments[0] instanceof String key) {
+            return readClientInfo(key, call);
         }
         if (name.equals("setReadOnly")) {
             session.restartAfterReadOnlyMethod();
@@ -60,7 +62,7 @@ final class SessionConnection {
         }
         if (name.equals("setSchema") || name.equals("setCatalog")) {
             session.saveSetting(name);
-            session.setup.add(arguments[0]);
+            session.setup.add(null, arguments[0]);
         }
         if (name.equals("unwrap")) {
             session.expose();
@@ -76,6 +78,18 @@ final class SessionConnection {
         return type == DatabaseMetaData.class ? guard((DatabaseMetaData) result) : result;
     }
 
+    private Object readClientInfo(String key, Proxies.Call call) throws Throwable {
+        if (key.equals(HandleSetup.CLEAR)) {
+            session.setup.clear();
+            return null;
+        }
+        if (key.startsWith(SettingNames.CHANGES_OF)) {
+            return session.findChanges(key.substring(SettingNames.CHANGES_OF.length())).entrySet().stream()
+                    .map(Object::toString).collect(Collectors.joining(" "));
+        }
+        return key.equals(HandleSetup.CLIENT_INFO) ? session.setup.take(session) : call.proceed();
+    }
+
     /** For a statement that the driver has created by itself. */
     static Object guard(DatabaseSession session, Statement statement) {
         return new SessionConnection(session).guard(statement, Statement.class, null);
@@ -83,7 +97,8 @@ final class SessionConnection {
 
     private Object guard(Statement statement, Class<?> type, Object[] creation) {
         TextKind prepared = inspectSql(creation);
-        boolean isSetting = creation != null && creation[0] instanceof String sql && HandleSetup.isSetting(sql);
+        String setting =
+                creation != null && creation[0] instanceof String sql && HandleSetup.mayCount(sql) ? sql : null;
         AtomicReference<TextKind> batch = new AtomicReference<>(TextKind.DATA);
         return Proxies.wrap(statement, (method, arguments, call) -> {
             String name = method.getName();
@@ -91,8 +106,8 @@ final class SessionConnection {
                 TextKind given = name.endsWith("Batch") ? batch.get() : inspectSql(arguments);
                 return session.run(statement, given.and(prepared), call);
             }
-            if (isSetting && name.startsWith("set") && arguments.length > 1) {
-                session.setup.add(arguments[1]);
+            if (setting != null && name.startsWith("set") && arguments.length > 1) {
+                session.setup.add(setting, arguments[1]);
             }
             if (name.equals("addBatch")) {
                 batch.accumulateAndGet(inspectSql(arguments), TextKind::and);

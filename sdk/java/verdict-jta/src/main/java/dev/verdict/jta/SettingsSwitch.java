@@ -1,10 +1,12 @@
 package dev.verdict.jta;
 
 import dev.verdict.jta.internal.SessionSettings;
+import dev.verdict.jta.internal.SettingNames;
 import java.sql.SQLException;
 import java.util.Collection;
 import java.util.HashMap;
 import java.util.LinkedHashSet;
+import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
@@ -22,6 +24,7 @@ final class SettingsSwitch {
     /** By user: the values that it had when it last gave the connection up. */
     private final Map<Object, Map<String, Object>> saved = new HashMap<>();
     private Object active;
+    private boolean mayHaveNewVariables;
 
     SettingsSwitch(DatabaseSession session) {
         this.session = session;
@@ -31,6 +34,7 @@ final class SettingsSwitch {
         if (user == active) {
             return;
         }
+        noticeNewVariables();
         Map<String, Object> wanted = saved.computeIfAbsent(user, first -> new HashMap<>());
         Map<String, Object> found = new HashMap<>();
         for (String name : changed) {
@@ -50,12 +54,31 @@ final class SettingsSwitch {
     /** Call it before the selected user changes these settings. */
     synchronized void expectChange(Collection<String> names) throws SQLException {
         for (String name : names) {
-            if (!changed.contains(name) && session.settings.watch(name)) {
+            if (saved.size() > 1) {
+                noticeNewVariables();
+            }
+            if (name.equals(SettingNames.ANY_VARIABLE)) {
+                expectChange(saved.size() > 1 ? listVariables() : List.of());
+            } else if (!changed.contains(name) && session.settings.watch(name)) {
                 Object value = saved.size() > 1 ? read(name) : null;
                 saved.values().forEach(values -> values.put(name, value));
                 changed.add(name);
             }
         }
+        mayHaveNewVariables |= names.contains(SettingNames.ANY_VARIABLE);
+    }
+
+    /** The other users have no value for them. */
+    private void noticeNewVariables() throws SQLException {
+        if (mayHaveNewVariables) {
+            changed.addAll(listVariables());
+            mayHaveNewVariables = false;
+        }
+    }
+
+    private List<String> listVariables() throws SQLException {
+        session.startBranch();
+        return ((SessionSettings.Mysql) session.settings).listVariables();
     }
 
     /** PostgreSQL has restored the settings of the user that set the savepoint. */

@@ -2,6 +2,7 @@ package dev.verdict.jta;
 
 import dev.verdict.jta.internal.SettingNames;
 import java.lang.reflect.Method;
+import java.sql.Connection;
 import java.sql.DatabaseMetaData;
 import java.sql.ResultSet;
 import java.sql.SQLException;
@@ -21,8 +22,8 @@ final class SwitchedHandle {
         user = isApplicationsOwn ? this : SettingsSwitch.TRANSACTION;
     }
 
-    void beforeCall(Method method, Object[] arguments) throws SQLException {
-        Set<String> changing = names.notice(method, arguments);
+    void beforeCall(Connection pooled, Method method, Object[] arguments) throws SQLException {
+        Set<String> changing = names.notice(pooled, method, arguments);
         if (SettingNames.takesEffect(method) || NEED_SETTINGS.contains(method.getName())
                 || method.getDeclaringClass() == DatabaseMetaData.class && method.getReturnType() == ResultSet.class) {
             settings.select(user);

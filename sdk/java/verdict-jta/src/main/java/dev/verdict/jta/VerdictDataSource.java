@@ -249,8 +249,7 @@ public final class VerdictDataSource implements DataSource {
     public Connection getConnection() throws SQLException {
         Optional<Boolean> isApplicationsOwn = integration.announce(this);
         Connection pooled = pool.getConnection();
-        // Forgets the settings of its last user.
-        pooled.getClientInfo(HandleSetup.CLIENT_INFO);
+        pooled.getClientInfo(HandleSetup.CLEAR);
         return integration.wrap(pooled, isApplicationsOwn);
     }
 

@@ -1,6 +1,7 @@
 package dev.verdict.jta;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -18,6 +19,7 @@ import java.util.Set;
 import java.util.function.Predicate;
 import java.util.stream.Collectors;
 import javax.sql.DataSource;
+import javax.sql.XADataSource;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
@@ -26,9 +28,23 @@ import org.junit.jupiter.params.provider.ValueSource;
 class SettingsSwitchTest extends ServersBase {
     private static final List<String> POSTGRES = List.of("setSchema", "SET search_path TO %s", "SET SCHEMA '%s'",
             "/* tenant */ set local SEARCH_PATH = %s, public", "RESET search_path", "SET ROLE %s", "RESET ROLE",
-            "SET app.tenant = '%s'", "SELECT set_config(?, '%s', true)", "SET app.tenant = ''; SET app.name = %s");
+            "SET app.tenant = '%s'", "SELECT set_config(?, '%s', true)", "SET app.tenant = ''; SET app.name = %s",
+            "SELECT public.set_tenant('%s')", "select * from public.\"Enter\"('%s')", "CALL public.log_in('%s')",
+            "SELECT public.set_any('name', '%s')", "DO $$ BEGIN PERFORM set_config('app.name', '%s', true); END $$");
     private static final List<String> MYSQL = List.of("USE %s", "setCatalog", "SET @tenant = '%s'",
-            "set @Tenant = NULL, @name := '%s'");
+            "set @Tenant = NULL, @name := '%s'", "CALL red.set_tenant('%s')", "SELECT `red`.`log_in`('%s')",
+            "SELECT @name := '%s'", "SELECT '%s' INTO @tenant");
+    private static final List<String> POSTGRES_ROUTINES = List.of(
+            "CREATE FUNCTION set_tenant(t text) RETURNS text RETURN set_config('app.tenant', t, false)", """
+            CREATE FUNCTION "Enter"(t text) RETURNS void LANGUAGE plpgsql AS
+                $$ BEGIN EXECUTE format('SET LOCAL search_path TO %I', t); END $$;
+            CREATE PROCEDURE log_in(t text) LANGUAGE plpgsql AS
+                $$ BEGIN PERFORM public.set_tenant(t); EXECUTE 'SET ROLE ' || t; END $$;
+            CREATE FUNCTION set_any(text, text) RETURNS text LANGUAGE sql AS
+                $$ SELECT set_config('app.' || $1, $2, true) $$;
+            CREATE TABLE named (name text DEFAULT current_setting('app.name'))""");
+    private static final List<String> MYSQL_ROUTINES = List.of("CREATE PROCEDURE red.set_tenant(t text) SET @tenant = t",
+            "CREATE FUNCTION red.log_in(t text) RETURNS int NO SQL BEGIN CALL set_tenant(t); RETURN 1; END");
 
     private boolean isOwn;
 
@@ -63,11 +79,14 @@ class SettingsSwitchTest extends ServersBase {
         for (String tenant : List.of("red", "blue")) {
             server.sql((isPostgres ? "CREATE ROLE " : "CREATE DATABASE ") + tenant);
         }
+        for (String routine : isPostgres ? POSTGRES_ROUTINES : MYSQL_ROUTINES) {
+            server.sql(routine);
+        }
         List<String> changes = isPostgres ? POSTGRES : MYSQL;
         String query = isPostgres ? "SELECT concat(current_setting('search_path'), '|', current_user, '|', "
                 + "current_setting('app.tenant', true), '|', current_setting('app.name', true))"
                 : "SELECT concat_ws('|', database(), ifnull(@tenant, ''), ifnull(@name, ''))";
-        for (int seed = 0; seed < 15; seed++) {
+        for (int seed = 0; seed < 30; seed++) {
             Random random = new Random(seed);
             DataSource pool = POOLS.get(database);
             begin();
@@ -97,6 +116,34 @@ class SettingsSwitchTest extends ServersBase {
         }
     }
 
+    @ParameterizedTest
+    @ValueSource(strings = {"maria", "mysql"})
+    void aRoutineMayHideItsText(String database) throws Exception {
+        DatabaseServer server = SERVERS.get(database);
+        server.sql("CREATE PROCEDURE hidden(t text) SET @hidden = t");
+        server.sql("CREATE USER runner@'127.0.0.1'");
+        server.sql("GRANT SELECT, INSERT, EXECUTE ON shop.* TO runner@'127.0.0.1'");
+        XADataSource source = server.xaDataSource();
+        source.getClass().getMethod("setUrl", String.class).invoke(source, server.jdbcUrl().replace("root", "runner"));
+        source.getClass().getMethod("setUser", String.class).invoke(source, "runner");
+        DataSource pool = VerdictDataSource.builder(manager, database, source).probe(false).build();
+        begin();
+        Connection first = take(pool, false);
+        Connection own = take(pool, true);
+        assertNull(read(first,
+                "SELECT routine_definition FROM information_schema.routines WHERE routine_name = 'hidden'"));
+        read(first, "CALL hidden('red')");
+        if (database.equals("mysql")) {
+            assertTrue(assertThrows(SQLException.class, () -> read(own, "SELECT 1")).getMessage().contains("grant"));
+            server.sql("GRANT SELECT ON performance_schema.user_variables_by_thread TO runner@'127.0.0.1'");
+        }
+        assertNull(read(own, "SELECT @hidden"));
+        read(own, "CALL hidden('blue')");
+        assertEquals("red", read(first, "SELECT @hidden"));
+        assertEquals("blue", read(own, "SELECT @hidden"));
+        manager.rollback();
+    }
+
     @Test
     void aStatementAndASavepointKeepTheirUsersSettings() throws Exception {
         begin();
@@ -117,10 +164,13 @@ class SettingsSwitchTest extends ServersBase {
     @Test
     void aValueIsNotTakenForAName() throws Exception {
         SettingNames names = new SettingNames();
-        names.notice(Connection.class.getMethod("prepareStatement", String.class),
+        begin();
+        Connection connection = take(POOLS.get("bank"), false);
+        names.notice(connection, Connection.class.getMethod("prepareStatement", String.class),
                 new Object[] {"SELECT pg_catalog.set_config('a.b', 'it''s a.role', true), set_config('a.c', ?, true)"});
-        assertEquals(Set.of("a.b", "a.c"), names.notice(
+        assertEquals(Set.of("a.b", "a.c"), names.notice(connection,
                 PreparedStatement.class.getMethod("setString", int.class, String.class), new Object[] {1, "ann.lee"}));
+        manager.rollback();
     }
 
     @Test

@@ -3,17 +3,21 @@ package dev.verdict.spring;
 import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.VerdictTransactionManager;
 import dev.verdict.jta.internal.SessionSettings;
+import dev.verdict.jta.internal.SettingNames;
 import jakarta.transaction.Status;
 import jakarta.transaction.SystemException;
 import jakarta.transaction.Transaction;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.sql.SQLSyntaxErrorException;
 import java.util.ArrayList;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
+import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
  * The schema and the tenant that the application itself has set on a session's connection. In plain Spring Boot the
@@ -22,6 +26,10 @@ import java.util.Set;
 final class KeptSettings {
     /** The transaction is null unless its end can undo the change. */
     private record Key(String name, boolean isLocal, Transaction transaction) {
+        Key asLocal() {
+            return new Key(name, true, transaction);
+        }
+
         boolean hasStatus(int status) {
             try {
                 return transaction != null && transaction.getStatus() == status;
@@ -31,12 +39,16 @@ final class KeptSettings {
         }
     }
 
+    private static final AtomicBoolean HAS_WARNED = new AtomicBoolean();
+
     private final VerdictTransactionManager manager;
     /** In the order of the changes. */
     private final Map<Key, Object> values = new LinkedHashMap<>();
     /** What the local changes of a called service's method have replaced. */
     private final Map<String, Object> replaced = new HashMap<>();
     private final Map<String, Object> undone = new HashMap<>();
+    /** The user variables of the last call. A query right after it would change the result of FOUND_ROWS. */
+    private final Set<String> unread = new HashSet<>();
     private Object restoredFor;
 
     KeptSettings(VerdictTransactionManager manager) {
@@ -56,6 +68,7 @@ final class KeptSettings {
         if (restoredFor == selection) {
             return;
         }
+        unread.clear();
         values.keySet().removeIf(key -> key.hasStatus(Status.STATUS_ROLLEDBACK)
                 || key.isLocal && (key.hasStatus(Status.STATUS_COMMITTED) || key.hasStatus(Status.STATUS_UNKNOWN)));
         for (Key key : values.keySet()) {
@@ -65,37 +78,58 @@ final class KeptSettings {
     }
 
     /** Runs a call that changes the named settings. */
-    Object record(Connection connection, Set<String> names, boolean mayBeLocal, ConnectionSource.Call call)
+    Object record(Connection connection, Set<String> names, SettingNames statement, ConnectionSource.Call call)
             throws Throwable {
-        SessionSettings settings = SessionSettings.of(connection, mayBeLocal);
+        SessionSettings settings = SessionSettings.of(connection, false);
         boolean isPostgres = settings instanceof SessionSettings.Postgres;
-        boolean isLocal = isPostgres && mayBeLocal;
         Transaction transaction = isPostgres ? manager.getTransaction() : null;
-        if (isLocal && transaction == null) {
-            return call.run();
-        }
-        List<String> known = new ArrayList<>();
+        List<Key> known = new ArrayList<>();
         for (String name : names) {
-            if (settings.watch(name)) {
-                known.add(name);
-                if (!isLocal) {
-                    replaced.remove(name);
-                } else if (IncomingCall.isJoined(manager) && !replaced.containsKey(name)) {
+            boolean isLocal = isPostgres && statement.isLocal(name);
+            if (!isPostgres && statement.isIndirect(name)) {
+                unread.add(name);
+            } else if ((!isLocal || transaction != null) && settings.watch(name)) {
+                known.add(new Key(name, isLocal, transaction));
+                if (isLocal && IncomingCall.isJoined(manager) && !replaced.containsKey(name)) {
                     replaced.put(name, settings.read(name));
                 }
             }
         }
         Object result = call.run();
-        for (String name : known) {
-            Object value = settings.read(name);
+        for (Key key : known) {
+            Object value = settings.read(key.name);
             if (isPostgres && value == null) {
                 // The word was no setting.
-                replaced.remove(name);
-            } else {
-                put(new Key(name, isLocal, transaction), value);
+                replaced.remove(key.name);
+            } else if (key.isLocal) {
+                put(key, value);
+            } else if (!statement.isIndirect(key.name) || !value.equals(values.get(key.asLocal()))) {
+                // A routine that has left a local value alone does not make it last.
+                replaced.remove(key.name);
+                put(key, value);
             }
         }
         return result;
+    }
+
+    boolean hasUnread() {
+        return !unread.isEmpty();
+    }
+
+    void readUnread(Connection connection) throws SQLException {
+        SessionSettings.Mysql settings = new SessionSettings.Mysql(connection, null);
+        try {
+            unread.addAll(unread.remove(SettingNames.ANY_VARIABLE) ? settings.listVariables() : List.of());
+        } catch (SQLSyntaxErrorException denied) {
+            if (!HAS_WARNED.getAndSet(true)) {
+                System.getLogger(KeptSettings.class.getName()).log(System.Logger.Level.WARNING,
+                        "listeners and open-in-view may lack user variables: " + denied.getMessage());
+            }
+        }
+        for (String name : unread) {
+            put(new Key(name, false, null), settings.read(name));
+        }
+        unread.clear();
     }
 
     /** Of the earlier values, a rollback can only bring the last lasting one back. */
@@ -116,6 +150,7 @@ final class KeptSettings {
                 values.put(key, SessionSettings.of(connection, false).read(key.name));
             }
         }
+        readUnread(connection);
     }
 
     /** For a method of a called service, whose transaction goes on. */

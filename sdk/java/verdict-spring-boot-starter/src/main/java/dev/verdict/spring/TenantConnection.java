@@ -51,10 +51,13 @@ final class TenantConnection {
             return result;
         }
         return Proxies.of(method.getReturnType(), (call, values) -> {
-            if (SettingNames.takesEffect(call) && !((Statement) result).isClosed()) {
+            boolean addsSql = call.getName().equals("addBatch") && values != null;
+            if ((SettingNames.takesEffect(call) || addsSql) && !((Statement) result).isClosed()) {
                 return run(tenants, names, result, call, values);
             }
-            names.notice(call, values);
+            if (call.getName().startsWith("set")) {
+                names.noticeParameter(values);
+            }
             return AopUtils.invokeJoinpointUsingReflection(result, call, values);
         });
     }
@@ -79,12 +82,14 @@ final class TenantConnection {
                 return null;
             }
             anchor.kept.restore(connection, tenants == null ? connection : tenants.use(anchor.kept));
-            Set<String> changing = names.notice(method, arguments);
+            Set<String> changing = names.notice(connection, method, arguments);
             if (!SettingNames.takesEffect(method)) {
                 return call.run();
             }
-            Object result =
-                    changing.isEmpty() ? call.run() : anchor.kept.record(connection, changing, names.isLocal(), call);
+            if (anchor.kept.hasUnread() && !names.readsLastResult()) {
+                anchor.kept.readUnread(connection);
+            }
+            Object result = changing.isEmpty() ? call.run() : anchor.kept.record(connection, changing, names, call);
             if (tenants == null) {
                 anchor.kept.refresh(connection, false);
             }

@@ -51,6 +51,9 @@ abstract class JpaBase extends ServicesBase {
                 CREATE TABLE basket_tag (id int UNIQUE DEFERRABLE INITIALLY DEFERRED);
                 CREATE TABLE basket_aud (rev int, id int, revtype smallint, label text, PRIMARY KEY (rev, id));
                 CREATE TABLE revinfo (rev int PRIMARY KEY, revtstmp bigint);
+                CREATE FUNCTION enter(t text) RETURNS text LANGUAGE sql AS
+                    $$ SELECT set_config('search_path', t, false) $$;
+                CREATE PROCEDURE visit(t text) LANGUAGE sql AS $$ SELECT set_config('search_path', t, true) $$;
                 CREATE SEQUENCE revinfo_seq INCREMENT 50""");
         TENANTS.forEach(each -> jdbc.execute(("CREATE SCHEMA %1$s; CREATE TABLE %1$s.basket (LIKE basket); CREATE "
                 + "TABLE %1$s.basket_items AS SELECT 1 AS basket_id, '%1$s tea' AS items").formatted(each)));

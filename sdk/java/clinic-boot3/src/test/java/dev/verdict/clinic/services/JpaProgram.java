@@ -113,6 +113,8 @@ final class JpaProgram {
                 return null;
             });
             case "setBlue" -> jdbc.execute("SET search_path TO blue");
+            case "enterBlue" -> jdbc.queryForList("SELECT public.enter(?)", "blue");
+            case "visitBlue" -> jdbc.update("CALL public.visit(?)", "blue");
             case "nativeBlue" -> entities.createNativeQuery("SELECT set_config('search_path', 'blue', false)")
                     .getSingleResult();
             case "own{", "ownToBlue{" -> useOwnConnection(word.equals("ownToBlue{"), body);

@@ -4,6 +4,7 @@ import static org.junit.jupiter.api.Assertions.assertDoesNotThrow;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 
 import dev.verdict.jta.VerdictDataSource;
+import dev.verdict.servers.Await;
 import io.agroal.api.AgroalDataSource;
 import io.agroal.api.AgroalPoolInterceptor;
 import jakarta.persistence.EntityManagerFactory;
@@ -12,6 +13,7 @@ import jakarta.transaction.Transaction;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.util.ArrayList;
 import java.util.List;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.Test;
@@ -27,6 +29,8 @@ import org.springframework.transaction.PlatformTransactionManager;
 class OwnSettingsTest extends JpaBase {
     private static final List<String> PROGRAMS = List.of(
             "write{ setBlue sql own{ sql } sql }",
+            "write{ enterBlue sql own{ sql } sql after{ schema } }",
+            "write{ visitBlue sql own{ sql } sql after{ schema } } write{ sql }",
             "write{ undone{ setBlue } own{ } sql after{ schema } }",
             "write{ sqlToBlue sql own{ } sql after{ schema } }",
             "write{ setBlue sql after{ schema schema } }",
@@ -125,8 +129,29 @@ class OwnSettingsTest extends JpaBase {
     }
 
     @Test
-    void aCalledServicesListenerCannotMoveTheSessionToAnotherTenant() {
-        DataSource source = WrappersTest.wrap(bank.context.getBean(DataSource.class), "sql");
+    void aProceduresVariableReachesAListenerAndItsCountStaysRight() throws SQLException {
+        shopData.sql("CREATE PROCEDURE page(t text) BEGIN SET @owner = t; "
+                + "SELECT SQL_CALC_FOUND_ROWS * FROM seq_1_to_7 LIMIT 2; END");
+        DataSource source = shop.context.getBean("dataSource", DataSource.class);
+        AgroalDataSource pool = source.unwrap(AgroalDataSource.class);
+        JdbcTemplate jdbc = new JdbcTemplate(source);
+        List<String> seen = new ArrayList<>();
+        shop.methods.run(() -> {
+            jdbc.queryForList("CALL page(?)", "red");
+            seen.add(jdbc.queryForObject("SELECT FOUND_ROWS()", String.class));
+            shop.context.publishEvent((Runnable) () -> {
+                pool.flush(AgroalDataSource.FlushMode.IDLE);
+                assertDoesNotThrow(() -> Await.until("none is left", () -> pool.getMetrics().availableCount() == 0));
+                seen.add(jdbc.queryForObject("SELECT @owner", String.class));
+            });
+        });
+        assertEquals(List.of("7", "red"), seen);
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"sql", "function"})
+    void aCalledServicesListenerCannotMoveTheSessionToAnotherTenant(String style) {
+        DataSource source = WrappersTest.wrap(bank.context.getBean(DataSource.class), style);
         FactoriesTest.application(source, WrappersTest.settings("sql")).run(app -> assertEquals(
                 List.of("red", "UncategorizedSQLException"), observe(program(app),
                         "write{ load after{ blue try{ schema } red } schema }", WrappersTest::callBank).seen()));

@@ -34,19 +34,19 @@ import org.springframework.transaction.PlatformTransactionManager;
 /** A data source that takes its tenant from the thread has the same effects as in plain Spring Boot, or is refused. */
 public class WrappersTest extends JpaBase {
     private static class Wrapper extends DelegatingDataSource {
-        private final boolean usesSql;
+        private final String sql;
 
-        Wrapper(DataSource target, boolean usesSql) {
+        Wrapper(DataSource target, String sql) {
             super(target);
-            this.usesSql = usesSql;
+            this.sql = sql;
         }
 
         private void select(Connection connection, String schema) throws SQLException {
-            if (!usesSql) {
+            if (sql == null) {
                 connection.setSchema(schema);
                 return;
             }
-            try (PreparedStatement set = connection.prepareStatement("SELECT set_config('search_path', ?, false)")) {
+            try (PreparedStatement set = connection.prepareStatement(sql)) {
                 set.setString(1, schema);
                 set.execute();
             }
@@ -81,7 +81,9 @@ public class WrappersTest extends JpaBase {
     }
 
     static DataSource wrap(DataSource pool, String style) {
-        DataSource wrapper = new Wrapper(pool, style.equals("sql"));
+        DataSource wrapper = new Wrapper(pool,
+                Map.of("sql", "SELECT set_config('search_path', ?, false)", "function", "SELECT public.enter(?)")
+                        .get(style));
         return switch (style) {
             case "none" -> pool;
             case "lazy" -> new LazyConnectionDataSourceProxy(wrapper);
@@ -114,7 +116,7 @@ public class WrappersTest extends JpaBase {
     }
 
     @ParameterizedTest
-    @ValueSource(strings = {"schema", "sql", "lazy", "provider"})
+    @ValueSource(strings = {"schema", "sql", "function", "lazy", "provider"})
     void aSessionStaysWithItsFirstTenant(String style) {
         assumeFalse(style.equals("lazy") && SpringVersion.getVersion().startsWith("6.0"), "it cannot work with JTA");
         DataSource plainSource = wrap(pool, style);

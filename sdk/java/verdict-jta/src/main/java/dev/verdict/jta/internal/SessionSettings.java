@@ -4,6 +4,9 @@ import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
+import java.sql.SQLSyntaxErrorException;
+import java.util.ArrayList;
+import java.util.List;
 
 /** Reads and writes the settings that {@link SettingNames} finds. Null stands for the value in a new session. */
 public interface SessionSettings {
@@ -61,6 +64,24 @@ public interface SessionSettings {
         @Override
         public boolean watch(String name) {
             return name.startsWith("@") || name.equals(SettingNames.SCHEMA);
+        }
+
+        /** @throws SQLException with the privilege that MySQL needs for it */
+        public List<String> listVariables() throws SQLException {
+            String table = run(connection, "SELECT version()").toString().contains("MariaDB")
+                    ? "information_schema.user_variables"
+                    : "performance_schema.user_variables_by_thread WHERE thread_id = ps_current_thread_id()";
+            List<String> names = new ArrayList<>();
+            try (PreparedStatement statement = connection.prepareStatement("SELECT variable_name FROM " + table)) {
+                for (ResultSet rows = statement.executeQuery(); rows.next();) {
+                    SettingNames.find("@" + rows.getString(1)).stream().filter(name -> name.startsWith("@"))
+                            .forEach(names::add);
+                }
+            } catch (SQLSyntaxErrorException denied) {
+                throw new SQLSyntaxErrorException("cannot tell which user variables a routine has set: grant "
+                        + "SHOW_ROUTINE, or SELECT on performance_schema.user_variables_by_thread", "42000", denied);
+            }
+            return names;
         }
 
         /** MySQL's driver does not notice USE. */

@@ -1,19 +1,33 @@
 package dev.verdict.jta.internal;
 
 import java.lang.reflect.Method;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.HashMap;
 import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Locale;
+import java.util.Map;
 import java.util.Set;
 import java.util.regex.Pattern;
 
 /** Finds the settings of a session with which a connection's calls may choose a tenant. It can name too many. */
 public final class SettingNames {
+    /** Stands for the user variables of a routine whose text is hidden. */
+    public static final String ANY_VARIABLE = "@*";
+    /** With a call's text after it, the client info that lists what its routines change, as in "role=true a.b=false". */
+    public static final String CHANGES_OF = "dev.verdict.changes:";
     /** The schema, or in MariaDB and MySQL the database. */
     static final String SCHEMA = "search_path";
 
-    private static final Pattern CHANGE = Pattern.compile("(?is)\\s*+(?:(?>/\\*.*?\\*/|--[^\\n]*+)\\s*+)*+"
-            + "(?:USE|SET|RESET|ALTER\\s++SESSION|SELECT\\s++(?:pg_catalog\\.)?set_config)\\b");
+    private static final String START = "(?is)\\s*+(?:(?>/\\*.*?\\*/|--[^\\n]*+)\\s*+)*+";
+    private static final Pattern CHANGE =
+            Pattern.compile(START + "(?:USE|SET|RESET|ALTER\\s++SESSION|SELECT\\s++(?:pg_catalog\\.)?set_config)\\b");
+    private static final Pattern CALL = Pattern.compile(START + "(?:\\{|(?:CALL|DO)\\b|(?:RE)?SET\\s[^(]*+\\(|SELECT\\s++"
+            + "(?:(?:[\\w*]++|count\\(.\\))\\s++FROM\\s++)?+(?!count\\(|nextval\\()[^\\s(,]++\\s*+\\()");
+    private static final Pattern ASSIGNMENT = Pattern.compile("(?i)@[\\w.$]++\\s*+:=|\\bINTO\\s++@");
+    private static final Pattern LAST_RESULT = Pattern.compile("(?i)\\b(?:FOUND_ROWS|ROW_COUNT)\\s*+\\(|@@warning_count"
+            + "|\\bSHOW\\s++(?:WARNINGS|ERRORS)|\\bGET\\s++DIAGNOSTICS");
     private static final Pattern LOCAL = Pattern.compile("(?i)\\bSET\\s++LOCAL\\b|,\\s*+'?t(?:rue)?'?\\s*+\\)");
     /** All literals but the names. A value may be a user's text. */
     private static final Pattern VALUE =
@@ -24,6 +38,9 @@ public final class SettingNames {
     private static final Set<String> FOR_SCHEMA = Set.of(SCHEMA, "use", "schema", "current_schema");
 
     private final Set<String> names = new LinkedHashSet<>();
+    /** The names that are only from routines, each with whether its change is local. */
+    private final Map<String, Boolean> indirect = new HashMap<>();
+    private String lastSql = "";
     private boolean isChange;
     private boolean takesNames;
     private boolean isLocal;
@@ -33,30 +50,52 @@ public final class SettingNames {
         return method.getName().startsWith("execute") || setsSchema(method);
     }
 
+    /** Whether the statement's purpose may be a routine's effect, or an assignment to a user variable. */
+    public static boolean isCall(String sql) {
+        return (CALL.matcher(sql).lookingAt() || sql.indexOf('@') >= 0 && ASSIGNMENT.matcher(sql).find())
+                && !LAST_RESULT.matcher(sql).find();
+    }
+
+    /** Whether a query before the last statement would change its result. */
+    public boolean readsLastResult() {
+        return LAST_RESULT.matcher(lastSql).find();
+    }
+
     private static boolean setsSchema(Method method) {
         return method.getName().equals("setSchema") || method.getName().equals("setCatalog");
     }
 
     /** Pass each call of a connection and of its statements. Returns the names for the last text of SQL. */
-    public Set<String> notice(Method method, Object[] arguments) {
+    public Set<String> notice(Connection connection, Method method, Object[] arguments) throws SQLException {
         String name = method.getName();
         if (setsSchema(method)) {
             begin("SET SCHEMA", false);
         } else if (arguments != null && arguments[0] instanceof String sql
                 && (name.startsWith("execute") || name.startsWith("prepare") || name.equals("addBatch"))) {
             begin(sql, name.equals("addBatch"));
-        } else if (isChange && arguments != null && arguments.length > 1) {
-            // Each argument of set_config may be a parameter.
+            if (isCall(sql)) {
+                addIndirect(connection.getClientInfo(CHANGES_OF + sql));
+            }
+        } else {
+            noticeParameter(arguments);
+        }
+        return names;
+    }
+
+    /** Each argument of set_config may be a parameter. */
+    public void noticeParameter(Object[] arguments) {
+        if (isChange && arguments != null && arguments.length > 1) {
             isLocal |= Boolean.TRUE.equals(arguments[1]);
             names.addAll(takesNames && arguments[1] instanceof String text ? find(text) : List.of());
         }
-        return names;
     }
 
     private void begin(String sql, boolean isInBatch) {
         if (!isInBatch) {
             names.clear();
+            indirect.clear();
         }
+        lastSql = sql;
         isChange = CHANGE.matcher(sql).lookingAt();
         if (isChange) {
             isLocal = LOCAL.matcher(sql).find();
@@ -65,9 +104,23 @@ public final class SettingNames {
         }
     }
 
+    private void addIndirect(String changes) {
+        for (String change : changes == null || changes.isEmpty() ? new String[0] : changes.split(" ")) {
+            String[] parts = change.split("=");
+            if (names.add(parts[0])) {
+                indirect.put(parts[0], Boolean.valueOf(parts[1]));
+            }
+        }
+    }
+
+    /** Whether the last statement may also leave the setting as it is. */
+    public boolean isIndirect(String name) {
+        return indirect.containsKey(name);
+    }
+
     /** Whether the last change is only for the transaction. */
-    public boolean isLocal() {
-        return isLocal;
+    public boolean isLocal(String name) {
+        return indirect.getOrDefault(name, isLocal);
     }
 
     /** The text is a statement that changes settings, or one of its parameters. The names are safe to put into SQL. */
