@@ -32,9 +32,13 @@ class NamedResource implements XAResource {
     void checkDatabase() {
     }
 
-    /** Whether a crash of the resource keeps a commit in one phase. Otherwise an only branch is prepared too. */
+    /**
+     * Whether a crash of the resource keeps a commit in one phase. Otherwise an only branch is prepared too. These
+     * drivers may lead to MariaDB with a binary log, and an XAResource cannot tell.
+     */
     boolean isOnePhaseDurable() {
-        return true;
+        String type = driver.getClass().getName();
+        return !type.startsWith("org.mariadb.") && !type.startsWith("com.mysql.");
     }
 
     /** The last work of a branch that will be prepared, before {@code end}. Returns false if it proves read-only. */

@@ -54,7 +54,7 @@ class BinaryLogTest {
     @BeforeEach
     void start() throws Exception {
         server.sql("UPDATE account SET balance = 0");
-        cluster = TestCluster.start(1, server.nodeConfig("shop"));
+        cluster = TestCluster.start(1, server.nodeConfig("shop") + "resources.own = 'xa'");
         client = Verdict.builder().ignoreEnvironment().nodes(cluster.nodes()).build();
         manager = VerdictTransactionManager.builder(client).build();
     }
@@ -103,6 +103,24 @@ class BinaryLogTest {
         open(server.xaDataSource());
         for (int count = 0; count < 20; count++) {
             addOne();
+        }
+        server.crash();
+        assertSettled(20);
+    }
+
+    @Test
+    void soDoesOneWhoseResourceIsRegisteredByHand() throws Exception {
+        RegisteredResource registered = manager.register("own", "", () -> {
+            XAConnection connection = server.xaDataSource().getXAConnection();
+            return new RecoveryConnection(connection.getXAResource(), connection::close);
+        });
+        XAConnection connection = server.xaDataSource().getXAConnection();
+        Statement statement = connection.getConnection().createStatement();
+        for (int count = 0; count < 20; count++) {
+            manager.begin();
+            manager.getTransaction().enlistResource(registered.wrap(connection.getXAResource()));
+            statement.execute("UPDATE account SET balance = balance + 1 WHERE id = 1");
+            manager.commit();
         }
         server.crash();
         assertSettled(20);
