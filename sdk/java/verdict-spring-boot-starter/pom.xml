@@ -72,6 +72,11 @@
       <optional>true</optional>
     </dependency>
     <dependency>
+      <groupId>org.springframework.data</groupId>
+      <artifactId>spring-data-redis</artifactId>
+      <optional>true</optional>
+    </dependency>
+    <dependency>
       <groupId>io.micrometer</groupId>
       <artifactId>micrometer-core</artifactId>
       <optional>true</optional>
@@ -185,6 +190,8 @@
             <exclude>org.springframework.boot:spring-boot-actuator*</exclude>
             <exclude>org.springframework.boot:spring-boot-health</exclude>
             <exclude>org.springframework:spring-web</exclude>
+            <exclude>org.springframework.data:spring-data-redis</exclude>
+            <exclude>org.springframework.data:spring-data-keyvalue</exclude>
             <exclude>io.projectreactor:reactor-core</exclude>
             <exclude>jakarta.servlet:jakarta.servlet-api</exclude>
           </classpathDependencyExcludes>

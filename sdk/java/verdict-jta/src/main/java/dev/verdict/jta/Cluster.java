@@ -139,6 +139,10 @@ sealed class Cluster implements AutoCloseable permits NoCluster {
         }
     }
 
+    Duration startLimit() {
+        return start.limit();
+    }
+
     boolean hadOutage() {
         return hadOutage;
     }
@@ -309,7 +313,7 @@ sealed class Cluster implements AutoCloseable permits NoCluster {
         return true;
     }
 
-    private static boolean isFinal(VerdictException error) {
+    static boolean isFinal(VerdictException error) {
         return error instanceof RefusedException refusal && refusal.code() != ErrorDetail.Code.OVERLOADED;
     }
 

@@ -16,6 +16,7 @@ import java.util.List;
 import java.util.Objects;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Consumer;
 
 /** Ends a transaction: by commit, rollback or timeout, or with its caller's outcome. The transaction has the state. */
 final class Completion {
@@ -143,8 +144,24 @@ final class Completion {
                 finish(last, true);
                 transaction.complete();
             }
+            announceSettlement(votes, last);
         });
         return votes;
+    }
+
+    /**
+     * The starter may have left an observer for its caches. It learns whether rows may have become visible after the
+     * synchronizations: those of a further service, or of a branch that was left to the cluster.
+     */
+    @SuppressWarnings("unchecked")
+    private void announceSettlement(Votes votes, int last) {
+        if (transaction.values.get(Consumer.class) instanceof Consumer<?> observer) {
+            boolean isLate = last != Status.STATUS_ROLLEDBACK
+                    && (!callees.prepared().isEmpty() || branches.stream().anyMatch(XaBranch::mayBePrepared));
+            if (!isLate || OutcomeWait.awaitSettlement(transaction, votes)) {
+                ((Consumer<Boolean>) observer).accept(isLate);
+            }
+        }
     }
 
     private Exception commitBranches() {

@@ -134,10 +134,20 @@ final class EnlistedConnection {
                 }
             }
             default -> {
-                return adopt(proxy, null, method, arguments, call.proceed());
+                return adopt(proxy, null, method, arguments, explainEnd(call));
             }
         }
         return call.proceed();
+    }
+
+    /** After a timeout, the pool would only say that the connection is closed. */
+    private Object explainEnd(Proxies.Call call) throws Throwable {
+        try {
+            return call.proceed();
+        } catch (SQLException error) {
+            throw error.getSQLState() == null && !isClosed && !transaction.isRunning()
+                    ? new SQLException(resource.name + ": " + transaction.describeState(), error) : error;
+        }
     }
 
     /**
@@ -179,7 +189,7 @@ final class EnlistedConnection {
         Object[] own = new Object[1];
         own[0] = Proxies.wrap(target, (method, arguments, call) -> {
             selectSettings(method, arguments);
-            return adopt(own[0], parent, method, arguments, call.proceed());
+            return adopt(own[0], parent, method, arguments, explainEnd(call));
         }, type);
         return own[0];
     }

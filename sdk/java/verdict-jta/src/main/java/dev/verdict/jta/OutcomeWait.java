@@ -2,6 +2,8 @@ package dev.verdict.jta;
 
 import dev.verdict.VerdictException;
 import dev.verdict.v1.Outcome;
+import dev.verdict.v1.Settlement;
+import dev.verdict.v1.State;
 import dev.verdict.v1.TransactionStatus;
 
 /** A called service's wait for the outcome. It sends no holds, so the cluster notices if the caller dies. */
@@ -37,6 +39,24 @@ final class OutcomeWait {
             }
         }
         throw new IllegalStateException("the transaction manager was closed");
+    }
+
+    /** Waits until the rows of these votes are visible or gone. Returns false if it cannot find that out. */
+    static boolean awaitSettlement(JtaTransaction transaction, Votes votes) {
+        for (Backoff backoff = new Backoff(); !transaction.manager.workers.isShutdown(); backoff.pause()) {
+            try {
+                TransactionStatus status = transaction.manager.cluster.get(transaction.xid);
+                if (status.getState() == State.EXPIRED || votes.prepared().stream().allMatch(each ->
+                        Cluster.findSettlement(status, each.getNumber()) != Settlement.SETTLEMENT_UNSPECIFIED)) {
+                    return true;
+                }
+            } catch (VerdictException error) {
+                if (Cluster.isFinal(error)) {
+                    return false;
+                }
+            }
+        }
+        return false;
     }
 
     /** The caller may have committed with the votes of another copy of the request. */

@@ -31,11 +31,13 @@ import javax.sql.XADataSource;
 public final class VerdictDataSource implements DataSource {
     private static final Logger LOG = System.getLogger(VerdictDataSource.class.getName());
 
+    private final String resource;
     private final AgroalDataSource pool;
     private final PoolIntegration integration;
     private final Login login;
 
-    private VerdictDataSource(AgroalDataSource pool, PoolIntegration integration, Login login) {
+    private VerdictDataSource(String resource, AgroalDataSource pool, PoolIntegration integration, Login login) {
+        this.resource = resource;
         this.login = login;
         this.pool = pool;
         this.integration = integration;
@@ -152,6 +154,9 @@ public final class VerdictDataSource implements DataSource {
             try (Connection connection = first.getConnection(); Statement statement = connection.createStatement()) {
                 login = Login.read(source, connection);
                 resources = inspect(connection, new DatabaseChecks(resource, statement));
+                if (manager.awaitsEarlierBranches) {
+                    new EarlierBranches(manager.cluster, resource, connection, first.getXAResource()).await();
+                }
             } finally {
                 first.close();
             }
@@ -159,7 +164,7 @@ public final class VerdictDataSource implements DataSource {
             try {
                 AgroalDataSource pool = AgroalDataSource.from(settings, new Warnings(resource));
                 manager.closeLast(pool);
-                return new VerdictDataSource(pool, integration, login);
+                return new VerdictDataSource(resource, pool, integration, login);
             } finally {
                 PoolSource.NEXT.remove();
             }
@@ -248,9 +253,22 @@ public final class VerdictDataSource implements DataSource {
     @Override
     public Connection getConnection() throws SQLException {
         Optional<Boolean> isApplicationsOwn = integration.announce(this);
-        Connection pooled = pool.getConnection();
+        Connection pooled = take();
         pooled.getClientInfo(HandleSetup.CLEAR);
         return integration.wrap(pooled, isApplicationsOwn);
+    }
+
+    private Connection take() throws SQLException {
+        try {
+            return pool.getConnection();
+        } catch (SQLException error) {
+            if (!String.valueOf(error.getMessage()).contains("acquisition timeout")) {
+                throw error;
+            }
+            throw new SQLException(resource + ": no connection became free within the acquisition timeout, with "
+                    + pool.getMetrics().activeCount() + " in use: raise the pool's max-size. Suspended transactions "
+                    + "keep theirs, and so do calls until their outcome", error);
+        }
     }
 
     @Override

@@ -55,6 +55,7 @@ public final class VerdictTransactionManager implements TransactionManager, User
 
     final Cluster cluster;
     final boolean isInTestMode;
+    final boolean awaitsEarlierBranches;
     final Duration outcomeTimeout;
     final DeferredSetups setups;
     final ExecutorService workers = Executors.newCachedThreadPool(Threads.named("branches"));
@@ -84,6 +85,7 @@ public final class VerdictTransactionManager implements TransactionManager, User
         if (isInTestMode && isRecoveryOnly) {
             throw new IllegalStateException("test mode recovers nothing, so it cannot be combined with recovery-only");
         }
+        awaitsEarlierBranches = settings.awaitsEarlierBranches && !isInTestMode && !isRecoveryOnly;
         setups = new DeferredSetups(settings.defersTables);
         cluster = isInTestMode ? new NoCluster(settings.client)
                 : new Cluster(settings.client, settings.clusterId, outcomeTimeout, settings.startTimeout);
@@ -111,6 +113,7 @@ public final class VerdictTransactionManager implements TransactionManager, User
         private boolean isRecoveryOnly;
         private Duration startTimeout;
         private boolean defersTables;
+        private boolean awaitsEarlierBranches;
 
         private Builder(Verdict client) {
             this.client = Objects.requireNonNull(client);
@@ -137,6 +140,15 @@ public final class VerdictTransactionManager implements TransactionManager, User
          */
         public Builder deferTables(boolean enabled) {
             defersTables = enabled;
+            return this;
+        }
+
+        /**
+         * Whether building a pool waits, for at most the start timeout, until the branches that are prepared in its
+         * database have ended. Otherwise a called service may cache rows that these change. The default is false.
+         */
+        public Builder awaitEarlierBranches(boolean enabled) {
+            awaitsEarlierBranches = enabled;
             return this;
         }
 

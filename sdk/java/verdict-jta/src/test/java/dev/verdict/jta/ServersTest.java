@@ -24,6 +24,7 @@ import java.sql.Connection;
 import java.sql.DriverManager;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.time.Duration;
 import java.util.List;
 import java.util.Locale;
 import java.util.Set;
@@ -197,10 +198,22 @@ class ServersTest extends ServersBase {
             assertThrows(SQLException.class, () -> old.createStatement().execute("SELECT 1"));
             assertThrows(SQLException.class, POOLS.get(database)::getConnection);
             assertThrows(RollbackException.class, manager::commit);
+            String text = assertThrows(SQLException.class, old::createStatement).getMessage();
+            assertTrue(text.contains("timed out"), text);
         }
         assertEquals(100, server.balance(own));
         add(database, 1);
         assertBalance(101, database);
+    }
+
+    @Test
+    void anExhaustedPoolNamesItself() throws Exception {
+        var pool = VerdictDataSource.builder(manager, "bank", SERVERS.get("bank").xaDataSource()).maxSize(1)
+                .acquisitionTimeout(Duration.ofSeconds(2)).minSize(1).build();
+        Connection only = pool.getConnection();
+        String text = assertThrows(SQLException.class, pool::getConnection).getMessage();
+        only.close();
+        assertTrue(text.startsWith("bank: no connection became free") && text.contains("1 in use"), text);
     }
 
     @ParameterizedTest

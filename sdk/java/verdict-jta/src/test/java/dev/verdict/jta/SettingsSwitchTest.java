@@ -43,7 +43,8 @@ class SettingsSwitchTest extends ServersBase {
             CREATE FUNCTION set_any(text, text) RETURNS text LANGUAGE sql AS
                 $$ SELECT set_config('app.' || $1, $2, true) $$;
             CREATE TABLE named (name text DEFAULT current_setting('app.name'))""");
-    private static final List<String> MYSQL_ROUTINES = List.of("CREATE PROCEDURE red.set_tenant(t text) SET @tenant = t",
+    private static final List<String> MYSQL_ROUTINES = List.of(
+            "CREATE PROCEDURE red.set_tenant(t text) SET @tenant = t",
             "CREATE FUNCTION red.log_in(t text) RETURNS int NO SQL BEGIN CALL set_tenant(t); RETURN 1; END");
 
     private boolean isOwn;
@@ -129,14 +130,20 @@ class SettingsSwitchTest extends ServersBase {
         DataSource pool = VerdictDataSource.builder(manager, database, source).probe(false).build();
         begin();
         Connection first = take(pool, false);
-        Connection own = take(pool, true);
         assertNull(read(first,
                 "SELECT routine_definition FROM information_schema.routines WHERE routine_name = 'hidden'"));
         read(first, "CALL hidden('red')");
         if (database.equals("mysql")) {
+            Connection own = take(pool, true);
             assertTrue(assertThrows(SQLException.class, () -> read(own, "SELECT 1")).getMessage().contains("grant"));
-            server.sql("GRANT SELECT ON performance_schema.user_variables_by_thread TO runner@'127.0.0.1'");
+            server.sql("GRANT SHOW_ROUTINE ON *.* TO runner@'127.0.0.1'");
+            manager.rollback();
+            pool = VerdictDataSource.builder(manager, database, source).probe(false).build();
+            begin();
+            first = take(pool, false);
+            read(first, "CALL hidden('red')");
         }
+        Connection own = take(pool, true);
         assertNull(read(own, "SELECT @hidden"));
         read(own, "CALL hidden('blue')");
         assertEquals("red", read(first, "SELECT @hidden"));

@@ -18,8 +18,8 @@ import org.springframework.cache.support.SimpleValueWrapper;
 
 /**
  * What a request in its caller's transaction has done to one cache. The request sees its own values, and the cache gets
- * them after a commit. An entry that they replace is removed at once, because the service may die before the outcome,
- * and again at the outcome, because another request may have loaded the old value since.
+ * them after a commit. An entry that they replace is removed at once, and again at the outcome, because another request
+ * may have loaded the old value since.
  */
 final class CacheChanges {
     private static final Logger LOG = System.getLogger(CacheChanges.class.getName());
@@ -56,6 +56,7 @@ final class CacheChanges {
 
     private final Id id;
     private final Cache cache;
+    private final EvictionLog log;
     private final Set<CacheChanges> pending;
     private final BooleanSupplier mayHaveWritten;
     private final Map<Object, Change> changes = new ConcurrentHashMap<>();
@@ -64,10 +65,12 @@ final class CacheChanges {
     private final Set<Object> stored = new HashSet<>();
     private final List<Supplier<?>> clears = new ArrayList<>();
     private boolean hasCommitted;
+    private boolean hasFailed;
     private boolean isCallingCache;
 
-    CacheChanges(Id id, Set<CacheChanges> pending, BooleanSupplier mayHaveWritten) {
+    CacheChanges(Id id, EvictionLog log, Set<CacheChanges> pending, BooleanSupplier mayHaveWritten) {
         this.id = id;
+        this.log = log;
         this.pending = pending;
         this.mayHaveWritten = mayHaveWritten;
         cache = id.cache;
@@ -161,13 +164,15 @@ final class CacheChanges {
 
     boolean evict(Object key) {
         Change last = changes.put(key, Change.REMOVAL);
+        log.addKey(key);
         return callCache(() -> cache.evictIfPresent(key)) || last != null && last.value != null;
     }
 
     /** The call may clear only a part, and the request cannot tell which. */
-    Object clear(Supplier<?> call) {
+    Object clear(String pattern, Supplier<?> call) {
         clears.add(call);
         outdateAll(cache);
+        log.addPattern(pattern);
         return callCache(call);
     }
 
@@ -213,6 +218,17 @@ final class CacheChanges {
         changes.forEach((key, change) -> attempt(() -> apply(key, change)));
     }
 
+    void evictAgain() {
+        clears.forEach(clear -> attempt(clear::get));
+        changes.keySet().forEach(key -> attempt(() -> cache.evictIfPresent(key)));
+    }
+
+    void discardLog() {
+        if (!hasFailed) {
+            attempt(log::discard);
+        }
+    }
+
     private void apply(Object key, Change change) {
         pending.forEach(each -> each.outdate(id, key));
         cache.evictIfPresent(key);
@@ -231,6 +247,7 @@ final class CacheChanges {
         try {
             change.run();
         } catch (RuntimeException error) {
+            hasFailed = true;
             LOG.log(Logger.Level.ERROR,
                     "could not update the cache " + cache.getName() + " after the caller's outcome", error);
         }

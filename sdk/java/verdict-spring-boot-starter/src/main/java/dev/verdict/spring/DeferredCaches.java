@@ -5,7 +5,9 @@ import dev.verdict.jta.VerdictTransactionManager;
 import jakarta.transaction.TransactionSynchronizationRegistry;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Optional;
 import java.util.Set;
+import java.util.UUID;
 import java.util.concurrent.Callable;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Supplier;
@@ -38,12 +40,14 @@ final class DeferredCaches implements BeanPostProcessor {
     private final ListableBeanFactory beans;
     private final Supplier<VerdictTransactionManager> manager;
     private final Supplier<ListenerThreads> threads;
+    private final Supplier<Optional<EvictionLog.Store>> logs;
     private final Set<CacheChanges> pending = ConcurrentHashMap.newKeySet();
 
     DeferredCaches(ListableBeanFactory beans) {
         this.beans = beans;
         manager = SingletonSupplier.of(() -> beans.getBean(VerdictTransactionManager.class));
         threads = SingletonSupplier.of(() -> beans.getBean(ListenerThreads.class));
+        logs = SingletonSupplier.of(() -> beans.getBeanProvider(EvictionLog.Store.class).stream().findFirst());
     }
 
     /** The caches are made before anything shows that the application serves gRPC. */
@@ -92,6 +96,7 @@ final class DeferredCaches implements BeanPostProcessor {
     }
 
     private Cache wrap(Cache cache) {
+        logs.get().ifPresent(store -> store.watch(cache));
         return Proxies.around(cache,
                 name -> KEY_CHANGES.contains(name) || CLEARS.contains(name) || READS.contains(name),
                 call -> IncomingCall.isJoined(manager.get()) ? callInRequest(cache, call) : callAlone(cache, call));
@@ -100,7 +105,7 @@ final class DeferredCaches implements BeanPostProcessor {
     /** For {@code resetCaches}, which clears them without their proxies. */
     private void noticeClear(Cache cache) {
         if (IncomingCall.isJoined(manager.get())) {
-            changesOfRequest(cache).clear(cache::invalidate);
+            changesOfRequest(cache).clear("*", cache::invalidate);
         } else {
             pending.forEach(each -> each.outdateAll(cache));
         }
@@ -133,9 +138,10 @@ final class DeferredCaches implements BeanPostProcessor {
             case "put/2" -> changes.put(arguments[0], arguments[1], DeferredCaches::isCalledForAnAnnotation);
             case "putIfAbsent/2" -> changes.putIfAbsent(arguments[0], arguments[1]);
             case "evict/1", "evictIfPresent/1" -> changes.evict(arguments[0]);
-            case "clear/0", "invalidate/0" -> changes.clear(cache::invalidate);
+            case "clear/0", "invalidate/0" -> changes.clear("*", cache::invalidate);
             // Redis can clear by a pattern.
-            case "clear/1" -> changes.clear(() -> ReflectionUtils.invokeMethod(call.getMethod(), cache, arguments));
+            case "clear/1" -> changes.clear(String.valueOf(arguments[0]),
+                    () -> ReflectionUtils.invokeMethod(call.getMethod(), cache, arguments));
             default -> call.proceed();
         };
     }
@@ -154,7 +160,9 @@ final class DeferredCaches implements BeanPostProcessor {
         if (registry.getResource(id) instanceof CacheChanges known) {
             return known;
         }
-        CacheChanges changes = new CacheChanges(id, pending, () -> IncomingCall.mayHaveWritten(manager.get()));
+        EvictionLog log = logs.get().flatMap(store -> store.open(cache, (UUID) registry.getTransactionKey())).orElseGet(
+                () -> UnloggedCache.of(cache, beans.getBean(VerdictProperties.class).expiringCaches(), registry));
+        CacheChanges changes = new CacheChanges(id, log, pending, () -> IncomingCall.mayHaveWritten(manager.get()));
         // A cache may derive its keys from the thread's tenant.
         threads.get().requireTenantsToFollow();
         DeferredListeners.of(registry).addWhileLocked(threads.get().prepare(changes::putWhileLocked));
@@ -166,6 +174,13 @@ final class DeferredCaches implements BeanPostProcessor {
             } finally {
                 pending.remove(changes);
             }
+        });
+        Runnable evictAgain = threads.get().prepare(changes::evictAgain);
+        DeferredListeners.addAtSettlement(registry, isLate -> {
+            if (isLate) {
+                evictAgain.run();
+            }
+            changes.discardLog();
         });
         pending.add(changes);
         registry.putResource(id, changes);

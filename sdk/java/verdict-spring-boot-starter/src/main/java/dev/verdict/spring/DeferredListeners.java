@@ -11,6 +11,7 @@ import java.util.List;
 import java.util.Queue;
 import java.util.concurrent.ConcurrentLinkedDeque;
 import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.function.Consumer;
 import java.util.function.Function;
 import java.util.function.IntConsumer;
 import org.springframework.transaction.jta.JtaAfterCompletionSynchronization;
@@ -63,6 +64,15 @@ final class DeferredListeners implements Synchronization {
         runAll(whileLocked);
     }
 
+    /** The task runs when all rows of the request are visible, and learns whether that is later than its listeners. */
+    @SuppressWarnings("unchecked")
+    static void addAtSettlement(TransactionSynchronizationRegistry registry, Consumer<Boolean> task) {
+        Consumer<Boolean> guarded = isLate -> runAll(List.of(() -> task.accept(isLate)));
+        // The manager calls the resource with this key.
+        var earlier = (Consumer<Boolean>) registry.getResource(Consumer.class);
+        registry.putResource(Consumer.class, earlier == null ? guarded : earlier.andThen(guarded));
+    }
+
     void addBeforeListeners(IntConsumer task) {
         methods.addFirst(() -> task.accept(outcome));
     }
@@ -92,7 +102,7 @@ final class DeferredListeners implements Synchronization {
         }
     }
 
-    private static void refuse(TransactionSynchronizationRegistry registry, RuntimeException reason) {
+    static void refuse(TransactionSynchronizationRegistry registry, RuntimeException reason) {
         if (registry.getResource(IncomingCall.class) instanceof IncomingCall call) {
             call.setRollbackOnly(String.valueOf(reason.getMessage()));
         }

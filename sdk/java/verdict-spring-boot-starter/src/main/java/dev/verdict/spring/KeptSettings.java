@@ -9,7 +9,7 @@ import jakarta.transaction.SystemException;
 import jakarta.transaction.Transaction;
 import java.sql.Connection;
 import java.sql.SQLException;
-import java.sql.SQLSyntaxErrorException;
+import java.sql.SQLFeatureNotSupportedException;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.HashSet;
@@ -120,7 +120,7 @@ final class KeptSettings {
         SessionSettings.Mysql settings = new SessionSettings.Mysql(connection, null);
         try {
             unread.addAll(unread.remove(SettingNames.ANY_VARIABLE) ? settings.listVariables() : List.of());
-        } catch (SQLSyntaxErrorException denied) {
+        } catch (SQLFeatureNotSupportedException denied) {
             if (!HAS_WARNED.getAndSet(true)) {
                 System.getLogger(KeptSettings.class.getName()).log(System.Logger.Level.WARNING,
                         "listeners and open-in-view may lack user variables: " + denied.getMessage());

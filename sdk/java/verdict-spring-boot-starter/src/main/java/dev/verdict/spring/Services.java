@@ -85,6 +85,15 @@ class Services {
     }
 
     @Configuration(proxyBeanMethods = false)
+    @ConditionalOnClass(name = "org.springframework.data.redis.cache.RedisCache")
+    static class Redis {
+        @Bean
+        RedisCaches verdictRedisCaches(ListableBeanFactory beans) {
+            return new RedisCaches(beans);
+        }
+    }
+
+    @Configuration(proxyBeanMethods = false)
     @ConditionalOnClass(name = "org.springframework.http.client.ClientHttpRequestInterceptor")
     static class HttpCaller {
         @Bean

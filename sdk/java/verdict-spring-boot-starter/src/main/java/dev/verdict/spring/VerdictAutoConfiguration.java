@@ -84,6 +84,7 @@ public class VerdictAutoConfiguration {
         // The client may be the application's own bean.
         VerdictTransactionManager.Builder manager = VerdictTransactionManager
                 .builder(properties.testMode() ? Verdict.inTestMode() : client).deferTables(true)
+                .awaitEarlierBranches(properties.defersCaches())
                 .outcomeTimeout(properties.outcomeTimeout()).lifetime(properties.lifetime())
                 .missingBranch(properties.missingBranch()).recoveryOnly(properties.recoveryOnly());
         Optional.ofNullable(properties.clusterId()).ifPresent(manager::clusterId);

@@ -33,6 +33,7 @@ import org.springframework.transaction.annotation.Isolation;
  * @param compatibility Whether the application was written for JTA. Defaults to plain with
  *     verdict-plain-spring-boot-starter, and otherwise to jta.
  * @param deferCaches Whether caches wait for the outcome of a calling service. Defaults to join-http-calls.
+ * @param expiringCaches Names of shared caches that may be outdated until their entries expire. A * matches any text.
  */
 @ConfigurationProperties(value = "verdict", ignoreUnknownFields = false)
 public record VerdictProperties(
@@ -54,7 +55,8 @@ public record VerdictProperties(
         @DefaultValue("false") boolean testMode,
         @DefaultValue("false") boolean joinHttpCalls,
         Compatibility compatibility,
-        Boolean deferCaches) {
+        Boolean deferCaches,
+        @DefaultValue List<String> expiringCaches) {
 
     /** With all properties. */
     @ConstructorBinding
@@ -70,7 +72,7 @@ public record VerdictProperties(
             Duration outcomeTimeout, Duration lifetime, MissingBranch missingBranch, boolean recoveryOnly,
             Datasource datasource, Map<String, FurtherDatasource> datasources, Jms jms) {
         this(nodes, clusterId, token, tokenFile, tls, outcomeTimeout, lifetime, missingBranch, recoveryOnly, datasource,
-                datasources, jms, List.of(), List.of(), null, false, false, null, null);
+                datasources, jms, List.of(), List.of(), null, false, false, null, null, List.of());
     }
 
     boolean isPlain() {

@@ -8,6 +8,7 @@ import static org.junit.jupiter.api.Assertions.assertSame;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import dev.verdict.servers.Await;
 import dev.verdict.spring.VerdictGrpc;
 import java.util.List;
 import java.util.Random;
@@ -287,6 +288,23 @@ class SpringCachesTest extends ServicesBase {
             }));
             step("read");
         }
+    }
+
+    /** The rows of the further service become visible after this one's listeners have run. */
+    @Test
+    void anEvictionIsRepeatedWhenAFurtherServiceHasCommitted() throws Exception {
+        isTransactionAware = false;
+        CompletableFuture<Long> refilled = new CompletableFuture<>();
+        call("http", true, () -> service.methods.run(() -> {
+            service.call("grpc", bank, () -> {
+                bank.methods.add(account, 5);
+                bank.manager.synchronizationRegistry().putResource(Runnable.class, (Runnable) refilled::join);
+            });
+            cache.evict(account);
+            service.context.publishEvent((Runnable) () -> refilled.complete(elsewhere(() -> balances.read(account))));
+        }), () -> { });
+        refilled.join();
+        Await.until("it is fresh", () -> balances.read(account) == 105);
     }
 
     /** So a cache that outlives the service has no old value after a kill. */

@@ -4,7 +4,7 @@ import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
-import java.sql.SQLSyntaxErrorException;
+import java.sql.SQLFeatureNotSupportedException;
 import java.util.ArrayList;
 import java.util.List;
 
@@ -66,20 +66,20 @@ public interface SessionSettings {
             return name.startsWith("@") || name.equals(SettingNames.SCHEMA);
         }
 
-        /** @throws SQLException with the privilege that MySQL needs for it */
+        /** @throws SQLFeatureNotSupportedException in MySQL */
         public List<String> listVariables() throws SQLException {
-            String table = run(connection, "SELECT version()").toString().contains("MariaDB")
-                    ? "information_schema.user_variables"
-                    : "performance_schema.user_variables_by_thread WHERE thread_id = ps_current_thread_id()";
+            if (!connection.getMetaData().getDatabaseProductName().equals("MariaDB")
+                    && !connection.getMetaData().getDatabaseProductVersion().contains("MariaDB")) {
+                throw new SQLFeatureNotSupportedException("cannot tell which user variables a routine has set, "
+                        + "because its text is hidden: grant SHOW_ROUTINE, and restart the application");
+            }
             List<String> names = new ArrayList<>();
-            try (PreparedStatement statement = connection.prepareStatement("SELECT variable_name FROM " + table)) {
+            try (PreparedStatement statement =
+                    connection.prepareStatement("SELECT variable_name FROM information_schema.user_variables")) {
                 for (ResultSet rows = statement.executeQuery(); rows.next();) {
                     SettingNames.find("@" + rows.getString(1)).stream().filter(name -> name.startsWith("@"))
                             .forEach(names::add);
                 }
-            } catch (SQLSyntaxErrorException denied) {
-                throw new SQLSyntaxErrorException("cannot tell which user variables a routine has set: grant "
-                        + "SHOW_ROUTINE, or SELECT on performance_schema.user_variables_by_thread", "42000", denied);
             }
             return names;
         }

@@ -15,7 +15,7 @@ import java.util.regex.Pattern;
 public final class SettingNames {
     /** Stands for the user variables of a routine whose text is hidden. */
     public static final String ANY_VARIABLE = "@*";
-    /** With a call's text after it, the client info that lists what its routines change, as in "role=true a.b=false". */
+    /** With a call after it, the client info that lists what its routines change, as in "role=true a.b=false". */
     public static final String CHANGES_OF = "dev.verdict.changes:";
     /** The schema, or in MariaDB and MySQL the database. */
     static final String SCHEMA = "search_path";
@@ -23,8 +23,8 @@ public final class SettingNames {
     private static final String START = "(?is)\\s*+(?:(?>/\\*.*?\\*/|--[^\\n]*+)\\s*+)*+";
     private static final Pattern CHANGE =
             Pattern.compile(START + "(?:USE|SET|RESET|ALTER\\s++SESSION|SELECT\\s++(?:pg_catalog\\.)?set_config)\\b");
-    private static final Pattern CALL = Pattern.compile(START + "(?:\\{|(?:CALL|DO)\\b|(?:RE)?SET\\s[^(]*+\\(|SELECT\\s++"
-            + "(?:(?:[\\w*]++|count\\(.\\))\\s++FROM\\s++)?+(?!count\\(|nextval\\()[^\\s(,]++\\s*+\\()");
+    private static final Pattern CALL = Pattern.compile(START + "(?:\\{|(?:CALL|DO)\\b|(?:RE)?SET\\s[^(]*+\\("
+            + "|SELECT\\s++(?:(?:[\\w*]++|count\\(.\\))\\s++FROM\\s++)?+(?!count\\(|nextval\\()[^\\s(,]++\\s*+\\()");
     private static final Pattern ASSIGNMENT = Pattern.compile("(?i)@[\\w.$]++\\s*+:=|\\bINTO\\s++@");
     private static final Pattern LAST_RESULT = Pattern.compile("(?i)\\b(?:FOUND_ROWS|ROW_COUNT)\\s*+\\(|@@warning_count"
             + "|\\bSHOW\\s++(?:WARNINGS|ERRORS)|\\bGET\\s++DIAGNOSTICS");
