@@ -12,7 +12,8 @@ use crate::{
     records::{Page, Query},
     rules,
     table::{
-        FIRST_FORMAT, FORMAT, PURGE_BATCH, is_known_format, migration, record_of_state, signed, state_code, unsigned,
+        FIRST_FORMAT, FORMAT, IN_PROGRESS, PURGE_BATCH, RUNNING, is_known_format, migration, record_of_state, signed,
+        state_code, unsigned,
     },
 };
 
@@ -128,11 +129,29 @@ pub(super) fn save_fence(database: &Connection, fence: &Fence) -> rusqlite::Resu
     Ok(())
 }
 
-pub(super) fn load(database: &Connection, branch: BranchId) -> rusqlite::Result<Option<Row>> {
+/// The handler of an earlier call has committed by itself.
+pub(super) struct Blocked;
+
+pub(super) fn load(database: &Connection, branch: BranchId) -> rusqlite::Result<Result<Option<Row>, Blocked>> {
     let mut statement = database.prepare_cached(
-        "SELECT state, payload, reason, source_code, retryable, result FROM verdict_branch WHERE xid = ?1 AND number = ?2",
+        "SELECT state, payload, reason, source_code, retryable, result, keep_until_ms FROM verdict_branch \
+         WHERE xid = ?1 AND number = ?2",
     )?;
-    statement.query_row(params![branch.xid.as_bytes(), branch.number], read_branch).optional()
+    let mut rows = statement.query(params![branch.xid.as_bytes(), branch.number])?;
+    Ok(match rows.next()? {
+        Some(row) if row.get::<_, i64>(6)? == RUNNING => Err(Blocked),
+        Some(row) if row.get::<_, i16>(0)? != IN_PROGRESS => Ok(Some(read_branch(row)?)),
+        Some(_) | None => Ok(None),
+    })
+}
+
+/// The caller must [`save`] the branch afterwards, or roll back.
+pub(super) fn mark_running(database: &Connection, branch: BranchId) -> rusqlite::Result<()> {
+    let mut statement = database.prepare_cached(
+        "INSERT INTO verdict_branch (xid, number, state, payload, keep_until_ms) VALUES (?1, ?2, ?3, x'', ?4) \
+         ON CONFLICT (xid, number) DO UPDATE SET keep_until_ms = ?4",
+    )?;
+    statement.execute(params![branch.xid.as_bytes(), branch.number, IN_PROGRESS, RUNNING]).map(drop)
 }
 
 fn read_branch(row: &SqlRow<'_>) -> rusqlite::Result<Row> {

@@ -17,7 +17,7 @@ use crate::{
     Fence, NotAnswered, OnePhase, Prepare, Reservation, Settle, Settled, Voted,
     call::{Call, Finish, Plan, ReserveResult, Row, SettleCall},
     records::{Page, Query},
-    table::{PURGE_BATCH, PURGE_INTERVAL_MS, TRANSACTION_ENDED, VOTE_TOO_LATE},
+    table::{BRANCH_BLOCKED, PURGE_BATCH, PURGE_INTERVAL_MS, TRANSACTION_ENDED, VOTE_TOO_LATE},
 };
 
 /// A call in the queue.
@@ -167,6 +167,7 @@ impl TableThread {
         fence.recall(&self.seen);
         let durable = fence;
         for call in calls {
+            transaction.prepare_cached("SAVEPOINT verdict_call")?.execute([])?;
             let error = call.run(&mut transaction, &mut fence, &mut *self.handler);
             if transaction.is_autocommit() {
                 // SQLite has ended it because of an error, or a handler has broken its contract.
@@ -176,6 +177,13 @@ impl TableThread {
             if let Some(error) = error.filter(|error| error.fatal) {
                 return Err(error);
             }
+            // The savepoint is gone if a handler has begun another transaction, which must not commit.
+            transaction.prepare_cached("RELEASE verdict_call")?.execute([]).map_err(|error| {
+                match error.sqlite_error_code() {
+                    Some(ErrorCode::Unknown) => BatchError { what: TRANSACTION_ENDED.to_owned(), fatal: false },
+                    _ => error.into(),
+                }
+            })?;
         }
         let mut purge_at = self.purge_at;
         let mut purged = 0;
@@ -226,11 +234,13 @@ fn run_call<C: Call>(
     fence.admit(call.stamp(), C::PURPOSE)?;
     let branch = call.branch();
     let known = store::load(transaction, branch).map_err(unavailable)?;
+    let known = known.map_err(|store::Blocked| NotAnswered::unavailable(BRANCH_BLOCKED))?;
     let (savepoint, row, answer) = match call.plan(known, fence.expired(branch.xid)) {
         Plan::Answer(answer) => return Ok(answer),
         Plan::Finish { run, row, answer } => {
             let savepoint = transaction.savepoint().map_err(unavailable)?;
             if let Some((finish, Row { payload, result, .. })) = run {
+                store::mark_running(&savepoint, branch).map_err(unavailable)?;
                 catch_panic(&savepoint, || match finish {
                     Finish::Confirm => handler.confirm_step(&savepoint, branch, &payload, &result),
                     Finish::Cancel => handler.undo_step(&savepoint, branch, &payload, &result),
@@ -243,6 +253,7 @@ fn run_call<C: Call>(
         }
         Plan::Reserve { payload, results, then } => {
             let mut savepoint = transaction.savepoint().map_err(unavailable)?;
+            store::mark_running(&savepoint, branch).map_err(unavailable)?;
             let reserved = catch_panic(&savepoint, || handler.run_step(&savepoint, branch, &payload, &results));
             let reservation = reserved.or_else(|error| match violated_constraint(&error) {
                 Some(reason) if call.refusable().allows(&reason) => Ok(Reservation::Refused(reason)),

@@ -19,8 +19,21 @@ pub(crate) fn state_code(record: Record) -> i16 {
 
 /// The value of the column `state` while the first transaction of a branch runs. Its row locks the branch for later
 /// transactions, which see this value only if a handler ended that transaction.
-#[cfg(any(feature = "mysql", feature = "postgres"))]
 pub(crate) const IN_PROGRESS: i16 = 5;
+
+/// The value of the column `keep_until_ms` while a call runs. The call overwrites it or rolls back, so it becomes durable
+/// only if a handler commits by itself. No release purges such a row. All SDKs use this number, which is exact in JavaScript.
+pub(crate) const RUNNING: i64 = 9_000_000_000_000_000;
+
+/// Replaces a durable [`RUNNING`], so that one statement can both set the mark and find it. It is never committed.
+#[cfg(any(feature = "mysql", feature = "postgres"))]
+pub(crate) const BLOCKED: i64 = RUNNING + 1;
+
+/// The assignment with which a call locks a row.
+#[cfg(any(feature = "mysql", feature = "postgres"))]
+pub(crate) fn mark_running() -> String {
+    format!("keep_until_ms = CASE keep_until_ms WHEN {RUNNING} THEN {BLOCKED} ELSE {RUNNING} END")
+}
 
 /// The inverse of [`state_code`]; `None` for any other value.
 pub(crate) fn record_of_state(state: i64) -> Option<Record> {

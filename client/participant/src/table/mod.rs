@@ -16,7 +16,7 @@ mod turns;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
 mod txn;
 
-pub(super) use self::columns::{committed_row, record_of_state, signed, state_code, unsigned};
+pub(super) use self::columns::{IN_PROGRESS, RUNNING, committed_row, record_of_state, signed, state_code, unsigned};
 pub(super) use self::format::{FIRST_FORMAT, FORMAT, advise, is_known_format, migration};
 #[cfg(any(feature = "mysql", feature = "postgres"))]
 pub use self::open::OpenError;
@@ -24,7 +24,7 @@ pub use self::open::OpenError;
 pub(super) use self::open::reject_unknown_format;
 #[cfg(any(feature = "mysql", feature = "postgres"))]
 pub(super) use self::{
-    columns::IN_PROGRESS,
+    columns::{BLOCKED, mark_running},
     handlers::define_handlers,
     open::{StampRow, cluster_to_save, is_up_to_date, reject_unsafe_settings},
     runner::{CallRunner, Store},
@@ -46,5 +46,8 @@ pub(super) const PURGE_BATCH: usize = 256;
 
 pub(super) const TRANSACTION_ENDED: &str =
     "the local transaction ended early: a handler must neither begin nor end one";
+
+pub(super) const BRANCH_BLOCKED: &str =
+    "the branch is blocked, because its handler ran DDL or COMMIT: see docs/branch-tables.md#blocked-branches";
 
 pub(super) const VOTE_TOO_LATE: &str = "the database was busy until the vote timeout had passed";

@@ -20,6 +20,8 @@ pub(crate) trait TableTxn: Send {
     ///
     /// Cluster and incarnation can't change until the transaction ends. If a row of this branch was purged before, the
     /// returned horizon is at least the one that allowed it.
+    ///
+    /// Marks the row as [`RUNNING`](super::RUNNING), and fails if it was so already. Commit only after [`Self::save`].
     async fn lock(&mut self, branch: BranchId) -> Result<(Fence, Option<Row>), TxnError>;
 
     async fn reserve(

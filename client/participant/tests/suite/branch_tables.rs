@@ -13,8 +13,8 @@ use verdict_participant::{
 use crate::common::{
     seats_service::{Isolation, OpenOptions, Server, Service},
     tables::{
-        NOW, STAMP, assert_conflicting_calls_agree, assert_purge_behind_the_horizon, branch, hex, one_phase, prepare,
-        prepare_concurrently, refused, settle, unanswered, vote,
+        NOW, STAMP, UNBLOCK, assert_conflicting_calls_agree, assert_purge_behind_the_horizon, branch, hex, one_phase,
+        prepare, prepare_concurrently, refused, settle, unanswered, vote,
     },
 };
 
@@ -140,10 +140,35 @@ pub(crate) async fn assert_ended_transaction_is_noticed(service: &Service<'_>, n
     let table = &service.table;
     let error = unanswered(table.prepare(prepare(n, payload)).await);
     assert!(error.contains("neither begin nor end"), "{error}");
-    // What the handler has committed stays, but the branch is unknown.
+    let (once, other) = (service.seats().await, service.open_again(service.options).await);
+    let repeated = unanswered(other.prepare(prepare(n, payload)).await);
+    assert_eq!(service.seats().await, once, "the work was committed again");
+    assert!(repeated.contains("is blocked"), "{repeated}");
+    assert!(unanswered(other.rollback(settle(n)).await).contains("is blocked"));
     assert_eq!(table.recover(9).await.unwrap(), []);
+    service.run(UNBLOCK).await;
     assert_eq!(table.rollback(settle(n)).await.unwrap().settlement, Settlement::Done);
     assert_eq!(vote(&**table, n, "one seat").await, Vote::Refused);
+}
+
+#[tokio::test]
+async fn a_handler_that_commits_blocks_its_branch_at_each_isolation() {
+    for server in servers().await {
+        for isolation in Isolation::ALL {
+            let service = Service::new(&*server, isolation).await;
+            let table = &*service.table;
+            assert_ended_transaction_is_noticed(&service, 1, "run: COMMIT").await;
+            // A refusal would claim that nothing has stayed.
+            let rejected = table.prepare(prepare(2, "run: COMMIT; UPDATE seats SET confirmed = -1")).await;
+            assert!(unanswered(rejected).contains("is blocked"));
+            assert_eq!(vote(table, 3, "commit in cancel").await, Vote::Prepared);
+            for what in ["neither begin nor end", "is blocked"] {
+                assert!(unanswered(table.rollback(settle(3)).await).contains(what));
+                assert_eq!(service.seats().await.reserved, 2);
+            }
+            assert_eq!(table.recover(9).await.unwrap(), [branch(3)]);
+        }
+    }
 }
 
 #[tokio::test]

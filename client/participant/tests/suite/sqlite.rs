@@ -21,7 +21,7 @@ use verdict_participant::{
 
 use crate::common::{
     decide, seats_payload,
-    tables::{assert_purge_behind_the_horizon, prepare, settle},
+    tables::{UNBLOCK, assert_purge_behind_the_horizon, prepare, settle},
 };
 
 #[derive(Debug)]
@@ -33,8 +33,8 @@ impl Handler for SeatTable {
         database.execute("UPDATE seats SET reserved = reserved + 1", [])?;
         match payload {
             b"panic" => panic!("the service has a bug"),
-            b"commit" => {
-                database.execute_batch("COMMIT")?;
+            b"commit" | b"commit; begin" | b"rollback" | b"rollback; begin" => {
+                database.execute_batch(std::str::from_utf8(payload).unwrap())?;
                 Ok(Reservation::Reserved)
             }
             b"error" => database.execute("UPDATE no_such_table SET x = 1", []).map(|_| Reservation::Reserved),
@@ -166,10 +166,20 @@ async fn an_error_is_not_a_vote_and_does_not_affect_the_batch() {
 
 #[tokio::test]
 async fn a_handler_that_ends_the_transaction_gets_an_error() {
-    let subject = SqliteService::new();
-    let error = subject.table.prepare(prepare(1, "commit")).await.unwrap_err().to_string();
-    assert!(error.contains("neither begin nor end"), "{error}");
-    assert_eq!(subject.table.prepare(prepare(2, "one seat")).await.unwrap().vote, Vote::Prepared);
+    let (ended, blocked) = ("neither begin nor end", "is blocked");
+    for (end, repeated, reserved) in
+        [("commit", blocked, 1), ("commit; begin", blocked, 1), ("rollback", ended, 0), ("rollback; begin", ended, 0)]
+    {
+        let subject = SqliteService::new();
+        for what in [ended, repeated] {
+            let error = subject.table.prepare(prepare(1, end)).await.unwrap_err().to_string();
+            assert_eq!(subject.seats().reserved, reserved, "{end}");
+            assert!(error.contains(what), "{end}: {error}");
+        }
+        assert_eq!(subject.table.prepare(prepare(2, "one seat")).await.unwrap().vote, Vote::Prepared);
+        subject.connection().execute_batch(UNBLOCK).unwrap();
+        assert_eq!(subject.table.prepare(prepare(1, "one seat")).await.unwrap().vote, Vote::Prepared);
+    }
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! The branch table's statements, as text. Several are sent in one packet; after one that fails, the server runs no
 //! more.
 //!
-//! A transaction locks its branch by inserting the row, or by updating it without a change: a concurrent call about the
+//! A transaction locks its branch by inserting the row, or by marking it as running: a concurrent call about the
 //! same branch waits there, and no gap is locked. The stamp is read with a shared lock, for which its writers wait. The
 //! horizon is the first value that is read without a lock. So at any isolation the transaction's snapshot is taken
 //! after the branch was locked, and shows the horizon of whatever purged a row of this branch before. The savepoint
@@ -16,7 +16,10 @@ use crate::{
     call::Row,
     mysql::errors::NO_SUCH_TABLE,
     records::{Page, Query},
-    table::{IN_PROGRESS, OpenError, PURGE_BATCH, StampRow, migration, record_of_state, signed, state_code, unsigned},
+    table::{
+        BLOCKED, IN_PROGRESS, OpenError, PURGE_BATCH, RUNNING, StampRow, mark_running, migration, record_of_state,
+        signed, state_code, unsigned,
+    },
 };
 
 /// The tables' database, quoted. Statements name it because a session's default database may have changed.
@@ -28,6 +31,8 @@ pub(super) struct Locked {
     pub(super) fence: Fence,
     /// `None` if the branch is unknown.
     pub(super) row: Option<Row>,
+    /// Whether the handler of an earlier call has committed by itself.
+    pub(super) is_blocked: bool,
 }
 
 /// A row has values that this program does not write.
@@ -91,12 +96,13 @@ impl Tables {
         let statements = format!(
             "SELECT cluster, incarnation FROM {database}.verdict_stamp WHERE id = 1 LOCK IN SHARE MODE; \
              INSERT INTO {database}.verdict_branch (xid, number, state, payload, keep_until_ms) \
-             VALUES (X'{}', {number}, {IN_PROGRESS}, '', 0) ON DUPLICATE KEY UPDATE number = {number}; \
-             SELECT state, payload, reason, source_code, retryable, result FROM {database}.verdict_branch WHERE {key} \
-             FOR UPDATE; \
+             VALUES (X'{}', {number}, {IN_PROGRESS}, '', {RUNNING}) ON DUPLICATE KEY UPDATE {}; \
+             SELECT state, payload, reason, source_code, retryable, result, keep_until_ms \
+             FROM {database}.verdict_branch WHERE {key} FOR UPDATE; \
              SELECT horizon_ms FROM {database}.verdict_horizon WHERE id = 1; \
              {SUSPEND_AUTOCOMMIT}; SAVEPOINT {SAVEPOINT}",
-            hex(branch.xid.as_bytes())
+            hex(branch.xid.as_bytes()),
+            mark_running()
         );
         let mut results = transaction.query_iter(statements).await?;
         let stamp: Vec<SqlRow> = results.collect().await?;
@@ -230,8 +236,9 @@ fn read(stamp: &[SqlRow], row: &[SqlRow], horizon: &[SqlRow]) -> Option<Locked> 
     fence.horizon = LogTime::from_millis(unsigned(get(horizon.first()?, 0)?));
     let row = row.first()?;
     let state: i16 = get(row, 0)?;
+    let is_blocked = get::<i64>(row, 6)? == BLOCKED;
     if state == IN_PROGRESS {
-        return Some(Locked { fence, row: None });
+        return Some(Locked { fence, row: None, is_blocked });
     }
     let text: Option<String> = get(row, 2)?;
     let source_code: Option<String> = get(row, 3)?;
@@ -246,7 +253,7 @@ fn read(stamp: &[SqlRow], row: &[SqlRow], horizon: &[SqlRow]) -> Option<Locked> 
         result,
         is_step,
     };
-    Some(Locked { fence, row: Some(row) })
+    Some(Locked { fence, row: Some(row), is_blocked })
 }
 
 /// Reads the columns `cluster` and `incarnation`.

@@ -18,7 +18,7 @@ use crate::{
     call::{Call, Finish, Row},
     records::{Page, Query},
     table::{
-        Attempt, FIRST_FORMAT, Store, TableTxn, TxnError, TxnResult, cluster_to_save, is_up_to_date,
+        Attempt, BRANCH_BLOCKED, FIRST_FORMAT, Store, TableTxn, TxnError, TxnResult, cluster_to_save, is_up_to_date,
         reject_unknown_format, reject_unsafe_settings, run_call, should_commit,
     },
 };
@@ -180,7 +180,8 @@ struct MysqlTxn<'a> {
 impl TableTxn for MysqlTxn<'_> {
     async fn lock(&mut self, branch: BranchId) -> Result<(Fence, Option<Row>), TxnError> {
         match self.tables.lock(&mut self.database, branch).await.map_err(txn_error)? {
-            Ok(Locked { fence, row }) => Ok((fence, row)),
+            Ok(Locked { is_blocked: true, .. }) => Err(TxnError::unavailable(BRANCH_BLOCKED)),
+            Ok(Locked { fence, row, .. }) => Ok((fence, row)),
             Err(Damaged) => Err(damaged()),
         }
     }

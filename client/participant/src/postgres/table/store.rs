@@ -1,7 +1,7 @@
 //! The branch table's statements and transactions.
 //!
 //! A transaction locks its branch by inserting the row, for which a concurrent call about the same branch waits, and
-//! then locking the row that is there. The stamp is guarded by a lock on its table: this costs no write, and the stamp
+//! then marking the row that is there. The stamp is guarded by a lock on its table: this costs no write, and the stamp
 //! can't change until the transaction ends. The table must be locked before the transaction's first snapshot. Preparing
 //! a statement takes a snapshot, so statements are prepared before.
 //!
@@ -27,9 +27,9 @@ use crate::{
     call::{Call, Finish, Row},
     records::{Page, Query},
     table::{
-        Attempt, FIRST_FORMAT, IN_PROGRESS, PURGE_BATCH, StampRow, Store, TRANSACTION_ENDED, TableTxn, TxnError,
-        TxnResult, cluster_to_save, is_up_to_date, migration, record_of_state, reject_unsafe_settings, run_call,
-        should_commit, signed, state_code, unsigned,
+        Attempt, BLOCKED, BRANCH_BLOCKED, FIRST_FORMAT, IN_PROGRESS, PURGE_BATCH, StampRow, Store, TRANSACTION_ENDED,
+        TableTxn, TxnError, TxnResult, cluster_to_save, is_up_to_date, mark_running, migration, record_of_state,
+        reject_unsafe_settings, run_call, should_commit, signed, state_code, unsigned,
     },
 };
 
@@ -71,8 +71,9 @@ impl Statements {
                  VALUES ($1, $2, {IN_PROGRESS}, '', 0) ON CONFLICT DO NOTHING"
             ),
             lock: format!(
-                "SELECT state, payload, reason, source_code, retryable, pg_current_xact_id()::text, result \
-                 FROM {schema}.verdict_branch WHERE xid = $1 AND number = $2 FOR UPDATE"
+                "UPDATE {schema}.verdict_branch SET {} WHERE xid = $1 AND number = $2 \
+                 RETURNING state, payload, reason, source_code, retryable, pg_current_xact_id()::text, result, keep_until_ms",
+                mark_running()
             ),
             horizon: format!("SELECT horizon_ms FROM {schema}.verdict_horizon WHERE id = 1"),
             save: format!(
@@ -329,6 +330,9 @@ impl TableTxn for PostgresTxn<'_> {
         let mut fence = read_fence(&stamp).map_err(txn_error)?;
         fence.horizon = LogTime::from_millis(unsigned(horizon.get(0)));
         let Some(row) = row else { return Err(purged()) };
+        if row.try_get::<_, i64>(7).map_err(txn_error)? == BLOCKED {
+            return Err(TxnError::unavailable(BRANCH_BLOCKED));
+        }
         *txn_id = row.try_get(5).map_err(txn_error)?;
         Ok((fence, read_row(&row)?))
     }

@@ -110,6 +110,7 @@ impl SeatsCode {
         database.run("UPDATE seats SET reserved = reserved + 1").await?;
         match std::str::from_utf8(payload).unwrap() {
             "panic" => panic!("the service has a bug"),
+            "commit in cancel" => {}
             "conflict" => database.run(D::CONFLICT).await?,
             "ignore an error" => drop(database.run("UPDATE no_such_table SET x = 1").await),
             "lock 1, then 2" => self.lock_both(database, [1, 2]).await?,
@@ -143,6 +144,9 @@ impl SeatsCode {
     }
 
     pub(super) async fn cancel_seat<D: LocalTxn>(&self, database: &mut D, payload: &[u8]) -> Result<(), D::Error> {
+        if payload == b"commit in cancel" {
+            return database.run("UPDATE seats SET reserved = reserved - 1; COMMIT").await;
+        }
         assert_eq!(payload, b"one seat", "the payload of the reservation");
         self.pause().await;
         database.run("UPDATE seats SET reserved = reserved - 1").await

@@ -225,3 +225,6 @@ pub(crate) async fn assert_records_are_listed(table: &dyn ResourceManager) {
     assert_eq!(listed, expected.map(|(branch, record)| (branch, Some(record))));
     assert!(table.commit(settle(2)).await.is_err(), "the listing has fenced the table");
 }
+
+/// As in docs/branch-tables.md.
+pub(crate) const UNBLOCK: &str = "UPDATE verdict_branch SET keep_until_ms = 0 WHERE keep_until_ms = 9000000000000000";
