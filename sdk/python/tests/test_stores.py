@@ -9,6 +9,7 @@ import os
 import random
 import unittest
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from urllib.parse import quote
@@ -37,6 +38,67 @@ def drop_tables(server):
 
 def open_table(url, confirm=lambda *_: None):
     return contextlib.closing(verdict.BranchTable(url, lambda *_: verdict.Done("ticket"), confirm, confirm))
+
+
+class FunctionsThatCommit(unittest.TestCase):
+    def open(self, kind, end, then):
+        """Returns a table whose functions debit and commit, and another process's with corrected functions."""
+        self.server = SERVERS[kind]
+        drop_tables(self.server)
+        for name in ("debit", "scratch"):
+            self.server.sql(f"DROP TABLE IF EXISTS {name}")
+            self.server.sql(f"CREATE TABLE {name} (n int)")
+
+        def debit(db, branch):
+            db.cursor().execute("INSERT INTO debit VALUES (1)")
+            db.cursor().execute(end)
+            then(db, branch)
+
+        tables = [verdict.BranchTable(self.server.url, *[function] * 3) for function in (debit, lambda *_: None)]
+        for table in tables:
+            self.addCleanup(table.close)
+        return tables
+
+    def assert_debits(self, count):
+        self.assertEqual(len(self.server.sql("SELECT n FROM debit")), count)
+
+    def test_the_branch_is_blocked_although_the_connection_dies_after_the_commit(self):
+        for kind, end, kill in [
+            (MariaDb, "TRUNCATE scratch", "KILL CONNECTION_ID()"),
+            (Postgres, "COMMIT", "SELECT pg_terminate_backend(pg_backend_pid())"),
+        ]:
+            for call in ("prepare", "commit_one_phase", "commit", "rollback"):
+                with self.subTest(kind=kind.__name__, call=call):
+                    table, fixed = self.open(kind, end, lambda db, _, kill=kill: db.cursor().execute(kill))
+                    one = common.branch()
+                    if call in ("commit", "rollback"):
+                        fixed.prepare(one)
+                    for _ in range(2):
+                        self.assertRaises((pymysql.Error, psycopg.Error, RuntimeError), getattr(table, call), one)
+                    self.assert_debits(1)
+                    # A purge keeps the mark.
+                    fixed.rollback(common.branch(stamp=replace(one.stamp, horizon_ms=2**47)))
+                    for settle in (fixed.commit, fixed.rollback):
+                        self.assertRaisesRegex(RuntimeError, "is blocked", settle, one)
+                    self.server.sql(
+                        "UPDATE verdict_branch SET keep_until_ms = 0 WHERE keep_until_ms = 9000000000000000"
+                    )
+                    self.assertIsNone(fixed.rollback(one))
+
+    def test_another_process_runs_nothing_although_the_commit_has_freed_the_lock(self):
+        def repeat(_, branch):
+            self.assertRaisesRegex(RuntimeError, "is blocked", other.prepare, branch)
+
+        table, other = self.open(Postgres, "COMMIT", repeat)
+        one = common.branch()
+        # The function returns, so all of its work is done once.
+        self.assertEqual([table.prepare(one), other.prepare(one)], [None, None])
+        self.assert_debits(1)
+
+    def test_sqlite_refuses_the_commit(self):
+        table, _ = self.open(Sqlite, "COMMIT", print)
+        self.assertRaisesRegex(Exception, "not authorized", table.prepare, common.branch())
+        self.assert_debits(0)
 
 
 class MariaDbTable(common.SqliteTable):

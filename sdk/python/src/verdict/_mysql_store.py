@@ -15,7 +15,7 @@ from ._formats import migrate, read_format
 from ._locations import mysql_options
 from ._mysql import DEADLOCK, LOCK_WAIT_TIMEOUT, NO_SUCH_TABLE, check_server, quote, read_statements
 from ._rules import Row
-from ._stores import _COLUMNS, _HORIZON, _IN_DOUBT, _RECORDS, PURGE_BATCH, _row, _stamp, _values
+from ._stores import _COLUMNS, _HORIZON, _IN_DOUBT, _NEXT_MARK, _RECORDS, _RUNNING, PURGE_BATCH, _row, _stamp, _values
 from .contract import Branch, Refusal, Stamp
 
 # 1020: a row was written after the transaction's snapshot.
@@ -108,8 +108,9 @@ class MysqlStore:
         """The order matters: the stamp, the branch, the horizon. See mysql/table/sql.rs of the Rust crate."""
         stamp = _stamp(*self._execute(db, f"{_STAMP} LOCK IN SHARE MODE")[0])
         key = (branch.xid.bytes, branch.number)
-        insert = """INSERT INTO verdict_branch (xid, number, state, payload, keep_until_ms)
-            VALUES (?, ?, 5, '', 0) ON DUPLICATE KEY UPDATE number = number"""
+        insert = f"""INSERT INTO verdict_branch (xid, number, state, payload, keep_until_ms)
+            VALUES (?, ?, 5, '', {_RUNNING})
+            ON DUPLICATE KEY UPDATE keep_until_ms = CASE keep_until_ms {_NEXT_MARK} END"""
         self._execute(db, insert, *key)
         query = f"SELECT {_COLUMNS} FROM verdict_branch WHERE xid = ? AND number = ? FOR UPDATE"
         (found,) = self._execute(db, query, *key)

@@ -24,10 +24,14 @@ PURGE_BATCH = 256
 _IDLE = 0
 # Prepared statements fail behind a pooler in transaction mode.
 _POSTGRES_OPTIONS: dict[str, Any] = {"autocommit": True, "prepare_threshold": None}
-_COLUMNS = "state, payload, reason, source_code, retryable, result"
-# The update changes nothing: it locks and returns a row that exists.
-_LOCK_BRANCH = f"""INSERT INTO verdict_branch AS branch (xid, number, state, payload, keep_until_ms) VALUES (%s, 5, '', 0)
-    ON CONFLICT (xid, number) DO UPDATE SET state = branch.state RETURNING {_COLUMNS}"""
+_COLUMNS = "state, payload, reason, source_code, retryable, result, keep_until_ms"
+# The value of keep_until_ms while a call runs. The call overwrites it or rolls back, so it becomes durable only if the
+# service's code commits by itself. The next lock then turns it into _BLOCKED, which is never committed.
+_RUNNING = 9_000_000_000_000_000
+_BLOCKED = _RUNNING + 1
+_NEXT_MARK = f"WHEN {_RUNNING} THEN {_BLOCKED} ELSE {_RUNNING}"
+_LOCK_BRANCH = f"""INSERT INTO verdict_branch AS branch (xid, number, state, payload, keep_until_ms) VALUES (%s, 5, '', {_RUNNING})
+    ON CONFLICT (xid, number) DO UPDATE SET keep_until_ms = CASE branch.keep_until_ms {_NEXT_MARK} END RETURNING {_COLUMNS}"""
 _READ_FENCE = "SELECT format, cluster, incarnation, horizon_ms FROM verdict_stamp JOIN verdict_horizon USING (id) WHERE id = 1"
 # A prepared statement is missing, or exists already.
 _OTHER_SESSION = ("26000", "42P05")
@@ -99,7 +103,8 @@ class Sqlite:
         """Locks the branch. Reads the stamp, without a term, and the branch's row."""
         stamp = self.read_stamp(db)
         query = f"SELECT {_COLUMNS} FROM verdict_branch WHERE xid = ? AND number = ?"
-        return stamp, _row(db.execute(query, (branch.xid.bytes, branch.number)).fetchone())
+        # The authorizer refuses a commit, so only another SDK leaves a mark here.
+        return stamp, _row(db.execute(query, (branch.xid.bytes, branch.number)).fetchone(), blocked=_RUNNING)
 
     def read_stamp(self, db: sqlite3.Connection) -> Stamp:
         query = "SELECT format, cluster, incarnation, horizon_ms FROM verdict_stamp WHERE id = 1"
@@ -374,10 +379,14 @@ def _stamp(found: int, cluster: bytes | None, incarnation: int, horizon_ms: int)
     return Stamp(bytes(cluster or b""), incarnation, 0, horizon_ms)
 
 
-def _row(found: Any) -> Row | None:
+def _row(found: Any, *, blocked: int = _BLOCKED) -> Row | None:
+    if found is not None and found[-1] == blocked:
+        raise RuntimeError(
+            "the branch is blocked, because its handler ran DDL or COMMIT: see docs/branch-tables.md#blocked-branches"
+        )
     if found is None or found[0] == State.IN_PROGRESS:
         return None
-    state, payload, text, code, retryable, result = found
+    state, payload, text, code, retryable, result, _ = found
     refusal = None if text is None else Refusal(text, code or "", retryable=bool(retryable))
     return Row(State(state), bytes(payload), refusal, bytes(result or b""))
 
