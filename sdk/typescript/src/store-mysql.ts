@@ -1,7 +1,7 @@
 /**
  * The branch table's statements for MariaDB and MySQL.
  *
- * A transaction locks its branch by inserting the row, or by updating it without a change, so no gap is locked. The horizon is
+ * A transaction locks its branch by inserting the row, or by marking it as running, so no gap is locked. The horizon is
  * the first value that is read without a lock. So the snapshot is taken after the branch was locked, and shows the horizon of
  * any purge that deleted the branch's row.
  */
@@ -18,7 +18,7 @@ import type { BranchId, Stamp } from "./participant.js";
 import { messageOf } from "./report.js";
 import type { Row } from "./rules.js";
 import {
-  IN_PROGRESS, type LockedBranch, PURGE_BATCH, type Store, migrate, readRow, reasonOf, valuesOf, xidPrefix,
+  IN_PROGRESS, type LockedBranch, MARK_RUNNING, PURGE_BATCH, RUNNING, type Store, migrate, readRow, reasonOf, valuesOf, xidPrefix,
 } from "./store.js";
 import { type Work, runAsync } from "./work.js";
 
@@ -64,7 +64,7 @@ export class MysqlStore implements Store {
       const own = (sql: string, values: SqlValue[] = []) => this.#ownStatement(db, sql, values);
       const stamp = await own(`SELECT cluster, incarnation FROM ${database}.verdict_stamp WHERE id = 1 LOCK IN SHARE MODE`);
       await own(`INSERT INTO ${database}.verdict_branch (xid, number, state, payload, keep_until_ms)
-        VALUES (?, ?, ${IN_PROGRESS}, '', 0) ON DUPLICATE KEY UPDATE number = number`, key);
+        VALUES (?, ?, ${IN_PROGRESS}, '', ${RUNNING}) ON DUPLICATE KEY UPDATE ${MARK_RUNNING}`, key);
       const found = await own(`SELECT * FROM ${database}.verdict_branch WHERE ${KEY} FOR UPDATE`, key);
       const horizon = await own(`SELECT horizon_ms FROM ${database}.verdict_horizon WHERE id = 1`);
       if (!stamp || !found || !horizon) throw new Error("the branch table is damaged: restore it");
@@ -88,7 +88,7 @@ export class MysqlStore implements Store {
         term: 0,
         horizonMs: Number(horizon.horizon_ms),
       };
-      const row = Number(found.state) === IN_PROGRESS ? undefined : readRow(found);
+      const row = readRow(found);
       return runAsync(work({ db: guard.connection, fence, row, save })).finally(() => guard.close());
     }, true);
   }

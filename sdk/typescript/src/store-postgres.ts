@@ -11,7 +11,7 @@ import { type Pool, type PoolConnection, type QueryResult, isServerError } from 
 import { PreparedStatements, type Statements, byteaLiteral, isLostStatement } from "./prepared.js";
 import type { Row } from "./rules.js";
 import {
-  IN_PROGRESS, type LockedBranch, PURGE_BATCH, type Store, migrate, readRow, reasonOf, valuesOf, xidPrefix,
+  IN_PROGRESS, type LockedBranch, MARK_RUNNING, PURGE_BATCH, RUNNING, type Store, migrate, readRow, reasonOf, valuesOf, xidPrefix,
 } from "./store.js";
 import { type Work, runAsync } from "./work.js";
 
@@ -22,10 +22,9 @@ const ENDED = "a function of the service has ended the local transaction: it mus
 
 function branchStatements(schema: string) {
   return {
-    // The update changes nothing: it locks and returns a row that exists.
-    lock: `INSERT INTO ${schema}.verdict_branch AS branch (xid, number, state, payload, keep_until_ms)
-      VALUES ($1, $2, ${IN_PROGRESS}, '', 0) ON CONFLICT (xid, number) DO UPDATE SET state = branch.state
-      RETURNING state, payload, reason, source_code, retryable, result, pg_current_xact_id()::text AS transaction`,
+    lock: `INSERT INTO ${schema}.verdict_branch (xid, number, state, payload, keep_until_ms)
+      VALUES ($1, $2, ${IN_PROGRESS}, '', ${RUNNING}) ON CONFLICT (xid, number) DO UPDATE SET ${MARK_RUNNING}
+      RETURNING state, payload, reason, source_code, retryable, result, keep_until_ms::text, pg_current_xact_id()::text AS transaction`,
     stamp: `SELECT cluster, incarnation::text, (SELECT horizon_ms::text FROM ${schema}.verdict_horizon WHERE id = 1)
       FROM ${schema}.verdict_stamp WHERE id = 1`,
     // An UPDATE that was planned for an empty table would go on scanning it. In another transaction, the missing setting
@@ -103,7 +102,7 @@ export class PostgresStore implements Store {
         term: 0,
         horizonMs: Number(stamp.horizon_ms),
       };
-      const row = found.state === IN_PROGRESS ? undefined : readRow(found);
+      const row = readRow(found);
       return runAsync(work({ db: guard.connection, fence, row, save })).finally(() => guard.close());
     }).catch((error: unknown) => {
       if (isLostStatement(error)) this.#statements.disable();

@@ -7,7 +7,8 @@ import { type Key, type Listed, readListed } from "./listing.js";
 import type { BranchId, Stamp } from "./participant.js";
 import type { Row } from "./rules.js";
 import {
-  FORMAT, type LockedBranch, PURGE_BATCH, type Store, checkFormat, migrate, readRow, reasonOf, valuesOf, xidPrefix,
+  FORMAT, IN_PROGRESS, type LockedBranch, MARK_RUNNING, PURGE_BATCH, RUNNING, type Store, checkFormat, migrate, readRow, reasonOf,
+  valuesOf, xidPrefix,
 } from "./store.js";
 import { type Work, runSync } from "./work.js";
 
@@ -58,7 +59,8 @@ export class SqliteStore implements Store {
     const key = [xidBytes(xid), number];
     return this.#transaction(() => {
       const [stamp] = this.#all("SELECT cluster, incarnation, horizon_ms FROM verdict_stamp WHERE id = 1");
-      const [found] = this.#all("SELECT * FROM verdict_branch WHERE xid = ? AND number = ?", key);
+      const [found] = this.#all(`INSERT INTO verdict_branch (xid, number, state, payload, keep_until_ms)
+        VALUES (?, ?, ${IN_PROGRESS}, x'', ${RUNNING}) ON CONFLICT (xid, number) DO UPDATE SET ${MARK_RUNNING} RETURNING *`, key);
       if (!stamp) throw new Error("the row of verdict_stamp is missing: restore it");
       // The savepoint is gone if the service ends the transaction.
       db.exec("SAVEPOINT verdict_branch");

@@ -15,6 +15,14 @@ export const FORMAT = 2;
 export const PURGE_BATCH = 256;
 /** The value of `state` while the first transaction of a branch runs. */
 export const IN_PROGRESS = 5;
+/**
+ * The value of `keep_until_ms` while a call runs. The call overwrites it or rolls back, so it becomes durable only if the
+ * service commits by itself. The next lock then turns it into `BLOCKED`, which is never committed.
+ */
+export const RUNNING = 9_000_000_000_000_000;
+const BLOCKED = RUNNING + 1;
+/** The assignment with which a call locks a row that exists. */
+export const MARK_RUNNING = `keep_until_ms = CASE verdict_branch.keep_until_ms WHEN ${RUNNING} THEN ${BLOCKED} ELSE ${RUNNING} END`;
 
 /** A branch that is locked until the local transaction ends. */
 export interface LockedBranch {
@@ -29,7 +37,7 @@ export interface LockedBranch {
 
 /** The tables `verdict_branch` and `verdict_stamp` of a database. */
 export interface Store {
-  /** Runs `work` in a local transaction that locks the branch. Rolls back if it throws. */
+  /** Runs `work` in a local transaction that locks the branch. It must save the branch, or throw, which rolls back. */
   transaction<T>(branch: BranchId, work: (locked: LockedBranch) => Work<T>): Promise<T>;
   /** Makes the cluster and the incarnation of a message durable, after all transactions that have read the older ones. */
   saveStamp(stamp: Stamp): Promise<void>;
@@ -51,10 +59,14 @@ export function reasonOf(text: string, sourceCode: string, retryable: boolean): 
   return { code: "REFUSED", text: diagnostic(text), sourceCode: diagnostic(sourceCode), retryable };
 }
 
-/** Reads a row of `verdict_branch`. */
-export function readRow(columns: Record<string, unknown>): Row {
+/** Reads a locked row of `verdict_branch`. Undefined if the branch is unknown. */
+export function readRow(columns: Record<string, unknown>): Row | undefined {
+  if (Number(columns.keep_until_ms) === BLOCKED) {
+    throw new Error("the branch is blocked, because its handler ran DDL or COMMIT: see docs/branch-tables.md#blocked-branches");
+  }
   const { payload, result, reason, source_code: sourceCode, retryable } = columns;
   const state = Number(columns.state);
+  if (state === IN_PROGRESS) return undefined;
   if (!(state in State)) throw new Error("a row of verdict_branch is damaged: restore it");
   return {
     state,

@@ -178,7 +178,7 @@ test("SQLite: a function that ends the transaction, or returns a promise, has no
   await assert.rejects(ending.prepare(call(1)), /ended the local transaction/);
   const reserve = (async () => undefined) as unknown as () => undefined;
   const waiting = await BranchTable.open(database, { reserve, confirm: ignore, cancel: ignore });
-  await assert.rejects(waiting.prepare(call(1)), /must be synchronous/);
+  await assert.rejects(waiting.prepare(call(2)), /must be synchronous/);
   assert.deepEqual([database.inTransaction, await waiting.recover()], [false, []]);
   database.close();
 });

@@ -7,6 +7,7 @@ import type { Socket } from "node:net";
 import { join } from "node:path";
 import { describe, test } from "node:test";
 import Database from "better-sqlite3";
+import type pg from "pg";
 import { BranchTable, type StepCall } from "verdict-client";
 import { execute, waitFor } from "../servers.js";
 import { LIMIT, bankUrl, closing, column, createDatabase, mysqlPool, postgresPool, servers, shopUrl, stepCall } from "./shared.js";
@@ -59,6 +60,27 @@ for (const [kind, server] of [["postgres", bankUrl], ["mysql", shopUrl], ["sqlit
       assert.equal(await format(url), 3);
       await assert.rejects(first(url, "SELECT * FROM verdict_branch"), /exist|no such table/);
     });
+
+    for (const method of ["prepare", "rollback"] as const) {
+      test(`a function that commits blocks its branch: ${method}`, async () => {
+        const url = await createOld(`blocked_${method}`);
+        await run(url, "CREATE TABLE debit (n int); CREATE TABLE scratch (n int)");
+        const debit = "INSERT INTO debit VALUES (1)";
+        const table = await open(url, {
+          // The guard refuses a COMMIT, so this uses the driver's connection beneath it.
+          postgres: (db: pg.Client) => (db.valueOf() as pg.Client).query(`${debit}; COMMIT`),
+          mysql: (db: { query(sql: string): Promise<unknown> }) => db.query(debit).then(() => db.query("TRUNCATE scratch")),
+          sqlite: (db: Database.Database) => void db.exec(`${debit}; COMMIT`),
+        }[kind]);
+        const [call, fixed] = [method === "prepare" ? stepCall() : old, await open(url)];
+        await assert.rejects(table[method](call), /ended the local transaction/);
+        await assert.rejects(table[method](call), /is blocked/);
+        await assert.rejects(fixed.rollback(call), /is blocked/);
+        assert.equal(Number((await first(url, "SELECT count(*) AS n FROM debit")).n), 1);
+        await run(url, "UPDATE verdict_branch SET keep_until_ms = 0 WHERE keep_until_ms = 9000000000000000");
+        assert.equal((await fixed.rollback(call)).settlement, "DONE");
+      });
+    }
 
     const skip = !server && "needs a database server";
 
