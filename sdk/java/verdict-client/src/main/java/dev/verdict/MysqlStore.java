@@ -114,8 +114,9 @@ final class MysqlStore extends Store {
         // A purge may delete the row between the two statements.
         while (rows.isEmpty()) {
             db.execute("INSERT INTO " + branches + " (xid, number, state, payload, keep_until_ms)"
-                    + " VALUES (?, ?, 5, '', 0) ON DUPLICATE KEY UPDATE number = number", id.getXid(), number);
-            rows = db.query("SELECT state, payload, reason, source_code, retryable, result FROM " + branches
+                    + " VALUES (?, ?, 5, '', " + RUNNING + ") ON DUPLICATE KEY UPDATE " + MARK_RUNNING,
+                    id.getXid(), number);
+            rows = db.query("SELECT " + ROW_COLUMNS + " FROM " + branches
                     + " WHERE xid = ? AND number = ? FOR UPDATE", Store::readRow, id.getXid(), number);
         }
         long horizonMs = db.queryOne("SELECT horizon_ms FROM " + horizons + " WHERE id = 1", row -> row.getLong(1));

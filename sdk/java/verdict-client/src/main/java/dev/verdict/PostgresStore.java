@@ -67,11 +67,10 @@ final class PostgresStore extends Store {
 
     @Override
     Locked lock(LocalTransaction db, BranchId id) throws SQLException {
-        // The update changes nothing: it locks and returns a row that exists.
         String sql = "LOCK TABLE " + stamps + " IN ROW SHARE MODE; SET LOCAL verdict.handler = 'running';"
-                + " INSERT INTO " + branches + " AS branch (xid, number, state, payload, keep_until_ms)"
-                + " VALUES (?, ?, 5, '', 0) ON CONFLICT (xid, number) DO UPDATE SET state = branch.state"
-                + " RETURNING state, payload, reason, source_code, retryable, result;"
+                + " INSERT INTO " + branches + " (xid, number, state, payload, keep_until_ms)"
+                + " VALUES (?, ?, 5, '', " + RUNNING + ") ON CONFLICT (xid, number) DO UPDATE SET " + MARK_RUNNING
+                + " RETURNING " + ROW_COLUMNS + ";"
                 + " SELECT format, cluster, incarnation, horizon_ms FROM " + stamps + " JOIN " + horizons
                 + " USING (id) WHERE id = 1";
         List<Row> rows = new ArrayList<>();

@@ -20,6 +20,16 @@ import javax.sql.DataSource;
 abstract class Store {
     static final int FORMAT = 2;
     static final int PURGE_BATCH = 256;
+    /**
+     * The value of {@code keep_until_ms} while a call runs. The call overwrites it or rolls back, so it becomes durable
+     * only if a handler commits by itself. The next lock then turns it into {@link #BLOCKED}, which is never committed.
+     */
+    static final long RUNNING = 9_000_000_000_000_000L;
+    static final long BLOCKED = RUNNING + 1;
+    /** The assignment with which a call locks a row that exists. */
+    static final String MARK_RUNNING = "keep_until_ms = CASE verdict_branch.keep_until_ms WHEN " + RUNNING
+            + " THEN " + BLOCKED + " ELSE " + RUNNING + " END";
+    static final String ROW_COLUMNS = "state, payload, reason, source_code, retryable, result, keep_until_ms";
     private static final int RECOVER_LIMIT = 50_000;
 
     /** A locked branch, and the stored stamp, which has no term. */
@@ -80,6 +90,10 @@ abstract class Store {
     abstract Locked lock(LocalTransaction db, BranchId id) throws SQLException;
 
     static Row readRow(ResultSet row) throws SQLException {
+        if (row.getLong(7) == BLOCKED) {
+            throw new SQLException("the branch is blocked, because its handler ran DDL or COMMIT:"
+                    + " see docs/branch-tables.md#blocked-branches");
+        }
         int state = row.getInt(1);
         if (state < 0 || state >= Rules.State.values().length) {
             throw new SQLException("the branch has the unknown state " + state + ": upgrade verdict-client");

@@ -291,6 +291,42 @@ class BranchTableTest {
 
     @ParameterizedTest(autoCloseArguments = false)
     @FieldSource("SERVERS")
+    void aHandlerThatCommitsBlocksItsBranch(DatabaseServer server) throws Exception {
+        DataSource source = newSchema(server);
+        run(source, "CREATE TABLE debit (n int)");
+        BranchTable table = BranchTable.open(source, new StepHandler() {
+            @Override
+            public Payload run(Connection db, BranchCall step) throws SQLException {
+                if (step.payload().text().equals("in the step")) {
+                    undo(db, step);
+                }
+                return Payload.EMPTY;
+            }
+
+            @Override
+            public void undo(Connection db, BranchCall step) throws SQLException {
+                Work.execute(db, "INSERT INTO debit VALUES (1)");
+                Work.execute(db, server.isPostgres() ? "COMMIT" : "TRUNCATE work");
+            }
+        });
+        PrepareRequest first = prepare(Xids.next(), "in the step");
+        PrepareRequest second = prepare(Xids.next(), "in the undo");
+        table.prepare(second);
+        for (int repeat = 0; repeat < 2; repeat++) {
+            assertThrows(SQLException.class, () -> table.prepare(first));
+            assertThrows(SQLException.class, () -> table.rollback(settle(second.getBranch(), 0)));
+            assertEquals("2", run(source, "SELECT count(*) FROM debit"));
+        }
+        // A purge keeps the mark.
+        table.rollback(settle(Recorder.id(Xids.next(), 1), System.currentTimeMillis() + 60_000));
+        SettleRequest abort = settle(first.getBranch(), 0);
+        assertTrue(assertThrows(SQLException.class, () -> table.rollback(abort)).getMessage().contains("is blocked"));
+        run(source, "UPDATE verdict_branch SET keep_until_ms = 0 WHERE keep_until_ms = 9000000000000000");
+        assertEquals(Settlement.DONE, table.rollback(abort).getSettlement());
+    }
+
+    @ParameterizedTest(autoCloseArguments = false)
+    @FieldSource("SERVERS")
     void aDeadlockIsRepeated(DatabaseServer server) throws Exception {
         DataSource source = newSchema(server);
         run(source, "INSERT INTO work VALUES ('a', ''), ('b', '')");
