@@ -81,13 +81,18 @@ func testDDL(t *testing.T, b book, hasLog bool) {
 		}
 		return second(tx.Exec(move(-10)))
 	})
-	why, balance := "XAER_RMFAIL", 100
+	why, whyAgain, balance := "XAER_RMFAIL", "XAER_RMFAIL", 100
 	if hasLog {
-		why, balance = "has ended the local transaction", 99
+		why, whyAgain, balance = "has ended the local transaction", "is blocked", 99
 	}
 	fails[error](t, second(prepare(leader, 1)), why)
+	fails[error](t, second(prepare(leader, 1)), whyAgain)
 	equal(t, b.balance(), balance)
 	equal(t, b.value("SELECT count(*) FROM verdict_branch WHERE state = 0"), 0)
+
+	must(b.Exec("UPDATE verdict_branch SET keep_until_ms = 0 WHERE keep_until_ms = 9000000000000000"))
+	fixed, _ := serveWork(t, b, func(*sql.Tx) error { return nil })
+	equal(t, must(prepare(fixed, 1)), pb.Vote_PREPARED)
 }
 
 // The procedure hides the deadlock from the driver.

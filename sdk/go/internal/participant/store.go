@@ -20,11 +20,16 @@ const (
 	purgeBatch         = 256
 	// With the binary log on, MariaDB does not make XA COMMIT ONE PHASE durable: after a crash, the transaction is prepared.
 	xaIsUnsafe = "@@log_bin AND VERSION() LIKE '%MariaDB%'"
+	// The value of keep_until_ms while a call runs. The call overwrites it or rolls back, so it becomes durable only if the
+	// service commits by itself. The next lock then turns it into blockedMark, which is never committed.
+	runningMark int64 = 9_000_000_000_000_000
+	blockedMark       = runningMark + 1
 )
 
 var (
 	errDamaged = errors.New("a row of the branch table is missing or damaged: restore it")
 	errEnded   = errors.New("a function of the service has ended the local transaction: it must not")
+	errBlocked = errors.New("the branch is blocked, because its handler ran DDL or COMMIT: see docs/branch-tables.md#blocked-branches")
 )
 
 // A store has the statements of a branch table. Their values are literals, so that several fit into one message.
@@ -59,6 +64,7 @@ type locked struct {
 	isXA        bool
 	isXAUnsafe  bool
 	isCommitted bool
+	isBlocked   bool
 }
 
 // lock checks each time that XA is safe, because the server may have restarted with other settings.
@@ -78,15 +84,16 @@ func (s *store) lock(ctx context.Context, b branch) (*locked, error) {
 // On MySQL no gap is locked, and no snapshot is taken before the branch is locked.
 func (s *store) begin(ctx context.Context, b branch, isXA bool) (*locked, error) {
 	stamp := "SELECT " + s.Hex("cluster") + ", incarnation" + s.Either("", ", "+xaIsUnsafe) + " FROM " + s.table("stamp") + " WHERE id = 1"
-	columns := "state, " + s.Hex("payload") + ", " + s.Hex("result") + ", reason, source_code, CASE WHEN retryable THEN 1 END"
-	insert := fmt.Sprintf("INSERT INTO %s (xid, number, state, payload, keep_until_ms) VALUES (%s, %d, %d, '', 0)",
-		s.table("branch"), s.Literal(b.xid[:]), b.number, unknown)
+	columns := "state, " + s.Hex("payload") + ", " + s.Hex("result") + ", reason, source_code, CASE WHEN retryable THEN 1 END, keep_until_ms"
+	insert := fmt.Sprintf("INSERT INTO %s (xid, number, state, payload, keep_until_ms) VALUES (%s, %d, %d, '', %d)",
+		s.table("branch"), s.Literal(b.xid[:]), b.number, unknown, runningMark)
+	mark := fmt.Sprintf("keep_until_ms = CASE verdict_branch.keep_until_ms WHEN %[1]d THEN %[2]d ELSE %[1]d END", runningMark, blockedMark)
 	// Within XA, the server refuses all that would commit the service's work without its record: DDL, a procedure's
 	// COMMIT, and statements after an ignored deadlock. Nothing is prepared.
 	l := &locked{branch: b, transaction: "'" + rand.Text() + "'", isXA: isXA}
 	begin, statements := []string{"XA START " + l.transaction}, []string{
 		stamp + " LOCK IN SHARE MODE",
-		insert + " ON DUPLICATE KEY UPDATE number = number",
+		insert + " ON DUPLICATE KEY UPDATE " + mark,
 		"SELECT " + columns + " FROM " + s.table("branch") + " WHERE " + s.key(b) + " FOR UPDATE",
 		s.selectHorizon(),
 	}
@@ -94,7 +101,7 @@ func (s *store) begin(ctx context.Context, b branch, isXA bool) (*locked, error)
 		begin, statements = []string{beginReadCommitted}, []string{
 			"LOCK TABLE " + s.table("stamp") + " IN ROW SHARE MODE",
 			stamp,
-			insert + " ON CONFLICT (xid, number) DO UPDATE SET state = verdict_branch.state RETURNING " + columns + ", pg_current_xact_id()::text",
+			insert + " ON CONFLICT (xid, number) DO UPDATE SET " + mark + " RETURNING " + columns + ", pg_current_xact_id()::text",
 			s.selectHorizon(),
 		}
 	} else if !isXA {
@@ -116,8 +123,8 @@ func (s *store) begin(ctx context.Context, b branch, isXA bool) (*locked, error)
 	if err != nil {
 		return nil, err
 	}
-	l.cluster, l.incarnation, l.transaction, l.horizonMs = rows.Bytes(0, 0), uint64(rows.Int(0, 1)), cmp.Or(rows.Text(1, 6), l.transaction), rows.Int(2, 0)
-	l.isXAUnsafe = rows.Int(0, 2) == 1
+	l.cluster, l.incarnation, l.transaction, l.horizonMs = rows.Bytes(0, 0), uint64(rows.Int(0, 1)), cmp.Or(rows.Text(1, 7), l.transaction), rows.Int(2, 0)
+	l.isXAUnsafe, l.isBlocked = rows.Int(0, 2) == 1, rows.Int(1, 6) == blockedMark
 	l.record = record{state: state(rows.Int(1, 0)), payload: rows.Bytes(1, 1), result: rows.Bytes(1, 2)}
 	if l.record.state == refused {
 		l.record.reason = Refuse(db.Diagnostic(rows.Text(1, 4)), rows.Text(1, 3)).Reason

@@ -171,6 +171,8 @@ func (t *Table) attempt(ctx context.Context, r request, apply change) error {
 		return errRestored
 	case len(l.cluster) == 0 || r.stamp.Incarnation > l.incarnation:
 		return errNewStamp
+	case l.isBlocked:
+		return errBlocked
 	}
 	horizonMs, keepUntilMs := t.raiseHorizon(max(l.horizonMs, int64(r.stamp.HorizonMs))), xids.TimeMs(r.xid)
 	isExpired := keepUntilMs < horizonMs
