@@ -3,6 +3,7 @@ package tests
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"sync"
 	"testing"
@@ -123,6 +124,25 @@ func testTemporaryTable(t *testing.T, b book) {
 	equal(t, err, nil)
 	equal(t, vote, pb.Vote_PREPARED)
 	equal(t, b.balance(), 100)
+}
+
+func TestADeadlockInABranchLeavesNoTemporaryTableInThePool(t *testing.T) {
+	s := newSite(t)
+	b, own := s.shopBook, s.shopBook
+	own.DB = support.OpenSQL(b.url)
+	defer own.Close()
+	own.SetMaxOpenConns(1)
+	must(b.Exec("CREATE PROCEDURE careless() BEGIN DECLARE CONTINUE HANDLER FOR 1213 DO 0; " + lockSecondAccount + "; END"))
+	for _, statement := range []string{lockSecondAccount, "CALL careless()"} {
+		fails[error](t, s.Client.Run(ctx, func(ctx context.Context, tx *verdict.Tx) error {
+			branch := must(own.resource("shop").Enlist(ctx, tx, nil))
+			must(branch.Exec("CREATE TEMPORARY TABLE IF NOT EXISTS scratch (n int)"))
+			defer branch.Exec("DROP TEMPORARY TABLE scratch")
+			loseDeadlock(b, branch, statement)
+			return errors.New("gave up")
+		}), "gave up")
+		fails[error](t, second(own.Exec("DELETE FROM scratch")), "doesn't exist")
+	}
 }
 
 func testSettingsAreKept(t *testing.T, b book) {

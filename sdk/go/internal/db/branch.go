@@ -41,6 +41,8 @@ type protocol interface {
 	// endUnprepared takes COMMIT or ROLLBACK.
 	endUnprepared(ctx context.Context, verb string) error
 	endPrepared(ctx context.Context, verb string) (Ending, error)
+	// isReusable tells whether the session may return to the pool after the branch has ended.
+	isReusable() bool
 }
 
 // A Branch is a transaction in a session of the application.
@@ -147,7 +149,7 @@ func (b *Branch) Settle(ctx context.Context, commits bool) (ending Ending) {
 	} else if err = b.protocol.endUnprepared(ctx, verb); err == nil {
 		ending = AsDecided
 	}
-	b.session.Release(err == nil)
+	b.session.Release(err == nil && b.protocol.isReusable())
 	b.session = nil
 	return ending
 }

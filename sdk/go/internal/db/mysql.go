@@ -27,6 +27,8 @@ type mysqlBranch struct {
 	key        string
 	location   Location
 	isReadOnly bool
+	// Whether XA END has succeeded. It fails after a deadlock.
+	hasEnded bool
 }
 
 func (b *mysqlBranch) xa(verb string) string {
@@ -73,10 +75,12 @@ func (b *mysqlBranch) prepare(ctx context.Context) (pb.Vote, string, error) {
 		}
 		// The server shows in no other way that a transaction is read-only.
 		if _, err := b.Run(ctx, statements...); !HasNumber(err, readOnlyTransaction) {
+			b.hasEnded = err == nil
 			return pb.Vote_PREPARED, b.location.connectionID, err
 		}
 	}
 	_, err := b.Run(ctx, b.xa("END"))
+	b.hasEnded = err == nil
 	return pb.Vote_READ_ONLY, "", err
 }
 
@@ -85,11 +89,16 @@ func (b *mysqlBranch) endUnprepared(ctx context.Context, verb string) error {
 		_, err := b.Run(ctx, b.xa(verb)+" ONE PHASE")
 		return err
 	}
-	// It fails after a vote or a deadlock.
-	b.Run(ctx, b.xa("END"))
+	if !b.hasEnded {
+		_, err := b.Run(ctx, b.xa("END"))
+		b.hasEnded = err == nil
+	}
 	_, err := b.Run(ctx, b.xa(verb))
 	return err
 }
+
+// After a deadlock or a fault, the application could not drop its temporary tables, and a rollback keeps them.
+func (b *mysqlBranch) isReusable() bool { return b.hasEnded && b.Seal() == nil }
 
 func (b *mysqlBranch) endPrepared(ctx context.Context, verb string) (Ending, error) {
 	_, err := b.Run(ctx, b.xa(verb))

@@ -84,6 +84,8 @@ func (b *postgresBranch) prepare(ctx context.Context) (pb.Vote, string, error) {
 	return pb.Vote_PREPARED, b.number + "@" + b.identity, err
 }
 
+func (b *postgresBranch) isReusable() bool { return true }
+
 func (b *postgresBranch) endUnprepared(ctx context.Context, verb string) error {
 	_, err := b.Run(ctx, verb)
 	return err
