@@ -157,6 +157,7 @@ final class Commit {
         try {
             for (XaBranch branch : branches) {
                 current = branch;
+                branch.resource.checkWork();
                 (hasSeveral && branch.resource.isReadOnly(branch.xid) ? readers : writers).add(branch);
             }
             if (writers.isEmpty() && !readers.isEmpty() && !spansServices) {

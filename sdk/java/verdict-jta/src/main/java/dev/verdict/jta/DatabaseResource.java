@@ -51,6 +51,15 @@ class DatabaseResource extends NamedResource {
     void expectCommitByStatement() throws SQLException {
     }
 
+    /** The application is about to call a procedure in the branch. */
+    void expectCall() throws SQLException {
+    }
+
+    /** Whether the driver runs queries in {@code prepareCall}. Before the branch, they would begin a transaction. */
+    boolean looksCallsUp() {
+        return false;
+    }
+
     /** The application is about to change the isolation level of a branch that has started. */
     void checkLateIsolation() throws SQLException {
     }

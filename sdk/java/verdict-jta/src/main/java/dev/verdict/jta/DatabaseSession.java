@@ -231,7 +231,7 @@ final class DatabaseSession implements XAConnection {
         if (CHANGES_SESSION.matcher(sql).lookingAt()) {
             wasChangedInSql = true;
         }
-        return resource.wouldCommit(sql) ? TextKind.COMMIT : TextKind.OTHER;
+        return resource.wouldCommit(sql) ? TextKind.COMMIT : TextKind.isCall(sql) ? TextKind.CALL : TextKind.OTHER;
     }
 
     /** See {@link Routines#findChanges}. */
@@ -363,6 +363,8 @@ final class DatabaseSession implements XAConnection {
             startBranch(kind);
             if (kind == TextKind.COMMIT && transaction != null) {
                 resource.expectCommitByStatement();
+            } else if (kind == TextKind.CALL && transaction != null) {
+                resource.expectCall();
             }
             Object result;
             try {

@@ -27,6 +27,8 @@ final class MysqlResource extends DatabaseResource {
     /** Whether the branch's row and its XA END are left to {@link #prepare}. */
     private boolean isEndDeferred;
     private boolean staysOpen;
+    /** The session's count before the branch's first call, or null. */
+    private volatile String rollbacksBeforeCall;
 
     MysqlResource(String name, DatabaseSession session, XAResource driver, BranchesTable branches) throws SQLException {
         super(DatabaseLocations.locateMysql(name, session.connection), session, driver);
@@ -101,6 +103,44 @@ final class MysqlResource extends DatabaseResource {
             throw XaErrors.create(XAException.XAER_RMFAIL, error.getMessage(), error);
         }
         super.start(xid, flags);
+    }
+
+    @Override
+    boolean looksCallsUp() {
+        return true;
+    }
+
+    @Override
+    void expectCall() throws SQLException {
+        if (rollbacksBeforeCall == null && !hasStartedReadOnly) {
+            rollbacksBeforeCall = countRollbacks();
+        }
+    }
+
+    /** A procedure's handler can drop the error of its ROLLBACK, but the server counts the attempt. */
+    @Override
+    void checkWork() throws XAException {
+        try {
+            if (rollbacksBeforeCall != null && !rollbacksBeforeCall.equals(countRollbacks())) {
+                throw new SQLException(
+                        "a procedure has run ROLLBACK, which the database refuses in a branch: raise an error instead");
+            }
+        } catch (SQLException error) {
+            throw XaErrors.create(XAException.XA_RBROLLBACK, error.getMessage(), error);
+        }
+    }
+
+    private String countRollbacks() throws SQLException {
+        try (Statement statement = session.connection.createStatement();
+                ResultSet row = statement.executeQuery("SHOW SESSION STATUS LIKE 'Com_rollback'")) {
+            return row.next() ? row.getString(2) : "";
+        }
+    }
+
+    @Override
+    void release() {
+        rollbacksBeforeCall = null;
+        super.release();
     }
 
     @Override

@@ -28,6 +28,10 @@ class NamedResource implements XAResource {
         return false;
     }
 
+    /** Throws if the application has given the branch's work up, and the resource has kept it. */
+    void checkWork() throws XAException {
+    }
+
     /** Throws unless the cluster could settle a branch that this connection prepares. */
     void checkDatabase() {
     }

@@ -5,6 +5,7 @@ import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
+import java.util.regex.MatchResult;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
@@ -23,6 +24,7 @@ record RoutineText(String text) {
             + "(?:re)?set\\s++(?:(local)\\s++|session\\s++)?+(?:([\\w.$]++)(?!%|(?<=[._])'))?");
     private static final Pattern SET_CONFIG = Pattern.compile("\\bset_config\\s*+\\(");
     private static final Pattern FIXED_NAME = Pattern.compile("\\s*+'([^']*+)'(?:::\\w++)?\\s*+,");
+    private static final Pattern PREFIX = Pattern.compile("\\b\\w++\\.[\\w.]*+(?<=[._])(?=['%])");
     private static final Pattern FOR_SESSION = Pattern.compile(",\\s*+'*+f(?:alse)?'*+(?:::\\w++)?\\s*+\\)");
 
     RoutineText {
@@ -53,6 +55,11 @@ record RoutineText(String text) {
             add(found, name.lookingAt() ? name.group(1) : null, !FOR_SESSION.matcher(ownPart(arguments)).find());
         });
         return found;
+    }
+
+    /** With what a computed name may begin, such as "app.". */
+    List<String> findPrefixes() {
+        return PREFIX.matcher(text).results().map(MatchResult::group).toList();
     }
 
     /** Up to the parenthesis that closes the call, and without what further parentheses enclose. */

@@ -45,6 +45,7 @@ final class Routines {
     /** All routines of one name count as one. */
     private final Map<String, Routine> known = new HashMap<>();
     private long knownSince = System.nanoTime();
+    private List<String> namesInSchema;
     private Boolean mayReadCatalog;
 
     Routines(DatabaseSession session) {
@@ -62,12 +63,15 @@ final class Routines {
         }
         if (System.nanoTime() - knownSince > MAX_AGE_NANOS) {
             known.clear();
+            namesInSchema = null;
             knownSince = System.nanoTime();
         }
         RoutineText whole = new RoutineText(sql);
         boolean isBlock = isPostgres() && whole.isBlock();
         RoutineText text = isBlock ? whole : whole.withoutLiterals();
-        Map<String, Boolean> changes = isBlock || !isPostgres() ? readChanges(text) : new LinkedHashMap<>();
+        Map<String, Boolean> changes = !isPostgres() ? text.findVariables()
+                : isBlock || !HandleSetup.isSetting(sql) && text.findCalls().contains("set_config") ? readChanges(whole)
+                : new LinkedHashMap<>();
         Set<String> visited = new HashSet<>();
         for (Queue<String> calls = new ArrayDeque<>(text.findCalls()); !calls.isEmpty();) {
             String name = calls.remove();
@@ -103,10 +107,13 @@ final class Routines {
 
     private Map<String, Boolean> readChanges(RoutineText text) throws SQLException {
         Map<String, Boolean> changes = isPostgres() ? text.findParameters() : text.findVariables();
-        Boolean isLocal = changes.remove(RoutineText.COMPUTED);
+        Boolean isLocal = changes.get(RoutineText.COMPUTED);
         if (isLocal != null) {
-            List<String> names = readCatalog(POSTGRES_NAMES, "current_setting\\s*\\(\\s*'+([^']+)");
-            SettingNames.find("role search_path " + String.join(" ", names))
+            if (namesInSchema == null) {
+                namesInSchema = readCatalog(POSTGRES_NAMES, "current_setting\\s*\\(\\s*'+([^']+)");
+            }
+            text.findPrefixes().forEach(prefix -> changes.put(prefix + RoutineText.COMPUTED, isLocal));
+            SettingNames.find("role search_path " + String.join(" ", namesInSchema))
                     .forEach(name -> changes.putIfAbsent(name, isLocal));
         }
         return changes;

@@ -57,7 +57,7 @@ final class SessionConnection {
         if (session.hasStartedBranch() && name.equals("setTransactionIsolation")) {
             session.resource.checkLateIsolation();
         }
-        if (!CALLS_WITHOUT_WORK.contains(name)) {
+        if (!CALLS_WITHOUT_WORK.contains(name) || name.equals("prepareCall") && session.resource.looksCallsUp()) {
             session.startBranch();
         }
         if (name.equals("setSchema") || name.equals("setCatalog")) {
@@ -115,8 +115,8 @@ final class SessionConnection {
             if (name.equals("unwrap")) {
                 session.expose();
             }
-            // PostgreSQL's driver writes large objects at once.
-            if (name.equals("unwrap") || name.endsWith("lob")) {
+            // PostgreSQL's driver writes large objects at once, and MySQL's runs a query for its metadata.
+            if (name.equals("unwrap") || name.endsWith("lob") || name.equals("getMetaData")) {
                 session.startBranch();
             }
             return call.proceed();

@@ -23,6 +23,8 @@ final class SettingsSwitch {
     private final Set<String> changed = new LinkedHashSet<>();
     /** By user: the values that it had when it last gave the connection up. */
     private final Map<Object, Map<String, Object>> saved = new HashMap<>();
+    /** The users that have run a statement, each with whether its last one is still the connection's last. */
+    private final Map<Object, Boolean> hasLastResult = new HashMap<>();
     private Object active;
     private boolean mayHaveNewVariables;
 
@@ -34,8 +36,12 @@ final class SettingsSwitch {
         if (user == active) {
             return;
         }
+        hasLastResult.replaceAll((each, was) -> false);
         noticeNewVariables();
         Map<String, Object> wanted = saved.computeIfAbsent(user, first -> new HashMap<>());
+        if (saved.size() > 1 && session.hasStartedBranch() && session.settings instanceof SessionSettings.Mysql) {
+            changed.add(SessionSettings.Mysql.LAST_ID);
+        }
         Map<String, Object> found = new HashMap<>();
         for (String name : changed) {
             found.put(name, read(name));
@@ -49,6 +55,16 @@ final class SettingsSwitch {
             }
         }
         active = user;
+    }
+
+    /** Call it before the selected user runs a statement. */
+    synchronized void expectStatement(SettingNames statement) throws SQLException {
+        if (Boolean.FALSE.equals(hasLastResult.get(active)) && session.settings instanceof SessionSettings.Mysql
+                && statement.readsLastResult()) {
+            throw new SQLException(session.resource.name + ": another handle has used the transaction's connection "
+                    + "since this one's last statement: read FOUND_ROWS, ROW_COUNT or warnings before that", "25000");
+        }
+        hasLastResult.put(active, true);
     }
 
     /** Call it before the selected user changes these settings. */
@@ -90,6 +106,7 @@ final class SettingsSwitch {
 
     /** Deferred triggers need the transaction's settings. */
     synchronized void remove(Object user) throws SQLException {
+        hasLastResult.remove(user);
         if (saved.remove(user) != null && active == user && saved.containsKey(TRANSACTION)) {
             select(TRANSACTION);
         }

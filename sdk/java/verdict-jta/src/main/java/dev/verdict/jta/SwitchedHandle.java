@@ -29,6 +29,9 @@ final class SwitchedHandle {
             settings.select(user);
             settings.expectChange(changing);
         }
+        if (method.getName().startsWith("execute")) {
+            settings.expectStatement(names);
+        }
     }
 
     void noticeRollbackToSavepoint() {

@@ -1,5 +1,6 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.SettingNames;
 import java.util.regex.Pattern;
 
 /** What a text of SQL can do to its transaction, from the least to the most. */
@@ -7,11 +8,19 @@ enum TextKind {
     /** One statement that reads or writes rows. It cannot end the transaction. */
     DATA,
     OTHER,
+    /** It may call a procedure. */
+    CALL,
     /** The database would take one of its statements for the commit of a branch. */
     COMMIT;
 
     private static final Pattern DATA_VERB = Pattern.compile("(?i)\\s*+(?:SELECT|INSERT|UPDATE|DELETE|WITH)\\s");
+    private static final Pattern CALL_VERB = Pattern.compile("(?i)\\b(?:CALL|EXECUTE|NOT\\s++ATOMIC)\\b");
     private static final Pattern QUERY = Pattern.compile("(?is)\\s*+(?:/\\*.*?\\*/\\s*+)?SELECT\\s[^;]*+");
+
+    /** A query before it would change an argument such as ROW_COUNT(), so such a call does not count. */
+    static boolean isCall(String sql) {
+        return CALL_VERB.matcher(sql).find() && !SettingNames.readsLastResult(sql);
+    }
 
     /** It can still write through a function. */
     static boolean isQuery(String sql) {

@@ -30,10 +30,12 @@ class SettingsSwitchTest extends ServersBase {
             "/* tenant */ set local SEARCH_PATH = %s, public", "RESET search_path", "SET ROLE %s", "RESET ROLE",
             "SET app.tenant = '%s'", "SELECT set_config(?, '%s', true)", "SET app.tenant = ''; SET app.name = %s",
             "SELECT public.set_tenant('%s')", "select * from public.\"Enter\"('%s')", "CALL public.log_in('%s')",
-            "SELECT public.set_any('name', '%s')", "DO $$ BEGIN PERFORM set_config('app.name', '%s', true); END $$");
+            "SELECT public.set_any('name', '%s')", "DO $$ BEGIN PERFORM set_config('app.name', '%s', true); END $$",
+            "SELECT 1, public.set_any('unread', '%s')", "WITH x AS (SELECT public.set_tenant('%s')) SELECT * FROM x",
+            "SELECT 1, set_config('app.name', '%s', true)");
     private static final List<String> MYSQL = List.of("USE %s", "setCatalog", "SET @tenant = '%s'",
             "set @Tenant = NULL, @name := '%s'", "CALL red.set_tenant('%s')", "SELECT `red`.`log_in`('%s')",
-            "SELECT @name := '%s'", "SELECT '%s' INTO @tenant");
+            "SELECT @name := '%s'", "SELECT '%s' INTO @tenant", "SET @name = _latin1'%s' COLLATE latin1_bin");
     private static final List<String> POSTGRES_ROUTINES = List.of(
             "CREATE FUNCTION set_tenant(t text) RETURNS text RETURN set_config('app.tenant', t, false)", """
             CREATE FUNCTION "Enter"(t text) RETURNS void LANGUAGE plpgsql AS
@@ -85,8 +87,9 @@ class SettingsSwitchTest extends ServersBase {
         }
         List<String> changes = isPostgres ? POSTGRES : MYSQL;
         String query = isPostgres ? "SELECT concat(current_setting('search_path'), '|', current_user, '|', "
-                + "current_setting('app.tenant', true), '|', current_setting('app.name', true))"
-                : "SELECT concat_ws('|', database(), ifnull(@tenant, ''), ifnull(@name, ''))";
+                + "current_setting('app.tenant', true), '|', current_setting('app.name', true), '|', "
+                + "current_setting('app.unread', true))"
+                : "SELECT concat_ws('|', database(), ifnull(@tenant, ''), ifnull(@name, ''), @name = 'RED')";
         for (int seed = 0; seed < 30; seed++) {
             Random random = new Random(seed);
             DataSource pool = POOLS.get(database);
@@ -148,6 +151,22 @@ class SettingsSwitchTest extends ServersBase {
         read(own, "CALL hidden('blue')");
         assertEquals("red", read(first, "SELECT @hidden"));
         assertEquals("blue", read(own, "SELECT @hidden"));
+        manager.rollback();
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"maria", "mysql"})
+    void aUserNeverReadsTheLastResultOfAnother(String database) throws Exception {
+        SERVERS.get(database).sql("CREATE TABLE numbered (id serial)");
+        begin();
+        Connection first = take(POOLS.get(database), false);
+        Connection own = take(POOLS.get(database), true);
+        read(first, "INSERT INTO numbered VALUES ()");
+        read(own, "INSERT INTO numbered VALUES ()");
+        assertEquals("1", read(own, "SELECT ROW_COUNT()"));
+        assertThrows(SQLException.class, () -> read(first, "SELECT ROW_COUNT()"));
+        assertEquals("1", read(first, "SELECT LAST_INSERT_ID()"));
+        assertEquals("2", read(own, "SELECT LAST_INSERT_ID()"));
         manager.rollback();
     }
 

@@ -25,14 +25,14 @@ final class CacheChanges {
     private static final Logger LOG = System.getLogger(CacheChanges.class.getName());
 
     /** Equal for all wrappers of one cache. Native caches are compared by identity, because some are maps. */
-    record Id(Cache cache, Map<Object, Object> tenants) {
+    record Id(Cache cache, Map<Object, Object> tenants, String prefix) {
         boolean isOf(Cache other) {
             return cache.getName().equals(other.getName()) && cache.getNativeCache() == other.getNativeCache();
         }
 
         @Override
         public boolean equals(Object other) {
-            return other instanceof Id id && isOf(id.cache) && tenants.equals(id.tenants);
+            return other instanceof Id id && isOf(id.cache) && tenants.equals(id.tenants) && prefix.equals(id.prefix);
         }
 
         @Override
@@ -164,16 +164,19 @@ final class CacheChanges {
 
     boolean evict(Object key) {
         Change last = changes.put(key, Change.REMOVAL);
+        // If the cache is down, the application's error handler decides, as it would without a caller.
+        boolean wasPresent = callCache(() -> cache.evictIfPresent(key));
         log.addKey(key);
-        return callCache(() -> cache.evictIfPresent(key)) || last != null && last.value != null;
+        return wasPresent || last != null && last.value != null;
     }
 
     /** The call may clear only a part, and the request cannot tell which. */
     Object clear(String pattern, Supplier<?> call) {
         clears.add(call);
         outdateAll(cache);
+        Object result = callCache(call);
         log.addPattern(pattern);
-        return callCache(call);
+        return result;
     }
 
     void outdate(Id changed, Object key) {

@@ -114,7 +114,7 @@ final class DeferredCaches implements BeanPostProcessor {
     private Object callAlone(Cache cache, MethodInvocation call) throws Throwable {
         String name = call.getMethod().getName();
         if (!pending.isEmpty() && KEY_CHANGES.contains(name)) {
-            CacheChanges.Id id = new CacheChanges.Id(cache, threads.get().tenants());
+            CacheChanges.Id id = identify(cache);
             pending.forEach(each -> each.outdate(id, call.getArguments()[0]));
         } else if (CLEARS.contains(name)) {
             pending.forEach(each -> each.outdateAll(cache));
@@ -154,14 +154,27 @@ final class DeferredCaches implements BeanPostProcessor {
                 .isPresent();
     }
 
+    private CacheChanges.Id identify(Cache cache) {
+        return new CacheChanges.Id(cache, threads.get().tenants(), findPrefix(cache));
+    }
+
+    private String findPrefix(Cache cache) {
+        return logs.get().map(store -> store.findPrefix(cache)).orElse("");
+    }
+
     private CacheChanges changesOfRequest(Cache cache) {
         TransactionSynchronizationRegistry registry = manager.get().synchronizationRegistry();
-        CacheChanges.Id id = new CacheChanges.Id(cache, threads.get().tenants());
+        CacheChanges.Id id = identify(cache);
         if (registry.getResource(id) instanceof CacheChanges known) {
             return known;
         }
-        EvictionLog log = logs.get().flatMap(store -> store.open(cache, (UUID) registry.getTransactionKey())).orElseGet(
-                () -> UnloggedCache.of(cache, beans.getBean(VerdictProperties.class).expiringCaches(), registry));
+        EvictionLog log = new RequiredLog(cache,
+                logs.get().flatMap(store -> store.open(cache, (UUID) registry.getTransactionKey())),
+                beans.getBean(VerdictProperties.class).expiringCaches(), registry, () -> {
+                    if (!id.prefix().isEmpty()) {
+                        threads.get().requireElsewhere(() -> id.prefix().equals(findPrefix(cache)));
+                    }
+                });
         CacheChanges changes = new CacheChanges(id, log, pending, () -> IncomingCall.mayHaveWritten(manager.get()));
         // A cache may derive its keys from the thread's tenant.
         threads.get().requireTenantsToFollow();

@@ -69,6 +69,10 @@ final class HibernateSetup implements BeanPostProcessor {
                 && properties.localTransactionManagers().isEmpty()) {
             factory.setJtaDataSource(source);
         }
+        if (source != null && DataSourceCheck.isVerdicts(source)) {
+            // The pool's connections have auto-commit, so a local transaction would commit each statement.
+            settings.put("hibernate.connection.provider_disables_autocommit", "false");
+        }
         if (properties.isPlain() && source != null) {
             settings.put(HibernateServices.WRAPPED_POOL,
                     new WrappedPool(source, manager.get(), beans.getBean(JpaFactories.class)));

@@ -78,12 +78,13 @@ final class ListenerThreads {
         }
     }
 
-    private void requireElsewhere(BooleanSupplier condition) {
+    void requireElsewhere(BooleanSupplier condition) {
         AtomicBoolean holds = new AtomicBoolean();
-        CompletableFuture.runAsync(decorate(() -> holds.set(condition.getAsBoolean())),
-                probe -> new Thread(null, probe, "verdict-tenant-check", 0, false).start()).join();
+        Throwable failure = CompletableFuture.runAsync(decorate(() -> holds.set(condition.getAsBoolean())),
+                probe -> new Thread(null, probe, "verdict-tenant-check", 0, false).start())
+                .handle((done, error) -> error).join();
         if (!holds.get()) {
-            throw new IllegalStateException(LOST_TENANT);
+            throw new IllegalStateException(LOST_TENANT, failure);
         }
     }
 

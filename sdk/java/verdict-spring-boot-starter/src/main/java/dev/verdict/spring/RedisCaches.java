@@ -61,6 +61,11 @@ final class RedisCaches implements EvictionLog.Store, SmartLifecycle {
     }
 
     @Override
+    public String findPrefix(Cache cache) {
+        return unwrap(cache) instanceof RedisCache redis ? RedisEvictionLog.createKey(redis, "") : "";
+    }
+
+    @Override
     public void watch(Cache cache) {
         if (unwrap(cache) instanceof RedisCache redis) {
             findServer(redis.getNativeCache()).ifPresent(this::watch);

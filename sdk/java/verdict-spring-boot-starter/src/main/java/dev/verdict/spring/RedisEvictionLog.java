@@ -32,40 +32,40 @@ final class RedisEvictionLog implements EvictionLog {
 
     private final RedisConnectionFactory server;
     private final RedisCache cache;
-    private final String prefix;
+    private final String request;
     private final Set<String> members = new HashSet<>();
 
     RedisEvictionLog(RedisConnectionFactory server, RedisCache cache, UUID xid) {
         this.server = server;
         this.cache = cache;
-        prefix = xid + " " + UUID.randomUUID();
+        request = xid + " " + UUID.randomUUID();
     }
 
     @Override
     public void addKey(Object key) {
-        add(" key ", (byte[]) callCache("serializeCacheKey", String.class, createKey(key)));
+        add(" key ", (byte[]) callCache(cache, "serializeCacheKey", String.class, createKey(cache, key)));
     }
 
     /** The cache does not serialize a pattern as it does a key. */
     @Override
     public void addPattern(String pattern) {
         add(" pattern ",
-                cache.getCacheConfiguration().getConversionService().convert(createKey(pattern), byte[].class));
+                cache.getCacheConfiguration().getConversionService().convert(createKey(cache, pattern), byte[].class));
     }
 
-    private Object createKey(Object key) {
-        return callCache("createCacheKey", Object.class, key);
+    static String createKey(RedisCache cache, Object key) {
+        return (String) callCache(cache, "createCacheKey", Object.class, key);
     }
 
     /** These methods are for subclasses. */
-    private Object callCache(String name, Class<?> type, Object argument) {
+    private static Object callCache(RedisCache cache, String name, Class<?> type, Object argument) {
         Method method = ReflectionUtils.findMethod(RedisCache.class, name, type);
         ReflectionUtils.makeAccessible(method);
         return ReflectionUtils.invokeMethod(method, cache, argument);
     }
 
     private void add(String kind, byte[] key) {
-        String member = prefix + kind + new String(key, ISO_8859_1);
+        String member = request + kind + new String(key, ISO_8859_1);
         members.add(member);
         try (RedisConnection connection = server.getConnection()) {
             connection.setCommands().sAdd(SET, member.getBytes(ISO_8859_1));

@@ -96,6 +96,18 @@ class FactoriesTest extends JpaBase {
     }
 
     @Test
+    void aSettingForAPoolWithoutAutoCommitIsIgnored() throws Exception {
+        application(source(), Map.of("hibernate.connection.provider_disables_autocommit", "true")).run(context -> {
+            try (var entities = context.getBean(EntityManagerFactory.class).createEntityManager()) {
+                entities.getTransaction().begin();
+                entities.createNativeQuery("UPDATE account SET balance = 0 WHERE id = " + account).executeUpdate();
+                entities.getTransaction().rollback();
+            }
+        });
+        assertEquals(100, bankData.balance(account));
+    }
+
+    @Test
     void oneThatCannotJoinStopsTheStart() {
         SchemasTest.source = source();
         for (var each : List.of(application(null, SchemasTest.SETTINGS),

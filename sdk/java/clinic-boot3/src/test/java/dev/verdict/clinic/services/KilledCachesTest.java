@@ -19,6 +19,7 @@ import java.util.Arrays;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.UUID;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.FutureTask;
@@ -34,6 +35,8 @@ import org.springframework.cache.Cache;
 import org.springframework.cache.concurrent.ConcurrentMapCache;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.Lifecycle;
+import org.springframework.data.redis.cache.RedisCacheConfiguration;
+import org.springframework.data.redis.cache.RedisCacheManager;
 import org.springframework.data.redis.connection.RedisConnectionFactory;
 import org.springframework.data.redis.core.StringRedisTemplate;
 
@@ -135,6 +138,32 @@ class KilledCachesTest extends ServicesBase {
         assertEquals("105", read("/put/" + account));
     }
 
+    private static void assertRefused(String reason, Runnable change) {
+        // As a CacheErrorHandler may, the task drops the error.
+        assertThat(assertThrows(RuntimeException.class, () -> WrappersTest.callBank(new FutureTask<>(change, 0))))
+                .hasStackTraceContaining(reason);
+    }
+
+    @Test
+    void aRequestIsRefusedIfItsEvictionsCouldNotBeRepeated() {
+        ThreadLocal<String> tenant = new ThreadLocal<>();
+        RedisCacheManager caches = RedisCacheManager.builder(commands.getConnectionFactory()).cacheDefaults(
+                RedisCacheConfiguration.defaultCacheConfig().computePrefixWith(name -> tenant.get() + name)).build();
+        FactoriesTest.application(bank).withBean(RedisCacheManager.class, () -> caches)
+                .withPropertyValues("verdict.defer-caches=true").run(context -> {
+                    Cache cache = context.getBean(RedisCacheManager.class).getCache("owned");
+                    commands.opsForValue().set("verdict:evictions", "no set");
+                    assertRefused("WRONGTYPE", () -> cache.evict(1));
+                    commands.delete("verdict:evictions");
+                    assertRefused("TaskDecorator", () -> {
+                        cache.get(1);
+                        tenant.set("red");
+                        cache.put(1, "of red");
+                    });
+                    assertEquals(Set.of(), commands.keys("*owned*"));
+                });
+    }
+
     @ParameterizedTest
     @ValueSource(strings = {"bank", "shop"})
     void aNewInstanceReadsNothingBeforeEarlierBranchesHaveEnded(String resource) throws Exception {
@@ -163,12 +192,10 @@ class KilledCachesTest extends ServicesBase {
                 .withPropertyValues("verdict.defer-caches=true", "verdict.expiring-caches=" + expiring).run(context -> {
                     Cache cache = context.getBean(Cache.class);
                     WrappersTest.callBank(() -> cache.get(1, () -> 1));
-                    Runnable call = () -> WrappersTest.callBank(() -> new FutureTask<>(cache::invalidate).run());
                     if (expiring.equals("other")) {
-                        assertThat(assertThrows(RuntimeException.class, call::run))
-                                .hasStackTraceContaining("verdict.expiring-caches");
+                        assertRefused("verdict.expiring-caches", cache::invalidate);
                     } else {
-                        call.run();
+                        WrappersTest.callBank(cache::invalidate);
                         assertNull(cache.get(1));
                     }
                 });

@@ -61,6 +61,12 @@ public interface SessionSettings {
 
     /** The database and user variables. */
     record Mysql(Connection connection, String firstDatabase) implements SessionSettings {
+        /** Any insert can change it. */
+        public static final String LAST_ID = "last_insert_id";
+
+        private record Text(String value, String charset, String collation) {
+        }
+
         @Override
         public boolean watch(String name) {
             return name.startsWith("@") || name.equals(SettingNames.SCHEMA);
@@ -87,12 +93,27 @@ public interface SessionSettings {
         /** MySQL's driver does not notice USE. */
         @Override
         public Object read(String name) throws SQLException {
-            return run(connection, "SELECT " + (name.startsWith("@") ? name : "database()"));
+            if (!name.startsWith("@")) {
+                return run(connection, name.equals(LAST_ID) ? "SELECT last_insert_id()" : "SELECT database()");
+            }
+            try (PreparedStatement statement = connection.prepareStatement(
+                    "SELECT %1$s, charset(%1$s), collation(%1$s)".formatted(name));
+                    ResultSet row = statement.executeQuery()) {
+                row.next();
+                return row.getObject(1) instanceof String text ? new Text(text, row.getString(2), row.getString(3))
+                        : row.getObject(1);
+            }
         }
 
         @Override
         public void write(String name, Object value) throws SQLException {
-            if (name.startsWith("@")) {
+            if (name.equals(LAST_ID)) {
+                // A new user keeps the last one's, as it may in any pool.
+                run(connection, "SELECT last_insert_id(coalesce(?, last_insert_id()))", value);
+            } else if (value instanceof Text text) {
+                run(connection, "SET %s = convert(? USING %s) COLLATE `%s`"
+                        .formatted(name, text.charset, text.collation), text.value);
+            } else if (name.startsWith("@")) {
                 run(connection, "SET " + name + " = ?", value);
             } else {
                 connection.setCatalog(value == null ? firstDatabase : (String) value);

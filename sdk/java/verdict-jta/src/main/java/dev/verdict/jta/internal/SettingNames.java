@@ -23,8 +23,10 @@ public final class SettingNames {
     private static final String START = "(?is)\\s*+(?:(?>/\\*.*?\\*/|--[^\\n]*+)\\s*+)*+";
     private static final Pattern CHANGE =
             Pattern.compile(START + "(?:USE|SET|RESET|ALTER\\s++SESSION|SELECT\\s++(?:pg_catalog\\.)?set_config)\\b");
-    private static final Pattern CALL = Pattern.compile(START + "(?:\\{|(?:CALL|DO)\\b|(?:RE)?SET\\s[^(]*+\\("
+    private static final Pattern CALL = Pattern.compile(START + "(?:\\{|(?:CALL|DO|WITH)\\b|(?:RE)?SET\\s[^(]*+\\("
             + "|SELECT\\s++(?:(?:[\\w*]++|count\\(.\\))\\s++FROM\\s++)?+(?!count\\(|nextval\\()[^\\s(,]++\\s*+\\()");
+    private static final Pattern SELECT = Pattern.compile(START + "SELECT\\s++(?!nextval\\()");
+    private static final Pattern LITERAL = Pattern.compile("'([^']*+)'");
     private static final Pattern ASSIGNMENT = Pattern.compile("(?i)@[\\w.$]++\\s*+:=|\\bINTO\\s++@");
     private static final Pattern LAST_RESULT = Pattern.compile("(?i)\\b(?:FOUND_ROWS|ROW_COUNT)\\s*+\\(|@@warning_count"
             + "|\\bSHOW\\s++(?:WARNINGS|ERRORS)|\\bGET\\s++DIAGNOSTICS");
@@ -40,6 +42,8 @@ public final class SettingNames {
     private final Set<String> names = new LinkedHashSet<>();
     /** The names that are only from routines, each with whether its change is local. */
     private final Map<String, Boolean> indirect = new HashMap<>();
+    /** The known beginnings of names that routines compute, perhaps from an argument. */
+    private final Map<String, Boolean> prefixes = new HashMap<>();
     private String lastSql = "";
     private boolean isChange;
     private boolean takesNames;
@@ -52,13 +56,18 @@ public final class SettingNames {
 
     /** Whether the statement's purpose may be a routine's effect, or an assignment to a user variable. */
     public static boolean isCall(String sql) {
-        return (CALL.matcher(sql).lookingAt() || sql.indexOf('@') >= 0 && ASSIGNMENT.matcher(sql).find())
-                && !LAST_RESULT.matcher(sql).find();
+        boolean hasNoTable = sql.indexOf('(') >= 0 && !sql.contains("from ") && !sql.contains("FROM ");
+        return (CALL.matcher(sql).lookingAt() || hasNoTable && SELECT.matcher(sql).lookingAt()
+                || sql.indexOf('@') >= 0 && ASSIGNMENT.matcher(sql).find()) && !readsLastResult(sql);
     }
 
-    /** Whether a query before the last statement would change its result. */
+    /** Whether a query before the statement would change its result. */
+    public static boolean readsLastResult(String sql) {
+        return LAST_RESULT.matcher(sql).find();
+    }
+
     public boolean readsLastResult() {
-        return LAST_RESULT.matcher(lastSql).find();
+        return readsLastResult(lastSql);
     }
 
     private static boolean setsSchema(Method method) {
@@ -84,6 +93,9 @@ public final class SettingNames {
 
     /** Each argument of set_config may be a parameter. */
     public void noticeParameter(Object[] arguments) {
+        if (arguments != null && arguments.length > 1 && arguments[1] instanceof String text) {
+            noticeArgument(text);
+        }
         if (isChange && arguments != null && arguments.length > 1) {
             isLocal |= Boolean.TRUE.equals(arguments[1]);
             names.addAll(takesNames && arguments[1] instanceof String text ? find(text) : List.of());
@@ -94,6 +106,7 @@ public final class SettingNames {
         if (!isInBatch) {
             names.clear();
             indirect.clear();
+            prefixes.clear();
         }
         lastSql = sql;
         isChange = CHANGE.matcher(sql).lookingAt();
@@ -107,9 +120,25 @@ public final class SettingNames {
     private void addIndirect(String changes) {
         for (String change : changes == null || changes.isEmpty() ? new String[0] : changes.split(" ")) {
             String[] parts = change.split("=");
-            if (names.add(parts[0])) {
-                indirect.put(parts[0], Boolean.valueOf(parts[1]));
+            if (parts[0].endsWith("*") && !parts[0].equals(ANY_VARIABLE)) {
+                prefixes.put(parts[0].replace("*", ""), Boolean.valueOf(parts[1]));
+            } else {
+                addIndirect(parts[0], Boolean.parseBoolean(parts[1]));
             }
+        }
+        LITERAL.matcher(lastSql).results().forEach(literal -> noticeArgument(literal.group(1)));
+    }
+
+    private void addIndirect(String name, boolean isForTransaction) {
+        if (names.add(name)) {
+            indirect.put(name, isForTransaction);
+        }
+    }
+
+    private void noticeArgument(String text) {
+        if (!prefixes.isEmpty() && WORD.matcher(text).matches()) {
+            prefixes.forEach((prefix, isForTransaction) ->
+                    find(prefix + text).forEach(name -> addIndirect(name, isForTransaction)));
         }
     }
 
