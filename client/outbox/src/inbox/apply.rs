@@ -8,6 +8,7 @@ use tracing::warn;
 use super::{
     Inbox,
     database::{Database, Value},
+    mark::{BLOCKED, LOWEST_VERSION, Mark},
 };
 use crate::{
     Message,
@@ -83,7 +84,8 @@ impl Inbox {
     /// were missing and this is the last of them, the handler gets the parked ones that follow too.
     ///
     /// # Errors
-    /// The database's errors, of the handler too. Roll the transaction back.
+    /// The database's errors, of the handler too. Roll the transaction back. A handler that ends the transaction, as DDL
+    /// does in MariaDB and MySQL, blocks its message: each later call for it fails. See "Blocked messages" in docs/outbox.md.
     pub async fn apply<D: Database>(
         &self,
         mut database: D,
@@ -93,46 +95,91 @@ impl Inbox {
     ) -> Result<Applied, D::Error> {
         let database = &mut database;
         let key = message.event.key.as_str();
-        match (order, message.event.version) {
-            (Order::Any, _) => {
-                if !self.remember(database, message, true).await? {
-                    return Ok(self.count_repeat());
-                }
-            }
-            (Order::Arrival, _) => {
-                lock_key(database, &self.consumer, key).await?;
-                if !self.remember(database, message, true).await? {
-                    return Ok(self.count_repeat());
-                }
-                if self.next_parked(database, key, &FIRST).await?.is_some() {
-                    return self.park(database, message, order, BEHIND).await;
-                }
-            }
-            (Order::Version, None) => {
-                if !self.remember(database, message, true).await? {
-                    return Ok(self.count_repeat());
-                }
-                return self.park(database, message, Order::Any, "the message has no version").await;
-            }
-            (Order::Version, Some(version)) => {
-                let last = lock_key(database, &self.consumer, key).await?;
-                if version <= last || self.is_parked(database, message).await? {
-                    return Ok(self.count_repeat());
-                }
-                if version > last + 1 {
-                    return self.park(database, message, order, EARLY).await;
-                }
-            }
-        }
-        if let Err(reason) = run(database, message, &mut handler).await? {
-            return self.park(database, message, order, &reason).await;
-        }
         if let (Order::Version, Some(version)) = (order, message.event.version) {
-            self.set_version(database, key, version).await?;
-            self.apply_parked(database, key, &mut handler).await?;
+            return self.apply_version(database, message, version, &mut handler).await;
         }
+        if order == Order::Arrival {
+            lock_key(database, &self.consumer, key).await?;
+        }
+        if !self.mark(database, message, Mark::Id).await? {
+            if self.is_blocked(database, message).await? {
+                return self.fail_blocked(database, message).await;
+            }
+            return Ok(self.count_repeat());
+        }
+        let applied = if order == Order::Version {
+            self.park(database, message, Order::Any, "the message has no version").await?
+        } else if order == Order::Arrival && self.next_parked(database, key, &FIRST).await?.is_some() {
+            self.park(database, message, order, BEHIND).await?
+        } else if let Err(reason) = self.run(database, message, Mark::Id, &mut handler).await? {
+            self.park(database, message, order, &reason).await?
+        } else {
+            self.counters.record(true);
+            Applied::Now
+        };
+        self.unmark_id(database, message).await?;
+        Ok(applied)
+    }
+
+    async fn apply_version<D: Database>(
+        &self,
+        database: &mut D,
+        message: &Message,
+        version: i64,
+        handler: &mut impl AsyncFnMut(&mut D, &Message) -> Result<(), NotApplied<D::Error>>,
+    ) -> Result<Applied, D::Error> {
+        let key = message.event.key.as_str();
+        let last = lock_key(database, &self.consumer, key).await?;
+        if last < LOWEST_VERSION {
+            return self.fail_blocked(database, message).await;
+        }
+        if version <= last {
+            return Ok(self.count_repeat());
+        }
+        match self.parked_reason(database, message).await?.as_deref() {
+            Some(BLOCKED) => return self.fail_blocked(database, message).await,
+            Some(_) => return Ok(self.count_repeat()),
+            None => {}
+        }
+        if version > last + 1 {
+            return self.park(database, message, Order::Version, EARLY).await;
+        }
+        if let Err(reason) = self.run(database, message, Mark::Key, handler).await? {
+            return self.park(database, message, Order::Version, &reason).await;
+        }
+        self.set_version(database, key, version).await?;
+        self.apply_parked(database, key, version, handler).await?;
         self.counters.record(true);
         Ok(Applied::Now)
+    }
+
+    /// Runs the handler. If it refuses the message, undoes what it has changed and returns the reason.
+    async fn run<D: Database>(
+        &self,
+        database: &mut D,
+        message: &Message,
+        mark: Mark,
+        handler: &mut impl AsyncFnMut(&mut D, &Message) -> Result<(), NotApplied<D::Error>>,
+    ) -> Result<Result<(), String>, D::Error> {
+        database.execute("SAVEPOINT verdict_inbox", Vec::new()).await?;
+        if mark != Mark::Id {
+            self.mark(database, message, mark).await?;
+        }
+        let (end, ran) = match handler(database, message).await {
+            Ok(()) => ("RELEASE SAVEPOINT verdict_inbox", Ok(())),
+            Err(NotApplied::Refused(reason)) => {
+                let is_reserved = [BEHIND, EARLY, BLOCKED].contains(&reason.as_str());
+                let reason = if is_reserved { format!("refused: {reason}") } else { reason };
+                ("ROLLBACK TO SAVEPOINT verdict_inbox", Err(reason))
+            }
+            Err(NotApplied::Failed(error)) => return Err(error),
+        };
+        let ended = database.execute(end, Vec::new()).await;
+        if ended.is_err() {
+            // It fails too if the transaction has failed, or the connection is lost.
+            drop(self.mark_again(database, message, mark).await);
+        }
+        ended.map(|_| ran)
     }
 
     fn count_repeat(&self) -> Applied {
@@ -154,19 +201,20 @@ impl Inbox {
                     ORDER BY event_key LIMIT 100";
         let mut applied = 0;
         for row in database.query(keys, vec![self.consumer()]).await? {
-            applied += self.apply_parked(&mut database, row[0].text(), &mut handler).await?;
+            let last = lock_key(&mut database, &self.consumer, row[0].text()).await?;
+            applied += self.apply_parked(&mut database, row[0].text(), last, &mut handler).await?;
         }
         Ok(applied)
     }
 
-    /// Applies the parked messages of a key whose turn it is.
+    /// Applies the parked messages of a locked key whose turn it is. `last` is its version.
     async fn apply_parked<D: Database>(
         &self,
         database: &mut D,
         key: &str,
+        mut last: i64,
         handler: &mut impl AsyncFnMut(&mut D, &Message) -> Result<(), NotApplied<D::Error>>,
     ) -> Result<u64, D::Error> {
-        let mut last = lock_key(database, &self.consumer, key).await?;
         let (mut applied, mut cursor, mut is_held_back) = (0, FIRST, false);
         while let Some(parked) = self.next_parked(database, key, &cursor).await? {
             let place = parked.place;
@@ -188,7 +236,12 @@ impl Inbox {
             }
             let ran = match parked.message {
                 _ if is_old => Ok(()),
-                Ok(message) => run(database, &message, handler).await?,
+                // A redrive of all keys must not repeat its work.
+                Ok(message) if parked.reason == BLOCKED => {
+                    self.log_blocked(&message);
+                    Err(parked.reason)
+                }
+                Ok(message) => self.run(database, &message, Mark::Parked, handler).await?,
                 Err(error) => {
                     warn!(consumer = self.consumer, event = id, key, error, "a row of verdict_inbox_parked is damaged");
                     Err(format!("its row is damaged, repair or skip it: {error}"))
@@ -228,10 +281,14 @@ impl Inbox {
         database.execute(update, vec![version.into(), self.consumer(), key.into()]).await.map(drop)
     }
 
-    async fn is_parked<D: Database>(&self, database: &mut D, message: &Message) -> Result<bool, D::Error> {
-        let parked = format!("SELECT id FROM verdict_inbox_parked WHERE consumer = ? AND id = ?{}", D::FOR_UPDATE);
+    async fn parked_reason<D: Database>(
+        &self,
+        database: &mut D,
+        message: &Message,
+    ) -> Result<Option<String>, D::Error> {
+        let parked = format!("SELECT reason FROM verdict_inbox_parked WHERE consumer = ? AND id = ?{}", D::FOR_UPDATE);
         let values = vec![self.consumer(), message.event.id.to_string().into()];
-        Ok(!database.query(&parked, values).await?.is_empty())
+        Ok(database.query(&parked, values).await?.first().map(|row| row[0].text().to_owned()))
     }
 
     async fn park<D: Database>(
@@ -332,25 +389,4 @@ pub(super) async fn lock_key<D: Database>(database: &mut D, consumer: &str, key:
         format!("SELECT version FROM verdict_inbox_key WHERE consumer = ? AND event_key = ?{}", D::FOR_UPDATE);
     let rows = database.query(&version, vec![consumer.into(), key.into()]).await?;
     Ok(rows.first().map_or(0, |row| row[0].integer()))
-}
-
-/// Runs the handler. If it refuses the message, undoes what it has changed and returns the reason.
-async fn run<D: Database>(
-    database: &mut D,
-    message: &Message,
-    handler: &mut impl AsyncFnMut(&mut D, &Message) -> Result<(), NotApplied<D::Error>>,
-) -> Result<Result<(), String>, D::Error> {
-    database.execute("SAVEPOINT verdict_inbox", Vec::new()).await?;
-    match handler(database, message).await {
-        Ok(()) => {
-            database.execute("RELEASE SAVEPOINT verdict_inbox", Vec::new()).await?;
-            Ok(Ok(()))
-        }
-        Err(NotApplied::Refused(reason)) => {
-            database.execute("ROLLBACK TO SAVEPOINT verdict_inbox", Vec::new()).await?;
-            // These two reasons mark messages that only wait.
-            Ok(Err(if reason == BEHIND || reason == EARLY { format!("refused: {reason}") } else { reason }))
-        }
-        Err(NotApplied::Failed(error)) => Err(error),
-    }
 }

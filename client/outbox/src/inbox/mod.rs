@@ -4,6 +4,7 @@
 mod apply;
 mod counts;
 mod database;
+mod mark;
 pub mod operator;
 
 use std::{sync::Arc, time::Duration};

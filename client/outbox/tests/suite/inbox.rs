@@ -192,6 +192,87 @@ macro_rules! check_shuffled {
     }};
 }
 
+/// As in docs/outbox.md.
+const UNBLOCK: [&str; 3] = [
+    "DELETE FROM verdict_inbox WHERE finished = 2",
+    "UPDATE verdict_inbox_key SET version = version + 9000000000000000000 WHERE version < -4000000000000000000",
+    "UPDATE verdict_inbox_parked SET reason = 'unblocked', released = 1 WHERE reason LIKE 'blocked: its handler%'",
+];
+const DEBIT: &str = "INSERT INTO debit VALUES (1)";
+
+async fn run<D: Database>(database: &mut D, statements: &[&str]) -> Result<(), D::Error> {
+    for statement in statements {
+        database.execute(statement, Vec::new()).await?;
+    }
+    Ok(())
+}
+
+/// `$connection` has no open transaction, and the statement `$commit` commits one.
+macro_rules! check_blocked {
+    ($connection:expr, $commit:expr) => {{
+        run(&mut $connection, &["CREATE TABLE debit (n BIGINT)"]).await.unwrap();
+        for work in [&[DEBIT, $commit][..], &[DEBIT, $commit, "FAIL"], &["ROLLBACK", DEBIT]] {
+            let orders = [Order::Any, Order::Arrival, Order::Version];
+            for (order, is_parked) in orders.into_iter().flat_map(|order| [(order, false), (order, true)]) {
+                let case = format!("{work:?} {order:?} {is_parked}");
+                let (inbox, message) = (Inbox::new(&case, WINDOW), version(1));
+                run(&mut $connection, &["DELETE FROM debit", "BEGIN"]).await.unwrap();
+                if is_parked {
+                    inbox.apply($connection, &message, order, refuse).await.unwrap();
+                }
+                run(&mut $connection, &["COMMIT"]).await.unwrap();
+                for delivery in 0..3 {
+                    operator::release($connection, &case, None).await.unwrap();
+                    run(&mut $connection, &["BEGIN"]).await.unwrap();
+                    let result = async {
+                        inbox.apply_released($connection, async |database, _| Ok(run(database, work).await?)).await?;
+                        inbox
+                            .apply($connection, &message, order, async |database, _| Ok(run(database, work).await?))
+                            .await
+                    };
+                    let error = format!("{:?}", result.await.expect_err(&case));
+                    assert!(delivery == 0 || error.contains("is_blocked"), "{case}: {error}");
+                    drop(run(&mut $connection, &["ROLLBACK"]).await);
+                }
+                let debits = Database::query(&mut $connection, "SELECT n FROM debit WHERE n = ?", vec![1.into()]).await;
+                assert_eq!(debits.unwrap().len(), 1, "{case}");
+                run(&mut $connection, &["BEGIN"]).await.unwrap();
+                run(&mut $connection, &UNBLOCK).await.unwrap();
+                inbox.apply_released($connection, accept).await.unwrap();
+                inbox.apply($connection, &message, order, accept).await.unwrap();
+                assert_eq!(inbox.counts().applied, 1, "{case}");
+                run(&mut $connection, &["COMMIT"]).await.unwrap();
+            }
+        }
+    }};
+}
+
+#[cfg(feature = "postgres")]
+#[tokio::test]
+async fn postgresql_blocks_a_message_whose_handler_ends_the_transaction() {
+    let shop = crate::common::postgres::PostgresEntities::start(1).await;
+    let client = shop.client().await;
+    check_blocked!(&client, "COMMIT");
+}
+
+#[cfg(feature = "mysql")]
+#[tokio::test]
+async fn mariadb_blocks_a_message_whose_handler_ends_the_transaction() {
+    let shop = crate::common::mariadb::MariadbEntities::start(1).await;
+    let mut connection = shop.server.root("bank").await;
+    check_blocked!(&mut connection, "DROP TABLE IF EXISTS scratch");
+}
+
+#[cfg(feature = "sqlite")]
+#[tokio::test]
+async fn sqlite_blocks_a_message_whose_handler_ends_the_transaction() {
+    use verdict_outbox::sqlite::{Blocking, SCHEMA, rusqlite::Connection};
+
+    let database = Connection::open_in_memory().unwrap();
+    database.execute_batch(SCHEMA).unwrap();
+    check_blocked!(Blocking(&database), "COMMIT");
+}
+
 #[cfg(feature = "postgres")]
 #[tokio::test]
 async fn postgresql_applies_a_message_once() {
