@@ -6,6 +6,7 @@ Usage: python test_events.py PATH_OF_THE_VERDICT_BINARY
 import asyncio
 import contextlib
 import copy
+import itertools
 import logging
 import random
 import re
@@ -28,6 +29,13 @@ from verdict._calls import run, run_async
 from verdict._event import to_headers
 
 ODD = "it's 100% \\ ? %s $1 :x 🚌"
+# As in docs/outbox.md.
+UNBLOCK = [
+    "DELETE FROM verdict_inbox WHERE finished = 2",
+    "UPDATE verdict_inbox_key SET version = version + 9000000000000000000 WHERE version < -4000000000000000000",
+    "UPDATE verdict_inbox_parked SET reason = 'unblocked', released = 1 "
+    "WHERE reason = 'blocked: its handler ended the transaction'",
+]
 
 
 class Consumer:
@@ -103,6 +111,66 @@ class Events(unittest.TestCase):
         cls.libraries = all_libraries(cls.postgres, cls.mariadb)
         cls.libraries.append(Library("sqlite3", cls.sqlite, lambda: sqlite3.connect(cls.sqlite.url)))
         cls.drivers = [each for each in cls.libraries if each.name in ("psycopg", "asyncpg", "PyMySQL", "sqlite3")]
+
+    def test_a_handler_that_ends_the_transaction_blocks_its_event(self):
+        debit = "INSERT INTO debit VALUES (1)"
+        for server in self.servers:
+            server.sql("CREATE TABLE debit (n int)")
+            commit = "DROP TABLE IF EXISTS scratch" if server is self.mariadb else "COMMIT"
+            works = [debit, commit], [debit, commit, "FAIL"], ["ROLLBACK", debit]
+            for case in itertools.product(works, Order, (False, True)):
+                with self.subTest(server.kind, case=case), contextlib.closing(server.connect()) as db:
+                    self.check_blocked(server, db, *case)
+
+    def check_blocked(self, server, db, work, order, is_parked):
+        name, event, execute = str(uuid.uuid4()), new_event("k", version=1), db.cursor().execute
+        inbox = verdict.Inbox(name)
+
+        def deliver(handler):
+            execute(f"UPDATE verdict_inbox_parked SET released = 1 WHERE consumer = '{name}'")
+            execute("BEGIN")
+            try:
+                inbox.apply_released(db, handler)
+                inbox.apply(db, event, order, handler)
+                db.commit()
+            finally:
+                db.rollback()
+
+        execute("DELETE FROM debit")
+        if is_parked:
+            deliver(lambda *_: verdict.Refusal("not yet"))
+        for what in ("FAIL|ended the transaction", "is blocked", "is blocked"):
+            self.assertRaisesRegex(Exception, what, deliver, lambda *_: [execute(sql) for sql in work])
+        self.assertEqual(len(server.sql("SELECT n FROM debit")), 1)
+        for sql in UNBLOCK:
+            execute(sql)
+        for _ in range(2):
+            deliver(lambda *_: None)
+        self.assertEqual(inbox.counts(), verdict.InboxCounts(1, 1 + is_parked))
+
+    def test_a_handlers_commit_in_sqlalchemy_waits_for_the_inbox(self):
+        def scenario(library):
+            def work(db, error):
+                yield library.add(1)
+                yield db.commit()
+                return error
+
+            def deliver(error):
+                runner = run_async if library.is_async else run
+                return consumer.inbox.apply(library.db, event, order, lambda db, _: runner(work(db, error)))
+
+            for order in Order:
+                consumer, event = Consumer(library), new_event("k", version=1)
+                ((before,),) = library.server.sql("SELECT SUM(balance) FROM account")
+                with self.assertRaises(KeyError):
+                    yield deliver(KeyError())
+                yield library.db.rollback()
+                for expected in (Applied.NOW, Applied.BEFORE):
+                    self.assertIs((yield deliver(None)), expected, order)
+                    yield library.db.rollback()
+                self.assertEqual(library.server.sql("SELECT SUM(balance) FROM account")[0][0], before + 1)
+
+        for_each(self, [each for each in self.libraries if "SQLAlchemy" in each.name], scenario)
 
     def test_headers_that_the_relay_could_not_read_are_refused(self):
         with self.mariadb.connect() as db:

@@ -101,13 +101,16 @@ class BaseInbox:
             raise TypeError(f"the order must be verdict.Order.ANY, ARRIVAL or VERSION, got {order!r}")
         session = yield from self._open(connection, in_transaction=True, key=event.key)
         applied = yield from Applier(session, self._consumer, connection, handler, self._counters).apply(event, order)
+        yield from session.run_deferred_commit()
         if applied is Applied.BEFORE:
             self._counters.record(False)
         return applied
 
     def _apply_released(self, connection: Any, handler: Handler) -> Steps[int]:
         session = yield from self._open(connection, in_transaction=True)
-        return (yield from Applier(session, self._consumer, connection, handler, self._counters).apply_released())
+        applied = yield from Applier(session, self._consumer, connection, handler, self._counters).apply_released()
+        yield from session.run_deferred_commit()
+        return applied
 
     def _begin_effect(self, connection: Any, event: Event) -> Steps[Effect]:
         driver = (yield from self._open(connection)).driver

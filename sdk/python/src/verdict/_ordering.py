@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import time
@@ -12,10 +13,10 @@ from typing import Any
 
 from ._calls import Steps
 from ._counts import Counters
-from ._drivers import Driver
+from ._drivers import Driver, error_code
 from ._event import Event, to_headers
 from ._rules import raise_if_error
-from ._session import DatabaseSession
+from ._session import HANDLER_ENDED, DatabaseSession
 from ._values import as_text
 from .contract import Refusal
 
@@ -26,6 +27,11 @@ Handler = Callable[[Any, Event], object]
 # Why an event is parked that was not refused: an earlier one has not arrived, or is parked.
 _EARLY, _BEHIND = "early", "behind"
 _OF_KEY, _OF_ID = "WHERE consumer = ? AND event_key = ?", "WHERE consumer = ? AND id = ?"
+# Marks of an event whose handler runs: in `finished`, in the version of its key, or as the reason of its parked row.
+# The call overwrites the mark or is rolled back, so it becomes durable only if the handler commits by itself.
+_RUNNING = 2
+_VERSION_OFFSET, _LOWEST_VERSION = 9 * 10**18, -4 * 10**18
+_BLOCKED = "blocked: its handler ended the transaction"
 
 
 class Order(Enum):
@@ -70,10 +76,28 @@ class _Parked:
                 return self.place == last_version + 1 and (self.is_released or self.reason == _EARLY)
 
 
-def remember(driver: Driver, consumer: str, event: Event, *, finished: bool = True) -> Steps[bool]:
+def remember(driver: Driver, consumer: str, event: Event, *, finished: int = 1) -> Steps[bool]:
     """Returns False if the event was remembered before."""
     insert = "INSERT INTO verdict_inbox (consumer, id, written_at, finished) VALUES (?, ?, ?, ?)"
     return driver.insert_new(insert, consumer, str(event.id), event.written_at, int(finished))
+
+
+def _blocked(event: Event) -> RuntimeError:
+    return RuntimeError(f"event {event.id} of key {event.key!r} is blocked, because {HANDLER_ENDED}")
+
+
+def _is_savepoint_lost(error: BaseException | None) -> bool:
+    """False if MariaDB has rolled back after a conflict. Frameworks wrap the driver's errors."""
+    is_lost = False
+    while error is not None:
+        code = error_code(error).partition(" ")[0]
+        if code in ("1213", "1020"):
+            return False
+        # 1305 also stands for a missing procedure.
+        is_lost |= code in ("3B001", "25P01") or (code == "1305" and "SAVEPOINT" in str(error))
+        is_lost |= "no such savepoint" in str(error)
+        error = error.__context__
+    return is_lost
 
 
 class Applier:
@@ -85,40 +109,76 @@ class Applier:
         self._for_update = "" if self._db.dialect == "sqlite" else "FOR UPDATE"
 
     def apply(self, event: Event, order: Order) -> Steps[Applied]:
-        version = event.version if order is Order.VERSION else None
-        if version is not None:
-            last = yield from self._lock_key(event.key)
-            parked = f"SELECT 1 FROM verdict_inbox_parked {_OF_ID} {self._for_update}"
-            if version <= last or (yield from self._db.value(parked, self._consumer, str(event.id))):
-                return Applied.BEFORE
-            if version > last + 1:
-                return (yield from self._park(event, order, _EARLY))
-        else:
-            if order is Order.ARRIVAL:
-                yield from self._lock_key(event.key)
-            if not (yield from remember(self._db, self._consumer, event)):
-                return Applied.BEFORE
-            if order is Order.VERSION:
-                return (yield from self._park(event, Order.ANY, "the message has no version"))
-            if order is Order.ARRIVAL and (yield from self._next_parked(event.key, None)):
-                return (yield from self._park(event, order, _BEHIND))
-        if (reason := (yield from self._run_handler(event))) is not None:
-            return (yield from self._park(event, order, reason))
-        if version is not None:
-            yield from self._set_version(event.key, version)
-            yield from self._apply_parked(event.key)
+        if order is Order.VERSION and event.version is not None:
+            return (yield from self._apply_version(event, event.version))
+        if order is Order.ARRIVAL:
+            yield from self._lock_key(event.key)
+        if not (yield from self._mark_id(event)):
+            if (yield from self._is_blocked(event)):
+                raise _blocked(event)
+            return Applied.BEFORE
+        applied = Applied.NOW
+        if order is Order.VERSION:
+            applied = yield from self._park(event, Order.ANY, "the message has no version")
+        elif order is Order.ARRIVAL and (yield from self._next_parked(event.key, None)):
+            applied = yield from self._park(event, order, _BEHIND)
+        elif (reason := (yield from self._run_handler(event, self._mark_id, is_marked=True))) is not None:
+            applied = yield from self._park(event, order, reason)
+        yield from self._db.execute(f"UPDATE verdict_inbox SET finished = 1 {_OF_ID}", self._consumer, str(event.id))
+        return applied
+
+    def _apply_version(self, event: Event, version: int) -> Steps[Applied]:
+        last = yield from self._lock_key(event.key)
+        if last < _LOWEST_VERSION:
+            raise _blocked(event)
+        if version <= last:
+            return Applied.BEFORE
+        parked = f"SELECT reason FROM verdict_inbox_parked {_OF_ID} {self._for_update}"
+        if (reason := (yield from self._db.value(parked, self._consumer, str(event.id)))) is not None:
+            if as_text(reason) == _BLOCKED:
+                raise _blocked(event)
+            return Applied.BEFORE
+        if version > last + 1:
+            return (yield from self._park(event, Order.VERSION, _EARLY))
+        if (reason := (yield from self._run_handler(event, self._mark_key))) is not None:
+            return (yield from self._park(event, Order.VERSION, reason))
+        yield from self._set_version(event.key, version)
+        yield from self._apply_parked(event.key, version)
         return Applied.NOW
+
+    def _mark_id(self, event: Event) -> Steps[bool]:
+        return remember(self._db, self._consumer, event, finished=_RUNNING)
+
+    def _mark_key(self, event: Event) -> Steps[Any]:
+        update = f"UPDATE verdict_inbox_key SET version = version - ? {_OF_KEY} AND version >= ?"
+        return self._db.execute(update, _VERSION_OFFSET, self._consumer, event.key, _LOWEST_VERSION)
+
+    def _park_again(self, event: Event, reason: str = _BLOCKED) -> Steps[Any]:
+        update = f"UPDATE verdict_inbox_parked SET reason = ?, released = 0 {_OF_ID}"
+        return self._db.execute(update, reason, self._consumer, str(event.id))
+
+    def _is_blocked(self, event: Event) -> Steps[bool]:
+        """For an event that is remembered."""
+        query = f"SELECT finished, (SELECT reason FROM verdict_inbox_parked {_OF_ID}) FROM verdict_inbox {_OF_ID}"
+        key = (self._consumer, str(event.id))
+        # The lock is only for a row that is newer than the snapshot: with it, two repeats in MySQL can deadlock.
+        for lock in ("", self._for_update):
+            if rows := (yield from self._db.execute(f"{query} {lock}", *key, *key)).rows:
+                finished, reason = rows[0]
+                return bool(finished == _RUNNING or as_text(reason or "") == _BLOCKED)
+        return False
 
     def apply_released(self) -> Steps[int]:
         keys = """SELECT DISTINCT event_key FROM verdict_inbox_parked WHERE consumer = ? AND released = 1
             ORDER BY event_key LIMIT 100"""
         applied = 0
         for (key,) in (yield from self._db.execute(keys, self._consumer)).rows:
-            applied += yield from self._apply_parked(as_text(key))
+            last = yield from self._lock_key(as_text(key))
+            applied += yield from self._apply_parked(as_text(key), last)
         return applied
 
-    def _apply_parked(self, key: str) -> Steps[int]:
-        last = yield from self._lock_key(key)
+    def _apply_parked(self, key: str, last: int) -> Steps[int]:
+        """The key is locked, and `last` is its version."""
         applied = 0
         parked: _Parked | None = None
         while parked := (yield from self._next_parked(key, parked)):
@@ -139,23 +199,38 @@ class Applier:
         return applied
 
     def _retry(self, parked: _Parked) -> Steps[bool]:
-        reason = yield from self._run_handler(parked.event)
+        # A redrive of all keys must not repeat the work of a blocked event.
+        reason = (
+            _BLOCKED if parked.reason == _BLOCKED else (yield from self._run_handler(parked.event, self._park_again))
+        )
         if reason is not None:
-            update = f"UPDATE verdict_inbox_parked SET reason = ?, released = 0 {_OF_ID}"
-            yield from self._db.execute(update, reason, self._consumer, str(parked.event.id))
+            yield from self._park_again(parked.event, reason)
             self._log_refusal(parked.event, reason)
         return reason is None
 
-    def _run_handler(self, event: Event) -> Steps[str | None]:
+    def _run_handler(
+        self, event: Event, mark: Callable[[Event], Steps[Any]], *, is_marked: bool = False
+    ) -> Steps[str | None]:
         """If the handler refuses the event, undoes what it has changed and returns the reason."""
 
         def work(_: object) -> Steps[None]:
+            if not is_marked:
+                yield from mark(event)
             raise_if_error((yield self._handler(self._connection, event)))
 
         try:
             yield from self._session.in_savepoint(work)
         except Refusal as refusal:
-            return f"refused: {refusal.text}" if refusal.text in (_EARLY, _BEHIND) else refusal.text
+            return f"refused: {refusal.text}" if refusal.text in (_EARLY, _BEHIND, _BLOCKED) else refusal.text
+        except Exception as error:
+            if not _is_savepoint_lost(error):
+                raise
+            # A ROLLBACK has removed the mark. If the later statements have committed by themselves, so do these.
+            with contextlib.suppress(Exception):
+                if self._session.has_connection():
+                    yield from self._lock_key(event.key)
+                    yield from mark(event)
+            raise RuntimeError(f"event {event.id} of key {event.key!r} has failed, because {HANDLER_ENDED}") from error
         self._counters.record(True)
         return None
 

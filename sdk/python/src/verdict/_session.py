@@ -15,6 +15,8 @@ from ._patches import EndHandler, Patches
 from ._stray_calls import intercept_end
 from .contract import Refusal
 
+HANDLER_ENDED = "a handler ended the transaction with DDL, COMMIT or ROLLBACK: see docs/outbox.md#blocked-messages"
+
 
 class DatabaseSession:
     """A connection without a framework."""
@@ -37,6 +39,10 @@ class DatabaseSession:
             yield from self.driver.execute("ROLLBACK TO SAVEPOINT verdict_inbox")
             raise
         yield from self.driver.execute("RELEASE SAVEPOINT verdict_inbox")
+
+    def run_deferred_commit(self) -> Steps[None]:
+        """Commits if work in a savepoint has asked for it."""
+        yield from ()
 
     def join(self, branch: EndHandler) -> None:
         """A branch begins."""

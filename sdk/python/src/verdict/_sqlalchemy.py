@@ -17,7 +17,8 @@ from ._calls import Steps, run, run_async, with_block
 from ._drivers import Asyncpg, Driver, Psycopg2, driver_for
 from ._logs import log
 from ._patches import MUST_NOT_END, NOT_ENLISTED, EndHandler, Patches
-from ._session import DatabaseSession
+from ._session import HANDLER_ENDED, DatabaseSession
+from .contract import Refusal
 
 _ROLLED_BACK = f"the session's branch was rolled back, so leave the transaction's block first: {MUST_NOT_END}"
 
@@ -61,6 +62,7 @@ class SqlAlchemySession(DatabaseSession):
         self._session = None if owner is connection else _blocking(owner)
         self._after_commit: Callable[[], object] | None = None
         self._other_engines: set[Any] = set()
+        self._has_deferred_commit = False
 
     @classmethod
     def open(cls, owner: Any, is_async: bool) -> Steps[DatabaseSession]:
@@ -90,7 +92,37 @@ class SqlAlchemySession(DatabaseSession):
             run(steps)
 
     def in_savepoint(self, work: Callable[[Any], Steps[None]]) -> Steps[None]:
-        return with_block(self._owner.begin_nested(), work)
+        transaction, patches = self._connection.get_transaction(), Patches()
+
+        def begin_and_work(nested: Any) -> Steps[None]:
+            # A session sends SAVEPOINT only when it needs its connection, and the inbox's statements go past it.
+            if self._session is not None:
+                yield self._owner.connection()
+            yield from work(nested)
+
+        def require_transaction() -> None:
+            if not transaction.is_active:
+                raise RuntimeError(HANDLER_ENDED)
+
+        patches.replace(_blocking(self._owner), "commit", self._defer_commit)
+        try:
+            yield from with_block(self._owner.begin_nested(), begin_and_work)
+        except Refusal:
+            require_transaction()
+            raise
+        finally:
+            patches.close()
+        require_transaction()
+
+    def _defer_commit(self) -> None:
+        """Handlers of released programs may end with `commit()`. It has to include what the inbox writes afterwards."""
+        if self._session is not None:
+            self._session.flush()
+        self._has_deferred_commit = True
+
+    def run_deferred_commit(self) -> Steps[None]:
+        if self._has_deferred_commit:
+            yield self._owner.commit()
 
     def join(self, branch: EndHandler) -> None:
         session = _blocking(self._owner)
