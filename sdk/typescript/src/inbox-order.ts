@@ -3,8 +3,8 @@
 import { Refusal } from "./branch-table.js";
 import { execute } from "./driver.js";
 import { type Event, versionOf } from "./events.js";
-import type { InboxTables, Order, Parked } from "./inbox-tables.js";
-import { diagnostic, warn } from "./report.js";
+import { BLOCKED, type InboxTables, LOWEST_VERSION, type Order, type Parked } from "./inbox-tables.js";
+import { diagnostic, messageOf, warn } from "./report.js";
 import type { Work } from "./work.js";
 
 /** `now`: the handler has applied the event. `before`: it is a repeat. `parked`: it was refused, or waits for another. */
@@ -15,39 +15,53 @@ type Handle = (event: Event) => Work<void>;
 
 /** The reasons of events that were not refused: an earlier one is parked, or has not arrived. */
 const [BEHIND, EARLY] = ["behind", "early"];
+const ENDED = "a handler ended the transaction with DDL, COMMIT or ROLLBACK: see docs/outbox.md#blocked-messages";
 
 export function* applyEvent(tables: InboxTables, event: Event, order: Order, handle: Handle): Work<Applied> {
   const { key } = event;
   const version = order === "version" ? versionOf(event) : undefined;
-  if (version !== undefined) {
-    const last = yield* tables.lockKey(key);
-    if (version <= last || (yield* tables.isParked(event))) return "before";
-    if (version > last + 1n) return yield* park(tables, event, order, EARLY);
-  } else {
-    if (order === "arrival") yield* tables.lockKey(key);
-    if (!(yield* tables.remember(event))) return "before";
-    if (order === "version") return yield* park(tables, event, "any", "the message has no version");
-    if (order === "arrival" && (yield* tables.nextParked(key))) return yield* park(tables, event, order, BEHIND);
+  if (version !== undefined) return yield* applyVersion(tables, event, version, handle);
+  if (order === "arrival") yield* tables.lockKey(key);
+  if (!(yield* tables.markId(event))) {
+    if (yield* tables.isBlocked(event)) throw blocked(event);
+    return "before";
   }
-  const refusal = yield* runHandler(tables, event, handle);
-  if (refusal !== undefined) return yield* park(tables, event, order, refusal);
-  if (version !== undefined) {
-    yield* tables.raiseVersion(key, version);
-    yield* applyParked(tables, key, handle);
-  }
+  let reason: string | undefined;
+  if (order === "version") reason = "the message has no version";
+  else if (order === "arrival" && (yield* tables.nextParked(key))) reason = BEHIND;
+  else reason = yield* runHandler(tables, event, handle, "id");
+  yield* tables.finish(event);
+  return reason === undefined ? "now" : yield* park(tables, event, order === "version" ? "any" : order, reason);
+}
+
+function* applyVersion(tables: InboxTables, event: Event, version: bigint, handle: Handle): Work<Applied> {
+  const last = yield* tables.lockKey(event.key);
+  if (last < LOWEST_VERSION) throw blocked(event);
+  if (version <= last) return "before";
+  const parkedFor = yield* tables.parkedReason(event);
+  if (parkedFor === BLOCKED) throw blocked(event);
+  if (parkedFor !== undefined) return "before";
+  const reason = version > last + 1n ? EARLY : yield* runHandler(tables, event, handle, "key");
+  if (reason !== undefined) return yield* park(tables, event, "version", reason);
+  yield* tables.raiseVersion(event.key, version);
+  yield* applyParked(tables, event.key, version, handle);
   return "now";
 }
 
-/** Applies the parked events of a key whose turn it is. Returns their number. */
-export function* applyParked(tables: InboxTables, key: string, handle: Handle): Work<number> {
-  let last = yield* tables.lockKey(key);
+function blocked({ id, key }: Event): Error {
+  return new Error(`event ${id} of key ${JSON.stringify(key)} is blocked, because ${ENDED}`);
+}
+
+/** Applies the parked events of a locked key whose turn it is. Returns their number. */
+export function* applyParked(tables: InboxTables, key: string, version: bigint, handle: Handle): Work<number> {
+  let last = version;
   let applied = 0;
   for (let parked = yield* tables.nextParked(key); parked; parked = yield* tables.nextParked(key, parked)) {
     const { event, order, place } = parked;
     if (order === "version" && place <= last) {
       // Another event had the same version.
       yield* tables.unpark(event);
-    } else if (isNext(parked, last) && (yield* retry(tables, event, handle))) {
+    } else if (isNext(parked, last) && (yield* retry(tables, parked, handle))) {
       applied += 1;
       if (order === "version") {
         last = place;
@@ -68,8 +82,9 @@ function isNext({ order, place, reason, released }: Parked, last: bigint): boole
 }
 
 /** Runs the handler for a parked event. False if it stays parked. */
-function* retry(tables: InboxTables, event: Event, handle: Handle): Work<boolean> {
-  const refusal = yield* runHandler(tables, event, handle);
+function* retry(tables: InboxTables, { event, reason }: Parked, handle: Handle): Work<boolean> {
+  // A redrive of all keys must not repeat the work of a blocked event.
+  const refusal = reason === BLOCKED ? BLOCKED : yield* runHandler(tables, event, handle, "parked");
   yield* refusal === undefined ? tables.unpark(event) : tables.parkAgain(event, refusal);
   if (refusal !== undefined) warnParked(tables, event, refusal);
   return refusal === undefined;
@@ -90,17 +105,39 @@ function warnParked({ consumer }: InboxTables, { id, key }: Event, reason: strin
   warn("VERDICT_PARKED", `${consumer} parked event ${id} of key ${JSON.stringify(key)}: ${reason}`);
 }
 
+/** The row that has an event's mark: the one that the call writes anyway. */
+type MarkedRow = "id" | "key" | "parked";
+
+function mark(tables: InboxTables, event: Event, row: MarkedRow): Work<unknown> {
+  if (row === "id") return tables.markId(event);
+  return row === "key" ? tables.markKey(event.key) : tables.parkAgain(event, BLOCKED);
+}
+
 /** If the handler refuses the event, undoes what it has changed and returns the reason. */
-function* runHandler({ db }: InboxTables, event: Event, handle: Handle): Work<string | undefined> {
+function* runHandler(tables: InboxTables, event: Event, handle: Handle, row: MarkedRow): Work<string | undefined> {
+  const { db } = tables;
   let refusal: string | undefined;
   yield* execute(db, "SAVEPOINT verdict_inbox");
+  if (row !== "id") yield* mark(tables, event, row);
   try {
     yield* handle(event);
   } catch (error) {
     if (!(error instanceof Refusal)) throw error;
-    yield* execute(db, "ROLLBACK TO SAVEPOINT verdict_inbox");
-    refusal = [BEHIND, EARLY].includes(error.text) ? `refused: ${error.text}` : diagnostic(error.text);
+    refusal = [BEHIND, EARLY, BLOCKED].includes(error.text) ? `refused: ${error.text}` : diagnostic(error.text);
   }
-  yield* execute(db, "RELEASE SAVEPOINT verdict_inbox");
+  try {
+    if (refusal !== undefined) yield* execute(db, "ROLLBACK TO SAVEPOINT verdict_inbox");
+    yield* execute(db, "RELEASE SAVEPOINT verdict_inbox");
+  } catch (error) {
+    try {
+      // A ROLLBACK has removed the mark. If the handler's later statements have committed by themselves, so do these.
+      if (row === "key") yield* tables.lockKey(event.key);
+      yield* mark(tables, event, row);
+    } catch {
+      // The transaction has failed, or the connection is lost.
+      throw error;
+    }
+    throw new Error(`event ${event.id} has failed, because ${ENDED} (${messageOf(error)})`, { cause: error });
+  }
   return refusal;
 }

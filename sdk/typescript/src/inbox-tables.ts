@@ -29,6 +29,14 @@ const OF_KEY = "WHERE consumer = ? AND event_key = ?";
 const OF_ID = "WHERE consumer = ? AND id = ?";
 const RELEASED_KEYS = 100;
 
+// Marks of an event whose handler runs: in `finished`, in the version of its key, or as the reason of its parked row. The call
+// overwrites the mark or is rolled back, so it becomes durable only if the handler commits by itself.
+const RUNNING = 2;
+const VERSION_OFFSET = 9n * 10n ** 18n;
+/** A lower version of a key is a mark. */
+export const LOWEST_VERSION = -4n * 10n ** 18n;
+export const BLOCKED = "blocked: its handler ended the transaction";
+
 const integer = (column: unknown) => BigInt(String(column ?? 0));
 
 /** The rows of one consumer. */
@@ -44,9 +52,29 @@ export class InboxTables {
   }
 
   /** False if the event was remembered before. */
-  remember({ id, writtenAtUs }: Event, isFinished = true): Work<boolean> {
+  remember({ id, writtenAtUs }: Event, finished: boolean | typeof RUNNING = true): Work<boolean> {
     checkName(this.db, "the event's id", id, 36);
-    return this.#insert("verdict_inbox", { id, written_at: writtenAtUs, finished: Number(isFinished) });
+    return this.#insert("verdict_inbox", { id, written_at: writtenAtUs, finished: Number(finished) });
+  }
+
+  /** As `remember`. `finish` removes the mark. */
+  markId(event: Event): Work<boolean> {
+    return this.remember(event, RUNNING);
+  }
+
+  /** `raiseVersion` removes the mark. */
+  *markKey(key: string): Work<void> {
+    const update = `UPDATE verdict_inbox_key SET version = version - ${VERSION_OFFSET} ${OF_KEY} AND version >= ${LOWEST_VERSION}`;
+    yield* execute(this.db, update, this.consumer, key);
+  }
+
+  /** For an event that is remembered. */
+  *isBlocked({ id }: Event): Work<boolean> {
+    const query = `SELECT finished, (SELECT reason FROM verdict_inbox_parked ${OF_ID}) AS reason FROM verdict_inbox ${OF_ID}`;
+    const read = (lock: string) => this.#first(query + lock, id, this.consumer, id);
+    // The lock is only for a row that is newer than the snapshot: with it, two repeats in MySQL can deadlock.
+    const row = (yield* read("")) ?? (yield* read(this.#forUpdate));
+    return Number(row?.finished) === RUNNING || String(row?.reason) === BLOCKED;
   }
 
   *isFinished({ id }: Event): Work<boolean> {
@@ -95,8 +123,9 @@ export class InboxTables {
     return this.#changeOne(update, version, this.consumer, key, version);
   }
 
-  *isParked({ id }: Event): Work<boolean> {
-    return (yield* this.#first(`SELECT id FROM verdict_inbox_parked ${OF_ID}${this.#forUpdate}`, id)) !== undefined;
+  *parkedReason({ id }: Event): Work<string | undefined> {
+    const row = yield* this.#first(`SELECT reason FROM verdict_inbox_parked ${OF_ID}${this.#forUpdate}`, id);
+    return row && String(row.reason);
   }
 
   *lastPlace(key: string): Work<bigint> {

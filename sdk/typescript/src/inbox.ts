@@ -97,7 +97,9 @@ export class Inbox {
       yield* checkTransaction(db, tables.db, handler);
       const handle = countingHandler(counts, db, handler);
       let applied = 0;
-      for (const key of yield* tables.releasedKeys()) applied += yield* applyParked(tables, key, handle);
+      for (const key of yield* tables.releasedKeys()) {
+        applied += yield* applyParked(tables, key, yield* tables.lockKey(key), handle);
+      }
       return applied;
     });
   }

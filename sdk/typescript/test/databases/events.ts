@@ -36,6 +36,12 @@ async function connect(url: string): Promise<Connection> {
 
 const ODD = "it's \\' ? $1 🚌";
 const LARGE = 2n ** 53n + 1n;
+/** As in docs/outbox.md. */
+const UNBLOCK = [
+  "DELETE FROM verdict_inbox WHERE finished = 2",
+  "UPDATE verdict_inbox_key SET version = version + 9000000000000000000 WHERE version < -4000000000000000000",
+  "UPDATE verdict_inbox_parked SET reason = 'unblocked', released = 1 WHERE reason = 'blocked: its handler ended the transaction'",
+];
 
 for (const [name, server] of [["PostgreSQL", bankUrl], ["MariaDB", shopUrl], ["SQLite", ""]] as const) {
   describe(`events in ${name}`, LIMIT, () => {
@@ -82,6 +88,36 @@ for (const [name, server] of [["PostgreSQL", bankUrl], ["MariaDB", shopUrl], ["S
       return committed(main, () => inbox.applyReleased(main.db, handler(main)));
     };
     const numbered = (key: string, ...versions: number[]) => versions.map((version) => eventOf(key, version, `${version}`));
+
+    const [debit, commit] = ["INSERT INTO effect VALUES (0, 'debit')", name === "MariaDB" ? "DROP TABLE IF EXISTS scratch" : "COMMIT"];
+    const cases = (["any", "arrival", "version"] as const).flatMap((order) => [[order, false], [order, true]] as const);
+    for (const work of [[debit, commit], [debit, commit, "FAIL"], ["ROLLBACK", debit]]) {
+      for (const [order, isParked] of cases) {
+        test(`a handler that ends the transaction blocks its event: ${work}, ${order}, parked: ${isParked}`, async () => {
+          const event = eventOf("k", 1, "whole");
+          const deliver = async (handle: (db: unknown, event: Event) => unknown) => {
+            await main.sql("UPDATE verdict_inbox_parked SET released = 1");
+            await committed(main, async () => {
+              await inbox.applyReleased(main.db, handle);
+              await inbox.apply(main.db, event, order, handle);
+            });
+          };
+          const query = async () => {
+            for (const sql of work) await main.sql(sql);
+          };
+          refused.add("whole");
+          if (isParked) await deliver(handler(main));
+          refused.clear();
+          for (const what of [/FAIL|ended the transaction/, /is blocked/, /is blocked/]) {
+            await assert.rejects(deliver(server ? query : () => main.sql(work.join(";"))), what);
+            if (server || (main.db as Database.Database).inTransaction) await main.sql("ROLLBACK");
+          }
+          for (const sql of UNBLOCK) await main.sql(sql);
+          for (let repeat = 0; repeat < 2; repeat++) await deliver(handler(main));
+          assert.deepEqual(await effects(), ["debit", "whole"]);
+        });
+      }
+    }
 
     test("an inbox counts also what is rolled back", async () => {
       const [one, twin] = [new Inbox('a"\\\n'), new Inbox('a"\\\n')];
