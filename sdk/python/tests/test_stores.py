@@ -95,6 +95,39 @@ class FunctionsThatCommit(unittest.TestCase):
         self.assertEqual([table.prepare(one), other.prepare(one)], [None, None])
         self.assert_debits(1)
 
+    def test_a_rollback_gets_no_answer_and_later_work_is_not_repeated(self):
+        debit = "INSERT INTO debit VALUES (1)"
+        for end, debits in [("ROLLBACK", 0), (f"ROLLBACK; {debit}", 1)]:
+            for call in ("prepare", "commit_one_phase", "commit", "rollback"):
+                with self.subTest(end=end, call=call):
+                    table, fixed = self.open(Postgres, end, lambda db, _: db.execute(debit))
+                    one = common.branch()
+                    if call in ("commit", "rollback"):
+                        fixed.prepare(one)
+                    for what in ("neither begin nor end", "is blocked"):
+                        self.assertRaisesRegex(RuntimeError, what, getattr(table, call), one)
+                    # A commit in one phase runs two functions.
+                    self.assert_debits(debits * (2 if call == "commit_one_phase" else 1))
+
+    def test_a_refusal_after_a_rollback_leaves_nothing(self):
+        def refuse(db, _):
+            db.execute("INSERT INTO debit VALUES (1)")
+            raise verdict.Refusal("no")
+
+        table, _ = self.open(Postgres, "ROLLBACK", refuse)
+        self.assertRaises(verdict.Refusal, table.prepare, common.branch())
+        self.assert_debits(0)
+
+    def test_sqlite_commits_nothing_after_an_ignored_rollback(self):
+        def ignore_errors(db, _):
+            for sql in ("INSERT OR ROLLBACK INTO debit (rowid) VALUES (1)", "INSERT INTO debit VALUES (1)"):
+                with contextlib.suppress(Exception):
+                    db.execute(sql)
+
+        table, _ = self.open(Sqlite, "SELECT 1", ignore_errors)
+        self.assertRaisesRegex(RuntimeError, "neither begin nor end", table.prepare, common.branch())
+        self.assert_debits(0)
+
     def test_sqlite_refuses_the_commit(self):
         table, _ = self.open(Sqlite, "COMMIT", print)
         self.assertRaisesRegex(Exception, "not authorized", table.prepare, common.branch())

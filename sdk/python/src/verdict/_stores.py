@@ -22,8 +22,9 @@ from .contract import Branch, Refusal, Stamp
 PURGE_BATCH = 256
 # PQTRANS_IDLE: the connection has no open transaction.
 _IDLE = 0
-# Prepared statements fail behind a pooler in transaction mode.
-_POSTGRES_OPTIONS: dict[str, Any] = {"autocommit": True, "prepare_threshold": None}
+# Prepared statements fail behind a pooler in transaction mode. With autocommit, statements after a ROLLBACK of the service's
+# code would commit by themselves.
+_POSTGRES_OPTIONS: dict[str, Any] = {"autocommit": False, "prepare_threshold": None}
 _COLUMNS = "state, payload, reason, source_code, retryable, result, keep_until_ms"
 # The value of keep_until_ms while a call runs. The call overwrites it or rolls back, so it becomes durable only if the
 # service's code commits by itself. The next lock then turns it into _BLOCKED, which is never committed.
@@ -41,6 +42,11 @@ _IN_DOUBT = "SELECT xid, number FROM verdict_branch WHERE state = 0 ORDER BY xid
 # MariaDB would scan the index from its start for a comparison of rows.
 _RECORDS = "SELECT xid, number, state FROM verdict_branch WHERE xid >= ? AND (xid > ? OR number > ?) ORDER BY xid, number LIMIT ?"
 _HORIZON = "SELECT horizon_ms FROM verdict_horizon WHERE id = 1"
+_ENDED = "a function of a branch table must neither begin nor end a transaction"
+
+
+class RolledBackError(RuntimeError):
+    """The service's code has rolled back the branch's mark, and may have committed other work since."""
 
 
 class Sqlite:
@@ -69,6 +75,8 @@ class Sqlite:
             self._db.execute(f"PRAGMA {setting}")
         self._db.executescript(f"BEGIN IMMEDIATE; {_schema('sqlite')} COMMIT;")
         self._db.set_authorizer(self._authorize)
+        # INSERT OR ROLLBACK ends the transaction too. The driver then sends BEGIN before a write, which the authorizer refuses.
+        self._db.isolation_level = "DEFERRED"
 
     def _authorize(self, action: int, *_: Any) -> int:
         # The service's code must not end the transaction. `with db:` would do that.
@@ -98,6 +106,8 @@ class Sqlite:
             yield
         finally:
             self._is_guarded = False
+        if not self._db.in_transaction:
+            raise RuntimeError(_ENDED)
 
     def lock(self, db: sqlite3.Connection, branch: Branch) -> tuple[Stamp, Row | None]:
         """Locks the branch. Reads the stamp, without a term, and the branch's row."""
@@ -269,10 +279,13 @@ class Postgres:
         query = "SELECT format, cluster, incarnation, 0 FROM verdict_stamp WHERE id = 1"
         return _stamp(*(yield (yield db.execute(query)).fetchone()))
 
-    def save(self, db: Any, branch: Branch, row: Row, keep_until_ms: int) -> Any:
-        update = """UPDATE verdict_branch SET state = %s, payload = %s, reason = %s, source_code = %s, retryable = %s,
-            keep_until_ms = %s, result = %s WHERE xid = %s AND number = %s"""
-        return db.execute(update, (*_values(row), keep_until_ms, row.result, branch.xid.bytes, branch.number))
+    @_steps
+    def save(self, db: Any, branch: Branch, row: Row, keep_until_ms: int) -> Steps[None]:
+        update = f"""UPDATE verdict_branch SET state = %s, payload = %s, reason = %s, source_code = %s, retryable = %s,
+            keep_until_ms = %s, result = %s WHERE xid = %s AND number = %s AND keep_until_ms = {_RUNNING}"""
+        cursor = yield db.execute(update, (*_values(row), keep_until_ms, row.result, branch.xid.bytes, branch.number))
+        if cursor.rowcount != 1:
+            raise RolledBackError(_ENDED)
 
     @_steps
     def lock_stamp(self, db: Any) -> Steps[Stamp]:
@@ -382,7 +395,7 @@ def _stamp(found: int, cluster: bytes | None, incarnation: int, horizon_ms: int)
 def _row(found: Any, *, blocked: int = _BLOCKED) -> Row | None:
     if found is not None and found[-1] == blocked:
         raise RuntimeError(
-            "the branch is blocked, because its handler ran DDL or COMMIT: see docs/branch-tables.md#blocked-branches"
+            "the branch is blocked, because its handler ended the transaction: see docs/branch-tables.md#blocked-branches"
         )
     if found is None or found[0] == State.IN_PROGRESS:
         return None

@@ -25,7 +25,7 @@ from ._calls import Steps, run, run_async, with_block
 from ._locations import locate
 from ._mysql_store import MysqlStore
 from ._rules import Answer, Plan, Row, State
-from ._stores import PURGE_BATCH, AsyncPostgres, Postgres, Sqlite
+from ._stores import PURGE_BATCH, AsyncPostgres, Postgres, RolledBackError, Sqlite
 from .contract import AsyncResourceManager, Branch, Done, ReadOnly, Refusal, ResourceManager, Settled, Stamp
 
 _log = logging.getLogger("verdict")
@@ -222,6 +222,9 @@ class _Table:
                 known = end.answer
             except _NewStamp:
                 yield from with_block(self._store.transaction(), lambda db: self._save_stamp(db, branch.stamp))
+            except RolledBackError:
+                yield from with_block(self._store.transaction(), lambda db: self._block(db, branch))
+                raise
             except Refusal as refusal:
                 if not can_refuse:
                     raise RuntimeError(f"it can't be refused any more, and is repeated: {refusal}") from refusal
@@ -299,6 +302,10 @@ class _Table:
             horizon = max(durable.horizon_ms, seen.horizon_ms, stamp.horizon_ms)
             self.seen = Stamp(stamp.cluster, stamp.incarnation, term, horizon)
             return horizon
+
+    def _block(self, db: Any, branch: Branch) -> Steps[None]:
+        """The lock marks the row, and the commit keeps that mark."""
+        yield self._store.lock(db, branch)
 
     def _save_stamp(self, db: Any, stamp: Stamp) -> Steps[None]:
         durable = yield self._store.lock_stamp(db)
