@@ -129,7 +129,7 @@ pub(super) fn save_fence(database: &Connection, fence: &Fence) -> rusqlite::Resu
     Ok(())
 }
 
-/// The handler of an earlier call has committed by itself.
+/// The handler of an earlier call has committed by itself. Only another SDK leaves this mark.
 pub(super) struct Blocked;
 
 pub(super) fn load(database: &Connection, branch: BranchId) -> rusqlite::Result<Result<Option<Row>, Blocked>> {
@@ -143,15 +143,6 @@ pub(super) fn load(database: &Connection, branch: BranchId) -> rusqlite::Result<
         Some(row) if row.get::<_, i16>(0)? != IN_PROGRESS => Ok(Some(read_branch(row)?)),
         Some(_) | None => Ok(None),
     })
-}
-
-/// The caller must [`save`] the branch afterwards, or roll back.
-pub(super) fn mark_running(database: &Connection, branch: BranchId) -> rusqlite::Result<()> {
-    let mut statement = database.prepare_cached(
-        "INSERT INTO verdict_branch (xid, number, state, payload, keep_until_ms) VALUES (?1, ?2, ?3, x'', ?4) \
-         ON CONFLICT (xid, number) DO UPDATE SET keep_until_ms = ?4",
-    )?;
-    statement.execute(params![branch.xid.as_bytes(), branch.number, IN_PROGRESS, RUNNING]).map(drop)
 }
 
 fn read_branch(row: &SqlRow<'_>) -> rusqlite::Result<Row> {

@@ -4,6 +4,10 @@ use std::{
     error::Error,
     fmt, io,
     panic::{AssertUnwindSafe, catch_unwind},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     thread,
     time::Instant,
 };
@@ -162,6 +166,10 @@ impl TableThread {
     }
 
     fn try_transact(&mut self, calls: &mut [Box<dyn QueuedCall>]) -> Result<(), BatchError> {
+        // The hook turns a handler's commit into a rollback, also that of a single statement after its ROLLBACK.
+        let may_commit = Arc::new(AtomicBool::new(false));
+        let allowed = Arc::clone(&may_commit);
+        self.store.connection.commit_hook(Some(move || !allowed.load(Relaxed)))?;
         let mut transaction = self.store.connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let mut fence = store::load_fence(&transaction)?;
         fence.recall(&self.seen);
@@ -194,6 +202,7 @@ impl TableThread {
         if purged > 0 || (fence.cluster, fence.incarnation) != (durable.cluster, durable.incarnation) {
             store::save_fence(&transaction, &fence)?;
         }
+        may_commit.store(true, Relaxed);
         transaction.commit()?;
         (self.seen, self.purge_at) = (fence, purge_at);
         Ok(())
@@ -240,7 +249,6 @@ fn run_call<C: Call>(
         Plan::Finish { run, row, answer } => {
             let savepoint = transaction.savepoint().map_err(unavailable)?;
             if let Some((finish, Row { payload, result, .. })) = run {
-                store::mark_running(&savepoint, branch).map_err(unavailable)?;
                 catch_panic(&savepoint, || match finish {
                     Finish::Confirm => handler.confirm_step(&savepoint, branch, &payload, &result),
                     Finish::Cancel => handler.undo_step(&savepoint, branch, &payload, &result),
@@ -253,7 +261,6 @@ fn run_call<C: Call>(
         }
         Plan::Reserve { payload, results, then } => {
             let mut savepoint = transaction.savepoint().map_err(unavailable)?;
-            store::mark_running(&savepoint, branch).map_err(unavailable)?;
             let reserved = catch_panic(&savepoint, || handler.run_step(&savepoint, branch, &payload, &results));
             let reservation = reserved.or_else(|error| match violated_constraint(&error) {
                 Some(reason) if call.refusable().allows(&reason) => Ok(Reservation::Refused(reason)),
@@ -278,6 +285,11 @@ fn run_call<C: Call>(
 fn catch_panic<T>(database: &Connection, code: impl FnOnce() -> rusqlite::Result<T>) -> Result<T, NotAnswered> {
     let result = catch_unwind(AssertUnwindSafe(code));
     match result {
+        Ok(Err(rusqlite::Error::SqliteFailure(error, _)))
+            if error.extended_code == rusqlite::ffi::SQLITE_CONSTRAINT_COMMITHOOK =>
+        {
+            Err(NotAnswered::unavailable(TRANSACTION_ENDED))
+        }
         Ok(Ok(_)) if database.is_autocommit() => Err(NotAnswered::unavailable(TRANSACTION_ENDED)),
         Ok(Ok(done)) => Ok(done),
         Ok(Err(error)) => Err(unavailable(error)),

@@ -48,6 +48,6 @@ pub(super) const TRANSACTION_ENDED: &str =
     "the local transaction ended early: a handler must neither begin nor end one";
 
 pub(super) const BRANCH_BLOCKED: &str =
-    "the branch is blocked, because its handler ran DDL or COMMIT: see docs/branch-tables.md#blocked-branches";
+    "the branch is blocked, because its handler ended the transaction: see docs/branch-tables.md#blocked-branches";
 
 pub(super) const VOTE_TOO_LATE: &str = "the database was busy until the vote timeout had passed";

@@ -107,13 +107,13 @@ pub(crate) async fn assert_rejected_work_is_refused(
 #[tokio::test]
 async fn errors_are_not_votes_and_leave_no_changes() {
     in_each_database(async |service| {
-        for (n, payload, what) in [
-            (1, "panic", "panicked"),
-            (2, "run: UPDATE no_such_table SET x = 1", "no_such_table"),
-            (3, "run: ROLLBACK", "neither begin nor end"),
-        ] {
+        for (n, payload, what) in
+            [(1, "panic", "panicked"), (2, "run: UPDATE no_such_table SET x = 1", "no_such_table")]
+        {
             assert_unanswered_without_changes(service, n, payload, what).await;
         }
+        assert!(unanswered(service.table.prepare(prepare(3, "run: ROLLBACK")).await).contains("neither begin nor end"));
+        assert_eq!(service.seats().await, Effects::default());
         for (n, payload) in [(5, "run: COMMIT"), (6, "run: COMMIT; START TRANSACTION")] {
             assert_ended_transaction_is_noticed(service, n, payload).await;
         }
@@ -167,6 +167,30 @@ async fn a_handler_that_commits_blocks_its_branch_at_each_isolation() {
                 assert_eq!(service.seats().await.reserved, 2);
             }
             assert_eq!(table.recover(9).await.unwrap(), [branch(3)]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn work_after_a_handlers_rollback_is_not_repeated() {
+    for server in servers().await {
+        for isolation in Isolation::ALL {
+            for work in [
+                "run: ROLLBACK; UPDATE seats SET reserved = reserved + 1",
+                "run: ROLLBACK; UPDATE seats SET reserved = reserved + 1; SELECT * FROM no_such_table",
+            ] {
+                let service = Service::new(&*server, isolation).await;
+                for _ in 0..3 {
+                    unanswered(service.table.prepare(prepare(1, work)).await);
+                }
+                assert!(service.seats().await.reserved <= 1, "the work was committed again");
+                service.run(UNBLOCK).await;
+                assert_eq!(vote(&*service.table, 1, "one seat").await, Vote::Prepared);
+                assert_eq!(
+                    vote(&*service.table, 2, "run: ROLLBACK; UPDATE seats SET confirmed = -1").await,
+                    Vote::Refused
+                );
+            }
         }
     }
 }

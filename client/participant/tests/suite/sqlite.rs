@@ -33,7 +33,7 @@ impl Handler for SeatTable {
         database.execute("UPDATE seats SET reserved = reserved + 1", [])?;
         match payload {
             b"panic" => panic!("the service has a bug"),
-            b"commit" | b"commit; begin" | b"rollback" | b"rollback; begin" => {
+            _ if payload.starts_with(b"commit") || payload.starts_with(b"rollback") => {
                 database.execute_batch(std::str::from_utf8(payload).unwrap())?;
                 Ok(Reservation::Reserved)
             }
@@ -166,19 +166,19 @@ async fn an_error_is_not_a_vote_and_does_not_affect_the_batch() {
 
 #[tokio::test]
 async fn a_handler_that_ends_the_transaction_gets_an_error() {
-    let (ended, blocked) = ("neither begin nor end", "is blocked");
-    for (end, repeated, reserved) in
-        [("commit", blocked, 1), ("commit; begin", blocked, 1), ("rollback", ended, 0), ("rollback; begin", ended, 0)]
-    {
+    for end in ["commit", "commit; begin", "rollback", "rollback; begin", "rollback; UPDATE seats SET reserved = 7"] {
         let subject = SqliteService::new();
-        for what in [ended, repeated] {
+        for _ in 0..2 {
             let error = subject.table.prepare(prepare(1, end)).await.unwrap_err().to_string();
-            assert_eq!(subject.seats().reserved, reserved, "{end}");
-            assert!(error.contains(what), "{end}: {error}");
+            assert_eq!(subject.seats().reserved, 0, "{end}");
+            assert!(error.contains("neither begin nor end"), "{end}: {error}");
         }
         assert_eq!(subject.table.prepare(prepare(2, "one seat")).await.unwrap().vote, Vote::Prepared);
+        // The mark of another SDK.
+        subject.connection().execute_batch("UPDATE verdict_branch SET keep_until_ms = 9000000000000000").unwrap();
+        assert!(subject.table.commit(settle(2)).await.unwrap_err().to_string().contains("is blocked"));
         subject.connection().execute_batch(UNBLOCK).unwrap();
-        assert_eq!(subject.table.prepare(prepare(1, "one seat")).await.unwrap().vote, Vote::Prepared);
+        assert_eq!(subject.table.prepare(prepare(2, "one seat")).await.unwrap().vote, Vote::Prepared);
     }
 }
 

@@ -27,9 +27,9 @@ use crate::{
     call::{Call, Finish, Row},
     records::{Page, Query},
     table::{
-        Attempt, BLOCKED, BRANCH_BLOCKED, FIRST_FORMAT, IN_PROGRESS, PURGE_BATCH, StampRow, Store, TRANSACTION_ENDED,
-        TableTxn, TxnError, TxnResult, cluster_to_save, is_up_to_date, mark_running, migration, record_of_state,
-        reject_unsafe_settings, run_call, should_commit, signed, state_code, unsigned,
+        Attempt, BLOCKED, BRANCH_BLOCKED, FIRST_FORMAT, IN_PROGRESS, PURGE_BATCH, RUNNING, StampRow, Store,
+        TRANSACTION_ENDED, TableTxn, TxnError, TxnResult, cluster_to_save, is_up_to_date, mark_running, migration,
+        record_of_state, reject_unsafe_settings, run_call, should_commit, signed, state_code, unsigned,
     },
 };
 
@@ -51,6 +51,7 @@ struct Statements {
     set_stamp: String,
     insert: String,
     lock: String,
+    block: String,
     horizon: String,
     save: String,
     raise_horizon: String,
@@ -74,6 +75,11 @@ impl Statements {
                 "UPDATE {schema}.verdict_branch SET {} WHERE xid = $1 AND number = $2 \
                  RETURNING state, payload, reason, source_code, retryable, pg_current_xact_id()::text, result, keep_until_ms",
                 mark_running()
+            ),
+            block: format!(
+                "INSERT INTO {schema}.verdict_branch (xid, number, state, payload, keep_until_ms) \
+                 VALUES ($1, $2, {IN_PROGRESS}, '', {RUNNING}) \
+                 ON CONFLICT (xid, number) DO UPDATE SET keep_until_ms = {RUNNING}"
             ),
             horizon: format!("SELECT horizon_ms FROM {schema}.verdict_horizon WHERE id = 1"),
             save: format!(
@@ -226,8 +232,13 @@ impl Store for PostgresStore {
             let (handler, share_stamp) = (&*self.handler, &*self.sql.share_stamp);
             let mut txn = PostgresTxn { database, handler, share_stamp, prepared, inserts, txn_id: String::new() };
             let result = run_call(&mut txn, call, attempt).await;
-            let ended =
-                if should_commit(&result) { txn.database.commit().await } else { txn.database.rollback().await };
+            let ended = if result.as_ref().is_err_and(|error| is_lasting(call, error)) && txn.has_ended().await {
+                txn.block(&self.sql.block, call.branch()).await
+            } else if should_commit(&result) {
+                txn.database.commit().await
+            } else {
+                txn.database.rollback().await
+            };
             (result, ended)
         };
         match lease.record_result(ended) {
@@ -299,6 +310,34 @@ struct PostgresTxn<'a> {
     inserts: bool,
     /// The transaction's number, read when the branch was locked.
     txn_id: String,
+}
+
+impl PostgresTxn<'_> {
+    /// Whether the handler has ended the transaction. PostgreSQL never does: after an error it refuses this query.
+    async fn has_ended(&self) -> bool {
+        if self.txn_id.is_empty() {
+            return false;
+        }
+        let current = self.database.query_typed("SELECT pg_current_xact_id()::text", &[]).await;
+        current.is_ok_and(|rows| rows.iter().any(|row| row.get::<_, &str>(0) != self.txn_id))
+    }
+
+    /// A handler's ROLLBACK has removed the mark, and its later statements have committed by themselves.
+    async fn block(self, statement: &str, branch: BranchId) -> Result<(), Error> {
+        self.database.batch_execute("ROLLBACK; BEGIN ISOLATION LEVEL READ COMMITTED").await?;
+        self.database.execute(statement, &[&&branch.xid.as_bytes()[..], &i64::from(branch.number)]).await?;
+        self.database.commit().await
+    }
+}
+
+/// Whether each repeat of the call may fail likewise. A handler that rolls back and then passes on a deadlock, a timeout or a
+/// refusal does not block its branch.
+fn is_lasting(call: &impl Call, error: &TxnError) -> bool {
+    match error {
+        TxnError::Conflict { .. } => false,
+        TxnError::Rejected { reason, .. } => !reason.retryable && !call.refusable().allows(reason),
+        TxnError::NotAnswered(_) => true,
+    }
 }
 
 /// The existing row was deleted between the insert and the lock.
