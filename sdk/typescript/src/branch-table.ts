@@ -21,7 +21,7 @@ import { type Fence, type Recorded, type Reply, type Request, type Row, type Wor
 import { MysqlStore } from "./store-mysql.js";
 import { PostgresStore } from "./store-postgres.js";
 import { type SqliteDatabase, SqliteStore } from "./store-sqlite.js";
-import { type LockedBranch, PURGE_BATCH, type Store, reasonOf } from "./store.js";
+import { EndOfAttempt, type LockedBranch, PURGE_BATCH, type Store, reasonOf } from "./store.js";
 import { type Work, wait, waitForHandler } from "./work.js";
 
 /** Thrown by a service's function to refuse a branch for a business reason. */
@@ -294,21 +294,21 @@ export class BranchTable implements Participant {
 }
 
 /** Ends an attempt: the call changes nothing. */
-class Unchanged extends Error {
+class Unchanged extends EndOfAttempt {
   constructor(readonly reply: Reply) {
     super("unchanged");
   }
 }
 
 /** Ends an attempt: the service's work has to be undone before its result is recorded. */
-class WithoutEffect extends Error {
+class WithoutEffect extends EndOfAttempt {
   constructor(readonly work: WorkResult) {
     super("without effect");
   }
 }
 
 /** Ends an attempt: the cluster or its incarnation is new, and has to be durable first. */
-class NewStamp extends Error {}
+class NewStamp extends EndOfAttempt {}
 
 /** Whether an error of the database may refuse the branch. Otherwise the call is not answered, and repeated. */
 function isRefusable(request: Request, isTemporary: boolean): boolean {

@@ -7,8 +7,8 @@ import { type Key, type Listed, readListed } from "./listing.js";
 import type { BranchId, Stamp } from "./participant.js";
 import type { Row } from "./rules.js";
 import {
-  FORMAT, IN_PROGRESS, type LockedBranch, MARK_RUNNING, PURGE_BATCH, RUNNING, type Store, checkFormat, migrate, readRow, reasonOf,
-  valuesOf, xidPrefix,
+  EndOfAttempt, FORMAT, IN_PROGRESS, type LockedBranch, MARK_RUNNING, PURGE_BATCH, RUNNING, type Store, checkFormat, migrate,
+  readRow, reasonOf, valuesOf, xidPrefix,
 } from "./store.js";
 import { type Work, runSync } from "./work.js";
 
@@ -32,6 +32,8 @@ const CONSTRAINTS = [
   "CHECK", "COMMITHOOK", "FOREIGNKEY", "FUNCTION", "NOTNULL", "PRIMARYKEY", "TRIGGER", "UNIQUE", "VTAB", "ROWID", "PINNED",
   "DATATYPE",
 ];
+/** After these errors SQLite may have rolled back by itself. */
+const ROLLS_BACK = /^SQLITE_(FULL|IOERR|BUSY|NOMEM|INTERRUPT|CONSTRAINT|CORRUPT|NOTADB)/;
 
 export class SqliteStore implements Store {
   /** After a failed write it is not known what is durable. */
@@ -64,12 +66,10 @@ export class SqliteStore implements Store {
       if (!stamp) throw new Error("the row of verdict_stamp is missing: restore it");
       // The savepoint is gone if the service ends the transaction.
       db.exec("SAVEPOINT verdict_branch");
+      let isIntact: boolean | undefined;
+      const release = () => (isIntact ??= this.#releaseSavepoint());
       const save = (row: Row, keepUntilMs: number) => {
-        try {
-          db.exec("RELEASE verdict_branch");
-        } catch (error) {
-          throw new Error("a function of the service has ended the local transaction: it must not", { cause: error });
-        }
+        if (!release()) throw new Error("a function of the service has ended the local transaction: it must not");
         const [state, payload, reason = null, sourceCode = null, retryable] = valuesOf(row);
         // SQLite has no booleans.
         const isRetryable = retryable === undefined ? null : Number(retryable);
@@ -82,8 +82,31 @@ export class SqliteStore implements Store {
         term: 0,
         horizonMs: Number(stamp.horizon_ms),
       };
-      return runSync(work({ db, fence, row: found && readRow(found), save }));
+      try {
+        return runSync(work({ db, fence, row: found && readRow(found), save }));
+      } catch (error) {
+        if (!(error instanceof EndOfAttempt) && !mayHaveRolledBack(error) && !release()) this.#block(key);
+        throw error;
+      }
     });
+  }
+
+  /** False if it is gone. */
+  #releaseSavepoint(): boolean {
+    try {
+      this.db.exec("RELEASE verdict_branch");
+      return true;
+    } catch (error) {
+      if (String(error).includes("no such savepoint")) return false;
+      throw error;
+    }
+  }
+
+  /** The service's ROLLBACK has removed the mark, and its later statements have committed by themselves. */
+  #block(key: unknown[]): void {
+    if (this.db.inTransaction) this.db.exec("ROLLBACK");
+    this.db.prepare(`INSERT INTO verdict_branch (xid, number, state, payload, keep_until_ms)
+      VALUES (?, ?, ${IN_PROGRESS}, x'', ${RUNNING}) ON CONFLICT (xid, number) DO UPDATE SET keep_until_ms = ${RUNNING}`).run(...key);
   }
 
   async saveStamp({ cluster, incarnation }: Stamp): Promise<void> {
@@ -144,6 +167,11 @@ export class SqliteStore implements Store {
       if (this.db.inTransaction) this.db.exec("ROLLBACK");
     }
   }
+}
+
+/** Libraries wrap the driver's error. */
+function mayHaveRolledBack(error: unknown): boolean {
+  return [error, (error as Error | undefined)?.cause].some((each) => ROLLS_BACK.test(codeOf(each)));
 }
 
 function codeOf(error: unknown): string {

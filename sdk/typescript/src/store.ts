@@ -24,6 +24,9 @@ const BLOCKED = RUNNING + 1;
 /** The assignment with which a call locks a row that exists. */
 export const MARK_RUNNING = `keep_until_ms = CASE verdict_branch.keep_until_ms WHEN ${RUNNING} THEN ${BLOCKED} ELSE ${RUNNING} END`;
 
+/** Ends an attempt with a rollback, although nothing has failed. */
+export class EndOfAttempt extends Error {}
+
 /** A branch that is locked until the local transaction ends. */
 export interface LockedBranch {
   /** What the functions of the service get. */
@@ -62,7 +65,7 @@ export function reasonOf(text: string, sourceCode: string, retryable: boolean): 
 /** Reads a locked row of `verdict_branch`. Undefined if the branch is unknown. */
 export function readRow(columns: Record<string, unknown>): Row | undefined {
   if (Number(columns.keep_until_ms) === BLOCKED) {
-    throw new Error("the branch is blocked, because its handler ran DDL or COMMIT: see docs/branch-tables.md#blocked-branches");
+    throw new Error("the branch is blocked, because its handler ended the transaction: see docs/branch-tables.md#blocked-branches");
   }
   const { payload, result, reason, source_code: sourceCode, retryable } = columns;
   const state = Number(columns.state);

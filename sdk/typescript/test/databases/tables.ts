@@ -82,6 +82,21 @@ for (const [kind, server] of [["postgres", bankUrl], ["mysql", shopUrl], ["sqlit
       });
     }
 
+    for (const last of ["SELECT 1", "FAIL"]) {
+      test(`work after a function's rollback is not repeated: ${last}`, async () => {
+        const url = await createOld(`rolled_back_${last.length}`);
+        await run(url, "CREATE TABLE debit (n int)");
+        const work = ["ROLLBACK", "INSERT INTO debit VALUES (1)", last];
+        const query = async (db: pg.Client) => {
+          for (const sql of work) await db.query(sql);
+        };
+        const table = await open(url, server ? query : (db: Database.Database) => void db.exec(work.join(";")));
+        const call = stepCall();
+        for (let repeat = 0; repeat < 3; repeat++) await assert.rejects(table.prepare(call));
+        assert.equal(Number((await first(url, "SELECT count(*) AS n FROM debit")).n), server ? 0 : 1);
+      });
+    }
+
     const skip = !server && "needs a database server";
 
     test("without the right to migrate, the error has SQL that does it", { skip }, async () => {
