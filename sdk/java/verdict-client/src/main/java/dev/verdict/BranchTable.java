@@ -253,7 +253,7 @@ public final class BranchTable implements Participant {
                 plan = Rules.afterReserve(call.request(), reservation, call.branch());
             }
             if (plan.row() != null) {
-                finishWork(db, call.branch(), locked.row(), plan);
+                finishWork(db, call, locked.row(), plan);
                 // The outcome may come again, and must not meet a record that was just deleted.
                 store.save(db, call.id(), plan.row(), bornMs < horizonMs ? horizonMs + HOUR_MS : bornMs);
                 db.commit();
@@ -268,14 +268,15 @@ public final class BranchTable implements Participant {
         }
         store.mark(db);
         Reservation reservation = handler.reserve(db.guarded(), call.branch());
-        store.checkMark(db);
+        store.checkMark(db, call.id());
         return Objects.requireNonNull(reservation, "reserve has returned null");
     }
 
-    private void finishWork(LocalTransaction db, BranchCall branch, Row stored, Plan plan) throws Exception {
+    private void finishWork(LocalTransaction db, Call call, Row stored, Plan plan) throws Exception {
         if (plan.work() == Work.NONE) {
             return;
         }
+        BranchCall branch = call.branch();
         boolean isNew = stored.state() == Rules.State.UNKNOWN;
         Map<Integer, Payload> results = new TreeMap<>(branch.results());
         Payload result = new Payload((isNew ? plan.row() : stored).result());
@@ -292,7 +293,7 @@ public final class BranchTable implements Participant {
         } else {
             handler.cancel(db.guarded(), recorded);
         }
-        store.checkMark(db);
+        store.checkMark(db, call.id());
     }
 
     /** Whether it is the first request of an incarnation. It throws for one that must not be answered. */

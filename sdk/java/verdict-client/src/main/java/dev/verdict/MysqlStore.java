@@ -129,7 +129,7 @@ final class MysqlStore extends Store {
     }
 
     @Override
-    void checkMark(LocalTransaction db) throws SQLException {
+    void checkMark(LocalTransaction db, BranchId id) throws SQLException {
         try {
             db.execute("RELEASE SAVEPOINT verdict_handler");
         } catch (SQLException e) {

@@ -87,13 +87,19 @@ final class PostgresStore extends Store {
     }
 
     @Override
-    void checkMark(LocalTransaction db) throws SQLException {
+    void checkMark(LocalTransaction db, BranchId id) throws SQLException {
         // The query also fails after an error that the handler has ignored.
         String mark = db.queryOne("SELECT current_setting('verdict.handler', true)", row -> row.getString(1));
         // RESET ALL empties the mark, but leaves the lock.
         String findLock = "SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid() AND relation = to_regclass(?)"
                 + " AND mode = 'RowShareLock'";
         if (!"running".equals(mark) && db.query(findLock, row -> 1, stamps).isEmpty()) {
+            // A ROLLBACK has removed the row's mark, and the statements behind it in the same text have committed.
+            db.execute("ROLLBACK; BEGIN ISOLATION LEVEL READ COMMITTED");
+            db.execute("INSERT INTO " + branches + " (xid, number, state, payload, keep_until_ms) VALUES (?, ?, 5, '', "
+                    + RUNNING + ") ON CONFLICT (xid, number) DO UPDATE SET keep_until_ms = " + RUNNING,
+                    id.getXid(), Integer.toUnsignedLong(id.getNumber()));
+            db.commit();
             throw new SQLException("a handler has ended the transaction of its branch");
         }
     }

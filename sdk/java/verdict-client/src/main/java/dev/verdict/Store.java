@@ -72,7 +72,7 @@ abstract class Store {
     /** Marks the transaction, so that {@link #checkMark} fails if the service's code has ended it. */
     abstract void mark(LocalTransaction db) throws SQLException;
 
-    abstract void checkMark(LocalTransaction db) throws SQLException;
+    abstract void checkMark(LocalTransaction db, BranchId id) throws SQLException;
 
     /** Deletes up to {@link #PURGE_BATCH} ended branches, and returns their number. */
     abstract int deleteOld(LocalTransaction db, long horizonMs) throws SQLException;
@@ -91,7 +91,7 @@ abstract class Store {
 
     static Row readRow(ResultSet row) throws SQLException {
         if (row.getLong(7) == BLOCKED) {
-            throw new SQLException("the branch is blocked, because its handler ran DDL or COMMIT:"
+            throw new SQLException("the branch is blocked, because its handler ended the transaction:"
                     + " see docs/branch-tables.md#blocked-branches");
         }
         int state = row.getInt(1);

@@ -280,13 +280,30 @@ class BranchTableTest {
             SQLException error = assertThrows(SQLException.class, () -> table.prepare(prepare(Xids.next(), "yes")));
             assertTrue(error.getMessage().contains("the transaction of its branch"), error::toString);
         }
-        assertEquals("0 0", run(source, "SELECT count(*) FROM work UNION ALL SELECT count(*) FROM verdict_branch"));
+        assertEquals("0 0", run(source,
+                "SELECT count(*) FROM work UNION ALL SELECT count(*) FROM verdict_branch WHERE state <> 5"));
         BranchTable closing = open(source, (db, branch) -> db.close());
         assertEquals(Vote.PREPARED, closing.prepare(prepare(Xids.next(), "yes")).getVote());
         if (server.isPostgres()) {
             BranchTable resetting = open(source, (db, branch) -> Work.execute(db, "RESET ALL"));
             assertEquals(Vote.PREPARED, resetting.prepare(prepare(Xids.next(), "yes")).getVote());
         }
+    }
+
+    @ParameterizedTest(autoCloseArguments = false)
+    @FieldSource("SERVERS")
+    void workAfterAHandlersRollbackIsNotRepeated(DatabaseServer server) throws Exception {
+        DataSource source = newSchema(server);
+        run(source, "CREATE TABLE debit (n int)");
+        BranchTable table = open(source, (db, branch) -> {
+            Work.execute(db, server.isPostgres() ? "ROLLBACK; INSERT INTO debit VALUES (1)" : "ROLLBACK");
+            Work.execute(db, "INSERT INTO debit VALUES (2)");
+        });
+        PrepareRequest request = prepare(Xids.next(), "yes");
+        for (int repeat = 0; repeat < 3; repeat++) {
+            assertThrows(SQLException.class, () -> table.prepare(request));
+        }
+        assertEquals(server.isPostgres() ? "1" : "", run(source, "SELECT n FROM debit"));
     }
 
     @ParameterizedTest(autoCloseArguments = false)
