@@ -126,6 +126,19 @@ func testTemporaryTable(t *testing.T, b book) {
 	equal(t, b.balance(), 100)
 }
 
+func TestABranchTableCommitsNothingAfterAHandlersRollback(t *testing.T) {
+	for _, kind := range []string{"postgres", "mariadb"} {
+		b := newBookAt(t, kind, servers[kind])
+		leader, _ := serveWork(t, b, func(tx *sql.Tx) error {
+			tx.Exec("ROLLBACK")
+			tx.Exec(move(-1))
+			return nil
+		})
+		fails[error](t, second(prepare(leader, 1)), "must not end the transaction")
+		equal(t, b.balance(), 100)
+	}
+}
+
 func TestADeadlockInABranchLeavesNoTemporaryTableInThePool(t *testing.T) {
 	s := newSite(t)
 	b, own := s.shopBook, s.shopBook

@@ -29,7 +29,7 @@ const (
 var (
 	errDamaged = errors.New("a row of the branch table is missing or damaged: restore it")
 	errEnded   = errors.New("a function of the service has ended the local transaction: it must not")
-	errBlocked = errors.New("the branch is blocked, because its handler ran DDL or COMMIT: see docs/branch-tables.md#blocked-branches")
+	errBlocked = errors.New("the branch is blocked, because its handler ended the transaction: see docs/branch-tables.md#blocked-branches")
 )
 
 // A store has the statements of a branch table. Their values are literals, so that several fit into one message.
