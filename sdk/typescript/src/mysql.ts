@@ -14,6 +14,7 @@ import { type Connect, type Lease, type MysqlPool, type MysqlPoolConnection, con
 import {
   COMMIT, DEADLOCK, LOCK_WAIT_TIMEOUT, checkServer, createTables, hasErrno, isEmptyDatabase, isMysqlError, probe, sourceCodeOf,
 } from "./mysql-server.js";
+import { PROCEDURE_ROLLBACK, ProcedureWatch } from "./procedures.js";
 import { messageOf } from "./report.js";
 import type { LocalBranch, LocalVote, Transaction } from "./transaction.js";
 
@@ -156,6 +157,7 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
   /** @internal */
   doubt: Doubt | undefined = undefined;
   readonly #guard: Guard<Connection>;
+  readonly #procedures: ProcedureWatch<Connection>;
   /** "busy" while a statement of ours runs that ends or prepares the branch. "read-only" after that vote. */
   #state: "open" | "busy" | "read-only" | "prepared" | "released" = "open";
 
@@ -168,7 +170,8 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     private readonly readOnly: boolean,
     private readonly takesCompounds: boolean,
   ) {
-    this.#guard = new Guard(lease.connection, resource, (settings) => this.#restart(settings));
+    this.#procedures = new ProcedureWatch(lease.connection);
+    this.#guard = new Guard(this.#procedures.connection, resource, (settings) => this.#restart(settings));
     this.connection = this.#guard.connection;
     this.query = this.connection.query;
     this.execute = this.connection.execute;
@@ -191,6 +194,10 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     // The connection's number is for operators. The cluster reads it from the branch's row.
     const payload = String((this.lease.connection as { threadId?: number }).threadId ?? "");
     try {
+      if (this.#state === "open" && this.#procedures.hasCalls && (await this.#procedures.hasRolledBack())) {
+        await this.#rollBack();
+        return { vote: "REFUSED", reason: { text: `${this.resource}: ${PROCEDURE_ROLLBACK}`, sourceCode: "25000", retryable: false } };
+      }
       if (this.readOnly || !(await this.#prepareWithEvidence())) {
         await this.#xa("END");
         // It keeps its locks until the outcome.
@@ -245,7 +252,10 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     // Fails in a branch that a deadlock has ended.
     runAll(connection, [`XA END ${name}`]).catch(() => undefined);
     const rolledBack = connection.query({ sql: `XA ROLLBACK ${name}` });
-    return (await Promise.all([rolledBack, runAll(connection, startStatements(this.key, this.readOnly, settings))]))[0];
+    const started = runAll(connection, startStatements(this.key, this.readOnly, settings));
+    // The work of earlier calls is undone, but a prepared CALL may run again.
+    if (this.#procedures.hasCalls) this.#procedures.start();
+    return (await Promise.all([rolledBack, started]))[0];
   }
 
   async #finish(verb: string): Promise<void> {

@@ -66,7 +66,7 @@ function endOfComment(sql: string, start: number, canNest: boolean): number {
  * The beginning of each statement: tokens in lower case with a space between them, and `'` for all that is quoted. With
  * `hasEscapes`, a backslash escapes a quote in each string. Undefined if a quote is not closed.
  */
-function split(sql: string, dialect: Dialect, hasEscapes: boolean): string[] | undefined {
+function split(sql: string, dialect: Dialect, hasEscapes: boolean, maxTokens = MAX_TOKENS): string[] | undefined {
   const [pattern, isPostgres] = [TOKEN[dialect], dialect === "postgres"];
   const statements: string[][] = [[]];
   let [previous, isInFunction, isInVersionComment] = ["", false, false];
@@ -99,7 +99,7 @@ function split(sql: string, dialect: Dialect, hasEscapes: boolean): string[] | u
     if (isPostgres && tokens[0] === "create" && previous === "begin" && token === "atomic") isInFunction = true;
     else if (token === "end" && [";", "atomic"].includes(previous)) isInFunction = false;
     if (token === ";" && !isInFunction) statements.push([]);
-    else if (tokens.length < MAX_TOKENS) tokens.push(token);
+    else if (tokens.length < maxTokens) tokens.push(token);
     previous = token;
   }
   return statements.map((tokens) => tokens.join(" ")).filter(Boolean);
@@ -140,6 +140,15 @@ export function readSql(sql: string, dialect: Dialect): Reading {
     return { control: "unsupported", commits };
   }
   return readings.length === 1 ? readings[0]! : { setsDefaults: readings.some((each) => each.setsDefaults) };
+}
+
+/** For MariaDB and MySQL. False also if the first statement uses ROW_COUNT() or FOUND_ROWS(), which a query before it would change. */
+export function mayCallProcedure(sql: string): boolean {
+  if (!/(?:call|execute)\b/i.test(sql) || SINGLE_DATA_STATEMENT.test(sql)) return false;
+  const statements = split(sql, "mysql", true, Infinity) ?? split(sql, "mysql", false, Infinity);
+  if (!statements) return true;
+  // CALL is a reserved word, but EXECUTE can be a name.
+  return statements.some((each) => /^execute |(?:^|[^.@] )call /.test(each)) && !/ (?:row_count|found_rows) \(/.test(statements[0]!);
 }
 
 /** The SQL in the first argument of `query`, of `pg` or `mysql2`. */
