@@ -159,6 +159,42 @@ class Stacks(BranchTest):
             order.rollback()
         self.assertEqual(self.mariadb.sql("SHOW TABLES FROM `new?%`"), [("verdict_branches",)])
 
+    def test_a_procedure_that_rolls_back_refuses_its_branch(self):
+        # In a branch, START TRANSACTION fails, so that the procedure reaches its ROLLBACK.
+        self.mariadb.sql("""CREATE PROCEDURE pay(begins int) BEGIN
+            DECLARE bad int DEFAULT 0;
+            DECLARE CONTINUE HANDLER FOR SQLEXCEPTION SET bad = 1;
+            IF begins THEN START TRANSACTION; END IF;
+            UPDATE account SET balance = balance - 1 WHERE id = 1;
+            SAVEPOINT own; ROLLBACK TO SAVEPOINT own;
+            IF bad THEN ROLLBACK; SELECT 'rolled back'; END IF;
+        END""")
+
+        def in_branch(db, send, *statements):
+            with self.client.atomic() as order:
+                order.enlist_database("shop", db)
+                for sql in statements:
+                    send(sql)
+
+        def assert_refused(*arguments):
+            self.assertRaisesRegex(verdict.Aborted, "a procedure has run ROLLBACK", in_branch, *arguments)
+
+        def scenario(library):
+            assert_refused(library.db, library.execute, "/* a */ call`pay`(1)", "CALL pay(0)")
+            assert_refused(library.db, library.execute, "PREPARE s FROM 'CALL pay(1)'", "EXECUTE s")
+            yield in_branch(library.db, library.execute, "CALL pay(0)")
+            self.assertEqual(self.mariadb.state()[0], 99)
+
+        for_each(self, [each for each in self.libraries if each.server is self.mariadb], scenario)
+        with self.mariadb.connect() as db, db.cursor() as cursor:
+            in_branch(db, cursor.execute, b"SELECT '; call p' AS `call`, @call AS execute -- call")
+            in_branch(db, cursor.execute, "DELETE FROM account WHERE id = 0", "CALL pay(ROW_COUNT())")
+            cursor.execute("SHOW SESSION STATUS LIKE 'Com_show_status'")
+            self.assertEqual(cursor.fetchone()[1], "1", "neither branch has read the counter")
+            assert_refused(db, lambda name: cursor.callproc(name, [1]), "pay")
+            self.assertNotIn("query", vars(db))
+        self.assertEqual(self.mariadb.state()[0], 98)
+
     def test_the_orm_fails_at_flush_or_ends_the_transaction(self):
         failed_check = "3819" if IS_MYSQL else "4025"
         for server, driver, code in [(self.postgres, "psycopg", "23514"), (self.mariadb, "pymysql", failed_check)]:

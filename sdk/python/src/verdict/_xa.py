@@ -21,6 +21,7 @@ from ._database_check import MYSQL_SERVER, find_mismatch
 from ._databases import DatabaseBranch
 from ._drivers import Mysql, error_number, libraries
 from ._mysql import DEADLOCK, LOCK_WAIT_TIMEOUT, NO_SUCH_TABLE, check_server, quote, read_statements
+from ._procedures import ProcedureWatch
 from ._values import as_text
 from .contract import Refusal
 from .types import Refused
@@ -57,6 +58,7 @@ class XaBranch(DatabaseBranch):
             with contextlib.suppress(Exception):
                 yield from self._roll_back()
             raise
+        self._procedures = ProcedureWatch(self._driver, self._session._patches)
 
     def _inspect_connection(self) -> Steps[None]:
         """None of these statements takes a snapshot."""
@@ -134,6 +136,9 @@ class XaBranch(DatabaseBranch):
                 yield from self._driver.execute(sql)
             finally:
                 yield from self._start()
+
+    def _end_work(self) -> Steps[None]:
+        return self._procedures.check()
 
     def _prepare(self) -> Steps[bool]:
         # The row proves a commit. A driver that has reconnected is outside of the branch, and must not write it.
