@@ -64,7 +64,7 @@ func (b *mysqlBranch) createTable(ctx context.Context) error {
 	return err
 }
 
-func (b *mysqlBranch) check(context.Context) error { return nil }
+func (b *mysqlBranch) check(ctx context.Context) error { return CheckProcedures(ctx, b.Session) }
 
 func (b *mysqlBranch) prepare(ctx context.Context) (pb.Vote, string, error) {
 	if !b.isReadOnly {

@@ -44,6 +44,8 @@ type sqlSession struct {
 	tx     *sql.Tx
 	front  *sql.DB
 	unused chan struct{}
+	// The result of showRollbacks before the first call of a procedure, or nil.
+	rollbacksBefore Rows
 }
 
 // pin stays within Raw until the release, because the driver's connection must not be used outside of it.
