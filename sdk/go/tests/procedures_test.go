@@ -62,3 +62,15 @@ func testProcedures(t *testing.T, b book) {
 	equal(t, run(func(tx *sql.Tx) { must(tx.Exec("SELECT '; call p' AS `call`, @call AS execute -- call")) }), nil)
 	equal(t, count("Com_show_status"), before+1)
 }
+
+func TestAProcedureThatRollsBackFailsInABranchTable(t *testing.T) {
+	t.Parallel()
+	b := newBook(t, "mariadb")
+	must(b.Exec(createPay))
+	leader, _ := serveWork(t, b, func(tx *sql.Tx) error { return second(tx.Exec("CALL pay(1)")) })
+	fails[error](t, second(prepare(leader, 1)), "a procedure has run ROLLBACK")
+	equal(t, b.balance(), 100)
+	fixed, _ := serveWork(t, b, func(tx *sql.Tx) error { return second(tx.Exec("CALL pay(0)")) })
+	equal(t, second(prepare(fixed, 1)), nil)
+	equal(t, b.balance(), 99)
+}

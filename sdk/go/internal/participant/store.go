@@ -142,6 +142,11 @@ func (s *store) commit(ctx context.Context, l *locked, r record, keepUntilMs int
 	if fault := l.session.Seal(); fault != nil {
 		return fault
 	}
+	if l.isXA {
+		if err := db.CheckProcedures(ctx, l.session); err != nil {
+			return err
+		}
+	}
 	reason := "reason = NULL, source_code = NULL, retryable = NULL"
 	if why := r.reason; why != nil {
 		reason = fmt.Sprintf("reason = %s, source_code = %s, retryable = %t", s.TextLiteral(why.Text), s.TextLiteral(why.SourceCode), why.Retryable)
