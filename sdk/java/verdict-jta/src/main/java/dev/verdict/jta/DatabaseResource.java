@@ -52,7 +52,7 @@ class DatabaseResource extends NamedResource {
     }
 
     /** The application is about to call a procedure in the branch. */
-    void expectCall() throws SQLException {
+    void expectCall(boolean mayQueryFirst) throws SQLException {
     }
 
     /** Whether the driver runs queries in {@code prepareCall}. Before the branch, they would begin a transaction. */

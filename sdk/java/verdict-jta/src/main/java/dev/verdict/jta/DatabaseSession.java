@@ -231,7 +231,7 @@ final class DatabaseSession implements XAConnection {
         if (CHANGES_SESSION.matcher(sql).lookingAt()) {
             wasChangedInSql = true;
         }
-        return resource.wouldCommit(sql) ? TextKind.COMMIT : TextKind.isCall(sql) ? TextKind.CALL : TextKind.OTHER;
+        return resource.wouldCommit(sql) ? TextKind.COMMIT : TextKind.ofOther(sql);
     }
 
     /** See {@link Routines#findChanges}. */
@@ -363,8 +363,8 @@ final class DatabaseSession implements XAConnection {
             startBranch(kind);
             if (kind == TextKind.COMMIT && transaction != null) {
                 resource.expectCommitByStatement();
-            } else if (kind == TextKind.CALL && transaction != null) {
-                resource.expectCall();
+            } else if ((kind == TextKind.CALL || kind == TextKind.CALL_WITH_COUNT) && transaction != null) {
+                resource.expectCall(kind == TextKind.CALL);
             }
             Object result;
             try {

@@ -27,8 +27,8 @@ final class MysqlResource extends DatabaseResource {
     /** Whether the branch's row and its XA END are left to {@link #prepare}. */
     private boolean isEndDeferred;
     private boolean staysOpen;
-    /** The session's count before the branch's first call, or null. */
-    private volatile String rollbacksBeforeCall;
+    /** Null until the branch's first call. */
+    private volatile ProcedureWatch procedures;
 
     MysqlResource(String name, DatabaseSession session, XAResource driver, BranchesTable branches) throws SQLException {
         super(DatabaseLocations.locateMysql(name, session.connection), session, driver);
@@ -111,35 +111,26 @@ final class MysqlResource extends DatabaseResource {
     }
 
     @Override
-    void expectCall() throws SQLException {
-        if (rollbacksBeforeCall == null && !hasStartedReadOnly) {
-            rollbacksBeforeCall = countRollbacks();
+    void expectCall(boolean mayQueryFirst) throws SQLException {
+        if (procedures == null && !hasStartedReadOnly) {
+            procedures = new ProcedureWatch(session.connection, mayQueryFirst);
         }
     }
 
-    /** A procedure's handler can drop the error of its ROLLBACK, but the server counts the attempt. */
     @Override
     void checkWork() throws XAException {
         try {
-            if (rollbacksBeforeCall != null && !rollbacksBeforeCall.equals(countRollbacks())) {
-                throw new SQLException(
-                        "a procedure has run ROLLBACK, which the database refuses in a branch: raise an error instead");
+            if (procedures != null) {
+                procedures.check();
             }
         } catch (SQLException error) {
             throw XaErrors.create(XAException.XA_RBROLLBACK, error.getMessage(), error);
         }
     }
 
-    private String countRollbacks() throws SQLException {
-        try (Statement statement = session.connection.createStatement();
-                ResultSet row = statement.executeQuery("SHOW SESSION STATUS LIKE 'Com_rollback'")) {
-            return row.next() ? row.getString(2) : "";
-        }
-    }
-
     @Override
     void release() {
-        rollbacksBeforeCall = null;
+        procedures = null;
         super.release();
     }
 

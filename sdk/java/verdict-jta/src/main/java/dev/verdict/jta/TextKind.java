@@ -10,6 +10,8 @@ enum TextKind {
     OTHER,
     /** It may call a procedure. */
     CALL,
+    /** The same with an argument such as ROW_COUNT(), which a query before it would change. */
+    CALL_WITH_COUNT,
     /** The database would take one of its statements for the commit of a branch. */
     COMMIT;
 
@@ -17,9 +19,9 @@ enum TextKind {
     private static final Pattern CALL_VERB = Pattern.compile("(?i)\\b(?:CALL|EXECUTE|NOT\\s++ATOMIC)\\b");
     private static final Pattern QUERY = Pattern.compile("(?is)\\s*+(?:/\\*.*?\\*/\\s*+)?SELECT\\s[^;]*+");
 
-    /** A query before it would change an argument such as ROW_COUNT(), so such a call does not count. */
-    static boolean isCall(String sql) {
-        return CALL_VERB.matcher(sql).find() && !SettingNames.readsLastResult(sql);
+    /** For a text that is neither data nor a commit. */
+    static TextKind ofOther(String sql) {
+        return !CALL_VERB.matcher(sql).find() ? OTHER : SettingNames.readsLastResult(sql) ? CALL_WITH_COUNT : CALL;
     }
 
     /** It can still write through a function. */

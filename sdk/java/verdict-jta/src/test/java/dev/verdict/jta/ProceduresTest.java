@@ -35,6 +35,10 @@ class ProceduresTest extends ServersBase {
             call(database, "{call pay(false)}");
             manager.commit();
         }
+        begin();
+        add(database, 1);
+        sql(database, "CALL pay(ROW_COUNT() = 1)");
+        assertTrue(assertThrows(RollbackException.class, manager::commit).getMessage().contains("cannot tell"));
         assertBalance(102, database);
     }
 

@@ -32,7 +32,7 @@ class SettingsSwitchTest extends ServersBase {
             "SELECT public.set_tenant('%s')", "select * from public.\"Enter\"('%s')", "CALL public.log_in('%s')",
             "SELECT public.set_any('name', '%s')", "DO $$ BEGIN PERFORM set_config('app.name', '%s', true); END $$",
             "SELECT 1, public.set_any('unread', '%s')", "WITH x AS (SELECT public.set_tenant('%s')) SELECT * FROM x",
-            "SELECT 1, set_config('app.name', '%s', true)");
+            "SELECT 1, set_config('app.name', '%s', true)", "SELECT t, public.set_tenant(t) FROM lower('%s') t");
     private static final List<String> MYSQL = List.of("USE %s", "setCatalog", "SET @tenant = '%s'",
             "set @Tenant = NULL, @name := '%s'", "CALL red.set_tenant('%s')", "SELECT `red`.`log_in`('%s')",
             "SELECT @name := '%s'", "SELECT '%s' INTO @tenant", "SET @name = _latin1'%s' COLLATE latin1_bin");

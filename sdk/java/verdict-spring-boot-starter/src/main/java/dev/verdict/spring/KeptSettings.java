@@ -50,6 +50,8 @@ final class KeptSettings {
     /** The user variables of the last call. A query right after it would change the result of FOUND_ROWS. */
     private final Set<String> unread = new HashSet<>();
     private Object restoredFor;
+    /** Whether settings were read or made after the session's last statement. */
+    private boolean hasLostLastResult;
 
     KeptSettings(VerdictTransactionManager manager) {
         this.manager = manager;
@@ -64,7 +66,7 @@ final class KeptSettings {
     }
 
     /** {@code selection} changes whenever the data source has set the connection up. */
-    void restore(Connection connection, Object selection) throws SQLException {
+    void restore(Connection connection, Object selection, boolean hasSetup) throws SQLException {
         if (restoredFor == selection) {
             return;
         }
@@ -74,6 +76,7 @@ final class KeptSettings {
         for (Key key : values.keySet()) {
             SessionSettings.of(connection, key.isLocal).write(key.name, values.get(key));
         }
+        hasLostLastResult |= hasSetup || !values.isEmpty();
         restoredFor = selection;
     }
 
@@ -96,6 +99,7 @@ final class KeptSettings {
             }
         }
         Object result = call.run();
+        hasLostLastResult |= !known.isEmpty();
         for (Key key : known) {
             Object value = settings.read(key.name);
             if (isPostgres && value == null) {
@@ -112,11 +116,20 @@ final class KeptSettings {
         return result;
     }
 
-    boolean hasUnread() {
-        return !unread.isEmpty();
+    void expectStatement(Connection connection, SettingNames statement) throws SQLException {
+        if (hasLostLastResult && statement.readsLastResult()
+                && SessionSettings.of(connection, false) instanceof SessionSettings.Mysql) {
+            throw new SQLException("FOUND_ROWS, ROW_COUNT and warnings are lost, because the starter has kept the "
+                    + "connection's settings: read them in a transaction, right after their statement", "25000");
+        }
+        if (!unread.isEmpty() && !statement.readsLastResult()) {
+            readUnread(connection);
+        }
+        hasLostLastResult = false;
     }
 
-    void readUnread(Connection connection) throws SQLException {
+    private void readUnread(Connection connection) throws SQLException {
+        hasLostLastResult |= !unread.isEmpty();
         SessionSettings.Mysql settings = new SessionSettings.Mysql(connection, null);
         try {
             unread.addAll(unread.remove(SettingNames.ANY_VARIABLE) ? settings.listVariables() : List.of());
@@ -147,6 +160,7 @@ final class KeptSettings {
         values.keySet().forEach(key -> latest.put(key.name, key));
         for (Key key : latest.values()) {
             if (isAfterRollback || key.name.startsWith("@")) {
+                hasLostLastResult = true;
                 values.put(key, SessionSettings.of(connection, false).read(key.name));
             }
         }

@@ -81,14 +81,13 @@ final class TenantConnection {
                 anchor.kept.refresh(connection, true);
                 return null;
             }
-            anchor.kept.restore(connection, tenants == null ? connection : tenants.use(anchor.kept));
+            anchor.kept.restore(connection, tenants == null ? connection : tenants.use(anchor.kept),
+                    tenants != null && !tenants.setup().endsWith(":"));
             Set<String> changing = names.notice(connection, method, arguments);
             if (!SettingNames.takesEffect(method)) {
                 return call.run();
             }
-            if (anchor.kept.hasUnread() && !names.readsLastResult()) {
-                anchor.kept.readUnread(connection);
-            }
+            anchor.kept.expectStatement(connection, names);
             Object result = changing.isEmpty() ? call.run() : anchor.kept.record(connection, changing, names, call);
             if (tenants == null) {
                 anchor.kept.refresh(connection, false);

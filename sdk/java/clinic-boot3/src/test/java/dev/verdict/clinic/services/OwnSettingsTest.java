@@ -2,6 +2,7 @@ package dev.verdict.clinic.services;
 
 import static org.junit.jupiter.api.Assertions.assertDoesNotThrow;
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import dev.verdict.jta.VerdictDataSource;
 import dev.verdict.servers.Await;
@@ -19,6 +20,7 @@ import javax.sql.DataSource;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.dao.DataAccessException;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import org.springframework.jdbc.support.JdbcTransactionManager;
@@ -136,6 +138,11 @@ class OwnSettingsTest extends JpaBase {
         AgroalDataSource pool = source.unwrap(AgroalDataSource.class);
         JdbcTemplate jdbc = new JdbcTemplate(source);
         List<String> seen = new ArrayList<>();
+        shop.methods.run(() -> {
+            jdbc.queryForList("CALL page(?)", "blue");
+            assertDoesNotThrow(() -> source.getConnection().close());
+            assertThrows(DataAccessException.class, () -> jdbc.execute("SELECT FOUND_ROWS()"));
+        });
         shop.methods.run(() -> {
             jdbc.queryForList("CALL page(?)", "red");
             seen.add(jdbc.queryForObject("SELECT FOUND_ROWS()", String.class));

@@ -25,7 +25,7 @@ public final class SettingNames {
             Pattern.compile(START + "(?:USE|SET|RESET|ALTER\\s++SESSION|SELECT\\s++(?:pg_catalog\\.)?set_config)\\b");
     private static final Pattern CALL = Pattern.compile(START + "(?:\\{|(?:CALL|DO|WITH)\\b|(?:RE)?SET\\s[^(]*+\\("
             + "|SELECT\\s++(?:(?:[\\w*]++|count\\(.\\))\\s++FROM\\s++)?+(?!count\\(|nextval\\()[^\\s(,]++\\s*+\\()");
-    private static final Pattern SELECT = Pattern.compile(START + "SELECT\\s++(?!nextval\\()");
+    private static final Pattern SELECT = Pattern.compile(START + "SELECT\\s++(?!count\\(|nextval\\()");
     private static final Pattern LITERAL = Pattern.compile("'([^']*+)'");
     private static final Pattern ASSIGNMENT = Pattern.compile("(?i)@[\\w.$]++\\s*+:=|\\bINTO\\s++@");
     private static final Pattern LAST_RESULT = Pattern.compile("(?i)\\b(?:FOUND_ROWS|ROW_COUNT)\\s*+\\(|@@warning_count"
@@ -56,8 +56,10 @@ public final class SettingNames {
 
     /** Whether the statement's purpose may be a routine's effect, or an assignment to a user variable. */
     public static boolean isCall(String sql) {
-        boolean hasNoTable = sql.indexOf('(') >= 0 && !sql.contains("from ") && !sql.contains("FROM ");
-        return (CALL.matcher(sql).lookingAt() || hasNoTable && SELECT.matcher(sql).lookingAt()
+        int parenthesis = sql.indexOf('(');
+        boolean isBeforeTables = parenthesis >= 0 && sql.lastIndexOf(" from ", parenthesis) < 0
+                && sql.lastIndexOf(" FROM ", parenthesis) < 0;
+        return (CALL.matcher(sql).lookingAt() || isBeforeTables && SELECT.matcher(sql).lookingAt()
                 || sql.indexOf('@') >= 0 && ASSIGNMENT.matcher(sql).find()) && !readsLastResult(sql);
     }
 
