@@ -289,7 +289,7 @@ impl XaDatabase for Database {
     async fn locate(&self) -> Result<Option<Location>, NotAnswered> {
         with_timeout(async {
             let (mut connection, _) = self.working_connection().await?;
-            locate(&mut connection, "").await.map(Some).map_err(|error| unavailable("can't read its name", error))
+            locate(&mut connection).await.map(Some).map_err(|error| unavailable("can't read its name", error))
         })
         .await
     }

@@ -1,24 +1,24 @@
 //! Which database a connection has reached.
 
-use mysql_async::{Conn, Result, Row, from_row_opt, prelude::Queryable};
+use mysql_async::{Conn, Result, Row, from_row_opt};
 
-use super::evidence::EvidenceTable;
+use super::{evidence::EvidenceTable, statements::last_rows};
 use crate::xa::Location;
 
 /// The `server` of a [`Location`]. All SDKs have this text. Only newer versions of MariaDB have a variable with an id, but
 /// the last part of a UUID is the same for the life of every server.
 const SERVER: &str = "CONCAT(@@hostname, ', port ', @@port, ', id ', RIGHT(UUID(), 12))";
 
-/// `before` are statements for the same packet, each with its semicolon.
-pub(super) async fn locate(connection: &mut Conn, before: &str) -> Result<Location> {
-    let mut results = connection.query_iter(format!("{before}SELECT {SERVER}, @@lower_case_table_names != 0")).await?;
-    let mut last = None;
-    while !results.is_empty() {
-        last = results.collect::<Row>().await?.pop();
-    }
-    let (server, ignores_case) = last.and_then(|row| from_row_opt(row).ok()).unwrap_or_default();
+pub(super) async fn locate(connection: &mut Conn) -> Result<Location> {
+    Ok(locate_after(connection, "").await?.0)
+}
+
+/// `before` are statements for the same packet, each with its semicolon. Also returns their last rows.
+pub(super) async fn locate_after(connection: &mut Conn, before: &str) -> Result<(Location, Vec<Row>)> {
+    let mut rows = last_rows(connection, format!("{before}SELECT {SERVER}, @@lower_case_table_names != 0")).await?;
+    let (server, ignores_case) = rows.pop().and_then(|row| from_row_opt(row).ok()).unwrap_or_default();
     let database = EvidenceTable::database(connection).unwrap_or_default().to_owned();
-    Ok(Location { database, server, ignores_case })
+    Ok((Location { database, server, ignores_case }, rows))
 }
 
 #[cfg(test)]

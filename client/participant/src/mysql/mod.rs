@@ -43,6 +43,7 @@ mod evidence;
 mod location;
 mod name;
 mod pools;
+mod procedures;
 mod session;
 mod settings;
 mod statements;
@@ -69,7 +70,9 @@ pub use self::{
     pools::{DsnError, hosts, pool, pool_with},
     session::{XaConnection, XaSession},
 };
-use self::{evidence::EvidenceTable, location::locate, session::AccessMode, settings::Settings};
+use self::{
+    evidence::EvidenceTable, location::locate, procedures::Procedures, session::AccessMode, settings::Settings,
+};
 use super::xa::{
     Agent, BranchName, CheckResult, ClusterError, Location, LocationCheck, LocationError, XaDatabase, cluster_for,
     find_error, settlement_after_finish, settlement_from_evidence,
@@ -88,6 +91,7 @@ pub struct Mysql {
     table: EvidenceTable,
     has_table: Arc<OnceCell<()>>,
     locations: Arc<LocationCheck>,
+    procedures: Arc<Procedures>,
 }
 
 /// Why a database can't be used now.
@@ -165,7 +169,7 @@ impl Mysql {
         if let Some(CheckResult { setting, value, advice, .. }) = find_error(&resource, settings.findings()) {
             return Err(MysqlError::UnsafeSetting { resource, setting, value, advice });
         }
-        let location = locate(&mut connection, "").await;
+        let location = locate(&mut connection).await;
         let location = location.map_err(|source| MysqlError::Database { resource: resource.clone(), source })?;
         let mysql = Self {
             cluster,
@@ -173,6 +177,7 @@ impl Mysql {
             table,
             has_table: Arc::default(),
             locations: Arc::new(LocationCheck::new(verdict, &resource)),
+            procedures: Arc::default(),
         };
         mysql.check_location(&location).await?;
         let created = mysql.table.create_unless_empty(&mut connection).await;

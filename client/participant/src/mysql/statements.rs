@@ -1,6 +1,6 @@
 //! The agent's statements about branches and sessions.
 
-use mysql_async::{Conn, Error, prelude::Queryable};
+use mysql_async::{Conn, Error, Row, prelude::Queryable};
 use verdict_client::NotAnswered;
 use verdict_types::Outcome;
 
@@ -16,6 +16,16 @@ pub(super) enum XaReply {
     Done,
     /// This session can't end such a branch, or the database has rolled it back.
     NotFound,
+}
+
+/// Runs the statements in one packet, and returns the last row of each that has rows.
+pub(super) async fn last_rows(connection: &mut Conn, statements: String) -> Result<Vec<Row>, Error> {
+    let mut results = connection.query_iter(statements).await?;
+    let mut rows = Vec::new();
+    while !results.is_empty() {
+        rows.extend(results.collect::<Row>().await?.pop());
+    }
+    Ok(rows)
 }
 
 /// `NotFound` includes a branch that was rolled back before: its row shows that.
@@ -54,7 +64,7 @@ pub(super) async fn kill_session(connection: &mut Conn, id: u64) -> Result<bool,
 /// privileges.
 pub(super) async fn try_statements(connection: &mut Conn, table: &EvidenceTable) -> Result<(), Error> {
     let name = XaName { gtrid: format!("{:064X}", connection.id()), bqual: "00".to_owned() };
-    locate(connection, "").await?;
+    locate(connection).await?;
     uptime(connection).await?;
     table.created(connection).await?;
     table.holder(connection, &name).await?;

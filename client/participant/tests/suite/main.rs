@@ -16,6 +16,7 @@ mod managed;
 mod mysql;
 mod mysql_agent;
 mod mysql_connect;
+mod mysql_procedures;
 mod mysql_table;
 mod mysql_traps;
 mod newest_servers;

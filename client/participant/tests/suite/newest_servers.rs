@@ -28,6 +28,7 @@ fn the_tests_of_mariadb_pass_with_mysql() {
     run_again(&[
         "mysql::",
         "mysql_agent::",
+        "mysql_procedures::",
         "mysql_table::",
         "mariadb",
         // These use settings and statements that only MariaDB has.
