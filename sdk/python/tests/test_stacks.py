@@ -14,6 +14,7 @@ import warnings
 from unittest import mock
 
 import asyncpg
+import mysql.connector
 import psycopg
 import psycopg2
 import pymysql
@@ -188,12 +189,45 @@ class Stacks(BranchTest):
         for_each(self, [each for each in self.libraries if each.server is self.mariadb], scenario)
         with self.mariadb.connect() as db, db.cursor() as cursor:
             in_branch(db, cursor.execute, b"SELECT '; call p' AS `call`, @call AS execute -- call")
-            in_branch(db, cursor.execute, "DELETE FROM account WHERE id = 0", "CALL pay(ROW_COUNT())")
             cursor.execute("SHOW SESSION STATUS LIKE 'Com_show_status'")
-            self.assertEqual(cursor.fetchone()[1], "1", "neither branch has read the counter")
+            self.assertEqual(cursor.fetchone()[1], "1", "the branch has not read the counter")
+            in_branch(db, cursor.execute, "DELETE FROM account WHERE id = 0", "CALL pay(ROW_COUNT())")
+            with self.assertRaisesRegex(verdict.Aborted, "in a statement of its own"):
+                in_branch(db, cursor.execute, PAY, "CALL pay(ROW_COUNT())", "CALL pay(0)")
+            if not IS_MYSQL:
+                block = "BEGIN NOT ATOMIC DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; ROLLBACK; END"
+                assert_refused(db, cursor.execute, block)
             assert_refused(db, lambda name: cursor.callproc(name, [1]), "pay")
             self.assertNotIn("query", vars(db))
         self.assertEqual(self.mariadb.state()[0], 98)
+
+        self.mariadb.sql("""CREATE PROCEDURE undo_quietly() BEGIN
+            DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; rollback;
+        END""")
+
+        def check_connector(db):
+            plain, prepared, call = db.cursor(), db.cursor(prepared=True), "CALL undo_quietly()"
+            in_branch(db, prepared.execute, "DO 0")
+            plain.execute("SHOW SESSION STATUS LIKE 'Com_show_status'")
+            self.assertEqual(plain.fetchall()[0][1], "1", "the branch has not read the counter")
+            assert_refused(db, lambda name: plain.callproc(name, [1]), "pay")
+            # The last branch finds its statement prepared.
+            for cursor in (plain, prepared, prepared):
+                assert_refused(db, cursor.execute, call)
+            in_branch(db, plain.execute, "CALL pay(0)")
+
+        # The default is the C extension, which loads only with OpenSSL 3.2 or later.
+        for options in ({"use_pure": True}, {}, {"pool_size": 1}):
+            with self.subTest(**options), mysql.connector.connect(**self.mariadb.login | options) as db:
+                check_connector(db)
+        self.assertEqual(self.mariadb.state()[0], 95)
+
+        # Without such a procedure, the session's earlier rollbacks do not matter.
+        for sql in ("DROP PROCEDURE pay", "DROP PROCEDURE undo_quietly", "CREATE PROCEDURE harmless(n int) DO n"):
+            self.mariadb.sql(sql)
+        with self.mariadb.connect() as db, db.cursor() as cursor:
+            db.rollback()
+            in_branch(db, cursor.execute, "CALL harmless(ROW_COUNT())")
 
     def test_the_orm_fails_at_flush_or_ends_the_transaction(self):
         failed_check = "3819" if IS_MYSQL else "4025"
