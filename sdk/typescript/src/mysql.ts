@@ -14,7 +14,7 @@ import { type Connect, type Lease, type MysqlPool, type MysqlPoolConnection, con
 import {
   COMMIT, DEADLOCK, LOCK_WAIT_TIMEOUT, checkServer, createTables, hasErrno, isEmptyDatabase, isMysqlError, probe, sourceCodeOf,
 } from "./mysql-server.js";
-import { PROCEDURE_ROLLBACK, ProcedureWatch } from "./procedures.js";
+import { ProcedureWatch } from "./procedures.js";
 import { messageOf } from "./report.js";
 import type { LocalBranch, LocalVote, Transaction } from "./transaction.js";
 
@@ -194,9 +194,10 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     // The connection's number is for operators. The cluster reads it from the branch's row.
     const payload = String((this.lease.connection as { threadId?: number }).threadId ?? "");
     try {
-      if (this.#state === "open" && this.#procedures.hasCalls && (await this.#procedures.hasRolledBack())) {
+      const callFault = this.#state === "open" && this.#procedures.hasCalls && (await this.#procedures.findFault());
+      if (callFault) {
         await this.#rollBack();
-        return { vote: "REFUSED", reason: { text: `${this.resource}: ${PROCEDURE_ROLLBACK}`, sourceCode: "25000", retryable: false } };
+        return { vote: "REFUSED", reason: { text: `${this.resource}: ${callFault}`, sourceCode: "25000", retryable: false } };
       }
       if (this.readOnly || !(await this.#prepareWithEvidence())) {
         await this.#xa("END");
@@ -254,7 +255,7 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     const rolledBack = connection.query({ sql: `XA ROLLBACK ${name}` });
     const started = runAll(connection, startStatements(this.key, this.readOnly, settings));
     // The work of earlier calls is undone, but a prepared CALL may run again.
-    if (this.#procedures.hasCalls) this.#procedures.start();
+    if (this.#procedures.hasCalls) this.#procedures.restart();
     return (await Promise.all([rolledBack, started]))[0];
   }
 

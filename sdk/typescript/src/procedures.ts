@@ -6,9 +6,15 @@
  */
 
 import { type MysqlConnection, mysqlDriver } from "./driver.js";
-import { mayCallProcedure, sqlOf } from "./statements.js";
+import { findCall, sqlOf } from "./statements.js";
 
-export const PROCEDURE_ROLLBACK = "a procedure has run ROLLBACK, which the database refuses in a branch: raise an error instead";
+const PROCEDURE_ROLLBACK = "a procedure has run ROLLBACK, which the database refuses in a branch: raise an error instead";
+const UNCOUNTED_CALL = "a procedure may have run ROLLBACK, which cannot be checked for a call with ROW_COUNT() or FOUND_ROWS(): "
+  + "read that function in a statement of its own";
+/** The text is NULL for a user who may only call the procedure. */
+const FIND_PROCEDURE = `SELECT 1 FROM information_schema.routines
+  WHERE routine_type = 'PROCEDURE' AND routine_schema NOT IN ('sys', 'mysql')
+  AND (routine_definition IS NULL OR UPPER(routine_definition) LIKE '%ROLLBACK%') LIMIT 1`;
 
 /** The methods of `mysql2` and `mariadb` that take SQL. */
 const SENDERS = new Set<string | symbol>(["query", "execute", "prepare", "batch", "queryStream"]);
@@ -23,31 +29,43 @@ export class ProcedureWatch<Connection extends MysqlConnection> {
   /** Passes each statement to `observe`. */
   readonly connection: Connection;
   #rollbacksBefore: Promise<number> | undefined;
+  /** A call was sent without that count, which would have changed its arguments. */
+  #hasUncountedCall = false;
 
   constructor(private readonly raw: Connection) {
     this.connection = new Proxy(raw, { get: (_raw, name) => (name === WATCH ? this : this.#member(name)) });
   }
 
   get hasCalls(): boolean {
-    return this.#rollbacksBefore !== undefined;
+    return this.#rollbacksBefore !== undefined || this.#hasUncountedCall;
   }
 
   /** Call it before the statement is sent. The driver keeps the order, so nothing has to wait. */
   observe(statement: unknown): void {
-    if (!this.hasCalls && mayCallProcedure(sqlOf(statement))) this.start();
+    const call = this.#rollbacksBefore ? undefined : findCall(sqlOf(statement));
+    if (call?.readsCount) this.#hasUncountedCall = true;
+    else if (call) this.#start();
   }
 
   /** Earlier rollbacks no longer count. */
-  start(): void {
-    this.#rollbacksBefore = this.#countRollbacks();
-    // `hasRolledBack` throws the error.
-    this.#rollbacksBefore.catch(() => undefined);
+  restart(): void {
+    this.#hasUncountedCall = false;
+    this.#start();
   }
 
-  async hasRolledBack(): Promise<boolean> {
-    if (!this.#rollbacksBefore) return false;
+  /** Why the branch must not commit, if so. */
+  async findFault(): Promise<string | undefined> {
     const [before, now] = await Promise.all([this.#rollbacksBefore, this.#countRollbacks()]);
-    return now > before;
+    if (before !== undefined && now > before) return PROCEDURE_ROLLBACK;
+    if (!this.#hasUncountedCall || now === 0) return undefined;
+    const { rows } = await mysqlDriver(this.raw).run(FIND_PROCEDURE, []);
+    return rows.length > 0 ? UNCOUNTED_CALL : undefined;
+  }
+
+  #start(): void {
+    this.#rollbacksBefore = this.#countRollbacks();
+    // `findFault` throws the error.
+    this.#rollbacksBefore.catch(() => undefined);
   }
 
   async #countRollbacks(): Promise<number> {

@@ -142,13 +142,17 @@ export function readSql(sql: string, dialect: Dialect): Reading {
   return readings.length === 1 ? readings[0]! : { setsDefaults: readings.some((each) => each.setsDefaults) };
 }
 
-/** For MariaDB and MySQL. False also if the first statement uses ROW_COUNT() or FOUND_ROWS(), which a query before it would change. */
-export function mayCallProcedure(sql: string): boolean {
-  if (!/(?:call|execute)\b/i.test(sql) || SINGLE_DATA_STATEMENT.test(sql)) return false;
+/**
+ * For MariaDB and MySQL. Undefined if the text calls no procedure and has no compound statement. `readsCount` says that its first
+ * statement uses ROW_COUNT() or FOUND_ROWS(), which a query before it would change.
+ */
+export function findCall(sql: string): { readsCount: boolean } | undefined {
+  if (!/(?:call|execute|atomic)\b/i.test(sql) || SINGLE_DATA_STATEMENT.test(sql)) return undefined;
   const statements = split(sql, "mysql", true, Infinity) ?? split(sql, "mysql", false, Infinity);
-  if (!statements) return true;
+  if (!statements) return { readsCount: false };
   // CALL is a reserved word, but EXECUTE can be a name.
-  return statements.some((each) => /^execute |(?:^|[^.@] )call /.test(each)) && !/ (?:row_count|found_rows) \(/.test(statements[0]!);
+  if (!statements.some((each) => /^execute |(?:^|[^.@] )call |\bbegin not atomic /.test(each))) return undefined;
+  return { readsCount: / (?:row_count|found_rows) \(/.test(statements[0]!) };
 }
 
 /** The SQL in the first argument of `query`, of `pg` or `mysql2`. */

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { before, beforeEach, describe, test } from "node:test";
 import { MysqlResource, type Transaction } from "verdict-client";
-import { execute } from "../servers.js";
+import { MYSQL, execute } from "../servers.js";
 import { openPrisma, openSequelize, openTypeOrm } from "./orm-stacks.js";
 import { LIMIT, client, column, mysqlPool, shopUrl } from "./shared.js";
 
@@ -76,9 +76,23 @@ describe("a procedure's ROLLBACK", LIMIT, () => {
     assert.deepEqual(await paid(), ["0"]);
   });
 
-  test("is not looked for without a call, or if that would change an argument", async () => {
+  test("is assumed after a call with ROW_COUNT(), if the session has had one", async () => {
+    const { run } = await openMysql();
+    await run("DELETE FROM paid", "CALL pay(ROW_COUNT())");
+    await assert.rejects(run("DELETE FROM paid", "CALL pay(ROW_COUNT())", "CALL pay(0)"), /in a statement of its own/);
+    await assert.rejects(run("SELECT 1", "CALL pay(FOUND_ROWS())"), /in a statement of its own/);
+    await run("DO 0", "SET @n = ROW_COUNT()", "CALL pay(@n)");
+    assert.deepEqual(await paid(), ["0", "0"]);
+  });
+
+  test("is noticed in a compound statement", { skip: MYSQL === "mysql" }, async () => {
+    const { run } = await openMysql();
+    await assert.rejects(run("BEGIN NOT ATOMIC DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; IF 1 THEN ROLLBACK; END IF; END"), REFUSED);
+  });
+
+  test("is not looked for without a call", async () => {
     const { pool, run } = await openMysql();
-    await run("SELECT '; call p' AS `call`, @call AS execute -- call", "DELETE FROM paid", "CALL pay(ROW_COUNT())");
+    await run("SELECT '; call p' AS `call`, @call AS execute -- call", "INSERT INTO paid VALUES (0)");
     const [rows] = await pool.query("SHOW SESSION STATUS LIKE 'Com_show_status'");
     assert.deepEqual([rows, await paid()], [[{ Variable_name: "Com_show_status", Value: "1" }], ["0"]]);
   });
