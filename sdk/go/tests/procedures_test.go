@@ -23,11 +23,11 @@ END`
 func TestAProcedureThatRollsBackRefusesItsBranch(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []string{"mariadb", "mysql"} {
-		t.Run(kind, func(t *testing.T) { testProcedures(t, newBook(t, kind)) })
+		t.Run(kind, func(t *testing.T) { testProcedures(t, kind, newBook(t, kind)) })
 	}
 }
 
-func testProcedures(t *testing.T, b book) {
+func testProcedures(t *testing.T, kind string, b book) {
 	node, own := verdicttest.Start(t, map[string]string{"shop": b.url}), b
 	own.DB = support.OpenSQL(b.url)
 	defer own.Close()
@@ -40,6 +40,7 @@ func testProcedures(t *testing.T, b book) {
 			return nil
 		})
 	}
+	equal(t, run(func(tx *sql.Tx) { must(tx.Exec(move(0))); must(tx.Exec("CALL pay(ROW_COUNT())")) }), nil)
 	for _, work := range []func(*sql.Tx){
 		func(tx *sql.Tx) { must(tx.Exec("CALL pay(1)")); must(tx.Exec("CALL pay(0)")) },
 		func(tx *sql.Tx) { must(tx.Query("/* left open */ call pay(1)")) },
@@ -47,7 +48,7 @@ func testProcedures(t *testing.T, b book) {
 		func(tx *sql.Tx) { must(tx.Exec("PREPARE s FROM 'CALL pay(1)'")); must(tx.Exec("EXECUTE s")) },
 	} {
 		fails[error](t, run(work), "a procedure has run ROLLBACK")
-		equal(t, b.balance(), 100)
+		equal(t, b.balance(), 99)
 	}
 	count := func(name string) (n int) {
 		equal(t, own.QueryRow("SHOW SESSION STATUS LIKE '"+name+"'").Scan(new(any), &n), nil)
@@ -55,7 +56,16 @@ func testProcedures(t *testing.T, b book) {
 	}
 	equal(t, count("Com_rollback"), 4)
 	equal(t, run(func(tx *sql.Tx) { must(tx.Exec("CALL pay(?)", 0)) }), nil)
-	equal(t, run(func(tx *sql.Tx) { must(tx.Exec(move(0))); must(tx.Exec("CALL pay(ROW_COUNT())")) }), nil)
+	uncounted := func(tx *sql.Tx) {
+		must(tx.Exec(move(1)))
+		must(tx.Exec("CALL pay(ROW_COUNT())"))
+		must(tx.Exec("CALL pay(0)"))
+	}
+	fails[error](t, run(uncounted), "in a statement of its own")
+	if kind == "mariadb" {
+		const block = "BEGIN NOT ATOMIC DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; IF 1 THEN ROLLBACK; END IF; END"
+		fails[error](t, run(func(tx *sql.Tx) { must(tx.Exec(block)) }), "a procedure has run ROLLBACK")
+	}
 	equal(t, b.balance(), 98)
 
 	before := count("Com_show_status")

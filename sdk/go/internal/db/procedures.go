@@ -10,14 +10,26 @@ import (
 // The counter includes refused statements. It is slow to read, so only a transaction that calls a procedure does.
 const showRollbacks = "SHOW SESSION STATUS LIKE 'Com_rollback'"
 
+// The text is NULL for a user who may only call the procedure.
+const findProcedure = `SELECT 1 FROM information_schema.routines
+	WHERE routine_type = 'PROCEDURE' AND routine_schema NOT IN ('sys', 'mysql')
+	AND (routine_definition IS NULL OR UPPER(routine_definition) LIKE '%ROLLBACK%') LIMIT 1`
+
+var errUncountedCall = errors.New("a procedure may have run ROLLBACK, which cannot be checked for a call with ROW_COUNT() or FOUND_ROWS(): " +
+	"read that function in a statement of its own")
+
 var errProcedureRollback = errors.New("a procedure has run ROLLBACK, which the database refuses in a branch: raise an error instead")
 
 // watched is like guarded, and counts the session's rollbacks before its first call of a procedure.
 func watched[T any](ctx context.Context, s *sqlSession, query string, send func() (T, error)) (T, error) {
 	return guarded(&s.guard, query, func() (none T, err error) {
-		if !s.guard.isPostgres && s.rollbacksBefore == nil && sqltext.MayCallProcedure(query) {
-			if s.rollbacksBefore, err = s.appendRows(ctx, nil, showRollbacks); err != nil {
-				return none, err
+		if !s.guard.isPostgres && s.rollbacksBefore == nil {
+			if calls, readsCount := sqltext.MayCallProcedure(query); readsCount {
+				s.hasUncountedCall = true
+			} else if calls {
+				if s.rollbacksBefore, err = s.appendRows(ctx, nil, showRollbacks); err != nil {
+					return none, err
+				}
 			}
 		}
 		return send()
@@ -28,12 +40,21 @@ func watched[T any](ctx context.Context, s *sqlSession, query string, send func(
 // procedure's handler can swallow the error, and the work would then commit.
 func CheckProcedures(ctx context.Context, session Session) error {
 	s, ok := session.(*sqlSession)
-	if !ok || s.rollbacksBefore == nil {
+	if !ok || s.rollbacksBefore == nil && !s.hasUncountedCall {
 		return nil
 	}
 	now, err := s.Run(ctx, showRollbacks)
-	if err == nil && now.Int(0, 1) > s.rollbacksBefore.Int(0, 1) {
+	switch {
+	case err != nil:
+		return err
+	case s.rollbacksBefore != nil && now.Int(0, 1) > s.rollbacksBefore.Int(0, 1):
 		return errProcedureRollback
+	case !s.hasUncountedCall || now.Int(0, 1) == 0:
+		return nil
+	}
+	found, err := s.Run(ctx, findProcedure)
+	if err == nil && len(found) > 0 {
+		return errUncountedCall
 	}
 	return err
 }

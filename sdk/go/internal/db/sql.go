@@ -46,6 +46,8 @@ type sqlSession struct {
 	unused chan struct{}
 	// The result of showRollbacks before the first call of a procedure, or nil.
 	rollbacksBefore Rows
+	// A call was sent without that count, which would have changed its arguments.
+	hasUncountedCall bool
 }
 
 // pin stays within Raw until the release, because the driver's connection must not be used outside of it.

@@ -46,32 +46,32 @@ func ControlsTransaction(sql string, isPostgres bool) bool {
 	return false
 }
 
-// MayCallProcedure is for MariaDB and MySQL. It is false also if the first statement uses ROW_COUNT() or FOUND_ROWS(), which a
-// query before it would change.
-func MayCallProcedure(sql string) (calls bool) {
+// MayCallProcedure is for MariaDB and MySQL. A compound statement is like a call. readsCount says that the first statement of such
+// a text uses ROW_COUNT() or FOUND_ROWS(), which a query before it would change.
+func MayCallProcedure(sql string) (calls, readsCount bool) {
 	s := scanner{rest: sql}
 	for previous, isFirst := ";", true; s.rest != ""; {
 		token := s.next()
 		switch token {
 		case "select", "insert", "update", "delete", "with":
 			if previous == ";" && !calls && !strings.Contains(s.rest, ";") {
-				return false
+				return false, false
 			}
 		// CALL is a reserved word, but EXECUTE can be a name.
 		case "call":
 			calls = calls || previous != "." && previous != "@"
 		case "execute":
 			calls = calls || previous == ";"
+		case "atomic":
+			calls = calls || previous == "not"
 		case "(":
-			if isFirst && (previous == "row_count" || previous == "found_rows") {
-				return false
-			}
+			readsCount = readsCount || isFirst && (previous == "row_count" || previous == "found_rows")
 		case ";":
 			isFirst = false
 		}
 		previous = token
 	}
-	return calls
+	return calls, calls && readsCount
 }
 
 func isControl(head [3]string, isPostgres bool) bool {
