@@ -1,6 +1,7 @@
 package dev.verdict.spring;
 
 import dev.verdict.jta.VerdictTransactionManager;
+import java.util.List;
 import java.util.Locale;
 import java.util.Map;
 import java.util.function.UnaryOperator;
@@ -24,6 +25,7 @@ public final class HibernateServices implements ServiceContributor {
     static final String MANAGER = "dev.verdict.transaction_manager";
     /** Missing if the application has not chosen. */
     static final String DEFERS_CACHES = "dev.verdict.defer_caches";
+    static final String EXPIRING_CACHES = "dev.verdict.expiring_caches";
     static final String WRAPPED_POOL = "dev.verdict.wrapped_pool";
     private static final String HANDLING_MODE = "hibernate.connection.handling_mode";
 
@@ -47,8 +49,9 @@ public final class HibernateServices implements ServiceContributor {
                     own -> own == null ? null : pool.proxy(own)));
         }
         if (Boolean.TRUE.equals(registry.getSettings().get(DEFERS_CACHES))) {
+            List<String> expiring = List.of((String[]) registry.getSettings().get(EXPIRING_CACHES));
             registry.addInitiator(new Replacement<>(RegionFactoryInitiator.INSTANCE,
-                    own -> own instanceof NoCachingRegionFactory ? own : RegionsInCall.guard(own, manager)));
+                    own -> own instanceof NoCachingRegionFactory ? own : RegionsInCall.guard(own, manager, expiring)));
         }
     }
 

@@ -123,6 +123,7 @@ final class HibernateSetup implements BeanPostProcessor {
         }
         if (properties.deferCaches() != null || properties.defersCaches()) {
             settings.put(HibernateServices.DEFERS_CACHES, properties.defersCaches());
+            settings.put(HibernateServices.EXPIRING_CACHES, properties.expiringCaches().toArray(String[]::new));
         }
     }
 

@@ -2,12 +2,16 @@ package dev.verdict.spring;
 
 import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.VerdictTransactionManager;
+import java.lang.reflect.Method;
+import java.util.List;
 import java.util.Set;
 import org.aopalliance.intercept.MethodInvocation;
 import org.hibernate.cache.spi.Region;
 import org.hibernate.cache.spi.RegionFactory;
 import org.hibernate.cache.spi.access.CachedDomainDataAccess;
 import org.hibernate.engine.spi.SessionImplementor;
+import org.springframework.util.ClassUtils;
+import org.springframework.util.ReflectionUtils;
 
 /**
  * Guards Hibernate's cache regions in a called service, for what a session's cache mode does not cover: queries with a
@@ -21,22 +25,31 @@ final class RegionsInCall {
     private static final Set<String> OF_REGION = Set.of("getEntityDataAccess", "getCollectionDataAccess",
             "getNaturalIdDataAccess", "getFromCache", "putIntoCache", "clear");
     private static final Set<String> OF_ACCESS =
-            Set.of("get", "putFromLoad", "evict", "evictAll", "remove", "unlockRegion");
+            Set.of("get", "putFromLoad", "evict", "evictAll", "remove", "lockItem", "lockRegion", "unlockRegion");
+    private static final Set<String> CHANGES =
+            Set.of("clear", "evict", "evictAll", "remove", "lockItem", "lockRegion");
 
     private final VerdictTransactionManager manager;
+    private final RegionFactory factory;
+    private final List<String> expiring;
 
-    private RegionsInCall(VerdictTransactionManager manager) {
+    private RegionsInCall(RegionFactory factory, VerdictTransactionManager manager, List<String> expiring) {
+        this.factory = factory;
+        this.expiring = expiring;
         this.manager = manager;
     }
 
-    static RegionFactory guard(RegionFactory factory, VerdictTransactionManager manager) {
-        return Proxies.around(factory, OF_FACTORY::contains, new RegionsInCall(manager)::intercept);
+    static RegionFactory guard(RegionFactory factory, VerdictTransactionManager manager, List<String> expiring) {
+        return Proxies.around(factory, OF_FACTORY::contains, new RegionsInCall(factory, manager, expiring)::intercept);
     }
 
     private Object intercept(MethodInvocation call) throws Throwable {
         Object target = call.getThis();
         if (!(target instanceof RegionFactory) && IncomingCall.isJoined(manager)) {
             Object[] arguments = call.getArguments();
+            if (CHANGES.contains(call.getMethod().getName())) {
+                requireExpiry(target instanceof Region region ? region : ((CachedDomainDataAccess) target).getRegion());
+            }
             switch (call.getMethod().getName()) {
                 case "get", "getFromCache", "putIntoCache" -> {
                     return null;
@@ -60,6 +73,17 @@ final class RegionsInCall {
         return result instanceof Region ? Proxies.around(result, OF_REGION::contains, this::intercept)
                 : result instanceof CachedDomainDataAccess
                         ? Proxies.around(result, OF_ACCESS::contains, this::intercept) : result;
+    }
+
+    /** The factory for JCache shows its library. Any other counts as shared. */
+    private void requireExpiry(Region region) {
+        Method getter = ClassUtils.getMethodIfAvailable(factory.getClass(), "getCacheManager");
+        Object store = getter == null ? null : ReflectionUtils.invokeMethod(getter, factory);
+        if (RequiredLog.canStayOutdated(store, region.getName(), expiring)) {
+            IllegalStateException error = new IllegalStateException(RequiredLog.describeRisk(region.getName()));
+            DeferredListeners.refuse(manager.synchronizationRegistry(), error);
+            throw error;
+        }
     }
 
     private void repeat(Runnable eviction) {

@@ -27,9 +27,18 @@ final class RequiredLog implements EvictionLog {
         this.log = log;
         this.prefixCheck = prefixCheck;
         this.registry = registry;
-        Object store = cache.getNativeCache();
-        isNeeded = (store == null || IN_PROCESS.stream().noneMatch(store.getClass().getName()::startsWith))
-                && !PatternMatchUtils.simpleMatch(expiring.toArray(String[]::new), cache.getName());
+        isNeeded = canStayOutdated(cache.getNativeCache(), cache.getName(), expiring);
+    }
+
+    /** {@code store} is an object of the cache's library, or null. */
+    static boolean canStayOutdated(Object store, String name, List<String> expiring) {
+        return (store == null || IN_PROCESS.stream().noneMatch(store.getClass().getName()::startsWith))
+                && !PatternMatchUtils.simpleMatch(expiring.toArray(String[]::new), name);
+    }
+
+    static String describeRisk(String name) {
+        return "the cache " + name + " can stay outdated if this service dies: give it a time to live and name it in "
+                + "verdict.expiring-caches";
     }
 
     @Override
@@ -49,9 +58,8 @@ final class RequiredLog implements EvictionLog {
                 addition.accept(log.orElseThrow(() -> new IllegalStateException("its kind has no such list")));
             }
         } catch (RuntimeException error) {
-            throw refuse(new IllegalStateException("the cache " + cache.getName() + " stays outdated if this service "
-                    + "dies: give it a time to live and name it in verdict.expiring-caches, or let it list its "
-                    + "evictions (" + NestedExceptionUtils.getMostSpecificCause(error).getMessage() + ")", error));
+            throw refuse(new IllegalStateException(describeRisk(cache.getName()) + ", or let it list its evictions ("
+                    + NestedExceptionUtils.getMostSpecificCause(error).getMessage() + ")", error));
         }
     }
 

@@ -121,6 +121,7 @@ public class CacheTest extends JpaBase {
     void nobodySeesOutdatedOrUncommittedEntries(String strategy) throws Exception {
         String prefix = "--spring.jpa.properties.hibernate.";
         try (var context = SpringApplication.run(Service.class, arguments("bank", "--server.port=0",
+                "--verdict.expiring-caches=*",
                 prefix + "cache.region.factory_class=" + Regions.class.getName(), prefix + "cache.use_query_cache=true",
                 prefix + "classcache." + Basket.class.getName() + "=" + strategy))) {
             Service service = context.getBean(Service.class);
@@ -146,6 +147,22 @@ public class CacheTest extends JpaBase {
                 assertTrue(context.getBean(EntityManagerFactory.class).getCache().contains(Basket.class, 1));
             }
         }
+    }
+
+    @ParameterizedTest
+    @ValueSource(booleans = {false, true})
+    void aRegionOfAnUnknownKindMustExpire(boolean isNamed) {
+        FactoriesTest.application(bank.context.getBean(DataSource.class), Map.of(
+                "hibernate.cache.region.factory_class", Regions.class.getName(),
+                "hibernate.classcache." + Basket.class.getName(), "read-write"))
+                .withPropertyValues("verdict.defer-caches=true",
+                        "verdict.expiring-caches=" + (isNamed ? "*.Basket" : "other")).run(context -> {
+                    assertTrue(observe(program(context), "write{ load }", WrappersTest::callBank).hasSucceeded());
+                    for (String text : List.of("write{ load change }", "write{ update }", "evictAll")) {
+                        assertEquals(isNamed,
+                                observe(program(context), text, WrappersTest::callBank).hasSucceeded(), text);
+                    }
+                });
     }
 
     @Test
