@@ -116,9 +116,7 @@ async fn requests(shared: Arc<Shared>, mut from: OwnedReadHalf, mut to: OwnedWri
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
         let bytes = &buffer[..count];
         let prepare = contains(bytes, &PREPARES);
-        // The packet that starts a branch may first roll back its search for procedures.
-        let is_start = contains(bytes, &[b"XA START"]);
-        let settle = || (!is_start && contains(bytes, &SETTLES)).then_some(CommitMessage::Settle);
+        let settle = || contains(bytes, &SETTLES).then_some(CommitMessage::Settle);
         let message = if prepare { Some(CommitMessage::Prepare) } else { settle() };
         if let Some(message) = message
             && !shared.passes(message).await

@@ -21,6 +21,7 @@ const XAER_RMERR: u16 = 1401;
 const XA_RBROLLBACK: u16 = 1402;
 const XA_RBTIMEOUT: u16 = 1613;
 const XA_RBDEADLOCK: u16 = 1614;
+pub(super) const OUT_OF_RANGE: u16 = 1690;
 pub(super) const READ_ONLY_TRANSACTION: u16 = 1792;
 
 /// `None` for errors of the driver.

@@ -70,9 +70,7 @@ pub use self::{
     pools::{DsnError, hosts, pool, pool_with},
     session::{XaConnection, XaSession},
 };
-use self::{
-    evidence::EvidenceTable, location::locate, procedures::Procedures, session::AccessMode, settings::Settings,
-};
+use self::{evidence::EvidenceTable, location::locate, procedures::Rollbacks, session::AccessMode, settings::Settings};
 use super::xa::{
     Agent, BranchName, CheckResult, ClusterError, Location, LocationCheck, LocationError, XaDatabase, cluster_for,
     find_error, settlement_after_finish, settlement_from_evidence,
@@ -91,7 +89,7 @@ pub struct Mysql {
     table: EvidenceTable,
     has_table: Arc<OnceCell<()>>,
     locations: Arc<LocationCheck>,
-    procedures: Arc<Procedures>,
+    rollbacks: Arc<Rollbacks>,
 }
 
 /// Why a database can't be used now.
@@ -177,7 +175,7 @@ impl Mysql {
             table,
             has_table: Arc::default(),
             locations: Arc::new(LocationCheck::new(verdict, &resource)),
-            procedures: Arc::default(),
+            rollbacks: Arc::default(),
         };
         mysql.check_location(&location).await?;
         let created = mysql.table.create_unless_empty(&mut connection).await;

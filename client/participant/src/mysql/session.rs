@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mysql_async::{Conn, DriverError, Error, Row, prelude::Queryable};
+use mysql_async::{Conn, DriverError, Error, prelude::Queryable};
 use tokio::{
     sync::{Mutex, MutexGuard},
     time::Instant,
@@ -25,10 +25,10 @@ use verdict_types::{BranchId, Outcome, Reason};
 use super::{
     super::{MAX_DEAD_CONNECTIONS, xa::BranchName},
     Mysql, MysqlError,
-    errors::{READ_ONLY_TRANSACTION, error_code, is_not_prepared, refusal, unavailable},
+    errors::{OUT_OF_RANGE, READ_ONLY_TRANSACTION, error_code, is_not_prepared, refusal, unavailable},
     location::locate_after,
     name::XaName,
-    procedures::{self, SHOW_ROLLBACKS},
+    procedures,
     statements::last_rows,
 };
 use crate::{NotAnswered, Settled, Voted};
@@ -62,8 +62,8 @@ struct BranchState {
     /// `None` after it was closed.
     connection: Option<Conn>,
     stage: BranchStage,
-    /// The session's count at the start of the branch, if a procedure may run ROLLBACK.
-    rollbacks_before: Option<u64>,
+    /// The session's count at the start of the branch.
+    rollbacks_before: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl XaSession {
             AccessMode::ReadWrite => format!("XA START {xa_name}; "),
             AccessMode::ReadOnly => format!("SET TRANSACTION READ ONLY; XA START {xa_name}; "),
         };
-        let state = BranchState::begin(database, &xa_name, &begin).await?;
+        let state = BranchState::begin(database, &begin).await?;
         // Add the branch only now: if beginning failed, the transaction can continue without it, or try again.
         transaction.add(database.resource().clone(), Bytes::new()).map_err(MysqlError::Enlist)?;
         let (connection, begun) = (state.connection.as_ref().map_or(0, Conn::id), Instant::now());
@@ -127,23 +127,21 @@ impl XaSession {
 
 impl BranchState {
     /// Takes a connection from the pool and runs the statements on it. The same packet reads where it leads.
-    async fn begin(database: &Mysql, name: &XaName, statements: &str) -> Result<Self, MysqlError> {
+    async fn begin(database: &Mysql, statements: &str) -> Result<Self, MysqlError> {
         let mut dead = 0;
         loop {
-            let mut state = Self { connection: None, stage: BranchStage::Unknown, rollbacks_before: None };
+            let mut state = Self { connection: None, stage: BranchStage::Unknown, rollbacks_before: 0 };
             let connection = state.connection.insert(database.connect().await?);
-            let search = database.procedures.claim_search(name).unwrap_or_default();
-            let count = if database.procedures.may_roll_back() { format!("{SHOW_ROLLBACKS}; ") } else { String::new() };
-            match locate_after(connection, &format!("{search}{statements}{count}")).await {
+            let count = database.rollbacks.first_read(connection);
+            match locate_after(connection, &format!("{statements}{count}")).await {
                 Ok((location, rows)) => {
                     database.check_location(&location).await?;
-                    database.procedures.record(&rows);
-                    state.rollbacks_before = procedures::rollbacks(&rows);
+                    state.rollbacks_before = procedures::count(&rows);
                     state.stage = BranchStage::Open;
                     return Ok(state);
                 }
-                // The connection has died in the pool. Or the search has failed, and branches count until the next one.
-                Err(error) if (error.is_fatal() || !search.is_empty()) && dead < MAX_DEAD_CONNECTIONS => dead += 1,
+                // The connection has died in the pool.
+                Err(error) if error.is_fatal() && dead < MAX_DEAD_CONNECTIONS => dead += 1,
                 Err(source) => {
                     return Err(MysqlError::Database { resource: database.resource().clone(), source });
                 }
@@ -163,15 +161,10 @@ impl BranchState {
     /// the application cancelled a statement, the driver is one answer behind and has read that of an earlier
     /// statement.
     async fn run_all(&mut self, statements: &str) -> Result<bool, Error> {
-        Ok(self.query_all(statements).await?.is_some())
-    }
-
-    /// As [`Self::run_all`], with the last row of each query.
-    async fn query_all(&mut self, statements: &str) -> Result<Option<Vec<Row>>, Error> {
         const DONE: &str = "verdict: done";
         let mut rows = last_rows(self.connection()?, format!("{statements}; SELECT '{DONE}'")).await?;
         let last = rows.pop().and_then(|mut row| row.take_opt::<String, _>(0)?.ok());
-        Ok(last.is_some_and(|text| text == DONE).then_some(rows))
+        Ok(last.is_some_and(|text| text == DONE))
     }
 
     /// Closes the connection. The server then rolls back a branch that is not prepared.
@@ -189,27 +182,22 @@ async fn close(connection: Conn) {
 }
 
 impl SessionBranch {
-    /// The row of a branch that may have written, XA END and XA PREPARE go in one packet; the server runs it up to the
-    /// first statement that fails.
+    /// For a branch that may have written, the check of its rollbacks, its row, XA END and XA PREPARE go in one packet;
+    /// the server runs it up to the first statement that fails.
     async fn prepare_xa(&self, state: &mut BranchState) -> Result<Voted, NotAnswered> {
         let Self { xa_name: name, .. } = self;
-        // The count has a packet of its own, so that such a branch is never prepared.
-        if state.rollbacks_before.is_some() && self.database.procedures.may_roll_back() {
-            match state.query_all(SHOW_ROLLBACKS).await {
-                Ok(Some(rows)) if procedures::rollbacks(&rows) > state.rollbacks_before => {
+        if self.access == AccessMode::ReadWrite {
+            let (check, insert) = (procedures::check(state.rollbacks_before), self.database.table.insert(name));
+            let prepared = state.run_all(&format!("{check}; {insert}; XA END {name}; XA PREPARE {name}")).await;
+            match prepared.as_ref().err().and_then(error_code) {
+                Some(READ_ONLY_TRANSACTION) => {}
+                Some(OUT_OF_RANGE) => {
                     self.roll_back(state).await;
+                    self.database.rollbacks.distrust_resets();
                     let text = format!("{}: {}", self.database.resource(), procedures::REASON);
                     return Ok(Voted::refused(Reason::refused(text, "25000", false)));
                 }
-                Ok(Some(_)) => {}
-                failed => return self.vote(state, failed.map(|_| false), BranchStage::Unknown).await,
-            }
-        }
-        if self.access == AccessMode::ReadWrite {
-            let insert = self.database.table.insert(name);
-            let prepared = state.run_all(&format!("{insert}; XA END {name}; XA PREPARE {name}")).await;
-            if prepared.as_ref().err().and_then(error_code) != Some(READ_ONLY_TRANSACTION) {
-                return self.vote(state, prepared, BranchStage::Prepared).await;
+                _ => return self.vote(state, prepared, BranchStage::Prepared).await,
             }
         }
         let ended = state.run_all(&format!("XA END {name}")).await;

@@ -2,10 +2,7 @@
 
 #![cfg(feature = "mysql")]
 
-use std::time::Duration;
-
-use mysql_async::{Opts, OptsBuilder, Pool, prelude::Queryable};
-use tokio::time::sleep;
+use mysql_async::prelude::Queryable;
 use verdict_client::Verdict;
 use verdict_participant::mysql::{Mysql, pool};
 use verdict_proto::v1::Vote;
@@ -59,34 +56,39 @@ async fn a_procedure_that_rolls_back_refuses_its_branch() {
 }
 
 #[tokio::test]
-async fn branches_count_only_once_such_a_procedure_exists() {
+async fn a_new_procedure_and_a_compound_statement_are_checked_too() {
     let node = node_that_follows_votes();
     let (server, verdict, bank) = start_bank(&node).await;
+    run(&verdict, &bank, "DO 1").await;
     let mut root = server.root("bank").await;
-    root.query_drop("CREATE PROCEDURE harmless() DO 1").await.unwrap();
-    let mut reads = async || {
-        root.query_first::<(String, u64), _>("SHOW GLOBAL STATUS LIKE 'Com_show_status'").await.unwrap().unwrap().1
-    };
-    let before = reads().await;
-    for _ in 0..20 {
-        run(&verdict, &bank, "CALL harmless()").await;
-    }
-    assert!(reads().await - before < 10, "only a branch that searches reads the counter");
     root.query_drop(CREATE_PAY).await.unwrap();
-    sleep(Duration::from_secs(2)).await;
     run(&verdict, &bank, "CALL pay(1)").await;
+    assert_eq!(refused(&node).0, "25000");
+    root.query_drop("DROP PROCEDURE pay").await.unwrap();
+    let version: String = root.query_first("SELECT VERSION()").await.unwrap().unwrap();
+    if version.contains("MariaDB") {
+        let body = CREATE_PAY.replace("CREATE PROCEDURE pay(undoes int)", "").replace("undoes", "TRUE");
+        run(&verdict, &bank, &format!("IF TRUE THEN {body}; END IF")).await;
+        assert_eq!(refused(&node).0, "25000");
+    }
     assert_eq!((server.prepared().await, server.balances().await), (0, [100, 100]));
 }
 
 #[tokio::test]
-async fn the_search_leaves_no_transaction_or_snapshot() {
-    let (server, node) = (MariaDb::start().await, node(COMMITTED));
-    let options = OptsBuilder::from_opts(Opts::from_url(&server.url("root", "bank")).unwrap());
-    let (verdict, pool) = (verdict(&node), Pool::new(options.setup(vec!["SET autocommit = 0"])));
-    let bank = Mysql::open(&verdict, "bank".try_into().unwrap(), pool).await.unwrap();
-    let mut transaction = verdict.transaction();
-    let session = bank.enlist(&mut transaction).await.unwrap();
-    server.root("bank").await.query_drop("UPDATE accounts SET balance = 7").await.unwrap();
-    let balance = session.connection().await.unwrap().query_first("SELECT balance FROM accounts").await;
-    assert_eq!(balance.unwrap(), Some(7));
+async fn a_rollback_before_the_branch_does_not_count() {
+    let (server, node) = (MariaDb::start().await, node_that_follows_votes());
+    let verdict = verdict(&node);
+    // The last connection is exempt from its pool's reset, which costs one branch.
+    for (pool_resets, connection_resets, balance) in [(true, true, 98), (false, false, 96), (true, false, 95)] {
+        let pool = pool(&format!("{}?reset_connection={pool_resets}", server.url("root", "bank")), 1).unwrap();
+        let bank = Mysql::open(&verdict, "bank".try_into().unwrap(), pool.clone()).await.unwrap();
+        for _ in 0..2 {
+            let mut connection = pool.get_conn().await.unwrap();
+            connection.reset_connection(connection_resets);
+            connection.query_drop("ROLLBACK").await.unwrap();
+            drop(connection);
+            run(&verdict, &bank, "UPDATE accounts SET balance = balance - 1 WHERE id = 1").await;
+        }
+        assert_eq!(server.balances().await, [balance, 100]);
+    }
 }
