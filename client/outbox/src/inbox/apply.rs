@@ -101,8 +101,9 @@ impl Inbox {
         if order == Order::Arrival {
             lock_key(database, &self.consumer, key).await?;
         }
-        if !self.mark(database, message, Mark::Id).await? {
-            if self.is_blocked(database, message).await? {
+        let mark = self.id_mark(database).await?;
+        if !self.mark(database, message, mark).await? {
+            if mark == Mark::Id && self.is_blocked(database, message).await? {
                 return self.fail_blocked(database, message).await;
             }
             return Ok(self.count_repeat());
@@ -111,13 +112,15 @@ impl Inbox {
             self.park(database, message, Order::Any, "the message has no version").await?
         } else if order == Order::Arrival && self.next_parked(database, key, &FIRST).await?.is_some() {
             self.park(database, message, order, BEHIND).await?
-        } else if let Err(reason) = self.run(database, message, Mark::Id, &mut handler).await? {
+        } else if let Err(reason) = self.run(database, message, mark, &mut handler).await? {
             self.park(database, message, order, &reason).await?
         } else {
             self.counters.record(true);
             Applied::Now
         };
-        self.unmark_id(database, message).await?;
+        if mark == Mark::Id {
+            self.unmark_id(database, message).await?;
+        }
         Ok(applied)
     }
 
@@ -162,7 +165,7 @@ impl Inbox {
         handler: &mut impl AsyncFnMut(&mut D, &Message) -> Result<(), NotApplied<D::Error>>,
     ) -> Result<Result<(), String>, D::Error> {
         database.execute("SAVEPOINT verdict_inbox", Vec::new()).await?;
-        if mark != Mark::Id {
+        if matches!(mark, Mark::Key | Mark::Parked) {
             self.mark(database, message, mark).await?;
         }
         let (end, ran) = match handler(database, message).await {

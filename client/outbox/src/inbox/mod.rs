@@ -7,7 +7,10 @@ mod database;
 mod mark;
 pub mod operator;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 pub use self::{
     apply::{Applied, NotApplied, Order},
@@ -45,6 +48,7 @@ pub struct Inbox {
     consumer: String,
     window: Duration,
     counters: Arc<counts::Counters>,
+    may_mark: Arc<OnceLock<bool>>,
 }
 
 /// How far an effect outside the database has got.
@@ -60,7 +64,7 @@ pub enum Effect {
 impl Inbox {
     /// The inbox of a consumer. `Outbox::init` and `verdict outbox init` create its tables.
     pub fn new(consumer: impl Into<String>, window: Window) -> Self {
-        Self { consumer: consumer.into(), window: window.total(), counters: Arc::default() }
+        Self { consumer: consumer.into(), window: window.total(), counters: Arc::default(), may_mark: Arc::default() }
     }
 
     /// Records that the transaction applies a message. Returns `false` if one has done so before: then skip the message.

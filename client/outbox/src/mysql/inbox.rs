@@ -6,6 +6,8 @@ use crate::inbox::{Database, Value};
 
 /// The server's error for a row that exists.
 const DUPLICATE_ENTRY: u16 = 1062;
+/// The user lacks a privilege on a table, or on a column.
+const ACCESS_DENIED: [u16; 2] = [1142, 1143];
 
 impl<C: Queryable> Database for &mut C {
     type Error = Error;
@@ -34,6 +36,15 @@ impl<C: Queryable> Database for &mut C {
     async fn query(&mut self, sql: &str, values: Vec<Value>) -> Result<Vec<Vec<Value>>, Error> {
         let rows: Vec<Row> = self.exec(sql, parameters(values)).await?;
         Ok(rows.into_iter().map(|row| row.unwrap().into_iter().map(read_value).collect()).collect())
+    }
+
+    async fn may_mark(&mut self) -> Result<bool, Error> {
+        let update =
+            "UPDATE verdict_inbox SET finished = 1 WHERE FALSE AND id IN (SELECT id FROM verdict_inbox_parked)";
+        match self.query_drop(update).await {
+            Err(Error::Server(error)) if ACCESS_DENIED.contains(&error.code) => Ok(false),
+            result => result.map(|()| true),
+        }
     }
 }
 

@@ -32,6 +32,12 @@ impl<C: GenericClient> Database for &C {
         let rows = GenericClient::query(*self, &numbered(sql), &parameters(&values)).await?;
         rows.iter().map(read_row).collect()
     }
+
+    async fn may_mark(&mut self) -> Result<bool, Error> {
+        let query = "SELECT has_table_privilege('verdict_inbox', 'SELECT') AND has_table_privilege('verdict_inbox', 'UPDATE') \
+                     AND has_table_privilege('verdict_inbox_parked', 'SELECT')";
+        GenericClient::query_one(*self, query, &[]).await?.try_get(0)
+    }
 }
 
 /// Writes `$1`, `$2` … for each `?`.
