@@ -17,11 +17,13 @@ import zlib
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest import mock
 
+import asyncpg
 import psycopg
 import pymysql
 import verdict
-from databases import MariaDb, Postgres, Sqlite, new_event, play
+from databases import IS_MYSQL, MariaDb, Postgres, Sqlite, new_event, play
 from libraries import Library, all_libraries, for_each
 from servers import ROOT
 from verdict import Applied, Effect, Order
@@ -147,6 +149,68 @@ class Events(unittest.TestCase):
         for _ in range(2):
             deliver(lambda *_: None)
         self.assertEqual(inbox.counts(), verdict.InboxCounts(1, 1 + is_parked))
+
+    def user_with(self, server, **grants):
+        """The libraries of a new user with these privileges, by table."""
+        user = f"user_{uuid.uuid4().hex[:8]}"
+        server.sql(f"CREATE USER {user}")
+        for table, privileges in {"account": "SELECT, UPDATE", **grants}.items():
+            server.sql(f"GRANT {privileges} ON {table} TO {user}")
+        if server is self.mariadb:
+            login = server.login | {"user": user, "ssl_disabled": True, "init_command": "SET sql_safe_updates = 1"}
+            return [Library("PyMySQL", server, lambda: pymysql.connect(**login))]
+        return [
+            Library("psycopg", server, lambda: psycopg.connect(server.url, user=user)),
+            Library("asyncpg", server, lambda: asyncpg.connect(server.url, user=user), True),
+        ]
+
+    def check_privileges(self, libraries, order, versions, expected, missing):
+        """The event without a version, if there is one, is refused."""
+
+        def scenario(library):
+            consumer, events = Consumer(library), [new_event("k", version) for version in versions]
+            consumer.refused = [event for event in events if event.version is None]
+
+            def deliver(event):
+                yield library.add(10)
+                return (yield consumer.inbox.apply(library.db, event, order, consumer.handle))
+
+            results = []
+            with mock.patch.object(logging.getLogger("verdict"), "handle") as handle:
+                for event in events * 2:
+                    results.append((yield from library.locally(deliver(event))))
+            self.assertEqual(results, expected + [Applied.BEFORE] * len(events))
+            applied = len(events) - len(consumer.refused)
+            self.assertEqual(library.server.state()[0], 100 + 20 * len(events) + applied, "the caller's work is kept")
+            marks = f"SELECT id FROM verdict_inbox WHERE finished <> 1 AND consumer = '{consumer.name}'"
+            self.assertEqual(library.server.sql(marks), [])
+            logged = "\n".join(call.args[0].getMessage() for call in handle.call_args_list)
+            self.assertEqual(re.findall("grant its user (.*), and restart", logged), missing)
+
+        with self.subTest(order=order, versions=versions):
+            for_each(self, libraries, scenario)
+
+    def test_the_privileges_of_the_first_release_are_enough(self):
+        now, parked = Applied.NOW, Applied.PARKED
+        inbox = ["SELECT and UPDATE on verdict_inbox, and SELECT on verdict_inbox_parked"]
+        keys = {"verdict_inbox_key": "SELECT, INSERT, UPDATE"}
+        for server in (self.postgres, self.mariadb):
+            # For FOR UPDATE, PostgreSQL needs UPDATE, MySQL that or DELETE, and MariaDB neither.
+            read = "SELECT" if server is self.mariadb and not IS_MYSQL else "SELECT, UPDATE"
+            for privileges in ("INSERT", "INSERT, SELECT", "INSERT, UPDATE", "INSERT, SELECT, UPDATE"):
+                user = self.user_with(server, verdict_inbox=privileges)
+                self.check_privileges(user, Order.ANY, [1, 2], [now, now], inbox)
+            user = self.user_with(server, **keys, verdict_inbox="INSERT", verdict_inbox_parked=read)
+            self.check_privileges(user, Order.ARRIVAL, [1, 2], [now, now], inbox)
+            user = self.user_with(server, **keys, verdict_inbox="INSERT", verdict_inbox_parked=f"{read}, INSERT")
+            self.check_privileges(user, Order.ANY, [None, 1], [parked, now], inbox)
+            self.check_privileges(user, Order.ARRIVAL, [1, None], [now, parked], inbox)
+            self.check_privileges(user, Order.VERSION, [None, 1], [parked, now], inbox)
+            update, missing = (", UPDATE", []) if server is self.postgres else ("", ["UPDATE on verdict_inbox_parked"])
+            user = self.user_with(server, **keys, verdict_inbox_parked=f"SELECT, INSERT, DELETE{update}")
+            self.check_privileges(user, Order.VERSION, [3, 2, 1], [parked, parked, now], missing)
+            user = self.user_with(server, verdict_inbox="INSERT, SELECT, UPDATE", verdict_inbox_parked="SELECT")
+            self.check_privileges(user, Order.ANY, [1], [now], [])
 
     def test_a_handlers_commit_in_sqlalchemy_waits_for_the_inbox(self):
         def scenario(library):

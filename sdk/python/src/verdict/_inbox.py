@@ -14,6 +14,7 @@ from ._counts import Counters, InboxCounts, to_prometheus
 from ._event import Event
 from ._ordering import Applied, Applier, Handler, Order, remember
 from ._outbox import check_names
+from ._privileges import Privileges
 from ._session import DatabaseSession
 from ._sessions import open_session
 
@@ -62,7 +63,7 @@ class BaseInbox:
         if window is not None and not isinstance(window, Window):
             raise TypeError(f"the window must be a verdict.Window, got {type(window).__name__}")
         self._consumer, self._window = consumer, window
-        self._counters = Counters()
+        self._counters, self._privileges = Counters(), Privileges(consumer)
 
     def counts(self) -> InboxCounts:
         """What this object has counted, also in transactions that were rolled back."""
@@ -100,7 +101,8 @@ class BaseInbox:
         if not isinstance(order, Order):
             raise TypeError(f"the order must be verdict.Order.ANY, ARRIVAL or VERSION, got {order!r}")
         session = yield from self._open(connection, in_transaction=True, key=event.key)
-        applied = yield from Applier(session, self._consumer, connection, handler, self._counters).apply(event, order)
+        applier = Applier(session, self._consumer, connection, handler, self._counters, self._privileges)
+        applied = yield from applier.apply(event, order)
         yield from session.run_deferred_commit()
         if applied is Applied.BEFORE:
             self._counters.record(False)
@@ -108,7 +110,8 @@ class BaseInbox:
 
     def _apply_released(self, connection: Any, handler: Handler) -> Steps[int]:
         session = yield from self._open(connection, in_transaction=True)
-        applied = yield from Applier(session, self._consumer, connection, handler, self._counters).apply_released()
+        applier = Applier(session, self._consumer, connection, handler, self._counters, self._privileges)
+        applied = yield from applier.apply_released()
         yield from session.run_deferred_commit()
         return applied
 

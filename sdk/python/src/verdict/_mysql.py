@@ -11,6 +11,8 @@ from ._drivers import Driver
 from ._values import as_text
 
 NO_SUCH_TABLE, LOCK_WAIT_TIMEOUT, DEADLOCK = 1146, 1205, 1213
+# For a table, and for a column.
+ACCESS_DENIED = (1142, 1143)
 
 _SETTINGS = """SHOW GLOBAL VARIABLES WHERE Variable_name IN ('version', 'read_only', 'innodb_read_only', 'wsrep_on',
     'innodb_force_recovery', 'innodb_flush_log_at_trx_commit', 'log_bin', 'sync_binlog')"""

@@ -15,6 +15,7 @@ from ._calls import Steps
 from ._counts import Counters
 from ._drivers import Driver, error_code
 from ._event import Event, to_headers
+from ._privileges import MARK_ID, MARK_PARKED, Privileges
 from ._rules import raise_if_error
 from ._session import HANDLER_ENDED, DatabaseSession
 from ._values import as_text
@@ -103,9 +104,17 @@ def _is_savepoint_lost(error: BaseException | None) -> bool:
 class Applier:
     """One call in a consumer's transaction. The handler gets `connection`, as the application has passed it."""
 
-    def __init__(self, session: DatabaseSession, consumer: str, connection: Any, handler: Handler, counters: Counters):
+    def __init__(
+        self,
+        session: DatabaseSession,
+        consumer: str,
+        connection: Any,
+        handler: Handler,
+        counters: Counters,
+        privileges: Privileges,
+    ):
         self._session, self._db, self._consumer = session, session.driver, consumer
-        self._connection, self._handler, self._counters = connection, handler, counters
+        self._connection, self._handler, self._counters, self._privileges = connection, handler, counters, privileges
         self._for_update = "" if self._db.dialect == "sqlite" else "FOR UPDATE"
 
     def apply(self, event: Event, order: Order) -> Steps[Applied]:
@@ -113,8 +122,9 @@ class Applier:
             return (yield from self._apply_version(event, event.version))
         if order is Order.ARRIVAL:
             yield from self._lock_key(event.key)
-        if not (yield from self._mark_id(event)):
-            if (yield from self._is_blocked(event)):
+        mark = self._mark_id if (yield from self._privileges.has(self._db, MARK_ID)) else None
+        if not (yield from mark(event) if mark else remember(self._db, self._consumer, event)):
+            if mark and (yield from self._is_blocked(event)):
                 raise _blocked(event)
             return Applied.BEFORE
         applied = Applied.NOW
@@ -122,9 +132,11 @@ class Applier:
             applied = yield from self._park(event, Order.ANY, "the message has no version")
         elif order is Order.ARRIVAL and (yield from self._next_parked(event.key, None)):
             applied = yield from self._park(event, order, _BEHIND)
-        elif (reason := (yield from self._run_handler(event, self._mark_id, is_marked=True))) is not None:
+        elif (reason := (yield from self._run_handler(event, mark, is_marked=True))) is not None:
             applied = yield from self._park(event, order, reason)
-        yield from self._db.execute(f"UPDATE verdict_inbox SET finished = 1 {_OF_ID}", self._consumer, str(event.id))
+        if mark:
+            update = f"UPDATE verdict_inbox SET finished = 1 {_OF_ID}"
+            yield from self._db.execute(update, self._consumer, str(event.id))
         return applied
 
     def _apply_version(self, event: Event, version: int) -> Steps[Applied]:
@@ -199,22 +211,21 @@ class Applier:
         return applied
 
     def _retry(self, parked: _Parked) -> Steps[bool]:
+        mark = self._park_again if (yield from self._privileges.has(self._db, MARK_PARKED)) else None
         # A redrive of all keys must not repeat the work of a blocked event.
-        reason = (
-            _BLOCKED if parked.reason == _BLOCKED else (yield from self._run_handler(parked.event, self._park_again))
-        )
+        reason = _BLOCKED if parked.reason == _BLOCKED else (yield from self._run_handler(parked.event, mark))
         if reason is not None:
             yield from self._park_again(parked.event, reason)
             self._log_refusal(parked.event, reason)
         return reason is None
 
     def _run_handler(
-        self, event: Event, mark: Callable[[Event], Steps[Any]], *, is_marked: bool = False
+        self, event: Event, mark: Callable[[Event], Steps[Any]] | None, *, is_marked: bool = False
     ) -> Steps[str | None]:
         """If the handler refuses the event, undoes what it has changed and returns the reason."""
 
         def work(_: object) -> Steps[None]:
-            if not is_marked:
+            if mark and not is_marked:
                 yield from mark(event)
             raise_if_error((yield self._handler(self._connection, event)))
 
@@ -227,7 +238,7 @@ class Applier:
                 raise
             # A ROLLBACK has removed the mark. If the later statements have committed by themselves, so do these.
             with contextlib.suppress(Exception):
-                if self._session.has_connection():
+                if mark and self._session.has_connection():
                     yield from self._lock_key(event.key)
                     yield from mark(event)
             raise RuntimeError(f"event {event.id} of key {event.key!r} has failed, because {HANDLER_ENDED}") from error

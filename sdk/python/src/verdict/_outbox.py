@@ -12,11 +12,10 @@ from typing import Any
 
 from ._calls import Steps
 from ._drivers import Driver, error_number
-from ._mysql import NO_SUCH_TABLE
+from ._mysql import ACCESS_DENIED, NO_SUCH_TABLE
 from ._sessions import open_session
 from ._values import encode
 
-_ACCESS_DENIED = (1142, 1143)
 _MAX_MYSQL_NAME = 255
 # The size of a TEXT column.
 _MAX_MYSQL_HEADERS = 65_535
@@ -99,7 +98,7 @@ def _read_lanes(driver: Driver) -> Steps[int | None]:
             yield from driver.execute("DELETE FROM verdict_outbox WHERE 0")
         return int((yield from driver.value("SELECT COUNT(DISTINCT lane) FROM verdict_relay")))
     except Exception as error:
-        if error_number(error) in _ACCESS_DENIED:
+        if error_number(error) in ACCESS_DENIED:
             return None
         if error_number(error) == NO_SUCH_TABLE or "no such table" in str(error):
             return 0
