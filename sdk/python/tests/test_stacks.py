@@ -31,11 +31,31 @@ from verdict._api import message
 from verdict._calls import run, with_block
 from verdict.testing import Node
 
+HANDLER = "DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0;"
+QUIET_ROLLBACK = f"BEGIN {HANDLER} ROLLBACK; END"
+
 
 def reserve(db, branch):
     if branch.payload == b"taken":
         raise verdict.Refusal("the seat is taken", "SOLD_OUT")
     return {b"returned": verdict.Refusal("no seat"), b"false": False, b"bare": {"seat": 7}}.get(branch.payload)
+
+
+class Tracer:
+    """Wraps a connection as tracing libraries do. Its cursors use the connection itself."""
+
+    __class__ = property(lambda self: self._db.__class__)
+
+    def __init__(self, db):
+        self._db = db
+
+    def __getattr__(self, name):
+        return getattr(self._db, name)
+
+
+class QueryTracer(Tracer):
+    def query(self, sql):
+        return self._db.query(sql)
 
 
 class Stacks(BranchTest):
@@ -228,6 +248,96 @@ class Stacks(BranchTest):
         with self.mariadb.connect() as db, db.cursor() as cursor:
             db.rollback()
             in_branch(db, cursor.execute, "CALL harmless(ROW_COUNT())")
+
+    def pay_and_run(self, db, *statements):
+        with self.client.atomic() as order, db.cursor() as cursor:
+            order.enlist_database("shop", db)
+            for sql in (PAY, *statements):
+                cursor.execute(sql)
+
+    def create_procedure(self, name, body, mode="DEFAULT"):
+        with self.mariadb.connect() as db:
+            db.query(f"SET sql_mode = {mode}")
+            db.query(f"CREATE PROCEDURE {name}(n int) {body}")
+        self.addCleanup(self.mariadb.sql, f"DROP PROCEDURE IF EXISTS {name}")
+
+    @unittest.skipIf(IS_MYSQL, "MySQL has no compound statements")
+    def test_a_rollback_in_any_compound_statement_refuses_its_branch(self):
+        self.create_procedure("undo_all", QUIET_ROLLBACK)
+        for mode, sql in [
+            ("DEFAULT", f"IF 1 THEN {QUIET_ROLLBACK}; END IF"),
+            ("DEFAULT", f"CASE WHEN 1 THEN {QUIET_ROLLBACK}; END CASE"),
+            ("DEFAULT", f"LOOP BEGIN {HANDLER} ROLLBACK; END; SIGNAL SQLSTATE '45000'; END LOOP"),
+            ("DEFAULT", f"WHILE @done IS NULL DO {QUIET_ROLLBACK}; SET @done = 1; END WHILE"),
+            ("DEFAULT", f"REPEAT {QUIET_ROLLBACK}; UNTIL 1 END REPEAT"),
+            ("DEFAULT", f"FOR i IN 1..1 DO {QUIET_ROLLBACK};/* last */end FOR;"),
+            ("DEFAULT", "SET STATEMENT max_statement_time = 60 FOR EXECUTE s"),
+            ("DEFAULT", "IF 1 THEN EXECUTE s; END IF"),
+            ("DEFAULT", "EXECUTE`s`"),
+            ("ORACLE", "BEGIN undo_all(0); END"),
+            ("ORACLE", "DECLARE n int; BEGIN <<own>> BEGIN ROLLBACK; EXCEPTION WHEN OTHERS THEN NULL; END; END"),
+        ]:
+            with self.subTest(sql), self.mariadb.connect() as db:
+                db.query("PREPARE s FROM 'CALL undo_all(0)'")
+                db.query(f"SET sql_mode = {mode}")
+                with self.assertRaisesRegex(verdict.Aborted, "has run ROLLBACK"), self.client.atomic() as order:
+                    order.enlist_database("shop", db)
+                    db.query(PAY)
+                    # A bare LOOP has no label, so only an error leaves it.
+                    with self.assertRaises(pymysql.Error) if sql.startswith("LOOP") else contextlib.nullcontext():
+                        db.query(sql)
+        self.assertEqual(self.mariadb.state()[0], 100)
+        with self.mariadb.connect() as db, db.cursor() as cursor:
+            self.pay_and_run(db, "BEGIN NOT ATOMIC DECLARE n int; SET @changed = ROW_COUNT(); END")
+            cursor.execute("SELECT @changed")
+            self.assertEqual(cursor.fetchone(), (1,), "no read of the counter has reset ROW_COUNT()")
+
+    def test_data_statements_do_not_read_the_count_of_rollbacks(self):
+        with self.mariadb.connect() as db, db.cursor() as cursor:
+            self.pay_and_run(
+                db,
+                "/* a; end */ SELECT CASE WHEN 1 THEN '; end' END execute;\n",
+                "(SELECT 1 AS execute)",
+                "REPLACE INTO account SELECT 2, 100 AS execute",
+                "SET @execute = (SELECT t.execute FROM (SELECT 1 `execute`) t)",
+            )
+            cursor.execute("SHOW SESSION STATUS LIKE 'Com_show_status'")
+            self.assertEqual(cursor.fetchone()[1], "1")
+
+    def test_a_call_with_row_count_is_refused_if_anything_may_roll_back(self):
+        def assert_refused(sql, **options):
+            with self.subTest(sql), pymysql.connect(**self.mariadb.login | options, ssl_disabled=True) as db:
+                self.assertRaisesRegex(verdict.Aborted, "in a statement of its own", self.pay_and_run, db, sql)
+
+        if not IS_MYSQL:
+            assert_refused(f"IF ROW_COUNT() THEN {QUIET_ROLLBACK}; END IF")
+            assert_refused(f"IF ROW_COUNT() THEN BEGIN {HANDLER} EXECUTE IMMEDIATE 'ROLLBACK'; END; END IF")
+            with self.mariadb.connect() as db:
+                db.rollback()
+                self.pay_and_run(db, "IF ROW_COUNT() THEN SAVEPOINT a; ROLLBACK TO a; ROLLBACK WORK TO a; END IF")
+            self.mariadb.reset()
+        # The search leaves out the schema `mysql`, as it would one that is not listed for the user.
+        self.create_procedure("mysql.undo_all", QUIET_ROLLBACK)
+        callers = [
+            ("by_call", "CALL mysql.undo_all(n)", "DEFAULT"),
+            ("by_statement", "EXECUTE s", "DEFAULT"),
+            ("by_name", "AS BEGIN mysql.undo_all(n); END", "ORACLE"),
+        ]
+        for name, body, mode in callers[: 2 if IS_MYSQL else 3]:
+            self.create_procedure(name, body, mode)
+            assert_refused(f"CALL {name}(ROW_COUNT())", init_command="PREPARE s FROM 'CALL mysql.undo_all(0)'")
+            self.mariadb.sql(f"DROP PROCEDURE {name}")
+        self.assertEqual(self.mariadb.state()[0], 100)
+
+    def test_a_wrapped_connection_is_watched(self):
+        self.create_procedure("undo_all", QUIET_ROLLBACK)
+        for wrap in (Tracer, QueryTracer):
+            with self.subTest(wrap.__name__), self.mariadb.connect() as db:
+                self.assertRaisesRegex(
+                    verdict.Aborted, "has run ROLLBACK", self.pay_and_run, wrap(db), "CALL undo_all(0)"
+                )
+                self.pay_and_run(wrap(db))
+        self.assertEqual(self.mariadb.state()[0], 90)
 
     def test_the_orm_fails_at_flush_or_ends_the_transaction(self):
         failed_check = "3819" if IS_MYSQL else "4025"

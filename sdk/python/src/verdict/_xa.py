@@ -54,11 +54,12 @@ class XaBranch(DatabaseBranch):
         yield from self._start()
         try:
             yield from self._inspect_connection()
+            self._procedures = ProcedureWatch(self._driver, self._session._patches)
+            yield from self._procedures.start()
         except BaseException:
             with contextlib.suppress(Exception):
                 yield from self._roll_back()
             raise
-        self._procedures = ProcedureWatch(self._driver, self._session._patches)
 
     def _inspect_connection(self) -> Steps[None]:
         """None of these statements takes a snapshot."""
