@@ -58,6 +58,16 @@ class QueryTracer(Tracer):
         return self._db.query(sql)
 
 
+class LikeMysqlclient(pymysql.Connection):
+    """What differs in mysqlclient, which needs a C library to install."""
+
+    def __delattr__(self, name):
+        raise AttributeError("can't delete connection attributes")
+
+    def send_query(self, query):
+        pymysql.Connection.query(self, query)
+
+
 class Stacks(BranchTest):
     @classmethod
     def setUpClass(cls):
@@ -338,6 +348,14 @@ class Stacks(BranchTest):
                 )
                 self.pay_and_run(wrap(db))
         self.assertEqual(self.mariadb.state()[0], 90)
+
+    def test_a_connection_like_mysqlclients_is_watched_and_restored(self):
+        self.create_procedure("undo_all", QUIET_ROLLBACK)
+        with LikeMysqlclient(**self.mariadb.login, ssl_disabled=True) as db:
+            with self.assertRaisesRegex(verdict.Aborted, "has run ROLLBACK"), self.client.atomic() as order:
+                order.enlist_database("shop", db)
+                db.send_query("CALL undo_all(0)")
+            self.assertEqual({"query", "commit", "rollback"} & set(vars(db)), set())
 
     def test_the_orm_fails_at_flush_or_ends_the_transaction(self):
         failed_check = "3819" if IS_MYSQL else "4025"

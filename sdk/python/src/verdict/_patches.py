@@ -28,6 +28,14 @@ class EndHandler(Protocol):
         """Begins a transaction that holds the application's later statements, and never commits."""
 
 
+def _remove_attribute(target: Any, name: str) -> None:
+    try:
+        delattr(target, name)
+    except AttributeError:
+        # A connection of mysqlclient refuses `del`.
+        del vars(target)[name]
+
+
 class Patches:
     """`close` undoes them. An `ExitStack` would cost several times as much."""
 
@@ -55,7 +63,7 @@ class Patches:
     def replace(self, target: Any, name: str, value: object) -> None:
         """Sets an attribute of one instance, also over a method of its class."""
         if hasattr(target, "__dict__") and name not in vars(target):
-            self.callback(delattr, target, name)
+            self.callback(_remove_attribute, target, name)
         else:
             self.callback(setattr, target, name, getattr(target, name))
         setattr(target, name, value)

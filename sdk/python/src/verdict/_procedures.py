@@ -90,6 +90,8 @@ class ProcedureWatch:
         elif (raw := _find_owner(self._driver.raw, "query")) is not None:
             # All cursors of PyMySQL and mysqlclient send through this method, also for `callproc`.
             self._watch(raw, "query", "sql")
+            if hasattr(raw, "send_query"):
+                self._watch(raw, "send_query", "query")
         else:
             self._rollbacks_before = yield from self._count_rollbacks()
 
