@@ -3,6 +3,7 @@ package tests
 import (
 	"context"
 	"database/sql"
+	"net/url"
 	"testing"
 
 	"verdict"
@@ -20,6 +21,19 @@ const createPay = `CREATE PROCEDURE pay(begins int) BEGIN
 	IF bad THEN ROLLBACK; SELECT 'rolled back'; END IF;
 END`
 
+const hideRollback = "BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; IF 1 THEN ROLLBACK; END IF; END"
+
+// Only MariaDB has these.
+var compounds = []string{
+	"BEGIN NOT ATOMIC " + hideRollback + "; END",
+	"IF 1 THEN " + hideRollback + "; END IF",
+	"CASE WHEN 1 THEN " + hideRollback + "; END CASE",
+	"REPEAT " + hideRollback + "; UNTIL 1 END REPEAT",
+	"FOR i IN 1..1 DO " + hideRollback + "; END FOR",
+	"WHILE @done IS NULL DO SET @done = 1; " + hideRollback + "; END WHILE",
+	"SET STATEMENT max_statement_time = 60 FOR EXECUTE IMMEDIATE 'CALL pay(1)'",
+}
+
 func TestAProcedureThatRollsBackRefusesItsBranch(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []string{"mariadb", "mysql"} {
@@ -29,7 +43,13 @@ func TestAProcedureThatRollsBackRefusesItsBranch(t *testing.T) {
 
 func testProcedures(t *testing.T, kind string, b book) {
 	node, own := verdicttest.Start(t, map[string]string{"shop": b.url}), b
-	own.DB = support.OpenSQL(b.url)
+	// This user does not see the procedures of other tests.
+	address := must(url.Parse(b.url))
+	name := address.Path[1:]
+	must(b.Exec("CREATE USER " + name + "@'127.0.0.1'"))
+	must(b.Exec("GRANT ALL ON " + name + ".* TO " + name + "@'127.0.0.1'"))
+	address.User = url.User(name)
+	own.DB = support.OpenSQL(address.String())
 	defer own.Close()
 	own.SetMaxOpenConns(1)
 	must(b.Exec(createPay))
@@ -55,6 +75,10 @@ func testProcedures(t *testing.T, kind string, b book) {
 		return n
 	}
 	equal(t, count("Com_rollback"), 4)
+	// A statement from before the branch would pass the watch.
+	earlier := must(own.Prepare("CALL pay(1)"))
+	defer earlier.Close()
+	equal(t, run(func(tx *sql.Tx) { fails[error](t, second(tx.Stmt(earlier).Exec()), "different database") }), nil)
 	equal(t, run(func(tx *sql.Tx) { must(tx.Exec("CALL pay(?)", 0)) }), nil)
 	uncounted := func(tx *sql.Tx) {
 		must(tx.Exec(move(1)))
@@ -62,15 +86,48 @@ func testProcedures(t *testing.T, kind string, b book) {
 		must(tx.Exec("CALL pay(0)"))
 	}
 	fails[error](t, run(uncounted), "in a statement of its own")
+	send := func(text string) error { return run(func(tx *sql.Tx) { must(tx.Exec(text)) }) }
+	check := func(text, fault string) {
+		t.Run(text, func(t *testing.T) { fails[error](t, send(text), fault) })
+	}
 	if kind == "mariadb" {
-		const block = "BEGIN NOT ATOMIC DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; IF 1 THEN ROLLBACK; END IF; END"
-		fails[error](t, run(func(tx *sql.Tx) { must(tx.Exec(block)) }), "a procedure has run ROLLBACK")
+		for _, text := range compounds {
+			check(text, "a procedure has run ROLLBACK")
+		}
+		for _, each := range [][2]string{
+			{"ORACLE", "BEGIN pay(1); END"},
+			{"ORACLE", "DECLARE n int := 1; BEGIN pay(n); END"},
+			{"NO_BACKSLASH_ESCAPES", `IF '\' <> '' THEN ` + hideRollback + "; END IF"},
+		} {
+			must(own.Exec("SET sql_mode = " + each[0]))
+			check(each[1], "a procedure has run ROLLBACK")
+		}
+		must(own.Exec("SET sql_mode = DEFAULT"))
 	}
 	equal(t, b.balance(), 98)
 
 	before := count("Com_show_status")
-	equal(t, run(func(tx *sql.Tx) { must(tx.Exec("SELECT '; call p' AS `call`, @call AS execute -- call")) }), nil)
+	equal(t, send("SELECT '; call p' AS `call`, @call AS execute -- call"), nil)
+	equal(t, send(`SELECT CASE WHEN 1 THEN 'it\'s; the end' END AS execute;`), nil)
 	equal(t, count("Com_show_status"), before+1)
+
+	// The session has run ROLLBACK, and from here on no procedure has that word.
+	must(b.Exec("DROP PROCEDURE pay"))
+	must(own.Exec("CREATE PROCEDURE idle(n int) DO n"))
+	equal(t, send("CALL idle(ROW_COUNT())"), nil)
+	suspects := [][2]string{{"DEFAULT", "CALL unlisted()"}, {"DEFAULT", "EXECUTE s"}}
+	if kind == "mariadb" {
+		equal(t, send("IF ROW_COUNT() < 9 THEN SAVEPOINT a; ROLLBACK TO a; ROLLBACK WORK TO a; END IF"), nil)
+		check("IF ROW_COUNT() < 9 THEN "+hideRollback+"; END IF", "in a statement of its own")
+		check("EXECUTE IMMEDIATE 'DO ?' USING ROW_COUNT()", "in a statement of its own")
+		suspects = append(suspects, [2]string{"ORACLE", "AS BEGIN unlisted; END"})
+	}
+	for _, each := range suspects {
+		must(own.Exec("SET sql_mode = " + each[0]))
+		must(own.Exec("CREATE PROCEDURE suspect() " + each[1]))
+		check("CALL idle(ROW_COUNT())", "in a statement of its own")
+		must(own.Exec("DROP PROCEDURE suspect"))
+	}
 }
 
 func TestAProcedureThatRollsBackFailsInABranchTable(t *testing.T) {

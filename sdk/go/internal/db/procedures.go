@@ -10,10 +10,11 @@ import (
 // The counter includes refused statements. It is slow to read, so only a transaction that calls a procedure does.
 const showRollbacks = "SHOW SESSION STATUS LIKE 'Com_rollback'"
 
-// The text is NULL for a user who may only call the procedure.
+// The text is NULL for a user who may only call the procedure. A listed procedure can call one that is not listed, and with
+// sql_mode ORACLE it needs no CALL for that.
 const findProcedure = `SELECT 1 FROM information_schema.routines
-	WHERE routine_type = 'PROCEDURE' AND routine_schema NOT IN ('sys', 'mysql')
-	AND (routine_definition IS NULL OR UPPER(routine_definition) LIKE '%ROLLBACK%') LIMIT 1`
+	WHERE routine_type <> 'FUNCTION' AND routine_schema NOT IN ('sys', 'mysql')
+	AND (routine_definition IS NULL OR UPPER(routine_definition) REGEXP 'ROLLBACK|CALL|EXECUTE' OR sql_mode LIKE '%ORACLE%') LIMIT 1`
 
 var errUncountedCall = errors.New("a procedure may have run ROLLBACK, which cannot be checked for a call with ROW_COUNT() or FOUND_ROWS(): " +
 	"read that function in a statement of its own")
@@ -24,9 +25,10 @@ var errProcedureRollback = errors.New("a procedure has run ROLLBACK, which the d
 func watched[T any](ctx context.Context, s *sqlSession, query string, send func() (T, error)) (T, error) {
 	return guarded(&s.guard, query, func() (none T, err error) {
 		if !s.guard.isPostgres && s.rollbacksBefore == nil {
-			if calls, readsCount := sqltext.MayCallProcedure(query); readsCount {
+			if call, found := sqltext.FindCall(query); found && call.ReadsCount {
 				s.hasUncountedCall = true
-			} else if calls {
+				s.hasUncountedRollback = s.hasUncountedRollback || call.MayRollBack
+			} else if found {
 				if s.rollbacksBefore, err = s.appendRows(ctx, nil, showRollbacks); err != nil {
 					return none, err
 				}
@@ -51,6 +53,8 @@ func CheckProcedures(ctx context.Context, session Session) error {
 		return errProcedureRollback
 	case !s.hasUncountedCall || now.Int(0, 1) == 0:
 		return nil
+	case s.hasUncountedRollback:
+		return errUncountedCall
 	}
 	found, err := s.Run(ctx, findProcedure)
 	if err == nil && len(found) > 0 {

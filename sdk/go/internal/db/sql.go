@@ -48,6 +48,8 @@ type sqlSession struct {
 	rollbacksBefore Rows
 	// A call was sent without that count, which would have changed its arguments.
 	hasUncountedCall bool
+	// The text of such a call can roll back without a procedure.
+	hasUncountedRollback bool
 }
 
 // pin stays within Raw until the release, because the driver's connection must not be used outside of it.

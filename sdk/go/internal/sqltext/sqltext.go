@@ -13,11 +13,12 @@ var (
 	continuation = regexp.MustCompile(`^[ \t\f]*(--[^\n\r]*)?[\n\r](\s|--[^\n\r]*[\n\r])*'`)
 	// MariaDB and MySQL run what is within such a comment.
 	versionComment = regexp.MustCompile(`^/\*M?!\d*`)
+	dataVerbs      = []string{"select", "insert", "update", "delete", "replace", "with", "("}
 )
 
 // ControlsTransaction reads backslashes as the server does by default.
 func ControlsTransaction(sql string, isPostgres bool) bool {
-	s := scanner{sql, isPostgres}
+	s := scanner{rest: sql, isPostgres: isPostgres}
 	for s.rest != "" {
 		var head [3]string
 		previous, isInFunction := "", false
@@ -46,32 +47,61 @@ func ControlsTransaction(sql string, isPostgres bool) bool {
 	return false
 }
 
-// MayCallProcedure is for MariaDB and MySQL. A compound statement is like a call. readsCount says that the first statement of such
-// a text uses ROW_COUNT() or FOUND_ROWS(), which a query before it would change.
-func MayCallProcedure(sql string) (calls, readsCount bool) {
+// A Call describes a text of MariaDB or MySQL in which a handler can hide a ROLLBACK.
+type Call struct {
+	// The first statement uses ROW_COUNT() or FOUND_ROWS(), which a query before it would change.
+	ReadsCount bool
+	// The text has a ROLLBACK or an EXECUTE of its own, so it needs no procedure to roll back.
+	MayRollBack bool
+}
+
+// FindCall reports whether the text has a CALL, an EXECUTE or a compound statement.
+func FindCall(sql string) (call Call, found bool) {
 	s := scanner{rest: sql}
-	for previous, isFirst := ";", true; s.rest != ""; {
-		token := s.next()
-		switch token {
-		case "select", "insert", "update", "delete", "with":
-			if previous == ";" && !calls && !strings.Contains(s.rest, ";") {
-				return false, false
-			}
-		// CALL is a reserved word, but EXECUTE can be a name.
-		case "call":
-			calls = calls || previous != "." && previous != "@"
-		case "execute":
-			calls = calls || previous == ";"
-		case "atomic":
-			calls = calls || previous == "not"
-		case "(":
-			readsCount = readsCount || isFirst && (previous == "row_count" || previous == "found_rows")
-		case ";":
-			isFirst = false
-		}
-		previous = token
+	if slices.Contains(dataVerbs, s.next()) && !strings.Contains(s.rest, ";") {
+		return call, false
 	}
-	return calls, calls && readsCount
+	tokens := mysqlTokens(sql)
+	first := slices.Index(tokens, ";")
+	if first == len(tokens)-1 && slices.Contains(dataVerbs, tokens[0]) {
+		return call, false
+	}
+	// Each compound statement has a semicolon before its END.
+	found = slices.Contains(tokens[first:], "end")
+	for i, token := range tokens {
+		if i > 0 && (tokens[i-1] == "." || tokens[i-1] == "@") {
+			continue
+		}
+		switch after := tokens[i+1:]; token {
+		case "call":
+			found = true
+		case "execute":
+			found, call.MayRollBack = true, true
+		case "rollback":
+			call.MayRollBack = call.MayRollBack || after[0] != "to" && (after[0] != "work" || after[1] != "to")
+		case "row_count", "found_rows":
+			call.ReadsCount = call.ReadsCount || i < first && after[0] == "("
+		}
+	}
+	return call, found
+}
+
+// mysqlTokens always returns a semicolon as the last token. If a quote stays open, it assumes NO_BACKSLASH_ESCAPES.
+func mysqlTokens(sql string) (tokens []string) {
+	for _, ignoresEscapes := range []bool{false, true} {
+		s := scanner{rest: sql, ignoresEscapes: ignoresEscapes}
+		tokens = tokens[:0]
+		for token := s.next(); token != ""; token = s.next() {
+			tokens = append(tokens, token)
+		}
+		if !s.hasOpenQuote {
+			break
+		}
+	}
+	if len(tokens) == 0 || tokens[len(tokens)-1] != ";" {
+		tokens = append(tokens, ";")
+	}
+	return tokens
 }
 
 func isControl(head [3]string, isPostgres bool) bool {
@@ -94,8 +124,10 @@ func isControl(head [3]string, isPostgres bool) bool {
 }
 
 type scanner struct {
-	rest       string
-	isPostgres bool
+	rest           string
+	isPostgres     bool
+	ignoresEscapes bool
+	hasOpenQuote   bool
 }
 
 // next returns a token in lower case, ' for all that is quoted, or nothing at the end.
@@ -114,7 +146,7 @@ func (s *scanner) next() string {
 			s.skipComment()
 		case c == '\'' || c == '"' || c == '`' && !s.isPostgres:
 			s.skip(1)
-			s.skipQuoted(c, !s.isPostgres && c != '`')
+			s.skipQuoted(c, !s.isPostgres && !s.ignoresEscapes && c != '`')
 			return "'"
 		case s.isPostgres && (s.has("e'") || s.has("E'")):
 			for opening := 2; opening > 0; opening = len(continuation.FindString(s.rest)) {
@@ -163,6 +195,7 @@ func (s *scanner) skipQuoted(quote byte, hasEscapes bool) {
 			return
 		}
 	}
+	s.hasOpenQuote = true
 }
 
 func (s *scanner) skipComment() {
