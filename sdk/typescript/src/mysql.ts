@@ -185,6 +185,7 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
   /** Called by `Transaction.commit`. */
   async prepare(): Promise<LocalVote> {
     const fault = await this.#guard.finish();
+    this.#procedures.stop();
     if (fault) {
       await this.#rollBack();
       const { cause } = this.#guard;
@@ -301,6 +302,7 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     if (this.#state === "released") return;
     this.#state = "released";
     this.#guard.close();
+    this.#procedures.stop();
     this.lease.end(isClean);
   }
 }

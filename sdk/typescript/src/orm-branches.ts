@@ -9,7 +9,6 @@ import type { Connect, MysqlPoolConnection } from "./lease.js";
 import { MysqlResource } from "./mysql.js";
 import { type OrmHandle, ormHandleOf } from "./orm-handles.js";
 import { type PoolConnection, beginPostgres } from "./postgres.js";
-import { procedureWatchOf } from "./procedures.js";
 import type { LocalBranch, Transaction } from "./transaction.js";
 
 type Session = LocalBranch & { connection: object };
@@ -67,7 +66,6 @@ function withCallbacks(guard: Guard<object>): object {
   const send = (method: "query" | "execute") => (...values: unknown[]) => {
     if (typeof values.at(-1) !== "function") {
       guard.admitStream(values[0]);
-      procedureWatchOf(connection)?.observe(values[0]);
       return (connection.connection as typeof connection)[method](...values);
     }
     connection[method](...values);

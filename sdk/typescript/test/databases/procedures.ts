@@ -1,11 +1,15 @@
 /** Stored procedures in XA branches. Each pool has one connection, so later branches follow its earlier rollbacks. */
 
 import assert from "node:assert/strict";
+import { writeFileSync } from "node:fs";
+import { join } from "node:path";
 import { before, beforeEach, describe, test } from "node:test";
+import mariadb from "mariadb";
+import type { Connection } from "mysql2";
 import { MysqlResource, type Transaction } from "verdict-client";
 import { MYSQL, execute } from "../servers.js";
 import { openPrisma, openSequelize, openTypeOrm } from "./orm-stacks.js";
-import { LIMIT, client, column, mysqlPool, shopUrl } from "./shared.js";
+import { LIMIT, client, closing, column, mysqlPool, servers, shopUrl } from "./shared.js";
 
 /** In a branch, START TRANSACTION fails, so that the procedure reaches its ROLLBACK. */
 const PROCEDURE = `CREATE PROCEDURE pay(begins int) BEGIN
@@ -16,7 +20,9 @@ const PROCEDURE = `CREATE PROCEDURE pay(begins int) BEGIN
   SAVEPOINT own; ROLLBACK TO SAVEPOINT own;
   IF bad THEN ROLLBACK; SELECT 'rolled back'; END IF;
 END`;
+const HIDE = "BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; IF 1 THEN ROLLBACK; END IF; END";
 const REFUSED = /a procedure has run ROLLBACK/;
+const UNCOUNTED = /in a statement of its own/;
 
 const paid = () => column(shopUrl, "SELECT n FROM paid");
 
@@ -28,6 +34,12 @@ async function openMysql() {
     for (const sql of statements) await session.query(sql);
   });
   return { pool, resource, run };
+}
+
+function openMariadb() {
+  const pool = mariadb.createPool(`${shopUrl.replace(/^\w+/, "mariadb")}?connectionLimit=1&allowPublicKeyRetrieval=true`);
+  closing.push(() => pool.end());
+  return MysqlResource.open(client, "shop", pool);
 }
 
 async function check<Handle>(
@@ -79,20 +91,87 @@ describe("a procedure's ROLLBACK", LIMIT, () => {
   test("is assumed after a call with ROW_COUNT(), if the session has had one", async () => {
     const { run } = await openMysql();
     await run("DELETE FROM paid", "CALL pay(ROW_COUNT())");
-    await assert.rejects(run("DELETE FROM paid", "CALL pay(ROW_COUNT())", "CALL pay(0)"), /in a statement of its own/);
-    await assert.rejects(run("SELECT 1", "CALL pay(FOUND_ROWS())"), /in a statement of its own/);
+    await assert.rejects(run("DELETE FROM paid", "CALL pay(ROW_COUNT())", "CALL pay(0)"), UNCOUNTED);
+    await assert.rejects(run("SELECT 1", "CALL pay(FOUND_ROWS())"), UNCOUNTED);
     await run("DO 0", "SET @n = ROW_COUNT()", "CALL pay(@n)");
     assert.deepEqual(await paid(), ["0", "0"]);
   });
 
-  test("is noticed in a compound statement", { skip: MYSQL === "mysql" }, async () => {
-    const { run } = await openMysql();
-    await assert.rejects(run("BEGIN NOT ATOMIC DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; IF 1 THEN ROLLBACK; END IF; END"), REFUSED);
+  for (const [sql, mode = "DEFAULT"] of [
+    [`BEGIN NOT ATOMIC ${HIDE}; END`],
+    [`IF 1 THEN ${HIDE}; END IF`],
+    [`CASE WHEN 1 THEN ${HIDE}; END CASE`],
+    [`REPEAT ${HIDE}; UNTIL 1. END REPEAT`],
+    [`FOR i IN 1..1 DO ${HIDE}; END FOR`],
+    [`WHILE @done IS NULL DO SET @done = 1; ${HIDE}; END WHILE`],
+    ["SET STATEMENT max_statement_time = 60 FOR EXECUTE IMMEDIATE 'CALL pay(1)'"],
+    ["BEGIN pay(1); END", "ORACLE"],
+    ["DECLARE n int := 1; BEGIN pay(n); END", "ORACLE"],
+    [`IF '\\' <> '' THEN ${HIDE}; END IF`, "NO_BACKSLASH_ESCAPES"],
+  ] as [string, string?][]) {
+    test(`is noticed in ${sql}`, { skip: MYSQL === "mysql" }, async () => {
+      const { run } = await openMysql();
+      await assert.rejects(run(`SET sql_mode = ${mode}`, sql), REFUSED);
+    });
+  }
+
+  test("is noticed on the inner connection of mysql2", async () => {
+    const { resource } = await openMysql();
+    const inner = (db: { connection: object }) => (db.connection as { connection: Connection }).connection;
+    await check(resource, (db, sql) => inner(db).query(sql).stream().toArray());
+    await check(resource, (db, sql) => inner(db).promise().execute(sql));
+  });
+
+  test("is noticed through handles of mysql2 that are older than the branch", async () => {
+    const { pool, resource } = await openMysql();
+    const kept = await pool.getConnection();
+    const statement = await kept.prepare("CALL pay(?)");
+    kept.release();
+    await check(resource, (_db, sql) => statement.execute([Number(sql.includes("1"))]));
+    await check(resource, (_db, sql) => kept.query(sql));
+  });
+
+  test("is noticed in a file that the package mariadb imports", async () => {
+    const file = join(servers.folder, "pay.sql");
+    await check(await openMariadb(), (db, sql) => {
+      writeFileSync(file, `${sql};\n`);
+      return db.connection.importFile({ file });
+    });
+  });
+
+  test("is noticed in a statement that the package mariadb has prepared in an earlier branch", async () => {
+    const resource = await openMariadb();
+    const statement = await client.atomic(async (order) => (await resource.enlist(order)).connection.prepare("CALL pay(?)"));
+    await check(resource, (_db, sql) => statement.execute([Number(sql.includes("1"))]));
+  });
+
+  test("is assumed after a call with ROW_COUNT(), if its text or a procedure can lead to one", async (context) => {
+    const { pool, run } = await openMysql();
+    await execute(shopUrl, "DROP PROCEDURE pay");
+    context.after(() => execute(shopUrl, PROCEDURE));
+    await pool.query("CREATE PROCEDURE idle(n int) DO n; ROLLBACK");
+    await run("CALL idle(ROW_COUNT())");
+    const suspects = [["DEFAULT", "CALL unlisted()"], ["DEFAULT", "EXECUTE s"]];
+    if (MYSQL === "mariadb") {
+      await run("IF ROW_COUNT() < 9 THEN SAVEPOINT a; ROLLBACK TO a; ROLLBACK WORK TO a; END IF");
+      await assert.rejects(run(`IF ROW_COUNT() < 9 THEN ${HIDE}; END IF`), UNCOUNTED);
+      await assert.rejects(run("EXECUTE IMMEDIATE 'DO ?' USING ROW_COUNT()"), UNCOUNTED);
+      suspects.push(["ORACLE", "AS BEGIN unlisted; END"]);
+    }
+    for (const [mode, body] of suspects) {
+      await pool.query(`SET sql_mode = ${mode}`);
+      await pool.query(`CREATE PROCEDURE suspect() ${body}`);
+      await assert.rejects(run("CALL idle(ROW_COUNT())"), UNCOUNTED, body);
+      await pool.query("DROP PROCEDURE suspect");
+    }
   });
 
   test("is not looked for without a call", async () => {
     const { pool, run } = await openMysql();
     await run("SELECT '; call p' AS `call`, @call AS execute -- call", "INSERT INTO paid VALUES (0)");
+    await run("SELECT CASE WHEN 1 THEN 'it\\'s; the end' END AS execute;");
+    // The watch ends with its branch.
+    await pool.query("DO 0; SELECT CASE WHEN 1 THEN 1 END");
     const [rows] = await pool.query("SHOW SESSION STATUS LIKE 'Com_show_status'");
     assert.deepEqual([rows, await paid()], [[{ Variable_name: "Com_show_status", Value: "1" }], ["0"]]);
   });
