@@ -10,7 +10,7 @@ import { WatchedPromise } from "./awaited.js";
 import { type Adapter, type AnyDatabase, type AsyncDatabase, type SqlValue, execute, runWith } from "./driver.js";
 import { findConnection } from "./guard.js";
 import { writeJson } from "./json.js";
-import { hasErrno } from "./mysql-server.js";
+import { ACCESS_DENIED, hasErrno } from "./mysql-server.js";
 import { checkText, warnOnce } from "./report.js";
 import type { SqliteDatabase } from "./store-sqlite.js";
 import { type Work, wait } from "./work.js";
@@ -105,8 +105,6 @@ const MYSQL_LANES = "SELECT MAX(lane) + 1, ? INTO @verdict_lanes, @verdict_event
 /** NULL, which the column refuses, unless the lanes were read for this event: a failed read may have ended the transaction. */
 const MYSQL_LANE = "IF(@verdict_event = ? AND @verdict_lanes = COALESCE(?, @verdict_lanes), ? % @verdict_lanes, NULL)";
 const MYSQL_NULL_REFUSED = 1048;
-/** For a table, and for a column. */
-const MYSQL_ACCESS_DENIED = [1142, 1143];
 /** The size of a TEXT column. */
 const MYSQL_MAX_HEADERS = 65_535;
 
@@ -143,7 +141,7 @@ export class Outbox {
         db.run(`${insert} VALUES (${MYSQL_LANE}, ${marks})`, [row.id, this.lanes ?? null, hash, ...values]),
       ]));
       if (written.status === "fulfilled") return row.id;
-      if (read.status === "rejected" && !hasErrno(read.reason, ...MYSQL_ACCESS_DENIED)) throw read.reason;
+      if (read.status === "rejected" && !hasErrno(read.reason, ...ACCESS_DENIED)) throw read.reason;
       if (!hasErrno(written.reason, MYSQL_NULL_REFUSED)) throw written.reason;
       if (read.status === "rejected") {
         yield* insertIn(this.#assumeLanes());

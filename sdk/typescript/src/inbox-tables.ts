@@ -2,7 +2,8 @@
 
 import { type Adapter, type SqlValue, execute } from "./driver.js";
 import { Event, checkName, headersOf } from "./events.js";
-import { DUPLICATE_ENTRY, hasErrno } from "./mysql-server.js";
+import { ACCESS_DENIED, DUPLICATE_ENTRY, hasErrno } from "./mysql-server.js";
+import { warnOnce } from "./report.js";
 import type { Work } from "./work.js";
 
 /** By their numbers in the column `apply_order`. */
@@ -37,6 +38,12 @@ const VERSION_OFFSET = 9n * 10n ** 18n;
 export const LOWEST_VERSION = -4n * 10n ** 18n;
 export const BLOCKED = "blocked: its handler ended the transaction";
 
+/** The privileges for a mark, beyond those that `apply` needs without it. The mark of a key needs no more. */
+const MARK_GRANTS = {
+  id: [["SELECT", "verdict_inbox"], ["UPDATE", "verdict_inbox"], ["SELECT", "verdict_inbox_parked"]],
+  parked: [["UPDATE", "verdict_inbox_parked"]],
+} as const;
+
 const integer = (column: unknown) => BigInt(String(column ?? 0));
 
 /** The rows of one consumer. */
@@ -46,6 +53,8 @@ export class InboxTables {
   constructor(
     readonly db: Adapter,
     readonly consumer: string,
+    /** The answers of `mayMark`, which the inbox keeps. */
+    private readonly permitted: Map<string, boolean>,
   ) {
     checkName(db, "the consumer's name", consumer);
     this.#forUpdate = db.dialect === "sqlite" ? "" : " FOR UPDATE";
@@ -55,6 +64,24 @@ export class InboxTables {
   remember({ id, writtenAtUs }: Event, finished: boolean | typeof RUNNING = true): Work<boolean> {
     checkName(this.db, "the event's id", id, 36);
     return this.#insert("verdict_inbox", { id, written_at: writtenAtUs, finished: Number(finished) });
+  }
+
+  /** Whether the database user may set, read and remove the mark in such a row. A role for an earlier release may not. */
+  *mayMark(row: keyof typeof MARK_GRANTS): Work<boolean> {
+    if (this.db.dialect === "sqlite") return true;
+    const name = `${this.db.dialect} ${row}`;
+    if (!this.permitted.has(name)) {
+      const missing = [];
+      for (const [privilege, table] of MARK_GRANTS[row]) {
+        if (!(yield* this.#hasPrivilege(privilege, table))) missing.push(`${privilege} on ${table}`);
+      }
+      this.permitted.set(name, missing.length === 0);
+      if (missing.length > 0) {
+        const risk = `${this.consumer} cannot block an event whose handler ends the transaction`;
+        warnOnce("VERDICT_INBOX_GRANT", `${risk}: grant this user ${missing.join(", ")}, and restart the program`);
+      }
+    }
+    return this.permitted.get(name)!;
   }
 
   /** As `remember`. `finish` removes the mark. */
@@ -172,6 +199,21 @@ export class InboxTables {
 
   *cancelRelease(key: string): Work<void> {
     yield* execute(this.db, `UPDATE verdict_inbox_parked SET released = 0 ${OF_KEY} AND released = 1`, this.consumer, key);
+  }
+
+  /** Takes no locks on rows. In PostgreSQL, a denied statement would fail the transaction. */
+  *#hasPrivilege(privilege: "SELECT" | "UPDATE", table: string): Work<boolean> {
+    if (this.db.dialect === "postgres") {
+      const query = `SELECT 1 WHERE has_table_privilege(to_regclass('${table}'), '${privilege}')`;
+      return (yield* execute(this.db, query)).rows.length > 0;
+    }
+    try {
+      yield* execute(this.db, `${privilege === "SELECT" ? `SELECT * FROM ${table}` : `UPDATE ${table} SET id = ''`} WHERE FALSE LIMIT 1`);
+      return true;
+    } catch (error) {
+      if (hasErrno(error, ...ACCESS_DENIED)) return false;
+      throw error;
+    }
   }
 
   /** The query's first parameter is the consumer. */

@@ -45,6 +45,7 @@ export type EventHandler<Database> = (db: Database, event: Event) => unknown;
 export class Inbox {
   private readonly windowUs: bigint | undefined;
   private readonly counted: InboxCounts = { applied: 0, repeated: 0 };
+  readonly #permitted = new Map<string, boolean>();
 
   /** `consumer` is the consumer's name: each has an inbox of its own. `clean` needs the `window`. */
   constructor(
@@ -172,7 +173,7 @@ export class Inbox {
   #run<Database, T>(
     db: Database, pools: PoolRule, work: (tables: InboxTables, counts: InboxCounts) => Work<T>,
   ): Returned<Database, T> {
-    return runWith(db, pools, (adapter) => work(new InboxTables(adapter, this.consumer), this.counted));
+    return runWith(db, pools, (adapter) => work(new InboxTables(adapter, this.consumer, this.#permitted), this.counted));
   }
 }
 

@@ -8,6 +8,8 @@ export const DUPLICATE_COLUMN = 1060;
 export const DUPLICATE_ENTRY = 1062;
 export const LOCK_WAIT_TIMEOUT = 1205;
 export const DEADLOCK = 1213;
+/** For a table, and for a column. */
+export const ACCESS_DENIED = [1142, 1143];
 const NO_SUCH_TABLE = 1146;
 
 /** With `completion_type`, the plain statements would begin the next transaction, or close the connection. */

@@ -8,6 +8,7 @@ import mysql from "mysql2/promise";
 import pg from "pg";
 import { type AnyDatabase, type Event, Inbox, type NewEvent, type Order, Outbox, Refusal } from "verdict-client";
 import { eventOf } from "../messages.js";
+import { MYSQL } from "../servers.js";
 import { LIMIT, bankUrl, closing, createDatabase, servers, shopUrl } from "./shared.js";
 
 interface Connection {
@@ -174,6 +175,46 @@ verdict_inbox_repeated_total{consumer="a\"\\\n"} 4
       assert.deepEqual(await values("SELECT lane FROM verdict_outbox WHERE topic = 'denied'"), [lanes ? "2" : "0"]);
       assert.match(String(warning.mock.calls[0]?.arguments[0]), /grant this user SELECT on verdict_relay/);
     });
+
+    // The least that the release 0.1.0 needs for these events. In PostgreSQL and MySQL, FOR UPDATE needs a privilege to write.
+    const keys = "SELECT, INSERT, UPDATE ON verdict_inbox_key";
+    const locks = name === "MariaDB" && MYSQL === "mariadb" ? "SELECT" : "SELECT, UPDATE";
+    const roles: [order: Order, grants: string[], missing: RegExp | undefined][] = [
+      ["any", ["INSERT ON verdict_inbox"], /SELECT on verdict_inbox, UPDATE on verdict_inbox, SELECT on verdict_inbox_parked,/],
+      ["any", ["SELECT, INSERT ON verdict_inbox", "SELECT ON verdict_inbox_parked"], /user UPDATE on verdict_inbox,/],
+      ["any", ["SELECT, INSERT, UPDATE ON verdict_inbox"], /user SELECT on verdict_inbox_parked,/],
+      ["arrival", ["INSERT ON verdict_inbox", keys, `${locks} ON verdict_inbox_parked`], /user SELECT on verdict_inbox, UPDATE on verdict_inbox,/],
+      name === "MariaDB"
+        ? ["version", [keys, "SELECT, INSERT, DELETE ON verdict_inbox_parked"], /user UPDATE on verdict_inbox_parked,/]
+        : ["version", [keys, "SELECT, INSERT, UPDATE, DELETE ON verdict_inbox_parked"], undefined],
+    ];
+    for (const [index, [order, grants, missing]] of roles.entries()) {
+      test(`a consumer that may not mark events applies them: ${order}, ${grants.join("; ")}`, { skip }, async (context) => {
+        const warning = context.mock.method(process, "emitWarning", () => undefined);
+        const role = `consumer${index}`;
+        const user = name === "MariaDB" ? `${role}@'127.0.0.1'` : role;
+        await main.sql(`CREATE USER ${user}`);
+        for (const grant of [...grants, "INSERT ON effect"]) await main.sql(`GRANT ${grant} TO ${user}`);
+        const [own, on] = [new Inbox(`${role} of ${name}`), await connect(url.replace(/\w+@/, `${role}@`))];
+        const [second, first] = numbered("k", 2, 1) as [Event, Event];
+        const results = await committed(on, async () => {
+          await on.sql("INSERT INTO effect VALUES (0, 'earlier')");
+          const each = [];
+          for (const event of [second, first, second]) each.push(await own.apply(on.db, event, order, handler(on)));
+          return each;
+        });
+        const expected = order === "version" ? [["parked", "1", "2"], []] : [["now", "2", "1"], ["1", "1"]];
+        assert.deepEqual([results[0], ...(await effects()).slice(1)], expected[0]);
+        assert.deepEqual([results.slice(1), await values("SELECT finished FROM verdict_inbox")], [["now", "before"], expected[1]]);
+        assert.equal(warning.mock.callCount(), missing ? 1 : 0);
+        if (missing) assert.match(String(warning.mock.calls[0]?.arguments[0]), missing);
+        if (order === "version") return;
+        // The event must not count as applied after its handler's ROLLBACK.
+        await on.sql("BEGIN");
+        await assert.rejects(async () => own.apply(on.db, eventOf("k"), order, () => on.sql("ROLLBACK")), /ended the transaction/);
+        assert.deepEqual(await values("SELECT finished FROM verdict_inbox"), ["1", "1"]);
+      });
+    }
 
     test("by version: early events wait, and come back as they were", async () => {
       const [first, second, third] = numbered(ODD, 1, 2, 3) as [Event, Event, Event];
