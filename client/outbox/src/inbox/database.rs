@@ -66,7 +66,7 @@ pub trait Database {
 
     fn query(&mut self, sql: &str, values: Vec<Value>) -> impl Future<Output = Result<Vec<Vec<Value>>, Self::Error>>;
 
-    /// Whether the role may read and update `verdict_inbox`, and read `verdict_inbox_parked`. The transaction can go on.
+    /// Whether the role may read and update `verdict_inbox` and `verdict_inbox_parked`. The transaction can go on.
     #[doc(hidden)]
     fn may_mark(&mut self) -> impl Future<Output = Result<bool, Self::Error>> {
         std::future::ready(Ok(true))

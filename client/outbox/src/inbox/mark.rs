@@ -31,7 +31,7 @@ impl Inbox {
         if self.may_mark.get().is_none() {
             let may_mark = database.may_mark().await?;
             if self.may_mark.set(may_mark).is_ok() && !may_mark {
-                let grant = "grant SELECT and UPDATE on verdict_inbox, and SELECT on verdict_inbox_parked";
+                let grant = "grant SELECT and UPDATE on verdict_inbox and verdict_inbox_parked";
                 warn!(consumer = self.consumer, "can't block a message whose handler ends the transaction: {grant}");
             }
         }
@@ -57,6 +57,7 @@ impl Inbox {
                 "UPDATE verdict_inbox_key SET version = version - ? WHERE consumer = ? AND event_key = ? AND version >= ?",
                 vec![VERSION_OFFSET.into(), self.consumer(), key, LOWEST_VERSION.into()],
             ),
+            Mark::Parked if self.id_mark(database).await? == Mark::FinishedId => return Ok(false),
             Mark::Parked => (
                 "UPDATE verdict_inbox_parked SET reason = ?, released = 0 WHERE consumer = ? AND id = ?",
                 vec![BLOCKED.into(), self.consumer(), id],

@@ -39,8 +39,8 @@ impl<C: Queryable> Database for &mut C {
     }
 
     async fn may_mark(&mut self) -> Result<bool, Error> {
-        let update =
-            "UPDATE verdict_inbox SET finished = 1 WHERE FALSE AND id IN (SELECT id FROM verdict_inbox_parked)";
+        let update = "UPDATE verdict_inbox a, verdict_inbox_parked b SET a.finished = b.released, b.released = a.finished \
+                      WHERE FALSE";
         match self.query_drop(update).await {
             Err(Error::Server(error)) if ACCESS_DENIED.contains(&error.code) => Ok(false),
             result => result.map(|()| true),

@@ -34,8 +34,8 @@ impl<C: GenericClient> Database for &C {
     }
 
     async fn may_mark(&mut self) -> Result<bool, Error> {
-        let query = "SELECT has_table_privilege('verdict_inbox', 'SELECT') AND has_table_privilege('verdict_inbox', 'UPDATE') \
-                     AND has_table_privilege('verdict_inbox_parked', 'SELECT')";
+        let query = "SELECT bool_and(has_table_privilege(name, 'SELECT') AND has_table_privilege(name, 'UPDATE')) \
+                     FROM unnest(ARRAY['verdict_inbox', 'verdict_inbox_parked']) name";
         GenericClient::query_one(*self, query, &[]).await?.try_get(0)
     }
 }
