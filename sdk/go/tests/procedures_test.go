@@ -80,12 +80,12 @@ func testProcedures(t *testing.T, kind string, b book) {
 	defer earlier.Close()
 	equal(t, run(func(tx *sql.Tx) { fails[error](t, second(tx.Stmt(earlier).Exec()), "different database") }), nil)
 	equal(t, run(func(tx *sql.Tx) { must(tx.Exec("CALL pay(?)", 0)) }), nil)
-	uncounted := func(tx *sql.Tx) {
+	counted := func(tx *sql.Tx) {
 		must(tx.Exec(move(1)))
 		must(tx.Exec("CALL pay(ROW_COUNT())"))
 		must(tx.Exec("CALL pay(0)"))
 	}
-	fails[error](t, run(uncounted), "in a statement of its own")
+	fails[error](t, run(counted), "a procedure has run ROLLBACK")
 	send := func(text string) error { return run(func(tx *sql.Tx) { must(tx.Exec(text)) }) }
 	check := func(text, fault string) {
 		t.Run(text, func(t *testing.T) { fails[error](t, send(text), fault) })
@@ -106,26 +106,39 @@ func testProcedures(t *testing.T, kind string, b book) {
 	}
 	equal(t, b.balance(), 98)
 
+	// The session has run ROLLBACK, and from here on no procedure has that word.
+	must(b.Exec("DROP PROCEDURE pay"))
+	must(own.Exec("CREATE PROCEDURE idle() SET @changed = ROW_COUNT()"))
+	reopen := func() {
+		shop = own.resource("shop")
+		equal(t, send("DO 0"), nil)
+	}
+	reopen()
 	before := count("Com_show_status")
 	equal(t, send("SELECT '; call p' AS `call`, @call AS execute -- call"), nil)
 	equal(t, send(`SELECT CASE WHEN 1 THEN 'it\'s; the end' END AS execute;`), nil)
 	equal(t, count("Com_show_status"), before+1)
+	for range 2 {
+		equal(t, run(func(tx *sql.Tx) { must(tx.Exec(move(1))); must(tx.Exec("CALL idle()")) }), nil)
+		var changed int
+		equal(t, own.QueryRow("SELECT @changed").Scan(&changed), nil)
+		equal(t, changed, 1)
+	}
 
-	// The session has run ROLLBACK, and from here on no procedure has that word.
-	must(b.Exec("DROP PROCEDURE pay"))
-	must(own.Exec("CREATE PROCEDURE idle(n int) DO n"))
-	equal(t, send("CALL idle(ROW_COUNT())"), nil)
 	suspects := [][2]string{{"DEFAULT", "CALL unlisted()"}, {"DEFAULT", "EXECUTE s"}}
 	if kind == "mariadb" {
-		equal(t, send("IF ROW_COUNT() < 9 THEN SAVEPOINT a; ROLLBACK TO a; ROLLBACK WORK TO a; END IF"), nil)
-		check("IF ROW_COUNT() < 9 THEN "+hideRollback+"; END IF", "in a statement of its own")
-		check("EXECUTE IMMEDIATE 'DO ?' USING ROW_COUNT()", "in a statement of its own")
+		reopen()
+		equal(t, send("IF 1 THEN SAVEPOINT a; ROLLBACK TO a; ROLLBACK WORK TO a; END IF"), nil)
+		reopen()
+		check("IF 1 THEN "+hideRollback+"; END IF", "run the transaction again")
 		suspects = append(suspects, [2]string{"ORACLE", "AS BEGIN unlisted; END"})
 	}
 	for _, each := range suspects {
+		reopen()
 		must(own.Exec("SET sql_mode = " + each[0]))
 		must(own.Exec("CREATE PROCEDURE suspect() " + each[1]))
-		check("CALL idle(ROW_COUNT())", "in a statement of its own")
+		check("CALL idle()", "run the transaction again")
+		equal(t, send("CALL idle()"), nil)
 		must(own.Exec("DROP PROCEDURE suspect"))
 	}
 }

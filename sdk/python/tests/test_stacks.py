@@ -29,6 +29,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession
 from verdict._api import message
 from verdict._calls import run, with_block
+from verdict._procedures import _counts_at_start
 from verdict.testing import Node
 
 HANDLER = "DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0;"
@@ -218,12 +219,8 @@ class Stacks(BranchTest):
 
         for_each(self, [each for each in self.libraries if each.server is self.mariadb], scenario)
         with self.mariadb.connect() as db, db.cursor() as cursor:
-            in_branch(db, cursor.execute, b"SELECT '; call p' AS `call`, @call AS execute -- call")
-            cursor.execute("SHOW SESSION STATUS LIKE 'Com_show_status'")
-            self.assertEqual(cursor.fetchone()[1], "1", "the branch has not read the counter")
             in_branch(db, cursor.execute, "DELETE FROM account WHERE id = 0", "CALL pay(ROW_COUNT())")
-            with self.assertRaisesRegex(verdict.Aborted, "in a statement of its own"):
-                in_branch(db, cursor.execute, PAY, "CALL pay(ROW_COUNT())", "CALL pay(0)")
+            assert_refused(db, cursor.execute, PAY, "CALL pay(ROW_COUNT())", "CALL pay(0)")
             if not IS_MYSQL:
                 block = "BEGIN NOT ATOMIC DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; ROLLBACK; END"
                 assert_refused(db, cursor.execute, block)
@@ -237,9 +234,6 @@ class Stacks(BranchTest):
 
         def check_connector(db):
             plain, prepared, call = db.cursor(), db.cursor(prepared=True), "CALL undo_quietly()"
-            in_branch(db, prepared.execute, "DO 0")
-            plain.execute("SHOW SESSION STATUS LIKE 'Com_show_status'")
-            self.assertEqual(plain.fetchall()[0][1], "1", "the branch has not read the counter")
             assert_refused(db, lambda name: plain.callproc(name, [1]), "pay")
             # The last branch finds its statement prepared.
             for cursor in (plain, prepared, prepared):
@@ -252,12 +246,8 @@ class Stacks(BranchTest):
                 check_connector(db)
         self.assertEqual(self.mariadb.state()[0], 95)
 
-        # Without such a procedure, the session's earlier rollbacks do not matter.
-        for sql in ("DROP PROCEDURE pay", "DROP PROCEDURE undo_quietly", "CREATE PROCEDURE harmless(n int) DO n"):
-            self.mariadb.sql(sql)
-        with self.mariadb.connect() as db, db.cursor() as cursor:
-            db.rollback()
-            in_branch(db, cursor.execute, "CALL harmless(ROW_COUNT())")
+        for name in ("pay", "undo_quietly"):
+            self.mariadb.sql(f"DROP PROCEDURE {name}")
 
     def pay_and_run(self, db, *statements):
         with self.client.atomic() as order, db.cursor() as cursor:
@@ -284,6 +274,7 @@ class Stacks(BranchTest):
             ("DEFAULT", "SET STATEMENT max_statement_time = 60 FOR EXECUTE s"),
             ("DEFAULT", "IF 1 THEN EXECUTE s; END IF"),
             ("DEFAULT", "EXECUTE`s`"),
+            ("NO_BACKSLASH_ESCAPES", f"IF '\\' <> '' THEN {QUIET_ROLLBACK}; DO ''; END IF"),
             ("ORACLE", "BEGIN undo_all(0); END"),
             ("ORACLE", "DECLARE n int; BEGIN <<own>> BEGIN ROLLBACK; EXCEPTION WHEN OTHERS THEN NULL; END; END"),
         ]:
@@ -297,16 +288,31 @@ class Stacks(BranchTest):
                     with self.assertRaises(pymysql.Error) if sql.startswith("LOOP") else contextlib.nullcontext():
                         db.query(sql)
         self.assertEqual(self.mariadb.state()[0], 100)
-        with self.mariadb.connect() as db, db.cursor() as cursor:
-            self.pay_and_run(db, "BEGIN NOT ATOMIC DECLARE n int; SET @changed = ROW_COUNT(); END")
-            cursor.execute("SELECT @changed")
-            self.assertEqual(cursor.fetchone(), (1,), "no read of the counter has reset ROW_COUNT()")
+
+    def forget_calls(self):
+        """The SDK then knows what a new process does after its first branch."""
+        _counts_at_start.clear()
+        with self.mariadb.connect() as db, self.client.atomic() as order:
+            order.enlist_database("shop", db)
+
+    def test_a_procedure_reads_the_row_count_of_its_caller(self):
+        self.create_procedure("keep_count", "SET @changed = ROW_COUNT()")
+        self.forget_calls()
+        for _ in range(2):
+            with self.mariadb.connect() as db, db.cursor() as cursor:
+                db.rollback()
+                self.pay_and_run(db, "CALL keep_count(0)")
+                cursor.execute("SELECT @changed")
+                self.assertEqual(cursor.fetchone(), (1,))
 
     def test_data_statements_do_not_read_the_count_of_rollbacks(self):
+        self.forget_calls()
         with self.mariadb.connect() as db, db.cursor() as cursor:
             self.pay_and_run(
                 db,
                 "/* a; end */ SELECT CASE WHEN 1 THEN '; end' END execute;\n",
+                b"SELECT '; call p' AS `call`, @call AS execute -- call",
+                "SELECT 'it\\'s; the end'",
                 "(SELECT 1 AS execute)",
                 "REPLACE INTO account SELECT 2, 100 AS execute",
                 "SET @execute = (SELECT t.execute FROM (SELECT 1 `execute`) t)",
@@ -314,14 +320,17 @@ class Stacks(BranchTest):
             cursor.execute("SHOW SESSION STATUS LIKE 'Com_show_status'")
             self.assertEqual(cursor.fetchone()[1], "1")
 
-    def test_a_call_with_row_count_is_refused_if_anything_may_roll_back(self):
+    def test_a_first_call_is_refused_if_anything_new_may_roll_back(self):
         def assert_refused(sql, **options):
-            with self.subTest(sql), pymysql.connect(**self.mariadb.login | options, ssl_disabled=True) as db:
-                self.assertRaisesRegex(verdict.Aborted, "in a statement of its own", self.pay_and_run, db, sql)
+            for reason in ("run the transaction again", "has run ROLLBACK"):
+                with self.subTest(sql), pymysql.connect(**self.mariadb.login | options, ssl_disabled=True) as db:
+                    self.assertRaisesRegex(verdict.Aborted, reason, self.pay_and_run, db, sql)
 
         if not IS_MYSQL:
-            assert_refused(f"IF ROW_COUNT() THEN {QUIET_ROLLBACK}; END IF")
-            assert_refused(f"IF ROW_COUNT() THEN BEGIN {HANDLER} EXECUTE IMMEDIATE 'ROLLBACK'; END; END IF")
+            for block in (QUIET_ROLLBACK, f"BEGIN {HANDLER} EXECUTE IMMEDIATE 'ROLLBACK'; END"):
+                self.forget_calls()
+                assert_refused(f"IF ROW_COUNT() THEN {block}; END IF")
+            self.forget_calls()
             with self.mariadb.connect() as db:
                 db.rollback()
                 self.pay_and_run(db, "IF ROW_COUNT() THEN SAVEPOINT a; ROLLBACK TO a; ROLLBACK WORK TO a; END IF")
@@ -334,6 +343,7 @@ class Stacks(BranchTest):
             ("by_name", "AS BEGIN mysql.undo_all(n); END", "ORACLE"),
         ]
         for name, body, mode in callers[: 2 if IS_MYSQL else 3]:
+            self.forget_calls()
             self.create_procedure(name, body, mode)
             assert_refused(f"CALL {name}(ROW_COUNT())", init_command="PREPARE s FROM 'CALL mysql.undo_all(0)'")
             self.mariadb.sql(f"DROP PROCEDURE {name}")

@@ -160,7 +160,7 @@ export class Guard<Connection extends object> {
     // Both lead to statements that do not pass through here.
     if (this.#dialect === "mysql" && (name === "connection" || name === "prepare")) this.#isEmpty = false;
     if (typeof member !== "function" || name === "constructor") return member;
-    if (name === "query" || name === "execute") return (...values: unknown[]) => this.#call(name, values);
+    if (name === "query" || name === "execute" || name === "batch") return (...values: unknown[]) => this.#call(name, values);
     const statement = STATEMENTS.get(String(name));
     if (statement) return (...values: unknown[]) => this.#call("query", [statement, ...values]);
     return (...values: unknown[]) => {
@@ -168,6 +168,7 @@ export class Guard<Connection extends object> {
       if (OWNERS_METHODS.includes(String(name)) || (typeof name === "symbol" && /dispose/i.test(String(name)))) {
         throw new Error(`${this.owner}: do not call ${String(name)}: the end of the transaction releases the connection`);
       }
+      if (name === "queryStream" || name === "importFile") this.admitStream(values[0]);
       return member.apply(this.#raw, values);
     };
   }

@@ -14,7 +14,7 @@ import { type Connect, type Lease, type MysqlPool, type MysqlPoolConnection, con
 import {
   COMMIT, DEADLOCK, LOCK_WAIT_TIMEOUT, checkServer, createTables, hasErrno, isEmptyDatabase, isMysqlError, probe, sourceCodeOf,
 } from "./mysql-server.js";
-import { ProcedureWatch } from "./procedures.js";
+import { type CallHistory, ProcedureWatch, UNCOUNTED_CALL, hasSuspectProcedure } from "./procedures.js";
 import { messageOf } from "./report.js";
 import type { LocalBranch, LocalVote, Transaction } from "./transaction.js";
 
@@ -73,6 +73,7 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
     private readonly connect: Connect<Connection>,
     private readonly takesCompounds: boolean,
     private hasTable: boolean,
+    private readonly history: CallHistory,
   ) {}
 
   /**
@@ -94,7 +95,7 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
       throw new RangeError(`${resource}: the name is longer than ${MAX_RESOURCE} bytes, the maximum in an XA name`);
     }
     const cluster = await client.clusterId();
-    const [lease, { database, takesCompounds, isEmpty }] = await takeLive(connect, async (connection) => {
+    const [lease, { database, takesCompounds, isEmpty, expectsCalls }] = await takeLive(connect, async (connection) => {
       const db = mysqlDriver(connection);
       const name = await checkServer(db, resource, true);
       await verifyDatabase(client, resource, connection);
@@ -104,9 +105,10 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
       // MySQL has no compound statements. A proxy, which has ids of its own, may look for XA at the start of a statement.
       const { threadId = null } = connection as { threadId?: number };
       const direct = await db.run("SELECT 1 FROM DUAL WHERE VERSION() LIKE '%MariaDB%' AND CONNECTION_ID() = ?", [threadId]);
-      // Without autocommit, the query has begun a transaction.
+      const expectsCalls = await hasSuspectProcedure(db);
+      // Without autocommit, the queries have begun a transaction.
       await db.run(COMMIT, []);
-      return { database: name, takesCompounds: direct.rows.length > 0, isEmpty };
+      return { database: name, takesCompounds: direct.rows.length > 0, isEmpty, expectsCalls };
     });
     lease.end(true);
     // A branch of an unknown resource could stay prepared for ever. An older cluster checks the name only when a branch registers.
@@ -114,7 +116,7 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
     await trial.enlist(resource, "");
     // If the rollback gets lost, the transaction's timeout has the same effect.
     await trial.rollback("a program has checked whether the resource is configured").catch(() => undefined);
-    return new MysqlResource(resource, client, cluster, database, connect, takesCompounds, !isEmpty);
+    return new MysqlResource(resource, client, cluster, database, connect, takesCompounds, !isEmpty, { expectsCalls });
   }
 
   /** Begins a branch in a session of the database. With `readOnly` the server rejects writes, and nothing is prepared. */
@@ -130,7 +132,7 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
       if (!this.hasTable && !readOnly) await this.#createTable(mysqlDriver(connection));
       await runAll(connection, startStatements(key, readOnly));
     });
-    return new MysqlSession(this.resource, lease, this.database, key, readOnly, this.takesCompounds);
+    return new MysqlSession(this.resource, lease, this.database, key, readOnly, this.takesCompounds, this.history);
   }
 
   async #createTable(db: Driver): Promise<void> {
@@ -169,8 +171,9 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     private readonly key: string,
     private readonly readOnly: boolean,
     private readonly takesCompounds: boolean,
+    history: CallHistory,
   ) {
-    this.#procedures = new ProcedureWatch(lease.connection);
+    this.#procedures = new ProcedureWatch(lease.connection, history);
     this.#guard = new Guard(this.#procedures.connection, resource, (settings) => this.#restart(settings));
     this.connection = this.#guard.connection;
     this.query = this.connection.query;
@@ -198,7 +201,8 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
       const callFault = this.#state === "open" && this.#procedures.hasCalls && (await this.#procedures.findFault());
       if (callFault) {
         await this.#rollBack();
-        return { vote: "REFUSED", reason: { text: `${this.resource}: ${callFault}`, sourceCode: "25000", retryable: false } };
+        const retryable = callFault === UNCOUNTED_CALL;
+        return { vote: "REFUSED", reason: { text: `${this.resource}: ${callFault}`, sourceCode: "25000", retryable } };
       }
       if (this.readOnly || !(await this.#prepareWithEvidence())) {
         await this.#xa("END");
@@ -255,8 +259,8 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     runAll(connection, [`XA END ${name}`]).catch(() => undefined);
     const rolledBack = connection.query({ sql: `XA ROLLBACK ${name}` });
     const started = runAll(connection, startStatements(this.key, this.readOnly, settings));
-    // The work of earlier calls is undone, but a prepared CALL may run again.
-    if (this.#procedures.hasCalls) this.#procedures.restart();
+    // The work of earlier calls is undone.
+    this.#procedures.start();
     return (await Promise.all([rolledBack, started]))[0];
   }
 

@@ -2,15 +2,15 @@
  * Notices a ROLLBACK in a stored procedure of MariaDB or MySQL.
  *
  * The server refuses it in a branch, but the procedure's handler can swallow that error, and the work would then commit. The
- * session's counter includes refused statements. It is slow to read, so only a branch that calls a procedure does.
+ * session's counter includes refused statements. It is slow to read, so branches read it only where calls occur. They do that at
+ * their start: right before a call, it would reset the ROW_COUNT() that the procedure reads.
  */
 
-import { type MysqlConnection, hasMethod, mysqlDriver } from "./driver.js";
+import { type Driver, type MysqlConnection, hasMethod, mysqlDriver } from "./driver.js";
 import { findCall, sqlOf } from "./statements.js";
 
 const PROCEDURE_ROLLBACK = "a procedure has run ROLLBACK, which the database refuses in a branch: raise an error instead";
-const UNCOUNTED_CALL = "a procedure may have run ROLLBACK, which cannot be checked for a call with ROW_COUNT() or FOUND_ROWS(): "
-  + "read that function in a statement of its own";
+export const UNCOUNTED_CALL = "cannot tell whether this first call has run ROLLBACK: run the transaction again";
 /**
  * The text is NULL for a user who may only call the procedure. A listed procedure can call one that is not listed, and with
  * sql_mode ORACLE it needs no CALL for that.
@@ -37,30 +37,40 @@ const withPreparedCall = new WeakSet<object>();
 /** A pool of `mariadb` wraps the same connection anew each time. */
 const identityOf = (connection: object) => (connection as { info?: object }).info ?? connection;
 
+/** Shared by the branches of a resource. */
+export interface CallHistory {
+  /** The database has a suspect procedure, or a branch has had a call. */
+  expectsCalls: boolean;
+}
+
+export async function hasSuspectProcedure(db: Driver): Promise<boolean> {
+  return (await db.run(FIND_PROCEDURE, [])).rows.length > 0;
+}
+
 export class ProcedureWatch<Connection extends MysqlConnection> {
   /** The connection for the application. */
   readonly connection: Connection;
   readonly #core: Core | undefined;
   #rollbacksBefore: Promise<number> | undefined;
-  /** A call was sent without that count, which would have changed its arguments. */
-  #hasUncountedCall = false;
-  /** The text of such a call can roll back without a procedure. */
-  #hasUncountedRollback = false;
+  #hasCalls = false;
+  /** The text of a call can roll back without a procedure. */
+  #hasSuspectText = false;
   #isStopped = false;
 
-  constructor(private readonly raw: Connection) {
+  constructor(private readonly raw: Connection, private readonly history: CallHistory) {
     const core = (raw as { connection?: Core }).connection;
     if (core && hasMethod(core, "addCommand")) {
       [this.connection, this.#core] = [raw, core];
       this.#watchCommands(core);
     } else {
       this.connection = new Proxy(raw, { get: (_raw, name) => this.#member(name) });
-      if (withPreparedCall.has(identityOf(raw))) this.#start();
+      if (withPreparedCall.has(identityOf(raw))) this.#noticeCall(true);
     }
+    this.start();
   }
 
   get hasCalls(): boolean {
-    return this.#rollbacksBefore !== undefined || this.#hasUncountedCall;
+    return this.#hasCalls;
   }
 
   /** Later statements are not the application's work in this branch. */
@@ -69,20 +79,19 @@ export class ProcedureWatch<Connection extends MysqlConnection> {
     this.#isStopped = true;
   }
 
-  /** Earlier rollbacks no longer count. */
-  restart(): void {
-    [this.#hasUncountedCall, this.#hasUncountedRollback] = [false, false];
-    this.#start();
+  /** Call it at the start of the branch. Earlier rollbacks do not count. */
+  start(): void {
+    if (!this.history.expectsCalls) return;
+    this.#rollbacksBefore = this.#countRollbacks();
+    // `findFault` throws the error.
+    this.#rollbacksBefore.catch(() => undefined);
   }
 
   /** Why the branch must not commit, if so. */
   async findFault(): Promise<string | undefined> {
     const [before, now] = await Promise.all([this.#rollbacksBefore, this.#countRollbacks()]);
-    if (before !== undefined && now > before) return PROCEDURE_ROLLBACK;
-    if (!this.#hasUncountedCall || now === 0) return undefined;
-    if (this.#hasUncountedRollback) return UNCOUNTED_CALL;
-    const { rows } = await mysqlDriver(this.raw).run(FIND_PROCEDURE, []);
-    return rows.length > 0 ? UNCOUNTED_CALL : undefined;
+    if (before !== undefined) return now > before ? PROCEDURE_ROLLBACK : undefined;
+    return now > 0 && (this.#hasSuspectText || (await hasSuspectProcedure(mysqlDriver(this.raw)))) ? UNCOUNTED_CALL : undefined;
   }
 
   /** All statements of `mysql2` pass here: also streams, and those from a handle that is older than the branch. */
@@ -98,21 +107,14 @@ export class ProcedureWatch<Connection extends MysqlConnection> {
     watches.set(core, this);
   }
 
-  /** Runs before the statement is queued. The driver keeps the order, so nothing has to wait. */
   #observe(statement: unknown): void {
-    const call = this.#rollbacksBefore ? undefined : findCall(sqlOf(statement));
-    if (call?.readsCount) {
-      this.#hasUncountedCall = true;
-      this.#hasUncountedRollback ||= call.mayRollBack;
-    } else if (call) {
-      this.#start();
-    }
+    const call = findCall(sqlOf(statement));
+    if (call) this.#noticeCall(call.mayRollBack);
   }
 
-  #start(): void {
-    this.#rollbacksBefore = this.#countRollbacks();
-    // `findFault` throws the error.
-    this.#rollbacksBefore.catch(() => undefined);
+  #noticeCall(mayRollBack: boolean): void {
+    this.#hasCalls = this.history.expectsCalls = true;
+    this.#hasSuspectText ||= mayRollBack;
   }
 
   async #countRollbacks(): Promise<number> {
@@ -122,7 +124,7 @@ export class ProcedureWatch<Connection extends MysqlConnection> {
 
   #member(name: string | symbol): unknown {
     const member: unknown = Reflect.get(this.raw, name);
-    if (member && BYPASSES.has(name) && !this.#rollbacksBefore && !this.#isStopped) this.#start();
+    if (member && BYPASSES.has(name) && !this.#isStopped) this.#noticeCall(true);
     if (typeof member !== "function" || name === "constructor") return member;
     return (...values: unknown[]) => {
       if (SENDERS.has(name)) this.#observe(values[0]);

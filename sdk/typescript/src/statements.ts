@@ -144,8 +144,6 @@ export function readSql(sql: string, dialect: Dialect): Reading {
 
 /** A text of MariaDB or MySQL in which a handler can hide a ROLLBACK. */
 interface Call {
-  /** The first statement uses ROW_COUNT() or FOUND_ROWS(), which a query before it would change. */
-  readsCount: boolean;
   /** The text has a ROLLBACK or an EXECUTE of its own, so it needs no procedure to roll back. */
   mayRollBack: boolean;
 }
@@ -154,16 +152,13 @@ interface Call {
 export function findCall(sql: string): Call | undefined {
   if (!/(?:call|execute|end)\b/i.test(sql) || SINGLE_DATA_STATEMENT.test(sql)) return undefined;
   const statements = split(sql, "mysql", true, Infinity) ?? split(sql, "mysql", false, Infinity);
-  if (!statements) return { readsCount: false, mayRollBack: true };
+  if (!statements) return { mayRollBack: true };
   const [first = "", ...later] = statements;
   if (later.length === 0 && /^(?:select|insert|update|delete|replace|with|\() /.test(first)) return undefined;
   const text = ` ${statements.join(" ; ")} `;
   // Each compound statement has a semicolon before its END.
   if (!/(?<![.@]) (?:call|execute) /.test(text) && !` ${later.join(" ")} `.includes(" end ")) return undefined;
-  return {
-    readsCount: / (?:row_count|found_rows) \(/.test(first),
-    mayRollBack: /(?<![.@]) (?:execute|rollback(?! (?:work )?to )) /.test(text),
-  };
+  return { mayRollBack: /(?<![.@]) (?:execute|rollback(?! (?:work )?to )) /.test(text) };
 }
 
 /** The SQL in the first argument of `query`, of `pg` or `mysql2`. */

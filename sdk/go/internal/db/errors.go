@@ -100,7 +100,7 @@ func Reason(err error) *pb.Reason {
 		code = fmt.Sprintf("%d (%s)", found.Number, code)
 	}
 	isRetryable := IsTemporary(err) || errors.As(err, new(lostError)) || hasState(err, "40", "53", "57") ||
-		HasNumber(err, xaRolledBack, xaTimeout, xaDeadlock) ||
+		errors.Is(err, errUncountedCall) || HasNumber(err, xaRolledBack, xaTimeout, xaDeadlock) ||
 		HasNumber(err, xaWrongState) && strings.Contains(err.Error(), "ROLLBACK ONLY")
 	return &pb.Reason{Code: "REFUSED", Text: Diagnostic(err.Error()), SourceCode: Diagnostic(code), Retryable: isRetryable}
 }

@@ -14,12 +14,13 @@ import (
 
 // FromSQL returns a pool whose transactions are a *sql.Tx.
 func FromSQL(pool *sql.DB, isPostgres bool) *Pool {
+	history := new(callHistory)
 	acquire := func(ctx context.Context) (Session, error) {
 		conn, err := pool.Conn(ctx)
 		if err != nil {
 			return nil, err
 		}
-		s := &sqlSession{guard: guard{isPostgres: isPostgres, errDone: sql.ErrTxDone}, driver: pool.Driver()}
+		s := &sqlSession{guard: guard{isPostgres: isPostgres, errDone: sql.ErrTxDone}, driver: pool.Driver(), history: history}
 		return s, s.pin(conn)
 	}
 	return &Pool{IsPostgres: isPostgres, Size: func() int { return pool.Stats().MaxOpenConnections }, acquire: acquire, native: pool}
@@ -41,15 +42,15 @@ type sqlSession struct {
 	unpin  chan error
 	pinned sync.WaitGroup
 	// The application's transaction, in a pool that has only this session.
-	tx     *sql.Tx
-	front  *sql.DB
-	unused chan struct{}
-	// The result of showRollbacks before the first call of a procedure, or nil.
+	tx      *sql.Tx
+	front   *sql.DB
+	unused  chan struct{}
+	history *callHistory
+	// The result of showRollbacks at the start, or nil.
 	rollbacksBefore Rows
-	// A call was sent without that count, which would have changed its arguments.
-	hasUncountedCall bool
-	// The text of such a call can roll back without a procedure.
-	hasUncountedRollback bool
+	hasCall         bool
+	// The text of a call can roll back without a procedure.
+	hasSuspectText bool
 }
 
 // pin stays within Raw until the release, because the driver's connection must not be used outside of it.
@@ -111,7 +112,10 @@ func (s *sqlSession) appendRows(ctx context.Context, rows Rows, query string) (R
 }
 
 func (s *sqlSession) Begin(ctx context.Context, statements ...string) (_ any, err error) {
-	if _, err = s.Run(ctx, statements...); err == nil {
+	if _, err = s.Run(ctx, statements...); err == nil && strings.HasPrefix(statements[len(statements)-1], "XA START") {
+		err = s.countAtStart(ctx)
+	}
+	if err == nil {
 		s.unused = make(chan struct{})
 		s.front = sql.OpenDB(frontConnector{&frontConn{s, s.unused}})
 		s.tx, err = s.front.Begin()

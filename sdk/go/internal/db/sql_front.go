@@ -30,7 +30,7 @@ func (c *frontConn) Prepare(query string) (driver.Stmt, error) {
 
 func (c *frontConn) PrepareContext(ctx context.Context, query string) (driver.Stmt, error) {
 	s := c.session
-	stmt, err := watched(ctx, s, query, func() (driver.Stmt, error) { return s.raw.PrepareContext(ctx, query) })
+	stmt, err := watched(s, query, func() (driver.Stmt, error) { return s.raw.PrepareContext(ctx, query) })
 	if raw, ok := stmt.(rawStmt); ok && err == nil {
 		return frontStmt{raw, &s.guard}, nil
 	}
@@ -39,12 +39,12 @@ func (c *frontConn) PrepareContext(ctx context.Context, query string) (driver.St
 
 func (c *frontConn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
 	s := c.session
-	return watched(ctx, s, query, func() (driver.Result, error) { return s.raw.ExecContext(ctx, query, args) })
+	return watched(s, query, func() (driver.Result, error) { return s.raw.ExecContext(ctx, query, args) })
 }
 
 func (c *frontConn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
 	s := c.session
-	return watched(ctx, s, query, func() (driver.Rows, error) { return s.raw.QueryContext(ctx, query, args) })
+	return watched(s, query, func() (driver.Rows, error) { return s.raw.QueryContext(ctx, query, args) })
 }
 
 func (c *frontConn) CheckNamedValue(value *driver.NamedValue) (err error) {

@@ -47,24 +47,17 @@ func ControlsTransaction(sql string, isPostgres bool) bool {
 	return false
 }
 
-// A Call describes a text of MariaDB or MySQL in which a handler can hide a ROLLBACK.
-type Call struct {
-	// The first statement uses ROW_COUNT() or FOUND_ROWS(), which a query before it would change.
-	ReadsCount bool
-	// The text has a ROLLBACK or an EXECUTE of its own, so it needs no procedure to roll back.
-	MayRollBack bool
-}
-
-// FindCall reports whether the text has a CALL, an EXECUTE or a compound statement.
-func FindCall(sql string) (call Call, found bool) {
+// FindCall reports whether a text of MariaDB or MySQL has a CALL, an EXECUTE or a compound statement, in which a handler can hide a
+// ROLLBACK. mayRollBack says that it has a ROLLBACK or an EXECUTE of its own, and so needs no procedure for that.
+func FindCall(sql string) (found, mayRollBack bool) {
 	s := scanner{rest: sql}
 	if slices.Contains(dataVerbs, s.next()) && !strings.Contains(s.rest, ";") {
-		return call, false
+		return false, false
 	}
 	tokens := mysqlTokens(sql)
 	first := slices.Index(tokens, ";")
 	if first == len(tokens)-1 && slices.Contains(dataVerbs, tokens[0]) {
-		return call, false
+		return false, false
 	}
 	// Each compound statement has a semicolon before its END.
 	found = slices.Contains(tokens[first:], "end")
@@ -76,14 +69,12 @@ func FindCall(sql string) (call Call, found bool) {
 		case "call":
 			found = true
 		case "execute":
-			found, call.MayRollBack = true, true
+			found, mayRollBack = true, true
 		case "rollback":
-			call.MayRollBack = call.MayRollBack || after[0] != "to" && (after[0] != "work" || after[1] != "to")
-		case "row_count", "found_rows":
-			call.ReadsCount = call.ReadsCount || i < first && after[0] == "("
+			mayRollBack = mayRollBack || after[0] != "to" && (after[0] != "work" || after[1] != "to")
 		}
 	}
-	return call, found
+	return found, mayRollBack
 }
 
 // mysqlTokens always returns a semicolon as the last token. If a quote stays open, it assumes NO_BACKSLASH_ESCAPES.

@@ -54,7 +54,7 @@ class XaBranch(DatabaseBranch):
         yield from self._start()
         try:
             yield from self._inspect_connection()
-            self._procedures = ProcedureWatch(self._driver, self._session._patches)
+            self._procedures = ProcedureWatch(self._driver, self._session._patches, self._location)
             yield from self._procedures.start()
         except BaseException:
             with contextlib.suppress(Exception):

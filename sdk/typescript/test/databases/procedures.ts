@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { before, beforeEach, describe, test } from "node:test";
-import mariadb from "mariadb";
+import mariadb, { type PoolConnection } from "mariadb";
 import type { Connection } from "mysql2";
 import { MysqlResource, type Transaction } from "verdict-client";
 import { MYSQL, execute } from "../servers.js";
@@ -22,7 +22,7 @@ const PROCEDURE = `CREATE PROCEDURE pay(begins int) BEGIN
 END`;
 const HIDE = "BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; IF 1 THEN ROLLBACK; END IF; END";
 const REFUSED = /a procedure has run ROLLBACK/;
-const UNCOUNTED = /in a statement of its own/;
+const UNCOUNTED = /run the transaction again/;
 
 const paid = () => column(shopUrl, "SELECT n FROM paid");
 
@@ -88,13 +88,12 @@ describe("a procedure's ROLLBACK", LIMIT, () => {
     assert.deepEqual(await paid(), ["0"]);
   });
 
-  test("is assumed after a call with ROW_COUNT(), if the session has had one", async () => {
+  test("is looked for without resetting ROW_COUNT()", async () => {
+    await execute(shopUrl, "CREATE PROCEDURE keep_count() INSERT INTO paid VALUES (ROW_COUNT())");
     const { run } = await openMysql();
-    await run("DELETE FROM paid", "CALL pay(ROW_COUNT())");
-    await assert.rejects(run("DELETE FROM paid", "CALL pay(ROW_COUNT())", "CALL pay(0)"), UNCOUNTED);
-    await assert.rejects(run("SELECT 1", "CALL pay(FOUND_ROWS())"), UNCOUNTED);
-    await run("DO 0", "SET @n = ROW_COUNT()", "CALL pay(@n)");
-    assert.deepEqual(await paid(), ["0", "0"]);
+    await assert.rejects(run("SELECT 1", "CALL pay(FOUND_ROWS())"), REFUSED);
+    await run("INSERT INTO paid VALUES (2), (2)", "CALL keep_count()");
+    assert.deepEqual(await paid(), ["2", "2", "2"]);
   });
 
   for (const [sql, mode = "DEFAULT"] of [
@@ -139,34 +138,55 @@ describe("a procedure's ROLLBACK", LIMIT, () => {
     });
   });
 
+  test("of a nested transaction keeps the earlier bulk work of the package mariadb", async () => {
+    const [resource, file, insert] = [await openMariadb(), join(servers.folder, "paid.sql"), "INSERT INTO paid VALUES (7)"];
+    writeFileSync(file, `${insert};\n`);
+    const ways: ((db: PoolConnection) => Promise<unknown>)[] = [
+      (db) => db.batch("INSERT INTO paid VALUES (?)", [[7]]), (db) => db.queryStream(insert).toArray(), (db) => db.importFile({ file }),
+    ];
+    for (const write of ways) {
+      const ended = await client.atomic(async (order) => {
+        const { connection } = await resource.enlist(order);
+        await write(connection);
+        for (const sql of ["BEGIN", "ROLLBACK"]) await connection.query(sql);
+        return { connection };
+      });
+      await assert.rejects(async () => write(ended.connection), /has ended/);
+    }
+    assert.deepEqual(await paid(), ["7", "7", "7"]);
+  });
+
   test("is noticed in a statement that the package mariadb has prepared in an earlier branch", async () => {
     const resource = await openMariadb();
     const statement = await client.atomic(async (order) => (await resource.enlist(order)).connection.prepare("CALL pay(?)"));
     await check(resource, (_db, sql) => statement.execute([Number(sql.includes("1"))]));
   });
 
-  test("is assumed after a call with ROW_COUNT(), if its text or a procedure can lead to one", async (context) => {
-    const { pool, run } = await openMysql();
+  test("is assumed after a resource's first call, if its text or a new procedure can lead to one", async () => {
     await execute(shopUrl, "DROP PROCEDURE pay");
-    context.after(() => execute(shopUrl, PROCEDURE));
-    await pool.query("CREATE PROCEDURE idle(n int) DO n; ROLLBACK");
-    await run("CALL idle(ROW_COUNT())");
+    const open = async () => {
+      const opened = await openMysql();
+      await opened.pool.query("ROLLBACK");
+      return opened;
+    };
+    await (await open()).run("CALL keep_count()");
     const suspects = [["DEFAULT", "CALL unlisted()"], ["DEFAULT", "EXECUTE s"]];
     if (MYSQL === "mariadb") {
-      await run("IF ROW_COUNT() < 9 THEN SAVEPOINT a; ROLLBACK TO a; ROLLBACK WORK TO a; END IF");
-      await assert.rejects(run(`IF ROW_COUNT() < 9 THEN ${HIDE}; END IF`), UNCOUNTED);
-      await assert.rejects(run("EXECUTE IMMEDIATE 'DO ?' USING ROW_COUNT()"), UNCOUNTED);
+      await (await open()).run("IF 1 THEN SAVEPOINT a; ROLLBACK TO a; ROLLBACK WORK TO a; END IF");
+      await assert.rejects((await open()).run(`IF 1 THEN ${HIDE}; END IF`), UNCOUNTED);
       suspects.push(["ORACLE", "AS BEGIN unlisted; END"]);
     }
     for (const [mode, body] of suspects) {
+      const { pool, run } = await open();
       await pool.query(`SET sql_mode = ${mode}`);
       await pool.query(`CREATE PROCEDURE suspect() ${body}`);
-      await assert.rejects(run("CALL idle(ROW_COUNT())"), UNCOUNTED, body);
+      await assert.rejects(run("CALL keep_count()"), UNCOUNTED, body);
+      await run("CALL keep_count()");
       await pool.query("DROP PROCEDURE suspect");
     }
   });
 
-  test("is not looked for without a call", async () => {
+  test("is not looked for without a suspect procedure or a call", async () => {
     const { pool, run } = await openMysql();
     await run("SELECT '; call p' AS `call`, @call AS execute -- call", "INSERT INTO paid VALUES (0)");
     await run("SELECT CASE WHEN 1 THEN 'it\\'s; the end' END AS execute;");
