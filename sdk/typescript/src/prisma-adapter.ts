@@ -36,9 +36,11 @@ interface Recorded {
 
 const ADAPTERS = ["@prisma/adapter-pg", "@prisma/adapter-mariadb"];
 const NOT_INSTRUMENTED = "pass the PrismaClient to instrumentPrisma before its first use";
+const ROLLBACK = { sql: "ROLLBACK", args: [], argTypes: [] };
 
 /** By engine, which a client shares with its extensions and transactions. */
 const clients = new WeakMap<object, Recorded>();
+const adapters = new WeakSet<object>();
 /** Links a call of `$transaction` to the adapter's `startTransaction`. */
 const starting = new AsyncLocalStorage<{ open?: OpenBranch; started?: AdapterTransaction }>();
 
@@ -49,7 +51,8 @@ export function instrumentPrisma<PrismaClient extends { $connect(): unknown }>(p
     throw new TypeError(`expected a client of Prisma 7 with ${ADAPTERS.join(" or ")}, not ${kindOf(prisma)}`);
   }
   if (clients.has(engine)) return prisma;
-  if (Object.hasOwn(config.adapter, "connect")) throw new TypeError("give each PrismaClient an adapter of its own");
+  if (adapters.has(config.adapter)) throw new TypeError("give each PrismaClient an adapter of its own");
+  adapters.add(config.adapter);
   const recorded: Recorded = { connections: new Map() };
   clients.set(engine, recorded);
   const [connect, control] = [config.adapter.connect.bind(config.adapter), engine.transaction.bind(engine)];
@@ -96,9 +99,20 @@ async function startBranch(adapter: Adapter, open: OpenBranch, level?: string): 
   const { connection, guard } = await open();
   // The session listens for errors, and releases the connection.
   const skip = { value: () => undefined };
-  const take = async () => Object.create(connection, { on: skip, release: skip });
+  let isTaken = false;
+  const take = async () => {
+    isTaken = true;
+    return Object.create(connection, { on: skip, release: skip });
+  };
   const overBranch: Adapter = Object.create(adapter, { client: { value: { connect: take, getConnection: take } } });
-  return Object.assign(await overBranch.startTransaction(level), {
+  const started = await overBranch.startTransaction(level);
+  if (!isTaken) {
+    // It has begun on another connection, which also got the isolation level.
+    if (!started.options.usePhantomQuery) await started.executeRaw(ROLLBACK).catch(() => undefined);
+    await started.rollback();
+    throw new TypeError("a wrapper of Prisma's adapter must call startTransaction with its own `this`, and not bind it");
+  }
+  return Object.assign(started, {
     client: connection,
     // With this option, Prisma leaves COMMIT and ROLLBACK to the two functions.
     options: { usePhantomQuery: true },

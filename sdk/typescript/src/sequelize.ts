@@ -1,10 +1,10 @@
 /** Branches as transactions of Sequelize 6. */
 
 import type { Client } from "./client.js";
-import { currentTransaction } from "./context.js";
 import type { Guard } from "./guard.js";
 import { DEADLOCK, hasErrno } from "./mysql-server.js";
 import { type Enlist, openOrm, requireOrm } from "./orm-branches.js";
+import { type ClsSequelize, NamespaceGuard } from "./sequelize-cls.js";
 import type { Transaction } from "./transaction.js";
 
 /** Options of a branch, as in `sequelize.transaction`. */
@@ -33,9 +33,8 @@ interface InsertOptions {
   ignoreDuplicates?: boolean;
 }
 
-interface Sequelize {
-  Sequelize: {
-    _cls?: unknown;
+interface Sequelize extends ClsSequelize {
+  Sequelize: ClsSequelize["Sequelize"] & {
     Transaction: new (sequelize: Sequelize, options: object) => OwnTransaction;
     EmptyResultError: new () => Error;
     UniqueConstraintError: new (options: { message: string }) => Error;
@@ -80,8 +79,7 @@ function insertWithoutFunctions(sequelize: Sequelize, isBranch: (connection: obj
 
 /** An instance of Sequelize whose database the cluster has as a resource. */
 export class SequelizeResource<SequelizeTransaction> {
-  /** The transactions with an open branch here. */
-  readonly #enlisted = new WeakSet<object>();
+  readonly #namespace: NamespaceGuard;
   /** By the connection of their branch. */
   readonly #guards = new WeakMap<object, Guard<object>>();
 
@@ -98,11 +96,7 @@ export class SequelizeResource<SequelizeTransaction> {
         for (const other of sender.parent.savepoints) if (other !== sender) markOverlapped(other, guard);
       }
     });
-    // With `useCLS`, a program expects such a query to join the transaction. It would commit by itself.
-    sequelize.addHook("beforeQuery", ({ transaction }) => {
-      if (transaction !== undefined || !sequelize.Sequelize._cls || !this.#enlisted.has(currentTransaction() ?? {})) return;
-      throw new Error(`${resource}: the CLS namespace lacks the branch: set it as "transaction" there, or pass { transaction }`);
-    });
+    this.#namespace = new NamespaceGuard(resource, sequelize);
   }
 
   /** With MariaDB and MySQL, this does what `MysqlResource.open` does. */
@@ -132,9 +126,9 @@ export class SequelizeResource<SequelizeTransaction> {
       };
       await own.begin();
       await own.setDeferrable();
-      this.#enlisted.add(transaction);
+      this.#namespace.addBranch(transaction, own);
       const afterEnd = async (isCommitted: boolean) => {
-        this.#enlisted.delete(transaction);
+        this.#namespace.removeBranch(transaction);
         own.finished = isCommitted ? "commit" : "rollback";
         if (isCommitted) for (const hook of own._afterCommitHooks) await hook.call(own, own);
       };

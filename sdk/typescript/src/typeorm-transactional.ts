@@ -17,6 +17,14 @@ export function pinRepositories(branchManager: unknown): void {
   }
 }
 
+/** A method that was part of its caller's transaction would commit by itself. */
+export function refuseOuterTransaction(resource: string, dataSource: object): void {
+  const { manager } = dataSource as { manager: { queryRunner?: { isTransactionActive: boolean } } };
+  if (REGISTERED in dataSource && manager.queryRunner?.isTransactionActive) {
+    throw new Error(`${resource}: a branch does not join the caller's @Transactional: replace the outermost one with atomic`);
+  }
+}
+
 /** With the package, a program expects each query to join the transaction around it. Beside a branch, it would commit by itself. */
 export function refuseStrayQueries(resource: string, dataSource: object, enlisted: WeakSet<object>, branchRunners: WeakSet<object>): void {
   (dataSource as { subscribers: object[] }).subscribers.push({

@@ -5,7 +5,7 @@ import type { Client } from "./client.js";
 import { type Enlist, type OpenBranch, type OrmBranch, openOrm, requireOrm } from "./orm-branches.js";
 import { messageOf } from "./report.js";
 import type { Transaction } from "./transaction.js";
-import { pinRepositories, refuseStrayQueries } from "./typeorm-transactional.js";
+import { pinRepositories, refuseOuterTransaction, refuseStrayQueries } from "./typeorm-transactional.js";
 
 /** Options of a branch of TypeORM. */
 export interface TypeOrmOptions {
@@ -53,6 +53,7 @@ export class TypeOrmResource<Manager> {
   enlist(transaction: Transaction, options: TypeOrmOptions = {}): Promise<Manager> {
     if (typeof options !== "object") throw new TypeError(`${this.resource}: pass the isolation level as { isolationLevel }`);
     return this.enlistOrm(transaction, async (open) => {
+      refuseOuterTransaction(this.resource, this.dataSource);
       const branch = await beginBranch(this.dataSource.createQueryRunner() as QueryRunner<Manager>, open, options);
       this.#enlisted.add(transaction);
       const afterEnd = (isCommitted: boolean) => {

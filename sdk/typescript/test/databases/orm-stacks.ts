@@ -59,11 +59,11 @@ export async function openSequelize(url: string, dialect: string, max = 1) {
   });
 }
 
-export function createPrisma(url: string): PrismaClient {
+export function createPrisma(url: string, max = 1): PrismaClient {
   const transactionOptions = { maxWait: 60_000, timeout: 60_000 };
   const prisma: unknown = url === bankUrl
-    ? new PrismaClient({ adapter: new PrismaPg({ connectionString: url, max: 1 }), transactionOptions })
-    : new MysqlPrisma({ adapter: new PrismaMariaDb(`${url}?connectionLimit=1&allowPublicKeyRetrieval=true`), transactionOptions });
+    ? new PrismaClient({ adapter: new PrismaPg({ connectionString: url, max }), transactionOptions })
+    : new MysqlPrisma({ adapter: new PrismaMariaDb(`${url}?connectionLimit=${max}&allowPublicKeyRetrieval=true`), transactionOptions });
   closing.push(() => (prisma as PrismaClient).$disconnect());
   return prisma as PrismaClient;
 }

@@ -3,10 +3,11 @@
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { randomUUID } from "node:crypto";
+import { createRequire } from "node:module";
 import { before, describe, test } from "node:test";
 import { Sequelize } from "sequelize";
 import type { EntityManager } from "typeorm";
-import { StorageDriver, addTransactionalDataSource, initializeTransactionalContext, runInTransaction } from "typeorm-transactional";
+import { Propagation, StorageDriver, addTransactionalDataSource, initializeTransactionalContext, runInTransaction } from "typeorm-transactional";
 import {
   Aborted, type AsyncDatabase, Inbox, Outbox, PrismaResource, SequelizeResource, type Transaction, TypeOrmResource, instrumentPrisma,
 } from "verdict-client";
@@ -276,20 +277,48 @@ describe("ORMs", LIMIT, () => {
     await assert.rejects(run((nest) => Promise.all([nest(true), nest(false)])), /has undone work of another/);
   });
 
-  test("a query that relies on Sequelize's CLS does not commit by itself", async (context) => {
-    const [{ resource, save }, name] = [await openSequelize(bankUrl, "postgres", 2), randomUUID()];
-    const namespace = Object.assign(new Map(), { bind: () => undefined, run: () => undefined });
+  test("a query that relies on Sequelize's CLS ends with its own transaction, or fails", async (context) => {
+    const [{ orm, resource }, name] = [await openSequelize(bankUrl, "postgres", 3), randomUUID()];
+    const { createNamespace, destroyNamespace } = createRequire(import.meta.url)("cls-hooked");
+    const namespace = createNamespace("orms");
     Sequelize.useCLS(namespace);
-    context.after(() => void Reflect.deleteProperty(Sequelize, "_cls"));
-    await client.atomic(async (order) => {
-      const transaction = await resource.enlist(order);
-      await assert.rejects(save(undefined as never, { name }), /CLS namespace lacks the branch/);
+    context.after(() => [Reflect.deleteProperty(Sequelize, "_cls"), destroyNamespace("orms")]);
+    const entries = orm.model("entry");
+    const writes = [() => entries.create({ name }), () => entries.findOrCreate({ where: { name } })];
+    const atomic = (work: (transaction: unknown) => Promise<unknown>) => client.atomic(async (order) => work(await resource.enlist(order)));
+    const asInManual = (work: () => Promise<unknown>) => atomic((transaction) => namespace.runPromise(() => {
       namespace.set("transaction", transaction);
-      await save(undefined as never, { name });
-      assert.deepEqual(await written(bankUrl, name), []);
+      return work();
+    }));
+    for (const write of writes) {
+      await assert.rejects(atomic(write), /lacks the branch/);
+      await assert.rejects(orm.transaction(() => atomic(write)), /lacks the branch/);
+      await assert.rejects(asInManual(() => atomic(write)), /branch of another call/);
+      await assert.rejects(asInManual(() => write().then(() => assert.fail("no stock"))), /no stock/);
+    }
+    const shop = (await openSequelize(shopUrl, "mysql")).orm;
+    await assert.rejects(asInManual(() => shop.query(`INSERT INTO entry (name) VALUES ('${name}')`)), /of another database/);
+    assert.deepEqual(await written(bankUrl, name), []);
+    await namespace.runPromise(async () => {
+      const other = asInManual(() => entries.create({ name: randomUUID() }).then(() => assert.fail("no stock")));
+      await Promise.all([asInManual(writes[1]!), assert.rejects(other, /no stock/)]);
+      assert.equal(await entries.count({ where: { name } }), 1);
     });
-    assert.deepEqual(await written(bankUrl, name), ["entry"]);
   });
+
+  for (const url of [bankUrl, shopUrl]) {
+    test(`a bound adapter of Prisma is refused, and leaks no connection of ${new URL(url).protocol}`, async () => {
+      const prisma = createPrisma(url, 2);
+      const { adapter } = Reflect.get(prisma, "_engineConfig");
+      const connect = adapter.connect.bind(adapter);
+      adapter.connect = async () => {
+        const connected = await connect();
+        return Object.assign(connected, { startTransaction: connected.startTransaction.bind(connected) });
+      };
+      const resource = await PrismaResource.open(client, url === bankUrl ? "bank" : "shop", instrumentPrisma(prisma));
+      for (let run = 0; run < 3; run++) await assert.rejects(client.atomic((order) => resource.enlist(order)), /not bind it/);
+    });
+  }
 
   test("Prisma's extensions work in a branch", async () => {
     const [{ orm }, name] = [await openPrisma(bankUrl), randomUUID()];
@@ -324,7 +353,11 @@ describe("ORMs", LIMIT, () => {
       assert.fail("no stock");
     }), error);
     await abort((manager) => manager.withRepository(injected).save({ name }), /no stock/);
-    await runInTransaction(() => abort((manager) => manager.getRepository("entry").save({ name }), /no stock/));
+    const save = (manager: EntityManager) => manager.getRepository("entry").save({ name });
+    await runInTransaction(async () => {
+      await abort(save, /replace the outermost one/);
+      await runInTransaction(() => abort(save, /no stock/), { propagation: Propagation.NOT_SUPPORTED });
+    });
     await abort(() => injected.save({ name }), /does not join the branch/);
     await abort(() => runInTransaction(() => injected.save({ name })), /does not join the branch/);
     const late = client.atomic((order) => runInTransaction(() => injected.save({ name }).then(() => resource.enlist(order))));
