@@ -42,6 +42,11 @@ class DatabaseResource extends NamedResource {
     void forbidWrites(boolean forbids) throws SQLException {
     }
 
+    /** Whether a read-only method has written, if the driver has reported changed rows. It also does for some reads. */
+    boolean confirmsWrite() throws SQLException {
+        return !canForbidWrites();
+    }
+
     /** Whether the text has a statement that the database would take for the commit of a branch. */
     boolean wouldCommit(String sql) {
         return false;
@@ -51,8 +56,8 @@ class DatabaseResource extends NamedResource {
     void expectCommitByStatement() throws SQLException {
     }
 
-    /** The application is about to call a procedure in the branch. */
-    void expectCall(boolean mayQueryFirst) throws SQLException {
+    /** The application may be about to run ROLLBACK, as through a procedure. Call it outside of branches too. */
+    void expectRollback() {
     }
 
     /** Whether the driver runs queries in {@code prepareCall}. Before the branch, they would begin a transaction. */

@@ -48,7 +48,7 @@ final class DatabaseSession implements XAConnection {
     volatile boolean isForReadOnlyMethod;
     /** By the name of the setter. The catalog comes first, because it contains the schema. */
     private final Map<String, SavedSetting> savedSettings = new ConcurrentSkipListMap<>();
-    private final Routines routines = new Routines(this);
+    private final Routines routines;
     private final XAConnection driver;
     private volatile JtaTransaction transaction;
     private volatile TransactionAware pooled;
@@ -72,9 +72,10 @@ final class DatabaseSession implements XAConnection {
         void restore() throws SQLException;
     }
 
-    private DatabaseSession(VerdictTransactionManager manager, XAConnection driver, ResourceFactory resources)
-            throws SQLException {
+    private DatabaseSession(VerdictTransactionManager manager, XAConnection driver, ResourceFactory resources,
+            Routines routines) throws SQLException {
         this.manager = manager;
+        this.routines = routines;
         this.driver = driver;
         connection = driver.getConnection();
         autoCommit = new LazyAutoCommit(connection);
@@ -82,11 +83,11 @@ final class DatabaseSession implements XAConnection {
         settings = resource.accessSettings();
     }
 
-    static DatabaseSession open(VerdictTransactionManager manager, XADataSource source, ResourceFactory resources)
-            throws SQLException {
+    static DatabaseSession open(VerdictTransactionManager manager, XADataSource source, ResourceFactory resources,
+            Routines routines) throws SQLException {
         XAConnection driver = source.getXAConnection();
         try {
-            return new DatabaseSession(manager, driver, resources);
+            return new DatabaseSession(manager, driver, resources, routines);
         } catch (SQLException | RuntimeException error) {
             driver.close();
             throw error;
@@ -142,7 +143,7 @@ final class DatabaseSession implements XAConnection {
     /** For the databases that ignore {@link DatabaseResource#forbidWrites}. */
     private void refuseWrite(Statement statement, Object result) throws SQLException {
         JtaTransaction own = transaction;
-        if (isLentToReadOnlyMethod(own) && hasChangedRows(statement, result)) {
+        if (isLentToReadOnlyMethod(own) && hasChangedRows(statement, result) && resource.confirmsWrite()) {
             SQLException error = new SQLException(resource.name + ": a read-only method has changed rows", "25006");
             own.doom(error.getMessage(), error);
             throw error;
@@ -175,6 +176,7 @@ final class DatabaseSession implements XAConnection {
         if (hasStartedBranch()) {
             startBranch();
         }
+        resource.expectRollback();
     }
 
     /** Call it before any work. Does nothing outside of a transaction. */
@@ -236,11 +238,16 @@ final class DatabaseSession implements XAConnection {
 
     /** See {@link Routines#findChanges}. */
     Map<String, Boolean> findChanges(String call) throws SQLException {
-        Map<String, Boolean> changes = routines.findChanges(call);
+        Map<String, Boolean> changes = routines.findChanges(this, call);
         if (changes.containsValue(false)) {
             wasChangedInSql = true;
         }
         return changes;
+    }
+
+    /** See {@link Routines#findAll}. */
+    Set<String> findHiddenChanges() throws SQLException {
+        return routines.findAll(this);
     }
 
     /** The application is about to call {@code setSchema} or {@code setCatalog}, which the pool does not undo. */
@@ -273,6 +280,7 @@ final class DatabaseSession implements XAConnection {
             if (isAutoCommit) {
                 connection.setAutoCommit(false);
             }
+            resource.expectRollback();
             connection.rollback();
             // The pool does that only if auto-commit was turned off through JDBC.
             connection.setAutoCommit(true);
@@ -363,8 +371,8 @@ final class DatabaseSession implements XAConnection {
             startBranch(kind);
             if (kind == TextKind.COMMIT && transaction != null) {
                 resource.expectCommitByStatement();
-            } else if ((kind == TextKind.CALL || kind == TextKind.CALL_WITH_COUNT) && transaction != null) {
-                resource.expectCall(kind == TextKind.CALL);
+            } else if (kind == TextKind.CALL) {
+                resource.expectRollback();
             }
             Object result;
             try {

@@ -12,35 +12,53 @@ import javax.transaction.xa.XAException;
 import javax.transaction.xa.XAResource;
 
 /** Waits for the branches that are prepared when a pool is built. A killed instance may have left them. */
-record EarlierBranches(Cluster cluster, String resource, Connection connection, XAResource driver) {
+final class EarlierBranches {
     private static final Logger LOG = System.getLogger(EarlierBranches.class.getName());
 
-    void await() {
+    private final Cluster cluster;
+    private final boolean isEnabled;
+    private volatile boolean isRequired;
+    /** Why a wait has failed, or null. */
+    private volatile String failure;
+
+    EarlierBranches(Cluster cluster, boolean isEnabled) {
+        this.cluster = cluster;
+        this.isEnabled = isEnabled;
+    }
+
+    void await(String resource, Connection connection, XAResource driver) {
         long startedAt = System.nanoTime();
         try {
-            Set<String> left = list();
+            Set<String> left = isEnabled ? list(resource, connection, driver) : Set.of();
             if (!left.isEmpty()) {
                 LOG.log(Logger.Level.INFO, "waiting for the prepared branches of " + resource + ": " + left.size());
             }
-            for (Backoff backoff = new Backoff(); !left.isEmpty(); left.retainAll(list())) {
+            for (Backoff backoff = new Backoff(); !left.isEmpty(); left.retainAll(list(resource, connection, driver))) {
                 if (System.nanoTime() - startedAt > cluster.startLimit().toNanos()
                         || Thread.currentThread().isInterrupted()) {
-                    warn(left.iterator().next() + " is still prepared after the start timeout");
-                    return;
+                    failure = resource + ": " + left.iterator().next() + " is still prepared after the start timeout";
+                    break;
                 }
                 backoff.pause();
             }
         } catch (SQLException | XAException error) {
-            warn("could not list them, which in MySQL needs XA_RECOVER_ADMIN: " + XaErrors.describe(error));
+            failure = resource + ": could not list them, which in MySQL needs XA_RECOVER_ADMIN: "
+                    + XaErrors.describe(error);
+        }
+        if (isRequired) {
+            require();
         }
     }
 
-    private void warn(String reason) {
-        LOG.log(Logger.Level.WARNING,
-                "caches in this process may miss the changes of earlier branches of " + resource + ": " + reason);
+    void require() {
+        isRequired = true;
+        if (failure != null) {
+            throw new IllegalStateException("caches could keep rows that earlier branches change, in " + failure);
+        }
     }
 
-    private Set<String> list() throws SQLException, XAException {
+    private Set<String> list(String resource, Connection connection, XAResource driver)
+            throws SQLException, XAException {
         Set<String> names = new HashSet<>();
         if (!connection.getMetaData().getDatabaseProductName().equals("PostgreSQL")) {
             Stream.ofNullable(driver.recover(XAResource.TMSTARTRSCAN | XAResource.TMENDRSCAN)).flatMap(Stream::of)

@@ -2,6 +2,7 @@ package dev.verdict.jta;
 
 import dev.verdict.jta.internal.SettingNames;
 import java.sql.SQLException;
+import java.sql.SQLFeatureNotSupportedException;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.regex.Pattern;
@@ -53,10 +54,18 @@ final class HandleSetup {
         }
         StringBuilder all = new StringBuilder(session.resource.name + ":");
         for (Part each : taken) {
-            if (each.call == null || !session.findChanges(each.call).isEmpty()) {
+            if (each.call == null || mayChange(session, each.call)) {
                 all.append(' ').append(each.text);
             }
         }
         return all.toString();
+    }
+
+    private static boolean mayChange(DatabaseSession session, String call) throws SQLException {
+        try {
+            return !session.findChanges(call).isEmpty();
+        } catch (SQLFeatureNotSupportedException hiddenCatalog) {
+            return true;
+        }
     }
 }

@@ -15,10 +15,14 @@ import javax.transaction.xa.Xid;
 /** Branches in MariaDB and MySQL: the driver's XAResource, and a row that proves later that the branch committed. */
 final class MysqlResource extends DatabaseResource {
     private static final int READ_ONLY_TRANSACTION = 1792;
+    private static final String WRITES = "SHOW SESSION STATUS WHERE Variable_name IN ('Com_insert', 'Com_insert_select'"
+            + ", 'Com_update', 'Com_update_multi', 'Com_delete', 'Com_delete_multi', 'Com_replace', "
+            + "'Com_replace_select', 'Com_load')";
 
     private final String connectionId;
     private final String table;
     private final BranchesTable branches;
+    private final ProcedureWatch procedures;
     private final BooleanSupplier isAutoCommitOnServer;
     private final boolean takesCompounds;
     /** With a binary log, a crash of MariaDB turns the last ones into prepared branches, which would be aborted. */
@@ -27,12 +31,13 @@ final class MysqlResource extends DatabaseResource {
     /** Whether the branch's row and its XA END are left to {@link #prepare}. */
     private boolean isEndDeferred;
     private boolean staysOpen;
-    /** Null until the branch's first call. */
-    private volatile ProcedureWatch procedures;
+    /** At the start of a read-only method in a writable branch. Otherwise negative. */
+    private long writesBefore = -1;
 
     MysqlResource(String name, DatabaseSession session, XAResource driver, BranchesTable branches) throws SQLException {
         super(DatabaseLocations.locateMysql(name, session.connection), session, driver);
         this.branches = branches;
+        procedures = new ProcedureWatch(session.connection);
         isAutoCommitOnServer = findStatusFlag(session.connection);
         // Read now: the application may change the session's database.
         try (Statement statement = session.connection.createStatement();
@@ -103,6 +108,38 @@ final class MysqlResource extends DatabaseResource {
             throw XaErrors.create(XAException.XAER_RMFAIL, error.getMessage(), error);
         }
         super.start(xid, flags);
+        try {
+            if (flags == TMNOFLAGS && !hasStartedReadOnly) {
+                procedures.beginBranch();
+            }
+        } catch (SQLException error) {
+            session.disconnect();
+            throw XaErrors.create(XAException.XAER_RMFAIL, error.getMessage(), error);
+        }
+    }
+
+    @Override
+    void forbidWrites(boolean forbids) throws SQLException {
+        writesBefore = !forbids ? -1 : writesBefore < 0 ? countWrites() : writesBefore;
+    }
+
+    /** SELECT INTO reports a changed row, also as the last statement of a procedure. */
+    @Override
+    boolean confirmsWrite() throws SQLException {
+        long writes = countWrites();
+        return writes < 0 || writes > writesBefore;
+    }
+
+    /** The session's statements that write, also those of routines. Negative if a proxy hides the counters. */
+    private long countWrites() throws SQLException {
+        long sum = -1;
+        try (Statement statement = session.connection.createStatement();
+                ResultSet rows = statement.executeQuery(WRITES)) {
+            while (rows.next()) {
+                sum = Math.max(sum, 0) + rows.getLong("Value");
+            }
+        }
+        return sum;
     }
 
     @Override
@@ -111,16 +148,14 @@ final class MysqlResource extends DatabaseResource {
     }
 
     @Override
-    void expectCall(boolean mayQueryFirst) throws SQLException {
-        if (procedures == null && !hasStartedReadOnly) {
-            procedures = new ProcedureWatch(session.connection, mayQueryFirst);
-        }
+    void expectRollback() {
+        procedures.expectRollback(session.hasStartedBranch());
     }
 
     @Override
     void checkWork() throws XAException {
         try {
-            if (procedures != null) {
+            if (!hasStartedReadOnly) {
                 procedures.check();
             }
         } catch (SQLException error) {
@@ -130,7 +165,8 @@ final class MysqlResource extends DatabaseResource {
 
     @Override
     void release() {
-        procedures = null;
+        procedures.endBranch();
+        writesBefore = -1;
         super.release();
     }
 

@@ -5,39 +5,54 @@ import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Statement;
 
-/** A procedure's handler can drop the error of its ROLLBACK in a branch, but MariaDB and MySQL count the attempt. */
+/**
+ * A procedure's handler can drop the error of its ROLLBACK in a branch, but MariaDB and MySQL count the attempt. The
+ * counter is slow to read, so only a branch that may run one checks it.
+ */
 final class ProcedureWatch {
-    private static final String ROLLBACKS = "SHOW SESSION STATUS LIKE 'Com_rollback'";
-    private static final String SUSPECTS = "SELECT count(*) AS Value FROM information_schema.routines WHERE "
-            + "routine_type = 'PROCEDURE' AND routine_schema NOT IN ('sys', 'mysql') "
-            + "AND (routine_definition IS NULL OR upper(routine_definition) LIKE '%ROLLBACK%')";
-
     private final Connection connection;
-    private final boolean hasCounted;
-    private final long before;
+    /** The session's count. A new session has none. */
+    private long known;
+    private boolean mayHaveGrown;
+    private boolean isWatching;
 
-    ProcedureWatch(Connection connection, boolean counts) throws SQLException {
+    ProcedureWatch(Connection connection) {
         this.connection = connection;
-        hasCounted = counts;
-        before = counts ? count(ROLLBACKS) : 0;
     }
 
-    void check() throws SQLException {
-        if (count(ROLLBACKS) <= before) {
+    /** Right before a call, a query would reset the ROW_COUNT() that the procedure reads. */
+    synchronized void beginBranch() throws SQLException {
+        if (mayHaveGrown) {
+            known = count();
+            mayHaveGrown = isWatching;
+        }
+    }
+
+    synchronized void expectRollback(boolean isInBranch) {
+        isWatching |= isInBranch;
+        mayHaveGrown = true;
+    }
+
+    synchronized void check() throws SQLException {
+        if (!isWatching) {
             return;
         }
-        if (hasCounted) {
+        long before = known;
+        known = count();
+        mayHaveGrown = false;
+        if (known > before) {
             throw new SQLException(
                     "a procedure has run ROLLBACK, which the database refuses in a branch: raise an error instead");
         }
-        if (count(SUSPECTS) > 0) {
-            throw new SQLException("cannot tell whether a procedure has run ROLLBACK: read ROW_COUNT() or FOUND_ROWS() "
-                    + "in a statement before the call");
-        }
     }
 
-    private long count(String query) throws SQLException {
-        try (Statement statement = connection.createStatement(); ResultSet row = statement.executeQuery(query)) {
+    synchronized void endBranch() {
+        isWatching = false;
+    }
+
+    private long count() throws SQLException {
+        try (Statement statement = connection.createStatement();
+                ResultSet row = statement.executeQuery("SHOW SESSION STATUS LIKE 'Com_rollback'")) {
             return row.next() ? row.getLong("Value") : 0;
         }
     }

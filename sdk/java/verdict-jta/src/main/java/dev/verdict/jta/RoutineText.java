@@ -26,6 +26,8 @@ record RoutineText(String text) {
     private static final Pattern FIXED_NAME = Pattern.compile("\\s*+'([^']*+)'(?:::\\w++)?\\s*+,");
     private static final Pattern PREFIX = Pattern.compile("\\b\\w++\\.[\\w.]*+(?<=[._])(?=['%])");
     private static final Pattern FOR_SESSION = Pattern.compile(",\\s*+'*+f(?:alse)?'*+(?:::\\w++)?\\s*+\\)");
+    private static final Pattern ASSIGNED = Pattern.compile("(?:\\bset|,)\\s*+@[\\w.$]++\\s*+=|@[\\w.$]++\\s*+:="
+            + "|\\binto\\s*+(?:[@\\w.$]++\\s*+,\\s*+)*+[@\\w.$]++|\\bcall\\s[^;]*+");
 
     RoutineText {
         text = COMMENT.matcher(text).replaceAll(found -> found.group(1) == null ? " " : "$1")
@@ -78,6 +80,11 @@ record RoutineText(String text) {
     private static void add(Map<String, Boolean> found, String word, boolean isLocal) {
         (word == null ? List.of(COMPUTED) : SettingNames.find(word))
                 .forEach(name -> found.merge(name, isLocal, Boolean::logicalAnd));
+    }
+
+    /** Without the user variables that it only reads. */
+    RoutineText keepAssignments() {
+        return new RoutineText(String.join(" ", ASSIGNED.matcher(text).results().map(MatchResult::group).toList()));
     }
 
     /** The user variables of MariaDB and MySQL, in the form of {@link #findParameters}. */

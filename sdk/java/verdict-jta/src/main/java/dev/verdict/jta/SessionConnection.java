@@ -67,6 +67,9 @@ final class SessionConnection {
         if (name.equals("unwrap")) {
             session.expose();
         }
+        if (name.equals("rollback")) {
+            session.resource.expectRollback();
+        }
         Object result = session.autoCommit.intercept(name, arguments, call);
         if (name.equals("setReadOnly")) {
             session.isReadOnly = (boolean) arguments[0];

@@ -27,6 +27,7 @@ final class SettingsSwitch {
     private final Map<Object, Boolean> hasLastResult = new HashMap<>();
     private Object active;
     private boolean mayHaveNewVariables;
+    private boolean watchesHiddenChanges;
 
     SettingsSwitch(DatabaseSession session) {
         this.session = session;
@@ -41,6 +42,10 @@ final class SettingsSwitch {
         Map<String, Object> wanted = saved.computeIfAbsent(user, first -> new HashMap<>());
         if (saved.size() > 1 && session.hasStartedBranch() && session.settings instanceof SessionSettings.Mysql) {
             changed.add(SessionSettings.Mysql.LAST_ID);
+        }
+        if (saved.size() > 1 && !watchesHiddenChanges) {
+            changed.addAll(session.findHiddenChanges());
+            watchesHiddenChanges = true;
         }
         Map<String, Object> found = new HashMap<>();
         for (String name : changed) {

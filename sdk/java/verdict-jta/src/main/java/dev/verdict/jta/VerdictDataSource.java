@@ -53,6 +53,7 @@ public final class VerdictDataSource implements DataSource {
         private final VerdictTransactionManager manager;
         private final String resource;
         private final XADataSource source;
+        private final Routines routines;
         private int minSize;
         private int maxSize = 10;
         private Duration acquisitionTimeout = Duration.ofSeconds(30);
@@ -66,6 +67,7 @@ public final class VerdictDataSource implements DataSource {
             this.manager = Objects.requireNonNull(manager);
             this.resource = BranchXid.checkResource(resource);
             this.source = Objects.requireNonNull(source);
+            routines = new Routines(source);
         }
 
         /** How many connections stay open when they are idle. The default is 0. */
@@ -154,13 +156,11 @@ public final class VerdictDataSource implements DataSource {
             try (Connection connection = first.getConnection(); Statement statement = connection.createStatement()) {
                 login = Login.read(source, connection);
                 resources = inspect(connection, new DatabaseChecks(resource, statement));
-                if (manager.awaitsEarlierBranches) {
-                    new EarlierBranches(manager.cluster, resource, connection, first.getXAResource()).await();
-                }
+                manager.earlierBranches.await(resource, connection, first.getXAResource());
             } finally {
                 first.close();
             }
-            PoolSource.NEXT.set(() -> DatabaseSession.open(manager, source, resources));
+            PoolSource.NEXT.set(() -> DatabaseSession.open(manager, source, resources, routines));
             try {
                 AgroalDataSource pool = AgroalDataSource.from(settings, new Warnings(resource));
                 manager.closeLast(pool);
@@ -220,7 +220,8 @@ public final class VerdictDataSource implements DataSource {
         private DatabaseSession.ResourceFactory checkAgent(DatabaseSession.ResourceFactory resources)
                 throws SQLException {
             if (probe && !manager.isInTestMode && !manager.cluster.hadOutage()) {
-                new AgentProbe(manager.cluster, resource, () -> DatabaseSession.open(manager, source, resources)).run();
+                new AgentProbe(manager.cluster, resource,
+                        () -> DatabaseSession.open(manager, source, resources, routines)).run();
             }
             return resources;
         }

@@ -55,7 +55,7 @@ public final class VerdictTransactionManager implements TransactionManager, User
 
     final Cluster cluster;
     final boolean isInTestMode;
-    final boolean awaitsEarlierBranches;
+    final EarlierBranches earlierBranches;
     final Duration outcomeTimeout;
     final DeferredSetups setups;
     final ExecutorService workers = Executors.newCachedThreadPool(Threads.named("branches"));
@@ -85,10 +85,11 @@ public final class VerdictTransactionManager implements TransactionManager, User
         if (isInTestMode && isRecoveryOnly) {
             throw new IllegalStateException("test mode recovers nothing, so it cannot be combined with recovery-only");
         }
-        awaitsEarlierBranches = settings.awaitsEarlierBranches && !isInTestMode && !isRecoveryOnly;
         setups = new DeferredSetups(settings.defersTables);
         cluster = isInTestMode ? new NoCluster(settings.client)
                 : new Cluster(settings.client, settings.clusterId, outcomeTimeout, settings.startTimeout);
+        earlierBranches =
+                new EarlierBranches(cluster, settings.awaitsEarlierBranches && !isInTestMode && !isRecoveryOnly);
         timer.setRemoveOnCancelPolicy(true);
         if (isRecoveryOnly) {
             Thread keepAlive = new Thread(closed::join, "verdict-recovery-only");
@@ -201,6 +202,14 @@ public final class VerdictTransactionManager implements TransactionManager, User
     /** Creates and checks what {@link Builder#deferTables} has left. Call it after the migrations. */
     public void setUpTables() throws SQLException {
         setups.runAll();
+    }
+
+    /**
+     * For an application with caches. Throws IllegalStateException if a wait of {@link Builder#awaitEarlierBranches}
+     * has failed. From now on, such a failure also stops the building of its pool.
+     */
+    public void requireEarlierBranchesEnded() {
+        earlierBranches.require();
     }
 
     /** How many transactions have begun and not ended, including suspended ones. */

@@ -1,5 +1,6 @@
 package dev.verdict.jta;
 
+import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -8,6 +9,7 @@ import java.sql.CallableStatement;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.List;
+import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
 
@@ -20,6 +22,11 @@ class ProceduresTest extends ServersBase {
         }
     }
 
+    private static void assertRefused() {
+        String text = assertThrows(RollbackException.class, manager::commit).getMessage();
+        assertTrue(text.contains("run ROLLBACK"), text);
+    }
+
     @ParameterizedTest
     @ValueSource(strings = {"maria", "mysql"})
     void workThatAProcedureHasGivenUpDoesNotCommit(String database) throws Exception {
@@ -30,16 +37,68 @@ class ProceduresTest extends ServersBase {
             begin();
             call(database, "{call pay(true)}");
             add(further, 0);
-            assertTrue(assertThrows(RollbackException.class, manager::commit).getMessage().contains("run ROLLBACK"));
+            assertRefused();
             begin();
             call(database, "{call pay(false)}");
             manager.commit();
         }
+        for (int changed : new int[] {1, 0, 0}) {
+            try (Connection local = POOLS.get(database).getConnection()) {
+                local.setAutoCommit(false);
+                local.createStatement().execute(addition(9));
+                local.rollback();
+            }
+            begin();
+            add(database, 1);
+            sql(database, "CALL pay(ROW_COUNT() = " + changed + ")");
+            if (changed == 1) {
+                assertRefused();
+            } else {
+                manager.commit();
+            }
+        }
+        begin();
+        try (Connection connection = POOLS.get(database).getConnection()) {
+            String driver =
+                    database.equals("maria") ? "org.mariadb.jdbc.Connection" : "com.mysql.cj.jdbc.JdbcConnection";
+            ((Connection) connection.unwrap(Class.forName(driver))).createStatement().execute("CALL pay(true)");
+        }
+        assertRefused();
+        assertBalance(106, database);
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"IF TRUE THEN %s; END IF", "REPEAT %s; UNTIL TRUE END REPEAT",
+        "FOR n IN 1..1 DO %s; END FOR", "IF ROW_COUNT() < 9 THEN %s; END IF",
+        "SET STATEMENT max_statement_time = 9 FOR EXECUTE IMMEDIATE 'IF 1 THEN %s; END IF'"})
+    void workThatACompoundStatementHasGivenUpDoesNotCommit(String form) throws Exception {
+        begin();
+        sql("maria", form.formatted(
+                "BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END; " + addition(1) + "; ROLLBACK; END"));
+        assertRefused();
+        assertBalance(100, "maria");
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"maria", "mysql"})
+    void aProcedureReadsTheRowCountOfItsCaller(String database) throws Exception {
+        SERVERS.get(database).sql("CREATE PROCEDURE show_count() SELECT ROW_COUNT()");
         begin();
         add(database, 1);
-        sql(database, "CALL pay(ROW_COUNT() = 1)");
-        assertTrue(assertThrows(RollbackException.class, manager::commit).getMessage().contains("cannot tell"));
-        assertBalance(102, database);
+        assertEquals("1", sql(database, "CALL show_count()"));
+        manager.commit();
+    }
+
+    @Test
+    void aBlockInOracleModeNeedsNoCall() throws Exception {
+        SERVERS.get("maria").sql("CREATE PROCEDURE undone() BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END; "
+                + addition(1) + "; ROLLBACK; END");
+        begin();
+        sql("maria", "SET sql_mode = ORACLE");
+        sql("maria", "BEGIN undone; END");
+        sql("maria", "SET sql_mode = DEFAULT");
+        assertRefused();
+        assertBalance(100, "maria");
     }
 
     @ParameterizedTest

@@ -38,6 +38,14 @@ class RoutineTextTest {
     }
 
     @Test
+    void aVariableThatIsOnlyReadIsNoAssignment() {
+        RoutineText body = new RoutineText("IF @off = 1 THEN SET @a = @user, @b=1; SELECT @c := 1, @x INTO own, @d; "
+                + "CALL f(@e); INSERT INTO log VALUES (@user); END IF");
+        assertEquals(List.of("@a", "@b", "@c", "@d", "@e"),
+                List.copyOf(body.keepAssignments().findVariables().keySet()));
+    }
+
+    @Test
     void aValueIsNotTakenForACall() {
         for (String sql : List.of("{call a.F}", "{? = call f('g(1)')}", "CALL `a-b`.`f`(?)", "select \"F\" (/* g( */)",
                 "SELECT 1 FROM f(?)", "SET ROLE a; SELECT f(1)")) {

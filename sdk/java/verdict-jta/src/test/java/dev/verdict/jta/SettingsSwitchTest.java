@@ -32,10 +32,12 @@ class SettingsSwitchTest extends ServersBase {
             "SELECT public.set_tenant('%s')", "select * from public.\"Enter\"('%s')", "CALL public.log_in('%s')",
             "SELECT public.set_any('name', '%s')", "DO $$ BEGIN PERFORM set_config('app.name', '%s', true); END $$",
             "SELECT 1, public.set_any('unread', '%s')", "WITH x AS (SELECT public.set_tenant('%s')) SELECT * FROM x",
-            "SELECT 1, set_config('app.name', '%s', true)", "SELECT t, public.set_tenant(t) FROM lower('%s') t");
+            "SELECT 1, set_config('app.name', '%s', true)", "SELECT t, public.set_tenant(t) FROM lower('%s') t",
+            "INSERT INTO public.visit VALUES ('%s')", "INSERT INTO public.named VALUES (public.set_tenant('%s'))");
     private static final List<String> MYSQL = List.of("USE %s", "setCatalog", "SET @tenant = '%s'",
             "set @Tenant = NULL, @name := '%s'", "CALL red.set_tenant('%s')", "SELECT `red`.`log_in`('%s')",
-            "SELECT @name := '%s'", "SELECT '%s' INTO @tenant", "SET @name = _latin1'%s' COLLATE latin1_bin");
+            "SELECT @name := '%s'", "SELECT '%s' INTO @tenant", "SET @name = _latin1'%s' COLLATE latin1_bin",
+            "INSERT INTO red.visit VALUES ('%s')");
     private static final List<String> POSTGRES_ROUTINES = List.of(
             "CREATE FUNCTION set_tenant(t text) RETURNS text RETURN set_config('app.tenant', t, false)", """
             CREATE FUNCTION "Enter"(t text) RETURNS void LANGUAGE plpgsql AS
@@ -44,10 +46,17 @@ class SettingsSwitchTest extends ServersBase {
                 $$ BEGIN PERFORM public.set_tenant(t); EXECUTE 'SET ROLE ' || t; END $$;
             CREATE FUNCTION set_any(text, text) RETURNS text LANGUAGE sql AS
                 $$ SELECT set_config('app.' || $1, $2, true) $$;
-            CREATE TABLE named (name text DEFAULT current_setting('app.name'))""");
+            CREATE TABLE named (name text DEFAULT current_setting('app.name'));
+            CREATE TABLE visit (t text);
+            CREATE FUNCTION on_visit() RETURNS trigger LANGUAGE plpgsql AS
+                $$ BEGIN PERFORM set_config('app.visitor', NEW.t, true); RETURN NEW; END $$;
+            CREATE TRIGGER visits BEFORE INSERT ON visit FOR EACH ROW EXECUTE FUNCTION on_visit();
+            GRANT INSERT ON visit, named TO public""");
     private static final List<String> MYSQL_ROUTINES = List.of(
             "CREATE PROCEDURE red.set_tenant(t text) SET @tenant = t",
-            "CREATE FUNCTION red.log_in(t text) RETURNS int NO SQL BEGIN CALL set_tenant(t); RETURN 1; END");
+            "CREATE FUNCTION red.log_in(t text) RETURNS int NO SQL BEGIN CALL set_tenant(t); RETURN 1; END",
+            "CREATE TABLE red.visit (t text)",
+            "CREATE TRIGGER red.visits BEFORE INSERT ON red.visit FOR EACH ROW SET @visitor = NEW.t");
 
     private boolean isOwn;
 
@@ -88,11 +97,11 @@ class SettingsSwitchTest extends ServersBase {
         List<String> changes = isPostgres ? POSTGRES : MYSQL;
         String query = isPostgres ? "SELECT concat(current_setting('search_path'), '|', current_user, '|', "
                 + "current_setting('app.tenant', true), '|', current_setting('app.name', true), '|', "
-                + "current_setting('app.unread', true))"
-                : "SELECT concat_ws('|', database(), ifnull(@tenant, ''), ifnull(@name, ''), @name = 'RED')";
+                + "current_setting('app.unread', true), '|', current_setting('app.visitor', true))"
+                : "SELECT concat_ws('|', database(), ifnull(@tenant, ''), ifnull(@name, ''), @name = 'RED', @visitor)";
+        DataSource pool = VerdictDataSource.builder(manager, database, server.xaDataSource()).probe(false).build();
         for (int seed = 0; seed < 30; seed++) {
             Random random = new Random(seed);
-            DataSource pool = POOLS.get(database);
             begin();
             List<Connection> shared = List.of(take(pool, false), take(pool, true), take(pool, true));
             List<Connection> apart = new ArrayList<>();
@@ -167,6 +176,17 @@ class SettingsSwitchTest extends ServersBase {
         assertThrows(SQLException.class, () -> read(first, "SELECT ROW_COUNT()"));
         assertEquals("1", read(first, "SELECT LAST_INSERT_ID()"));
         assertEquals("2", read(own, "SELECT LAST_INSERT_ID()"));
+        manager.rollback();
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"maria", "mysql"})
+    void lookingAFunctionUpTakesNoSnapshot(String database) throws Exception {
+        begin();
+        Connection connection = take(POOLS.get(database), false);
+        read(connection, "SELECT IS_FREE_LOCK('account')");
+        SERVERS.get(database).sql(addition(1));
+        assertEquals("101", read(connection, "SELECT balance FROM account WHERE id = " + account));
         manager.rollback();
     }
 

@@ -11,6 +11,7 @@ import java.util.UUID;
 import java.util.concurrent.Callable;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Supplier;
+import java.util.stream.Stream;
 import org.aopalliance.intercept.MethodInvocation;
 import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.beans.factory.config.BeanPostProcessor;
@@ -62,6 +63,9 @@ final class DeferredCaches implements BeanPostProcessor {
     static void requireBeans(ListableBeanFactory beans) {
         if (!beans.getBean(VerdictProperties.class).defersCaches()) {
             return;
+        }
+        if (Stream.of(CacheManager.class, Cache.class).anyMatch(type -> beans.getBeanNamesForType(type).length > 0)) {
+            beans.getBean(VerdictTransactionManager.class).requireEarlierBranchesEnded();
         }
         beans.getBeansOfType(CachingConfigurer.class).forEach((name, configurer) -> {
             CacheManager own = configurer.cacheResolver() instanceof AbstractCacheResolver resolver

@@ -17,7 +17,6 @@ import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
-import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
  * The schema and the tenant that the application itself has set on a session's connection. In plain Spring Boot the
@@ -39,8 +38,6 @@ final class KeptSettings {
         }
     }
 
-    private static final AtomicBoolean HAS_WARNED = new AtomicBoolean();
-
     private final VerdictTransactionManager manager;
     /** In the order of the changes. */
     private final Map<Key, Object> values = new LinkedHashMap<>();
@@ -49,6 +46,9 @@ final class KeptSettings {
     private final Map<String, Object> undone = new HashMap<>();
     /** The user variables of the last call. A query right after it would change the result of FOUND_ROWS. */
     private final Set<String> unread = new HashSet<>();
+    /** Why a routine's variables are missing, or null. Only the connection of that transaction has them. */
+    private SQLException unlisted;
+    private Transaction unlistedIn;
     private Object restoredFor;
     /** Whether settings were read or made after the session's last statement. */
     private boolean hasLostLastResult;
@@ -59,16 +59,22 @@ final class KeptSettings {
 
     void clear() {
         values.clear();
+        unlisted = null;
     }
 
     void addAll(KeptSettings other) {
         values.putAll(other.values);
+        unlisted = other.unlisted;
+        unlistedIn = other.unlistedIn;
     }
 
     /** {@code selection} changes whenever the data source has set the connection up. */
     void restore(Connection connection, Object selection, boolean hasSetup) throws SQLException {
         if (restoredFor == selection) {
             return;
+        }
+        if (unlisted != null && (unlistedIn == null || unlistedIn != manager.getTransaction())) {
+            throw new SQLException(unlisted.getMessage(), "25000", unlisted);
         }
         unread.clear();
         values.keySet().removeIf(key -> key.hasStatus(Status.STATUS_ROLLEDBACK)
@@ -134,10 +140,8 @@ final class KeptSettings {
         try {
             unread.addAll(unread.remove(SettingNames.ANY_VARIABLE) ? settings.listVariables() : List.of());
         } catch (SQLFeatureNotSupportedException denied) {
-            if (!HAS_WARNED.getAndSet(true)) {
-                System.getLogger(KeptSettings.class.getName()).log(System.Logger.Level.WARNING,
-                        "listeners and open-in-view may lack user variables: " + denied.getMessage());
-            }
+            unlisted = denied;
+            unlistedIn = manager.getTransaction();
         }
         for (String name : unread) {
             put(new Key(name, false, null), settings.read(name));

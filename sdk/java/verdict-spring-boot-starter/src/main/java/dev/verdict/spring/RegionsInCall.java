@@ -40,6 +40,7 @@ final class RegionsInCall {
     }
 
     static RegionFactory guard(RegionFactory factory, VerdictTransactionManager manager, List<String> expiring) {
+        manager.requireEarlierBranchesEnded();
         return Proxies.around(factory, OF_FACTORY::contains, new RegionsInCall(factory, manager, expiring)::intercept);
     }
 

@@ -35,6 +35,7 @@ import org.springframework.cache.Cache;
 import org.springframework.cache.concurrent.ConcurrentMapCache;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.Lifecycle;
+import org.springframework.context.support.GenericApplicationContext;
 import org.springframework.data.redis.cache.RedisCacheConfiguration;
 import org.springframework.data.redis.cache.RedisCacheManager;
 import org.springframework.data.redis.connection.RedisConnectionFactory;
@@ -181,6 +182,19 @@ class KilledCachesTest extends ServicesBase {
         assertThrows(TimeoutException.class, () -> start.get(3, TimeUnit.SECONDS));
         open.commit();
         assertEquals(105, start.get());
+    }
+
+    @Test
+    void anInstanceWithCachesDoesNotStartBeforeEarlierBranchesHaveEnded() throws Exception {
+        Transaction open = call(bank.url() + "/credit/" + account);
+        String[] impatient = arguments("bank", "--server.port=0", "--verdict.start-timeout=3s");
+        SpringApplication.run(Service.class, impatient).close();
+        SpringApplication caching = new SpringApplication(Service.class);
+        caching.addInitializers((GenericApplicationContext context) ->
+                context.registerBean(Cache.class, () -> new ConcurrentMapCache("own")));
+        assertThat(assertThrows(IllegalStateException.class, () -> caching.run(impatient)))
+                .hasMessageContaining("is still prepared after the start timeout");
+        open.commit();
     }
 
     @ParameterizedTest

@@ -6,6 +6,7 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import dev.verdict.jta.VerdictDataSource;
 import dev.verdict.servers.Await;
+import dev.verdict.servers.DatabaseServer;
 import io.agroal.api.AgroalDataSource;
 import io.agroal.api.AgroalPoolInterceptor;
 import jakarta.persistence.EntityManagerFactory;
@@ -20,6 +21,7 @@ import javax.sql.DataSource;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.boot.SpringApplication;
 import org.springframework.dao.DataAccessException;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
@@ -153,6 +155,37 @@ class OwnSettingsTest extends JpaBase {
             });
         });
         assertEquals(List.of("7", "red"), seen);
+    }
+
+    @Test
+    void aListenerIsRefusedIfMysqlHidesAProceduresVariables() throws Exception {
+        try (DatabaseServer mysql = DatabaseServer.mysql()) {
+            mysql.sql("CREATE PROCEDURE log_in() SET @owner = 'red'");
+            mysql.sql("CREATE USER runner@'127.0.0.1'");
+            mysql.sql("GRANT SELECT, INSERT, EXECUTE ON shop.* TO runner@'127.0.0.1'");
+            List<String> seen = new ArrayList<>();
+            for (String user : List.of("root", "runner")) {
+                try (var context = SpringApplication.run(Service.class, "--spring.config.name=none",
+                        "--logging.level.root=error", "--spring.flyway.enabled=false", "--server.address=127.0.0.1",
+                        "--server.port=0", "--verdict.test-mode=true",
+                        "--spring.datasource.url=" + mysql.jdbcUrl().replace("root", user))) {
+                    JdbcTemplate jdbc = context.getBean(JdbcTemplate.class);
+                    Runnable read = () -> {
+                        try {
+                            seen.add(jdbc.queryForObject("SELECT @owner", String.class));
+                        } catch (DataAccessException error) {
+                            seen.add(error.getMessage().replaceAll(".*(SHOW_ROUTINE).*", "$1"));
+                        }
+                    };
+                    context.getBean(Service.class).methods.run(() -> {
+                        jdbc.execute("CALL log_in()");
+                        read.run();
+                        context.publishEvent(read);
+                    });
+                }
+            }
+            assertEquals(List.of("red", "red", "red", "SHOW_ROUTINE"), seen);
+        }
     }
 
     @ParameterizedTest

@@ -375,6 +375,22 @@ class ServicesTest extends ServicesBase {
     }
 
     @ParameterizedTest
+    @CsvSource(delimiter = '|', value = {"bank | DECLARE numbers CURSOR FOR SELECT 1 | MOVE numbers",
+        "shop | SELECT 1 INTO @number | BEGIN NOT ATOMIC SELECT 2 INTO @number; END"})
+    void aReadThatReportsRowsIsNoWrite(String name, String first, String second) throws Exception {
+        Service service = name.equals("bank") ? bank : shop;
+        JdbcTemplate jdbc = service.context.getBean(JdbcTemplate.class);
+        bank.methods.run(() -> bank.call("http", service, () -> {
+            jdbc.update("UPDATE account SET id = id WHERE id = ?", account);
+            runMethod(service, true, -1, () -> {
+                jdbc.execute(first);
+                assertEquals(1, jdbc.update(second));
+            });
+        }));
+        assertMoved(0);
+    }
+
+    @ParameterizedTest
     @ValueSource(strings = {"http", "grpc"})
     void readOnlyEndsWithItsMethod(String transport) throws Exception {
         Map<Service, Integer> steps = Map.of(bank, -1, shop, 1);
