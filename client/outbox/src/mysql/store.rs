@@ -177,6 +177,8 @@ impl Store for MysqlStore {
         while !results.is_empty() {
             held = results.collect::<i64>().await?.first().copied().unwrap_or(held);
         }
+        // The driver keeps a later statement's error for the next call.
+        results.drop_result().await?;
         if !change.redrive.is_empty() {
             (self.head, self.opened_at) = (0, None);
             self.read.clear();

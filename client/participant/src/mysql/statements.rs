@@ -25,6 +25,8 @@ pub(super) async fn last_rows(connection: &mut Conn, statements: String) -> Resu
     while !results.is_empty() {
         rows.extend(results.collect::<Row>().await?.pop());
     }
+    // The driver keeps a later statement's error for the next call.
+    results.drop_result().await?;
     Ok(rows)
 }
 
