@@ -200,7 +200,7 @@ final class DatabaseSession implements XAConnection {
         }
         if (own.isRunning()) {
             resource.beforeWork(next == TextKind.DATA && !isExposed);
-            resource.forbidWrites(isLentToReadOnlyMethod(own));
+            resource.forbidWrites(isLentToReadOnlyMethod(own) && next != TextKind.ISOLATION);
         }
     }
 

@@ -6,6 +6,8 @@ import java.util.regex.Pattern;
 enum TextKind {
     /** One statement that reads or writes rows. It cannot end the transaction. */
     DATA,
+    /** Only SET TRANSACTION ISOLATION LEVEL, which PostgreSQL refuses within a savepoint. */
+    ISOLATION,
     OTHER,
     /** It may run ROLLBACK, as in a procedure or a compound statement. */
     CALL,
@@ -17,10 +19,15 @@ enum TextKind {
             Pattern.compile("(?i)\\b(?:CALL|EXECUTE|ROLLBACK(?!\\s++(?:WORK\\s++)?TO\\b))\\b");
     /** A compound statement of MariaDB. In its Oracle mode, that can call a procedure without CALL. */
     private static final Pattern COMPOUND = Pattern.compile("(?is)[^;]*+;.*\\bEND\\b");
+    private static final Pattern ISOLATION_LEVEL = Pattern.compile(
+            "(?i)\\s*+SET\\s++TRANSACTION\\s++ISOLATION\\s++LEVEL\\s++(?:SERIALIZABLE|\\w++\\s++\\w++)[\\s;]*+");
     private static final Pattern QUERY = Pattern.compile("(?is)\\s*+(?:/\\*.*?\\*/\\s*+)?SELECT\\s[^;]*+");
 
     /** For a text that is neither data nor a commit. */
     static TextKind ofOther(String sql) {
+        if (ISOLATION_LEVEL.matcher(sql).matches()) {
+            return ISOLATION;
+        }
         return CALL_VERB.matcher(sql).find() || COMPOUND.matcher(sql).lookingAt() ? CALL : OTHER;
     }
 

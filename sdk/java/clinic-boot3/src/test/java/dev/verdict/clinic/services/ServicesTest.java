@@ -390,6 +390,17 @@ class ServicesTest extends ServicesBase {
         assertMoved(0);
     }
 
+    @Test
+    void aReadOnlyMethodSetsItsIsolationLevelInSql() throws Exception {
+        JdbcTemplate jdbc = bank.context.getBean(JdbcTemplate.class);
+        bank.methods.run(() -> bank.call("http", bank, () -> runMethod(bank, true, -1, () -> {
+            jdbc.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ");
+            events.add(jdbc.queryForObject("SHOW transaction_isolation", String.class));
+            events.add(jdbc.queryForObject("SHOW transaction_read_only", String.class));
+        })));
+        assertEquals(List.of("repeatable read", "on"), List.copyOf(events));
+    }
+
     @ParameterizedTest
     @ValueSource(strings = {"http", "grpc"})
     void readOnlyEndsWithItsMethod(String transport) throws Exception {
