@@ -1,6 +1,12 @@
 //! Runs seeds, each on a thread of its own and with a timeout in wall time.
 
-use std::{sync::mpsc, thread, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::{Arc, OnceLock, mpsc},
+    thread,
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 
@@ -30,7 +36,7 @@ pub fn run_seed(seed: u64, flaw: Option<Flaw>, full_trace: bool) -> Report {
     run_plan(Plan::draw(seed, flaw), full_trace, HANG_TIMEOUT)
 }
 
-/// Runs a plan on a new thread, for at most `limit` of wall time.
+/// Runs a plan on a new thread, for at most `limit` of wall time. Time in which it waits for a processor does not count.
 #[must_use]
 pub fn run_plan(plan: Plan, full_trace: bool, limit: Duration) -> Report {
     let seed = plan.seed;
@@ -39,16 +45,35 @@ pub fn run_plan(plan: Plan, full_trace: bool, limit: Duration) -> Report {
         Report { seed, violations, ..Report::default() }
     };
     let (send, receive) = mpsc::channel();
-    let work = move || drop(send.send(run::run(plan, full_trace)));
+    let task: Arc<OnceLock<PathBuf>> = Arc::default();
+    let own_task = Arc::clone(&task);
+    let work = move || {
+        own_task.get_or_init(|| fs::canonicalize("/proc/thread-self").unwrap_or_default());
+        drop(send.send(run::run(plan, full_trace)));
+    };
     // A thread that hangs is abandoned.
     let Ok(_thread) = thread::Builder::new().name(format!("seed-{seed}")).spawn(work) else {
         return failed("no thread can be started");
     };
-    match receive.recv_timeout(limit) {
-        Ok(report) => report,
-        Err(mpsc::RecvTimeoutError::Timeout) => failed(&format!("no end after {limit:?} of wall time")),
-        Err(mpsc::RecvTimeoutError::Disconnected) => failed("the checks panicked"),
+    let (mut left, mut excused) = (limit, Duration::ZERO);
+    loop {
+        match receive.recv_timeout(left) {
+            Ok(report) => return report,
+            Err(mpsc::RecvTimeoutError::Disconnected) => return failed("the checks panicked"),
+            Err(mpsc::RecvTimeoutError::Timeout) => {}
+        }
+        let waited = task.get().and_then(|task| read_processor_wait(task)).unwrap_or_default();
+        (left, excused) = (waited.saturating_sub(excused), waited);
+        if left <= limit / 100 {
+            return failed(&format!("no end after {limit:?} of wall time"));
+        }
     }
+}
+
+/// How long a thread has been ready to run while others had the processors. Only Linux reports it.
+fn read_processor_wait(task: &Path) -> Option<Duration> {
+    let statistics = fs::read_to_string(task.join("schedstat")).ok()?;
+    statistics.split_whitespace().nth(1)?.parse().ok().map(Duration::from_nanos)
 }
 
 /// Runs a batch and passes on each report as it arrives. Stops early if `next` says so.
