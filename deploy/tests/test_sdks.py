@@ -90,7 +90,8 @@ class Python(Project):
         run(sys.executable, "-m", "venv", "--without-pip", venv)
         self.run_here(*self.pip, "--python", python, "install", "--no-compile", *requirements)
         (installed,) = venv.glob("lib/*/site-packages/verdict")
-        self.assertEqual(file_names(installed), file_names(REPOSITORY / "sdk/python/src/verdict"))
+        for pattern in ("*", "*/*.py"):
+            self.assertEqual(file_names(installed, pattern), file_names(REPOSITORY / "sdk/python/src/verdict", pattern))
         self.assertEqual(self.run_here(python, "-c", PYTHON_COMMITS), "True\n")
         return python
 

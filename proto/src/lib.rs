@@ -1,4 +1,14 @@
 //! The code generated from Verdict's `.proto` files.
+//!
+//! ```no_run
+//! use verdict_proto::v1::{ClusterStatusRequest, operator_client::OperatorClient};
+//!
+//! # async fn show() -> Result<(), Box<dyn std::error::Error>> {
+//! let mut node = OperatorClient::connect("http://127.0.0.1:7401").await?;
+//! println!("{:?}", node.cluster_status(ClusterStatusRequest::default()).await?);
+//! # Ok(())
+//! # }
+//! ```
 
 #![allow(clippy::all, missing_docs, reason = "generated code")]
 

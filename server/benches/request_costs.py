@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import grpc
 from request_shapes import CREDENTIAL, NEEDS_STATE, Grow, Route, routes
-from verdict import _api
+from verdict._rpc import _api
 from verdict.testing import Node
 from verdict.types import new_xid
 

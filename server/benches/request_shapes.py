@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urlencode
 from uuid import UUID
 
-from verdict import _api
+from verdict._rpc import _api
 
 Grow = Callable[[int], Any]
 Fields = dict[str, Any]

@@ -1,5 +1,11 @@
 //! `verdict-client` with the modules `resource`, `participant` and `conformance` of release 3d1344c.
 //!
+//! ```no_run
+//! // In Cargo.toml: verdict-client = { package = "verdict-compat", path = "…" }
+//! # use verdict_compat as verdict_client;
+//! use verdict_client::{Verdict, participant::Participants};
+//! ```
+//!
 //! They are now in `verdict-participant`, which depends on `verdict-client`, so only a third crate can export both.
 //! See `docs/upgrading-rust.md`.
 

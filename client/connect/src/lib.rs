@@ -1,4 +1,13 @@
 //! Connection strings, secrets and TLS for the databases and brokers that Verdict connects to.
+//!
+//! ```no_run
+//! # #[cfg(feature = "postgres")]
+//! # async fn open() -> Result<(), Box<dyn std::error::Error>> {
+//! let connector = verdict_connect::postgres::Connector::new("host=db1,db2 user=shop sslmode=require".to_owned())?;
+//! connector.connect().await?.batch_execute("SELECT 1").await?;
+//! # Ok(())
+//! # }
+//! ```
 
 mod error;
 #[cfg(any(feature = "mysql", feature = "postgres"))]

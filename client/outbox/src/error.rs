@@ -16,6 +16,7 @@ pub enum OpenError {
     LanesInUse { existing: u16, lanes: u16 },
 }
 
+#[cfg(any(feature = "postgres", feature = "mysql", feature = "sqlite"))]
 impl OpenError {
     pub(crate) fn database(source: impl Into<Error>) -> Self {
         Self::Database(source.into())

@@ -64,7 +64,6 @@ impl Event {
         self
     }
 
-    #[cfg(any(feature = "postgres", feature = "mysql", feature = "sqlite"))]
     pub(crate) fn headers_as_json(&self) -> String {
         // Maps of strings can always be written.
         serde_json::to_string(&self.headers).unwrap_or_default()

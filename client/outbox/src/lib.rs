@@ -1,5 +1,19 @@
 //! Events that are neither lost nor doubled.
 //!
+//! ```no_run
+//! # #[cfg(feature = "postgres")]
+//! # async fn book(client: &mut tokio_postgres::Client) -> Result<(), Box<dyn std::error::Error>> {
+//! use verdict_outbox::{Event, postgres::Outbox};
+//!
+//! let outbox = Outbox::open(client).await?;
+//! let transaction = client.transaction().await?;
+//! transaction.execute("UPDATE trips SET free = free - 1 WHERE id = 7", &[]).await?;
+//! outbox.add(&transaction, &Event::json("trip.booked", "trip 7", &"seat A3")?).await?;
+//! transaction.commit().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
 //! A service writes an event into its own database, in the transaction that changes its data. A [relay](relay::Relay)
 //! publishes the event to a message broker if that transaction commits. A consumer records in its own transaction which
 //! events it has applied, so that repeated ones have no effect.
@@ -37,6 +51,8 @@ pub mod redis;
 pub mod relay;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
+#[doc(hidden)]
+pub mod statements;
 
 pub use self::{
     endpoint::Endpoint,

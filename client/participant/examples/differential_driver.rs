@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, env, error::Error, io, time::Duration};
 
+use futures_util::{StreamExt as _, TryStreamExt as _, future::ready};
 use mysql_async::{Conn, OptsBuilder, PoolConstraints, PoolOpts, TxOpts, prelude::Queryable};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -95,6 +96,9 @@ impl Setup {
 /// A connection of either driver.
 trait Connection {
     async fn rows(&mut self, sql: &str) -> Fallible<Vec<String>>;
+
+    /// Drops the stream after `limit` rows.
+    async fn stream(&mut self, sql: &str, limit: usize) -> Fallible<Vec<String>>;
 }
 
 impl Connection for &Client {
@@ -105,6 +109,11 @@ impl Connection for &Client {
         };
         Ok(self.simple_query(sql).await?.into_iter().filter_map(first).collect())
     }
+
+    async fn stream(&mut self, sql: &str, limit: usize) -> Fallible<Vec<String>> {
+        let rows = self.query_raw(sql, [0; 0]).await?.take(limit);
+        Ok(rows.and_then(|row| ready(row.try_get(0).map(|n: i32| n.to_string()))).try_collect().await?)
+    }
 }
 
 struct MysqlConnection<'a, Q>(&'a mut Q);
@@ -112,6 +121,11 @@ struct MysqlConnection<'a, Q>(&'a mut Q);
 impl<Q: Queryable> Connection for MysqlConnection<'_, Q> {
     async fn rows(&mut self, sql: &str) -> Fallible<Vec<String>> {
         Ok(self.0.query(sql).await?)
+    }
+
+    async fn stream(&mut self, sql: &str, limit: usize) -> Fallible<Vec<String>> {
+        let rows = self.0.query_stream::<mysql_async::Row, _>(sql).await?.take(limit);
+        Ok(rows.map_ok(|row| row.get(0).unwrap_or_default()).try_collect().await?)
     }
 }
 
@@ -156,6 +170,8 @@ impl Player {
         for Step { kind, text, ignore } in steps {
             let rows = match kind.as_str() {
                 "outside" => self.outside.rows(text).await,
+                "stream" => connection.stream(text, usize::MAX).await,
+                "half_stream" => connection.stream(text, 1).await,
                 "cancel" => {
                     timeout(Duration::from_millis(20), connection.rows(text)).await?.and(Err("too fast".into()))
                 }
@@ -325,11 +341,11 @@ async fn main() -> Fallible<()> {
         let reply = match serde_json::from_str(&line?)? {
             Request::Stacks => json!({
                 "tokio-postgres": {
-                    "databases": ["postgres"], "steps": ["cancel"], "flags": ["guard"],
+                    "databases": ["postgres"], "steps": ["cancel", "stream", "half_stream"], "flags": ["guard"],
                     "isolation": ["pool"], "read_only": ["pool"],
                 },
                 "mysql_async": {
-                    "databases": ["mariadb", "mysql"], "steps": ["cancel"],
+                    "databases": ["mariadb", "mysql"], "steps": ["cancel", "stream", "half_stream"],
                     "isolation": ["pool"], "read_only": ["pool", "transaction"],
                 },
             }),

@@ -95,6 +95,14 @@ pub struct OnePhase {
 ///
 /// [`crate::conformance`] checks these rules. [`Participants`] runs each request in a task of its own, so that a caller
 /// that goes away does not interrupt it.
+///
+/// [`Vote::Prepared`]: verdict_types::Vote::Prepared
+/// [`Settlement::Done`]: verdict_types::Settlement::Done
+/// [`Settlement::HeuristicCommit`]: verdict_types::Settlement::HeuristicCommit
+/// [`Settlement::HeuristicHazard`]: verdict_types::Settlement::HeuristicHazard
+/// [`Settlement::HeuristicRollback`]: verdict_types::Settlement::HeuristicRollback
+/// [`Fence`]: crate::Fence
+/// [`Participants`]: crate::Participants
 #[tonic::async_trait]
 pub trait ResourceManager: Send + Sync + fmt::Debug + 'static {
     /// Reserves what the branch needs, so that it can later be committed or rolled back, and returns the vote.

@@ -1,5 +1,21 @@
 //! Everything that can be a branch of a Verdict transaction: services, databases, and tests for them.
 //!
+//! ```no_run
+//! # #[cfg(feature = "postgres")]
+//! # async fn pay(verdict: &verdict_client::Verdict) -> Result<(), Box<dyn std::error::Error>> {
+//! use verdict_participant::postgres::{Postgres, pool};
+//!
+//! let bank = Postgres::open(verdict, "bank".try_into()?, pool("host=127.0.0.1 user=shop dbname=bank", 16)?).await?;
+//! verdict.retrying(async |tx| {
+//!     let debit = "UPDATE account SET balance = balance - 30 WHERE id = 1";
+//!     bank.enlist(tx).await?.connection().await?.execute(debit, &[]).await?;
+//!     tx.add("seats".try_into()?, "bus 42, seat 7".into())?;
+//!     Ok(())
+//! }).await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
 //! ```text
 //!   Verdict ── Prepare, Commit, Rollback, Recover ──▶ Participants ──▶ dyn ResourceManager ──▶ its own database
 //!      ▲                                                   │
@@ -11,7 +27,7 @@
 //! transition table in [`rules`], and checks that with [`conformance`]. Either is served with [`Participants`].
 //!
 //! An application that works in PostgreSQL, MariaDB or MySQL itself needs no service: `postgres::Postgres` and
-//! `mysql::Mysql` make its database sessions branches of its transactions.
+//! `mysql::Mysql` make its database sessions branches of its transactions. For sqlx there is the crate `verdict-sqlx`.
 //!
 //! | module | contents |
 //! |---|---|
@@ -28,6 +44,9 @@ mod call;
 pub mod conformance;
 mod contract;
 mod deprecated;
+#[cfg(feature = "driver")]
+#[doc(hidden)]
+pub mod driver;
 mod error_reply;
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "sqlite", madsim))]
 mod external_step;
@@ -91,5 +110,5 @@ pub use self::{
 
 /// Connections in a row that may turn out to have died in the pool before a call fails. All of a pool die together
 /// when the server restarts, and each fails at once, so this exceeds the size of pools.
-#[cfg(any(feature = "mysql", feature = "postgres"))]
+#[cfg(feature = "driver")]
 const MAX_DEAD_CONNECTIONS: usize = 1024;

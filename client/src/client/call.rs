@@ -49,6 +49,7 @@ pub(crate) struct Caller {
 pub(super) struct CallerState {
     pub(super) routes: Routes,
     pub(super) xid_date: Option<XidDate>,
+    pub(super) reads_branch_names: bool,
     random: StdRng,
 }
 
@@ -87,7 +88,7 @@ impl Caller {
         let routes = Routes::new(options, random.next_u64())?;
         let Options { attempt_timeout, backoff, .. } = *options;
         let authorization = options.token.as_deref().map(authorization).transpose()?;
-        let state = Arc::new(Mutex::new(CallerState { routes, xid_date: None, random }));
+        let state = Arc::new(Mutex::new(CallerState { routes, xid_date: None, reads_branch_names: false, random }));
         Ok(Self {
             attempt_timeout,
             backoff,
@@ -131,6 +132,9 @@ impl Caller {
     pub(super) fn learn_members(&self, metadata: &tonic::metadata::MetadataMap) {
         if let Some(members) = metadata.get(wire::MEMBERS).and_then(|value| value.to_str().ok()) {
             self.state().routes.set_members(members);
+        }
+        if metadata.contains_key(wire::BRANCH_NAMES) {
+            self.state().reads_branch_names = true;
         }
         self.learn_date(metadata);
     }

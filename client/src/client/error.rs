@@ -1,6 +1,6 @@
 //! Errors of calls to the cluster, and the classification of gRPC errors.
 
-use std::{fmt, time::Duration};
+use std::{error::Error as _, fmt, io, iter, sync::Arc, time::Duration};
 
 use thiserror::Error;
 use tonic::{Code, Status};
@@ -116,6 +116,22 @@ impl fmt::Display for RefusalCode {
             Self::Outdated => "OUTDATED",
         })
     }
+}
+
+pub(super) fn is_connection_refused(status: &Status) -> bool {
+    iter::successors(status.source(), |cause| (*cause).source())
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
+/// For a client that has never reached a node.
+pub(super) fn explain_absence(last: Status) -> Status {
+    let mut status = Status::unavailable(
+        "cannot reach the cluster, so nothing has begun with this call (connection refused). Start one with \
+         `verdict dev`, or check the addresses of the nodes",
+    );
+    status.set_source(Arc::new(last));
+    status
 }
 
 /// What a gRPC error means for a call that can be repeated.

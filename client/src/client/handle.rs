@@ -32,6 +32,7 @@ pub struct Verdict {
     pub(super) deadline: Duration,
     clock: Arc<dyn Clock>,
     pub(super) holds: bool,
+    pub(super) names_branches: bool,
 }
 
 impl Verdict {
@@ -41,7 +42,7 @@ impl Verdict {
     /// [`OptionsError`] if `options` name no node or an invalid address.
     pub fn new(options: Options) -> Result<Self, OptionsError> {
         let caller = Arc::new(Caller::new(&options)?);
-        Ok(Self { caller, deadline: options.deadline, clock: options.clock, holds: true })
+        Ok(Self { caller, deadline: options.deadline, clock: options.clock, holds: true, names_branches: true })
     }
 
     /// A clone whose calls have another deadline.
@@ -55,6 +56,13 @@ impl Verdict {
     #[must_use]
     pub fn without_holds(&self) -> Self {
         Self { holds: false, ..self.clone() }
+    }
+
+    /// A clone whose branches do not name themselves in their databases, so PostgreSQL's `application_name` stays as it
+    /// is. The cluster then ends none of their deadlocks, and a timeout frees none of their unprepared locks.
+    #[must_use]
+    pub fn without_branch_names(&self) -> Self {
+        Self { names_branches: false, ..self.clone() }
     }
 
     /// A client whose calls have this token. It shares the connections of this one.

@@ -19,7 +19,7 @@ use verdict_proto::v1::{HoldRequest, holds_client::HoldsClient};
 use verdict_types::Xid;
 
 use super::call::Caller;
-use crate::wire::ToWire as _;
+use crate::wire::{self, ToWire as _};
 
 /// The time before the first hold, and between two.
 const HOLD_EVERY: Duration = Duration::from_millis(400);
@@ -28,6 +28,9 @@ const XIDS_PER_CALL: usize = 4_096;
 /// How long a transaction is held after its handle was dropped, if other code has its xid: the default of `timeouts.grace`.
 const LINGER: Duration = Duration::from_secs(90);
 const MAX_LINGERING: usize = 1_024;
+/// After this many new connections, a silent balancer gets one in each interval.
+const REDIAL_BURST: u32 = 5;
+const REDIAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The transactions that one client holds.
 #[derive(Debug, Default)]
@@ -36,6 +39,29 @@ pub(super) struct Holds {
     channels: Mutex<BTreeMap<String, Channel>>,
     /// Until when overloaded nodes want no holds.
     pauses: Mutex<BTreeMap<String, Instant>>,
+    balancers: Mutex<BTreeMap<String, Balancer>>,
+}
+
+/// Its connection may lead to a frozen node, which keep-alive notices too late for holds.
+#[derive(Debug, Default)]
+struct Balancer {
+    /// Whether there was no reply since the last hold.
+    is_unanswered: bool,
+    /// When the whole budget for new connections is available again.
+    rested_at: Option<Instant>,
+}
+
+impl Balancer {
+    /// Returns whether to send the hold on a new connection too.
+    fn record_hold(&mut self, now: Instant) -> bool {
+        let rested_at = self.rested_at.unwrap_or(now).max(now) + REDIAL_INTERVAL;
+        let was_unanswered = std::mem::replace(&mut self.is_unanswered, true);
+        let dials = was_unanswered && rested_at <= now + REDIAL_INTERVAL * REDIAL_BURST;
+        if dials {
+            self.rested_at = Some(rested_at);
+        }
+        dials
+    }
 }
 
 #[derive(Debug, Default)]
@@ -165,6 +191,11 @@ async fn send_holds(caller: Arc<Caller>) {
         pauses.retain(|_, end| *end > now);
         // All members get it: a silent leader would swallow it, and the next one would abort the transactions.
         for (node, channel) in channels.iter().filter(|(node, _)| !pauses.contains_key(*node)) {
+            let is_balancer = caller.state().routes.may_be_balancer(node, None);
+            if is_balancer && caller.holds.balancers.lock().entry(node.clone()).or_default().record_hold(now) {
+                let first = xids.iter().take(XIDS_PER_CALL).cloned().collect();
+                drop(tokio::spawn(redial(Arc::clone(&caller), node.clone(), first)));
+            }
             for xids in xids.chunks(XIDS_PER_CALL) {
                 drop(tokio::spawn(send_hold(Arc::clone(&caller), node.clone(), channel.clone(), xids.to_vec())));
             }
@@ -172,13 +203,26 @@ async fn send_holds(caller: Arc<Caller>) {
     }
 }
 
-async fn send_hold(caller: Arc<Caller>, node: String, channel: Channel, xids: Vec<Bytes>) {
-    let (request, sent_at) = (caller.timed_request(HoldRequest { xids }, CALL_TIMEOUT), Instant::now());
-    if let Ok(Ok(reply)) = timeout(CALL_TIMEOUT, HoldsClient::new(channel).hold(request)).await
-        && let pause_ms @ 1.. = reply.get_ref().pause_ms
-    {
-        caller.holds.pauses.lock().insert(node, sent_at + Duration::from_millis(pause_ms.into()));
+/// Keeps the new connection only if it replies first, so a slow node is still reached.
+async fn redial(caller: Arc<Caller>, node: String, xids: Vec<Bytes>) {
+    let Some(fresh) = caller.state().routes.dial(&node) else { return };
+    if send_hold(Arc::clone(&caller), node.clone(), fresh.clone(), xids).await {
+        caller.holds.channels.lock().insert(node, fresh);
     }
+}
+
+/// Returns whether it got the first reply of a balancer since the last hold.
+async fn send_hold(caller: Arc<Caller>, node: String, channel: Channel, xids: Vec<Bytes>) -> bool {
+    let (request, sent_at) = (caller.timed_request(HoldRequest { xids }, CALL_TIMEOUT), Instant::now());
+    let pause_ms = match timeout(CALL_TIMEOUT, HoldsClient::new(channel).hold(request)).await {
+        Ok(Ok(reply)) => reply.get_ref().pause_ms,
+        Ok(Err(status)) if wire::detail(&status).is_some() => 0,
+        Ok(Err(_)) | Err(_) => return false,
+    };
+    if pause_ms > 0 {
+        caller.holds.pauses.lock().insert(node.clone(), sent_at + Duration::from_millis(pause_ms.into()));
+    }
+    caller.holds.balancers.lock().get_mut(&node).is_some_and(|balancer| std::mem::take(&mut balancer.is_unanswered))
 }
 
 /// Runs a task on the thread for holds, which all clients of a process share.

@@ -77,6 +77,18 @@ pub trait LocalBranch: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Whether the application is known to have ended the branch itself. Its work must not be repeated then.
+    #[doc(hidden)]
+    fn may_be_committed(&self) -> bool {
+        false
+    }
+
+    /// The database's code, if this error of its driver is a conflict with another transaction.
+    #[doc(hidden)]
+    fn conflict_code(&self, _: &(dyn std::error::Error + 'static)) -> Option<String> {
+        None
+    }
+
     /// Commits or rolls back the branch. May be called twice. May be called without `prepare` if the client rolls back.
     ///
     /// # Errors
@@ -87,7 +99,7 @@ pub trait LocalBranch: fmt::Debug + Send + Sync + 'static {
 /// A local branch, and how far the client is with it.
 #[derive(Debug)]
 pub(super) struct DrivenBranch {
-    branch: Arc<dyn LocalBranch>,
+    pub(super) branch: Arc<dyn LocalBranch>,
     progress: Mutex<Progress>,
 }
 

@@ -5,6 +5,7 @@
 //! ```
 
 mod answers;
+mod atomic;
 mod backups;
 mod balancer;
 mod call;
@@ -38,6 +39,7 @@ mod window;
 
 pub use self::{
     answers::{NotAnswered, Settled, Stamp, Voted, with_causes},
+    atomic::{AtomicError, Retries},
     database_check::DatabaseCheck,
     error::{CallError, RefusalCode},
     handle::Verdict,

@@ -9,7 +9,7 @@ use verdict_types::Xid;
 use super::{
     call::{Caller, NoAnswer},
     dating,
-    error::{CallError, ErrorClass, RefusalCode, classify},
+    error::{CallError, ErrorClass, RefusalCode, classify, explain_absence, is_connection_refused},
     probe::Health,
     window::Slot,
 };
@@ -39,7 +39,7 @@ impl Caller {
         // An attempt without an answer may have been logged, even if later attempts are refused as overloaded.
         let mut only_overloaded = true;
         let (mut health, mut failed_probes) = (Health::Serving, 0);
-        let mut last_error = None;
+        let (mut last_error, mut only_refused) = (None, true);
         loop {
             let now = Instant::now();
             let (node, channel) = self.pick(now);
@@ -61,6 +61,7 @@ impl Caller {
             let is_late = matches!(&reply, Some(Err(status)) if status.code() == Code::DeadlineExceeded);
             timed_out += u32::from(is_late || reply.is_none() || now.elapsed() >= max_wait);
             failed_probes += u32::from(health != Health::Serving);
+            only_refused &= matches!(&reply, Some(Err(status)) if is_connection_refused(status));
 
             let (pause_at_least, status) = match reply {
                 Some(Ok(reply)) => {
@@ -128,6 +129,8 @@ impl Caller {
                 // An attempt that the deadline has cut short says less than the one before it.
                 let is_cut_short = left < self.attempt_timeout() && wire::detail(&status).is_none();
                 let (node, status) = last_error.filter(|_| is_cut_short).unwrap_or((node, status));
+                let is_absent = only_refused && !self.state().routes.knows_members();
+                let status = if is_absent { explain_absence(status) } else { status };
                 return Err(CallError::Unknown { waited, attempts, node, last: Box::new(status) });
             }
             tracing::debug!(node, attempts, ?pause, %status, "call not answered, will retry");

@@ -81,11 +81,15 @@ impl Routes {
         self.node(address).map(|node| node.channel)
     }
 
-    /// Whether the address is configured, and is none of `members`: by default, those of the latest reply.
+    /// A configured address that is no member's own may be a balancer's. Without `members`, the latest reply's count.
     pub(super) fn may_be_balancer(&self, address: &str, members: Option<&str>) -> bool {
         let members = members.unwrap_or(&self.members);
         let is_configured = self.index(address).is_some_and(|index| index < self.configured);
         is_configured && !members.is_empty() && members.split(',').all(|member| member != address)
+    }
+
+    pub(super) fn knows_members(&self) -> bool {
+        !self.members.is_empty()
     }
 
     /// The number of configured nodes, at least 1.

@@ -332,6 +332,13 @@ impl Transaction {
         BranchId { xid: self.id(), number: self.next_number() }
     }
 
+    /// Whether its branches should name themselves in their databases.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn names_branches(&self) -> bool {
+        self.verdict.names_branches && self.verdict.caller.state().reads_branch_names
+    }
+
     /// The number of the next branch that [`Transaction::add`] adds.
     #[must_use]
     pub fn next_number(&self) -> BranchNumber {

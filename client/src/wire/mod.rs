@@ -30,6 +30,8 @@ pub const LEADER_ADDRESS: &str = "verdict-leader-address";
 pub const MEMBERS: &str = "verdict-members";
 /// Reply metadata key that is present if the node has the service `Multiplexer`.
 pub const MULTIPLEXER: &str = "verdict-multiplexer";
+/// Reply metadata key that is present if branches should name themselves in their databases.
+pub const BRANCH_NAMES: &str = "verdict-branch-names";
 /// After a restore: the end of the frozen window, and the date for new xids.
 pub const XID_DATE: &str = "verdict-xid-date";
 

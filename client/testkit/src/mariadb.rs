@@ -17,7 +17,7 @@ use crate::database_server::{DatabaseServer, NEWEST_SERVERS, Product};
 const STARTS_WITHIN: Duration = Duration::from_secs(30);
 
 /// For a fast start, without loss of durability.
-const SMALL: [&str; 2] = ["innodb-buffer-pool-size=16M", "performance-schema=OFF"];
+const SMALL: [&str; 1] = ["innodb-buffer-pool-size=16M"];
 
 /// A MariaDB or MySQL server. It stops when this is dropped.
 #[derive(Debug)]

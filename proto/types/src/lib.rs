@@ -1,6 +1,12 @@
 //! Terms that the server, its clients and participants share: ids and names, votes and outcomes, and what is known about
 //! a transaction. They are pure data.
 //!
+//! ```
+//! let xid = verdict_types::Xid::parse("018bcfe5-6800-7abc-bfff-0123456789ab")?;
+//! assert_eq!(xid.created_at().as_millis(), 1_700_000_000_000);
+//! # Ok::<(), verdict_types::IdError>(())
+//! ```
+//!
 //! Types with `Serialize` are in the replicated log and in snapshots, in postcard's positional encoding. Their fields and
 //! variants keep their order.
 

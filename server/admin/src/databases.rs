@@ -5,10 +5,14 @@ use std::time::Duration;
 use verdict_engine::DatabaseProblem;
 use verdict_support::format::format_duration;
 
-use super::{summary::Finding, views::resource::ResourceView};
+use super::{
+    summary::Finding,
+    views::{locks::LocksView, resource::ResourceView},
+};
 
 /// A branch that has been prepared for this long is worth a look.
 const PREPARED_LONG_MS: u64 = 10_000;
+const WAITS_LONG_MS: u64 = 10_000;
 
 pub(super) fn findings(resource: &ResourceView) -> impl Iterator<Item = Finding> {
     [find_problem(resource), find_old_branch(resource)].into_iter().flatten()
@@ -44,5 +48,17 @@ fn find_old_branch(resource: &ResourceView) -> Option<Finding> {
         ),
         advice: "`verdict resource list` shows the prepared branches".to_owned(),
         page: "/cluster".to_owned(),
+    })
+}
+
+pub(super) fn find_long_wait(locks: &LocksView) -> Option<Finding> {
+    let wait = locks.waits.first().filter(|wait| wait.waited_ms >= WAITS_LONG_MS)?;
+    let waited = format_duration(Duration::from_millis(wait.waited_ms));
+    Some(Finding {
+        is_urgent: false,
+        what: format!("{}: a statement has waited {waited} for a lock of {}", wait.resource, wait.holder),
+        advice: "`verdict tx waits` shows the lock waits, and `verdict tx cancel XID` frees a transaction's locks"
+            .to_owned(),
+        page: "/#lock-waits".to_owned(),
     })
 }

@@ -19,6 +19,7 @@ use super::{
     views::{
         cluster::{self, StatusView},
         limits::{self, LimitsView},
+        locks::{self, LocksView},
         resource::{ResourceView, resource_view},
     },
 };
@@ -39,6 +40,7 @@ pub const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 24 * 3_600);
 pub struct Summary {
     pub status: StatusView,
     pub resources: Vec<ResourceView>,
+    pub locks: LocksView,
     /// None without a leader, which alone knows more than the status.
     pub limits: Option<LimitsView>,
     /// None unless the cluster was restored from a backup.
@@ -68,6 +70,7 @@ impl Summary {
             return Ok(Self {
                 status,
                 resources: Vec::new(),
+                locks: LocksView::default(),
                 limits: None,
                 restore: None,
                 late_hazards: Vec::new(),
@@ -75,11 +78,12 @@ impl Summary {
                 of_nodes: Vec::new(),
             });
         }
-        let (resources, limits, audit, of_nodes) = tokio::join!(
+        let (resources, limits, audit, of_nodes, locks) = tokio::join!(
             cluster.list_resources(),
             cluster.limits(),
             cluster.audit(AUDIT_RECORDS, None),
-            cluster.list_findings()
+            cluster.list_findings(),
+            cluster.list_lock_waits()
         );
         let late = audit?.records.into_iter().filter(|record| is_recent_late_doubt(record, SystemClock.now()));
         let late_hazards = late.map(|record| record.action).collect();
@@ -97,6 +101,7 @@ impl Summary {
             late_hazards,
             step_problems,
             of_nodes: of_nodes?,
+            locks: locks::view(locks?),
         })
     }
 
@@ -216,6 +221,7 @@ impl Summary {
         }
         findings.extend(super::capacity::findings(&status.nodes, self.limits.as_ref()));
         findings.extend(self.resources.iter().flat_map(super::databases::findings));
+        findings.extend(super::databases::find_long_wait(&self.locks));
         findings.sort_by_key(|finding| !finding.is_urgent);
         findings
     }

@@ -24,6 +24,11 @@ class Accounts:
         if sums != [-transfers, transfers]:
             raise Failure(f"the debits and credits are {sums} after {transfers} transfers")
 
+    def check_net(self, moved: int) -> None:
+        sums = [int(row) for row in self._in_both("SELECT sum(balance) FROM account")]
+        if sums != [-moved, moved]:
+            raise Failure(f"the databases have {sums} after transfers of {moved} in all")
+
     def _in_both(self, sql: str) -> list[str]:
         url = urlsplit(self.shop)
         login = [f"--host={url.hostname}", f"--port={url.port}", f"--user={url.username}"]

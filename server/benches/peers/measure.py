@@ -26,6 +26,10 @@ class Load:
     clients: int = 64
 
     @property
+    def is_verdict(self) -> bool:
+        return self.system.startswith("Verdict")
+
+    @property
     def is_saga(self) -> bool:
         return self.work.startswith("sagas")
 
@@ -62,7 +66,9 @@ def measure(load: Load, verdict: Path, seconds: int) -> Sample:
         use = ThreadPoolExecutor(1).submit(average_use, verdict, warm_up + 0.15 * seconds, 0.8 * seconds)
         output = processes.run(f"{load.system}-driver", [*command, *options], warm_up + seconds + SPARE_SECONDS)
         result = json.loads(output)
-        if accounts:
+        if accounts and load.work.endswith("-shared"):
+            accounts.check_net(result["moved"])
+        elif accounts:
             accounts.check(result["total"])
     if result["failed"] != 0 or not result["rate"] > 0:
         raise Failure(f"{load.work} at {load.system} had failures, or nothing succeeded: {output}")
@@ -96,14 +102,14 @@ def prepare_transfers(processes: Processes, load: Load, verdict: Path, accounts:
     """Starts the nodes, and returns the command of the driver."""
     has_delay, nodes = load.work.endswith("-delay"), ""
     bank, shop = (delay_url(processes, url) if has_delay else url for url in (accounts.bank, accounts.shop))
-    if load.system == "Verdict":
+    if load.is_verdict:
         databases = {"bank": bank, "shop": shop}
         nodes = servers.Verdict(processes, verdict, databases=databases, has_delay=has_delay).addresses
     options = ["--nodes", nodes, "--postgres", bank, "--mariadb", "" if load.work.endswith("-local") else shop]
     match load.language:
         case "java":
             program = ["java", "-cp", install.java_class_path(), "dev.verdict.peers.Rate"]
-            return [*program, "--system", load.system, *options]
+            return [*program, "--system", load.system, "--work", load.work, *options]
         case "node":
             return [install.NODE, install.DRIVERS / "transfers.ts", *options]
         case "go":

@@ -28,6 +28,8 @@ TITLES = {
     "transfers-java": "transfers, Java, 16 threads",
     "transfers-java-delay": "transfers, Java, one thread, 1 ms on each link",
     "transfers-java-local": "transfers within one database, Java, 16 threads",
+    "transfers-java-shared": "transfers both ways among ten accounts, Java, 16 threads",
+    "transfers-java-names": "transfers with named branches, Java, 16 threads",
     "transfers": "transfers, Rust, 64 clients",
     "transfers-go": "transfers, Go, 64 clients",
     "transfers-node": "transfers, Node, 16 clients",
@@ -53,6 +55,8 @@ PAIRS = [
     beside("transfers-java", "Atomikos", 16, 1),
     beside("transfers-java-delay", "Narayana", 1, 1),
     beside("transfers-java-local", "Narayana", 16, 1),
+    beside("transfers-java-shared", "Narayana", 16, 5),
+    beside("transfers-java-names", "Verdict without names", 16, 0.95),
     beside("transfers", "drivers alone", 64, 0.6),
     beside("transfers-go", "drivers alone", 64, 0.6),
     beside("transfers-node", "drivers alone", 16, 0.6),
@@ -103,7 +107,7 @@ def measure_again_if_peer_fails(load: Load, verdict: Path, seconds: int) -> Samp
     try:
         return measure(load, verdict, seconds)
     except Failure as failure:
-        if load.system == "Verdict":
+        if load.is_verdict:
             raise
         progress(f"{load.system} failed, and is measured once more: {failure}")
         return measure(load, verdict, seconds)

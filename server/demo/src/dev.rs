@@ -203,11 +203,20 @@ async fn press(key: char, processes: &mut Processes, nodes: &mut [NodeState; 3])
 fn introduction(processes: &Processes, console: u16, has_keyboard: bool) -> String {
     // As the user called it, so that the commands work as printed.
     let verdict = std::env::args().next().map_or_else(|| "verdict".to_owned(), quote_for_shell);
-    let participants = Kind::ALL.map(|kind| format!("{} {}", kind.name(), processes.resource(kind).1)).join(", ");
+    let place = |kind| if processes.runs(kind) { processes.resource(kind).1.to_string() } else { "(yours)".to_owned() };
+    let participants = Kind::ALL.map(|kind| format!("{} {}", kind.name(), place(kind))).join(", ");
+    let bookings = if Kind::ALL.into_iter().all(|kind| processes.runs(kind)) {
+        format!(
+            r#"  {verdict} tx commit seats="bus 42, seat 7" wallet="alice, 30.00"
+  {verdict} tx commit seats="bus 42, seat 8" wallet="alice, 900.00" tickets="alice, bus 42, seat 8""#
+        )
+    } else {
+        format!("  {verdict} resource list")
+    };
     let keys =
         if has_keyboard { "\nPress 1, 2 or 3 to kill a node or start it again, q, w or e to pause it." } else { "" };
     format!(
-        r#"export VERDICT_NODES={}
+        "export VERDICT_NODES={}
 
 Three nodes are running at these addresses, and three participants:
 {participants}. Press Ctrl-C to end them.{keys}
@@ -216,9 +225,8 @@ Console: http://127.0.0.1:{console}
 
 Run the first line in another terminal, then try:
 
-  {verdict} tx commit seats="bus 42, seat 7" wallet="alice, 30.00"
-  {verdict} tx commit seats="bus 42, seat 8" wallet="alice, 900.00" tickets="alice, bus 42, seat 8"
-  {verdict} tx history"#,
+{bookings}
+  {verdict} tx history",
         processes.nodes().join(","),
     )
 }

@@ -12,7 +12,7 @@ use verdict_client::ResourceName;
 use verdict_protocol::internal::ResourceKind;
 use verdict_testkit::database_server::write_private_file;
 
-use super::{processes::ProcessError, services::Kind};
+use super::processes::ProcessError;
 
 /// A resource in the configuration of every node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,11 +71,7 @@ impl ResourceConfig {
 }
 
 fn check_name(name: &str) -> Result<String, String> {
-    let name = String::from(ResourceName::try_from(name).map_err(|error| error.to_string())?);
-    if Kind::ALL.iter().any(|kind| kind.name() == name) {
-        return Err(format!("{name} is there already: choose another name"));
-    }
-    Ok(name)
+    ResourceName::try_from(name).map(String::from).map_err(|error| error.to_string())
 }
 
 /// A node would look for the files beside its own configuration.

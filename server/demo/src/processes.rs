@@ -118,7 +118,7 @@ pub(super) struct Processes {
 impl Processes {
     /// Writes the configuration of all processes to `dir`, without starting any. Takes a port for each node, then for
     /// each resource, then for HTTP at each node. `databases` are the database servers that replace the first participants, each for `in_flight`
-    /// concurrent bookings. `more_resources` are served by others.
+    /// concurrent bookings. `more_resources` are served by others, and replace the participants with their names.
     pub(super) fn configure(
         dir: &Path,
         ports: [u16; PORT_COUNT],
@@ -130,7 +130,8 @@ impl Processes {
         let address = |port: &u16| format!("127.0.0.1:{port}");
         let nodes: Vec<String> = ports[..3].iter().map(address).collect();
         let http = ports[6..].iter().map(address).collect();
-        let resources: Vec<(Kind, String)> = Kind::ALL.into_iter().zip(ports[3..].iter().map(address)).collect();
+        let mut resources: Vec<(Kind, String)> = Kind::ALL.into_iter().zip(ports[3..].iter().map(address)).collect();
+        resources.retain(|(kind, _)| more_resources.iter().all(|own| own.name != kind.name()));
         let mut processes = Self {
             all: Vec::new(),
             nodes,
@@ -196,6 +197,10 @@ impl Processes {
     /// Where the nodes serve HTTP, node 1 first.
     pub(super) fn http(&self) -> &[String] {
         &self.http
+    }
+
+    pub(super) fn runs(&self, kind: Kind) -> bool {
+        self.resources.iter().any(|(each, _)| *each == kind)
     }
 
     /// All resources, each with its address in the settings of the cluster.

@@ -148,7 +148,7 @@ class Clusters(unittest.TestCase):
     def test_no_text_advises_to_discard_data(self):
         self.assertRegex("then start the cluster with empty data folders", ADVICE_TO_DISCARD)
         patterns = ["*.md", "docs/*.md", "server/*/src/**/*.rs", "raft-log/src/**/*.rs"]
-        patterns += ["client/*/src/**/*.rs", "sdk/python/src/**/*.py", "sdk/typescript/src/*.ts"]
+        patterns += ["client/*/src/**/*.rs", "sdk/python/src/**/*.py", "sdk/typescript/src/**/*.ts"]
         for path in [path for pattern in patterns for path in ROOT.glob(pattern)]:
             with self.subTest(file=str(path.relative_to(ROOT))):
                 self.assertIsNone(ADVICE_TO_DISCARD.search(" ".join(path.read_text().replace("\\\n", "").split())))

@@ -132,6 +132,9 @@ fn the_exit_code_tells_invalid_arguments_from_a_missing_reply() {
         assert_eq!(output.status.code(), Some(3), "{command}: {}", stderr(&output));
         assert!(command == "watch" || stderr(&output).contains("no answer within"), "{}", stderr(&output));
     }
+    let error = stderr(&verdict(["tx", "commit", "seats=1", "--node", &unused, "--timeout", "2s"]).output().unwrap());
+    assert!(error.contains("nothing has begun") && error.contains("`verdict dev`"), "{error}");
+    assert!(!error.contains("may still commit"), "{error}");
     let as_json = verdict(["tx", "list", "-o", "json", "--node", &unused, "--timeout", "200ms"]).output().unwrap();
     let error: Value = serde_json::from_slice(&as_json.stderr).unwrap();
     assert_eq!((&error["code"], &error["exit_code"]), (&"UNKNOWN".into(), &3.into()), "{error}");

@@ -186,3 +186,16 @@ fn node_2(data: &Path) -> Pid {
     let ids = fs::read_dir("/proc").unwrap().filter_map(|entry| entry.unwrap().file_name().to_str()?.parse().ok());
     Pid::from_raw(ids.into_iter().find(runs).unwrap()).unwrap()
 }
+
+#[test]
+fn a_resource_replaces_the_demo_participant_with_its_name() {
+    let folder = tempfile::tempdir().unwrap();
+    let dev = Dev::start(folder.path(), &["--resource", "wallet=stream"]);
+    let listed = stdout(&dev.run(dev.lines.iter().find_map(|line| line.strip_prefix("  ")).unwrap()));
+    let unserved = stdout(&dev.commit(r#"--vote-timeout 1s wallet="alice, 30.00""#));
+    let booked = dev.commit(r#"seats="bus 42, seat 7""#);
+    assert_eq!(dev.interrupt(), Some(0));
+    assert!(listed.contains("wallet"), "{listed}");
+    assert!(unserved.starts_with("ABORTED "), "{unserved}");
+    assert!(booked.status.success(), "{}", stderr(&booked));
+}

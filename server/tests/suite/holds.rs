@@ -1,11 +1,22 @@
 //! Prepared branches are rolled back when their application falls silent, and stay while it holds them.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{
+    future::pending,
+    sync::{Arc, mpsc},
+    time::Duration,
+};
 
 use futures_util::future::join_all;
+use opentelemetry::trace::TracerProvider as _;
+use opentelemetry_sdk::{
+    error::OTelSdkResult,
+    trace::{SdkTracerProvider, SpanData, SpanExporter},
+};
 use prost::Message as _;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
+use tracing::Instrument as _;
+use tracing_subscriber::layer::SubscriberExt as _;
 use verdict_client::{LogTime, Outcome, ReasonCode, Transaction, Verdict, Xid, wire::ToWire as _};
 use verdict_participant::{
     mysql::{self, Mysql, mysql_async::prelude::Queryable as _},
@@ -257,4 +268,35 @@ async fn an_operator_cancels_a_transaction_that_only_a_database_knows() {
         || test.cluster.run(1, &["tx", "cancel", &debit.xid().to_string(), "--reason", "dead"]).status.success();
     test.cluster.wait_until("the sweep has found it", async || cancel()).await;
     test.wait_for_prepared(0).await;
+}
+
+#[derive(Debug)]
+struct Exporter(mpsc::Sender<Vec<SpanData>>);
+
+impl SpanExporter for Exporter {
+    async fn export(&self, spans: Vec<SpanData>) -> OTelSdkResult {
+        self.0.send(spans).ok();
+        Ok(())
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL and MariaDB"]
+async fn a_slow_prepare_commits_under_opentelemetry() {
+    let (test, (sender, spans)) = (Test::start("").await, mpsc::channel());
+    let provider = SdkTracerProvider::builder().with_simple_exporter(Exporter(sender)).build();
+    let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("bank"));
+    let _traced = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
+    let verdict = test.cluster.client();
+    let work = async {
+        let mut transfer = verdict.transaction();
+        test.debit(&verdict, &mut transfer).await;
+        test.credit(&verdict, &mut transfer).await;
+        delay_last_vote(&mut transfer, sleep(Duration::from_secs(4)));
+        transfer.commit().await.unwrap().outcome
+    };
+    assert_eq!(work.instrument(tracing::info_span!("transfer")).await, Outcome::Committed);
+    // A task of the client that kept the span open would keep it from the collector.
+    let is_exported = async || spans.try_iter().flatten().any(|span| span.name == "transfer");
+    test.cluster.wait_until("the span has ended", is_exported).await;
 }

@@ -59,6 +59,7 @@ mod saga_sizes;
 mod sagas;
 mod sessions;
 mod settings;
+mod shared_rows;
 mod shares;
 mod slow_steps;
 mod stray_commit;

@@ -13,10 +13,11 @@ use tokio::{
 };
 use verdict_participant::{
     NotAnswered,
-    xa::{BranchName, CheckResult, Finished, Identity, PreparedBranch, XaDatabase, XaOutcome},
+    xa::{BranchName, CheckResult, Finished, Identity, PreparedBranch, XaDatabase, XaOutcome, sessions},
 };
 use verdict_protocol::{BranchId, ClusterId, Outcome};
 
+use super::row_locks::RowLocks;
 use crate::history::now;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,6 +28,7 @@ pub(super) type Server = Arc<Mutex<State>>;
 pub(super) struct State {
     pub(super) prepared: BTreeSet<BranchId>,
     pub(super) ended: BTreeMap<BranchId, Outcome>,
+    pub(super) locks: RowLocks,
     pub(super) timeline: u32,
     pub(super) blocks_commits: bool,
     /// The sessions that have had to wait for that, each with its branch.
@@ -42,7 +44,7 @@ pub(super) struct State {
 #[derive(Debug)]
 pub(super) struct Pool {
     node: u64,
-    server: Server,
+    pub(super) server: Server,
     size: usize,
     free: Semaphore,
 }
@@ -52,7 +54,7 @@ impl Pool {
         Self { node, server: Arc::clone(server), size, free: Semaphore::new(size) }
     }
 
-    async fn send(&self) -> Result<SemaphorePermit<'_>, NotAnswered> {
+    pub(super) async fn send(&self) -> Result<SemaphorePermit<'_>, NotAnswered> {
         let sent = timeout(CALL_TIMEOUT, async {
             let connection = self.free.acquire().await.expect("the pool stays open");
             let stalled_until = self.server.lock().stalled_until.get(&self.node).copied().unwrap_or_default();
@@ -114,6 +116,10 @@ impl XaDatabase for Pool {
             None => XaOutcome::Unknown,
         })
         .await
+    }
+
+    fn sessions(&self) -> Option<&dyn sessions::Sessions> {
+        Some(self)
     }
 
     fn connections(&self) -> Option<usize> {

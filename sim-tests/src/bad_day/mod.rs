@@ -1,7 +1,9 @@
-//! Faults that strike all nodes alike. The cluster's reactions must keep their budgets.
+//! Faults that strike all nodes alike, and deadlocks. The cluster's reactions must keep their budgets.
 
 mod database;
+mod row_locks;
 mod scenarios;
+mod shared_rows;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -27,14 +29,16 @@ const STATUS: &str = "I12 a status never goes back";
 const SESSIONS: &str = "I35 a database gets a bounded number of sessions and statements";
 const HANDOVERS: &str = "I36 the leadership moves only if that can help";
 const FAILOVER: &str = "I37 after a failover only recorded outcomes end branches";
+const DEADLOCKS: &str = "I38 a deadlock ends soon, and harms only its victim";
 
 pub(crate) fn is_due(seed: u64) -> bool {
-    seed.is_multiple_of(2)
+    seed % 4 != 3
 }
 
 pub(crate) fn check(seed: u64) -> Option<Violation> {
     let random = stream(seed, "bad day");
     match seed / 2 % 5 {
+        _ if seed % 4 == 1 => side_run::check(seed, DEADLOCKS, shared_rows::run(random)),
         4 => side_run::check(seed, STATUS, scenarios::the_leader_loses_its_peers(random)),
         0 => side_run::check(seed, HANDOVERS, scenarios::every_leader_is_stalled(random)),
         1 => side_run::check(seed, SESSIONS, scenarios::commits_are_blocked(random)),

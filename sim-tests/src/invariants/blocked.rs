@@ -24,7 +24,7 @@ use verdict_protocol::{BranchId, Outcome, StepKind, Xid};
 use super::{Evidence, holds, sagas::before};
 use crate::{
     addresses::participant_of,
-    history::{Effect, EventKind},
+    history::{Effect, Event, EventKind},
     plan::Host,
     shared::Span,
     world::{ELECTION_MOST, GRACE, HOLD},
@@ -72,12 +72,34 @@ fn delegated_at(evidence: &Evidence, xid: Xid) -> Option<Duration> {
 
 /// When each transaction should have been decided, in simulated time.
 fn deadlines(evidence: &Evidence) -> BTreeMap<Xid, Duration> {
-    let transactions = evidence.oracle.transactions.iter();
+    let (transactions, unmeasured) = (evidence.oracle.transactions.iter(), unmeasured_outages(evidence));
     let due = transactions.filter_map(|(xid, transaction)| {
         let (index, after_ms) = transaction.due?;
-        Some((*xid, *evidence.applied_at.get(&index)? + Duration::from_millis(after_ms)))
+        let set_at = *evidence.applied_at.get(&index)?;
+        let delay =
+            |due: Duration, (from, to): &Span| if (set_at..due).contains(from) { due + (*to - *from) } else { due };
+        Some((*xid, unmeasured.iter().fold(set_at + Duration::from_millis(after_ms), delay)))
     });
     due.collect()
+}
+
+/// Times whose length a leader cannot know, because all clocks were set back: from the last entry until its own restart.
+fn unmeasured_outages(evidence: &Evidence) -> Vec<Span> {
+    let mut before_ms = 0;
+    let set_back = evidence.events.iter().filter(|event| match event.kind {
+        EventKind::AllClocksSet { offset_ms } => offset_ms < std::mem::replace(&mut before_ms, offset_ms),
+        _ => false,
+    });
+    let outages = set_back.filter_map(|event| {
+        let from = *evidence.applied_at.values().filter(|at| **at <= event.at).max()?;
+        let until = *evidence.applied_at.values().filter(|at| **at > event.at).min()?;
+        let leads = |it: &&Event| it.at > event.at && matches!(it.kind, EventKind::BecameLeader { .. });
+        let leader = evidence.events.iter().find(leads)?.host;
+        let restarts =
+            |it: &&Event| it.host == leader && it.kind == EventKind::Started && (from..until).contains(&it.at);
+        Some((from, evidence.events.iter().rfind(restarts)?.at))
+    });
+    outages.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// How long transactions stayed undecided after their deadline.

@@ -42,6 +42,7 @@ impl Window {
 /// What a consumer has applied, in its own database.
 ///
 /// Each method takes a transaction of the caller: `&Transaction` of `tokio_postgres` or `&mut Transaction` of `mysql_async`.
+/// The crate `verdict-sqlx` adapts the transactions of sqlx.
 /// For SQLite, `sqlite::Inbox` has the same methods. Acknowledge a message after the commit, whatever the method returned.
 #[derive(Clone, Debug)]
 pub struct Inbox {

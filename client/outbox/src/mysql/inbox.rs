@@ -2,17 +2,15 @@
 
 use mysql_async::{Error, Params, Row, Value as MysqlValue, prelude::Queryable};
 
-use crate::inbox::{Database, Value};
-
-/// The server's error for a row that exists.
-const DUPLICATE_ENTRY: u16 = 1062;
-/// The user lacks a privilege on a table, or on a column.
-const ACCESS_DENIED: [u16; 2] = [1142, 1143];
+use crate::{
+    inbox::{Database, Value},
+    statements::mysql::{self as shared, ACCESS_DENIED, DUPLICATE_ENTRY},
+};
 
 impl<C: Queryable> Database for &mut C {
     type Error = Error;
 
-    const LOCK_EXISTING_KEY: &'static str = "ON DUPLICATE KEY UPDATE version = version";
+    const LOCK_EXISTING_KEY: &'static str = shared::LOCK_EXISTING_KEY;
     const FOR_UPDATE: &'static str = " FOR UPDATE";
 
     async fn execute(&mut self, sql: &str, values: Vec<Value>) -> Result<u64, Error> {
@@ -39,9 +37,7 @@ impl<C: Queryable> Database for &mut C {
     }
 
     async fn may_mark(&mut self) -> Result<bool, Error> {
-        let update = "UPDATE verdict_inbox a, verdict_inbox_parked b SET a.finished = b.released, b.released = a.finished \
-                      WHERE FALSE";
-        match self.query_drop(update).await {
+        match self.query_drop(shared::TRY_MARK).await {
             Err(Error::Server(error)) if ACCESS_DENIED.contains(&error.code) => Ok(false),
             result => result.map(|()| true),
         }

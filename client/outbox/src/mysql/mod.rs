@@ -26,7 +26,11 @@ use mysql_async::{Conn, Opts, Params, TxOpts, Value, prelude::Queryable};
 use verdict_connect::mysql::Connector;
 
 pub use self::store::MysqlStore;
-use crate::{Error, Event, OpenError, relay::Connect};
+use crate::{
+    Error, Event, OpenError,
+    relay::Connect,
+    statements::mysql::{ACCESS_DENIED, COUNT_LANES, CURRENT_LANES, INSERT_EVENT, NO_SUCH_TABLE},
+};
 
 /// The tables. [`Outbox::init`] creates them.
 pub const SCHEMA: &str = include_str!("schema.sql");
@@ -84,8 +88,6 @@ impl Outbox {
             Err(mysql_async::Error::Server(error)) if ACCESS_DENIED.contains(&error.code) => None,
             lanes => lanes?,
         };
-        let insert = "INSERT INTO verdict_outbox (lane, id, topic, `key`, version, payload, headers, xid) \
-                      VALUES (?, ?, ?, ?, ?, ?, ?, ?)";
         let values: Vec<Value> = vec![
             event.lane(lanes.unwrap_or(self.lanes)).into(),
             event.id.to_string().into(),
@@ -96,7 +98,7 @@ impl Outbox {
             event.headers_as_json().into(),
             event.xid.as_ref().map(|xid| xid.as_bytes().to_vec()).into(),
         ];
-        transaction.exec_drop(insert, Params::Positional(values)).await
+        transaction.exec_drop(INSERT_EVENT, Params::Positional(values)).await
     }
 
     /// The lanes, for [`Relay::start`](crate::relay::Relay::start).
@@ -106,21 +108,9 @@ impl Outbox {
 }
 
 async fn count_lanes(connection: &mut Conn) -> Result<u16, OpenError> {
-    let lanes = connection.query_first("SELECT COUNT(DISTINCT lane) FROM verdict_relay").await;
+    let lanes = connection.query_first(COUNT_LANES).await;
     Ok(lanes.map_err(open_error)?.unwrap_or(0))
 }
-
-/// The number of lanes. Within an INSERT, or at SERIALIZABLE, this read would lock the relay's row, and a branch in doubt
-/// would stop the lane. MariaDB and MySQL name the variable differently.
-const CURRENT_LANES: &str = "SELECT lane + 1 FROM verdict_relay \
-                             WHERE /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ <> 'SERIALIZABLE' \
-                             ORDER BY lane DESC, n DESC LIMIT 1";
-
-/// To a table, and to a column.
-const ACCESS_DENIED: [u16; 2] = [1142, 1143];
-
-/// The server's error for a table that does not exist.
-const NO_SUCH_TABLE: u16 = 1146;
 
 fn open_error(error: mysql_async::Error) -> OpenError {
     match error {

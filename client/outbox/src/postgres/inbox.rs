@@ -1,20 +1,20 @@
 //! An inbox in PostgreSQL.
 
-use std::fmt::Write as _;
-
 use bytes::BytesMut;
 use tokio_postgres::{
     Error, GenericClient, Row,
     types::{IsNull, ToSql, Type, to_sql_checked},
 };
 
-use crate::inbox::{Database, Value};
+use crate::{
+    inbox::{Database, Value},
+    statements::postgres::{self as shared, numbered},
+};
 
 impl<C: GenericClient> Database for &C {
     type Error = Error;
 
-    const LOCK_EXISTING_KEY: &'static str =
-        "ON CONFLICT (consumer, event_key) DO UPDATE SET version = verdict_inbox_key.version";
+    const LOCK_EXISTING_KEY: &'static str = shared::LOCK_EXISTING_KEY;
     const FOR_UPDATE: &'static str = " FOR UPDATE";
 
     async fn execute(&mut self, sql: &str, values: Vec<Value>) -> Result<u64, Error> {
@@ -25,7 +25,7 @@ impl<C: GenericClient> Database for &C {
     }
 
     async fn insert(&mut self, sql: &str, values: Vec<Value>) -> Result<bool, Error> {
-        Ok(Database::execute(self, &format!("{sql} ON CONFLICT DO NOTHING"), values).await? == 1)
+        Ok(Database::execute(self, &shared::unless_present(sql), values).await? == 1)
     }
 
     async fn query(&mut self, sql: &str, values: Vec<Value>) -> Result<Vec<Vec<Value>>, Error> {
@@ -34,21 +34,8 @@ impl<C: GenericClient> Database for &C {
     }
 
     async fn may_mark(&mut self) -> Result<bool, Error> {
-        let query = "SELECT bool_and(has_table_privilege(name, 'SELECT') AND has_table_privilege(name, 'UPDATE')) \
-                     FROM unnest(ARRAY['verdict_inbox', 'verdict_inbox_parked']) name";
-        GenericClient::query_one(*self, query, &[]).await?.try_get(0)
+        GenericClient::query_one(*self, shared::MAY_MARK, &[]).await?.try_get(0)
     }
-}
-
-/// Writes `$1`, `$2` … for each `?`.
-fn numbered(sql: &str) -> String {
-    let mut parts = sql.split('?');
-    let mut numbered = parts.next().unwrap_or_default().to_owned();
-    for (number, part) in parts.enumerate() {
-        // Writing to a string can't fail.
-        let _ = write!(numbered, "${}{part}", number + 1);
-    }
-    numbered
 }
 
 fn parameters(values: &[Value]) -> Vec<&(dyn ToSql + Sync)> {

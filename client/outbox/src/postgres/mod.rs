@@ -31,13 +31,10 @@ use tokio_postgres::{
 use verdict_connect::postgres::Connector;
 
 pub use self::store::PostgresStore;
-use crate::{Error, Event, OpenError, relay::Connect};
+use crate::{Error, Event, OpenError, relay::Connect, statements::postgres as sql};
 
 /// The tables. [`Outbox::init`] creates them.
 pub const SCHEMA: &str = include_str!("schema.sql");
-
-/// The number of lanes, from the end of the index: a count would walk over the old versions of all rows.
-const CURRENT_LANES: &str = "SELECT lane + 1 FROM verdict_relay ORDER BY lane DESC, n DESC LIMIT 1";
 
 /// The outbox of a database. Writes events in the transactions of its callers.
 #[derive(Clone, Debug)]
@@ -92,16 +89,8 @@ impl Outbox {
     /// # Errors
     /// PostgreSQL's errors. The transaction can't commit after one.
     pub async fn add(&self, transaction: &impl GenericClient, event: &Event) -> Result<(), tokio_postgres::Error> {
-        // At SERIALIZABLE a read of the relay's row can fail the transaction.
-        let may_read = "SELECT has_table_privilege('verdict_relay', 'SELECT') \
-                        AND current_setting('transaction_isolation') <> 'serializable'";
-        let may_read = transaction.query_typed(may_read, &[]).await?.first().is_some_and(|row| row.get(0));
-        let lanes = if may_read { CURRENT_LANES.to_owned() } else { self.lanes.to_string() };
-        let insert = format!(
-            "INSERT INTO verdict_outbox (lane, id, topic, key, version, payload, headers, xid) \
-             VALUES ($1 % ({lanes}), $2, $3, $4, $5, $6, $7, $8)"
-        );
-        let hash = i64::from(event.key_hash());
+        let may_read = transaction.query_typed(sql::MAY_READ_LANES, &[]).await?.first().is_some_and(|row| row.get(0));
+        let (insert, hash) = sql::insert_event(event, may_read, self.lanes);
         let (headers, payload) = (event.headers_as_json(), event.payload.as_ref());
         let xid = event.xid.as_ref().map(|xid| xid.as_bytes().as_slice());
         let values: [(&(dyn ToSql + Sync), Type); 8] = [
@@ -124,8 +113,7 @@ impl Outbox {
 }
 
 async fn count_lanes(client: &impl GenericClient) -> Result<u16, OpenError> {
-    let count = "SELECT count(DISTINCT lane) FROM verdict_relay";
-    let row = client.query_one(count, &[]).await.map_err(open_error)?;
+    let row = client.query_one(sql::COUNT_LANES, &[]).await.map_err(open_error)?;
     Ok(row.get::<_, i64>(0).try_into().unwrap_or(u16::MAX))
 }
 

@@ -99,7 +99,7 @@ impl<'a> Driver<'a> {
     pub(super) async fn prepare_with(&self, branch: BranchId, payload: Bytes, expected: Vote) -> CheckResult {
         let voted = self.try_prepare(branch, payload).await.map_err(|error| format!("prepare: {error}"))?;
         expect_text("vote", voted.vote.to_wire().as_str_name(), expected.to_wire().as_str_name())?;
-        expect("there is a reason", voted.reason.is_some(), expected == Vote::Refused)
+        expect_reason(expected.to_wire().as_str_name(), voted.reason.is_some(), expected == Vote::Refused)
     }
 
     pub(super) async fn commit(&self, branch: BranchId, expected: Settlement) -> CheckResult {
@@ -128,7 +128,11 @@ impl<'a> Driver<'a> {
     pub(super) async fn one_phase(&self, branch: BranchId, fence: bool, committed: bool) -> CheckResult {
         let conclusion = self.try_one_phase(branch, self.prepared_payload(), fence).await;
         let conclusion = conclusion.map_err(|error| format!("commit in one phase: {error}"))?;
-        expect("committed", conclusion == Conclusion::COMMITTED, committed)
+        if (conclusion == Conclusion::COMMITTED) == committed {
+            return Ok(());
+        }
+        let expected = if committed { "COMMITTED without a result" } else { "FENCED" };
+        Err(format!("commit in one phase: expected {expected}, got {conclusion:?}"))
     }
 
     pub(super) async fn one_phase_concurrently(&self, branch: BranchId, count: usize) -> CheckResult {
@@ -196,7 +200,7 @@ impl<'a> Driver<'a> {
     /// Checks that exactly these branches are prepared, and that they are listed in this order.
     pub(super) async fn expect_recover(&self, expected: &[BranchId]) -> CheckResult {
         let prepared = self.recover(usize::MAX).await?;
-        expect("recover", prepared.as_slice(), expected)
+        expect("recover, sorted by xid", prepared.as_slice(), expected)
     }
 
     pub(super) async fn recover(&self, limit: usize) -> Result<Vec<BranchId>, String> {
@@ -204,7 +208,15 @@ impl<'a> Driver<'a> {
     }
 }
 
+fn expect_reason(reply: &str, has_reason: bool, needs_reason: bool) -> CheckResult {
+    match (has_reason, needs_reason) {
+        (false, true) => Err(format!("the reply {reply} must have a reason")),
+        (true, false) => Err(format!("the reply {reply} must have no reason, not even an empty one")),
+        _ => Ok(()),
+    }
+}
+
 fn settled_as(what: &str, settled: &Settled, expected: Settlement) -> CheckResult {
     expect_text(what, settled.settlement.name(), expected.name())?;
-    expect("there is a reason", settled.reason.is_some(), expected != Settlement::Done)
+    expect_reason(expected.name(), settled.reason.is_some(), expected != Settlement::Done)
 }

@@ -1,29 +1,33 @@
 //! Implements [`XaDatabase`] for MariaDB and MySQL.
 
-mod finishing;
+mod sessions;
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use mysql_async::{Conn, Error, Pool, prelude::Queryable};
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use verdict_client::{NotAnswered, with_causes};
 use verdict_types::{BranchId, BranchNumber, ClusterId, Outcome, ResourceName, Xid};
 
 use super::{
     super::{
         MAX_DEAD_CONNECTIONS,
+        driver::mysql::{
+            SET_UP_SESSION,
+            finishing::{Finisher, NOT_LISTED, RecoveredRow, with_timeout},
+            location::locate,
+        },
         xa::{
             BranchName, CheckResult, Finished, Identity, Location, PreparedBranch, Severity, XaDatabase, XaOutcome,
-            finding_for, while_running,
+            finding_for, sessions::Sessions, while_running,
         },
     },
     ConnectorPool,
     errors::{LOCK_WAIT_TIMEOUT, error_code, unavailable},
-    evidence::{EvidenceTable, RowStatus, SWEEP_BATCH},
+    evidence::{EvidenceTable, SWEEP_BATCH},
     identity,
-    location::locate,
-    name::{XaName, branch_of},
+    name::XaName,
     pools::{DsnError, parse, pool_with},
     settings::Settings,
     statements::{try_prepare, try_statements},
@@ -35,10 +39,8 @@ pub struct Database {
     resource: ResourceName,
     pool: ConnectorPool,
     sweeps: Arc<Mutex<SweepTimes>>,
+    known: Arc<Mutex<sessions::Known>>,
 }
-
-/// The format, the lengths of gtrid and bqual, and both.
-type RecoveredRow = (u64, usize, usize, Vec<u8>);
 
 /// When old evidence was and will be deleted.
 #[derive(Clone, Copy, Debug, Default)]
@@ -49,12 +51,8 @@ struct SweepTimes {
     is_paused: bool,
 }
 
-/// Time limit of one call, including the wait for a connection.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A session that has held a prepared branch for this long is considered hung, and killed.
 const HUNG_AFTER: Duration = Duration::from_millis(1_500);
-/// A session that waits for a lock may outlast its client, so the server gives up before the call does.
-const SET_UP_SESSION: &str = "SET autocommit = 1, lock_wait_timeout = 2";
 /// The time between the end of an outage and the first sweep. Many outcomes arrive then, and may need old evidence.
 const SWEEP_DELAY: Duration = Duration::from_secs(3600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
@@ -71,7 +69,7 @@ impl Database {
     /// As [`Self::new`], with a pool from [`pool_with`].
     #[must_use]
     pub fn with_pool(resource: ResourceName, pool: ConnectorPool) -> Self {
-        Self { resource, pool, sweeps: Arc::default() }
+        Self { resource, pool, sweeps: Arc::default(), known: Arc::default() }
     }
 
     /// Uses the database of a URL, with a pool of its own.
@@ -92,7 +90,7 @@ impl Database {
     }
 
     /// Returns a working connection with autocommit on.
-    async fn working_connection(&self) -> Result<(Conn, EvidenceTable), NotAnswered> {
+    pub(super) async fn working_connection(&self) -> Result<(Conn, EvidenceTable), NotAnswered> {
         // Without a reset, an application that shares the pool would inherit the lock timeout.
         let set_up =
             |it: &Conn| if it.opts().pool_opts().reset_connection() { SET_UP_SESSION } else { "SET autocommit = 1" };
@@ -137,15 +135,12 @@ impl Database {
         .await
     }
 
-    async fn recover(&self, connection: &mut Conn, cluster: ClusterId) -> Result<Vec<BranchId>, NotAnswered> {
-        let rows = connection.query("XA RECOVER").await.map_err(|error| unavailable(NOT_LISTED, error))?;
-        Ok(self.own_branches(cluster, &rows))
+    fn finisher(&self) -> Finisher<'_, Self> {
+        Finisher { resource: &self.resource, driver: self }
     }
 
-    fn own_branches(&self, cluster: ClusterId, rows: &[RecoveredRow]) -> Vec<BranchId> {
-        let mut prepared: Vec<_> = rows.iter().filter_map(|row| branch_of(&self.resource, cluster, row)).collect();
-        prepared.sort_unstable();
-        prepared
+    async fn recover(&self, connection: &mut Conn, cluster: ClusterId) -> Result<Vec<BranchId>, NotAnswered> {
+        self.finisher().recover(connection, cluster).await
     }
 
     /// An error is harmless: the next sweep deletes the rows.
@@ -181,7 +176,7 @@ impl Database {
 
     async fn list(&self, cluster: ClusterId, limit: usize) -> Result<(Vec<PreparedBranch>, Identity), NotAnswered> {
         let (mut connection, _, rows) = self.connect_and_query(|_| "XA RECOVER", NOT_LISTED).await?;
-        let prepared = self.own_branches(cluster, &rows).into_iter().take(limit);
+        let prepared = self.finisher().own_branches(cluster, &rows).into_iter().take(limit);
         let prepared = prepared.map(|branch| PreparedBranch { branch, evidence: LISTED.into() }).collect();
         let found = self.read_identity(&mut connection).await?;
         drop(connection);
@@ -198,17 +193,8 @@ impl Database {
     }
 }
 
-const NOT_LISTED: &str = "can't list prepared branches";
-
 /// The evidence of a listed branch. Its row is found by name, so this only has to be non-empty.
 const LISTED: &[u8] = b"listed";
-
-/// If the call times out, the driver closes its connection instead of returning it to the pool.
-async fn with_timeout<T>(call: impl Future<Output = Result<T, NotAnswered>>) -> Result<T, NotAnswered> {
-    timeout(CALL_TIMEOUT, call).await.unwrap_or_else(|_| {
-        Err(NotAnswered::unavailable(format!("the database did not answer within {CALL_TIMEOUT:?}")))
-    })
-}
 
 impl fmt::Debug for Database {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -239,6 +225,10 @@ impl XaDatabase for Database {
             Ok(Some(settings.map_err(|error| unavailable("can't read the server's settings", error))?.server()))
         })
         .await
+    }
+
+    fn sessions(&self) -> Option<&dyn Sessions> {
+        Some(self)
     }
 
     fn connections(&self) -> Option<usize> {
@@ -280,8 +270,14 @@ impl XaDatabase for Database {
                 findings.push(CheckResult { severity: Severity::Warning, ..finding_for("DELETE", Some(refused)) });
             }
             if findings.iter().all(|finding| finding.severity != Severity::Error) {
-                let refused = try_statements(&mut connection, &table).await.err();
+                let refused = match try_statements(&mut connection, &table).await {
+                    Err(error) if error_code(&error) == Some(LOCK_WAIT_TIMEOUT) => {
+                        return Err(unavailable("the database takes no commits now", error));
+                    }
+                    result => result.err(),
+                };
                 findings.push(finding_for("statements", refused.map(|error| unavailable("one is refused", error))));
+                findings.push(self.check_privileges(&mut connection).await?);
             }
             // Only a user with the privilege `PROCESS` sees the sessions of replicas.
             let replicas = "SELECT 1 FROM information_schema.PROCESSLIST WHERE COMMAND LIKE 'Binlog Dump%'";
@@ -362,7 +358,8 @@ impl XaDatabase for Database {
         with_timeout(async {
             let (mut connection, table) = self.working_connection().await?;
             let holder = table.holder(&mut connection, &XaName::new(&self.resource, name)).await;
-            Ok(holder.map_err(|error| unavailable("can't read the branch's age", error))?.map(|holder| holder.held))
+            let holder = holder.map_err(|error| unavailable("can't read the branch's age", error))?;
+            Ok(holder.filter(|holder| !holder.is_early).map(|holder| holder.held))
         })
         .await
     }
@@ -370,31 +367,12 @@ impl XaDatabase for Database {
     /// The application usually settles the branch first, in the session that prepared it. A session that stays idle is
     /// killed. The branch's own row names that session, so `evidence` need not be trusted.
     async fn finish(&self, name: BranchName, outcome: Outcome, _: &[u8]) -> Result<Finished, NotAnswered> {
-        while_running(self.finish_branch(name, outcome, HUNG_AFTER), || self.is_ending(name)).await
+        let finisher = self.finisher();
+        while_running(finisher.finish_branch(name, outcome, HUNG_AFTER), || finisher.is_ending(name)).await
     }
 
     async fn xa_outcome(&self, name: BranchName, _: &[u8]) -> Result<XaOutcome, NotAnswered> {
-        with_timeout(async {
-            let (mut connection, table) = self.working_connection().await?;
-            // In this order: a branch that ends in between has a visible row.
-            if self.recover(&mut connection, name.cluster).await?.contains(&name.branch) {
-                return Ok(XaOutcome::Open);
-            }
-            let (xa_name, birth) = (XaName::new(&self.resource, name), name.branch.xid.created_at().as_millis());
-            let unreadable = |error| unavailable("can't read how the branch ended", error);
-            Ok(match table.row_status(&mut connection, &xa_name, birth).await.map_err(unreadable)? {
-                RowStatus::Committed => XaOutcome::Committed,
-                // Its uncommitted row exists, so its session may be about to prepare it.
-                RowStatus::NotCommitted
-                    if table.holder(&mut connection, &xa_name).await.map_err(unreadable)?.is_some() =>
-                {
-                    XaOutcome::Open
-                }
-                RowStatus::NotCommitted => XaOutcome::Aborted,
-                RowStatus::Expired => XaOutcome::Unknown,
-            })
-        })
-        .await
+        self.finisher().xa_outcome(name).await
     }
 }
 

@@ -36,61 +36,47 @@
 //!   Any other failed statement, for example after a lock wait timeout, leaves the earlier work of the branch intact.
 //! - A branch accepts no DDL, `COMMIT` or `BEGIN`. Don't change non-transactional tables in it.
 
-mod check;
+mod adapter;
 mod database;
-mod errors;
 mod evidence;
 mod identity;
-mod location;
-mod name;
 mod pools;
-mod procedures;
-mod session;
-mod settings;
 mod statements;
 pub mod table;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 /// The driver, in the version whose types are used here.
 pub use mysql_async;
 
-use mysql_async::{Conn, Error, Pool};
+use mysql_async::{Error, Pool};
 use thiserror::Error;
-use tokio::sync::OnceCell;
 use verdict_client::{CallError, Transaction, Verdict};
 pub use verdict_connect::{
     ConnectError, Secret,
     mysql::{Connector, Pool as ConnectorPool},
 };
-use verdict_types::{ClusterId, Outcome, ResourceName};
+use verdict_types::ResourceName;
 
 pub use self::{
+    adapter::{XaConnection, XaSession},
     database::Database,
-    name::MAX_RESOURCE,
     pools::{DsnError, hosts, pool, pool_with},
-    session::{XaConnection, XaSession},
 };
-use self::{evidence::EvidenceTable, location::locate, procedures::Rollbacks, session::AccessMode, settings::Settings};
-use super::xa::{
-    Agent, BranchName, CheckResult, ClusterError, Location, LocationCheck, LocationError, XaDatabase, cluster_for,
-    find_error, settlement_after_finish, settlement_from_evidence,
+pub use crate::driver::mysql::MAX_RESOURCE;
+use crate::{
+    driver::mysql::{AccessMode, Problem, Resource, SessionBranch, errors, name, settings},
+    xa::{Agent, ClusterError},
 };
-use crate::{NotAnswered, Settled};
 
 /// The table `verdict_branches`. Each database that is a resource needs one; [`Mysql::open`] creates it if its user
 /// may.
-pub const SCHEMA: &str = evidence::SCHEMA;
+pub const SCHEMA: &str = crate::driver::mysql::evidence::SCHEMA;
 
 /// A database on which applications work in Verdict's transactions. Clones share the pool.
 #[derive(Clone, Debug)]
 pub struct Mysql {
-    cluster: ClusterId,
-    database: Database,
-    table: EvidenceTable,
-    has_table: Arc<OnceCell<()>>,
-    locations: Arc<LocationCheck>,
-    rollbacks: Arc<Rollbacks>,
+    shared: Resource<Database>,
 }
 
 /// Why a database can't be used now.
@@ -154,36 +140,8 @@ impl Mysql {
     /// # Errors
     /// [`MysqlError`]
     pub async fn open_with(verdict: &Verdict, resource: ResourceName, pool: ConnectorPool) -> Result<Self, MysqlError> {
-        if resource.as_str().len() > MAX_RESOURCE {
-            return Err(MysqlError::NameTooLong { resource });
-        }
-        let cluster = cluster_for(verdict, &resource).await;
-        let cluster = cluster.map_err(|source| MysqlError::Cluster { resource: resource.clone(), source })?;
-        let database = Database::with_pool(resource.clone(), pool);
-        let connection = database.connect().await;
-        let mut connection = connection.map_err(|source| MysqlError::Connect { resource: resource.clone(), source })?;
-        let Some(table) = EvidenceTable::of(&connection) else { return Err(MysqlError::NoDatabase { resource }) };
-        let settings = Settings::read(&mut connection).await;
-        let settings = settings.map_err(|source| MysqlError::Database { resource: resource.clone(), source })?;
-        if let Some(CheckResult { setting, value, advice, .. }) = find_error(&resource, settings.findings()) {
-            return Err(MysqlError::UnsafeSetting { resource, setting, value, advice });
-        }
-        let location = locate(&mut connection).await;
-        let location = location.map_err(|source| MysqlError::Database { resource: resource.clone(), source })?;
-        let mysql = Self {
-            cluster,
-            database,
-            table,
-            has_table: Arc::default(),
-            locations: Arc::new(LocationCheck::new(verdict, &resource)),
-            rollbacks: Arc::default(),
-        };
-        mysql.check_location(&location).await?;
-        let created = mysql.table.create_unless_empty(&mut connection).await;
-        if created.map_err(|source| MysqlError::Evidence { resource, source })? {
-            mysql.has_table.set(()).ok();
-        }
-        Ok(mysql)
+        let shared = Resource::open(verdict, resource.clone(), Database::with_pool(resource.clone(), pool)).await;
+        Ok(Self { shared: shared.map_err(|problem| MysqlError::new(resource, problem))? })
     }
 
     /// Begins a branch: a session in which the application works.
@@ -193,12 +151,7 @@ impl Mysql {
     /// # Errors
     /// [`MysqlError`]
     pub async fn enlist(&self, transaction: &mut Transaction) -> Result<XaSession, MysqlError> {
-        let create = || async {
-            let created = self.table.create(&mut self.connect().await?).await;
-            created.map_err(|source| MysqlError::Evidence { resource: self.resource().clone(), source })
-        };
-        self.has_table.get_or_try_init(create).await?;
-        XaSession::begin(self, transaction, AccessMode::ReadWrite).await
+        self.begin(transaction, AccessMode::ReadWrite).await
     }
 
     /// Begins a branch that only reads, at the isolation of the pool's sessions; the server rejects writes. It votes
@@ -207,7 +160,7 @@ impl Mysql {
     /// # Errors
     /// [`MysqlError`]
     pub async fn enlist_read_only(&self, transaction: &mut Transaction) -> Result<XaSession, MysqlError> {
-        XaSession::begin(self, transaction, AccessMode::ReadOnly).await
+        self.begin(transaction, AccessMode::ReadOnly).await
     }
 
     /// Returns an agent that settles what applications left prepared. Pass it to
@@ -215,38 +168,28 @@ impl Mysql {
     /// and resource that stays prepared for too long.
     #[must_use]
     pub fn agent(&self) -> Agent<Database> {
-        Agent::new(Arc::new(self.database.clone()), Some(self.cluster))
+        Agent::new(Arc::new(self.shared.driver.clone()), Some(self.shared.cluster))
     }
 
-    fn resource(&self) -> &ResourceName {
-        self.database.resource()
+    async fn begin(&self, transaction: &mut Transaction, access: AccessMode) -> Result<XaSession, MysqlError> {
+        let begun = SessionBranch::begin(&self.shared, transaction, access).await;
+        begun.map(XaSession).map_err(|problem| MysqlError::new(self.shared.resource.clone(), problem))
     }
+}
 
-    fn server(&self) -> &Database {
-        &self.database
-    }
-
-    async fn check_location(&self, location: &Location) -> Result<(), MysqlError> {
-        self.locations.check(location).await.map_err(|error| match (error, self.resource().clone()) {
-            (LocationError::Mismatch(advice), resource) => {
-                MysqlError::UnsafeSetting { resource, setting: "the database", value: "wrong".to_owned(), advice }
+impl MysqlError {
+    fn new(resource: ResourceName, problem: Problem<Error>) -> Self {
+        match problem {
+            Problem::Cluster(source) => Self::Cluster { resource, source },
+            Problem::Connect(source) => Self::Connect { resource, source },
+            Problem::Database(source) => Self::Database { resource, source },
+            Problem::NameTooLong => Self::NameTooLong { resource },
+            Problem::NoDatabase => Self::NoDatabase { resource },
+            Problem::Evidence(source) => Self::Evidence { resource, source },
+            Problem::UnsafeSetting { setting, value, advice } => {
+                Self::UnsafeSetting { resource, setting, value, advice }
             }
-            (LocationError::Cluster(source), resource) => MysqlError::Cluster { resource, source },
-        })
-    }
-
-    async fn connect(&self) -> Result<Conn, MysqlError> {
-        let connected = self.database.connect().await;
-        connected.map_err(|source| MysqlError::Connect { resource: self.resource().clone(), source })
-    }
-
-    /// Settles a branch after its session has failed.
-    async fn settle(&self, name: BranchName, outcome: Outcome) -> Result<Settled, NotAnswered> {
-        // Only this application's own session can hold the branch, and it is no longer used. So kill it at once.
-        let finished = self.database.finish_branch(name, outcome, Duration::ZERO).await?;
-        match settlement_after_finish(name, outcome, finished) {
-            Some(settled) => settled,
-            None => settlement_from_evidence(name, outcome, self.database.xa_outcome(name, &[]).await?),
+            Problem::Enlist(source) => Self::Enlist(source),
         }
     }
 }

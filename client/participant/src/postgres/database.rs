@@ -1,6 +1,15 @@
 //! Implements [`XaDatabase`] for PostgreSQL.
 
-use std::{fmt, sync::Arc, time::Duration};
+mod sessions;
+
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use deadpool_postgres::Pool;
 use parking_lot::Mutex;
@@ -9,34 +18,28 @@ use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow, error::SqlState
 use verdict_types::{ClusterId, Outcome, ResourceName};
 
 use super::{
-    check::{check, try_prepare},
-    evidence::{Evidence, with_epoch},
     failover::LogPositions,
     gid::{Gid, branch_of, prefix},
     incarnation,
     lease::Lease,
-    mark,
     pools::{DsnError, pool},
 };
 use crate::{
     NotAnswered,
+    driver::postgres::{
+        check::{check, find_missing_standby, try_prepare},
+        errors::unavailable,
+        evidence::{Evidence, with_epoch},
+        mark,
+        statements::{
+            CALL_TIMEOUT, SYSTEM, TIMELINE, finish_failed, finish_prepared, locate, read_outcome, read_status,
+        },
+    },
     xa::{
         BranchName, CheckResult, Finished, Identity, Location, PreparedBranch, Severity, XaDatabase, XaOutcome,
-        finding_for, sql_verb, while_running,
+        finding_for, finding_for_waits, sessions::Sessions, sql_verb, while_running,
     },
 };
-
-/// The timeline that is being written. Fails on a standby. Aurora refuses the functions of the log; its readers yield NULL.
-pub(super) const TIMELINE: &str = "CASE WHEN to_regproc('aurora_version') IS NULL \
-    THEN ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8 \
-    WHEN NOT pg_is_in_recovery() THEN (SELECT timeline_id::int8 FROM pg_control_checkpoint()) END";
-
-/// Identifies the data directory since `initdb`. Copies of the directory have the same identifier.
-pub(super) const SYSTEM: &str = "(SELECT system_identifier FROM pg_control_system())";
-
-/// The `server` of a [`Location`]. All SDKs have this text.
-pub(super) const SERVER: &str = "(SELECT concat('PostgreSQL ', system_identifier, ', port ', current_setting('port'), \
-    ', started ', to_char(pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24.MI.SS')) FROM pg_control_system())";
 
 /// A database, as its agent uses it. Clones share the pool.
 #[derive(Clone)]
@@ -44,16 +47,22 @@ pub struct Database {
     resource: ResourceName,
     pool: Pool,
     positions: Arc<Mutex<LogPositions>>,
+    has_notable_sessions: Arc<AtomicBool>,
+    /// Some admins revoke that, and the scan must not fail because of it.
+    may_list_sessions: Arc<AtomicBool>,
 }
-
-/// Time limit of one call, including the wait for a connection.
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Database {
     /// Uses the pool's database. Does not connect yet.
     #[must_use]
     pub fn new(resource: ResourceName, pool: Pool) -> Self {
-        Self { resource, pool, positions: Arc::default() }
+        Self {
+            resource,
+            pool,
+            positions: Arc::default(),
+            has_notable_sessions: Arc::default(),
+            may_list_sessions: Arc::default(),
+        }
     }
 
     /// Uses the database of a connection string, with its own [`pool`].
@@ -72,8 +81,13 @@ impl Database {
         self.list_prepared(ClusterId([0; 16]), 1).await?;
         self.incarnation(ClusterId([0; 16])).await?;
         let evidence = Evidence { xid8: 1, system: system.parse().ok(), timeline: timeline.parse().unwrap_or(0) };
-        self.ask(|| "can't read outcomes".to_owned(), async |client| read_outcome(client, evidence).await).await?;
-        self.ask(|| "can't begin a branch".to_owned(), async |client| mark::try_out(client).await).await
+        self.ask(
+            || "can't read outcomes".to_owned(),
+            async |client| read_outcome(&mut client.as_client(), evidence).await,
+        )
+        .await?;
+        self.ask(|| "can't begin a branch".to_owned(), async |client| mark::try_out(&mut client.as_client()).await)
+            .await
     }
 
     /// Runs a query outside of any transaction block.
@@ -139,6 +153,10 @@ impl XaDatabase for Database {
         self.read_identity(self.ask(what, async |client| query_rows(client, &select_identity()).await).await?.first())
     }
 
+    fn sessions(&self) -> Option<&dyn Sessions> {
+        Some(self)
+    }
+
     fn connections(&self) -> Option<usize> {
         Some(self.pool.status().max_size)
     }
@@ -149,20 +167,29 @@ impl XaDatabase for Database {
     }
 
     async fn locate(&self) -> Result<Option<Location>, NotAnswered> {
-        self.ask(|| "can't read its name".to_owned(), async |client| locate(client).await).await.map(Some)
+        self.ask(|| "can't read its name".to_owned(), async |client| locate(&mut client.as_client()).await)
+            .await
+            .map(Some)
     }
 
     async fn check(&self) -> Result<Vec<CheckResult>, NotAnswered> {
-        let mut findings =
-            self.ask(|| "can't read its settings".to_owned(), async |client| check(client).await).await?;
+        let mut findings = self
+            .ask(|| "can't read its settings".to_owned(), async |client| check(&mut client.as_client()).await)
+            .await?;
         if findings.iter().all(|finding| finding.severity != Severity::Error) {
             findings.push(finding_for("statements", self.try_statements().await.err()));
+            let grant = "GRANT SELECT ON pg_stat_activity, pg_locks to the agent";
+            findings.push(finding_for_waits(self.read(ClusterId([0; 16]), 0).await.err(), grant));
+            let what = || "can't list its standbys".to_owned();
+            findings.extend(self.ask(what, async |client| find_missing_standby(&mut client.as_client()).await).await?);
         }
         Ok(findings)
     }
 
     async fn check_prepare(&self) -> Option<CheckResult> {
-        let tried = self.ask(|| "can't prepare and commit".to_owned(), async |client| try_prepare(client).await).await;
+        let tried = self
+            .ask(|| "can't prepare and commit".to_owned(), async |client| try_prepare(&mut client.as_client()).await)
+            .await;
         Some(finding_for("two-phase commit", tried.err()))
     }
 
@@ -181,8 +208,11 @@ impl XaDatabase for Database {
     }
 
     async fn scan(&self, cluster: ClusterId, limit: usize) -> Result<(Vec<PreparedBranch>, Identity), NotAnswered> {
+        let hint = if self.may_list_sessions.swap(false, Relaxed) { sessions::hint() } else { "false".to_owned() };
         let list = format!(
-            "SELECT * FROM ({}) server LEFT JOIN (SELECT gid, transaction, prepared FROM pg_prepared_xacts \
+            "SELECT *, {hint}, has_table_privilege('pg_stat_activity', 'SELECT') \
+             AND has_function_privilege('pg_stat_get_activity(int)', 'EXECUTE') \
+             FROM ({}) server LEFT JOIN (SELECT gid, transaction, prepared FROM pg_prepared_xacts \
              WHERE database = current_database() AND starts_with(gid, '{}') ORDER BY prepared LIMIT {limit}) branch ON true \
              ORDER BY prepared",
             select_identity(),
@@ -190,6 +220,9 @@ impl XaDatabase for Database {
         );
         let what = || "can't list prepared transactions".to_owned();
         let rows = self.ask(what, async |client| query_rows(client, &list).await).await?;
+        for (flag, column) in [(&self.has_notable_sessions, 7), (&self.may_list_sessions, 8)] {
+            flag.store(rows.first().and_then(|row| row.get(column)) == Some("t"), Relaxed);
+        }
         let prepared = |row: &SimpleQueryRow| {
             let branch = branch_of(cluster, row.get(4)?)?;
             let (low, near) = (row.get(5)?.parse().ok()?, row.get(2)?.parse().ok()?);
@@ -217,17 +250,19 @@ impl XaDatabase for Database {
 
     async fn finish(&self, name: BranchName, outcome: Outcome, _: &[u8]) -> Result<Finished, NotAnswered> {
         let what = || finish_failed(Gid(name), outcome);
-        let statement = self.ask_without_limit(&what, async |client| finish_prepared(client, Gid(name), outcome).await);
+        let statement = self.ask_without_limit(&what, async |client| {
+            finish_prepared(&mut client.as_client(), Gid(name), outcome).await
+        });
         while_running(statement, || self.is_ending(Gid(name), outcome)).await
     }
 
     async fn xa_outcome(&self, name: BranchName, evidence: &[u8]) -> Result<XaOutcome, NotAnswered> {
         let Some(evidence) = Evidence::parse(evidence) else { return Ok(XaOutcome::Unknown) };
         let what = || format!("can't read how {} ended, transaction {evidence}", Gid(name));
-        let ended = self.ask(what, async |client| read_outcome(client, evidence).await).await?;
+        let ended = self.ask(what, async |client| read_outcome(&mut client.as_client(), evidence).await).await?;
         let query = (ended == XaOutcome::Unknown).then(|| self.positions.lock().status_query(evidence));
         let Some(query) = query.flatten() else { return Ok(ended) };
-        self.ask(what, async |client| match read_status(client, &query).await {
+        self.ask(what, async |client| match read_status(&mut client.as_client(), &query).await {
             Ok(XaOutcome::Committed) => Ok(XaOutcome::Committed),
             Err(error) if error.code() != Some(&SqlState::INSUFFICIENT_PRIVILEGE) => Err(error),
             Ok(_) | Err(_) => Ok(XaOutcome::Unknown),
@@ -256,77 +291,7 @@ pub(super) async fn query_rows(client: &Client, query: &str) -> Result<Vec<Simpl
     Ok(messages.into_iter().filter_map(row).collect())
 }
 
-pub(super) async fn locate(client: &Client) -> Result<Location, tokio_postgres::Error> {
-    let rows = query_rows(client, &format!("SELECT current_database(), {SERVER}")).await?;
-    let text = |column| rows.first().and_then(|row| row.get(column)).unwrap_or_default().to_owned();
-    Ok(Location { database: text(0), server: text(1), ignores_case: false })
-}
-
 pub(super) async fn is_prepared(client: &Client, gid: Gid) -> Result<bool, tokio_postgres::Error> {
     let look = format!("SELECT 1 FROM pg_prepared_xacts WHERE gid = '{gid}' AND database = current_database()");
     Ok(!query_rows(client, &look).await?.is_empty())
-}
-
-pub(super) async fn finish_prepared(
-    client: &Client,
-    gid: Gid,
-    outcome: Outcome,
-) -> Result<Finished, tokio_postgres::Error> {
-    match client.batch_execute(&format!("{} PREPARED '{gid}'", sql_verb(outcome))).await {
-        Ok(()) => Ok(Finished::Done),
-        Err(error) if error.code() == Some(&SqlState::UNDEFINED_OBJECT) => Ok(Finished::NotPrepared),
-        Err(error) => Err(error),
-    }
-}
-
-pub(super) async fn read_outcome(client: &Client, evidence: Evidence) -> Result<XaOutcome, tokio_postgres::Error> {
-    let Evidence { xid8, system, timeline } = evidence;
-    // Without a system in the evidence, only the agent's check of the database's identity excludes another one.
-    let same_system = system.map(|system| format!(" AND {SYSTEM} = {system}")).unwrap_or_default();
-    let status = format!("SELECT pg_xact_status('{xid8}'::xid8) WHERE {TIMELINE} = {timeline}{same_system}");
-    read_status(client, &status).await
-}
-
-async fn read_status(client: &Client, query: &str) -> Result<XaOutcome, tokio_postgres::Error> {
-    let rows = match query_rows(client, query).await {
-        // The number is in the future of this database, which was restored from an older backup.
-        Err(error) if error.code() == Some(&SqlState::INVALID_PARAMETER_VALUE) => Vec::new(),
-        asked => asked?,
-    };
-    Ok(match rows.first().and_then(|row| row.get(0)) {
-        Some("committed") => XaOutcome::Committed,
-        Some("aborted") => XaOutcome::Aborted,
-        Some("in progress") => XaOutcome::Open,
-        _ => XaOutcome::Unknown,
-    })
-}
-
-pub(super) fn finish_failed(gid: Gid, outcome: Outcome) -> String {
-    format!("{} PREPARED of {gid} failed", sql_verb(outcome))
-}
-
-/// Not an answer: the coordinator retries. The text names the remedy for common errors.
-pub(super) fn unavailable(what: String, error: tokio_postgres::Error) -> NotAnswered {
-    let advice = match error.code() {
-        _ if !what.contains("PREPARED") && error.code() != Some(&SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE) => "",
-        Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
-            ": only the role that prepared it, or a superuser, may end it; let the agent log in as one of them"
-        }
-        Some(&SqlState::FEATURE_NOT_SUPPORTED) => ": let the agent connect to the database that it was prepared in",
-        Some(&SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE) => {
-            ": it is a standby, or another session is ending it and may wait for a synchronous standby"
-        }
-        _ => "",
-    };
-    NotAnswered::Unavailable { what: format!("{what}{advice}"), source: Some(Box::new(error)) }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn all_sdks_describe_a_server_alike() {
-        let vectors: serde_json::Value =
-            serde_json::from_str(include_str!("../../../../sdk/vectors.json")).expect("the vectors are valid");
-        assert_eq!(vectors["database_servers"]["postgres"], super::SERVER);
-    }
 }

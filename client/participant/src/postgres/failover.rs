@@ -9,9 +9,9 @@
 
 use std::collections::VecDeque;
 
-use super::{
-    database::{SYSTEM, TIMELINE},
+use crate::driver::postgres::{
     evidence::Evidence,
+    statements::{SYSTEM, TIMELINE},
 };
 
 /// Ten minutes of sweeps under load.

@@ -8,7 +8,9 @@ use std::{
 
 use deadpool_postgres::{Object, Pool, PoolError, Transaction};
 use tokio::runtime::Handle;
-use tokio_postgres::{Client, Error, IsolationLevel, Statement, error::SqlState};
+use tokio_postgres::{Client, Error, IsolationLevel, Statement};
+
+use crate::driver::postgres::errors::is_lost;
 
 /// If it is dropped before it is [marked clean](Lease::set_clean), for example because the caller was cancelled, the
 /// connection is closed. Nobody waits for its last statement then, and PostgreSQL rolls back its open transaction.
@@ -53,6 +55,10 @@ impl Lease {
         self.reset = Some(RESET_AFTER_PREPARE);
     }
 
+    pub(super) fn as_client(&self) -> &Client {
+        self
+    }
+
     /// Prepares a statement, or returns the one that the connection has cached.
     pub(super) async fn prepare(&self, query: &str) -> Result<Statement, Error> {
         let connection = self.connection.as_ref().expect("only drop takes the connection");
@@ -80,13 +86,6 @@ impl Lease {
         self.set_clean(result.as_ref().err().is_none_or(|error| !is_lost(error)));
         result
     }
-}
-
-/// Whether the connection is broken, or the server shuts down.
-pub(super) fn is_lost(error: &Error) -> bool {
-    let Some(code) = error.code() else { return true };
-    code.code().starts_with("08")
-        || [SqlState::ADMIN_SHUTDOWN, SqlState::CRASH_SHUTDOWN, SqlState::CANNOT_CONNECT_NOW].contains(code)
 }
 
 impl Deref for Lease {

@@ -37,18 +37,13 @@
 //!   took another role (`SET ROLE`) prepares as its login role.
 //! - A connection returns to the pool without the roles, settings, advisory locks and temporary tables of its user.
 
-mod check;
+mod adapter;
 mod database;
-mod evidence;
 mod failover;
-mod gid;
 mod incarnation;
 mod lease;
-mod mark;
 mod pools;
-mod session;
 pub mod table;
-mod turns;
 
 use std::sync::Arc;
 
@@ -59,26 +54,23 @@ use deadpool_postgres::{Pool, PoolError};
 use thiserror::Error;
 use verdict_client::{CallError, Transaction, Verdict};
 pub use verdict_connect::{ConnectError, Secret, postgres::Connector};
-use verdict_types::{ClusterId, ResourceName};
+use verdict_types::ResourceName;
 
-use self::{check::check, database::locate, lease::Lease};
+use self::adapter::Deadpool;
 pub use self::{
+    adapter::{XaConnection, XaSession},
     database::Database,
     pools::{DsnError, hosts, pool, pool_with},
-    session::{XaConnection, XaSession},
 };
-use super::xa::{Agent, CheckResult, ClusterError, LocationCheck, LocationError, cluster_for, find_error};
+use crate::{
+    driver::postgres::{Problem, Resource, SessionBranch, check, gid, session_name},
+    xa::{Agent, ClusterError},
+};
 
 /// A database on which applications work in Verdict's transactions. Clones share the pool.
 #[derive(Clone, Debug)]
 pub struct Postgres {
-    resource: ResourceName,
-    cluster: ClusterId,
-    pool: Pool,
-    /// The server on which the last branch was prepared.
-    server: std::sync::Arc<parking_lot::Mutex<Option<session::Server>>>,
-    locations: Arc<LocationCheck>,
-    guards_commit: bool,
+    shared: Resource<Deadpool>,
 }
 
 /// Why a database can't be used now.
@@ -124,32 +116,17 @@ impl Postgres {
     /// # Errors
     /// [`PostgresError`], which names the remedy.
     pub async fn open(verdict: &Verdict, resource: ResourceName, pool: Pool) -> Result<Self, PostgresError> {
-        let cluster = cluster_for(verdict, &resource).await;
-        let cluster = cluster.map_err(|source| PostgresError::Cluster { resource: resource.clone(), source })?;
-        let locations = Arc::new(LocationCheck::new(verdict, &resource));
-        let postgres = Self { resource, cluster, pool, server: Default::default(), locations, guards_commit: false };
-        let client = postgres.connect(Lease::take).await?;
-        let findings = client.record_result(check(&client).await).map_err(|source| postgres.refused(source))?;
-        let location = client.record_result(locate(&client).await).map_err(|source| postgres.refused(source))?;
-        drop(client);
-        if let Some(CheckResult { setting, value, advice, .. }) = find_error(&postgres.resource, findings) {
-            return Err(PostgresError::UnsafeSetting { resource: postgres.resource, setting, value, advice });
-        }
-        let resource = postgres.resource.clone();
-        postgres.locations.check(&location).await.map_err(|error| match error {
-            LocationError::Mismatch(advice) => {
-                PostgresError::UnsafeSetting { resource, setting: "the database", value: "wrong".to_owned(), advice }
-            }
-            LocationError::Cluster(source) => PostgresError::Cluster { resource, source },
-        })?;
-        Ok(postgres)
+        let shared = Resource::open(verdict, resource.clone(), Deadpool(pool)).await;
+        Ok(Self { shared: shared.map_err(|problem| PostgresError::new(resource, problem))? })
     }
 
     /// Makes a `COMMIT` among the application's statements fail and roll back. Without the guard it is noticed only
     /// afterwards. With it, a branch cannot run `SET TRANSACTION`: set the isolation level for the pool's connections.
     #[must_use]
     pub fn guard_commit(self) -> Self {
-        Self { guards_commit: true, ..self }
+        let mut shared = self.shared;
+        shared.guards_commit = true;
+        Self { shared }
     }
 
     /// Begins a branch: a session with its own transaction, in which the application works.
@@ -159,7 +136,8 @@ impl Postgres {
     /// # Errors
     /// [`PostgresError`]
     pub async fn enlist(&self, transaction: &mut Transaction) -> Result<XaSession, PostgresError> {
-        XaSession::begin(self, transaction).await
+        let begun = SessionBranch::begin(&self.shared, transaction).await;
+        begun.map(XaSession).map_err(|problem| PostgresError::new(self.shared.resource.clone(), problem))
     }
 
     /// Returns an agent that settles what applications left prepared. Pass it to
@@ -167,15 +145,22 @@ impl Postgres {
     /// that stays prepared for too long. The agent's role must own what applications prepare, or be a superuser.
     #[must_use]
     pub fn agent(&self) -> Agent<Database> {
-        Agent::new(Arc::new(Database::new(self.resource.clone(), self.pool.clone())), Some(self.cluster))
+        let Resource { resource, driver: Deadpool(pool), cluster, .. } = &self.shared;
+        Agent::new(Arc::new(Database::new(resource.clone(), pool.clone())), Some(*cluster))
     }
+}
 
-    async fn connect(&self, take: impl AsyncFnOnce(&Pool) -> Result<Lease, PoolError>) -> Result<Lease, PostgresError> {
-        let taken = take(&self.pool).await;
-        taken.map_err(|source| PostgresError::Connect { resource: self.resource.clone(), source })
-    }
-
-    fn refused(&self, source: tokio_postgres::Error) -> PostgresError {
-        PostgresError::Database { resource: self.resource.clone(), source }
+impl PostgresError {
+    fn new(resource: ResourceName, problem: Problem<tokio_postgres::Error, PoolError>) -> Self {
+        match problem {
+            Problem::Cluster(source) => Self::Cluster { resource, source },
+            Problem::Connect(source) => Self::Connect { resource, source },
+            Problem::Database(source) => Self::Database { resource, source },
+            Problem::Timeout => Self::Timeout { resource },
+            Problem::UnsafeSetting { setting, value, advice } => {
+                Self::UnsafeSetting { resource, setting, value, advice }
+            }
+            Problem::Enlist(source) => Self::Enlist(source),
+        }
     }
 }

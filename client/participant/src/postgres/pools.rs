@@ -20,7 +20,7 @@ use tokio_postgres::{Client, Config, NoTls};
 use verdict_client::with_causes;
 use verdict_connect::{ConnectError, postgres::Connector};
 
-use super::database::CALL_TIMEOUT;
+use crate::driver::postgres::statements::CALL_TIMEOUT;
 
 /// A connection that was used within this time is not checked.
 const ASSUMED_ALIVE: Duration = Duration::from_secs(1);

@@ -1,11 +1,15 @@
 //! Checks that a connection leads to the database of its resource. Nobody would settle a branch in another one.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::VecDeque,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use verdict_client::{DatabaseCheck, Verdict};
-use verdict_types::ResourceName;
+use verdict_client::{DatabaseCheck, Transaction, Verdict};
+use verdict_types::{ResourceName, Xid};
 
 use super::{ClusterError, Location};
 
@@ -21,6 +25,8 @@ pub(crate) struct LocationCheck {
     resource: ResourceName,
     /// The locations that may be used, each with the time to ask again if the cluster could not check it.
     answers: Mutex<VecDeque<(Location, Option<Instant>)>>,
+    /// Whether the agent is in the nodes. One in a participant may be of a release that knows no names.
+    has_agent_in_nodes: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -32,7 +38,17 @@ pub(crate) enum LocationError {
 
 impl LocationCheck {
     pub(crate) fn new(verdict: &Verdict, resource: &ResourceName) -> Self {
-        Self { verdict: verdict.clone(), resource: resource.clone(), answers: Mutex::default() }
+        Self {
+            verdict: verdict.clone(),
+            resource: resource.clone(),
+            answers: Mutex::default(),
+            has_agent_in_nodes: AtomicBool::new(false),
+        }
+    }
+
+    /// The xid by which the next branch names itself in the database, if it should.
+    pub(crate) fn name_for(&self, transaction: &Transaction) -> Option<Xid> {
+        (transaction.names_branches() && self.has_agent_in_nodes.load(Relaxed)).then(|| transaction.next_branch().xid)
     }
 
     pub(crate) async fn check(&self, location: &Location) -> Result<(), LocationError> {
@@ -41,7 +57,10 @@ impl LocationCheck {
             return Ok(());
         }
         let ask_again = match self.verdict.check_database(&self.resource, &location.database, &location.server).await {
-            Ok(DatabaseCheck::Same) => None,
+            Ok(DatabaseCheck::Same) => {
+                self.has_agent_in_nodes.store(true, Relaxed);
+                None
+            }
             Ok(DatabaseCheck::Mismatch(text)) => return Err(LocationError::Mismatch(text)),
             Ok(DatabaseCheck::Unchecked(why)) => {
                 if earlier.is_none() {

@@ -10,28 +10,31 @@
 //! [`ResourceManager`](crate::ResourceManager) of it. This module uses no database driver.
 
 mod agent;
-#[cfg(any(feature = "mysql", feature = "postgres"))]
+#[cfg(feature = "driver")]
 mod cluster;
 mod endings;
-#[cfg(any(feature = "mysql", feature = "postgres"))]
+#[cfg(feature = "driver")]
 mod location;
+#[doc(hidden)]
+pub mod sessions;
 mod settlement;
 
 use std::{fmt, time::Duration};
 
 use bytes::Bytes;
-#[cfg(any(feature = "mysql", feature = "postgres"))]
+#[cfg(feature = "driver")]
 use verdict_types::ResourceName;
 use verdict_types::{BranchId, BranchNumber, ClusterId, Outcome, Xid};
 
 pub use self::agent::Agent;
-#[cfg(any(feature = "mysql", feature = "postgres"))]
+#[cfg(feature = "driver")]
 pub use self::cluster::ClusterError;
-pub(crate) use self::settlement::{settlement_after_finish, settlement_from_evidence};
 #[cfg(any(feature = "mysql", feature = "postgres"))]
+pub(crate) use self::endings::while_running;
+pub(crate) use self::settlement::{settlement_after_finish, settlement_from_evidence};
+#[cfg(feature = "driver")]
 pub(crate) use self::{
     cluster::cluster_for,
-    endings::while_running,
     location::{LocationCheck, LocationError},
 };
 use crate::NotAnswered;
@@ -132,7 +135,7 @@ pub enum Severity {
 }
 
 /// Returns the first error, after logging the warnings before it.
-#[cfg(any(feature = "mysql", feature = "postgres"))]
+#[cfg(feature = "driver")]
 pub(crate) fn find_error(resource: &ResourceName, findings: Vec<CheckResult>) -> Option<CheckResult> {
     findings.into_iter().find(|CheckResult { setting, value, severity, advice }| {
         if *severity == Severity::Warning {
@@ -150,8 +153,18 @@ pub(crate) fn finding_for(setting: &'static str, refused: Option<NotAnswered>) -
     CheckResult { setting, value: value.to_owned(), severity, advice }
 }
 
-/// The SQL keyword for an outcome.
 #[cfg(any(feature = "mysql", feature = "postgres"))]
+pub(crate) fn finding_for_waits(refused: Option<NotAnswered>, grant: &str) -> CheckResult {
+    let mut finding = finding_for("deadlock detection", refused);
+    if finding.severity != Severity::Fine {
+        finding.severity = Severity::Warning;
+        finding.advice = format!("only lock timeouts end deadlocks across databases: {grant} ({})", finding.advice);
+    }
+    finding
+}
+
+/// The SQL keyword for an outcome.
+#[cfg(feature = "driver")]
 pub(crate) fn sql_verb(outcome: Outcome) -> &'static str {
     match outcome {
         Outcome::Committed => "COMMIT",
@@ -210,6 +223,12 @@ pub trait XaDatabase: fmt::Debug + Send + Sync + 'static {
     #[doc(hidden)]
     async fn released_system(&self) -> Result<Option<String>, NotAnswered> {
         Ok(None)
+    }
+
+    /// Its open transactions, if it can show them.
+    #[doc(hidden)]
+    fn sessions(&self) -> Option<&dyn sessions::Sessions> {
+        None
     }
 
     /// The size of its pool, if it is known.

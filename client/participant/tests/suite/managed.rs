@@ -68,6 +68,16 @@ async fn the_check_prepares_and_commits_and_ends_what_an_earlier_one_left() {
     assert_eq!(database.check_prepare().await.unwrap().advice, "");
     assert!(root.query("SELECT FROM pg_prepared_xacts", &[]).await.unwrap().is_empty());
 
+    for names in ["gone", ""] {
+        root.batch_execute("RESET ROLE").await.unwrap();
+        root.batch_execute(&format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'")).await.unwrap();
+        root.batch_execute("SELECT pg_reload_conf(), pg_sleep(1)").await.unwrap();
+        if !names.is_empty() {
+            database.check_prepare().await;
+        }
+    }
+    server.wait_for_row("SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_prepared_xacts)").await;
+
     let server = MariaDb::start().await;
     assert_eq!(at_mariadb(&server.url("root", "bank")).check_prepare().await.unwrap().advice, "");
     let commits = server.root("bank").await.query_first("SHOW GLOBAL STATUS LIKE 'Com_xa_commit'").await.unwrap();

@@ -28,10 +28,14 @@ pub(super) async fn init(server: &DatabaseServer) -> Result<(), ServerError> {
     let mut statements = format!(
         "CREATE DATABASE IF NOT EXISTS {database} CHARACTER SET utf8mb4 COLLATE {collation};\n\
          CREATE USER IF NOT EXISTS {user}@'127.0.0.1' IDENTIFIED BY '{password}';\n\
-         GRANT CREATE, SELECT, INSERT, UPDATE, DELETE ON {database}.* TO {user}@'127.0.0.1';\n"
+         GRANT CREATE, SELECT, INSERT, UPDATE, DELETE ON {database}.* TO {user}@'127.0.0.1';\n\
+         GRANT PROCESS ON *.* TO {user}@'127.0.0.1';\n"
     );
     if is_mysql {
         statements += &format!("GRANT XA_RECOVER_ADMIN ON *.* TO {user}@'127.0.0.1';\n");
+        for table in ["data_lock_waits", "data_locks"] {
+            statements += &format!("GRANT SELECT ON performance_schema.{table} TO {user}@'127.0.0.1';\n");
+        }
     }
     server.write_file("start.sql", &statements)
 }
@@ -57,7 +61,7 @@ pub(super) fn arguments(server: &DatabaseServer) -> Vec<String> {
     ];
     if server.product == Product::Mysql {
         // The X protocol would listen on a fixed port of all interfaces.
-        arguments.extend(["--loose-mysqlx=OFF", "--performance-schema=OFF"].map(str::to_owned));
+        arguments.push("--loose-mysqlx=OFF".to_owned());
     }
     if server.password().is_some() {
         // Addresses are not resolved to names, since the user is one of 127.0.0.1.

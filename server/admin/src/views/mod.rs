@@ -5,6 +5,7 @@ pub mod cluster;
 pub mod event;
 pub mod history;
 pub mod limits;
+pub mod locks;
 pub mod resource;
 pub mod saga;
 pub mod saga_calls;

@@ -73,7 +73,8 @@ pub(crate) async fn unless_interrupted<T>(
         outcome = call => Some(outcome),
         _ = stop.received() => None,
     };
-    if matches!(outcome, None | Some(Err(CallError::Unknown { .. }))) {
+    let may_commit = |result: &Result<T, CallError>| matches!(result, Err(CallError::Unknown { last, .. }) if !last.message().contains("nothing has begun"));
+    if outcome.as_ref().is_none_or(may_commit) {
         eprintln!("verdict: {hint}");
     }
     Ok(outcome.transpose()?)

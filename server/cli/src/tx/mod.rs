@@ -6,6 +6,7 @@ mod saga;
 mod signal;
 mod text;
 mod thaw;
+mod waits;
 mod watch;
 
 use std::{process::ExitCode, time::Duration};
@@ -81,11 +82,16 @@ pub(crate) enum Tx {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Show who waits for whose locks in the databases, and for how long.
+    Waits {
+        #[command(flatten)]
+        client: ClientArgs,
+    },
     /// Cancel a transaction that is not decided yet.
     ///
     /// Prints the outcome, which is COMMITTED if the transaction was decided before. A saga undoes the steps that are done.
     /// While its pivot runs, the command waits for the pivot's answer. It also rolls back the branches that `resource list`
-    /// shows of an application that died before its Commit.
+    /// shows of an application that died before its Commit, and the open branches that `tx waits` shows.
     Cancel {
         /// The id of the transaction.
         xid: String,
@@ -200,7 +206,9 @@ impl Tx {
                 let (verdict, xid) = (client.connect()?, Xid::parse(&xid)?);
                 // Aborting it would prevent a transaction that has not begun yet. Here it is more likely a mistyped id.
                 let status = verdict.get(xid).await?;
-                let is_unknown = status.state == State::Unknown && !holds_locks(&verdict, xid).await;
+                let is_unknown = status.state == State::Unknown
+                    && !holds_locks(&verdict, xid).await
+                    && !waits::is_open(&verdict, xid).await;
                 if is_unknown || status.state == State::Expired {
                     return show(&client, status).await;
                 }
@@ -212,6 +220,7 @@ impl Tx {
                 let (cluster, xid) = (client.connect()?, Xid::parse(&xid)?);
                 show(&client, if force { cluster.force_retry(xid).await } else { cluster.retry(xid).await }?).await
             }
+            Self::Waits { client } => waits::list(&client).await,
             Self::Commit(commit) => commit.run().await,
             Self::Saga(saga) => saga.run().await,
             Self::Find(find) => find.run().await,
@@ -270,7 +279,8 @@ async fn show(client: &ClientArgs, status: TransactionStatus) -> Result<ExitCode
     let (xid, state) = (status.xid, status.state);
     match state {
         State::Unknown if client.output != Format::Json => eprintln!(
-            "verdict: {xid}: the cluster does not know this transaction; its first call may not have arrived yet"
+            "verdict: {xid}: the cluster does not know this transaction; its first call may not have arrived yet, \
+             and is usually its commit"
         ),
         State::Expired if client.output != Format::Json => eprintln!(
             "verdict: {xid}: the transaction has expired: it cannot commit any more, and its outcome is no longer kept"

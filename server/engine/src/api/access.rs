@@ -31,6 +31,7 @@ fn is_allowed(role: Role, method: &str) -> bool {
         "Operator/ListHistory"
         | "Operator/ListResources"
         | "Doctor/ListFindings"
+        | "Doctor/ListLockWaits"
         | "Operator/GetLimits"
         | "Operator/GetSettings"
         | "Operator/ListAudit" => &[Reader, Operator, Admin],
@@ -259,6 +260,7 @@ mod tests {
             "ListAudit",
             "ListParked",
             "ListFindings",
+            "ListLockWaits",
             "Find",
         ];
         for method in methods() {

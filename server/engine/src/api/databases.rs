@@ -1,6 +1,6 @@
 //! What needs an operator in the databases of the cluster.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use verdict_protocol::{ResourceName, internal::ResourceKind};
 
@@ -16,9 +16,17 @@ pub struct DatabaseStats {
     pub has_unconfirmed_identity: bool,
     /// For how long the oldest branch has been seen prepared.
     pub oldest_prepared: Duration,
+    pub longest_lock_wait: Duration,
 }
 
 impl Services {
+    /// The transactions that this node has aborted to end deadlocks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn deadlocks(&self) -> u64 {
+        self.0.sweep_results.locks.victims.load(Relaxed)
+    }
+
     #[must_use]
     pub fn database_stats(&self) -> BTreeMap<ResourceName, DatabaseStats> {
         let results = &self.0.sweep_results;
@@ -29,6 +37,10 @@ impl Services {
                 stats.has_unconfirmed_identity = sweep.unconfirmed.is_some();
                 stats.oldest_prepared =
                     sweep.prepared.iter().map(|(_, since)| since.elapsed()).max().unwrap_or_default();
+            }
+            if let Some(Ok(sessions)) = results.locks.readings.lock().get(name) {
+                stats.longest_lock_wait =
+                    sessions.iter().flat_map(|it| &it.wait).map(|it| it.lasted).max().unwrap_or_default();
             }
             stats
         };

@@ -11,11 +11,12 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use verdict_participant::xa::{self, CheckResult};
 use verdict_proto::v1::{
-    ListFindingsRequest, ListFindingsResponse, NodeFinding, doctor_server::Doctor, node_finding::Severity,
+    ListFindingsRequest, ListFindingsResponse, ListLockWaitsRequest, ListLockWaitsResponse, NodeFinding,
+    doctor_server::Doctor, node_finding::Severity,
 };
 use verdict_protocol::ResourceName;
 
-use super::{Services, access::Credentials, context::ApiContext};
+use super::{Services, access::Credentials, context::ApiContext, error::ApiError};
 use crate::participants::Checked;
 
 /// How long dropped lines of the log are reported after they were noticed.
@@ -52,6 +53,18 @@ impl Services {
 
 #[tonic::async_trait]
 impl Doctor for Service {
+    async fn list_lock_waits(
+        &self,
+        request: Request<ListLockWaitsRequest>,
+    ) -> Result<Response<ListLockWaitsResponse>, Status> {
+        let credentials = Credentials::of(&request);
+        self.0.respond(match self.0.admit_and_answer(request.into_inner(), &credentials).await {
+            // The leader runs an older program, which reads no waits.
+            Err(ApiError::NeedsUpgrade(_)) => Ok(ListLockWaitsResponse::default()),
+            answer => answer,
+        })
+    }
+
     async fn list_findings(
         &self,
         request: Request<ListFindingsRequest>,
@@ -101,6 +114,14 @@ impl ApiContext {
     /// All nodes report their own logins. Only the leader reports the settings, and the branches that it cannot end.
     fn database_findings(&self, name: &ResourceName, checked: Checked) -> Vec<NodeFinding> {
         let (node, sweep, mut findings) = (self.options.node, self.sweep_results.get(name), Vec::new());
+        if checked.is_outdated && checked.error.is_none() && self.group.leads() {
+            let problem = format!("{name}: the check of the database is still running");
+            findings.push(finding(
+                Severity::Note,
+                problem,
+                "the database is slow or locked: ask again in five seconds",
+            ));
+        }
         // The error of a sweep is in the status of its resource.
         if let Some(error) = checked.error.filter(|_| sweep.as_ref().is_none_or(|sweep| sweep.error.is_none())) {
             let advice = format!("`verdict resource check {name} --config FILE` on that node tests the connection");
@@ -117,6 +138,10 @@ impl ApiContext {
                 problem,
                 "it keeps trying; `verdict resource list` shows the branches",
             ));
+        }
+        if let Some(why) = self.sweep_results.locks.problem(name) {
+            let problem = format!("{name}: deadlocks and aborts do not free the locks of some sessions");
+            findings.push(finding(Severity::Warning, problem, &why));
         }
         for CheckResult { setting, value, severity, advice } in
             checked.settings.filter(|_| self.group.leads()).unwrap_or_default()

@@ -19,6 +19,7 @@ mod error;
 mod expectations;
 mod full_disks;
 mod holds;
+mod lock_waits;
 mod members;
 mod multiplexed;
 pub(crate) mod multiplexer;

@@ -22,10 +22,11 @@ use verdict_proto::{
         AdvanceRestoreRequest, BeginRequest, ChangeMembersRequest, ChangeSettingsRequest, CheckDatabaseRequest,
         CloseRestoreRequest, CommitRequest, EnlistRequest, FindSagaRequest, ForceRetryRequest, ForgetRequest,
         GetLimitsRequest, GetRequest, GetRestoreRequest, GetSettingsRequest, InquireRequest, ListAuditRequest,
-        ListFrozenRequest, ListParkedRequest, ListRequest, ListResourcesRequest, ListSagasRequest, OpenSessionRequest,
-        ReadLogRequest, ReportDoubtRequest, ReportSettledRequest, ResolveRequest, ResolveUnchangedRequest,
-        RetryRequest, ReviewRequest, RollbackRequest, RunSagaRequest, SagaRequest, ScanRecordsRequest, SignalRequest,
-        ThawRequest, TransferLeaderRequest, UpgradeRequest, VoteRequest, WebSagaRequest,
+        ListFrozenRequest, ListLockWaitsRequest, ListParkedRequest, ListRequest, ListResourcesRequest,
+        ListSagasRequest, OpenSessionRequest, ReadLogRequest, ReportDoubtRequest, ReportSettledRequest, ResolveRequest,
+        ResolveUnchangedRequest, RetryRequest, ReviewRequest, RollbackRequest, RunSagaRequest, SagaRequest,
+        ScanRecordsRequest, SignalRequest, ThawRequest, TransferLeaderRequest, UpgradeRequest, VoteRequest,
+        WebSagaRequest,
     },
 };
 use verdict_protocol::ResourceName;
@@ -198,6 +199,7 @@ impl Peer for Service {
             ListFrozenRequest::KIND => api.answer_forwarded::<ListFrozenRequest>(body, caller).await,
             ReportDoubtRequest::KIND => api.answer_forwarded::<ReportDoubtRequest>(body, caller).await,
             CheckDatabaseRequest::KIND => api.answer_forwarded::<CheckDatabaseRequest>(body, caller).await,
+            ListLockWaitsRequest::KIND => api.answer_forwarded::<ListLockWaitsRequest>(body, caller).await,
             ThawRequest::KIND => api.answer_forwarded::<ThawRequest>(body, caller).await,
             ReadLogRequest::KIND => api.answer_forwarded::<ReadLogRequest>(body, caller).await,
             ReviewRequest::KIND => api.answer_forwarded::<ReviewRequest>(body, caller).await,

@@ -12,7 +12,7 @@ use verdict_client::{
     wire::{self, LEADER, LEADER_ADDRESS},
 };
 use verdict_proto::peer::v1::{ForwardError, ForwardReply, forward_reply};
-use verdict_protocol::{Xid, internal::Refusal};
+use verdict_protocol::{ClusterVersion, Xid, internal::Refusal};
 use verdict_raft_log::NodeId;
 
 use super::{access::Credentials, call::Call, context::ApiContext, error::ApiError};
@@ -255,6 +255,10 @@ impl ApiContext {
     fn add_leader(&self, metadata: &mut MetadataMap) {
         if let Some(date) = self.xid_date().and_then(|date| date.parse().ok()) {
             metadata.insert(wire::XID_DATE, date);
+        }
+        // An older agent would take the start of a named branch in MariaDB for its prepare.
+        if self.group.read(|ledger, _| ledger.version() >= ClusterVersion::V7) {
+            metadata.insert(wire::BRANCH_NAMES, 1_u32.into());
         }
         let Some((leader, address)) = self.leader() else { return };
         metadata.insert(LEADER, leader.0.into());

@@ -203,6 +203,7 @@ impl LeaderCall for GetRequest {
 
     async fn serve(self, api: &Call<'_>) -> Result<TransactionStatus, ApiError> {
         let xid = wire::xid(&self.xid).map_err(ApiError::Invalid)?;
+        api.sweep_results.locks.wait_for_round(xid).await;
         api.read_barrier().await?;
         if api.group.read(|ledger, _| ledger.has_unrecorded_expiry(xid)) {
             api.request(internal::Request::Inquire { branch: BranchId { xid, number: 0 }, held_ms: 0 }).await?;
@@ -296,7 +297,11 @@ impl Call<'_> {
             }
             result => drop(result?),
         }
-        Ok(self.conceal(xid, self.status(xid)))
+        let status = self.conceal(xid, self.status(xid));
+        if status.reason.is_some() {
+            self.sweep_results.locks.wait_for_round(xid).await;
+        }
+        Ok(status)
     }
 
     /// Refuses a list that `apply` would refuse for its length, so that it never reaches the log.

@@ -15,7 +15,7 @@ impl Coordinator {
         ledger: &Ledger,
         effects: &mut Vec<Effect>,
     ) {
-        self.abort_early_prepares(xid, ledger, effects);
+        self.abort_early_prepares(xid, outcome, ledger, effects);
         self.skip_uncalled_steps(now, xid, outcome, ledger, effects);
         let progress = self.progress.entry(xid).or_default();
         for token in std::mem::take(&mut progress.callers) {

@@ -32,8 +32,10 @@ impl Coordinator {
     ) {
         let Some(pending) = self.pending.remove(&proposal) else { return };
         let disconnected = pending.token().is_some_and(|token| self.disconnected.remove(&token));
-        if let Pending::Commit { xid, .. } = pending {
-            self.abort_early_prepares(xid, ledger, effects);
+        if let Pending::Commit { xid, .. } = pending
+            && let Some(outcome) = ledger.outcome(xid)
+        {
+            self.abort_early_prepares(xid, outcome, ledger, effects);
         }
         let refusal = answers.into_iter().find_map(Result::err);
         match (pending, refusal) {

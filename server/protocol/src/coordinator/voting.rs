@@ -2,7 +2,8 @@
 
 use super::{Coordinator, Effect, Pending, progress::BranchVote};
 use crate::{
-    BranchId, BranchNumber, Ledger, ListedBranch, LogTime, Outcome, Phase, SagaPlan, Vote, Xid, internal::Command,
+    BranchId, BranchNumber, Ledger, ListedBranch, LogTime, Outcome, Phase, Recorded, SagaPlan, Vote, Xid,
+    internal::Command,
 };
 
 /// How long a leader waits for all votes, so that they are recorded in one entry, in milliseconds. After that it
@@ -54,9 +55,16 @@ impl Coordinator {
 
     /// If the transaction was aborted before the list was recorded, tells the branches that were asked early to roll
     /// back. If it was not aborted, or if this message is lost, the branches inquire.
-    pub(super) fn abort_early_prepares(&mut self, xid: Xid, ledger: &Ledger, effects: &mut Vec<Effect>) {
-        let Some(outcome) = ledger.outcome(xid).filter(|outcome| outcome.value() == Outcome::Aborted) else { return };
-        let Some(progress) = self.progress.get_mut(&xid) else { return };
+    pub(super) fn abort_early_prepares(
+        &mut self,
+        xid: Xid,
+        outcome: Recorded<Outcome>,
+        ledger: &Ledger,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(progress) = self.progress.get_mut(&xid).filter(|_| outcome.value() == Outcome::Aborted) else {
+            return;
+        };
         let is_registered = |number| ledger.transaction(xid).is_some_and(|open| open.branches.contains_key(&number));
         for (number, (resource, payload)) in std::mem::take(&mut progress.early_prepares) {
             if !is_registered(number) {

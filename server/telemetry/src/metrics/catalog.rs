@@ -41,6 +41,8 @@ pub const METRICS: &[Metric] = &[
     gauge("database_unreachable", &["resource"], "1 if this node leads and cannot read the database"),
     gauge("database_identity_unconfirmed", &["resource"], "1 if this node leads and the database has a new identity"),
     gauge("database_prepared_oldest_seconds", &["resource"], "How long the leader has seen the oldest branch prepared"),
+    gauge("database_lock_wait_seconds", &["resource"], "The longest current wait for a lock, if this node leads"),
+    counter("deadlocks", &[], "Transactions that this node has aborted to end deadlocks across databases"),
     gauge("limit_used_ratio", &["limit"], "How much of a limit of the cluster is in use, from 0 to 1"),
     gauge(
         "capacity_left_seconds",
@@ -359,5 +361,15 @@ pub const CHARTS: &[Chart] = &[
         title: "Limits in use",
         unit: "percentunit",
         lines: &[("max by (limit) (verdict_limit_used_ratio)", "{{limit}}")],
+    },
+    Chart {
+        title: "Deadlocks across databases",
+        unit: "ops",
+        lines: &[("sum(rate(verdict_deadlocks_total[5m]))", "victims")],
+    },
+    Chart {
+        title: "Longest lock wait",
+        unit: "s",
+        lines: &[("max by (resource) (verdict_database_lock_wait_seconds)", "{{resource}}")],
     },
 ];

@@ -1,32 +1,43 @@
 //! The metrics of databases.
 
-use prometheus_client::{metrics::family::Family, registry::Registry};
+use std::sync::atomic::Ordering::Relaxed;
+
+use prometheus_client::{
+    metrics::{counter::Counter, family::Family},
+    registry::Registry,
+};
 use verdict_engine::{DatabaseStats, Services};
 
 use super::{Label, Number, register};
 
 type Read = fn(&DatabaseStats) -> f64;
 
-const GAUGES: [(&str, Read); 4] = [
+const GAUGES: [(&str, Read); 5] = [
     ("database_unconfigured", |stats| (!stats.is_configured).into()),
     ("database_unreachable", |stats| stats.is_unreachable.into()),
     ("database_identity_unconfirmed", |stats| stats.has_unconfirmed_identity.into()),
     ("database_prepared_oldest_seconds", |stats| stats.oldest_prepared.as_secs_f64()),
+    ("database_lock_wait_seconds", |stats| stats.longest_lock_wait.as_secs_f64()),
 ];
 
 #[derive(Debug, Default)]
-pub(super) struct DatabaseGauges([Family<Label, Number>; GAUGES.len()]);
+pub(super) struct DatabaseGauges {
+    gauges: [Family<Label, Number>; GAUGES.len()],
+    deadlocks: Counter,
+}
 
 impl DatabaseGauges {
     pub(super) fn register(&self, registry: &mut Registry) {
-        for ((name, _), family) in GAUGES.into_iter().zip(&self.0) {
+        register(registry, "deadlocks", &self.deadlocks);
+        for ((name, _), family) in GAUGES.into_iter().zip(&self.gauges) {
             register(registry, name, family);
         }
     }
 
     pub(super) fn update(&self, services: &Services) {
+        self.deadlocks.inner().fetch_max(services.deadlocks(), Relaxed);
         let databases = services.database_stats();
-        for ((_, read), family) in GAUGES.into_iter().zip(&self.0) {
+        for ((_, read), family) in GAUGES.into_iter().zip(&self.gauges) {
             // A resource may have been removed.
             family.clear();
             for (name, stats) in &databases {

@@ -117,3 +117,15 @@ async fn a_missing_synchronous_standby_costs_no_session_and_no_leader() {
         .await;
     wait_for_doctor(&cluster, "no problems found").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL"]
+async fn doctor_names_a_missing_standby_before_any_branch_is_prepared() {
+    let server = start_postgres(&[]).await;
+    let (cluster, admin) = (start_cluster("postgres", server.dsn_file("bank")).await, server.superuser("bank").await);
+    for (names, expected) in [("gone", r#"the synchronous standby is "missing""#), ("", "no problems found")] {
+        admin.batch_execute(&format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'")).await.unwrap();
+        admin.batch_execute("SELECT pg_reload_conf()").await.unwrap();
+        wait_for_doctor(&cluster, expected).await;
+    }
+}

@@ -1,7 +1,10 @@
 //! The first page: whether anything needs attention.
 
 use maud::{Markup, html};
-use verdict_admin::{summary::Summary, views::cluster::StatusView};
+use verdict_admin::{
+    summary::Summary,
+    views::{cluster::StatusView, locks::LocksView},
+};
 use verdict_telemetry::metrics::{Metrics, Sample};
 
 use super::{
@@ -18,6 +21,7 @@ pub(super) async fn show(page: Page) -> Html {
             h1 { "Overview" }
             (attention(summary))
             (figures(summary, &samples))
+            (lock_waits(&summary.locks))
             h2 { "Nodes" }
             (nodes(&summary.status))
         }
@@ -79,6 +83,31 @@ fn figures(summary: &Summary, samples: &[Sample]) -> Markup {
                     ),
                     values(|it| it.latency.map(|latency| latency.p99.as_secs_f64())),
                 ))
+            }
+        }
+    }
+}
+
+/// Short waits are normal, and would only make the page jump.
+fn lock_waits(locks: &LocksView) -> Markup {
+    let waits: Vec<_> = locks.waits.iter().filter(|wait| wait.waited_ms >= 1_000).collect();
+    html! {
+        @if !waits.is_empty() {
+            h2 id="lock-waits" { "Lock waits" }
+            div.scroll tabindex="0" {
+                table {
+                    thead { tr { th { "Database" } th { "Waiting" } th { "For a lock of" } th.right { "Waited" } } }
+                    tbody {
+                        @for wait in waits {
+                            tr {
+                                th scope="row" { (wait.resource) }
+                                td { (wait.waiter) }
+                                td { (wait.holder) }
+                                td.right { (span(wait.waited_ms)) }
+                            }
+                        }
+                    }
+                }
             }
         }
     }

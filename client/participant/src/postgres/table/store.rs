@@ -148,7 +148,7 @@ impl PostgresStore {
     pub(super) async fn open(pool: Pool, handler: Arc<dyn Handler>, options: TableOptions) -> Result<Self, OpenError> {
         let TableOptions { cluster, isolation, .. } = options;
         let mut lease = Lease::take(&pool).await.map_err(OpenError::connect)?;
-        reject_unsafe_settings(check(&lease).await.map_err(OpenError::connect)?, &SETTINGS)?;
+        reject_unsafe_settings(check(&mut lease).await.map_err(OpenError::connect)?, &SETTINGS)?;
         let transaction = lease.begin(IsolationLevel::ReadCommitted).await.map_err(OpenError::connect)?;
         let schema = create(&transaction).await.map_err(OpenError::schema)?;
         let sql = Statements::of(&schema);

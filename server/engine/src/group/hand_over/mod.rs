@@ -83,12 +83,10 @@ impl Reach {
             if !self.group.leads() || missed == Default::default() {
                 missed_before = Default::default();
             } else if missed != missed_before || Instant::now() >= ask_at {
-                let wanted = self.group.dispatcher.silent().into_iter().chain(missed.1.clone());
-                let better = self
-                    .successors(&wanted.map(String::from).collect::<Vec<_>>())
-                    .await
-                    .into_iter()
-                    .filter(|(_, more)| !more.is_empty());
+                let successors = self.successors(&self.lost()).await;
+                // A participant that replies here now and then would do the same at another node.
+                let lost = self.lost();
+                let better = successors.into_iter().filter(|(_, more)| more.iter().any(|name| lost.contains(name)));
                 if let Some((node, more)) = better.max_by_key(|(_, more)| more.len()) {
                     let reason = format!("this node does not reach {}, and node {node} does", more.join(", "));
                     transfer(&self.replica, &self.peers, Some(node), &reason, &more).await;
@@ -96,6 +94,10 @@ impl Reach {
                 (missed_before, ask_at) = (missed, Instant::now() + ASK_PEERS_EVERY);
             }
         }
+    }
+
+    fn lost(&self) -> Vec<String> {
+        self.group.dispatcher.silent().into_iter().chain(self.sweeps.failing()).map(String::from).collect()
     }
 
     /// Acts if the participants of a resource keep trying to attach at other nodes, and none reaches this one. Never returns.

@@ -33,6 +33,8 @@ pub(crate) struct Checked {
     pub(crate) error: Option<String>,
     /// None until they have been read.
     pub(crate) settings: Option<Vec<CheckResult>>,
+    /// A newer check has not ended in time.
+    pub(crate) is_outdated: bool,
     at: Option<Instant>,
 }
 
@@ -49,7 +51,8 @@ impl Checks {
         if self.last.lock().at.is_none_or(|at| at.elapsed() > FRESH_FOR) {
             // A check that is running answers this call too.
             self.asked.notify_waiters();
-            timeout(ANSWER_WITHIN, done).await.ok();
+            let is_outdated = timeout(ANSWER_WITHIN, done).await.is_err();
+            return Checked { is_outdated, ..self.last.lock().clone() };
         }
         self.last.lock().clone()
     }

@@ -11,6 +11,7 @@
 //! presumed aborted by the same rules as for any branch that asks.
 
 mod checks;
+mod deadlocks;
 mod identity;
 mod results;
 mod sweeps;
@@ -30,6 +31,7 @@ use verdict_raft_log::Replica;
 pub(super) use self::sweeps::new_sweep;
 pub(crate) use self::{
     checks::Checked,
+    deadlocks::waits,
     results::{SweepResult, SweepResults},
 };
 use super::{dispatcher::PROBE_TIMEOUT, inquirer::LocalInquirer};
@@ -139,6 +141,12 @@ impl Agents {
         tasks: &Tasks,
     ) -> Arc<SweepResults> {
         let (results, turns) = (Arc::new(SweepResults::default()), Arc::new(Semaphore::new(PROBED_AT_ONCE)));
+        if self.0.values().any(|database| database.agent.database().sessions().is_some()) {
+            let parts = (self.clone(), Arc::clone(group), Arc::clone(&results));
+            tasks.keep_running("the search for deadlocks", parts, |(agents, group, results)| {
+                deadlocks::run(agents, group, results)
+            });
+        }
         for (name, database) in self.0 {
             results.remove(&name);
             let (random, driver) = (StdRng::from_rng(random), Arc::clone(database.agent.database()));

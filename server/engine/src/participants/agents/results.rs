@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use verdict_participant::Sweep;
 use verdict_protocol::{BranchId, ResourceName};
 
+use super::deadlocks::LockWaits;
 use crate::participants::{dispatcher::PROBE_TIMEOUT, inquirer::LocalInquirer};
 
 /// Prepared branches of one database that operators see.
@@ -18,6 +19,7 @@ pub(crate) struct SweepResults {
     results: Mutex<BTreeMap<ResourceName, Option<SweepResult>>>,
     /// For each database: when the first sweep began that has not succeeded.
     unread_since: Mutex<BTreeMap<ResourceName, Option<Instant>>>,
+    pub(crate) locks: LockWaits,
 }
 
 /// What the last sweep of a database found.

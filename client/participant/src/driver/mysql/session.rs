@@ -1,0 +1,371 @@
+//! A branch in an application's session: a connection with an XA branch.
+//!
+//! ```text
+//!   Open ── prepare: its row, XA END, XA PREPARE ──▶ Prepared ── XA COMMIT or XA ROLLBACK ──▶ Detached ──▶ to the pool
+//!     └──────────────── no answer ──▶ Unknown ──▶ close the connection, settle the branch on another one
+//! ```
+//!
+//! A branch that names itself for deadlock detection writes its row at the start.
+//!
+//! A read-only branch has nothing to prepare. It keeps its locks after XA END, and ends in one phase with the outcome.
+
+use std::{fmt, sync::Arc};
+
+use bytes::Bytes;
+use tokio::{
+    sync::{MappedMutexGuard, Mutex, MutexGuard},
+    time::Instant,
+};
+use verdict_client::{LocalBranch, Transaction, with_causes};
+use verdict_types::{BranchId, Outcome, Reason, ResourceName};
+
+use super::{
+    Driver, MysqlConnection as _, Problem, Resource,
+    errors::{
+        OUT_OF_RANGE, READ_ONLY_TRANSACTION, conflict_code, error_code, is_not_prepared, is_refused_row, refusal,
+        unavailable,
+    },
+    location::locate_after,
+    name::XaName,
+    procedures,
+};
+use crate::{
+    MAX_DEAD_CONNECTIONS, NotAnswered, Settled, Voted,
+    driver::{Connection as _, DriverError as _},
+    xa::BranchName,
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AccessMode {
+    ReadWrite,
+    ReadOnly,
+}
+
+pub struct SessionBranch<D: Driver> {
+    database: Resource<D>,
+    name: BranchName,
+    xa_name: XaName,
+    access: AccessMode,
+    /// The connection's number on the server.
+    connection: u32,
+    begun: Instant,
+    state: Mutex<BranchState<D>>,
+}
+
+struct BranchState<D: Driver> {
+    /// `None` after it was closed.
+    connection: Option<D::Connection>,
+    stage: BranchStage,
+    /// The session's count at the start of the branch.
+    rollbacks_before: u64,
+    /// Whether the row was written at the start.
+    has_row: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum BranchStage {
+    /// The application works in the branch.
+    Open,
+    /// The connection can do nothing but end the branch.
+    Prepared,
+    /// It has voted READ_ONLY, and waits for the outcome.
+    ReadOnly,
+    /// The state of the connection is unknown.
+    Unknown,
+    /// The connection is no longer in the branch.
+    Detached,
+}
+
+impl<D: Driver> SessionBranch<D> {
+    pub async fn begin(
+        database: &Resource<D>,
+        transaction: &mut Transaction,
+        access: AccessMode,
+    ) -> Result<Arc<Self>, Problem<D::Error>> {
+        if access == AccessMode::ReadWrite {
+            database.create_table().await?;
+        }
+        let branch = transaction.next_branch();
+        let name = BranchName { cluster: database.cluster, branch };
+        let xa_name = XaName::new(&database.resource, name);
+        let begin = match access {
+            AccessMode::ReadWrite => format!("XA START {xa_name}; "),
+            AccessMode::ReadOnly => format!("SET TRANSACTION READ ONLY; XA START {xa_name}; "),
+        };
+        let is_named = access == AccessMode::ReadWrite && database.locations.name_for(transaction).is_some();
+        let row = if is_named { format!("{}; ", database.table.insert(&xa_name, true)) } else { String::new() };
+        let (state, connection) = BranchState::begin(database, &begin, &row).await?;
+        // Add the branch only now: if beginning failed, the transaction can continue without it, or try again.
+        transaction.add(database.resource.clone(), Bytes::new()).map_err(Problem::Enlist)?;
+        let begun = Instant::now();
+        let branch_session = Arc::new(SessionBranch {
+            database: database.clone(),
+            name,
+            xa_name,
+            access,
+            connection,
+            begun,
+            state: Mutex::new(state),
+        });
+        transaction
+            .drive_locally(branch.number, Arc::clone(&branch_session) as Arc<dyn LocalBranch>)
+            .map_err(Problem::Enlist)?;
+        Ok(branch_session)
+    }
+
+    pub fn resource(&self) -> &ResourceName {
+        &self.database.resource
+    }
+
+    /// `None` after commit or rollback was requested.
+    pub async fn connection(&self) -> Option<MappedMutexGuard<'_, D::Connection>> {
+        let state = self.state.lock().await;
+        MutexGuard::try_map(state, |state| state.connection.as_mut().filter(|_| state.stage == BranchStage::Open)).ok()
+    }
+}
+
+impl<D: Driver> BranchState<D> {
+    /// Takes a connection from the pool and runs the statements on it. The same packet reads where it leads.
+    /// Also returns the connection's number.
+    async fn begin(database: &Resource<D>, statements: &str, row: &str) -> Result<(Self, u32), Problem<D::Error>> {
+        let mut dead = 0;
+        loop {
+            let mut state =
+                Self { connection: None, stage: BranchStage::Unknown, rollbacks_before: 0, has_row: !row.is_empty() };
+            let connection = state.connection.insert(database.driver.take().await.map_err(Problem::Connect)?);
+            let read_id = if connection.session_id().is_some() { "" } else { "SELECT CONNECTION_ID(); " };
+            let reads = &format!("{}{read_id}", database.rollbacks.first_read(connection));
+            let mut begun = locate_after(connection, &format!("{statements}{row}{reads}")).await;
+            // The row may be refused, as in a read-only session. Then it is left to the prepare, which judges that.
+            if state.has_row && begun.as_ref().is_err_and(is_refused_row) {
+                state.has_row = false;
+                begun = locate_after(connection, reads).await;
+            }
+            match begun {
+                Ok((location, rows)) => {
+                    database.locations.check(&location).await?;
+                    connection.enter_branch().await.map_err(Problem::Database)?;
+                    let id = connection.session_id().or_else(|| rows.last()?.parse(0)).unwrap_or(0);
+                    state.rollbacks_before = procedures::count(&rows);
+                    state.stage = BranchStage::Open;
+                    return Ok((state, id));
+                }
+                // The connection has died in the pool.
+                Err(error) if error_code(&error).is_none() && dead < MAX_DEAD_CONNECTIONS => dead += 1,
+                Err(source) => return Err(Problem::Database(source)),
+            }
+        }
+    }
+
+    async fn run(&mut self, statement: &str) -> Result<(), D::Error> {
+        self.connection()?.run(statement).await
+    }
+
+    fn connection(&mut self) -> Result<&mut D::Connection, D::Error> {
+        self.connection.as_mut().ok_or_else(D::closed_error)
+    }
+
+    /// Runs the statements in one packet, up to the first that fails. Returns false if the last answer is missing: if
+    /// the application cancelled a statement, the driver is one answer behind and has read that of an earlier
+    /// statement.
+    async fn run_all(&mut self, statements: &str) -> Result<bool, D::Error> {
+        const DONE: &str = "verdict: done";
+        let rows = self.connection()?.rows(&format!("{statements}; SELECT '{DONE}'")).await?;
+        Ok(rows.last().and_then(|row| row.get(0)) == Some(DONE))
+    }
+
+    /// Closes the connection. The server then rolls back a branch that is not prepared.
+    async fn close(&mut self) {
+        self.stage = BranchStage::Unknown;
+        if let Some(connection) = self.connection.take() {
+            connection.close_session().await;
+        }
+    }
+}
+
+impl<D: Driver> SessionBranch<D> {
+    /// For a branch that may have written, the check of its rollbacks, its row, XA END and XA PREPARE go in one packet;
+    /// the server runs it up to the first statement that fails.
+    async fn prepare_xa(&self, state: &mut BranchState<D>) -> Result<Voted, NotAnswered> {
+        let Self { xa_name: name, .. } = self;
+        if self.access == AccessMode::ReadWrite {
+            let check = procedures::check(state.rollbacks_before);
+            let insert = if state.has_row { String::new() } else { self.database.table.insert(name, false) + "; " };
+            let prepared = state.run_all(&format!("{check}; {insert}XA END {name}; XA PREPARE {name}")).await;
+            match prepared.as_ref().err().and_then(error_code) {
+                Some(READ_ONLY_TRANSACTION) => {}
+                Some(OUT_OF_RANGE) => {
+                    self.roll_back(state).await;
+                    self.database.rollbacks.distrust_resets();
+                    let text = format!("{}: {}", self.resource(), procedures::REASON);
+                    return Ok(Voted::refused(Reason::refused(text, "25000", false)));
+                }
+                _ => return self.vote(state, prepared, BranchStage::Prepared).await,
+            }
+        }
+        let ended = state.run_all(&format!("XA END {name}")).await;
+        self.vote(state, ended, BranchStage::ReadOnly).await
+    }
+
+    /// `next` is the stage if the statements have succeeded.
+    async fn vote(
+        &self,
+        state: &mut BranchState<D>,
+        result: Result<bool, D::Error>,
+        next: BranchStage,
+    ) -> Result<Voted, NotAnswered> {
+        match result {
+            Ok(true) => {
+                state.stage = next;
+                Ok(if next == BranchStage::Prepared { Voted::PREPARED } else { Voted::READ_ONLY })
+            }
+            Ok(false) => {
+                state.close().await;
+                let what = format!("{}: the connection returned the answer of another statement", self.resource());
+                Err(NotAnswered::unavailable(what))
+            }
+            Err(error) => {
+                if let Some(error) = error.server_error()
+                    && self.roll_back(state).await
+                {
+                    return Ok(refusal(self.resource(), error));
+                }
+                state.close().await;
+                let what = format!("{}: it is unknown whether {} is prepared", self.resource(), self.name);
+                Err(unavailable(what, error))
+            }
+        }
+    }
+
+    /// Rolls back. If that fails, closes the connection, which also rolls back unless the branch is prepared, and
+    /// returns false.
+    async fn roll_back(&self, state: &mut BranchState<D>) -> bool {
+        let name = &self.xa_name;
+        // Fails in a branch that a deadlock has ended.
+        drop(state.run(&format!("XA END {name}")).await);
+        let result = state.run_all(&format!("XA ROLLBACK {name}")).await;
+        let is_rolled_back = result.is_ok_and(|is_complete| is_complete);
+        if is_rolled_back {
+            state.stage = BranchStage::Detached;
+        } else {
+            state.close().await;
+        }
+        is_rolled_back
+    }
+
+    /// Commits or rolls back a prepared branch in its own session. Returns false if this did not work: the caller must
+    /// use another connection.
+    async fn finish(&self, state: &mut BranchState<D>, outcome: Outcome) -> Result<bool, NotAnswered> {
+        let statement = self.xa_name.end_statement(outcome);
+        state.stage = BranchStage::Unknown;
+        match state.run(&statement).await {
+            Ok(()) => {
+                state.stage = BranchStage::Detached;
+                Ok(true)
+            }
+            // The agent has ended the branch, or the driver has reconnected. Another connection can tell.
+            Err(error) if error_code(&error).is_none_or(is_not_prepared) => {
+                state.close().await;
+                Ok(false)
+            }
+            Err(error) => {
+                state.stage = BranchStage::Prepared;
+                Err(unavailable(format!("{statement} failed"), error))
+            }
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl<D: Driver> LocalBranch for SessionBranch<D> {
+    async fn prepare(&self, _: BranchId) -> Result<Voted, NotAnswered> {
+        let mut state = self.state.lock().await;
+        state.stage = BranchStage::Unknown;
+        self.prepare_xa(&mut state).await
+    }
+
+    async fn end_read_only(&self, outcome: Outcome) {
+        let mut state = self.state.lock().await;
+        if state.stage != BranchStage::ReadOnly {
+            return;
+        }
+        state.stage = BranchStage::Unknown;
+        let phase = if outcome == Outcome::Committed { " ONE PHASE" } else { "" };
+        match state.run(&format!("{}{phase}", self.xa_name.end_statement(outcome))).await {
+            Ok(()) => state.stage = BranchStage::Detached,
+            Err(error) => {
+                tracing::warn!(branch = %self.name, error = with_causes(&error), "lost a read-only branch");
+                state.close().await;
+            }
+        }
+    }
+
+    /// The connection's number, for operators. The agent reads it from the branch's row.
+    fn payload(&self) -> Option<Bytes> {
+        (self.access == AccessMode::ReadWrite).then(|| self.connection.to_string().into())
+    }
+
+    fn conflict_code(&self, error: &(dyn std::error::Error + 'static)) -> Option<String> {
+        conflict_code(&D::downcast(error)?)
+    }
+
+    fn is_in_use(&self) -> bool {
+        self.state.try_lock().is_err()
+    }
+
+    async fn abandon(&self, _: BranchId) -> bool {
+        let mut state = self.state.lock().await;
+        let was_open = state.stage == BranchStage::Open;
+        if was_open {
+            state.stage = BranchStage::Unknown;
+            self.roll_back(&mut state).await;
+        }
+        was_open
+    }
+
+    async fn settle(&self, branch: BranchId, outcome: Outcome) -> Result<Settled, NotAnswered> {
+        if outcome == Outcome::Aborted && self.abandon(branch).await {
+            return Ok(Settled::DONE);
+        }
+        let mut state = self.state.lock().await;
+        match (state.stage, outcome) {
+            (BranchStage::Prepared, outcome) => {
+                if self.finish(&mut state, outcome).await? {
+                    return Ok(Settled::DONE);
+                }
+            }
+            (BranchStage::Unknown | BranchStage::Open | BranchStage::ReadOnly, _) => {
+                state.close().await;
+                self.database.finisher().kill_own_session(self.connection, self.begun).await?;
+            }
+            // The branch was settled before, but the answer got lost.
+            (BranchStage::Detached, _) => {}
+        }
+        drop(state);
+        self.database.settle(self.name, outcome).await
+    }
+}
+
+/// A connection that may not be clean does not return to the pool.
+impl<D: Driver> Drop for BranchState<D> {
+    fn drop(&mut self) {
+        let Some(connection) = self.connection.take() else { return };
+        if self.stage == BranchStage::Detached {
+            connection.release();
+        } else if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            // The server rolls back the branch unless it is prepared.
+            drop(runtime.spawn(connection.close_session()));
+        }
+    }
+}
+
+impl<D: Driver> fmt::Debug for SessionBranch<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { name, access, connection, .. } = self;
+        f.debug_struct("SessionBranch")
+            .field("name", name)
+            .field("access", access)
+            .field("connection", connection)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,47 @@
+//! The server's SQLSTATEs, and what they mean for a branch.
+
+use crate::{
+    NotAnswered,
+    driver::{DriverError, ServerError},
+};
+
+const FEATURE_NOT_SUPPORTED: &str = "0A000";
+pub(crate) const INVALID_PARAMETER_VALUE: &str = "22023";
+pub(crate) const IN_FAILED_SQL_TRANSACTION: &str = "25P02";
+pub(crate) const INSUFFICIENT_PRIVILEGE: &str = "42501";
+pub(crate) const UNDEFINED_OBJECT: &str = "42704";
+const OBJECT_NOT_IN_PREREQUISITE_STATE: &str = "55000";
+
+#[must_use]
+pub fn server_error(state: &str, message: &str, detail: Option<&str>, hint: Option<&str>) -> ServerError {
+    let message = [Some(message), detail, hint].into_iter().flatten().collect::<Vec<_>>().join("; ");
+    ServerError { code: 0, state: state.to_owned(), message }
+}
+
+pub(crate) fn has_state(error: &impl DriverError, state: &str) -> bool {
+    error.server_error().is_some_and(|error| error.state == state)
+}
+
+/// Whether the connection is broken, or the server shuts down.
+pub(crate) fn is_lost(error: &impl DriverError) -> bool {
+    error
+        .server_error()
+        .is_none_or(|error| ["08", "57P01", "57P02", "57P03"].iter().any(|it| error.state.starts_with(it)))
+}
+
+/// Not an answer: the coordinator retries. The text names the remedy for common errors.
+pub(crate) fn unavailable(what: String, error: impl DriverError) -> NotAnswered {
+    let state = error.server_error().map(|error| error.state);
+    let advice = match state.as_deref() {
+        _ if !what.contains("PREPARED") && state.as_deref() != Some(OBJECT_NOT_IN_PREREQUISITE_STATE) => "",
+        Some(INSUFFICIENT_PRIVILEGE) => {
+            ": only the role that prepared it, or a superuser, may end it; let the agent log in as one of them"
+        }
+        Some(FEATURE_NOT_SUPPORTED) => ": let the agent connect to the database that it was prepared in",
+        Some(OBJECT_NOT_IN_PREREQUISITE_STATE) => {
+            ": it is a standby, or another session is ending it and may wait for a synchronous standby"
+        }
+        _ => "",
+    };
+    NotAnswered::Unavailable { what: format!("{what}{advice}"), source: Some(Box::new(error)) }
+}

@@ -1,0 +1,134 @@
+//! Sessions with `mysql_async`.
+
+use std::{
+    fmt,
+    ops::{Deref, DerefMut},
+    sync::Arc,
+};
+
+use mysql_async::{Conn, Error, Value, prelude::Queryable as _};
+use tokio::sync::MappedMutexGuard;
+
+use super::{Database, MysqlError};
+use crate::{
+    NotAnswered,
+    driver::{
+        Connection, DriverError, Row, ServerError, async_trait,
+        mysql::{Driver, MysqlConnection, SessionBranch},
+    },
+};
+
+/// A session in which the application works on its branch. Once the session and its transaction are both dropped, the
+/// connection returns to the pool, or is closed if it may not be clean.
+#[derive(Clone, Debug)]
+pub struct XaSession(pub(super) Arc<SessionBranch<Database>>);
+
+/// A session's connection, in its branch. Commit and rollback are refused until it is dropped.
+pub struct XaConnection<'a>(MappedMutexGuard<'a, Conn>);
+
+impl XaSession {
+    /// Locks the connection for one user at a time. Leave its branch open: commit ends it.
+    ///
+    /// # Errors
+    /// [`MysqlError::SessionEnded`] after commit or rollback was requested.
+    pub async fn connection(&self) -> Result<XaConnection<'_>, MysqlError> {
+        let ended = || MysqlError::SessionEnded { resource: self.0.resource().clone() };
+        self.0.connection().await.map(XaConnection).ok_or_else(ended)
+    }
+}
+
+impl Deref for XaConnection<'_> {
+    type Target = Conn;
+
+    fn deref(&self) -> &Conn {
+        &self.0
+    }
+}
+
+impl DerefMut for XaConnection<'_> {
+    fn deref_mut(&mut self) -> &mut Conn {
+        &mut self.0
+    }
+}
+
+/// `Conn` would show its password.
+impl fmt::Debug for XaConnection<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("XaConnection").finish_non_exhaustive()
+    }
+}
+
+#[async_trait]
+impl Driver for Database {
+    type Error = Error;
+    type Connection = Conn;
+
+    async fn take(&self) -> Result<Conn, Error> {
+        self.connect().await
+    }
+
+    async fn take_spare(&self) -> Result<Conn, NotAnswered> {
+        Ok(self.working_connection().await?.0)
+    }
+
+    fn closed_error() -> Error {
+        mysql_async::DriverError::ConnectionClosed.into()
+    }
+
+    fn downcast(cause: &(dyn std::error::Error + 'static)) -> Option<ServerError> {
+        cause.downcast_ref().map(convert)
+    }
+}
+
+#[async_trait]
+impl Connection for Conn {
+    type Error = Error;
+
+    async fn rows(&mut self, statements: &str) -> Result<Vec<Row>, Error> {
+        let text = |value| if let Value::Bytes(bytes) = value { Some(bytes) } else { None };
+        let (mut results, mut rows) = (self.query_iter(statements).await?, Vec::new());
+        while !results.is_empty() {
+            rows.extend(results.collect::<mysql_async::Row>().await?);
+        }
+        // The driver keeps a later statement's error for the next call.
+        results.drop_result().await?;
+        Ok(rows.into_iter().map(|row| Row(row.unwrap().into_iter().map(text).collect())).collect())
+    }
+
+    async fn run(&mut self, statements: &str) -> Result<(), Error> {
+        self.query_drop(statements).await
+    }
+}
+
+#[async_trait]
+impl MysqlConnection for Conn {
+    fn session_id(&self) -> Option<u32> {
+        Some(self.id())
+    }
+
+    fn database(&self) -> Option<&str> {
+        self.opts().db_name()
+    }
+
+    fn is_reset_by_pool(&self) -> bool {
+        self.opts().pool_opts().reset_connection()
+    }
+
+    /// An error means that it is broken already.
+    async fn close_session(self) {
+        drop(self.disconnect().await);
+    }
+}
+
+impl DriverError for Error {
+    fn server_error(&self) -> Option<ServerError> {
+        match self {
+            Self::Server(error) => Some(convert(error)),
+            Self::Driver(_) | Self::Io(_) | Self::Other(_) | Self::Url(_) => None,
+        }
+    }
+}
+
+fn convert(error: &mysql_async::ServerError) -> ServerError {
+    ServerError { code: error.code, state: error.state.clone(), message: error.message.clone() }
+}

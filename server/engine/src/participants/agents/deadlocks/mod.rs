@@ -1,0 +1,213 @@
+//! The leader's task that ends deadlocks across databases, and the open sessions of aborted transactions.
+//!
+//! ```text
+//!   read all databases ──▶ a cycle whose waits the last round had too? ──▶ log the abort of its youngest transaction
+//!                     └──▶ a session of an ABORTED transaction? ──▶ cancel its statement; if it stays, disconnect it
+//! ```
+//!
+//! Databases are read at different moments, so one round can show a cycle that has never existed. The abort comes before
+//! the cancel, because MariaDB undoes only the statement, and the application might commit the rest. A new leader finds
+//! all that it needs in the databases and in the ledger.
+
+mod graph;
+mod results;
+mod watched;
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+use verdict_participant::xa::sessions::Reading;
+use verdict_protocol::{ClusterId, Ledger, Outcome, Reason, ResourceName, State, Xid, internal::Request};
+
+pub(crate) use self::{graph::waits, results::LockWaits};
+use self::{
+    graph::{Deadlock, Edge},
+    watched::Watched,
+};
+use super::{Agents, SweepResults};
+use crate::group::Group;
+
+const SOURCE_CODE: &str = "DEADLOCK";
+const PAUSE: Duration = Duration::from_millis(250);
+/// Java takes a transaction that is younger than 20 ms for no victim.
+const QUICK_PAUSE: Duration = Duration::from_millis(25);
+const IDLE_PAUSE: Duration = Duration::from_secs(1);
+const HOT_FOR: Duration = Duration::from_secs(2);
+
+struct Search {
+    group: Arc<Group>,
+    results: Arc<SweepResults>,
+    databases: Vec<Watched>,
+    read_all_at: Instant,
+    /// Of the last round.
+    edges: BTreeSet<Edge>,
+    /// The transactions that lose if this round shows the same waits.
+    suspects: BTreeSet<Xid>,
+}
+
+/// The named transactions of one round, by what the ledger knows of them.
+#[derive(Default)]
+struct Named {
+    undecided: BTreeSet<Xid>,
+    /// Aborted, or past the timeout in their name.
+    ended: BTreeSet<Xid>,
+    /// Aborted in an earlier round.
+    victims: BTreeSet<Xid>,
+}
+
+/// Never returns.
+pub(super) async fn run(agents: Agents, group: Arc<Group>, results: Arc<SweepResults>) {
+    let databases = agents.0.into_values().map(Watched::new).collect();
+    let mut search = Search {
+        group,
+        results,
+        databases,
+        read_all_at: Instant::now(),
+        edges: BTreeSet::new(),
+        suspects: BTreeSet::new(),
+    };
+    loop {
+        let cluster = search.group.read(|ledger, coordinator| ledger.cluster().filter(|_| coordinator.leads()));
+        let pause = if let Some(cluster) = cluster {
+            search.round(cluster).await
+        } else {
+            search.results.locks.readings.lock().clear();
+            PAUSE
+        };
+        search.results.locks.end_round();
+        sleep(pause).await;
+    }
+}
+
+impl Search {
+    /// Returns the pause until the next one.
+    async fn round(&mut self, cluster: ClusterId) -> Duration {
+        let (results, began) = (Arc::clone(&self.results), Instant::now());
+        results.locks.judge(self.suspects.iter().copied());
+        self.read_all(cluster).await;
+        let reading_time = began.elapsed();
+        let Some(mut named) = self.look_up().await else { return PAUSE };
+
+        let (mut edges, mut lasting) = (BTreeSet::new(), BTreeSet::new());
+        for Watched { database, reading, .. } in &self.databases {
+            let found = graph::edges(&database.name, &reading.sessions);
+            if !reading.may_be_stale {
+                lasting.extend(found.intersection(&self.edges).cloned());
+            }
+            edges.extend(found);
+        }
+        let confirmed = self.find(&lasting, &named.ended, &(&named.undecided & &self.suspects));
+        let aborts: Vec<_> = confirmed.iter().map(|deadlock| self.abort(deadlock)).collect();
+        let are_aborted = join_all(aborts).await;
+        for (deadlock, _) in confirmed.iter().zip(are_aborted).filter(|(_, is_aborted)| *is_aborted) {
+            named.ended.insert(deadlock.victim);
+            for watched in &mut self.databases {
+                if deadlock.cycle.iter().any(|edge| edge.resource == watched.database.name) {
+                    watched.hot_until = Instant::now() + HOT_FOR;
+                }
+            }
+        }
+
+        results.locks.judge(named.ended.iter().copied());
+        let ends: Vec<_> =
+            self.databases.iter_mut().map(|it| it.end_sessions(cluster, &named, &results.locks)).collect();
+        join_all(ends).await;
+
+        let suspects: BTreeSet<_> =
+            self.find(&edges, &named.ended, &named.undecided).iter().map(|it| it.victim).collect();
+        let is_urgent = !suspects.is_subset(&self.suspects) || self.databases.iter().any(Watched::is_hot);
+        (self.edges, self.suspects) = (edges, suspects);
+        // Long queues for one row make a reading costly.
+        let pause = if is_urgent { reading_time.max(QUICK_PAUSE) } else { (reading_time * 4).clamp(PAUSE, IDLE_PAUSE) };
+        self.databases.iter().map(|it| it.reading.pause).fold(pause, Duration::max)
+    }
+
+    /// All at the same moment, because several databases may share the views of one server.
+    async fn read_all(&mut self, cluster: ClusterId) {
+        let (round, includes_idle) = (self.group.now().as_millis(), Instant::now() >= self.read_all_at);
+        if includes_idle {
+            self.read_all_at = Instant::now() + IDLE_PAUSE;
+        }
+        let (mut reads, working, locks) = (Vec::new(), self.results.working(), &self.results.locks);
+        for watched in &mut self.databases {
+            if working.contains(&watched.database.name) {
+                reads.push(watched.read(cluster, round, includes_idle, locks));
+            } else {
+                watched.reading = Reading::default();
+                locks.readings.lock().remove(&watched.database.name);
+            }
+        }
+        join_all(reads).await;
+    }
+
+    /// Also drops a name from a database that the transaction's tenant may not use.
+    async fn look_up(&mut self) -> Option<Named> {
+        let xids: BTreeSet<_> =
+            self.databases.iter().flat_map(|it| &it.reading.sessions).filter_map(|it| it.xid).collect();
+        let blocks =
+            self.group.prefetch(|prefetch, ledger| xids.iter().for_each(|xid| prefetch.add(ledger, Some(*xid), None)));
+        let (_blocks, mut named) = (blocks.await.ok()?, Named::default());
+        self.group.read(|ledger, _| {
+            for Watched { database, reading, .. } in &mut self.databases {
+                for session in &mut reading.sessions {
+                    let may_use = |tenant| ledger.settings().may_use(Some(tenant), &database.name);
+                    session.xid = session.xid.filter(|xid| ledger.tenant(*xid).is_none_or(may_use));
+                    let Some(xid) = session.xid else { continue };
+                    let status = ledger.status(xid);
+                    let state = status.state;
+                    named.victims.extend(status.reason.filter(|it| it.source_code == SOURCE_CODE).map(|_| xid));
+                    let awaits_commit = matches!(state, State::Unknown | State::Active);
+                    if is_aborted(ledger, xid) || session.is_overdue && awaits_commit {
+                        named.ended.insert(xid);
+                    } else if awaits_commit || state == State::Voting {
+                        named.undecided.insert(xid);
+                    }
+                }
+            }
+        });
+        Some(named)
+    }
+
+    /// Merges only the waits in databases that one tenant may use.
+    fn find<'a>(
+        &self,
+        edges: &'a BTreeSet<Edge>,
+        ended: &BTreeSet<Xid>,
+        may_lose: &BTreeSet<Xid>,
+    ) -> Vec<Deadlock<'a>> {
+        let resources: BTreeSet<_> = edges.iter().map(|edge| &edge.resource).collect();
+        let groups: BTreeSet<BTreeSet<&ResourceName>> = self.group.read(|ledger, _| {
+            let usable =
+                |tenant| resources.iter().copied().filter(|it| ledger.settings().may_use(tenant, it)).collect();
+            ledger.settings().tenants.keys().map(Some).chain([None]).map(usable).collect()
+        });
+        let (mut ended, mut deadlocks) = (ended.clone(), Vec::new());
+        for group in groups {
+            let merged = edges.iter().filter(|edge| group.contains(&edge.resource));
+            deadlocks.extend(graph::find(merged, &ended, |xid| may_lose.contains(&xid)));
+            ended.extend(deadlocks.iter().map(|it| it.victim));
+        }
+        deadlocks
+    }
+
+    /// Returns whether the abort is recorded. It is not if this node has been deposed.
+    async fn abort(&self, deadlock: &Deadlock<'_>) -> bool {
+        let (xid, text) = (deadlock.victim, deadlock.describe());
+        drop(self.group.request(Request::Rollback { xid, reason: Reason::refused(&text, SOURCE_CODE, true) }).await);
+        let is_recorded = self.group.read(|ledger, _| is_aborted(ledger, xid));
+        if is_recorded {
+            self.results.locks.victims.fetch_add(1, Relaxed);
+            tracing::info!(%xid, reason = text, "aborted a transaction to end a deadlock");
+        }
+        is_recorded
+    }
+}
+
+fn is_aborted(ledger: &Ledger, xid: Xid) -> bool {
+    ledger.outcome(xid).is_some_and(|recorded| recorded.value() == Outcome::Aborted)
+}
