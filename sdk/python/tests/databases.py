@@ -17,7 +17,7 @@ import psycopg
 import pymysql
 import verdict
 from servers import BINARY, Bank, Server
-from verdict._calls import run, run_async
+from verdict._rpc._calls import run, run_async
 
 # Oracle's server then takes the place of MariaDB, as in the Rust tests.
 IS_MYSQL = "VERDICT_TEST_NEWEST_SERVERS" in os.environ
@@ -78,6 +78,9 @@ class Postgres(Database):
     def connect(self):
         return psycopg.connect(self.url, autocommit=True)
 
+    def use_default_lock_timeout(self):
+        self.sql("ALTER DATABASE bank SET lock_timeout = 0")
+
 
 class MariaDb(Database):
     kind, resource = "mariadb", "shop"
@@ -91,6 +94,9 @@ class MariaDb(Database):
     def connect(self):
         # A TLS context takes longer to make than most statements of the tests.
         return pymysql.connect(**self.login, autocommit=True, ssl_disabled=True)
+
+    def use_default_lock_timeout(self):
+        self.sql("SET GLOBAL innodb_lock_wait_timeout = 50")
 
     def count_prepared(self):
         return len(self.sql("XA RECOVER"))

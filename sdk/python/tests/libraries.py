@@ -12,7 +12,7 @@ from databases import play
 from django.conf import settings
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from verdict._calls import with_block
+from verdict._rpc._calls import with_block
 
 
 class Library:
@@ -46,7 +46,8 @@ class Library:
 
 def engine_for(server, driver):
     url = f"{'mysql' if driver == 'pymysql' else 'postgresql'}+{driver}:{server.url.partition(':')[2]}"
-    return create_async_engine(url) if "async" in driver else sqlalchemy.create_engine(url)
+    options = {"ssl_disabled": True} if driver == "pymysql" else {}
+    return create_async_engine(url) if "async" in driver else sqlalchemy.create_engine(url, connect_args=options)
 
 
 class SqlAlchemy(Library):
@@ -89,7 +90,7 @@ def all_libraries(postgres, mariadb):
     pymysql.install_as_MySQLdb()
     settings.configure(DATABASES={"default": configure(postgres, "postgresql"), "shop": configure(mariadb, "mysql")})
     django.setup()
-    url, login = postgres.url, mariadb.login
+    url, login = postgres.url, mariadb.login | {"ssl_disabled": True}
     drivers = [(postgres, name) for name in ("psycopg", "psycopg2", "psycopg_async", "asyncpg")]
     return [
         Library("psycopg", postgres, lambda: psycopg.connect(url)),

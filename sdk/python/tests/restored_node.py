@@ -4,7 +4,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
-from verdict import _api
+from verdict._rpc import _api
 
 
 def time_of(xid):

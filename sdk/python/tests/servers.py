@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from verdict import _nodes, testing
 
@@ -75,6 +76,20 @@ def start_with_tls(test, folder, more_config=""):
         config.write_text(config.read_text() + more_config)
         nodes.start(node, config)
     return addresses
+
+
+def start_pgbouncer(stack, url):
+    """Each transaction gets a session without any state. Returns its URL."""
+    (port,), server = free_ports(1), urlsplit(url)
+    config = Path(stack.enter_context(tempfile.TemporaryDirectory()), "pgbouncer.ini")
+    lines = ["[databases]", f"* = host=127.0.0.1 port={server.port} user={server.username}", "[pgbouncer]"]
+    lines += ["listen_addr = 127.0.0.1", f"listen_port = {port}", "unix_socket_dir =", "auth_type = any"]
+    lines += ["pool_mode = transaction", "server_reset_query_always = 1"]
+    config.write_text("\n".join([*lines, "ignore_startup_parameters = extra_float_digits\n"]))
+    command = ["/usr/sbin/pgbouncer", "-q", *["-u", "nobody"] * (os.geteuid() == 0), config]
+    stack.callback(stack.enter_context(subprocess.Popen(command)).kill)
+    wait_for("PgBouncer listens", lambda: is_listening(f"127.0.0.1:{port}"))
+    return url.replace(f":{server.port}/", f":{port}/")
 
 
 class Bank(Server):

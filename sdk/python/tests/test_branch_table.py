@@ -15,8 +15,8 @@ from pathlib import Path
 import psycopg
 import verdict
 from servers import ROOT, Bank, execute, query
-from verdict._calls import run, run_async
-from verdict._rules import State
+from verdict._rpc._calls import run, run_async
+from verdict._participant._rules import State
 from verdict.types import new_xid
 
 CLUSTER = uuid.uuid4().bytes

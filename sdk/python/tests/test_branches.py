@@ -22,8 +22,9 @@ from libraries import all_libraries, for_each
 from psycopg_pool import ConnectionPool
 from servers import BINARY
 from sqlalchemy import event, orm
-from verdict import _api, _database_check
-from verdict._calls import with_block
+from verdict._rpc import _api
+from verdict._rpc._calls import with_block
+from verdict._transaction import _database_check
 from verdict.testing import Node
 
 
@@ -292,7 +293,10 @@ class Branches(BranchTest):
             self.assertEqual((counts, len(logs.output)), ([1, 1, 0], 1))
 
     def test_nothing_is_prepared_without_an_answer_or_for_an_unknown_resource(self):
-        with mock.patch("verdict._postgres.PostgresBranch._prepare") as prepare, self.node.client() as client:
+        with (
+            mock.patch("verdict._transaction._postgres.PostgresBranch._prepare") as prepare,
+            self.node.client() as client,
+        ):
             with self.assertRaises(verdict.Refused) as refused:
                 self.pay(client, "missing")
             self.assertEqual(refused.exception.code, "UNKNOWN_RESOURCE")
@@ -304,7 +308,7 @@ class Branches(BranchTest):
     def test_a_wrong_database_gets_no_table_and_no_other_branch_is_prepared(self):
         self.mariadb.sql("CREATE DATABASE other")
         with pymysql.connect(**self.mariadb.login | {"database": "other"}) as db, self.postgres.connect() as bank:
-            with mock.patch("verdict._postgres.PostgresBranch._prepare") as prepare:
+            with mock.patch("verdict._transaction._postgres.PostgresBranch._prepare") as prepare:
                 with self.assert_aborted("other.*shop") as aborted, self.client.atomic() as order:
                     order.enlist_database("bank", bank)
                     order.enlist_database("shop", db)

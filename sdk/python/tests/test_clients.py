@@ -18,7 +18,7 @@ import grpc
 import verdict
 from google.protobuf import any_pb2
 from servers import ROOT, Cluster, free_ports
-from verdict import _api
+from verdict._rpc import _api
 
 
 class Clients(unittest.TestCase):

@@ -22,7 +22,7 @@ import verdict
 from databases import MariaDb, Postgres
 from servers import wait_for
 from test_branch_table import branch
-from verdict._locations import mysql_options
+from verdict._db._locations import mysql_options
 
 SO_ATTACH_FILTER = 26
 

@@ -27,7 +27,7 @@ MOVE = "UPDATE account SET balance = balance + %s WHERE id = %s"
 # Moves money and kills itself before one of its steps: a statement, or a call to the cluster.
 KILLED = """
 import os, psycopg, sys, verdict
-from verdict._channels import Channels
+from verdict._rpc._channels import Channels
 
 nodes, bank, shop, account, last = sys.argv[1:]
 steps = 0

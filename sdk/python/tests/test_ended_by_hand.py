@@ -14,8 +14,8 @@ from django.db import connections
 from libraries import Library, SqlAlchemy, all_libraries, for_each
 from servers import BINARY, wait_for
 from sqlalchemy import event
-from verdict._api import enum, message
-from verdict._calls import run, with_block
+from verdict._rpc._api import enum, message
+from verdict._rpc._calls import run, with_block
 from verdict.testing import Node
 
 

@@ -27,8 +27,8 @@ from databases import IS_MYSQL, MariaDb, Postgres, Sqlite, new_event, play
 from libraries import Library, all_libraries, for_each
 from servers import ROOT
 from verdict import Applied, Effect, Order
-from verdict._calls import run, run_async
 from verdict._event import to_headers
+from verdict._rpc._calls import run, run_async
 
 ODD = "it's 100% \\ ? %s $1 :x 🚌"
 # As in docs/outbox.md.

@@ -14,7 +14,7 @@ from unittest import mock
 
 from databases import MariaDb, Postgres
 from servers import Cluster, wait_for
-from verdict import _background, _holds
+from verdict._rpc import _background, _holds
 
 SLOW = 30 if os.environ.get("VERDICT_TEST_FULL") == "1" else 4
 

@@ -10,7 +10,7 @@ import psycopg
 import verdict
 from restored_node import RestoredNode
 from servers import Server, execute
-from verdict._mysql import check_settings
+from verdict._db._mysql import check_settings
 
 AURORA = Path(__file__).with_name("aurora.sql").read_text()
 

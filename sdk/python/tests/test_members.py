@@ -4,9 +4,9 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
-from verdict import _api
-from verdict._calls import Calls, Router, run
-from verdict._channels import Channels
+from verdict._rpc import _api
+from verdict._rpc._calls import Calls, Router, run
+from verdict._rpc._channels import Channels
 
 
 class Members(unittest.TestCase):

@@ -28,8 +28,8 @@ from databases import IS_MYSQL, MariaDb, Postgres, Sqlite, new_event
 from django.core.management import call_command
 from servers import BINARY, ROOT, wait_for
 from verdict import migrations
-from verdict._calls import run
-from verdict._database_check import find_mismatch
+from verdict._rpc._calls import run
+from verdict._transaction._database_check import find_mismatch
 from verdict.testing import Node
 
 GUIDE = (ROOT / "docs/migrations.md").read_text()

@@ -16,7 +16,7 @@ from unittest import mock
 
 import verdict
 from servers import Cluster, wait_for
-from verdict._channels import Channels
+from verdict._rpc._channels import Channels
 
 EXITS_WHILE_BUSY = """
 import sys, threading, verdict

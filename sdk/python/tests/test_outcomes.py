@@ -26,9 +26,9 @@ from unittest import mock
 
 import verdict
 from servers import BINARY, ROOT, wait_for
-from verdict import _api
-from verdict._calls import run
-from verdict._values import decode_result, describe, encode
+from verdict._core._values import decode_result, describe, encode
+from verdict._rpc import _api
+from verdict._rpc._calls import run
 from verdict.testing import Node
 from verdict.types import new_xid
 
@@ -246,7 +246,7 @@ class Outcomes(unittest.TestCase):
         with mock.patch.dict(os.environ, VERDICT_NODES=self.node.address):
             for source in (first, first.replace("alice, 30.00", "no"), saga):
                 exec(source, {"print": printed.append, "client": self.client})
-        self.assertRegex(str(printed), r"\['booked', 'not booked: .*sold out.*', \{'name': 'alice'\}\]")
+        self.assertRegex(str(printed), r"\['booked', 'not booked: .*sold out.*', 'booked'\]")
 
 
 class Values(unittest.TestCase):

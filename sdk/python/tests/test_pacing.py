@@ -4,8 +4,9 @@ import asyncio
 import unittest
 from unittest import mock
 
-from verdict import Refused, _pacing
-from verdict._calls import run_async
+from verdict import Refused
+from verdict._rpc import _pacing
+from verdict._rpc._calls import run_async
 
 
 class Pacing(unittest.IsolatedAsyncioTestCase):

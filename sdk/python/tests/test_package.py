@@ -13,11 +13,12 @@ import tempfile
 import unittest
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from importlib.metadata import entry_points
 from pathlib import Path
 from unittest import mock
 
 from servers import BINARY, ROOT, is_listening, wait_for
-from verdict import _api
+from verdict._rpc import _api
 from verdict.testing import Cluster, Node
 
 OLDEST = """
@@ -38,6 +39,8 @@ class Package(unittest.TestCase):
             Path(folder, "test_it.py").write_text(source + more)
             variables = {**os.environ, "VERDICT_BINARY": str(BINARY), **variables}
             command = [sys.executable, "-m", "pytest", "-q", f"--basetemp={folder}/tmp"]
+            # Datadog's plugins would start its telemetry.
+            command += [f"-pno:{each.name}" for each in entry_points(group="pytest11") if each.name != "verdict"]
             ran = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True)
         self.assertEqual(ran.returncode, 0, ran.stdout + ran.stderr)
 

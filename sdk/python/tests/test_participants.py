@@ -17,8 +17,8 @@ from pathlib import Path
 import grpc
 import verdict
 from servers import BINARY, ROOT, Cluster, free_ports, start_with_tls, stop, wait_for
-from verdict import _api
-from verdict._calls import run
+from verdict._rpc import _api
+from verdict._rpc._calls import run
 
 SCHEMA = "CREATE TABLE IF NOT EXISTS room (name TEXT PRIMARY KEY, branch TEXT, state TEXT)"
 

@@ -43,7 +43,7 @@ class Readme(unittest.TestCase):
         cls.addClassCleanup(cls.server.stop)
         execute(cls.server.bank, "CREATE TABLE seats (seat text, held_by text, sold boolean)")
         execute(cls.server.bank, "INSERT INTO seats VALUES ('7'), ('8')")
-        cls.node = cls.enterClassContext(Node({"seats": "stream", "payments": "stream"}, binary=BINARY))
+        cls.node = cls.enterClassContext(Node({"cinema": "stream", "payments": "stream"}, binary=BINARY))
         cls.client = cls.enterClassContext(cls.node.client())
         cls.enterClassContext(mock.patch.dict(os.environ, VERDICT_NODES=cls.node.address))
 
@@ -54,11 +54,11 @@ class Readme(unittest.TestCase):
         self.addCleanup(service.kill)
         seat = "SELECT held_by IS NOT NULL, sold FROM seats WHERE seat = '8'"
         with self.assertRaisesRegex(verdict.Aborted, "is taken"), self.client.atomic(vote_timeout=60) as twice:
-            twice.add("seats", "8")
-            twice.add("seats", "8")
+            twice.add("cinema", "8")
+            twice.add("cinema", "8")
         wait_for("it is cancelled", lambda: query(self.server.bank, seat) == (False, None))
         with self.client.atomic() as booking:
-            booking.add("seats", "8")
+            booking.add("cinema", "8")
         wait_for("it is sold", lambda: query(self.server.bank, seat) == (True, True))
         service.send_signal(signal.SIGTERM)
         self.assertEqual(service.wait(60), 0)
@@ -129,7 +129,7 @@ class Readme(unittest.TestCase):
                 decisions = []
                 for _ in range(2):
                     booking = client.transaction()
-                    booking.add("seats", "7")
+                    booking.add("cinema", "7")
                     decisions.append(await booking.commit())
                 sold = lambda: query(server.bank, "SELECT sold FROM seats WHERE seat = '7'") == (True,)  # noqa: E731
                 await asyncio.to_thread(wait_for, "it is sold", sold)
@@ -141,7 +141,7 @@ class Readme(unittest.TestCase):
         (committed, refused), xid = asyncio.run(book())
         self.assertEqual(committed, "")
         self.assertIn("the seat is taken", refused)
-        source = example("Follow transactions").replace('resource="seats"', f'resource="seats", after={start}')
+        source = example("Follow transactions").replace('resource="seats"', f'resource="cinema", after={start}')
         follow = {"verdict": verdict, "client": client, "print": lambda *text: print(*text, file=output)}
         threading.Thread(target=exec, args=(source, follow), daemon=True).start()
         wait_for("the refusal is printed", lambda: f"{xid} ABORTED" in output.getvalue())

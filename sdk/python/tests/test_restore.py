@@ -15,8 +15,9 @@ import verdict
 from databases import MariaDb, Postgres, Sqlite, play
 from restored_node import RestoredNode, time_of
 from servers import ROOT, free_ports
-from verdict import _api, _listing
-from verdict._dating import XidClock
+from verdict._participant import _listing
+from verdict._rpc import _api
+from verdict._rpc._dating import XidClock
 from verdict.participants import _commit_one_phase
 from verdict.types import new_xid
 
@@ -98,7 +99,7 @@ class Dating(unittest.TestCase):
 
     def test_the_date_advances_at_half_speed_until_the_clock_passes_it(self):
         clock = XidClock()
-        with mock.patch("verdict._dating.time") as times:
+        with mock.patch("verdict._rpc._dating.time") as times:
             for seconds, header, expected in [
                 (1, "5000,9000", 9000),
                 (3, "", 10_000),

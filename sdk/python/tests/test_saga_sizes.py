@@ -15,9 +15,10 @@ import grpc
 import verdict
 from databases import MariaDb, Postgres, Sqlite
 from servers import BINARY, free_ports
-from verdict import _api, _stream
-from verdict._calls import millis
-from verdict._values import encode
+from verdict._core._values import encode
+from verdict._participant import _stream
+from verdict._rpc import _api
+from verdict._rpc._calls import millis
 from verdict.testing import Node
 from verdict.types import new_xid
 

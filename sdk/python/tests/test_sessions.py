@@ -17,7 +17,7 @@ from libraries import SqlAlchemy, engine_for, for_each
 from servers import wait_for
 from sqlalchemy import event, orm, text
 from sqlalchemy.exc import IntegrityError
-from verdict._calls import with_block
+from verdict._rpc._calls import with_block
 
 PREPARED = "SELECT statement FROM pg_prepared_statements"
 

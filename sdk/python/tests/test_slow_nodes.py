@@ -12,7 +12,7 @@ from pathlib import Path
 import grpc
 import verdict
 from servers import BINARY, wait_for
-from verdict import _api
+from verdict._rpc import _api
 from verdict.types import new_xid
 
 SLOW = 2.5
@@ -81,7 +81,7 @@ class SlowNodes(unittest.TestCase):
 
         calls = [pool.submit(client.get, xid), pool.submit(asyncio.run, get())]
         # It stands for a steady flow of new calls.
-        with client._calls.probes.watching(verdict._probes.Attempt(node, True, 0)):
+        with client._calls.probes.watching(verdict._rpc._probes.Attempt(node, True, 0)):
             self.assertEqual([call.result().state for call in calls], ["ACTIVE", "ACTIVE"])
 
     def test_a_cluster_that_answers_nothing_gets_few_probes(self):

@@ -27,9 +27,9 @@ from libraries import all_libraries, engine_for, for_each
 from servers import BINARY, ROOT, wait_for
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession
-from verdict._api import message
-from verdict._calls import run, with_block
-from verdict._procedures import _counts_at_start
+from verdict._guards._procedures import _counts_at_start
+from verdict._rpc._api import message
+from verdict._rpc._calls import run, with_block
 from verdict.testing import Node
 
 HANDLER = "DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0;"
@@ -157,7 +157,9 @@ class Stacks(BranchTest):
                         raise pymysql.OperationalError(2013, "lost")
 
             with self.subTest(last), self.mariadb.connect() as shop, self.postgres.connect() as bank:
-                order = self.client.transaction()
+                # Only a branch without a name writes its row during the commit.
+                client = self.enterContext(verdict.Client([self.node.address], name_branches=last != "INSERT"))
+                order = client.transaction()
                 for name, db in [("bank", bank), ("shop", shop)]:
                     order.enlist_database(name, db)
                     db.cursor().execute(PAY)

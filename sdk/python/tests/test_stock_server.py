@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc
 from servers import Cluster
-from verdict import _api
+from verdict._rpc import _api
 
 PREPARE_SECONDS = 19
 

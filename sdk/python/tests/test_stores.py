@@ -20,7 +20,7 @@ import test_branch_table as common
 import verdict
 from databases import IS_MYSQL, MariaDb, Postgres, Sqlite
 from servers import ROOT
-from verdict._locations import locate, mysql_options
+from verdict._db._locations import locate, mysql_options
 
 SERVERS = {}
 

@@ -20,7 +20,7 @@ from verdict.types import new_xid
 # Moves 5 from the bank to the shop, and waits for a line before and after its call of Commit.
 APPLICATION = """
 import psycopg, pymysql, sys, uuid, verdict
-from verdict._channels import Channels
+from verdict._rpc._channels import Channels
 
 node, bank, port, account, xid = sys.argv[1:]
 steps = {"prepared", "decided"}
@@ -93,7 +93,8 @@ class TwoClusters(unittest.TestCase):
         sessions = "SELECT id FROM information_schema.processlist WHERE db = 'shop' AND command = 'Sleep'"
         with self.shop.connect() as db, db.cursor() as cursor:
             cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
-            cursor.execute("SELECT connection_id FROM verdict_branches WHERE RIGHT(gtrid, 16) = %s", [shared.bytes])
+            session = f"connection_id & {2**40 - 1}"
+            cursor.execute(f"SELECT {session} FROM verdict_branches WHERE RIGHT(gtrid, 16) = %s", [shared.bytes])
             slow_session = cursor.fetchone()
 
         # These are younger: when they are presumed aborted, the others have been prepared for longer than that takes.

@@ -14,13 +14,15 @@ from pathlib import Path
 import grpc
 import verdict
 from psycopg.conninfo import conninfo_to_dict
-from verdict import _api, _rules
-from verdict._calls import Retry, classify
-from verdict._database_check import MYSQL_SERVER, POSTGRES_SERVER
-from verdict._databases import evidence, name_of
-from verdict._holds import marked_xid
-from verdict._locations import locate, mysql_options
-from verdict._rules import Row, State
+from verdict._rpc import _api
+from verdict._participant import _rules
+from verdict._rpc._calls import Retry, classify
+from verdict._transaction._database_check import MYSQL_SERVER, POSTGRES_SERVER
+from verdict._transaction._databases import evidence, name_of
+from verdict._transaction._names import session_name
+from verdict._rpc._holds import marked_xid
+from verdict._db._locations import locate, mysql_options
+from verdict._participant._rules import Row, State
 from verdict.context import TransactionContext
 from verdict.types import new_xid, postdated_xid
 
@@ -28,6 +30,12 @@ VECTORS = json.loads((Path(__file__).parents[2] / "vectors.json").read_text())
 
 
 class Vectors(unittest.TestCase):
+    def test_session_names(self):
+        for vector in VECTORS["session_names"]:
+            if not vector["seconds"]:
+                name = session_name(vector["own"], bytes.fromhex(vector["cluster"]), uuid.UUID(vector["xid"]))
+                self.assertEqual(name, vector["name"])
+
     def test_marked_xids(self):
         for vector in VECTORS["marked_xids"]:
             self.assertEqual(str(marked_xid(vector["now_ms"], bytes.fromhex(vector["random"]))), vector["xid"])

@@ -6,7 +6,7 @@ import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from ._values import as_text, parse_json
+from ._core._values import as_text, parse_json
 
 
 @dataclass(frozen=True)

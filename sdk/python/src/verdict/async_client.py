@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import AsyncIterator, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
-from . import _awaiting, _saga, _sessions
-from . import _transaction as steps
-from ._calls import Calls, Router, Steps, T, run_async
-from ._channels import Channels
+from ._transaction import _awaiting
+from ._saga import _saga
+from ._adapters import _sessions
+from ._transaction import _transaction as steps
+from ._transaction._retries import Retries
+from ._rpc._calls import Calls, Router, Steps, T, run_async
+from ._rpc._channels import Channels
 from .context import TransactionContext, _current, _enlisting
 from .message import AsyncMessage
 from .saga_handle import AsyncSagaHandle, find
@@ -30,8 +33,10 @@ class AsyncClient:
         token: str | None = None,
         deadline: float = 10,
         use_proxy: bool = False,
+        name_branches: bool = True,
     ):
-        self._calls = Calls(Channels(tls, token, is_async=True, use_proxy=use_proxy), Router(nodes), deadline)
+        channels = Channels(tls, token, is_async=True, use_proxy=use_proxy)
+        self._calls = Calls(channels, Router(nodes), deadline, name_branches=name_branches)
 
     async def close(self) -> None:
         """Closes the connections."""
@@ -51,6 +56,18 @@ class AsyncClient:
     ) -> AbstractAsyncContextManager[AsyncTransaction]:
         """Like `Client.atomic`, for `async with`."""
         return _atomic(self.transaction(vote_timeout=vote_timeout), key, timeout)
+
+    async def retrying(
+        self,
+        work: Callable[[AsyncTransaction], Awaitable[T]],
+        *,
+        attempts: int = 10,
+        key: str | None = None,
+        timeout: float = 0,
+        vote_timeout: float = 0,
+    ) -> T:
+        """Like `Client.retrying`, for a coroutine function."""
+        return await _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout)
 
     def transaction(self, *, vote_timeout: float = 0) -> AsyncTransaction:
         """Makes a transaction. As an async context manager, it commits at the end of the block, and rolls back after an
@@ -117,6 +134,18 @@ class AsyncSession:
         """Like `AsyncClient.atomic`, in this session."""
         return _atomic(self.transaction(vote_timeout=vote_timeout), key, timeout)
 
+    async def retrying(
+        self,
+        work: Callable[[AsyncTransaction], Awaitable[T]],
+        *,
+        attempts: int = 10,
+        key: str | None = None,
+        timeout: float = 0,
+        vote_timeout: float = 0,
+    ) -> T:
+        """Like `AsyncClient.retrying`, in this session."""
+        return await _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout)
+
     def transaction(self, *, vote_timeout: float = 0) -> AsyncTransaction:
         """Like `AsyncClient.transaction`, in this session."""
         return AsyncTransaction(self._calls, vote_timeout, self._reference)
@@ -160,7 +189,7 @@ class AsyncTransaction(steps.BaseTransaction):
         def enlist() -> Steps[None]:
             self._require_open()
             # Other tasks run during this call, so the connection stays blocked.
-            yield from self._calls.cluster()
+            yield from self._calls.cluster(self._own)
             call.blocked.close()
             yield from self._enlist_steps(resource, session, guard_commit)
 
@@ -233,3 +262,22 @@ async def _atomic(transaction: AsyncTransaction, key: str | None, timeout: float
     async with transaction:
         yield transaction
     await _run_to_the_end(transaction._require_commit_steps())
+
+
+async def _retry(
+    make: Callable[[], AsyncTransaction],
+    work: Callable[[AsyncTransaction], Awaitable[T]],
+    attempts: int,
+    key: str | None,
+    timeout: float,
+) -> T:
+    retries = Retries(attempts)
+    while True:
+        transaction = make()
+        try:
+            async with _atomic(transaction, key, timeout):
+                return await work(transaction)
+        except Exception as error:
+            if not retries.allow(transaction, error):
+                raise
+        await asyncio.sleep(retries.next_pause())

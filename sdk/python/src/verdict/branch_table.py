@@ -20,12 +20,12 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any
 
-from . import _listing, _rules
-from ._calls import Steps, run, run_async, with_block
-from ._locations import locate
-from ._mysql_store import MysqlStore
-from ._rules import Answer, Plan, Row, State
-from ._stores import PURGE_BATCH, AsyncPostgres, Postgres, RolledBackError, Sqlite
+from ._participant import _listing, _rules
+from ._rpc._calls import Steps, run, run_async, with_block
+from ._db._locations import locate
+from ._participant._mysql_store import MysqlStore
+from ._participant._rules import Answer, Plan, Row, State
+from ._participant._stores import PURGE_BATCH, AsyncPostgres, Postgres, RolledBackError, Sqlite
 from .contract import AsyncResourceManager, Branch, Done, ReadOnly, Refusal, ResourceManager, Settled, Stamp
 
 _log = logging.getLogger("verdict")

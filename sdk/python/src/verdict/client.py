@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import inspect
+import time
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
-from . import _saga
-from . import _transaction as steps
-from ._calls import Calls, Router, run
-from ._channels import Channels
+from ._saga import _saga
+from ._transaction import _transaction as steps
+from ._transaction._retries import Retries
+from ._rpc._calls import Calls, Router, T, run
+from ._rpc._channels import Channels
 from .context import TransactionContext
 from .message import Message
 from .saga_handle import SagaHandle, find
@@ -24,6 +27,9 @@ class Client:
     `nodes` are addresses such as 127.0.0.1:7401. Name all of them. By default they come from VERDICT_NODES, TLS from the
     variables of `Tls.from_environment`, and the bearer token from VERDICT_TOKEN. `deadline` is how long a call is repeated,
     in seconds. The variables grpc_proxy, https_proxy and http_proxy apply only with `use_proxy`.
+
+    Branches name their database sessions, so that the cluster can end deadlocks and free the locks of aborted transactions.
+    In PostgreSQL that extends `application_name`. `name_branches=False` turns it off.
     """
 
     def __init__(
@@ -34,8 +40,10 @@ class Client:
         token: str | None = None,
         deadline: float = 10,
         use_proxy: bool = False,
+        name_branches: bool = True,
     ):
-        self._calls = Calls(Channels(tls, token, is_async=False, use_proxy=use_proxy), Router(nodes), deadline)
+        channels = Channels(tls, token, is_async=False, use_proxy=use_proxy)
+        self._calls = Calls(channels, Router(nodes), deadline, name_branches=name_branches)
 
     def close(self) -> None:
         """Closes the connections."""
@@ -56,6 +64,23 @@ class Client:
         After an error in the block it rolls back, and raises that error. `key` and `timeout` are those of `begin_once`.
         """
         return _atomic(self.transaction(vote_timeout=vote_timeout), key, timeout)
+
+    def retrying(
+        self,
+        work: Callable[[Transaction], T],
+        *,
+        attempts: int = 10,
+        key: str | None = None,
+        timeout: float = 0,
+        vote_timeout: float = 0,
+    ) -> T:
+        """Calls `work(transaction)` in an `atomic` block, and returns its value once that has committed.
+
+        After a retryable abort, such as a deadlock, or a conflict in a database, it pauses and calls `work` with a new
+        transaction, up to `attempts` times in all. Other errors, and the last one, are raised as `atomic` raises them.
+        `timeout` applies to each attempt. An attempt is not repeated if a session had work before it was enlisted.
+        """
+        return _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout)
 
     def transaction(self, *, vote_timeout: float = 0) -> Transaction:
         """Makes a transaction. As a context manager, it commits at the end of the block, and rolls back after an error."""
@@ -134,6 +159,18 @@ class Session:
         """Like `Client.atomic`, in this session."""
         return _atomic(self.transaction(vote_timeout=vote_timeout), key, timeout)
 
+    def retrying(
+        self,
+        work: Callable[[Transaction], T],
+        *,
+        attempts: int = 10,
+        key: str | None = None,
+        timeout: float = 0,
+        vote_timeout: float = 0,
+    ) -> T:
+        """Like `Client.retrying`, in this session."""
+        return _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout)
+
     def transaction(self, *, vote_timeout: float = 0) -> Transaction:
         """Like `Client.transaction`, in this session."""
         return Transaction(self._calls, vote_timeout, self._reference)
@@ -197,3 +234,26 @@ def _atomic(transaction: Transaction, key: str | None, timeout: float) -> Iterat
     with transaction:
         yield transaction
     run(transaction._require_commit_steps())
+
+
+def _retry(
+    make: Callable[[], Transaction],
+    work: Callable[[Transaction], T],
+    attempts: int,
+    key: str | None,
+    timeout: float,
+) -> T:
+    retries = Retries(attempts)
+    while True:
+        transaction = make()
+        try:
+            with _atomic(transaction, key, timeout):
+                result = work(transaction)
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise TypeError("the work is a coroutine, and would never run: use AsyncClient.retrying")
+                return result
+        except Exception as error:
+            if not retries.allow(transaction, error):
+                raise
+        time.sleep(retries.next_pause())

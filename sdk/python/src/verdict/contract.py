@@ -6,7 +6,7 @@ import uuid
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 
-from ._values import decode_result, describe, parse_json
+from ._core._values import decode_result, describe, parse_json
 
 
 class Refusal(Exception):

@@ -9,14 +9,14 @@ import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any
 
-from ._awaiting import must_be_awaited, returns_coroutine, track
-from ._calls import run, run_async
-from ._counts import InboxCounts
+from ._transaction._awaiting import must_be_awaited, returns_coroutine, track
+from ._rpc._calls import run, run_async
+from ._events._counts import InboxCounts
 from ._event import Event
-from ._inbox import BaseInbox, Effect, Window
-from ._ordering import Applied, Order
-from ._outbox import BaseOutbox
-from ._sessions import resolve_scope
+from ._events._inbox import BaseInbox, Effect, Window
+from ._events._ordering import Applied, Order
+from ._events._outbox import BaseOutbox
+from ._adapters._sessions import resolve_scope
 
 __all__ = ["Applied", "AsyncInbox", "AsyncOutbox", "Effect", "Event", "Inbox", "InboxCounts", "Order", "Outbox", "Window"]
 

@@ -26,10 +26,11 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
-from . import _api, _listing, _rules
-from ._calls import Steps, run, run_async
-from ._parking import Bounds, now_ms
-from ._rules import MAX_RESULT, Plan, Row, State
+from ._participant import _listing, _rules
+from ._participant._parking import Bounds, now_ms
+from ._participant._rules import MAX_RESULT, Plan, Row, State
+from ._rpc import _api
+from ._rpc._calls import Steps, run, run_async
 from .branch_table import _open_store, _Table
 from .contract import AsyncResourceManager, Branch, Done, Refusal, ResourceManager, Settled
 

@@ -7,11 +7,11 @@ import uuid
 from collections.abc import Coroutine
 from typing import Any
 
-from ._awaiting import PendingCall, must_be_awaited, returns_coroutine
-from ._calls import Calls, Steps, run, run_async
-from ._rules import State
-from ._saga import BaseSaga
-from ._sessions import open_session, resolve_scope
+from ._adapters._sessions import open_session, resolve_scope
+from ._participant._rules import State
+from ._rpc._calls import Calls, Steps, run, run_async
+from ._saga._saga import BaseSaga
+from ._transaction._awaiting import PendingCall, must_be_awaited, returns_coroutine
 from .types import Existing
 
 _INSERT = "INSERT INTO verdict_branch (xid, number, state, payload, keep_until_ms) VALUES (?, 1, ?, ?, ?)"

@@ -16,13 +16,13 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from typing import Any, NamedTuple
 
-from . import _api
-from ._calls import Steps, branch_id, millis, run
-from ._endpoint import Endpoint
-from ._rules import check_answer, encode_result
-from ._running import Call, Gate, NotAnswered, RunningCalls
-from ._stream import Attachment
-from ._values import describe
+from ._rpc import _api
+from ._rpc._calls import Steps, branch_id, millis, run
+from ._participant._endpoint import Endpoint
+from ._participant._rules import check_answer, encode_result
+from ._participant._running import Call, Gate, NotAnswered, RunningCalls
+from ._participant._stream import Attachment
+from ._core._values import describe
 from .branch_table import AsyncBranchTable, BranchTable
 from .client import Client
 from .contract import Branch, Done, ReadOnly, Refusal, ResourceManager, Settled, Stamp

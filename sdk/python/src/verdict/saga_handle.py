@@ -8,10 +8,10 @@ import uuid
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from . import _api
-from ._calls import Calls, Steps, run, run_async
-from ._transaction import rollback, status
-from ._values import decode_result, describe, encode
+from ._core._values import decode_result, describe, encode
+from ._rpc import _api
+from ._rpc._calls import Calls, Steps, run, run_async
+from ._transaction._transaction import rollback, status
 from .types import Decision, SagaStatus, Status, Unknown
 
 # `wait` asks again after a tenth of the time that it has waited, within these bounds in seconds.

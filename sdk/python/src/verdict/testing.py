@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TypeVar
 
-from . import _api
-from ._calls import run
-from ._locations import locate
+from ._db._locations import locate
 from ._nodes import Nodes
+from ._rpc import _api
+from ._rpc._calls import run
 from .async_client import AsyncClient
 from .client import Client
 from .types import Unknown, new_xid

@@ -11,7 +11,10 @@ from pathlib import Path
 
 
 class Unknown(Exception):
-    """No node has answered in time. It is unknown whether the call has taken effect: repeat it, or look the transaction up."""
+    """No node has answered in time. It is unknown whether the call has taken effect: repeat it, or look the transaction up.
+
+    If no request can have arrived, the message says that nothing has begun.
+    """
 
 
 class HeuristicOutcome(Exception):

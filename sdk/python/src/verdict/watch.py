@@ -18,9 +18,9 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from . import _api
-from ._calls import Calls, Retry, Steps, read_error, run, run_async
-from ._transaction import decision
+from ._rpc import _api
+from ._rpc._calls import Calls, Retry, Steps, read_error, run, run_async
+from ._transaction._transaction import decision
 from .types import Decision, Refused, Unknown
 
 # A node sends at least a mark every second.

@@ -1,0 +1,1 @@
+"""Databases, and the interface to their drivers."""

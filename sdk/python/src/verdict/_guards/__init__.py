@@ -1,0 +1,1 @@
+"""What keeps an application from ending a branch unnoticed."""

@@ -1,0 +1,1 @@
+"""What participants record, and how requests reach them."""

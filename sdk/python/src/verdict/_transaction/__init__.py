@@ -1,0 +1,1 @@
+"""Transactions, and their branches in the application's sessions."""

@@ -1,0 +1,35 @@
+"""Asks the cluster whether a connection is to its resource's database. It could not settle a branch in another one."""
+
+from __future__ import annotations
+
+import math
+import time
+
+from .._core._logs import log
+from .._rpc import _api
+from .._rpc._calls import Calls, Steps
+
+# The expressions that describe a server process.
+POSTGRES_SERVER = (
+    "(SELECT concat('PostgreSQL ', system_identifier, ', port ', current_setting('port'), ', started ', "
+    "to_char(pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24.MI.SS')) FROM pg_control_system())"
+)
+MYSQL_SERVER = "CONCAT(@@hostname, ', port ', @@port, ', id ', RIGHT(UUID(), 12))"
+
+_RECHECK_SECONDS = 10
+
+
+def find_mismatch(calls: Calls, resource: str, database: str, server: str) -> Steps[str]:
+    """A text that names both databases, or nothing. Raises `Refused` for an unknown resource, and `Unknown`."""
+    key, trusted_until = (resource, database, server), calls.trusted_databases
+    if time.monotonic() < trusted_until.get(key, -math.inf):
+        return ""
+    request = _api.message("CheckDatabaseRequest")(resource=resource, database=database, server=server)
+    reply = yield from calls.call("Databases", "CheckDatabase", request, is_optional=True)
+    if reply is not None and reply.mismatch:
+        return str(reply.mismatch)
+    unchecked = "the cluster's nodes are too old" if reply is None else reply.unchecked
+    if unchecked and key not in trusted_until:
+        log.warning("could not check that database %s is that of resource %s: %s", database, resource, unchecked)
+    trusted_until[key] = time.monotonic() + _RECHECK_SECONDS if unchecked else math.inf
+    return ""

@@ -1,0 +1,187 @@
+"""Branches in the application's own PostgreSQL session.
+
+    open ── PREPARE TRANSACTION ──▶ prepared ── COMMIT PREPARED, ROLLBACK PREPARED
+      │                                └── the session is lost: the cluster settles the branch
+      └── it has written nothing: it stays open until the outcome ── COMMIT, ROLLBACK
+
+The drivers' own functions do not prepare it. `tpc_prepare` reports no error when PostgreSQL rolls back instead of
+preparing, and SQLAlchemy rolls a prepared branch back when its session is closed.
+"""
+
+from __future__ import annotations
+
+import uuid
+
+from .._core._values import as_text
+from .._db._drivers import error_code
+from .._db._patches import MUST_NOT_END
+from .._rpc._calls import Steps
+from ..contract import Refusal
+from ._database_check import POSTGRES_SERVER
+from ._databases import MAY_BE_COMMITTED, DatabaseBranch, evidence, name_of
+from ._names import naming_statements
+
+# The setting has the second value in the branch's transaction. It gets the first if the application commits that.
+_MARKS = ("SET verdict.branch = '{} has ended'", "SET LOCAL verdict.branch = '{}'")
+# A rollback returns to this value. An empty one then shows that a RESET ALL was committed.
+_FIRST_MARK = ("SET verdict.branch = 'before'", "END AND CHAIN")
+_READ_MARK = "SELECT current_setting('verdict.branch', true)"
+# RESET ALL empties the mark. This lock then shows that the transaction is still the same. No read takes it.
+_LOCK = "LOCK pg_catalog.pg_settings IN ROW SHARE MODE"
+_FIND_LOCK = """SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid()
+    AND relation = 'pg_catalog.pg_settings'::regclass AND mode = 'RowShareLock'"""
+# A commit reads the rows of such a cursor, and fails with the name of the missing setting.
+_GUARD = f"DECLARE verdict_guard CURSOR WITH HOLD FOR SELECT current_setting('{MUST_NOT_END}')"
+# Only the role that prepares a transaction can end it, so this is the role that logged in. Deferred constraints are
+# checked before that, as the role that did the work.
+_OWN_ROLE = ("SET CONSTRAINTS ALL IMMEDIATE", "SET LOCAL SESSION AUTHORIZATION DEFAULT", "SET LOCAL ROLE NONE")
+# With the evidence the cluster can find out later whether the branch was committed.
+_EVIDENCE = f"""{_READ_MARK}, current_database(), pg_current_xact_id_if_assigned()::text::int8 AS xact,
+    extract(epoch FROM pg_postmaster_start_time())::text AS started"""
+# Aurora refuses pg_current_wal_lsn() unless wal_level is logical.
+_IDENTITY = f"""SELECT {POSTGRES_SERVER} AS server,
+    (SELECT system_identifier FROM pg_control_system()),
+    CASE WHEN to_regproc('aurora_version') IS NULL
+    THEN ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8
+    WHEN NOT pg_is_in_recovery() THEN (SELECT timeline_id::int8 FROM pg_control_checkpoint()) END"""
+# A write to a foreign table gets no transaction number. This assigns one, so that PREPARE refuses the branch.
+_NUMBER_FOREIGN_WRITE = """SELECT pg_current_xact_id()::text::int8 WHERE EXISTS (SELECT FROM pg_foreign_table)
+    AND EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation
+        WHERE pid = pg_backend_pid() AND mode NOT IN ('AccessShareLock', 'RowShareLock'))"""
+_RESTORE_ROLES = "SELECT set_config('session_authorization', ?, false) AS login, set_config('role', ?, false)"
+_IN_FAILED_TRANSACTION, _INSUFFICIENT_PRIVILEGE = "25P02", "42501"
+# The prepared transaction does not exist, or another session is ending it.
+_MISSING = ("42704", "55000")
+# Deadlocks, lack of resources and shutdowns: the same work may succeed in another transaction.
+_RETRYABLE = ("08", "40", "53", "55P03", "57")
+
+# By resource and the microsecond in which its server started. No value changes while a server takes writes.
+_identities: dict[tuple[str, str], tuple[object, ...]] = {}
+
+
+class PostgresBranch(DatabaseBranch):
+    has_guard = False
+    _is_mark_read = _has_first_mark = _is_mark_unclear = False
+
+    def _begin(self, cluster: bytes, xid: uuid.UUID) -> Steps[None]:
+        self._name = name_of(cluster, xid, self.message.number)
+        is_named = self._calls.names_branches
+        self._naming = naming_statements(self._driver.application_name(), cluster, xid) if is_named else []
+        had_no_transaction = self._driver.has_no_transaction()
+        try:
+            yield from self._start()
+        except BaseException:
+            # With autocommit, the application's later statements would join a transaction that nobody commits.
+            if had_no_transaction:
+                try:
+                    yield from self._driver.undo_begin()
+                except BaseException:
+                    yield from self._close()
+            raise
+
+    def _start(self) -> Steps[None]:
+        # None of these takes a snapshot, so SET TRANSACTION can follow.
+        self._has_first_mark = self._driver.is_idle()
+        marks = [*_FIRST_MARK * self._has_first_mark, *(mark.format(self._name) for mark in _MARKS)]
+        yield from self._driver.begin_with(*marks, *self._naming, _LOCK, *[_GUARD] * self.has_guard)
+        self._is_open, self._is_mark_read = True, False
+
+    def _restore(self, mark: object) -> Steps[str]:
+        """The mark as it would be without a RESET ALL."""
+        return self._name if not mark and (yield from self._driver.value(_FIND_LOCK)) else as_text(mark)
+
+    def _end_work(self) -> Steps[None]:
+        result = yield from self._driver.control(*["CLOSE verdict_guard"] * self.has_guard, *_OWN_ROLE, _EVIDENCE)
+        ((mark, database, number, started),) = result.rows
+        mark = yield from self._restore(mark)
+        self._is_mark_read = True
+        if mark != self._name:
+            self.may_be_committed = True
+            raise Refusal(MAY_BE_COMMITTED, "25000")
+        if (key := (self.message.resource, as_text(started))) not in _identities:
+            (row,) = (yield from self._driver.execute(_IDENTITY)).rows
+            if row[-1] is None:
+                raise Refusal("the server is a reader: name the one that takes writes", "25006")
+            _identities[key] = row
+        server, *identity = _identities[key]
+        self._numbers = [number, *identity]
+        self._location = as_text(database), as_text(server)
+
+    def _prepare(self) -> Steps[bool]:
+        number, *server = self._numbers
+        if number is None and (number := (yield from self._driver.value(_NUMBER_FOREIGN_WRITE))) is None:
+            return False
+        self.message.payload = evidence(*[str(each).encode() for each in (number, *server)])
+        self.message.may_be_prepared = True
+        # PostgreSQL answers ROLLBACK, and reports no error, if it could not prepare.
+        if (yield from self._driver.control(f"PREPARE TRANSACTION '{self._name}'")).status != "PREPARE TRANSACTION":
+            raise Refusal("a statement had failed, so PostgreSQL rolled back", _IN_FAILED_TRANSACTION)
+        self._is_open = False
+        return True
+
+    def _roll_back(self) -> Steps[None]:
+        if self._is_open:
+            if not self._is_mark_read:
+                self.may_be_committed |= yield from self._has_statement_ended_it()
+            yield from self._end_unprepared("ROLLBACK")
+
+    def _has_statement_ended_it(self) -> Steps[bool]:
+        """After a ROLLBACK, too, later statements may have committed."""
+        try:
+            mark = yield from self._restore((yield from self._driver.value(_READ_MARK)))
+        except Exception as error:
+            if error_code(error) != _IN_FAILED_TRANSACTION:
+                raise
+            # The chain keeps the server's session behind a pooler.
+            yield from self._driver.execute("ROLLBACK AND CHAIN")
+            mark = as_text((yield from self._driver.value(_READ_MARK)))
+            self._is_mark_unclear |= not (mark or self._has_first_mark or self.has_guard)
+            return mark == f"{self._name} has ended" or (not mark and self._has_first_mark)
+        was_stopped_by_guard = self.has_guard and f'parameter "{MUST_NOT_END}"' in self._rollback_reason
+        return mark != self._name and (mark == f"{self._name} has ended" or not was_stopped_by_guard)
+
+    @property
+    def is_unchecked(self) -> bool:
+        return (self._is_mark_unclear or (self._is_open and not self._is_mark_read)) and not self.may_be_committed
+
+    def _record_release(self) -> None:
+        self.may_be_committed |= self._is_open and not self._is_mark_read and not self._session.stops_commit
+
+    def _end_unprepared(self, verb: str) -> Steps[None]:
+        yield from self._driver.execute(verb)
+        self._is_open = False
+
+    def _finish(self, verb: str) -> Steps[None]:
+        statement = f"{verb} PREPARED '{self._name}'"
+        try:
+            yield from self._driver.control(statement)
+        except Exception as error:
+            if error_code(error) != _INSUFFICIENT_PRIVILEGE:
+                raise
+            yield from self._execute_as_login(statement)
+
+    def _execute_as_login(self, statement: str) -> Steps[None]:
+        """A role that was set without LOCAL is back after PREPARE, and may not end the branch."""
+        execute = self._driver.execute_alone
+        (roles,) = (yield from execute("SELECT session_user::text, current_setting('role')")).rows
+        try:
+            for each in ("SET SESSION AUTHORIZATION DEFAULT", "SET ROLE NONE", statement):
+                yield from execute(each)
+        finally:
+            try:
+                yield from execute(_RESTORE_ROLES, *map(as_text, roles))
+            except Exception:
+                # The connection's next user must not have the rights of the login.
+                yield from self._close()
+
+    def _means_missing(self, error: Exception) -> bool:
+        return error_code(error) in _MISSING
+
+    def _was_committed(self) -> Steps[bool]:
+        number = int(self.message.payload.partition(b"@")[0])
+        query = f"SELECT 1 WHERE pg_xact_status('{number}') = 'committed'"
+        return bool((yield from self._driver.execute_alone(query)).rows)
+
+    def _is_retryable(self, error: Exception) -> bool:
+        code = error_code(error)
+        return not code or code.startswith(_RETRYABLE)

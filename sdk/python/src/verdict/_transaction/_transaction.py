@@ -1,0 +1,419 @@
+"""What the transactions and sessions of both clients share: their state, their requests, and the order of steps."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import sys
+import threading
+import uuid
+import warnings
+import weakref
+from typing import Any
+
+from .._rpc import _api
+from .._adapters import _sessions
+from .._rpc._calls import Calls, Steps, millis, run
+from ._databases import MAY_BE_COMMITTED, UNCHECKED, DatabaseBranch, collect_votes, in_parallel
+from .._rpc._dating import OwnXid
+from ._doubtful_ends import check_ends, record_settlements
+from .._db._drivers import type_name
+from .._db._errors import conflict_code, is_interruption
+from .._rpc._holds import Hold
+from .._core._logs import log
+from .._rpc._pacing import Work
+from ._postgres import PostgresBranch
+from .._core._values import decode_result, describe
+from ._xa import XaBranch
+from ..context import OutgoingCalls, TransactionContext, current
+from ..types import Aborted, Decision, Existing, HeuristicOutcome, Refused, Status, UncheckedAbortWarning, Unknown
+
+_STATES, _OUTCOMES = _api.enum("State"), _api.enum("Outcome")
+_COMPARED_CHARACTERS = 50
+
+
+class BaseTransaction:
+    """The branches of a transaction."""
+
+    def __init__(self, calls: Calls, vote_timeout: float, session: Any = None):
+        self._decision: Decision | None = None
+        self._warning: Any = None
+        """Warns when the transaction is dropped, unless its abort is read before."""
+        self._calls, self._vote_timeout, self._session = calls, vote_timeout, session
+        self._is_undated = calls.router.xid_clock.must_ask
+        """The xid is from before the client's first reply, and can be replaced because no other code has it."""
+        self._dating = threading.Lock()
+        self._make_xid()
+        self._last_number = 0
+        self._branches: list[Any] = []
+        self._databases: list[DatabaseBranch] = []
+        self._work = Work()
+        self._is_commit_sent = False
+        self._rollback_reason: str | None = None
+        self._was_aborted_before = False
+        """Whether the reply to Rollback has shown an earlier abort."""
+        self._has_failed_enlist = False
+        self._blocks: list[OutgoingCalls] = []
+
+    def _make_xid(self) -> None:
+        self._hold = Hold(self._calls.holds, self)
+        self._own: OwnXid | None = OwnXid(self._hold.xid)
+
+    def _date_steps(self) -> Steps[None]:
+        if self._is_undated:
+            yield from self._calls.learn_date()
+        self._fix_xid()
+
+    def _fix_xid(self) -> None:
+        if self._is_undated:
+            # Several threads may make the first use.
+            with self._dating:
+                if self._is_undated and self._calls.router.xid_clock.has_offer():
+                    self._make_xid()
+                self._is_undated = False
+
+    @property
+    def xid(self) -> uuid.UUID:
+        """The id of the transaction."""
+        if self._is_undated and not self._calls.channels._is_async:
+            run(self._calls.learn_date())
+        self._fix_xid()
+        self._hold.hand_out()
+        self._expect_branches()
+        return self._hold.xid
+
+    @xid.setter
+    def xid(self, value: uuid.UUID) -> None:
+        self._hold.xid, self._is_undated = value, False
+        self._own = self._own and self._own.if_still(value)
+        self._hold.hand_out()
+        self._expect_branches()
+
+    @property
+    def decision(self) -> Decision | None:
+        """The outcome, once it is known."""
+        self._cancel_warning()
+        return self._decision
+
+    @decision.setter
+    def decision(self, value: Decision | None) -> None:
+        self._decision = value
+
+    def _expect_branches(self) -> None:
+        if self._own:
+            self._own.may_have_branches = True
+
+    def _cancel_warning(self) -> None:
+        if self._warning is not None:
+            self._warning.detach()
+
+    def _enter_block(self) -> None:
+        caller = sys._getframe(2)
+        self._place = (caller.f_code.co_filename, caller.f_lineno)
+        self._blocks.append(OutgoingCalls(self.call))
+        self._blocks[-1].begin()
+
+    def _leave_block(self) -> None:
+        # It refers to the transaction, and would delay the warning until the next garbage collection.
+        self._blocks.pop().end()
+
+    def add(self, resource: str, payload: bytes | str) -> int:
+        """Adds a branch. The participant gets the payload. Returns the branch's number."""
+        number = self._next_number()
+        data = payload.encode() if isinstance(payload, str) else payload
+        self._branches.append(_api.message("Branch")(number=number, resource=resource, payload=data))
+        return number
+
+    def call(self) -> TransactionContext:
+        """Makes the context for one call to a service that enlists itself. A repeated call needs the same one again."""
+        xid, self._work.has_begun = self.xid, True
+        if self._own:
+            # The service calls the cluster.
+            self._own.begin_attempt()
+        return TransactionContext(xid, self._next_number())
+
+    def _next_number(self) -> int:
+        # Higher numbers belong to the services that are called.
+        if self._last_number == 255:
+            raise ValueError("a transaction has at most 255 branches and calls of its own")
+        self._last_number += 1
+        return self._last_number
+
+    def _require_open(self) -> None:
+        if self._is_commit_sent or self._decision is not None:
+            raise ValueError("commit or rollback was requested: enlist the database in a new transaction")
+
+    def _enlist_steps(self, resource: str, session: Any, guard_commit: bool) -> Steps[None]:
+        try:
+            yield from self._add_database(resource, session, guard_commit)
+        except Exception:
+            self._has_failed_enlist = True
+            raise
+
+    def _add_database(self, resource: str, session: Any, guard_commit: bool) -> Steps[None]:
+        self._require_open()
+        opened = yield from _sessions.open_session(session, is_async=self._calls.channels._is_async, user="Client")
+        if not opened.driver.can_prepare:
+            raise TypeError(
+                f"{type_name(opened.driver.raw)} can't prepare a transaction: use psycopg 3 or 2, asyncpg or PyMySQL, "
+                "or a BranchTable for SQLite"
+            )
+        if any(database.uses(opened) for database in self._databases):
+            raise ValueError("the connection is already enlisted: each branch needs its own")
+        if guard_commit and opened.driver.dialect == "mysql":
+            raise ValueError("guard_commit is only for PostgreSQL: MariaDB and MySQL refuse COMMIT in a branch themselves")
+        cluster = yield from self._calls.cluster(self._own)
+        self._fix_xid()
+        kind = XaBranch if opened.driver.dialect == "mysql" else PostgresBranch
+        branch = kind(self._next_number(), resource, opened, self._calls)
+        if isinstance(branch, PostgresBranch):
+            branch.has_guard = guard_commit
+        yield from branch.enlist(cluster, self)
+        self._databases.append(branch)
+        self._expect_branches()
+        self._hold.has_sessions = True
+        self._work.has_begun = True
+
+    def _begin_steps(self, key: str, timeout: float, *, may_renew: bool = True) -> Steps[None]:
+        self._fix_xid()
+        request = _api.message("BeginRequest")(xid=self._hold.xid.bytes, key=key, timeout_ms=millis(timeout), session=self._session)
+        found = status((yield from self._calls.start(self._work, (), "Begin", request, own=self._own)))
+        if self._own and self._own.abort:
+            if not may_renew:
+                raise Aborted(decision(self._own.abort), found.xid)
+            self._make_xid()
+            yield from self._begin_steps(key, timeout, may_renew=False)
+        elif found.xid != self._hold.xid:
+            raise Existing(found)
+
+    def _begin_atomic_steps(self, key: str | None, timeout: float) -> Steps[None]:
+        if key == "":
+            raise Refused("INVALID", "the key is empty, so it would not prevent a second commit")
+        if key is not None or timeout:
+            yield from self._begin_steps("" if key is None else key, timeout)
+
+    def _commit_steps(self) -> Steps[Decision]:
+        self._cancel_warning()
+        yield from self._date_steps()
+        self._hold.begin_commit()
+        try:
+            outcome = yield from self._decide()
+        finally:
+            self._hold.end()
+            yield from self._detach(None if self._decision is None else bool(self._decision))
+        if outcome:
+            yield from self._run_commit_hooks()
+        return outcome
+
+    def _run_commit_hooks(self) -> Steps[None]:
+        """An error in one session's hook is raised after those of the other sessions have run."""
+        errors: list[tuple[Exception, str]] = []
+        for database in self._databases:
+            try:
+                yield from database.run_commit_hooks()
+            except Exception as error:
+                text = f"transaction {self._hold.xid} has committed, and then {database.failed_work or 'a hook failed'}"
+                # Lost work matters more than a hook's error.
+                errors.insert(0 if database.failed_work else len(errors), (error, text))
+        if not errors:
+            return
+        first, text = errors[0]
+        for later, later_text in errors[1:]:
+            log.error("%s", later_text, exc_info=later)
+        if isinstance(first, Aborted | HeuristicOutcome | Refused | Unknown):
+            # It is about the hook's own transaction, and would be taken for the outcome of this one.
+            raise RuntimeError(f"{text}: {first}") from first
+        add_note(first, text)
+        raise first
+
+    def _decide(self) -> Steps[Decision]:
+        try:
+            reply = yield from self._request_commit()
+        except Refused as refused:
+            # The transaction is not aborted yet. That has to be recorded before a prepared branch rolls back.
+            if self._databases:
+                with contextlib.suppress(Refused, Unknown):
+                    yield from self._rollback_steps(f"its commit was refused: {refused}")
+            self._report_doubt(refused)
+            raise
+        self._hold.end()
+        self._decision = self._with_doubt(decision(reply))
+        yield from self._settle({each.number: each.credential for each in reply.credentials})
+        record_settlements(self._databases, reply)
+        return (yield from self._confirm(self._decision))
+
+    def _confirm(self, outcome: Decision) -> Steps[Decision]:
+        """Neither `decision` nor a session's hooks may report an outcome that a branch has not followed."""
+        self._decision = None
+        yield from check_ends(self._calls, self._hold.xid, outcome.outcome, self._databases)
+        self._decision = outcome
+        return outcome
+
+    def _request_commit(self) -> Steps[Any]:
+        yield from collect_votes(self._databases)
+        branches = [*self._branches, *[database.message for database in self._databases]]
+        timeout = self._vote_timeout
+        request = _api.message("CommitRequest")(
+            xid=self._hold.xid.bytes, branches=branches, vote_timeout_ms=millis(timeout), session=self._session
+        )
+        self._is_commit_sent = True
+        resources = [branch.resource for branch in branches]
+        # The participants' own time, ten seconds by default.
+        commit = self._calls.start(self._work, resources, "Commit", request, within=timeout or 10, needs_outcome=True, own=self._own)
+        return (yield from commit)
+
+    def _doubt(self) -> str:
+        """What an abort does not cover."""
+        resources = ", ".join(each.message.resource for each in self._databases if each.may_be_committed)
+        return resources and f"{resources}: {MAY_BE_COMMITTED}"
+
+    def _unchecked(self) -> str:
+        resources = ", ".join(each.message.resource for each in self._databases if each.is_unchecked)
+        return resources and f"{resources}: {UNCHECKED}"
+
+    def _with_doubt(self, outcome: Decision) -> Decision:
+        """The cluster keeps only the first reason for an abort."""
+        if not outcome and (unchecked := self._unchecked()):
+            outcome = dataclasses.replace(outcome, reason=f"{outcome.reason}; {unchecked}")
+        doubt = self._doubt()
+        if outcome or not doubt:
+            return outcome
+        reason = outcome.reason if doubt in outcome.reason else f"{doubt}; {outcome.reason}"
+        return dataclasses.replace(outcome, reason=reason, retryable=False)
+
+    def _report_doubt(self, error: BaseException) -> None:
+        if unchecked := self._unchecked():
+            add_note(error, unchecked)
+        if doubt := self._doubt():
+            add_note(error, doubt)
+            log.warning("rolled back transaction %s only in part: %s", self._hold.xid, doubt)
+
+    def _rollback_steps(self, reason: str) -> Steps[Decision]:
+        self._fix_xid()
+        self._rollback_reason = reason or ""
+        self._work.has_begun = True
+        for database in self._databases:
+            yield from database.abandon(self._rollback_reason)
+        if doubt := self._doubt():
+            reason = f"{doubt}; {reason}" if reason else doubt
+        if self._own:
+            self._own.abort_if_unreachable(describe(reason or ""))
+        try:
+            # The reply comes after the cluster's cancels, so the sessions are given back only then.
+            outcome = yield from rollback(self._calls, self._hold.xid, reason, self._own)
+            self._was_aborted_before = _is_earlier_abort(outcome, describe(reason or ""))
+            self._decision = self._with_doubt(outcome)
+            # If it has committed, then with another list of branches: the cluster knows which.
+            if not self._decision:
+                yield from self._settle({})
+            return (yield from self._confirm(self._decision))
+        finally:
+            self._hold.end()
+            yield from self._detach(None if self._decision is None or self._decision else False)
+
+    def _settle(self, credentials: dict[int, bytes]) -> Steps[None]:
+        """Ends the prepared branches as decided, and reports that. Otherwise the cluster looks each of them up."""
+        message, settled = _api.message("SettledBranch"), []
+        is_presumed = self._decision is not None and self._decision.code == "PRESUMED"
+        committed = bool(self._decision)
+        ended = yield from in_parallel(self._databases, lambda each: each.settle(committed, is_presumed=is_presumed))
+        for number, has_ended in ended.items():
+            if has_ended and number in credentials:
+                done = _api.value("Settlement", "DONE")
+                settled.append(message(number=number, settlement=done, credential=credentials[number]))
+        if settled:
+            request = _api.message("ReportSettledRequest")(xid=self._hold.xid.bytes, branches=settled)
+            if not self._calls.reports.postpone(request):
+                yield from self._calls.call_once("Branches", "ReportSettled", request)
+
+    def _detach(self, committed: bool | None) -> Steps[None]:
+        for database in self._databases:
+            yield from database.detach(committed)
+
+    def _finish_steps(self) -> Steps[Decision]:
+        """A block that has asked for a rollback does not commit, even if that call had no answer."""
+        return self._commit_steps() if self._rollback_reason is None else self._rollback_steps(self._rollback_reason)
+
+    def _exit_steps(self, error: BaseException | None) -> Steps[None]:
+        """The end of a `with` block. After a commit without an answer, nothing may be changed."""
+        if self._decision is None and not self._is_commit_sent:
+            if error is None:
+                if not (outcome := (yield from self._finish_steps())):
+                    text = f"transaction {self._hold.xid} was aborted ({outcome.reason!r}), and its `decision` was never read"
+                    warning = (f"{text}: use `client.atomic()`, which raises", UncheckedAbortWarning, *self._place)
+                    self._warning = weakref.finalize(self, warnings.warn_explicit, *warning)
+            else:
+                # The application's error matters more than an unreachable cluster.
+                with contextlib.suppress(Refused, Unknown, OSError):
+                    yield from self._rollback_steps(describe(error) or type(error).__name__)
+                self._report_doubt(error)
+                self._explain_failure(error)
+
+    def _explain_failure(self, error: BaseException) -> None:
+        """Raises `Aborted` if the cluster has interrupted the work. Makes the abort after a conflict retryable."""
+        outcome = self._decision
+        if outcome is None or outcome:
+            return
+        if self._was_aborted_before:
+            if self._calls.names_branches and is_interruption(error):
+                raise Aborted(outcome, self._hold.xid) from error
+        elif (code := conflict_code(error)) and not self._doubt():
+            self._decision = dataclasses.replace(outcome, source_code=code, retryable=True)
+
+    def _require_commit_steps(self) -> Steps[None]:
+        """The end of `atomic`. The outcome is missing if the block has caught the error of its own commit."""
+        outcome = self.decision
+        if outcome is None:
+            outcome = yield from self._finish_steps()
+        if not outcome:
+            cause = next((each.error for each in self._databases if each.error), None)
+            raise Aborted(outcome, self._hold.xid) from cause
+
+
+def _is_earlier_abort(outcome: Decision, reason: str) -> bool:
+    """Whether the reply to a Rollback with this reason has another cause."""
+    if outcome.code == "ROLLBACK":
+        # The cluster cuts a long reason.
+        return outcome.reason[:_COMPARED_CHARACTERS] != reason[:_COMPARED_CHARACTERS]
+    return not outcome and outcome.code not in ("FROZEN", "SKEWED", "LIMIT")
+
+
+def add_note(error: BaseException, text: str) -> None:
+    """What `add_note` does from Python 3.11 on."""
+    vars(error).setdefault("__notes__", []).append(text)
+
+
+def get(calls: Calls, xid: uuid.UUID) -> Steps[Status]:
+    return status((yield from calls.call("Transactions", "Get", _api.message("GetRequest")(xid=xid.bytes))))
+
+
+def rollback(calls: Calls, xid: uuid.UUID, reason: str, own: OwnXid | None = None) -> Steps[Decision]:
+    request = _api.message("RollbackRequest")(xid=xid.bytes, reason=describe(reason or ""))
+    return decision((yield from calls.call("Transactions", "Rollback", request, needs_outcome=True, own=own)))
+
+
+def open_session(calls: Calls, name: str) -> Steps[Any]:
+    request = _api.message("OpenSessionRequest")(name=name, instance=os.urandom(16))
+    reply = yield from calls.call("Sessions", "Open", request)
+    return _api.message("SessionRef")(name=name, epoch=reply.epoch)
+
+
+def enlist(calls: Calls, resource: str, payload: bytes | str, context: TransactionContext | None) -> Steps[None]:
+    context = context or current()
+    data = payload.encode() if isinstance(payload, str) else payload
+    branch = _api.message("Branch")(number=context.branch, resource=resource, payload=data)
+    yield from calls.call("Transactions", "Enlist", _api.message("EnlistRequest")(xid=context.xid.bytes, branches=[branch]))
+
+
+def status(reply: Any) -> Status:
+    known = decision(reply) if reply.outcome else None
+    raw = {result.number: result.value for result in reply.results if result.value}
+    results = {number: decode_result(value) for number, value in raw.items()}
+    heuristic = any(each.settlement not in (0, _api.value("Settlement", "DONE")) for each in reply.branches)
+    return Status(uuid.UUID(bytes=reply.xid), _STATES[reply.state], known, results, raw, reply.results_dropped, heuristic)
+
+
+def decision(reply: Any) -> Decision:
+    reason = reply.reason
+    return Decision(_OUTCOMES[reply.outcome], reason.text, reason.code, reason.source_code, reason.retryable)
