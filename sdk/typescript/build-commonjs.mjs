@@ -3,16 +3,15 @@
  * the ES modules through the conditions `module` and `module-sync`, so that a program has each class only once.
  */
 
-import { writeFileSync } from "node:fs";
+import { rmSync, writeFileSync } from "node:fs";
 import { buildSync } from "esbuild";
 
+rmSync("dist/commonjs", { recursive: true, force: true });
 buildSync({
-  entryPoints: ["dist/*.js"],
+  entryPoints: ["dist/**/*.js"],
   outdir: "dist/commonjs",
   format: "cjs",
   platform: "node",
-  // The paths of data files and of the worker are relative to `dist`.
-  define: { "import.meta.url": "distUrl" },
-  banner: { js: '"use strict"; const distUrl = require("node:url").pathToFileURL(__dirname + "/../");' },
+  banner: { js: '"use strict";' },
 });
 writeFileSync("dist/commonjs/package.json", '{ "type": "commonjs" }\n');

@@ -4,7 +4,7 @@ import { type ChildProcessWithoutNullStreams, spawn } from "node:child_process";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
-import type { Client } from "./client.js";
+import type { Client } from "./client/client.js";
 
 const START_TIMEOUT_MS = 30_000;
 const POLL_MS = 10;

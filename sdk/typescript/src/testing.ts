@@ -5,9 +5,9 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { type AddressInfo, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { Client } from "./client.js";
+import { Client } from "./client/client.js";
+import { messageOf } from "./core/report.js";
 import { spawnNode, waitUntilServing, writeConfigs } from "./nodes.js";
-import { messageOf } from "./report.js";
 
 export interface TestNodeOptions {
   /** By name: "stream", a participant's URL, or a database's URL (`postgres://…`, `mysql://…`). */

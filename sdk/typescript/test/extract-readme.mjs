@@ -8,8 +8,7 @@ function extract(page, program, before, after = "") {
 }
 
 extract("README.md", "readme", `import { messageOf } from "./messages.js";
-const message = messageOf("1", 1);
-const event = Event.read(message.headers, message.data);`);
+const message = messageOf("1", 1);`);
 
 extract("orms.md", "orms", `import { Inject, Injectable, Module } from "@nestjs/common";
 import { NestFactory } from "@nestjs/core";

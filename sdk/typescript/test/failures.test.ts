@@ -6,7 +6,7 @@ import { once } from "node:events";
 import { type TestContext, after, test } from "node:test";
 import { fileURLToPath } from "node:url";
 import { Client, type Participant, Participants } from "verdict-client";
-import type { Caller } from "#internal/call.js";
+import type { Caller } from "#internal/rpc/call.js";
 import { Servers, execute, waitFor } from "./servers.js";
 
 const servers = new Servers();

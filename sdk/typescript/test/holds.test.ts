@@ -9,7 +9,7 @@ import { setFlagsFromString } from "node:v8";
 import { runInNewContext } from "node:vm";
 import * as grpc from "@grpc/grpc-js";
 import { Client, type ConnectionOptions, type LocalBranch } from "verdict-client";
-import { service, xidText } from "#internal/api.js";
+import { service, xidText } from "#internal/rpc/api.js";
 import { VERDICT, waitFor } from "./servers.js";
 
 type Handler = grpc.handleUnaryCall<{ xid: Buffer; xids: Buffer[] }, object>;
@@ -111,19 +111,17 @@ test("a dropped handle is no longer held", async (t) => {
   });
 });
 
-for (const fault of ["missing", "broken"]) {
-  test(`if the thread's program is ${fault}, the client warns once and does not mark`, async (t) => {
-    const [cwd, { address }] = [newFolder(t), await startNode(t)];
-    for (const path of ["dist", "verdict.binpb"]) cpSync(path, `${cwd}/${path}`, { recursive: true });
-    rmSync(`${cwd}/dist/hold-worker.js`);
-    if (fault === "broken") writeFileSync(`${cwd}/dist/hold-worker.js`, "throw new Error('broken')");
-    const program = `const client = new (await import("./dist/index.js")).Client({ nodes: ["${address}"] });
-      while (client.transaction().xid.includes("-7fd1-b01")) await new Promise((resolve) => setTimeout(resolve, 10));
-      client.transaction();`;
-    const { status, stderr } = spawnSync(process.execPath, ["--input-type=module", "-e", program], { cwd, timeout: 60_000 });
-    assert.deepEqual([status, stderr.toString().match(/VERDICT_NO_HOLDS/g)?.length], [0, 1]);
-  });
-}
+test("if the thread's program fails, the client warns once and does not mark", async (t) => {
+  const [cwd, { address }] = [newFolder(t), await startNode(t)];
+  cpSync("dist", `${cwd}/dist`, { recursive: true });
+  const embedded = `${cwd}/dist/core/embedded.js`;
+  writeFileSync(embedded, readFileSync(embedded, "utf8").replace('HOLD_WORKER = "', "$&throw new Error('broken');"));
+  const program = `const client = new (await import("./dist/index.js")).Client({ nodes: ["${address}"] });
+    while (client.transaction().xid.includes("-7fd1-b01")) await new Promise((resolve) => setTimeout(resolve, 10));
+    client.transaction();`;
+  const { status, stderr } = spawnSync(process.execPath, ["--input-type=module", "-e", program], { cwd, timeout: 60_000 });
+  assert.deepEqual([status, stderr.toString().match(/VERDICT_NO_HOLDS/g)?.length], [0, 1]);
+});
 
 for (const health of ["silent", "not serving"]) {
   test(`a leader that is ${health} is left, and gets no calls until a probe succeeds`, { timeout: 40_000 }, async (t) => {

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { Pacer, type Turn } from "#internal/pacing.js";
+import { Pacer, type Turn } from "#internal/rpc/pacing.js";
 
 test("the window opens, shrinks, grows and ends", async (t) => {
   let now = 0;

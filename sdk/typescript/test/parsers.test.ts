@@ -5,10 +5,10 @@ import { createHash } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { Metadata, status } from "@grpc/grpc-js";
-import { errorDetail } from "#internal/api.js";
-import { parseJson, writeJson } from "#internal/json.js";
-import { findUnsafeSetting } from "#internal/mysql-server.js";
-import { readSql } from "#internal/statements.js";
+import { errorDetail } from "#internal/rpc/api.js";
+import { parseJson, writeJson } from "#internal/core/json.js";
+import { findUnsafeSetting } from "#internal/db/mysql-server.js";
+import { readSql } from "#internal/guards/statements.js";
 
 const bytesOf = (seed: number) => createHash("sha256").update(String(seed)).digest();
 

@@ -11,8 +11,8 @@ import Database from "better-sqlite3";
 import mysql from "mysql2/promise";
 import pg from "pg";
 import { Aborted, BranchTable, Client, type Decision, ExternalStep, PostgresResource } from "verdict-client";
-import { bornMs, xidText } from "#internal/api.js";
-import { XidClock } from "#internal/dating.js";
+import { bornMs, xidText } from "#internal/rpc/api.js";
+import { XidClock } from "#internal/rpc/dating.js";
 import { Servers, execute, freePort, waitFor } from "./servers.js";
 
 const api = loadFileDescriptorSetFromBuffer(readFileSync("verdict.binpb"), { enums: String });

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { randomBytes } from "node:crypto";
 import { after, before, describe, test } from "node:test";
 import * as grpc from "@grpc/grpc-js";
-import { method, newXid, xidBytes } from "#internal/api.js";
+import { method, newXid, xidBytes } from "#internal/rpc/api.js";
 import { type Participant, Participants, type PrepareReply } from "verdict-client";
 import { type TestNode, startNode } from "verdict-client/testing";
 import { VERDICT } from "./servers.js";

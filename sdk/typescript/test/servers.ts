@@ -117,6 +117,19 @@ export class Servers {
     return this.#startDatabases(databases, "postgres", `--log=${this.folder}/postgres.log`);
   }
 
+  /** Starts PgBouncer in transaction mode before a database. Returns the URL through it. */
+  async startPgBouncer(url: string): Promise<string> {
+    const [pooled, port, config] = [new URL(url), await freePort(), join(this.folder, "pgbouncer.ini")];
+    writeFileSync(config, [
+      "[databases]", `* = host=127.0.0.1 port=${pooled.port} user=${pooled.username}`, "[pgbouncer]", "listen_addr = 127.0.0.1",
+      `listen_port = ${port}`, "unix_socket_dir =", "auth_type = any", "pool_mode = transaction", "",
+    ].join("\n"));
+    this.#children.push(spawn("/usr/sbin/pgbouncer", ["-q", ...(process.getuid?.() === 0 ? ["-u", "nobody"] : []), config]));
+    pooled.port = String(port);
+    await waitFor("PgBouncer listens", () => execute(pooled.href, "SELECT 1").catch(() => false));
+    return pooled.href;
+  }
+
   #startNode(config: string): ServerProcess {
     const server = spawnNode(VERDICT, config);
     this.#nodes.push({ config, server });

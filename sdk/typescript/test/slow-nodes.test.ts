@@ -7,7 +7,7 @@ import { type TestContext, describe, test } from "node:test";
 import { promisify } from "node:util";
 import * as grpc from "@grpc/grpc-js";
 import { Client, Participants } from "verdict-client";
-import { service } from "#internal/api.js";
+import { service } from "#internal/rpc/api.js";
 import { waitFor } from "./servers.js";
 
 const SLOW_MS = 2500;

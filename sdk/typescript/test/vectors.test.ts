@@ -7,12 +7,14 @@ import * as grpc from "@grpc/grpc-js";
 import { loadFileDescriptorSetFromBuffer } from "@grpc/proto-loader";
 import mysql from "mysql2";
 import pg from "pg";
-import { isXid, markedXid, postdatedXid } from "#internal/api.js";
-import { classify } from "#internal/call.js";
-import { nestedBranch } from "#internal/context.js";
-import { SERVERS } from "#internal/database-check.js";
-import { evidenceOf, nameOf } from "#internal/postgres.js";
-import { type Request, type Row, State, plan } from "#internal/rules.js";
+import { isXid, markedXid, postdatedXid } from "#internal/rpc/api.js";
+import { classify } from "#internal/rpc/call.js";
+import { nestedBranch } from "#internal/services/context.js";
+import { SERVERS } from "#internal/db/database-check.js";
+import { evidenceOf, nameOf } from "#internal/db/resources/postgres.js";
+import { sessionName } from "#internal/db/resources/session-names.js";
+import { State } from "#internal/db/branch-state.js";
+import { type Request, type Row, plan } from "#internal/participant/rules.js";
 import { InvalidContext, type PrepareCall, TransactionContext } from "verdict-client";
 
 type Headers = [string, string][];
@@ -28,6 +30,7 @@ interface Vectors {
   marked_xids: { now_ms: number; random: string; xid: string }[];
   postdated_xids: { now_ms: number; time_limit_ms: number; random: string; xid: string | null }[];
   postgres: { cluster: string; xid: string; branch: number; name: string }[];
+  session_names: { cluster: string; xid: string; own: string; seconds: number; name: string | null }[];
   evidence: { transaction: string; system: string; timeline: string; payload: string }[];
   database_servers: Record<string, string>;
   context: {
@@ -52,6 +55,12 @@ test("postdated xids", () => {
   for (const { now_ms, time_limit_ms, random, xid } of vectors.postdated_xids) {
     assert.equal(postdatedXid(now_ms, time_limit_ms, Buffer.from(random, "hex")) ?? null, xid);
     assert.ok(xid === null || isXid(xid));
+  }
+});
+
+test("names of sessions", () => {
+  for (const { own, cluster, xid, seconds, name } of vectors.session_names) {
+    if (seconds === 0) assert.equal(sessionName(own, cluster, xid) ?? null, name);
   }
 });
 

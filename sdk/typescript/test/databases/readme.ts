@@ -7,13 +7,14 @@ import { VERDICT, execute, freePort } from "../servers.js";
 import { LIMIT, bankUrl, column, createDatabase, servers, shopUrl } from "./shared.js";
 
 test("the code of README.md and orms.md runs, and prints what its comments show", LIMIT, async () => {
+  const page = readFileSync("README.md", "utf8");
   const [bank, shop] = [await createDatabase(bankUrl, "readme"), await createDatabase(shopUrl, "readme")];
   for (const url of [bank, shop]) {
-    await execute(url, "CREATE TABLE account (id int PRIMARY KEY, balance int); INSERT INTO account VALUES (1, 100)");
+    await execute(url, /```sql\n([^`]*)/.exec(page)![1]!);
     servers.operate(url, "outbox", "init");
   }
-  await execute(bank, "CREATE TABLE rooms (room text, held_by text, sold boolean); INSERT INTO rooms VALUES ('101')");
-  const nodes = (await servers.startCluster({ bank, shop, rooms: "stream", cars: "stream" })).join();
+  const flags = page.replace("$BANK_URL", bank).replace("$SHOP_URL", shop).matchAll(/--resource (\w+)=(\S+)/g);
+  const nodes = (await servers.startCluster(Object.fromEntries([...flags].map(([, name, address]) => [name, address])))).join();
   const cwd = servers.folder;
   execFileSync(VERDICT, ["init", "--cluster", "shop", "--nodes", nodes, "--out", "shop"], { cwd });
   execFileSync(VERDICT, ["certs", "create", "client", "checkout", "--folder", "shop"], { cwd });
@@ -21,10 +22,10 @@ test("the code of README.md and orms.md runs, and prints what its comments show"
 
   const program = resolve("build/test/readme.generated.js");
   const output = execFileSync(process.execPath, [program], { cwd, env, encoding: "utf8", ...LIMIT });
-  assert.deepEqual(output.trim().split("\n"), readFileSync("README.md", "utf8").match(/(?<=\/\/ prints: ).*/g));
+  assert.deepEqual(output.trim().split("\n"), page.match(/(?<=\/\/ prints: ).*/g));
   const inBoth = (sql: string) => Promise.all([bank, shop].map((url) => column(url, sql)));
   assert.deepEqual(await inBoth("SELECT balance FROM account ORDER BY id"), [["143", "0", "0"], ["105"]]);
-  assert.deepEqual(await inBoth("SELECT topic FROM verdict_outbox ORDER BY seq"), [["charged", "opened"], ["paid"]]);
+  assert.deepEqual(await inBoth("SELECT topic FROM verdict_outbox ORDER BY seq"), [[], ["paid"]]);
   assert.deepEqual(await column(bank, "SELECT room FROM rooms WHERE held_by IS NOT NULL"), ["101"]);
 
   await inBoth("DELETE FROM account; DELETE FROM verdict_outbox; SELECT 1");

@@ -72,3 +72,10 @@ describe("XA", LIMIT, () => {
     await assert.rejects(MysqlResource.open(client, "shop", pool), /innodb_flush_log_at_trx_commit is 2/);
   });
 });
+
+test("the driver's error for DDL and TRUNCATE has the cause and the remedy", LIMIT, async () => {
+  for (const statement of ["TRUNCATE item", "CREATE TABLE late (id int)"]) {
+    const expected = { code: "ER_XAER_RMFAIL", errno: 1399, sql: statement, message: /^XAER_RMFAIL.*such as DDL.*outside the transaction/ };
+    await assert.rejects(client.atomic(async (order) => (await shop.enlist(order)).query(statement)), expected);
+  }
+});

@@ -1,0 +1,76 @@
+/** Checks that a connection is to the database of its resource. The cluster could not settle a branch in another one. */
+
+import { warnOnce } from "../core/report.js";
+import { type Caller, Refused } from "../rpc/call.js";
+import type { Driver } from "./driver.js";
+
+/** The expressions that describe a server process. The cluster evaluates the same ones. */
+export const SERVERS = {
+  postgres: "(SELECT concat('PostgreSQL ', system_identifier, ', port ', current_setting('port'), ', started ', "
+    + "to_char(pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24.MI.SS')) FROM pg_control_system())",
+  mysql: "CONCAT(@@hostname, ', port ', @@port, ', id ', RIGHT(UUID(), 12))",
+};
+const DATABASES = { postgres: "current_database()", mysql: "DATABASE()" };
+const ASK_AGAIN_MS = 10_000;
+/** Each restart of a server adds an answer. */
+const MAX_ANSWERS = 1000;
+
+interface Location {
+  database: string;
+  server: string;
+}
+
+interface Reply {
+  mismatch: string;
+  unchecked: string;
+}
+
+const NOT_OFFERED: Reply = { mismatch: "", unchecked: "the cluster's version cannot compare databases" };
+
+/** By physical connection. */
+const locations = new WeakMap<object, Location>();
+
+async function locate(db: Driver, physical: object): Promise<Location> {
+  let location = locations.get(physical);
+  if (!location) {
+    const { rows } = await db.run(`SELECT ${DATABASES[db.dialect]} AS name, ${SERVERS[db.dialect]} AS server`, []);
+    location = { database: String(rows[0]?.name ?? ""), server: String(rows[0]?.server) };
+    locations.set(physical, location);
+  }
+  return location;
+}
+
+/** What the cluster has answered to one client. */
+export class DatabaseCheck {
+  readonly #answers = new Map<string, { done: Promise<void>; validUntil: number }>();
+
+  constructor(private readonly caller: Caller) {}
+
+  /** Throws if nothing may be prepared on this connection. `physical` is the object that lasts as long as the connection. */
+  async verify(resource: string, db: Driver, physical: object): Promise<void> {
+    const location = await locate(db, physical);
+    const key = JSON.stringify([resource, location.database, location.server]);
+    const known = this.#answers.get(key);
+    if (known && performance.now() < known.validUntil) return known.done;
+    if (this.#answers.size >= MAX_ANSWERS) this.#answers.clear();
+    const done = this.#ask(resource, location).then(
+      (isChecked) => {
+        if (!isChecked) answer.validUntil = performance.now() + ASK_AGAIN_MS;
+      },
+      (error: unknown) => {
+        this.#answers.delete(key);
+        throw error;
+      },
+    );
+    const answer = { done, validUntil: Infinity };
+    this.#answers.set(key, answer);
+    return done;
+  }
+
+  async #ask(resource: string, location: Location): Promise<boolean> {
+    const { mismatch, unchecked } = await this.caller.callIfOffered("Databases/CheckDatabase", { resource, ...location }, NOT_OFFERED);
+    if (mismatch) throw new Refused("INVALID", mismatch);
+    if (unchecked) warnOnce("VERDICT_UNCHECKED", `could not check that the pool of ${resource} is for its database: ${unchecked}`);
+    return !unchecked;
+  }
+}

@@ -1,0 +1,249 @@
+/**
+ * Branches in the application's own PostgreSQL sessions, over the package `pg`.
+ *
+ * Commit prepares each with PREPARE TRANSACTION, sends the votes to the cluster, and settles them. If the application dies,
+ * the cluster settles them: it finds them by their names, `verdict:<cluster>:<xid>:<branch>`.
+ */
+
+import { connectPostgres, probePg } from "../../adapters/drivers/pg.js";
+import type { Client } from "../../client/client.js";
+import { messageOf, warn } from "../../core/report.js";
+import { Guard } from "../../guards/guard.js";
+import type { Outcome, Settlement } from "../../rpc/api.js";
+import type { Doubt } from "../../transaction/doubtful-ends.js";
+import type { LocalBranch, LocalVote, Transaction } from "../../transaction/transaction.js";
+import { postgresDriver } from "../driver.js";
+import { type Connect, type Lease, type PostgresPool, takeLive } from "../lease.js";
+import { type PoolConnection, type QueryResult, type Queryable, type ServerError, isServerError } from "../postgres-types.js";
+import { beginNamed } from "./session-names.js";
+
+const SYSTEM = "(SELECT system_identifier FROM pg_control_system())";
+/** Aurora refuses pg_current_wal_lsn() unless wal_level is logical. */
+const TIMELINE = `CASE WHEN to_regproc('aurora_version') IS NULL
+  THEN ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8
+  WHEN NOT pg_is_in_recovery() THEN (SELECT timeline_id::int8 FROM pg_control_checkpoint()) END`;
+/**
+ * The setting and the lock are gone if the application ends the transaction block itself. The setting is cheaper to read, but
+ * only the lock outlasts RESET ALL. No read takes this lock. Neither takes a snapshot.
+ */
+const BEGIN = "BEGIN; SET LOCAL verdict.branch = 'open'; LOCK pg_catalog.pg_settings IN ROW SHARE MODE";
+const FIND_LOCK = `SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid()
+  AND relation = 'pg_catalog.pg_settings'::regclass AND mode = 'RowShareLock'`;
+/**
+ * Only the role that prepares a transaction can end it. So the session returns to its login role, which the cluster also uses.
+ * Deferred constraints and triggers run before that, as the role that did the work.
+ */
+const BEFORE_PREPARE = `SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE;
+  SELECT current_setting('verdict.branch', true) = 'open' AS open,
+    pg_current_xact_id_if_assigned()::text AS transaction, extract(epoch FROM pg_postmaster_start_time())::text AS started`;
+const IDENTITY = `SELECT ${SYSTEM}::text AS system, ${TIMELINE}::text AS timeline`;
+/** A write to a foreign table assigns no transaction number. This assigns one, so that PREPARE gets to refuse the branch. */
+const NUMBER_IF_FOREIGN_WRITE = `SELECT pg_current_xact_id()::text AS transaction WHERE EXISTS (SELECT FROM pg_foreign_table)
+  AND EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation
+    WHERE pid = pg_backend_pid() AND mode NOT IN ('AccessShareLock', 'RowShareLock'))`;
+const LEAVE_ROLE = "SELECT session_user AS login, current_setting('role') AS role; SET SESSION AUTHORIZATION DEFAULT; SET ROLE NONE";
+const RESTORE_ROLE = "SELECT set_config('session_authorization', $1, false), set_config('role', $2, false)";
+const INSUFFICIENT_PRIVILEGE = "42501";
+/** The prepared transaction does not exist, or another session is ending it. */
+const MISSING = ["42704", "55000"];
+
+/** By resource and the microsecond in which its server started. Neither value changes while a server takes writes. */
+const identities = new Map<string, { system: string; timeline: string }>();
+
+/**
+ * The end of a transaction's latest BEFORE_PREPARE. Deferred triggers may lock rows, so its branches run them in order. Otherwise
+ * two transactions could wait for each other in two databases, and neither database would see a deadlock.
+ */
+const latestChecks = new WeakMap<object, Promise<unknown>>();
+
+/** The name of a prepared transaction. The cluster finds the branch by it. */
+export function nameOf(cluster: string, xid: string, branch: number): string {
+  return `verdict:${cluster}:${xid}:${branch}`;
+}
+
+/** The payload of a prepared branch, from the decimal numbers that PostgreSQL returns. */
+export function evidenceOf(transaction: string, system: string, timeline: string): string {
+  return `${transaction}@${system}/${timeline}`;
+}
+
+/** A PostgreSQL database that the cluster has as a resource, with the same login role. */
+export class PostgresResource<Connection extends PoolConnection = PoolConnection> {
+  private readonly connect: Connect<Connection>;
+
+  constructor(
+    private readonly client: Client,
+    /** Its name in the cluster's configuration. */
+    readonly resource: string,
+    pool: PostgresPool<Connection>,
+  ) {
+    this.connect = connectPostgres(pool);
+  }
+
+  /**
+   * Begins a branch of a transaction in a session of the database. Work in it with `query`, and do not end its transaction:
+   * `commit` and `rollback` of `transaction` do.
+   */
+  enlist(transaction: Transaction): Promise<PostgresSession<Connection>> {
+    return transaction.beginLocal(this.resource, (number) => beginPostgres(this.client, this.resource, this.connect, transaction, number));
+  }
+}
+
+export async function beginPostgres<Connection extends PoolConnection>(
+  client: Client, resource: string, connect: Connect<Connection>, transaction: Transaction, number: number,
+): Promise<PostgresSession<Connection>> {
+  const cluster = await client.clusterId();
+  const [taken, namedBegin] = await takeLive(connect, async (connection) => {
+    await client.databases.verify(resource, postgresDriver(connection), connection);
+    if (client.caller.namesBranches) return beginNamed(BEGIN, connection, connect, cluster, transaction.id);
+    probePg(await connection.query(BEGIN));
+    return undefined;
+  });
+  const lease = namedBegin ? transaction.kept.wrap(taken) : taken;
+  return new PostgresSession(resource, lease, nameOf(cluster, transaction.id, number), transaction.work, namedBegin);
+}
+
+/** A session in which the application works on its branch. */
+export class PostgresSession<Connection extends PoolConnection = PoolConnection> implements Queryable, LocalBranch {
+  /** The connection, for Knex, Drizzle and other libraries. Their transactions become savepoints. */
+  readonly connection: Connection;
+  /** @internal */
+  doubt: Doubt | undefined = undefined;
+  readonly #guard: Guard<Connection>;
+  /** "busy" while a statement of ours runs that ends or prepares the branch. "read-only" after that vote. */
+  #state: "open" | "busy" | "read-only" | "prepared" | "released" = "open";
+  /** PostgreSQL's number of the transaction. */
+  #number?: string;
+
+  /** @internal */
+  constructor(
+    private readonly resource: string,
+    private readonly lease: Lease<Connection>,
+    private readonly name: string,
+    /** The same for all branches of a transaction. */
+    private readonly siblings: object,
+    begin = BEGIN,
+  ) {
+    this.#guard = new Guard(lease.connection, resource, async () => {
+      return ((await this.#send(`ROLLBACK; ${begin}`)) as unknown as QueryResult[])[0];
+    });
+    this.connection = this.#guard.connection;
+  }
+
+  /** Runs a statement in the branch. */
+  async query(text: string, values?: unknown[]): Promise<QueryResult> {
+    return this.connection.query(text, values);
+  }
+
+  /** Called by `Transaction.commit`. */
+  async prepare(): Promise<LocalVote> {
+    if (this.#state === "open") this.#state = "busy";
+    const checked = Promise.all([this.#guard.finish(), latestChecks.get(this.siblings)])
+      .then(async ([fault]) => fault || ((await this.#send(BEFORE_PREPARE)) as unknown as QueryResult[]));
+    latestChecks.set(this.siblings, checked.catch(() => undefined));
+    let payload: string;
+    try {
+      const results = await checked;
+      const { cause } = this.#guard;
+      if (typeof results === "string") return await this.#refuse(results, isServerError(cause) ? cause.code : "25000");
+      const { open, transaction, started } = results.at(-1)?.rows[0] ?? {};
+      if (!open && !(await this.#send(FIND_LOCK)).rows.length) {
+        const refused = await this.#refuse("the application ended the transaction itself: its work may be committed", "25000");
+        return { ...refused, mayBeCommitted: true };
+      }
+      const number = transaction ?? (await this.#send(NUMBER_IF_FOREIGN_WRITE)).rows[0]?.transaction;
+      if (number === undefined) {
+        // Its commit would deliver notifications and free locks, so it waits for the outcome.
+        if (this.#state === "busy") this.#state = "read-only";
+        return { vote: "READ_ONLY", staysOpen: true };
+      }
+      this.#number = number;
+      const server = `${this.resource} ${started}`;
+      const identity = identities.get(server) ?? (await this.#send(IDENTITY)).rows[0];
+      identities.set(server, identity);
+      payload = evidenceOf(number, identity.system, identity.timeline);
+    } catch (error) {
+      return this.#refuse(error);
+    }
+    try {
+      const { command } = await this.#send(`PREPARE TRANSACTION '${this.name}'`);
+      if (command === "PREPARE") {
+        if (this.#state === "busy") this.#state = "prepared";
+        return { vote: "PREPARED", payload };
+      }
+      return await this.#refuse("a statement had failed, so PostgreSQL rolled back", "25P02");
+    } catch (error) {
+      const refused = await this.#refuse(error);
+      return isServerError(error) ? refused : { ...refused, mayBePrepared: true, payload };
+    }
+  }
+
+  /** Called by `Transaction.commit` and `Transaction.rollback`. */
+  async settle(outcome: Outcome): Promise<Settlement | undefined> {
+    this.#guard.close();
+    const [state, verb] = [this.#state, outcome === "COMMITTED" ? "COMMIT" : "ROLLBACK"];
+    const isDone = await this.#end(state === "open" ? "ROLLBACK" : state === "read-only" ? verb : `${verb} PREPARED '${this.name}'`);
+    if (!isDone && state === "read-only" && outcome === "COMMITTED") {
+      warn("VERDICT_SESSION_LOST", `${this.resource}: a branch that wrote no rows could not commit: its notifications may be lost`);
+    }
+    // The cluster settles the branch, and finds out how it ended if it is no longer prepared.
+    return isDone ? "DONE" : undefined;
+  }
+
+  /** Called by `Transaction` if the outcome is unknown. The cluster settles a prepared branch. Any other is rolled back. */
+  release(): void {
+    this.#release(this.#state !== "prepared");
+  }
+
+  /** After a release, the connection may belong to another user of the pool. */
+  async #send(sql: string, values?: unknown[]): Promise<QueryResult> {
+    if (this.#state === "released") throw new Error("the session has ended");
+    return this.lease.connection.query(sql, values);
+  }
+
+  async #refuse(error: unknown, sourceCode = isServerError(error) ? error.code : ""): Promise<LocalVote> {
+    await this.#end("ROLLBACK");
+    const text = `${this.resource}: ${messageOf(error)}`;
+    // Deadlocks, lack of resources, and shutdowns: the same work may succeed in another transaction.
+    return { vote: "REFUSED", reason: { text, sourceCode, retryable: /^(|08...|40...|53...|55P03|57...)$/.test(sourceCode) } };
+  }
+
+  /** Runs the last statement, and returns the connection to its pool, or closes it after an error. */
+  async #end(statement: string): Promise<boolean> {
+    if (this.#state === "released") return false;
+    const wasPrepared = this.#state === "prepared";
+    this.#state = "busy";
+    let [isDone, isClean] = [false, false];
+    try {
+      const role = await this.#send(statement).then(() => undefined, (error: unknown) => this.#repeatAsLogin(statement, error));
+      isDone = true;
+      if (role) await this.#send(RESTORE_ROLE, role);
+      isClean = true;
+    } catch (error) {
+      if (wasPrepared && !isDone && MISSING.includes((error as ServerError).code)) await this.#recordMissing();
+      // Closing the connection rolls back what is not prepared.
+    }
+    this.#release(!isClean);
+    return isDone;
+  }
+
+  async #recordMissing(): Promise<void> {
+    this.doubt = "missing";
+    const evidence = await this.#send("SELECT 1 WHERE pg_xact_status($1) = 'committed'", [this.#number]).catch(() => undefined);
+    if (evidence?.rows.length) this.doubt = "committed";
+  }
+
+  /** A role that was set without LOCAL is back after PREPARE, and may not end the branch. Returns what restores it. */
+  async #repeatAsLogin(statement: string, error: unknown): Promise<string[]> {
+    if (!isServerError(error) || error.code !== INSUFFICIENT_PRIVILEGE) throw error;
+    const [before] = (await this.#send(LEAVE_ROLE)) as unknown as QueryResult[];
+    await this.#send(statement);
+    return [before?.rows[0].login, before?.rows[0].role];
+  }
+
+  #release(destroy: boolean): void {
+    if (this.#state === "released") return;
+    this.#state = "released";
+    this.#guard.close();
+    this.lease.end(!destroy);
+  }
+}

@@ -1,0 +1,145 @@
+/** Applies events in an order, and parks those that cannot be applied now. */
+
+import { diagnostic, messageOf, warn } from "../core/report.js";
+import type { Work } from "../core/work.js";
+import { execute } from "../db/driver.js";
+import { Refusal } from "../participant/branch-table.js";
+import { type Event, versionOf } from "./events.js";
+import { BLOCKED, type InboxTables, LOWEST_VERSION, type Order, type Parked } from "./inbox-tables.js";
+
+/** `now`: the handler has applied the event. `before`: it is a repeat. `parked`: it was refused, or waits for another. */
+export type Applied = "now" | "before" | "parked";
+
+/** Throws `Refusal` if the event is refused. */
+type Handle = (event: Event) => Work<void>;
+
+/** The reasons of events that were not refused: an earlier one is parked, or has not arrived. */
+const [BEHIND, EARLY] = ["behind", "early"];
+const ENDED = "a handler ended the transaction with DDL, COMMIT or ROLLBACK: see docs/outbox.md#blocked-messages";
+
+export function* applyEvent(tables: InboxTables, event: Event, order: Order, handle: Handle): Work<Applied> {
+  const { key } = event;
+  const version = order === "version" ? versionOf(event) : undefined;
+  if (version !== undefined) return yield* applyVersion(tables, event, version, handle);
+  if (order === "arrival") yield* tables.lockKey(key);
+  const isMarked = yield* tables.mayMark("id");
+  if (!(yield* isMarked ? tables.markId(event) : tables.remember(event))) {
+    if (isMarked && (yield* tables.isBlocked(event))) throw blocked(event);
+    return "before";
+  }
+  let reason: string | undefined;
+  if (order === "version") reason = "the message has no version";
+  else if (order === "arrival" && (yield* tables.nextParked(key))) reason = BEHIND;
+  else reason = yield* runHandler(tables, event, handle, isMarked ? "id" : undefined);
+  if (isMarked) yield* tables.finish(event);
+  return reason === undefined ? "now" : yield* park(tables, event, order === "version" ? "any" : order, reason);
+}
+
+function* applyVersion(tables: InboxTables, event: Event, version: bigint, handle: Handle): Work<Applied> {
+  const last = yield* tables.lockKey(event.key);
+  if (last < LOWEST_VERSION) throw blocked(event);
+  if (version <= last) return "before";
+  const parkedFor = yield* tables.parkedReason(event);
+  if (parkedFor === BLOCKED) throw blocked(event);
+  if (parkedFor !== undefined) return "before";
+  const reason = version > last + 1n ? EARLY : yield* runHandler(tables, event, handle, "key");
+  if (reason !== undefined) return yield* park(tables, event, "version", reason);
+  yield* tables.raiseVersion(event.key, version);
+  yield* applyParked(tables, event.key, version, handle);
+  return "now";
+}
+
+function blocked({ id, key }: Event): Error {
+  return new Error(`event ${id} of key ${JSON.stringify(key)} is blocked, because ${ENDED}`);
+}
+
+/** Applies the parked events of a locked key whose turn it is. Returns their number. */
+export function* applyParked(tables: InboxTables, key: string, version: bigint, handle: Handle): Work<number> {
+  let last = version;
+  let applied = 0;
+  for (let parked = yield* tables.nextParked(key); parked; parked = yield* tables.nextParked(key, parked)) {
+    const { event, order, place } = parked;
+    if (order === "version" && place <= last) {
+      // Another event had the same version.
+      yield* tables.unpark(event);
+    } else if (isNext(parked, last) && (yield* retry(tables, parked, handle))) {
+      applied += 1;
+      if (order === "version") {
+        last = place;
+        yield* tables.raiseVersion(key, last);
+      }
+    } else if (order !== "any") {
+      // The rest follows this event. Until then the key must not keep other released keys from their turn.
+      yield* tables.cancelRelease(key);
+      break;
+    }
+  }
+  return applied;
+}
+
+function isNext({ order, place, reason, released }: Parked, last: bigint): boolean {
+  if (order === "version") return place === last + 1n && (released || reason === EARLY);
+  return released || (order === "arrival" && reason === BEHIND);
+}
+
+/** Runs the handler for a parked event. False if it stays parked. */
+function* retry(tables: InboxTables, { event, reason }: Parked, handle: Handle): Work<boolean> {
+  const row = (yield* tables.mayMark("parked")) ? "parked" : undefined;
+  // A redrive of all keys must not repeat the work of a blocked event.
+  const refusal = reason === BLOCKED ? BLOCKED : yield* runHandler(tables, event, handle, row);
+  yield* refusal === undefined ? tables.unpark(event) : tables.parkAgain(event, refusal);
+  if (refusal !== undefined) warnParked(tables, event, refusal);
+  return refusal === undefined;
+}
+
+function* park(tables: InboxTables, event: Event, order: Order, reason: string): Work<Applied> {
+  let place = order === "version" ? versionOf(event) : undefined;
+  if (place === undefined) {
+    yield* tables.lockKey(event.key);
+    place = (yield* tables.lastPlace(event.key)) + 1n;
+  }
+  yield* tables.park(event, order, place, reason);
+  if (reason !== BEHIND && reason !== EARLY) warnParked(tables, event, reason);
+  return "parked";
+}
+
+function warnParked({ consumer }: InboxTables, { id, key }: Event, reason: string): void {
+  warn("VERDICT_PARKED", `${consumer} parked event ${id} of key ${JSON.stringify(key)}: ${reason}`);
+}
+
+/** The row that has an event's mark: the one that the call writes anyway. */
+type MarkedRow = "id" | "key" | "parked";
+
+function mark(tables: InboxTables, event: Event, row: MarkedRow): Work<unknown> {
+  if (row === "id") return tables.markId(event);
+  return row === "key" ? tables.markKey(event.key) : tables.parkAgain(event, BLOCKED);
+}
+
+/** If the handler refuses the event, undoes what it has changed and returns the reason. Without `row`, it sets no mark. */
+function* runHandler(tables: InboxTables, event: Event, handle: Handle, row: MarkedRow | undefined): Work<string | undefined> {
+  const { db } = tables;
+  let refusal: string | undefined;
+  yield* execute(db, "SAVEPOINT verdict_inbox");
+  if (row && row !== "id") yield* mark(tables, event, row);
+  try {
+    yield* handle(event);
+  } catch (error) {
+    if (!(error instanceof Refusal)) throw error;
+    refusal = [BEHIND, EARLY, BLOCKED].includes(error.text) ? `refused: ${error.text}` : diagnostic(error.text);
+  }
+  try {
+    if (refusal !== undefined) yield* execute(db, "ROLLBACK TO SAVEPOINT verdict_inbox");
+    yield* execute(db, "RELEASE SAVEPOINT verdict_inbox");
+  } catch (error) {
+    try {
+      // A ROLLBACK has removed the mark. If the handler's later statements have committed by themselves, so do these.
+      if (row === "key") yield* tables.lockKey(event.key);
+      if (row) yield* mark(tables, event, row);
+    } catch {
+      // The transaction has failed, or the connection is lost.
+      throw error;
+    }
+    throw new Error(`event ${event.id} has failed, because ${ENDED} (${messageOf(error)})`, { cause: error });
+  }
+  return refusal;
+}

@@ -1,0 +1,286 @@
+/**
+ * The connection that the application gets within a transaction that this package ends.
+ *
+ * Libraries send BEGIN and COMMIT for their own transactions. That COMMIT would make the work durable before the outcome is
+ * known. So such a transaction becomes a savepoint. A savepoint has no isolation level, so a transaction that is the first
+ * thing in a branch passes its options to the branch, and its rollback begins the branch anew.
+ */
+
+import { setImmediate } from "node:timers/promises";
+import { CommandTap } from "../adapters/drivers/mysql2.js";
+import { failPgStream } from "../adapters/drivers/pg.js";
+import { type Awaitable, NeededCalls } from "../core/awaited.js";
+import { messageOf } from "../core/report.js";
+import { hasMethod } from "../core/shapes.js";
+import { explainImplicitCommit } from "../db/mysql-server.js";
+import { type Dialect, type Reading, readSql, sqlOf } from "./statements.js";
+
+export type DriverConnection = Record<string, unknown> & { query(...values: unknown[]): unknown };
+
+type Methods = Record<string | symbol, (...values: unknown[]) => unknown>;
+
+/**
+ * Rolls a branch back, and begins it again after these statements. All of that is queued before the function returns. The
+ * result is the driver's for a statement without rows.
+ */
+export type Restart = (settings: string[]) => Promise<unknown>;
+
+const SAVEPOINT = "SAVEPOINT verdict_nested";
+/** Takes no snapshot, and fails in a transaction that has failed. */
+const POSTGRES_NO_OP = "SET LOCAL verdict.nested = 'first'";
+const TOO_LATE = "the isolation level and the access mode can only be set before the first statement of a branch";
+/** Methods of `mysql2` that stand for a statement. */
+const STATEMENTS = new Map([["beginTransaction", "BEGIN"], ["commit", "COMMIT"], ["rollback", "ROLLBACK"]]);
+const OWNERS_METHODS = ["release", "end", "destroy", "close", "reset", "changeUser"];
+
+const guards = new WeakMap<object, Guard<object>>();
+
+/** The guard whose `connection` this is. */
+export function guardOf(connection: unknown): Guard<object> | undefined {
+  return guards.get(connection as object);
+}
+
+export class Guard<Connection extends object> {
+  /** Has the type and the methods of the driver's connection. */
+  readonly connection: Connection;
+  /** Calls of this package with several statements, which can also fail between them. */
+  readonly calls = new NeededCalls();
+  /** The error behind a `veto`. It may have a code of the database. */
+  cause: unknown;
+  /** The error of the last statement that has failed. */
+  lastError: unknown;
+  readonly #raw: Methods;
+  readonly #dialect: Dialect;
+  readonly #tap: CommandTap | undefined;
+  readonly #running = new Set<Promise<unknown>>();
+  readonly #checks = new Map<Awaitable, string>();
+  #isOpen = true;
+  #isFinishing = false;
+  /** Whether a restart would lose nothing. */
+  #isEmpty: boolean;
+  /** The library's transaction that is open. */
+  #nested: { isFirst: boolean; mayStayOpen: boolean; hasModes: boolean; lastError?: string } | undefined;
+  /** The SET TRANSACTION statements that a restart has to repeat. */
+  #settings: string[] = [];
+  /** Why a further transaction of a library would not get the options that it has without a branch. */
+  #conflict: string | undefined;
+  #restarting: Promise<unknown> | undefined;
+  #fault: string | undefined;
+
+  /** `owner` begins each error message. Without `restart`, the transaction has work of its owner in it. */
+  constructor(
+    raw: Connection,
+    private readonly owner: string,
+    private readonly restart?: Restart,
+    /** The driver's own connection, if `raw` is a proxy. */
+    unwrapped: object = raw,
+  ) {
+    this.#raw = raw as Methods;
+    this.#dialect = hasMethod(raw, "escapeId") ? "mysql" : "postgres";
+    this.#tap = CommandTap.of(unwrapped);
+    this.#isEmpty = restart !== undefined;
+    this.connection = new Proxy(raw, { get: (_raw, name) => this.#member(name) });
+    guards.set(this.connection, this);
+  }
+
+  /** The transaction must not commit, for the reason `fault`, unless the call is awaited before. */
+  requireAwait(call: Awaitable, fault: string): void {
+    this.#checks.set(call, fault);
+  }
+
+  /** The transaction must not commit. */
+  veto(fault: string, cause?: unknown): void {
+    if (this.#fault === undefined) [this.#fault, this.cause] = [fault, cause];
+  }
+
+  /** Like `veto`, and frees the locks at once. Does nothing after the branch has begun to prepare. */
+  async abandon(fault: string): Promise<void> {
+    if (!this.#isOpen || this.#isFinishing) return;
+    this.veto(fault);
+    this.#isOpen = false;
+    await Promise.allSettled([this.#restartWith([])]);
+  }
+
+  /** Makes the transaction that a library has just begun the branch itself, so that its COMMIT is refused. */
+  adopt(): void {
+    [this.#nested, this.#isEmpty] = [undefined, false];
+  }
+
+  /** Checks a statement whose result is a stream. The caller sends it. */
+  admitStream(statement: unknown): void {
+    this.#checkOpen();
+    if (readSql(sqlOf(statement), this.#dialect).control) this.#refuseControl();
+    this.#isEmpty = false;
+  }
+
+  /** Throws for a library's method that would end the branch. */
+  refuseEnd(method: string): never {
+    this.#checkOpen();
+    this.#fail(`${method} was called in a branch: the application must not end the transaction`);
+  }
+
+  /** Accepts no more statements. Returns why the transaction must not commit, if there is a reason. */
+  close(): string | undefined {
+    this.#isOpen = false;
+    const isUnfinished = this.#nested && !this.#nested.mayStayOpen;
+    const unawaited = [...this.#checks].filter(([call]) => !call.isAwaited);
+    for (const [call] of unawaited) call.ignoreUnhandled();
+    const fault = this.#fault ?? unawaited[0]?.[1] ?? this.calls.fault;
+    const advice = this.#nested?.lastError ? `its last statement has failed: ${this.#nested.lastError}` : "await its end";
+    return fault ?? (isUnfinished ? `a nested transaction is still open: ${advice}` : undefined);
+  }
+
+  /** Like `close`, after the statements that the application has not awaited. Otherwise a part of its work would commit. */
+  async finish(): Promise<string | undefined> {
+    this.#isFinishing = true;
+    this.calls.markOverdue();
+    do {
+      await Promise.allSettled([...this.#running, this.calls.waitForAll()]);
+      // Lets the caller send its next statement, as `Outbox.add` does, and a library its first.
+      await setImmediate();
+    } while (this.#running.size > 0 || this.calls.isRunning);
+    return this.close();
+  }
+
+  #member(name: string | symbol): unknown {
+    const member = this.#raw[name];
+    // Both lead to statements that do not pass through here.
+    if (this.#dialect === "mysql" && (name === "connection" || name === "prepare")) this.#isEmpty = false;
+    if (typeof member !== "function" || name === "constructor") return member;
+    if (name === "query" || name === "execute" || name === "batch") return (...values: unknown[]) => this.#call(name, values);
+    const statement = STATEMENTS.get(String(name));
+    if (statement) return (...values: unknown[]) => this.#call("query", [statement, ...values]);
+    return (...values: unknown[]) => {
+      // The symbols are those of `await using`.
+      if (OWNERS_METHODS.includes(String(name)) || (typeof name === "symbol" && /dispose/i.test(String(name)))) {
+        throw new Error(`${this.owner}: do not call ${String(name)}: the end of the transaction releases the connection`);
+      }
+      if (name === "queryStream" || name === "importFile") this.admitStream(values[0]);
+      return member.apply(this.#raw, values);
+    };
+  }
+
+  /** Knex passes a callback, other callers expect a promise. */
+  #call(method: string, values: unknown[]): unknown {
+    // A cursor or a stream of `pg`.
+    if (hasMethod(values[0], "submit")) {
+      try {
+        this.admitStream(values[0]);
+      } catch (error) {
+        return failPgStream(values[0], error);
+      }
+      return this.#raw[method]!(...values);
+    }
+    const callback = values.at(-1);
+    if (typeof callback !== "function") {
+      const send = () => this.#track(method, values);
+      return this.#dialect === "mysql" && method === "query" ? CommandTap.withStream(this.#tap, send) : send();
+    }
+    void this.#track(method, values.slice(0, -1)).then(
+      (result) => callback(null, ...(this.#dialect === "mysql" ? (result as unknown[]) : [result])),
+      (error: unknown) => callback(error),
+    );
+    return undefined;
+  }
+
+  async #track(method: string, values: unknown[]): Promise<unknown> {
+    const running = this.#run(method, values);
+    this.#running.add(running);
+    try {
+      return await running;
+    } catch (error) {
+      explainImplicitCommit(error);
+      this.lastError = error;
+      if (this.#isFinishing) this.#fault ??= `a statement that was not awaited has failed: ${messageOf(error)}`;
+      if (this.#nested) this.#nested.lastError = messageOf(error);
+      throw error;
+    } finally {
+      this.#running.delete(running);
+    }
+  }
+
+  async #run(method: string, values: unknown[]): Promise<unknown> {
+    // If the restart fails, a statement that was queued behind it would commit by itself.
+    while (this.#restarting) await this.#restarting;
+    this.#checkOpen();
+    const reading = readSql(sqlOf(values[0]), this.#dialect);
+    if (reading.control === "unsupported") this.#refuseControl();
+    if (reading.control === "begin") return this.#begin(reading, values[0]);
+    if (reading.control) return this.#end(reading.control);
+    if (reading.setTransaction && this.#isEmpty && !this.#nested) {
+      return this.#restartWith([...this.#settings, reading.setTransaction]);
+    }
+    if (reading.setsDefaults) this.#conflict = "set those of the session when its pool connects";
+    this.#isEmpty = false;
+    return this.#raw[method]!(...values);
+  }
+
+  async #begin({ modes }: Reading, statement: unknown): Promise<unknown> {
+    const isPostgres = this.#dialect === "postgres";
+    // PostgreSQL accepts a BEGIN within a transaction and applies its options, so programs may send one without a COMMIT.
+    // Knex and Drizzle pass objects, not strings.
+    const mayStayOpen = isPostgres && typeof statement === "string";
+    if (this.#nested?.mayStayOpen && this.#nested.hasModes) [this.#nested, this.#isEmpty] = [undefined, false];
+    // With two at a time, the rollback of one would undo work of the other.
+    if (this.#nested) this.#fail("a nested transaction is already open: await it, or nest the next one through it");
+    if (this.#conflict) this.#fail(`${TOO_LATE}: ${this.#conflict}`);
+    const isFirst = this.#isEmpty;
+    if (modes && !isFirst) return mayStayOpen ? this.#raw.query!(statement) : this.#fail(TOO_LATE);
+    this.#nested = { isFirst, mayStayOpen, hasModes: Boolean(modes) };
+    // SET TRANSACTION would fail within a savepoint.
+    if (isPostgres && isFirst) return this.#raw.query!(modes ? `SET TRANSACTION ${modes}` : POSTGRES_NO_OP);
+    const restarted = modes && this.#restartWith([...this.#settings, `SET TRANSACTION ${modes}`]);
+    return (await Promise.all([restarted, this.#raw.query!(SAVEPOINT)]))[1];
+  }
+
+  async #end(control: "commit" | "rollback"): Promise<unknown> {
+    const [nested, isPostgres] = [this.#nested, this.#dialect === "postgres"];
+    if (!nested) {
+      if (control === "commit") this.#fail("COMMIT without a plain BEGIN: the application must not end the transaction");
+      this.#fault ??= "the application rolled the transaction back itself";
+      // A real ROLLBACK would let later statements commit one by one. PostgreSQL accepts an empty one after an error too.
+      return this.#raw.query!(isPostgres ? ";" : "SELECT 1");
+    }
+    if (this.#isFinishing && control === "rollback") this.#fault ??= "a nested transaction that was not awaited has rolled back";
+    if (nested.isFirst && control === "rollback") {
+      [this.#nested, this.#isEmpty] = [undefined, true];
+      return this.#restartWith([]);
+    }
+    const statements = [...(control === "rollback" ? [`ROLLBACK TO ${SAVEPOINT}`] : []), `RELEASE ${SAVEPOINT}`];
+    if (nested.isFirst && (nested.hasModes || this.#settings.some((each) => each.startsWith("set transaction")))) {
+      this.#conflict = "an earlier transaction has set them, so nest the next one through it";
+    }
+    let result: unknown;
+    this.#isEmpty = false;
+    for (const sql of nested.isFirst && isPostgres ? [POSTGRES_NO_OP] : statements) {
+      this.#checkOpen();
+      result = await this.#raw.query!(sql);
+    }
+    this.#nested = undefined;
+    return result;
+  }
+
+  #restartWith(settings: string[]): Promise<unknown> {
+    this.#settings = settings;
+    const restarted = this.restart!(settings);
+    this.#restarting = restarted.then(undefined, (error: unknown) => {
+      this.#fault ??= `the branch could not begin anew: ${messageOf(error)}`;
+      this.#isOpen = false;
+    }).then(() => (this.#restarting = undefined));
+    return restarted;
+  }
+
+  #refuseControl(): never {
+    const advice = "a nested transaction is a savepoint: send BEGIN, COMMIT and ROLLBACK alone";
+    this.#fail(`${advice}, with no options but an isolation level and an access mode. The application must not end the transaction`);
+  }
+
+  #checkOpen(): void {
+    if (!this.#isOpen) throw new Error(`${this.owner}: the transaction has ended, so the session has too`);
+  }
+
+  #fail(fault: string): never {
+    this.#fault ??= fault;
+    throw new Error(`${this.owner}: ${fault}`);
+  }
+}

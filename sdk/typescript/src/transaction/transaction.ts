@@ -1,0 +1,465 @@
+/** A transaction, and branches that the client prepares and settles itself. */
+
+import type { Client, Session } from "../client/client.js";
+import { type Awaitable, NeededCalls, WatchedPromise } from "../core/awaited.js";
+import { diagnostic } from "../core/report.js";
+import {
+  type Decision, type Outcome, type Settlement, type TransactionStatus, markedXid, newXid, payloadBytes, readDecision, readStatus,
+  xidBytes, xidRandom,
+} from "../rpc/api.js";
+import { Refused, hasOutcome, within } from "../rpc/call.js";
+import { OwnXid } from "../rpc/dating.js";
+import type { Hold } from "../rpc/holds.js";
+import type { Work } from "../rpc/pacing.js";
+import { MAX_STEP, TransactionContext, type TransactionScope, ownedBy, runInScope } from "../services/context.js";
+import { Aborted, warnIfUnread } from "./aborted.js";
+import { type Doubt, type EndingBranch, HeuristicOutcome, checkEnds, recordSettlements } from "./doubtful-ends.js";
+import { findConflict, isInterruption, isOwnRollback } from "./failures.js";
+import { Hooks } from "./hooks.js";
+import { KeptConnections } from "./kept-connections.js";
+
+/** Options of a transaction. */
+export interface TransactionOptions {
+  /**
+   * How long the branches may take to vote after the commit was requested. Default: the cluster's, 10,000 ms, and 60,000 ms for
+   * branches that the client drives.
+   */
+  voteTimeoutMs?: number;
+  /** The session that the transaction belongs to. */
+  session?: Session;
+}
+
+/** How a branch that the client drives itself has voted. */
+export interface LocalVote {
+  vote: "PREPARED" | "READ_ONLY" | "REFUSED";
+  /** With REFUSED: why. */
+  reason?: { text: string; sourceCode?: string; retryable?: boolean };
+  /** With REFUSED: PREPARE had no reply, so the branch may be prepared. The cluster then rolls it back. */
+  mayBePrepared?: boolean;
+  /** Replaces the branch's payload. The cluster sends it to the resource with the outcome. */
+  payload?: Uint8Array | string;
+  /**
+   * With READ_ONLY: the branch keeps its locks and notifications until `settle` or `release`.
+   * @internal
+   */
+  staysOpen?: boolean;
+  /**
+   * With REFUSED: the application has ended the branch itself.
+   * @internal
+   */
+  mayBeCommitted?: boolean;
+}
+
+/**
+ * A branch that the client drives itself, in the database session that did its work. The branch's resource must be able to
+ * settle it as well, in case the client dies.
+ */
+export interface LocalBranch {
+  /** Prepares the branch. The result must be durable before this returns. Must not throw. */
+  prepare(): Promise<LocalVote>;
+  /**
+   * Commits or rolls back the branch, which may also be one that was never prepared. Returns how it ended, or undefined to
+   * leave it to the cluster. Must not throw.
+   */
+  settle(outcome: Outcome): Promise<Settlement | undefined>;
+  /** Called if the outcome is unknown, which may last: gives back the connection. The branch stays prepared. */
+  release?(): void;
+  /** @internal */
+  doubt?: Doubt;
+}
+
+interface Branch extends EndingBranch {
+  payload: Buffer;
+  credential?: Buffer;
+  local?: LocalBranch;
+  vote?: Promise<LocalVote>;
+}
+
+const MAX_PAYLOAD = 4096;
+const DEFAULT_VOTE_TIMEOUT_MS = 10_000;
+/** The default of `timeouts.max_vote`. */
+const DEFAULT_PREPARE_TIMEOUT_MS = 60_000;
+const THREAD_START_TIMEOUT_MS = 10_000;
+
+/**
+ * A transaction. Add a branch for each participant, then commit.
+ *
+ * `commit` can be repeated after `Unknown`: it returns the outcome of the first call.
+ */
+export class Transaction implements TransactionScope {
+  /** The transaction's id, with which any process can look it up. */
+  declare readonly xid: string;
+  /** The outcome, once a commit or a rollback has returned it. */
+  decision?: Decision;
+  /** @internal */
+  readonly work: Work;
+  readonly #kept = new KeptConnections();
+  readonly #hooks = new Hooks();
+  readonly #branches: Branch[] = [];
+  readonly #beginning = new Map<number, string>();
+  /** The calls that enlist a session, with their resources. */
+  readonly #enlists = new Map<Awaitable, string>();
+  /** The calls that enlist a participant. */
+  readonly #registrations = new NeededCalls();
+  readonly #hold?: Hold;
+  /** The xid is from before the client's first reply, and can be replaced because no other code has it. */
+  #isUndated: boolean;
+  #lastNumber = 0;
+  #lastResource?: number;
+  #isEnding = false;
+  #mayBePartlyCommitted = false;
+  #rollbackReason?: string;
+  /** For the hooks. Reading it from `decision` would silence the warning about an unread abort. */
+  #outcome?: Outcome;
+
+  /** @internal */
+  constructor(
+    private readonly client: Client,
+    xid: string,
+    private readonly options: TransactionOptions,
+    hold?: Hold,
+  ) {
+    this.#isUndated = client.caller.xidClock.mustAsk;
+    this.work = { hasBegun: false, own: new OwnXid(xid) };
+    this.#hold = hold;
+    // An own property, so that a copy or a log of the object has it.
+    Object.defineProperty(this, "xid", { enumerable: true, get: this.#handOut });
+  }
+
+  /**
+   * The xid, without starting the hold. It does not change after the first read.
+   * @internal
+   */
+  get id(): string {
+    const { xidClock } = this.client.caller;
+    if (this.#isUndated && xidClock.hasOffer) {
+      this.work.own = new OwnXid(this.#hold ? markedXid(xidClock.nowMs(), xidRandom(7)) : newXid(xidClock.nowMs()));
+      this.#hold?.replaceXid(this.work.own.xid);
+    }
+    this.#isUndated = false;
+    return this.work.own.xid;
+  }
+
+  /** @internal */
+  get needsDate(): boolean {
+    return this.#isUndated && this.client.caller.xidClock.mustAsk;
+  }
+
+  /** Code that has the xid may prepare a branch itself. */
+  #handOut(): string {
+    this.#hold?.handOut(this);
+    return this.id;
+  }
+
+  /** Adds a branch: the part that the participant `resource` carries out, as the payload tells it. Returns its number. */
+  add(resource: string, payload: Uint8Array | string): number {
+    const bytes = payloadBytes(payload);
+    if (bytes.length > MAX_PAYLOAD) {
+      throw new RangeError(`the payload for ${resource} has ${bytes.length} bytes, at most ${MAX_PAYLOAD} are possible`);
+    }
+    const branch = { number: this.#nextNumber(), resource, payload: bytes };
+    this.#branches.push(branch);
+    this.#hold?.handOut(this);
+    return branch.number;
+  }
+
+  /** Adds a branch, and registers it at once: the cluster rolls it back if this client dies before it commits. */
+  enlist(resource: string, payload: Uint8Array | string): Promise<number> {
+    const call = this.#enlist(resource, payload);
+    return this.#isEnding ? call : this.#registrations.add(`${resource}: enlist`, WatchedPromise.of(call));
+  }
+
+  async #enlist(resource: string, payload: Uint8Array | string): Promise<number> {
+    const number = this.add(resource, payload);
+    const branch = this.#branch(number);
+    this.work.hasBegun = true;
+    if (this.needsDate) await this.client.caller.learnDate();
+    branch.credential = await this.client.enlist(this.id, { number, resource, payload: branch.payload }, this.work.own);
+    return number;
+  }
+
+  /** Lets the client drive a branch: `commit` prepares it, sends its vote, and settles it. Add the branch first. */
+  driveLocally(number: number, local: LocalBranch): void {
+    this.#branch(number).local = local;
+    this.work.own.hasLocalWork = true;
+    if (this.#hold) this.#hold.drives = true;
+    this.work.hasBegun = true;
+  }
+
+  /**
+   * Adds a branch in a database session. If it fails to begin, the transaction can go on without it. `present` turns the session
+   * into what the application gets.
+   * @internal
+   */
+  beginLocal<Local extends LocalBranch, Result = Local>(
+    resource: string, begin: (number: number) => Promise<Local>, present?: (hooks: Hooks) => Result,
+  ): Promise<Result> {
+    const enlisting = WatchedPromise.of(this.#beginLocal(resource, begin, present) as Promise<Result>);
+    if (!this.#isEnding) {
+      this.#enlists.set(enlisting, resource);
+      void enlisting.ignoreUnhandled();
+    }
+    // Knex takes a missing connection as a request for one of its own, and commits there.
+    return Object.defineProperty(enlisting, "connection", {
+      get() {
+        throw new TypeError(`${resource}: enlist returns a promise: await it`);
+      },
+    });
+  }
+
+  async #beginLocal(resource: string, begin: (number: number) => Promise<LocalBranch>, present?: (hooks: Hooks) => unknown) {
+    const number = this.#nextNumber();
+    this.#beginning.set(number, resource);
+    let local: LocalBranch;
+    try {
+      local = await begin(number);
+    } finally {
+      // A branch that comes too late also prevents a repeated commit.
+      if (!this.#isEnding) this.#beginning.delete(number);
+    }
+    if (this.#isEnding) {
+      local.release?.();
+      throw new Error(`${resource}: commit or rollback was requested, so the transaction accepts no more branches`);
+    }
+    this.#branches.push({ number, resource, payload: Buffer.alloc(0), local });
+    if (this.#hold) this.#hold.drives = true;
+    this.work.hasBegun = true;
+    this.#branches.sort((first, second) => first.number - second.number);
+    return present ? present(this.#hooks) : local;
+  }
+
+  /**
+   * Lets one branch decide, because it is the only one, or because its participant cannot prepare: it commits after all
+   * others have prepared. If the participant is then unreachable, the transaction waits for it.
+   */
+  setLastResource(number: number): void {
+    this.#lastResource = this.#branch(number).number;
+  }
+
+  /**
+   * Makes the context for a call to a service, with which the service enlists itself as a branch. Each call needs a context of
+   * its own. A repeated call must use the same one again.
+   */
+  callContext(): TransactionContext {
+    const { xid } = this;
+    this.work.hasBegun = true;
+    // The service calls the cluster.
+    this.work.own.beginAttempt();
+    return ownedBy(this.#registrations, new TransactionContext(xid, this.#nextNumber()));
+  }
+
+  /**
+   * Commits in all participants or in none, and returns the outcome. A refused transaction is a result, not an exception.
+   *
+   * Throws `Unknown` if no node answers in time. Branches that the client drives stay prepared then, until the
+   * cluster settles them. Call `commit` again for the outcome. After its subclass `HeuristicOutcome`, check the data instead.
+   */
+  async commit(): Promise<Decision> {
+    if (this.#hooks.isEmpty) return this.#checkAndCommit();
+    if (!this.#isEnding) await runInScope(this, () => this.#hooks.beforeCommit());
+    const decision = await this.#checkAndCommit();
+    await this.#hooks.afterEnd(this.id, this.#outcome);
+    return decision;
+  }
+
+  async #checkAndCommit(): Promise<Decision> {
+    if (this.#registrations.isRunning) {
+      this.#registrations.markOverdue();
+      await this.#registrations.waitForAll();
+    }
+    const unawaited = [...this.#enlists].filter(([call]) => !call.isAwaited).map(([, resource]) => resource);
+    const [missing] = [...this.#beginning.values(), ...unawaited];
+    const fault = missing === undefined ? this.#registrations.fault : `${missing}: enlist was not awaited before the commit`;
+    if (fault !== undefined) {
+      const decision = await this.rollback(fault);
+      warnIfUnread(this.id, decision);
+      return decision;
+    }
+    this.#isEnding = true;
+    this.#hold?.start();
+    try {
+      if (this.needsDate) await this.client.caller.learnDate();
+      const { starting } = this.client.caller.holds;
+      if (starting && this.#hold?.drives) await within(THREAD_START_TIMEOUT_MS, starting, () => undefined);
+      return await this.#commit();
+    } finally {
+      this.#hold?.end();
+    }
+  }
+
+  async #prepareAndSend(): Promise<TransactionStatus> {
+    const request = {
+      xid: xidBytes(this.id),
+      branches: await Promise.all(this.#branches.map((branch) => this.#prepare(branch))),
+      voteTimeoutMs: this.options.voteTimeoutMs,
+      delegate: this.#lastResource,
+      session: this.options.session,
+    };
+    const resources = this.#branches.map(({ resource }) => resource);
+    return this.client.caller.start(this.work, resources, "Transactions/Commit", request, this.#voteTimeoutMs, hasOutcome);
+  }
+
+  async #commit(): Promise<Decision> {
+    try {
+      const reply = await this.#kept.during(() => this.#prepareAndSend());
+      this.#hold?.end();
+      this.#saveCredentials(reply);
+      recordSettlements(this.#branches, readStatus(reply));
+      this.decision = readDecision(reply);
+    } catch (error) {
+      // The transaction is not aborted yet. That has to be recorded before a branch rolls back.
+      if (error instanceof Refused && this.#branches.some((branch) => branch.local)) {
+        await this.rollback(`its commit was refused: ${error.message}`).catch((failure: unknown) => {
+          if (failure instanceof HeuristicOutcome) throw failure;
+        });
+      }
+      this.#releaseAll();
+      throw error;
+    }
+    const { decision } = this;
+    await this.#settle(decision.outcome);
+    // Those that did not prepare in time have nothing to settle.
+    this.#releaseAll();
+    await this.#confirm(decision);
+    warnIfUnread(this.id, decision);
+    return decision;
+  }
+
+  /** `decision` must not report an outcome that a branch has not followed. */
+  async #confirm(decision: Decision): Promise<Decision> {
+    this.decision = undefined;
+    await checkEnds(this.client, this.id, decision.outcome, this.#branches);
+    this.#outcome = decision.outcome;
+    return (this.decision = decision);
+  }
+
+  /** Aborts the transaction, unless it has committed. Returns the recorded outcome. */
+  async rollback(reason = ""): Promise<Decision> {
+    const [isFirstEnd, isFirstRollback] = [!this.#isEnding, this.#rollbackReason === undefined];
+    this.#isEnding = true;
+    this.#rollbackReason = reason;
+    this.work.hasBegun = true;
+    try {
+      const decision = await this.#kept.during(async () => {
+        await this.#abandonUnprepared(isFirstEnd);
+        if (isFirstRollback) this.client.caller.throwIfUnreachable(this.work.own);
+        return this.client.rollback(this.id, reason, this.work.own);
+      });
+      this.decision = decision;
+      // It may have committed with other branches than these. Then the cluster settles them.
+      if (decision.outcome === "ABORTED") await this.#settle("ABORTED");
+      return await this.#confirm(decision);
+    } finally {
+      this.#hold?.end();
+      this.#releaseAll();
+      await this.#hooks.afterEnd(this.id, isFirstEnd ? "ABORTED" : this.#outcome);
+    }
+  }
+
+  async #abandonUnprepared(isFirstEnd: boolean): Promise<void> {
+    const untouched = this.#branches.filter((branch) => branch.local && !branch.vote);
+    const announced = isFirstEnd && !this.#hooks.isEmpty && this.#hooks.beforeRollback();
+    // They were never prepared, so they need no decision.
+    const abandoned = untouched.map(async (branch) => {
+      branch.vote = Promise.resolve({ vote: "REFUSED", reason: { text: "the application rolled back" } });
+      if (announced) await announced;
+      if (branch.local) await within(this.#voteTimeoutMs, branch.local.settle("ABORTED"), () => undefined);
+    });
+    await Promise.all(abandoned);
+  }
+
+  /**
+   * The end of a function that has thrown. Returns the error for its caller.
+   * @internal
+   */
+  async fail(error: unknown): Promise<unknown> {
+    // If the rollback gets lost, the transaction's timeout has the same effect.
+    if (!this.decision) await this.rollback(this.#rollbackReason ?? diagnostic(error)).catch(() => undefined);
+    const { decision } = this;
+    if (!decision || this.#outcome !== "ABORTED" || this.#rollbackReason === undefined) return error;
+    const sourceCode = findConflict(error);
+    if (!sourceCode && !(this.#kept.isUsed && isInterruption(error))) return error;
+    const isOwn = isOwnRollback(decision, diagnostic(this.#rollbackReason));
+    if (isOwn && sourceCode) this.decision = { ...decision, sourceCode, retryable: true };
+    return isOwn || sourceCode ? error : new Aborted(this.id, decision, { cause: error });
+  }
+
+  /**
+   * Whether the work may run again after `atomic` has thrown this.
+   * @internal
+   */
+  mayRepeatAfter(error: unknown): boolean {
+    if (this.#outcome !== "ABORTED" || this.#mayBePartlyCommitted || !this.decision?.retryable) return false;
+    return error instanceof Aborted ? error.xid === this.id : findConflict(error) !== undefined;
+  }
+
+  /** @internal */
+  get kept(): KeptConnections {
+    return this.#kept;
+  }
+
+  /**
+   * The end of `run` and `atomic`. A function that has asked for a rollback does not commit, even if that call had no answer.
+   * @internal
+   */
+  finish(): Promise<Decision> {
+    return this.#rollbackReason === undefined ? this.commit() : this.rollback(this.#rollbackReason);
+  }
+
+  /** @internal */
+  get isEnding(): boolean {
+    return this.#isEnding;
+  }
+
+  #releaseAll(): void {
+    for (const { local } of this.#branches) local?.release?.();
+  }
+
+  get #voteTimeoutMs(): number {
+    return this.options.voteTimeoutMs || DEFAULT_VOTE_TIMEOUT_MS;
+  }
+
+  /** Returns a branch as it is sent with Commit. One that the client drives is prepared first, once. */
+  async #prepare(branch: Branch) {
+    const { number, resource, payload, credential, local } = branch;
+    if (!local) return { number, resource, payload, credential };
+    branch.vote ??= within(this.options.voteTimeoutMs || DEFAULT_PREPARE_TIMEOUT_MS, local.prepare(), () => {
+      return { vote: "REFUSED", reason: { text: `${resource} did not prepare in time`, retryable: true }, mayBePrepared: true };
+    });
+    const { vote, reason, mayBePrepared, mayBeCommitted, payload: evidence = payload } = await branch.vote;
+    if (mayBeCommitted) this.#mayBePartlyCommitted = true;
+    return { number, resource, payload: payloadBytes(evidence), credential, vote, reason, mayBePrepared };
+  }
+
+  /** Ends the branches that the client drives, and reports the prepared ones, so that the cluster need not call them. */
+  async #settle(outcome: Outcome): Promise<void> {
+    const settled = this.#branches.map(async (branch) => {
+      const { number, credential, local, vote } = branch;
+      const voted = await vote;
+      if (!local || (voted?.vote !== "PREPARED" && !voted?.staysOpen)) return undefined;
+      const settlement = await within(this.#voteTimeoutMs, local.settle(outcome), () => undefined);
+      if (settlement === "DONE") branch.settlement ??= settlement;
+      // After a lost session, the branch may have been ended by hand. Only the branches of databases have this field.
+      if (!settlement && !voted.staysOpen && "doubt" in local) local.doubt ??= "may be missing";
+      return voted.staysOpen ? undefined : settlement && credential && { number, settlement, credential };
+    });
+    const branches = (await Promise.all(settled)).filter((branch) => branch !== undefined);
+    if (branches.length > 0) this.client.send("Branches/ReportSettled", { xid: xidBytes(this.id), branches });
+  }
+
+  #saveCredentials({ credentials }: TransactionStatus): void {
+    for (const { number, credential } of credentials) this.#branch(number).credential = credential;
+  }
+
+  #branch(number: number): Branch {
+    const found = this.#branches.find((branch) => branch.number === number);
+    if (!found) throw new RangeError(`the transaction has no branch ${number}: add it first`);
+    return found;
+  }
+
+  #nextNumber(): number {
+    if (this.#lastNumber >= MAX_STEP) throw new RangeError(`a transaction has at most ${MAX_STEP} branches and calls`);
+    this.#lastNumber += 1;
+    return this.#lastNumber;
+  }
+}
