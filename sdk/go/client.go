@@ -29,6 +29,9 @@ type Client struct {
 	// Until when the cluster's answer about a database holds.
 	checked sync.Map
 
+	allowsNames     bool
+	longNameWarning sync.Once
+
 	mu sync.Mutex
 	// Open transactions and reports.
 	unfinished          int
@@ -43,7 +46,7 @@ func NewClient(config Config) (*Client, error) {
 		return nil, fmt.Errorf("verdict: %w", err)
 	}
 	caller := rpc.New(config.Nodes, config.TLS, config.Token, config.Timeout)
-	return &Client{caller: caller, tls: config.TLS, logger: config.Logger, servers: map[*Server]bool{}}, nil
+	return &Client{caller: caller, tls: config.TLS, logger: config.Logger, servers: map[*Server]bool{}, allowsNames: !config.DisableBranchNames}, nil
 }
 
 // Close waits for open transactions, stops the client's servers, and ends all its goroutines.

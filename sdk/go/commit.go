@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -22,6 +23,8 @@ const (
 	settleTimeout = 10 * time.Second
 	// How long the cluster may take to find out how such a branch has ended.
 	evidenceTimeout = 5 * time.Second
+	// How long a rollback waits for the cluster only to reuse its connections.
+	handshakeTimeout = 2 * time.Second
 )
 
 // Commit commits in all branches or in none. It returns nil, an [AbortedError], an [UnknownError] or a [HeuristicError].
@@ -57,6 +60,7 @@ func (t *Tx) Commit(ctx context.Context) error {
 	}
 	reply, err := t.decide(ctx, isFirst)
 	release()
+	t.endKeeping(err == nil)
 	if err != nil {
 		t.eachBranch(func(b *localBranch) { b.Abandon() })
 		return err
@@ -114,9 +118,34 @@ func (t *Tx) abandon(ctx context.Context, cause error) {
 	if ended != nil {
 		t.result = &HeuristicError{t.XID(), false, ended}
 	}
-	if t.own.WasSent() {
-		// It frees the key. If it gets lost, the transaction's timeout does.
-		t.client.decide(ctx, t.XID(), rollbackCall(t.XID(), reason, t.own))
+	isNamed := slices.ContainsFunc(t.local, (*localBranch).IsNamed)
+	if !t.own.WasSent() && !isNamed {
+		return
+	}
+	if !t.own.WasSent() && !db.IsInterruption(cause) {
+		ctx, cancel = context.WithTimeout(ctx, handshakeTimeout)
+		defer cancel()
+	}
+	// It frees the key. If it gets lost, the transaction's timeout does.
+	reply, err := t.client.decide(ctx, t.XID(), rollbackCall(t.XID(), reason, t.own))
+	t.endKeeping(err == nil)
+	if logged := readStatus(reply).Aborted; isNamed && ended == nil && logged != nil && !isOwnRollback(logged, reason) {
+		logged.cause = cause
+		t.result, t.wasAbortedBefore = logged, true
+	}
+}
+
+// isOwnRollback compares the texts, because an operator's cancel has the same code.
+func isOwnRollback(logged *AbortedError, reason string) bool {
+	// With tenants, the cluster may hide the reason. It keeps only the start of a long one.
+	const hidden = "the transaction was aborted before it had a branch"
+	own := cmp.Or(db.Diagnostic(reason), "the client rolled back")
+	return logged.Code == "ROLLBACK" && (logged.Reason == hidden || strings.HasPrefix(own, logged.Reason))
+}
+
+func (t *Tx) endKeeping(hasReply bool) {
+	for _, b := range t.local {
+		b.EndKeeping(hasReply)
 	}
 }
 

@@ -29,6 +29,9 @@ type Config struct {
 	IgnoreEnvironment bool
 	// Timeout is how long a call is repeated. The default is ten seconds.
 	Timeout time.Duration
+	// DisableBranchNames keeps branches from showing their transaction in their database, as in application_name.
+	// The cluster then cannot end their deadlocks, or free their locks after a timeout.
+	DisableBranchNames bool
 	// Logger gets warnings, and the errors of participants. The default is [slog.Default].
 	Logger *slog.Logger
 }

@@ -41,12 +41,16 @@ func (e *AbortedError) Error() string {
 func (e *AbortedError) Unwrap() error { return e.cause }
 
 // An UnknownError means that the work may have committed, or may still. Repeat the call, or use [Client.Lookup].
+// If the client has never reached a node, its text says that nothing has begun.
 type UnknownError struct {
 	XID XID
 	Err error
 }
 
 func (e *UnknownError) Error() string {
+	if rpc.NothingHasBegun(e.Err) {
+		return "verdict: " + e.Err.Error()
+	}
 	return fmt.Sprintf("verdict: the outcome of transaction %v is unknown: %v", e.XID, e.Err)
 }
 
@@ -106,6 +110,8 @@ func publicError(xid XID, err error) error {
 		return &RefusedError{refusal.Code, refusal.Text}
 	case errors.Is(err, rpc.ErrFrozen):
 		return readStatus(frozenStatus(xid)).Aborted
+	case xid == XID{} && errors.As(err, new(*rpc.UnreachedError)):
+		return fmt.Errorf("verdict: %w", err)
 	case xid == XID{}:
 		return fmt.Errorf("verdict: cannot reach the cluster: %w", err)
 	}

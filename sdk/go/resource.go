@@ -75,10 +75,17 @@ func (r *Resource[T]) Enlist(ctx context.Context, tx *Tx, options *sql.TxOptions
 			return nil, err
 		}
 		name := db.Name{Cluster: cluster, XID: tx.XID(), Number: number, Resource: r.name}
+		name.IsShown = tx.client.allowsNames && tx.client.caller.ReadsNames.Load()
 		return r.pool.Begin(ctx, name, options, func(at db.Location) error { return tx.client.checkDatabase(ctx, r.name, at) })
 	})
 	if err != nil {
 		return branch, fmt.Errorf("cannot enlist %s: %w", r.name, err)
+	}
+	if b.HasNoRoomForName() {
+		tx.client.longNameWarning.Do(func() {
+			tx.client.log().Warn("verdict: application_name has more than 36 bytes, so the cluster cannot end its deadlocks: shorten it",
+				"resource", r.name)
+		})
 	}
 	return b.Tx.(T), nil
 }

@@ -161,7 +161,7 @@ func (s *Saga) Run(ctx context.Context) (Status, error) {
 		return s.handle.Wait(ctx)
 	}
 	status, err := s.submit(ctx, pb.ReplyWhen_END)
-	if errors.As(err, new(*UnknownError)) && ctx.Err() == nil {
+	if errors.As(err, new(*UnknownError)) && ctx.Err() == nil && !rpc.NothingHasBegun(err) {
 		status, err = s.submit(ctx, pb.ReplyWhen_DECISION)
 	}
 	return status, cmp.Or(err, status.abortError())

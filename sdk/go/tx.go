@@ -24,6 +24,16 @@ type txOptions struct {
 	key                  string
 	hasKey               bool
 	timeout, voteTimeout time.Duration
+	attempts             *int
+}
+
+func readOptions(options []TxOption) (all txOptions) {
+	for _, option := range options {
+		if option != nil {
+			option(&all)
+		}
+	}
+	return all
 }
 
 // WithKey lets at most one transaction commit for a key, such as an order number. Others get an [ExistingError].
@@ -33,7 +43,7 @@ func WithKey(key string) TxOption {
 }
 
 // WithTimeout makes the cluster abort the transaction unless its commit is requested in time.
-// To interrupt its statements, give the context a deadline.
+// The cluster then frees its locks. To interrupt other work, give the context a deadline.
 func WithTimeout(timeout time.Duration) TxOption {
 	return func(o *txOptions) { o.timeout = timeout }
 }
@@ -63,6 +73,8 @@ type Tx struct {
 	cause   error
 	isFinal bool
 	result  error
+	// The reply to the rollback has shown an earlier abort, which is the result.
+	wasAbortedBefore bool
 }
 
 // A localBranch is one that this process prepares and settles.
@@ -81,6 +93,8 @@ type localBranch struct {
 
 // Run calls work in a new transaction, and returns nil only if that commits. After an error or a panic of work it rolls
 // back, and passes that on. Otherwise it returns what [Tx.Commit] does. A Run within another one is independent of it.
+//
+// If the cluster has caused the error of work, as in a deadlock, an [AbortedError] wraps that.
 func (c *Client) Run(ctx context.Context, work func(context.Context, *Tx) error, options ...TxOption) error {
 	if work == nil {
 		return invalid("the function is nil")
@@ -89,24 +103,31 @@ func (c *Client) Run(ctx context.Context, work func(context.Context, *Tx) error,
 	if err != nil {
 		return err
 	}
-	defer tx.rollback(ctx, errors.New("the application's function did not return"))
-	if cause := work(tx.Context(ctx), tx); cause != nil {
-		if err := tx.rollback(ctx, cause); errors.As(err, new(*HeuristicError)) {
+	return tx.run(ctx, work)
+}
+
+func (t *Tx) run(ctx context.Context, work func(context.Context, *Tx) error) error {
+	defer t.rollback(ctx, errors.New("the application's function did not return"))
+	if cause := work(t.Context(ctx), t); cause != nil {
+		if err := t.rollback(ctx, cause); errors.As(err, new(*HeuristicError)) {
 			return errors.Join(cause, err)
 		}
-		return cause
+		return t.explain(cause)
 	}
-	return tx.Commit(ctx)
+	return t.Commit(ctx)
 }
 
 // Begin starts a transaction that must end with Commit or Rollback, also if ctx ends first. Prefer [Client.Run].
 func (c *Client) Begin(ctx context.Context, options ...TxOption) (*Tx, error) {
-	t := &Tx{client: c}
-	for _, option := range options {
-		if option != nil {
-			option(&t.options)
-		}
+	all := readOptions(options)
+	if all.attempts != nil {
+		return nil, invalid("WithAttempts is only for Retrying")
 	}
+	return c.beginWith(ctx, all)
+}
+
+func (c *Client) beginWith(ctx context.Context, options txOptions) (*Tx, error) {
+	t := &Tx{client: c, options: options}
 	if t.options.hasKey && t.options.key == "" {
 		return nil, invalid("the key is empty, so it would not prevent a second commit")
 	}

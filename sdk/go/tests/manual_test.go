@@ -1,11 +1,16 @@
 package tests
 
 import (
+	"bufio"
 	"context"
+	"fmt"
+	"math/rand/v2"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
+	"syscall"
 	"testing"
 
 	"verdict"
@@ -45,7 +50,7 @@ func TestExamples(t *testing.T) {
 	ctx, client := t.Context(), must(verdict.NewClient(verdict.Config{}))
 	defer client.Close()
 	orm := must(gorm.Open(mysql.Open(os.Getenv("SHOP_DSN")), &gorm.Config{PrepareStmt: true}))
-	check(serveWallet(ctx, client, must(pgxpool.New(ctx, os.Getenv("BANK_URL")))))
+	check(serveBilling(ctx, client, must(pgxpool.New(ctx, os.Getenv("BANK_URL")))))
 	send := func(_ context.Context, _, text string) error { println("sent", text); return nil }
 	check(must(client.NewServer(ctx, mailer(must(orm.DB()), send))).Attach(ctx))
 	go func() { for approve(ctx, client, "trip") != nil { time.Sleep(20 * time.Millisecond) } }()
@@ -57,12 +62,41 @@ func TestExamples(t *testing.T) {
 			must(services.Do(must(http.NewRequestWithContext(ctx, "POST", httptest.NewServer(payments(client)).URL, nil))))
 			return end
 		})
+		for _, orm := range []*gorm.DB{orm, must(gorm.Open(mysql.Open(os.Getenv("SHOP_DSN"))))} {
+			orm.Transaction(func(db *gorm.DB) error {
+				check(announce(ctx, verdict.MySQL("shop", must(orm.DB())), sqlTx(db)))
+				return end
+			})
+		}
 	}
 }
 `
 
+// startDev runs a command of `verdict dev` on free ports, and returns the address of its first node.
+func startDev(t *testing.T, line string, environment ...string) string {
+	for range 5 {
+		port := 10_000 + rand.N(22_000)
+		command := exec.Command("sh", "-c", fmt.Sprint("exec ", strings.TrimSpace(line), " --port ", port))
+		command.Env, command.Stderr = append(environment, "PATH="+filepath.Dir(binary)), t.Output()
+		output, address := bufio.NewScanner(must(command.StdoutPipe())), fmt.Sprint("127.0.0.1:", port)
+		check(command.Start())
+		t.Cleanup(func() { command.Process.Signal(syscall.SIGTERM); command.Wait() })
+		for output.Scan() {
+			if strings.Contains(output.Text(), address) {
+				return address
+			}
+		}
+	}
+	t.Fatal("the cluster did not start")
+	return ""
+}
+
 func TestTheManualInAModuleOutsideTheCheckout(t *testing.T) {
-	s, folder := newSite(t, "resources.mail = 'stream'", "resources.approval = 'signal'"), t.TempDir()
+	t.Parallel()
+	s, folder := site{t: t, bankBook: newBook(t, "postgres"), shopBook: newBook(t, "mariadb")}, t.TempDir()
+	write(folder, "dsn", s.shopBook.url)
+	write(folder, "relay.toml", "database = {kind = 'mariadb', dsn_file = 'dsn'}")
+	run(t, folder, binary, "outbox", "init")
 	manual, blocks := string(must(os.ReadFile("../README.md")))+string(must(os.ReadFile("../participants.md"))), map[string][]string{}
 	for _, block := range regexp.MustCompile("(?s)```(\\w+)\n(.*?)```").FindAllStringSubmatch(manual, -1) {
 		blocks[block[1]] = append(blocks[block[1]], block[2])
@@ -74,8 +108,10 @@ func TestTheManualInAModuleOutsideTheCheckout(t *testing.T) {
 		run(t, folder, "go", "mod", "edit", "-require", library[1]+"@"+library[2])
 	}
 	run(t, folder, "sh", "-ec", strings.ReplaceAll(blocks["sh"][0], "/path/to/verdict", "'"+must(filepath.Abs("../../.."))+"'"))
-	output := run(t, folder, "env", "VERDICT_NODES="+s.Address, "BANK_URL="+s.bankBook.url, "SHOP_DSN="+support.DSN(s.shopBook.url),
+	address := startDev(t, blocks["sh"][1], "BANK_URL="+s.bankBook.url, "SHOP_URL="+s.shopBook.url)
+	output := run(t, folder, "env", "VERDICT_NODES="+address, "BANK_URL="+s.bankBook.url, "SHOP_DSN="+support.DSN(s.shopBook.url),
 		"go", "test", "-vet=off")
 	equal(t, []int{strings.Count(output, "paid before"), strings.Count(output, "sent your ticket")}, []int{1, 1})
 	s.hasMoved(15)
+	equal(t, s.shopBook.value("SELECT count(*) FROM verdict_outbox"), 2)
 }

@@ -129,10 +129,14 @@ func TestARollbackReportsACommitBehindTheGuard(t *testing.T) {
 	}
 }
 
-func TestHoldsCoverASlowPrepareWhichTheContextCanEnd(t *testing.T) {
-	s := newSite(t)
+func (s site) slowDownPrepare() {
 	must(s.bankBook.Exec(`CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(4); RETURN NULL; END';
 		CREATE CONSTRAINT TRIGGER slow AFTER UPDATE ON account INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION slow()`))
+}
+
+func TestHoldsCoverASlowPrepareWhichTheContextCanEnd(t *testing.T) {
+	s := newSite(t)
+	s.slowDownPrepare()
 	check(s.Client.Run(ctx, s.transfer))
 	tx := must(s.Client.Begin(ctx))
 	s.transfer(ctx, tx)

@@ -17,6 +17,8 @@ type Name struct {
 	XID      xids.ID
 	Number   uint32
 	Resource string
+	// IsShown means that the open branch shows its transaction in the database. The cluster may then cancel its statements.
+	IsShown bool
 }
 
 // An Ending is what a session has shown about the end of its prepared branch.
@@ -57,6 +59,9 @@ type Branch struct {
 	name     Name
 	protocol protocol
 	session  Session
+	// Until EndKeeping, Settle puts a reusable session into kept.
+	isKeeping bool
+	kept      Session
 }
 
 // Begin starts a branch. verify decides whether the cluster could settle it at this location.
@@ -72,7 +77,7 @@ func (p *Pool) Begin(ctx context.Context, name Name, options sql.TxOptions, veri
 	if options.ReadOnly {
 		modes = append(modes, "READ ONLY")
 	}
-	b := &Branch{name: name}
+	b := &Branch{name: name, isKeeping: name.IsShown}
 	var err error
 	b.session, err = p.Take(ctx, func(s Session) error {
 		location, err := p.locateOnce(ctx, s)
@@ -83,9 +88,11 @@ func (p *Pool) Begin(ctx context.Context, name Name, options sql.TxOptions, veri
 			return err
 		}
 		if p.IsPostgres {
-			b.protocol = &postgresBranch{Session: s, pool: p, gid: name.gid()}
+			b.protocol = &postgresBranch{Session: s, pool: p, gid: name.gid(), name: name}
 		} else {
-			b.protocol = &mysqlBranch{Session: s, pool: p, key: name.xaKey(), location: location, isReadOnly: options.ReadOnly}
+			b.protocol = &mysqlBranch{
+				Session: s, pool: p, key: name.xaKey(), location: location, isReadOnly: options.ReadOnly, isNamed: name.IsShown,
+			}
 		}
 		b.Tx, err = b.protocol.begin(ctx, strings.Join(modes, ", "))
 		return err
@@ -149,9 +156,25 @@ func (b *Branch) Settle(ctx context.Context, commits bool) (ending Ending) {
 	} else if err = b.protocol.endUnprepared(ctx, verb); err == nil {
 		ending = AsDecided
 	}
-	b.session.Release(err == nil && b.protocol.isReusable())
+	if isClean := err == nil && b.protocol.isReusable(); isClean && b.isKeeping {
+		b.kept = b.session
+	} else {
+		b.session.Release(isClean)
+	}
 	b.session = nil
 	return ending
+}
+
+// IsNamed reports whether the cluster may cancel the branch's statements.
+func (b *Branch) IsNamed() bool { return b.name.IsShown }
+
+// EndKeeping follows the call of Commit or Rollback, and releases the session of a named branch that has rolled back before.
+// The leader replies after its cancels have returned. Without a reply, one could still hit the connection's next user.
+func (b *Branch) EndKeeping(hasReply bool) {
+	if b.kept != nil {
+		b.kept.Release(hasReply)
+	}
+	b.isKeeping, b.kept = false, nil
 }
 
 // Abandon leaves the branch to the cluster. It closes the connection: on MariaDB no other can settle the branch before.

@@ -18,10 +18,24 @@ func TestNames(t *testing.T) {
 	}
 	for _, v := range append(vectors.Read[[]vector](t, "xa"), vectors.Read[[]vector](t, "postgres")...) {
 		xid, _ := xids.Parse(v.XID)
-		name := Name{v.Cluster, xid, v.Branch, v.Resource}
+		name := Name{Cluster: v.Cluster, XID: xid, Number: v.Branch, Resource: v.Resource}
 		isSameXA := strings.EqualFold(name.xaKey()+xaFormat, fmt.Sprintf("X'%s',X'%s'%d", v.Gtrid, v.Bqual, v.Format))
 		if name.gid() != "'"+v.Gid+v.Name+"'" || v.Name == "" && !isSameXA {
 			t.Errorf("%+v: %s %s", v, name.gid(), name.xaKey())
+		}
+	}
+}
+
+func TestSessionNames(t *testing.T) {
+	type vector struct {
+		Cluster        vectors.Hex
+		XID, Own, Name string
+		Seconds        int
+	}
+	for _, v := range vectors.Read[[]vector](t, "session_names") {
+		xid, _ := xids.Parse(v.XID)
+		if name := (Name{Cluster: v.Cluster, XID: xid}).forSession(v.Own); v.Seconds == 0 && name != v.Name {
+			t.Errorf("%+v: %s", v, name)
 		}
 	}
 }

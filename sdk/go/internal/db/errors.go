@@ -1,13 +1,18 @@
 package db
 
 import (
+	"context"
+	"database/sql/driver"
 	"errors"
 	"fmt"
+	"io"
+	"net"
 	"slices"
 	"strings"
 	"unicode/utf8"
 
 	"github.com/go-sql-driver/mysql"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	pb "verdict/v1"
 )
@@ -34,6 +39,7 @@ const (
 	connectionKilled     = 1927
 	statementTimeout     = 1969
 	executionTimeout     = 3024
+	lockNotAvailable     = 3572
 	checkViolated        = 3819
 	idleTimeout          = 4031
 )
@@ -82,6 +88,25 @@ func IsConflict(err error) bool {
 	return hasState(err, "40001", "40P01") || HasNumber(err, changedAfterSnapshot)
 }
 
+// IsContention reports a conflict, or a lock that a statement did not get.
+func IsContention(err error) bool {
+	return IsConflict(err) || hasState(err, "55P03") || HasNumber(err, lockWaitTimeout, lockNotAvailable)
+}
+
+// IsInterruption reports a cancelled statement or a lost connection, unless the application's context is the cause.
+func IsInterruption(err error) bool {
+	is := func(targets ...error) bool {
+		return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })
+	}
+	if is(context.Canceled, context.DeadlineExceeded) {
+		return false
+	}
+	var network *net.OpError
+	return hasState(err, "57014", "57P", "08") || HasNumber(err, queryKilled, serverShutdown, connectionKilled, idleTimeout) ||
+		is(driver.ErrBadConn, mysql.ErrInvalidConn, pgconn.ErrConnClosed, io.ErrUnexpectedEOF) ||
+		errors.As(err, &network) && network.Op != "dial"
+}
+
 // IsTemporary reports a conflict or a timeout.
 func IsTemporary(err error) bool {
 	return IsConflict(err) || hasState(err, "55P03", "57014") ||
@@ -90,7 +115,20 @@ func IsTemporary(err error) bool {
 
 // IsRejected reports whether the data or a constraint does not allow a statement.
 func IsRejected(err error) bool {
-	return hasState(err, "22", "23", "45", "P0001") || HasNumber(err, checkViolated)
+	return hasState(err, "22", "23", "45", "P0001") || HasNumber(err, checkViolated) ||
+		err != nil && slices.ContainsFunc(gormViolations, func(text string) bool { return strings.Contains(err.Error(), text) })
+}
+
+// With TranslateError, GORM replaces MySQL's errors with these. Comparing the values would make each user depend on GORM.
+var gormViolations = []string{"duplicated key not allowed", "violates foreign key constraint", "violates check constraint"}
+
+// explainImplicitCommit extends the driver's own error, because applications and GORM assert its type.
+func explainImplicitCommit(err error) error {
+	if found := asMySQL(err); found != nil && found.Number == xaWrongState && strings.Contains(found.Message, "ACTIVE") {
+		found.Message += " (DDL, TRUNCATE and LOCK TABLES commit implicitly, which a branch cannot do, not even in a procedure:" +
+			" run them outside of the transaction, or use DELETE in the place of TRUNCATE)"
+	}
+	return err
 }
 
 // Reason describes an error for the cluster.

@@ -3,6 +3,7 @@ package db
 import (
 	"context"
 	_ "embed"
+	"errors"
 	"fmt"
 	"strings"
 
@@ -11,6 +12,9 @@ import (
 
 // "VRDT" as a number.
 const xaFormat = "1448232020"
+
+// Bit 62 of connection_id.
+const writtenAtStart = "4611686018427387904"
 
 //go:embed verdict_branches_mysql.sql
 var evidenceSchema string
@@ -27,6 +31,8 @@ type mysqlBranch struct {
 	key        string
 	location   Location
 	isReadOnly bool
+	// A named branch tries to write its row at the start.
+	isNamed, hasRow bool
 	// Whether XA END has succeeded. It fails after a deadlock.
 	hasEnded bool
 }
@@ -48,10 +54,49 @@ func (b *mysqlBranch) begin(ctx context.Context, modes string) (any, error) {
 			return nil, err
 		}
 	}
-	if modes == "" {
+	if modes != "" {
+		if _, err := b.Run(ctx, "SET TRANSACTION "+modes); err != nil {
+			return nil, err
+		}
+	}
+	if !b.isNamed || b.isReadOnly {
 		return b.Begin(ctx, b.xa("START"))
 	}
-	return b.Begin(ctx, "SET TRANSACTION "+modes, b.xa("START"))
+	if err := b.startWithRow(ctx); err != nil {
+		return nil, err
+	}
+	return b.Session.(*sqlSession).handOut(ctx, true)
+}
+
+// startWithRow also starts the branch if the server refuses the row. Then prepare tries again.
+func (b *mysqlBranch) startWithRow(ctx context.Context) error {
+	start, insert := b.xa("START"), b.insertRow("CONNECTION_ID() + "+writtenAtStart)
+	if b.location.isMariaDB {
+		insert = compound(start, insert)
+	} else if _, err := b.Run(ctx, start); err != nil {
+		return err
+	}
+	_, err := b.Run(ctx, insert)
+	if b.hasRow = err == nil; b.hasRow || errors.As(err, new(lostError)) || hasState(err, "XA") {
+		return err
+	}
+	if b.location.isMariaDB {
+		// The error does not show which statement has failed. In a branch that has begun, this one is refused.
+		if _, err := b.Run(ctx, start); !HasNumber(err, xaWrongState) {
+			return err
+		}
+	}
+	b.isReadOnly = HasNumber(err, readOnlyTransaction)
+	return nil
+}
+
+func (b *mysqlBranch) insertRow(session string) string {
+	return "INSERT INTO " + b.table() + " (gtrid, bqual, connection_id) VALUES (" + b.key + ", " + session + ")"
+}
+
+// compound is for MariaDB, which runs the statements up to the first error.
+func compound(statements ...string) string {
+	return "IF 1 THEN " + strings.Join(statements, "; ") + "; END IF"
 }
 
 // createTable looks first, because CREATE TABLE needs a privilege even if the table exists.
@@ -68,10 +113,12 @@ func (b *mysqlBranch) check(ctx context.Context) error { return CheckProcedures(
 
 func (b *mysqlBranch) prepare(ctx context.Context) (pb.Vote, string, error) {
 	if !b.isReadOnly {
-		insert := "INSERT INTO " + b.table() + " (gtrid, bqual, connection_id) VALUES (" + b.key + ", CONNECTION_ID())"
-		statements := []string{insert, b.xa("END"), b.xa("PREPARE")}
+		statements := []string{b.insertRow("CONNECTION_ID()"), b.xa("END"), b.xa("PREPARE")}
+		if b.hasRow {
+			statements = statements[1:]
+		}
 		if b.location.isMariaDB {
-			statements = []string{"IF 1 THEN " + strings.Join(statements, "; ") + "; END IF"}
+			statements = []string{compound(statements...)}
 		}
 		// The server shows in no other way that a transaction is read-only.
 		if _, err := b.Run(ctx, statements...); !HasNumber(err, readOnlyTransaction) {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 
 	"verdict/internal/xids"
 	pb "verdict/v1"
@@ -33,8 +34,10 @@ func (n Name) gid() string {
 
 type postgresBranch struct {
 	Session
-	pool *Pool
-	gid  string
+	pool             *Pool
+	gid              string
+	name             Name
+	hasNoRoomForName bool
 	// PostgreSQL's number of the transaction, if it has written, and the server's system and timeline.
 	number, identity string
 }
@@ -42,7 +45,20 @@ type postgresBranch struct {
 func (b *postgresBranch) begin(ctx context.Context, modes string) (any, error) {
 	// The setting and the lock are gone if the application ends the transaction behind the guard. The setting is cheaper
 	// to read, but only the lock outlasts RESET ALL. Neither takes a snapshot.
-	return b.Begin(ctx, "BEGIN "+modes, "SET LOCAL verdict.branch = 'open'", "LOCK pg_catalog.pg_settings IN ROW SHARE MODE")
+	statements := []string{"BEGIN " + modes, "SET LOCAL verdict.branch = 'open'", "LOCK pg_catalog.pg_settings IN ROW SHARE MODE"}
+	if !b.name.IsShown {
+		return b.Begin(ctx, statements...)
+	}
+	own, err := readOwnName(ctx, b.Session)
+	if err != nil {
+		return nil, err
+	}
+	name := b.name.forSession(own)
+	if b.hasNoRoomForName = name == ""; name != "" {
+		statements = append(statements, "SET LOCAL application_name = E'"+escapes.Replace(name)+"'")
+	}
+	// As one text, they take one round trip with a wrapped driver too.
+	return b.Begin(ctx, strings.Join(statements, "; "))
 }
 
 func (b *postgresBranch) check(ctx context.Context) error {

@@ -4,10 +4,8 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
-	"fmt"
 	"io"
 	"strings"
-	"sync"
 
 	"github.com/jackc/pgx/v5"
 )
@@ -16,32 +14,22 @@ import (
 func FromSQL(pool *sql.DB, isPostgres bool) *Pool {
 	history := new(callHistory)
 	acquire := func(ctx context.Context) (Session, error) {
-		conn, err := pool.Conn(ctx)
+		conn, err := borrow(ctx, pool)
 		if err != nil {
 			return nil, err
 		}
-		s := &sqlSession{guard: guard{isPostgres: isPostgres, errDone: sql.ErrTxDone}, driver: pool.Driver(), history: history}
-		return s, s.pin(conn)
+		return &sqlSession{raw: conn, pool: pool, guard: guard{isPostgres: isPostgres, errDone: sql.ErrTxDone}, history: history}, nil
 	}
 	return &Pool{IsPostgres: isPostgres, Size: func() int { return pool.Stats().MaxOpenConnections }, acquire: acquire, native: pool}
-}
-
-type rawConn interface {
-	driver.Conn
-	driver.ConnPrepareContext
-	driver.ExecerContext
-	driver.QueryerContext
 }
 
 // An sqlSession uses the driver's connection directly. A *sql.Tx of the pool would roll back when its context ends, its
 // Commit could not be refused, and it cannot begin with XA START.
 type sqlSession struct {
-	raw    rawConn
-	driver driver.Driver
-	guard  guard
-	unpin  chan error
-	pinned sync.WaitGroup
-	// The application's transaction, in a pool that has only this session.
+	raw   *borrowedConn
+	pool  *sql.DB
+	guard guard
+	// The application's transaction, in a pool whose first connection is this session.
 	tx      *sql.Tx
 	front   *sql.DB
 	unused  chan struct{}
@@ -53,25 +41,8 @@ type sqlSession struct {
 	hasSuspectText bool
 }
 
-// pin stays within Raw until the release, because the driver's connection must not be used outside of it.
-func (s *sqlSession) pin(conn *sql.Conn) error {
-	result := make(chan error, 2)
-	s.unpin = make(chan error, 1)
-	s.pinned.Go(func() {
-		defer conn.Close()
-		result <- conn.Raw(func(raw any) error {
-			if s.raw, _ = raw.(rawConn); s.raw == nil {
-				return fmt.Errorf("the driver's %T takes no contexts: use pgx or go-sql-driver/mysql", raw)
-			}
-			result <- nil
-			return <-s.unpin
-		})
-	})
-	return <-result
-}
-
 func (s *sqlSession) Run(ctx context.Context, statements ...string) (rows Rows, err error) {
-	if direct, ok := s.raw.(interface{ Conn() *pgx.Conn }); ok {
+	if direct, ok := s.raw.rawConn.(interface{ Conn() *pgx.Conn }); ok {
 		return runBatch(ctx, direct.Conn().PgConn(), statements)
 	}
 	for _, each := range statements {
@@ -111,13 +82,23 @@ func (s *sqlSession) appendRows(ctx context.Context, rows Rows, query string) (R
 	}
 }
 
-func (s *sqlSession) Begin(ctx context.Context, statements ...string) (_ any, err error) {
-	if _, err = s.Run(ctx, statements...); err == nil && strings.HasPrefix(statements[len(statements)-1], "XA START") {
+func (s *sqlSession) Begin(ctx context.Context, statements ...string) (any, error) {
+	if _, err := s.Run(ctx, statements...); err != nil {
+		return nil, err
+	}
+	return s.handOut(ctx, strings.HasPrefix(statements[len(statements)-1], "XA START"))
+}
+
+// handOut returns the application's *sql.Tx for a transaction that has begun.
+func (s *sqlSession) handOut(ctx context.Context, isXA bool) (_ any, err error) {
+	if isXA {
 		err = s.countAtStart(ctx)
 	}
 	if err == nil {
 		s.unused = make(chan struct{})
-		s.front = sql.OpenDB(frontConnector{&frontConn{s, s.unused}})
+		s.front = sql.OpenDB(&frontConnector{first: &frontConn{s, s.unused}})
+		// An idle connection would be missing from the application's pool.
+		s.front.SetMaxIdleConns(0)
 		s.tx, err = s.front.Begin()
 	}
 	return s.tx, err
@@ -137,11 +118,11 @@ func (s *sqlSession) Seal() error {
 
 func (s *sqlSession) Release(isClean bool) {
 	s.Seal()
-	if !isClean {
-		s.unpin <- driver.ErrBadConn
+	if isClean {
+		s.raw.Close()
+	} else {
+		s.raw.discard()
 	}
-	close(s.unpin)
-	s.pinned.Wait()
 }
 
-func (s *sqlSession) connection() any { return s.raw }
+func (s *sqlSession) connection() any { return s.raw.rawConn }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql/driver"
 	"fmt"
+	"sync/atomic"
 )
 
 // A frontConn is the connection and the transaction beneath the application's *sql.Tx.
@@ -14,10 +15,20 @@ type frontConn struct {
 }
 
 // frontConnector has no Close, which sql.DB would call too.
-type frontConnector struct{ conn *frontConn }
+type frontConnector struct {
+	first   *frontConn
+	isTaken atomic.Bool
+}
 
-func (c frontConnector) Connect(context.Context) (driver.Conn, error) { return c.conn, nil }
-func (c frontConnector) Driver() driver.Driver                        { return c.conn.session.driver }
+// Connect is called again if a library takes the pool out of the *sql.Tx, as GORM does. It then expects the real one.
+func (c *frontConnector) Connect(ctx context.Context) (driver.Conn, error) {
+	if c.isTaken.Swap(true) {
+		return borrow(ctx, c.first.session.pool)
+	}
+	return c.first, nil
+}
+
+func (c *frontConnector) Driver() driver.Driver { return c.first.session.pool.Driver() }
 
 func (c *frontConn) Begin() (driver.Tx, error) { return c, nil }
 func (c *frontConn) Commit() error             { return c.session.guard.refuse("Commit") }
@@ -49,10 +60,7 @@ func (c *frontConn) QueryContext(ctx context.Context, query string, args []drive
 
 func (c *frontConn) CheckNamedValue(value *driver.NamedValue) (err error) {
 	defer c.session.guard.catchPanic(&err)
-	if checker, ok := c.session.raw.(driver.NamedValueChecker); ok {
-		return checker.CheckNamedValue(value)
-	}
-	return driver.ErrSkip
+	return c.session.raw.CheckNamedValue(value)
 }
 
 type rawStmt interface {
@@ -86,5 +94,5 @@ func guarded[T any](g *guard, query string, send func() (T, error)) (result T, e
 	if err = g.admit(query); err == nil {
 		result, err = send()
 	}
-	return result, g.observe(err)
+	return result, explainImplicitCommit(g.observe(err))
 }

@@ -91,7 +91,7 @@ func (c *Caller) Attach(ctx context.Context, a Attachment) {
 }
 
 func (c *Caller) serveStream(ctx context.Context, n *node, a Attachment, limit time.Duration, redials bool) (wasOpen bool, f *failure) {
-	conn := n.calls
+	conn := n.calls.Load()
 	if redials {
 		fresh, err := grpc.NewClient(conn.Target(), c.options...)
 		if err != nil {

@@ -38,19 +38,19 @@ func (c *Caller) Call(ctx context.Context, call Call) error {
 	if err != nil {
 		return &Refusal{"INVALID", err.Error()}
 	}
-	by, limit := time.Now().Add(c.Timeout).Add(call.Within), firstAttempt+call.Within
+	by, limit := time.Now().Add(c.Timeout), firstAttempt+call.Within
 	var last, lastReply string
 	var wasRedirected, acceptsNoService bool
 	onlyOverloaded, silences := true, 0
 	for failures := 0; ; failures++ {
 		if err := errors.Join(ctx.Err(), call.Own.BeginAttempt()); err != nil {
-			return withLast(err, last)
+			return c.giveUp(call, err, last)
 		}
 		n, err := c.connect(c.pick())
 		if err != nil {
 			return err
 		}
-		left := time.Until(by)
+		left := time.Until(by.Add(call.Within))
 		watched, stop := c.watch(ctx, n, min(limit, left), silences, acceptsNoService)
 		f := c.attempt(watched, n, call, data)
 		stop()
@@ -62,7 +62,7 @@ func (c *Caller) Call(ctx context.Context, call Call) error {
 		}
 		frozen := call.Own.recordFailure(f)
 		if ctx.Err() != nil {
-			return withLast(ctx.Err(), last)
+			return c.giveUp(call, ctx.Err(), last)
 		}
 		if call.IsOptional && f.status == codes.Unimplemented {
 			return &Refusal{"INVALID", "the node lacks " + call.Method + ": upgrade the cluster"}
@@ -101,14 +101,19 @@ func (c *Caller) Call(ctx context.Context, call Call) error {
 		if wasRedirected || f.health != nil {
 			pause = 0
 		}
-		if pause >= time.Until(by) {
+		within := call.Within
+		if call.opensWork() && !c.hasConnected.Load() {
+			// No node is working on the answer.
+			within = 0
+		}
+		if pause >= time.Until(by.Add(within)) {
 			if onlyOverloaded {
 				return call.Own.qualify(f.refusal())
 			}
 			if lastReply != "" && lastReply != last {
 				last += "; before that: " + lastReply
 			}
-			return withLast(fmt.Errorf("no answer within %v", c.Timeout+call.Within), last)
+			return c.giveUp(call, fmt.Errorf("no answer within %v", c.Timeout+within), last)
 		}
 		Sleep(ctx, pause)
 	}
@@ -143,6 +148,9 @@ func (c *Caller) invoke(ctx context.Context, conn *grpc.ClientConn, call Call) (
 	var reached peer.Peer
 	err := conn.Invoke(c.outgoing(ctx), call.Method, call.Request, call.Reply,
 		grpc.Header(&headers), grpc.Trailer(&trailers), grpc.Peer(&reached))
+	if reached.Addr != nil {
+		c.hasConnected.Store(true)
+	}
 	if err != nil {
 		f := newFailure(err, metadata.Join(headers, trailers))
 		f.isUnsent = reached.Addr == nil
@@ -152,7 +160,7 @@ func (c *Caller) invoke(ctx context.Context, conn *grpc.ClientConn, call Call) (
 }
 
 func (c *Caller) sendSingle(ctx context.Context, n *node, call Call) *failure {
-	headers, f := c.invoke(ctx, n.calls, call)
+	headers, f := c.invoke(ctx, n.calls.Load(), call)
 	if f != nil {
 		return f
 	}

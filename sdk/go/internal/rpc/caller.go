@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -23,6 +24,8 @@ var ErrClosed = errors.New("verdict: the client is closed")
 type Caller struct {
 	Timeout time.Duration
 	Clock   Clock
+	// ReadsNames is set once a reply has shown that the cluster reads the names of open branches.
+	ReadsNames atomic.Bool
 
 	routes  *routes
 	holds   holds
@@ -31,6 +34,8 @@ type Caller struct {
 	ctx     context.Context
 	cancel  context.CancelFunc
 	tasks   sync.WaitGroup
+	// Whether a call has had a connection, and so may have arrived.
+	hasConnected atomic.Bool
 
 	mu    sync.Mutex
 	nodes map[string]*node
@@ -39,7 +44,9 @@ type Caller struct {
 type node struct {
 	address string
 	// Holds have their own connection, so that they wait behind no other call.
-	calls, holds *grpc.ClientConn
+	calls, holds link
+	// Whether there was no reply since the last hold.
+	isHoldUnanswered atomic.Bool
 
 	mu          sync.Mutex
 	probe       *probe
@@ -101,21 +108,23 @@ func (c *Caller) connect(address string) (*node, error) {
 	}
 	// gRPC's own resolver would keep the former address of a name for 30 seconds.
 	target := "passthrough:///" + address
-	calls, err := grpc.NewClient(target, c.options...)
-	if err != nil {
+	n := &node{address: address}
+	if err := n.calls.open(target, c.options); err != nil {
 		return nil, err
 	}
 	// An idle connection could break unnoticed, and swallow the next holds.
-	holds, err := grpc.NewClient(target, append(c.options, grpc.WithIdleTimeout(3*time.Second))...)
-	if err != nil {
-		return nil, errors.Join(err, calls.Close())
+	if err := n.holds.open(target, append(c.options, grpc.WithIdleTimeout(3*time.Second))); err != nil {
+		return nil, errors.Join(err, n.calls.Load().Close())
 	}
-	c.nodes[address] = &node{address: address, calls: calls, holds: holds}
-	return c.nodes[address], nil
+	c.nodes[address] = n
+	return n, nil
 }
 
 func (c *Caller) learn(headers metadata.MD) {
 	c.Clock.learn(headers)
+	if header(headers, "verdict-branch-names") == "1" {
+		c.ReadsNames.Store(true)
+	}
 	c.routes.setMembers(header(headers, "verdict-members"))
 }
 
@@ -132,8 +141,8 @@ func (c *Caller) Close() {
 	c.cancel()
 	c.mu.Unlock()
 	for _, n := range c.nodes {
-		n.calls.Close()
-		n.holds.Close()
+		n.calls.Load().Close()
+		n.holds.Load().Close()
 	}
 	c.tasks.Wait()
 }

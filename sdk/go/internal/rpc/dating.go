@@ -70,7 +70,7 @@ func (c *Caller) LearnDate(ctx context.Context) {
 		calls.Go(func() {
 			call := Call{Method: pb.Operator_ClusterStatus_FullMethodName}
 			call.Request, call.Reply = &pb.ClusterStatusRequest{}, &pb.ClusterStatusResponse{}
-			if headers, f := c.invoke(asking, n.calls, call); f == nil {
+			if headers, f := c.invoke(asking, n.calls.Load(), call); f == nil {
 				c.Clock.learn(headers)
 				cancel()
 			}

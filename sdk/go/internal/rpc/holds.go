@@ -53,13 +53,16 @@ func (h *holds) due() (ids [][]byte, pause time.Duration) {
 func (c *Caller) sendHolds() {
 	for {
 		ids, pause := c.holds.due()
+		isFirst := true
 		for chunk := range slices.Chunk(ids, xidsPerHold) {
 			// A silent leader would swallow the hold, and the next one would abort the transactions.
 			for _, address := range c.routes.all() {
 				if n, err := c.connect(address); err == nil {
-					c.spawn(func() { c.sendHold(n, chunk) })
+					isSilent := isFirst && n.isHoldUnanswered.Load()
+					c.spawn(func() { c.sendHold(n, chunk, isSilent) })
 				}
 			}
+			isFirst = false
 		}
 		if !Sleep(c.ctx, pause) {
 			return
@@ -67,7 +70,7 @@ func (c *Caller) sendHolds() {
 	}
 }
 
-func (c *Caller) sendHold(n *node, ids [][]byte) {
+func (c *Caller) sendHold(n *node, ids [][]byte, isSilent bool) {
 	sentAt, reply := time.Now(), &pb.HoldResponse{}
 	n.mu.Lock()
 	isPaused := sentAt.Before(n.holdsPaused)
@@ -78,7 +81,19 @@ func (c *Caller) sendHold(n *node, ids [][]byte) {
 	ctx, cancel := context.WithTimeout(c.ctx, time.Second)
 	defer cancel()
 	call := Call{Method: pb.Holds_Hold_FullMethodName, Request: &pb.HoldRequest{Xids: ids}, Reply: reply}
-	headers, _ := c.invoke(ctx, n.holds, call)
+	n.isHoldUnanswered.Store(true)
+	if isSilent {
+		c.spawn(func() {
+			again := Call{Method: call.Method, Request: call.Request, Reply: &pb.HoldResponse{}}
+			if c.redial(n.address, &n.holds, again, n.isHoldUnanswered.Load) {
+				n.isHoldUnanswered.Store(false)
+			}
+		})
+	}
+	headers, f := c.invoke(ctx, n.holds.Load(), call)
+	if f == nil || f.detail != nil {
+		n.isHoldUnanswered.Store(false)
+	}
 	c.learn(headers)
 	if reply.PauseMs > 0 {
 		n.mu.Lock()

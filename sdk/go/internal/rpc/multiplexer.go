@@ -71,7 +71,7 @@ func (s *callStream) waitUntilIdle() {
 }
 
 func (c *Caller) receiveReplies(n *node, s *callStream) {
-	stream, err := pb.NewMultiplexerClient(n.calls).Exchange(s.ctx)
+	stream, err := pb.NewMultiplexerClient(n.calls.Load()).Exchange(s.ctx)
 	if err != nil {
 		return
 	}

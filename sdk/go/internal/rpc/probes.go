@@ -39,6 +39,11 @@ func (c *Caller) pick() string {
 			c.probe(n)
 		}
 	}
+	for _, suspect := range c.routes.suspected() {
+		if n, err := c.connect(suspect); err == nil && c.routes.mayRedial(suspect) && n.calls.isDue() {
+			c.probe(n)
+		}
+	}
 	return address
 }
 
@@ -48,9 +53,15 @@ func (c *Caller) watch(
 ) (watched context.Context, stop func()) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	ctx, fail := context.WithCancelCause(ctx)
+	conn := n.calls.Load()
 	timer := time.AfterFunc(probeAfter(silences), func() {
 		c.spawn(func() {
 			for ok := true; ok; ok = Sleep(ctx, probeEvery) {
+				if n.calls.Load() != conn {
+					// A probe would take the new connection.
+					fail(errSilent)
+					return
+				}
 				p := c.probe(n)
 				if <-p.done; p.health == errSilent || p.health != nil && !acceptsNoService {
 					fail(p.health)
@@ -88,7 +99,7 @@ func (c *Caller) askHealth(n *node) error {
 	defer cancel()
 	sentAt, reply := time.Now(), &pb.ClusterStatusResponse{}
 	call := Call{Method: pb.Operator_ClusterStatus_FullMethodName, Request: &pb.ClusterStatusRequest{}, Reply: reply}
-	headers, f := c.invoke(ctx, n.calls, call)
+	headers, f := c.invoke(ctx, n.calls.Load(), call)
 	c.learn(headers)
 	switch {
 	case f == nil && reply.NotServing != "":
@@ -96,6 +107,14 @@ func (c *Caller) askHealth(n *node) error {
 	case f == nil || f.detail != nil || f.status == codes.Unimplemented:
 		c.routes.recordAnswer(n.address)
 	case !c.routes.hasAnswered(n.address, time.Since(sentAt)):
+		c.spawn(func() {
+			if c.redial(n.address, &n.calls, call, func() bool { return !c.routes.hasAnswered(n.address, time.Since(sentAt)) }) {
+				n.mu.Lock()
+				n.stream = nil
+				n.mu.Unlock()
+				c.routes.recordAnswer(n.address)
+			}
+		})
 		return errSilent
 	}
 	return nil

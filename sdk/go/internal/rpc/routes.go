@@ -45,6 +45,21 @@ func (r *routes) mayBeBalancer(address string) bool {
 	return slices.Contains(r.configured, address) && r.members != "" && !slices.Contains(strings.Split(r.members, ","), address)
 }
 
+// mayRedial reports whether a new connection may lead to another node.
+func (r *routes) mayRedial(address string) bool {
+	r.mu.Lock()
+	// Before the first reply, three or more addresses count as those of the nodes.
+	isUnknown := r.members == "" && len(r.configured) < 3
+	r.mu.Unlock()
+	return isUnknown || r.mayBeBalancer(address)
+}
+
+func (r *routes) suspected() []string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Clone(r.suspects)
+}
+
 func (r *routes) all() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -6,6 +6,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"math"
 	"strings"
 	"time"
 
@@ -31,6 +32,7 @@ type request struct {
 	Setup struct {
 		Isolation struct{ Way, Level string }
 		ReadOnly  struct{ Way string } `json:"read_only"`
+		HasSpare  bool                 `json:"spare_connection"`
 	}
 	Steps, Afterwards []step
 }
@@ -46,15 +48,17 @@ func answer(client *verdict.Client, r request) any {
 	if r.Do == "stacks" {
 		all, ways := []string{"postgres", "mariadb", "mysql"}, []string{"options", "pool"}
 		can := func(databases []string, steps ...string) any {
-			return map[string]any{"databases": databases, "steps": append(steps, "commit", "rollback", "cancel"), "isolation": ways, "read_only": ways}
+			steps = append(steps, "commit", "rollback", "cancel", "stream", "half_stream", "pool")
+			return map[string]any{"databases": databases, "steps": steps, "isolation": ways, "read_only": ways}
 		}
 		return map[string]any{"pgx": can(all[:1], "nested", "put"), "database/sql": can(all, "put"), "gorm": can(all, "nested", "put")}
 	}
 	options, parameters := r.settings()
-	s, outside := stacks[r.Stack](r.Database.Resource, r.Database.URL, parameters), openSQL("outside", r.Database.URL, nil)
+	size := map[bool]int{false: 1, true: 2}[r.Setup.HasSpare]
+	s, outside := stacks[r.Stack](r.Database.Resource, r.Database.URL, size, parameters), openSQL("outside", r.Database.URL, 1, nil)
 	defer s.close()
 	defer outside.close()
-	p := program{run: r.Run, outside: outside.pool, saw: []any{}}
+	p := program{run: r.Run, pool: s.pool, outside: outside.pool, saw: []any{}}
 	var err error
 	if r.Second == nil {
 		err = s.transact(options, func(h handle) error { return end(p.perform(h, r.Steps), r.End) })
@@ -96,7 +100,7 @@ func end(err error, how string) error {
 }
 
 func runAsBranch(client *verdict.Client, r request, work func(*verdict.Tx) error) error {
-	second := openPgx(r.Second.Resource, r.Second.URL, nil)
+	second := openPgx(r.Second.Resource, r.Second.URL, 1, nil)
 	defer second.close()
 	parts := []func(*verdict.Tx) error{work, func(tx *verdict.Tx) error {
 		_, err := support.Must(second.enlist(tx, nil)).sql(ctx, r.Second.SQL)
@@ -133,9 +137,9 @@ func (r request) settings() (options *sql.TxOptions, parameters []string) {
 }
 
 type program struct {
-	run     int
-	outside handle
-	saw     []any
+	run           int
+	pool, outside handle
+	saw           []any
 }
 
 func (p *program) perform(h handle, steps []step) error {
@@ -147,6 +151,16 @@ func (p *program) perform(h handle, steps []step) error {
 			rows, err = h.sql(ctx, s.Text)
 		case "outside":
 			rows, err = p.outside.sql(ctx, s.Text)
+		case "stream":
+			rows, err = h.stream(s.Text, math.MaxInt)
+		case "half_stream":
+			rows, err = h.stream(s.Text, 1)
+		case "pool":
+			pool := p.pool
+			if h.pool != nil {
+				pool = h.pool()
+			}
+			rows, err = pool.sql(ctx, s.Text)
 		case "put":
 			err = h.put(p.run, s.N)
 		case "commit":

@@ -3,7 +3,9 @@ package main
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/jackc/pgx/v5"
@@ -22,9 +24,12 @@ type handle struct {
 	put              func(run, n int) error
 	nested           func(func(handle) error) error
 	commit, rollback func() error
+	stream           func(text string, limit int) ([]string, error)
+	// Set if the library's transaction gives access to its pool.
+	pool func() handle
 }
 
-// A stack has a pool of one connection.
+// A stack is a library with its pool.
 type stack struct {
 	pool     handle
 	transact func(*sql.TxOptions, func(handle) error) error
@@ -32,7 +37,7 @@ type stack struct {
 	close    func()
 }
 
-var stacks = map[string]func(resource, url string, parameters []string) stack{"pgx": openPgx, "database/sql": openSQL, "gorm": openGorm}
+var stacks = map[string]func(resource, url string, size int, parameters []string) stack{"pgx": openPgx, "database/sql": openSQL, "gorm": openGorm}
 
 func enlisting[T any](resource *verdict.Resource[T], wrap func(T) handle) func(*verdict.Tx, *sql.TxOptions) (handle, error) {
 	return func(tx *verdict.Tx, options *sql.TxOptions) (handle, error) {
@@ -44,8 +49,8 @@ func enlisting[T any](resource *verdict.Resource[T], wrap func(T) handle) func(*
 	}
 }
 
-func openPgx(resource, url string, parameters []string) stack {
-	pool := support.OpenPgx(url, append(parameters, "pool_max_conns=1")...)
+func openPgx(resource, url string, size int, parameters []string) stack {
+	pool := support.OpenPgx(url, append(parameters, fmt.Sprint("pool_max_conns=", size))...)
 	transact := func(options *sql.TxOptions, work func(handle) error) error {
 		native := pgx.TxOptions{IsoLevel: pgx.TxIsoLevel(strings.TrimPrefix(options.Isolation.String(), "Default"))}
 		if options.ReadOnly {
@@ -68,6 +73,14 @@ func queryPgx(query func(context.Context, string, ...any) (pgx.Rows, error)) han
 
 func wrapPgx(tx pgx.Tx) handle {
 	h := queryPgx(tx.Query)
+	h.stream = func(text string, limit int) (values []string, err error) {
+		rows, _ := tx.Query(ctx, text)
+		for len(values) < limit && rows.Next() {
+			values = append(values, fmt.Sprint(support.Must(rows.Values())[0]))
+		}
+		rows.Close()
+		return values, rows.Err()
+	}
 	h.commit, h.rollback = func() error { return tx.Commit(ctx) }, func() error { return tx.Rollback(ctx) }
 	h.nested = func(work func(handle) error) error {
 		return pgx.BeginFunc(ctx, tx, func(tx pgx.Tx) error { return work(wrapPgx(tx)) })
@@ -84,11 +97,12 @@ func wrapPgx(tx pgx.Tx) handle {
 	return h
 }
 
-func openSQL(resource, url string, parameters []string) stack {
+func openSQL(resource, url string, size int, parameters []string) stack {
 	pool := support.OpenSQL(url, parameters...)
-	pool.SetMaxOpenConns(1)
+	pool.SetMaxOpenConns(size)
 	wrap := func(tx *sql.Tx) handle {
 		h := querySQL(tx)
+		h.stream = streamSQL(func(text string) (*sql.Rows, error) { return tx.Query(text) })
 		h.commit, h.rollback = tx.Commit, tx.Rollback
 		h.put = func(run, n int) error {
 			stmt, err := tx.Prepare("INSERT INTO item (run, n) VALUES " + map[bool]string{true: "($1, $2)", false: "(?, ?)"}[support.IsPostgres(url)])
@@ -127,9 +141,25 @@ func querySQL(db gorm.ConnPool) handle {
 	}}
 }
 
-func openGorm(resource, url string, parameters []string) stack {
+func streamSQL(query func(string) (*sql.Rows, error)) func(string, int) ([]string, error) {
+	return func(text string, limit int) (values []string, err error) {
+		rows, err := query(text)
+		if err != nil {
+			return nil, err
+		}
+		for len(values) < limit && rows.Next() {
+			var first string
+			others := slices.Repeat([]any{new(any)}, len(support.Must(rows.Columns()))-1)
+			support.Check(rows.Scan(append([]any{&first}, others...)...))
+			values = append(values, first)
+		}
+		return values, errors.Join(rows.Close(), rows.Err())
+	}
+}
+
+func openGorm(resource, url string, size int, parameters []string) stack {
 	pool := support.OpenSQL(url, parameters...)
-	pool.SetMaxOpenConns(1)
+	pool.SetMaxOpenConns(size)
 	dialect := mysql.New(mysql.Config{Conn: pool})
 	if support.IsPostgres(url) {
 		dialect = postgres.New(postgres.Config{Conn: pool})
@@ -162,5 +192,7 @@ func wrapGorm(db *gorm.DB) handle {
 		},
 		commit:   func() error { return db.Commit().Error },
 		rollback: func() error { return db.Rollback().Error },
+		stream:   streamSQL(func(text string) (*sql.Rows, error) { return db.Raw(text).Rows() }),
+		pool:     func() handle { return querySQL(support.Must(db.DB())) },
 	}
 }
