@@ -28,6 +28,7 @@
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <checkstyle.version>12.3.1</checkstyle.version>
+    <feign.version>13.6</feign.version>
     <grpc.version>1.85.1</grpc.version>
     <gson.version>2.14.0</gson.version>
     <junit.version>5.14.5</junit.version>
@@ -91,6 +92,19 @@
   <build>
     <pluginManagement>
       <plugins>
+        <!-- Each folder in a module's folders.txt is a source root. They share a package, so that no class has to be public. -->
+        <plugin>
+          <groupId>org.codehaus.mojo</groupId>
+          <artifactId>build-helper-maven-plugin</artifactId>
+          <version>3.6.1</version>
+          <executions>
+            <execution>
+              <goals>
+                <goal>add-source</goal>
+              </goals>
+            </execution>
+          </executions>
+        </plugin>
         <plugin>
           <artifactId>maven-clean-plugin</artifactId>
           <version>3.5.0</version>
@@ -150,7 +164,7 @@
           <configLocation>checkstyle.xml</configLocation>
           <includeTestSourceDirectory>true</includeTestSourceDirectory>
           <!-- Without the generated sources. -->
-          <sourceDirectories>${project.build.sourceDirectory}</sourceDirectories>
+          <sourceDirectories>${project.basedir}/src/main</sourceDirectories>
         </configuration>
         <executions>
           <execution>

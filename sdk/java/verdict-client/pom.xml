@@ -28,6 +28,11 @@
       <groupId>com.google.protobuf</groupId>
       <artifactId>protobuf-java</artifactId>
     </dependency>
+    <!-- For the headers of events. gRPC needs it too. -->
+    <dependency>
+      <groupId>com.google.code.gson</groupId>
+      <artifactId>gson</artifactId>
+    </dependency>
     <dependency>
       <groupId>dev.verdict</groupId>
       <artifactId>verdict-testing</artifactId>
@@ -65,6 +70,22 @@
       </resource>
     </resources>
     <plugins>
+      <plugin>
+        <groupId>org.codehaus.mojo</groupId>
+        <artifactId>build-helper-maven-plugin</artifactId>
+        <configuration>
+          <sources>
+            <source>src/main/client</source>
+            <source>src/main/events</source>
+            <source>src/main/transaction</source>
+            <source>src/main/saga</source>
+            <source>src/main/participant</source>
+            <source>src/main/db</source>
+            <source>src/main/rpc</source>
+            <source>src/main/core</source>
+          </sources>
+        </configuration>
+      </plugin>
       <plugin>
         <groupId>io.github.ascopes</groupId>
         <artifactId>protobuf-maven-plugin</artifactId>

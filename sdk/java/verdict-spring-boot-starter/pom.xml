@@ -62,6 +62,12 @@
       <optional>true</optional>
     </dependency>
     <dependency>
+      <groupId>io.github.openfeign</groupId>
+      <artifactId>feign-core</artifactId>
+      <version>${feign.version}</version>
+      <optional>true</optional>
+    </dependency>
+    <dependency>
       <groupId>io.projectreactor</groupId>
       <artifactId>reactor-core</artifactId>
       <optional>true</optional>
@@ -140,6 +146,11 @@
       <scope>test</scope>
     </dependency>
     <dependency>
+      <groupId>org.springframework.retry</groupId>
+      <artifactId>spring-retry</artifactId>
+      <scope>test</scope>
+    </dependency>
+    <dependency>
       <groupId>com.h2database</groupId>
       <artifactId>h2</artifactId>
       <scope>test</scope>
@@ -153,6 +164,26 @@
 
   <build>
     <plugins>
+      <plugin>
+        <groupId>org.codehaus.mojo</groupId>
+        <artifactId>build-helper-maven-plugin</artifactId>
+        <configuration>
+          <sources>
+            <source>src/main/client</source>
+            <source>src/main/guards/start</source>
+            <source>src/main/adapters/actuator</source>
+            <source>src/main/services</source>
+            <source>src/main/adapters/redis</source>
+            <source>src/main/guards/caches</source>
+            <source>src/main/transaction</source>
+            <source>src/main/adapters/hibernate</source>
+            <source>src/main/guards/tenants</source>
+            <source>src/main/db</source>
+            <source>src/main/adapters/spring</source>
+            <source>src/main/core</source>
+          </sources>
+        </configuration>
+      </plugin>
       <plugin>
         <artifactId>maven-compiler-plugin</artifactId>
         <configuration>
@@ -192,6 +223,7 @@
             <exclude>org.springframework:spring-web</exclude>
             <exclude>org.springframework.data:spring-data-redis</exclude>
             <exclude>org.springframework.data:spring-data-keyvalue</exclude>
+            <exclude>io.github.openfeign:feign-core</exclude>
             <exclude>io.projectreactor:reactor-core</exclude>
             <exclude>jakarta.servlet:jakarta.servlet-api</exclude>
           </classpathDependencyExcludes>

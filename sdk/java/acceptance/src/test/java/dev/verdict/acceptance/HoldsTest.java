@@ -111,4 +111,18 @@ class HoldsTest {
             transfer.assertEnds(true);
         }
     }
+
+    @Test
+    void slowApplicationCommitsUnderOpenTelemetry() throws Exception {
+        try (Instance instance = Instance.startTraced(servers.settings("slow"))) {
+            Transfer transfer = stopAt(instance, Stop.AFTER_ALL_PREPARES);
+            TimeUnit.SECONDS.sleep(4);
+            instance.send(transfer.account(), "continue");
+            instance.expect(transfer.account(), "committed");
+            transfer.assertEnds(true);
+            for (String library : List.of("jdbc", "grpc")) {
+                assertTrue(instance.output().contains("tracer: io.opentelemetry." + library), instance::output);
+            }
+        }
+    }
 }

@@ -50,6 +50,13 @@ final class Instance implements AutoCloseable {
         return new Instance(settings);
     }
 
+    /** Under OpenTelemetry's agent, which prints its spans. */
+    static Instance startTraced(Application.Settings settings) throws IOException {
+        return new Instance(settings, "env", "OTEL_TRACES_EXPORTER=console", "OTEL_METRICS_EXPORTER=none",
+                "OTEL_LOGS_EXPORTER=none",
+                "JAVA_TOOL_OPTIONS=-javaagent:target/dependency/opentelemetry-javaagent.jar");
+    }
+
     /** With this host name, and with all file systems read-only. */
     static Instance startInContainer(Application.Settings settings, String host) throws IOException {
         return new Instance(settings, "unshare", "--map-root-user", "--mount", "--propagation=private", "--uts",

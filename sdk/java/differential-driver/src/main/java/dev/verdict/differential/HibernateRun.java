@@ -21,7 +21,8 @@ import org.springframework.jdbc.datasource.DelegatingDataSource;
 /** Hibernate's session, with its own transaction or with JTA. */
 final class HibernateRun extends Run {
     static final Map<String, Object> ABILITIES = Map.of("databases", DATABASES, "flags", List.of("guard"),
-            "steps", List.of("put", "before_commit", "after_commit", "after_rollback", "commit", "rollback", "cancel"),
+            "steps", List.of("put", "before_commit", "after_commit", "after_rollback", "commit", "rollback", "cancel",
+                    "stream", "half_stream"),
             "isolation", List.of("connection", "pool"), "read_only", List.of("connection"));
 
     /** A factory is slow to build, so the pools of one database share it. */

@@ -10,7 +10,7 @@ import java.util.Map;
 /** Plain JDBC. */
 class JdbcRun extends Run {
     static final Map<String, Object> ABILITIES = Map.of("databases", DATABASES, "flags", List.of("guard"),
-            "steps", List.of("nested", "commit", "rollback", "close", "cancel"),
+            "steps", List.of("nested", "commit", "rollback", "close", "cancel", "stream", "half_stream"),
             "isolation", List.of("connection", "pool"), "read_only", List.of("connection"));
 
     private Connection connection;

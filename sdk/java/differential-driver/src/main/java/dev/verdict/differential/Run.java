@@ -143,6 +143,7 @@ abstract class Run {
         for (Step step : steps) {
             switch (step.action()) {
                 case "sql" -> withConnection(connection -> runSql(connection, step, place));
+                case "stream", "half_stream" -> withConnection(connection -> stream(connection, step, place));
                 case "outside" -> runSql(pools.outside(request), step, place);
                 case "commit" -> withConnection(Connection::commit);
                 case "rollback" -> withConnection(Connection::rollback);
@@ -182,6 +183,19 @@ abstract class Run {
                 throw error;
             }
             record(place, "error");
+        }
+    }
+
+    private void stream(Connection connection, Step step, String place) throws SQLException {
+        try (Statement statement = connection.createStatement()) {
+            // MySQL's driver streams only with this value.
+            statement.setFetchSize(request.database().kind().equals("mysql") ? Integer.MIN_VALUE : 1);
+            List<String> column = new ArrayList<>();
+            ResultSet rows = statement.executeQuery(step.text());
+            while ((column.isEmpty() || step.action().equals("stream")) && rows.next()) {
+                column.add(rows.getString(1));
+            }
+            record(place, column);
         }
     }
 

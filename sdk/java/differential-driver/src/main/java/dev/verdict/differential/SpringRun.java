@@ -20,7 +20,7 @@ import org.springframework.transaction.support.TransactionTemplate;
 class SpringRun extends Run {
     static final Map<String, Object> ABILITIES = Map.of("databases", DATABASES, "flags", List.of("guard"),
             "steps", List.of("nested", "before_commit", "after_commit", "after_rollback", "commit", "rollback", "close",
-                    "cancel"),
+                    "cancel", "stream", "half_stream"),
             "isolation", List.of("definition", "adapter", "connection", "pool"),
             "read_only", List.of("definition", "connection"));
 

@@ -24,6 +24,7 @@ import java.util.Map;
 import java.util.concurrent.Callable;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
+import java.util.concurrent.ThreadLocalRandom;
 import java.util.logging.Level;
 import java.util.logging.Logger;
 import java.util.stream.IntStream;
@@ -37,11 +38,15 @@ import org.postgresql.xa.PGXADataSource;
  * keep their logs in the working directory.
  */
 public final class Rate {
-    private record Run(long began, long ended) {
+    private static final int SHARED_ACCOUNTS = 10;
+
+    /** {@code moved} is what the bank has paid to the shop. */
+    private record Run(long began, long ended, int moved) {
     }
 
     private final Map<String, String> options;
     private final int threads;
+    private final boolean sharesRows;
     private final TransactionManager manager;
     private final DataSource bank;
     private final DataSource shop;
@@ -49,12 +54,14 @@ public final class Rate {
     private Rate(Map<String, String> options) throws Exception {
         this.options = options;
         threads = Integer.parseInt(options.get("--clients"));
+        sharesRows = options.getOrDefault("--work", "").endsWith("-shared");
         Path folder = Path.of("").toAbsolutePath();
         manager = switch (options.get("--system")) {
             case "Narayana" -> Peers.startNarayana(folder);
             case "Atomikos" -> Peers.startAtomikos(folder);
             default -> VerdictTransactionManager.builder(Verdict.builder().ignoreEnvironment()
-                    .nodes(List.of(options.get("--nodes").split(","))).build()).build();
+                    .nodes(List.of(options.get("--nodes").split(","))).build())
+                    .nameBranches(!options.get("--system").equals("Verdict without names")).build();
         };
         PGXADataSource postgres = new PGXADataSource();
         String bankUrl = jdbcUrl("postgresql", options.get("--postgres"));
@@ -84,10 +91,13 @@ public final class Rate {
         System.exit(status);
     }
 
-    private static String jdbcUrl(String kind, String url) {
+    private String jdbcUrl(String kind, String url) {
         URI uri = URI.create(url);
+        String lockTimeout = kind.equals("postgresql") ? "&options=-c%20lock_timeout=5s"
+                : "&sessionVariables=innodb_lock_wait_timeout=5";
+        boolean needsTimeout = sharesRows && !(manager instanceof VerdictTransactionManager);
         return "jdbc:" + kind + "://" + uri.getHost() + ":" + uri.getPort() + uri.getPath()
-                + "?user=" + uri.getUserInfo();
+                + "?user=" + uri.getUserInfo() + (needsTimeout ? lockTimeout : "");
     }
 
     private long nanos(String option) {
@@ -105,20 +115,51 @@ public final class Rate {
         }
         long[] times = runs.stream().filter(run -> start < run.ended && run.ended <= end)
                 .mapToLong(run -> run.ended - run.began).sorted().toArray();
-        return String.format(Locale.ROOT, "{\"rate\": %f, \"failed\": 0, \"total\": %d, \"latency_ms\": {\"p99\": %f}}",
-                1e9 * times.length / (end - start), runs.size(), times[(int) (times.length * 0.99)] / 1e6);
+        return String.format(Locale.ROOT,
+                "{\"rate\": %f, \"failed\": 0, \"total\": %d, \"moved\": %d, \"latency_ms\": {\"p99\": %f}}",
+                1e9 * times.length / (end - start), runs.size(), runs.stream().mapToInt(Run::moved).sum(),
+                times.length == 0 ? 0 : times[(int) (times.length * 0.99)] / 1e6);
     }
 
     private List<Run> transferUntil(long end, int account) throws Exception {
         List<Run> runs = new ArrayList<>();
         for (long began = System.nanoTime(); began < end; began = System.nanoTime()) {
-            manager.begin();
-            add(bank, account, -1);
-            add(shop, threads + account, 1);
-            manager.commit();
-            runs.add(new Run(began, System.nanoTime()));
+            int moved = sharesRows ? transferShared(end) : transfer(bank, account, shop, threads + account);
+            runs.add(new Run(began, System.nanoTime(), moved));
         }
         return runs;
+    }
+
+    private int transfer(DataSource from, int payer, DataSource to, int payee) throws Exception {
+        manager.begin();
+        add(from, payer, -1);
+        add(to, payee, 1);
+        manager.commit();
+        return from == bank ? 1 : -1;
+    }
+
+    /** Repeats one transfer until it commits, or the measurement ends. All managers make the same pauses. */
+    private int transferShared(long end) throws Exception {
+        ThreadLocalRandom random = ThreadLocalRandom.current();
+        DataSource from = random.nextBoolean() ? bank : shop;
+        int payer = random.nextInt(SHARED_ACCOUNTS);
+        int payee = random.nextInt(SHARED_ACCOUNTS);
+        Callable<Integer> work = () -> System.nanoTime() > end ? 0
+                : transfer(from, payer, from == bank ? shop : bank, payee);
+        if (manager instanceof VerdictTransactionManager verdict) {
+            return verdict.retrying(Integer.MAX_VALUE, work::call);
+        }
+        for (int attempt = 1;; attempt++) {
+            try {
+                return work.call();
+            } catch (SQLException error) {
+                manager.rollback();
+                if (!String.valueOf(error.getSQLState()).matches("55P03|40...") && error.getErrorCode() != 1205) {
+                    throw error;
+                }
+                Thread.sleep(random.nextLong(Math.min(1000, 10 << Math.min(attempt, 7)) + 1));
+            }
+        }
     }
 
     private static void add(DataSource database, int account, long amount) throws SQLException {

@@ -160,7 +160,8 @@ class CallsTest extends ScriptedBase {
         begin(first);
         OutgoingCall call = call();
         String votes = serveWithHook(manager, call, "service", () -> { });
-        client.rollback(Votes.parse(votes, call.context).receipts().get(0), "by hand");
+        CallContext context = CallContext.read(name -> List.of(call.headers().get(name)));
+        client.rollback(Votes.parse(votes, context).receipts().get(0), "by hand");
         call.end(votes);
         assertRolledBack("could not record the reply");
         assertCalls("start end rollback", a);

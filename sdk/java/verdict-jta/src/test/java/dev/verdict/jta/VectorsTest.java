@@ -47,6 +47,16 @@ class VectorsTest {
     }
 
     @Test
+    void sessionNames() throws IOException {
+        for (JsonObject vector : vectors("session_names")) {
+            vector.addProperty("branch", 1);
+            JsonElement expected = vector.get("name");
+            assertEquals(expected.isJsonNull() ? null : expected.getAsString(), name(vector, "bank")
+                    .sessionName(vector.get("own").getAsString(), vector.get("seconds").getAsLong()).orElse(null));
+        }
+    }
+
+    @Test
     void postgresNamesAndEvidence() throws IOException {
         for (JsonObject vector : vectors("postgres")) {
             assertEquals(vector.get("name").getAsString(), name(vector, "bank").postgresGid());

@@ -4,6 +4,7 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import dev.verdict.Result;
 import dev.verdict.Verdict;
 import dev.verdict.jta.VerdictTransactionManager;
 import dev.verdict.spring.VerdictAutoConfiguration;

@@ -15,6 +15,7 @@ import java.sql.Savepoint;
 import java.util.ArrayList;
 import java.util.Iterator;
 import java.util.List;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
@@ -135,7 +136,12 @@ final class JpaProgram {
             case "peek", "ownCommit" -> useSecondEntityManager(word.equals("ownCommit"));
             case "sessionLoad", "sessionCommit" -> useSession(word.equals("sessionCommit"));
             case "statelessLoad", "statelessCommit" -> useStatelessSession(word.equals("statelessCommit"));
-            case "items" -> seen.add(String.join(",", basket.items));
+            case "items" -> seen.add(String.join(",", basket.items.stream().sorted().toList()));
+            case "sqlItem" -> jdbc.update("INSERT INTO basket_items VALUES (1, 'milk')");
+            case "addItem" -> basket.items.add("sugar");
+            case "storedItems" ->
+                seen.addAll(jdbc.queryForList("SELECT items FROM basket_items ORDER BY items", String.class));
+            case "thread{" -> CompletableFuture.runAsync(body, task -> new Thread(task).start()).join();
             case "check" -> entities.lock(basket, LockModeType.OPTIMISTIC);
             case "raise" -> entities.lock(basket, LockModeType.OPTIMISTIC_FORCE_INCREMENT);
             case "update" -> entities.createQuery("update Basket set label = 'updated'").executeUpdate();

@@ -4,6 +4,7 @@ import static org.junit.jupiter.api.Assertions.assertDoesNotThrow;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
+import dev.verdict.Result;
 import jakarta.persistence.EntityManagerFactory;
 import jakarta.persistence.EntityTransaction;
 import java.util.List;
@@ -17,6 +18,8 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.MethodSource;
 import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.dao.DataAccessException;
+import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.orm.jpa.EntityManagerHolder;
 import org.springframework.orm.jpa.JpaTransactionManager;
 import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
@@ -56,6 +59,10 @@ class PlainJpaTest extends JpaBase {
     @ParameterizedTest
     @MethodSource("generated")
     @ValueSource(strings = {
+        "write{ sqlItem load new{ items } addItem } storedItems",
+        "write{ sqlItem load without{ items } addItem } storedItems",
+        "write{ sqlItem load thread{ items } addItem } storedItems",
+        "write{ sqlItem load new{ storedItems items storedItems } }",
         "write{ load check insert rival }",
         "write{ load raise insert rival }",
         "write{ load raise } write{ load change }",
@@ -245,5 +252,17 @@ class PlainJpaTest extends JpaBase {
         assertEquals(List.of("(1,0,first)"), call(bank, text, "http", call -> assertThrows(
                 UnexpectedRollbackException.class,
                 () -> shop.methods.run(() -> assertThrows(RuntimeException.class, call::run)))).rows());
+    }
+
+    @Test
+    void aSessionWhoseTransactionHasFailedLoadsCommittedRows() throws Exception {
+        JpaProgram program = program(bank.context);
+        observe(program, "load", load -> bank.methods.run(() -> {
+            program.run("load");
+            load.run();
+            assertThrows(DataAccessException.class, () -> bank.context.getBean(JdbcTemplate.class).execute("wrong"));
+            program.run("new{ items }");
+        }));
+        assertEquals(List.of("tea"), program.seen);
     }
 }

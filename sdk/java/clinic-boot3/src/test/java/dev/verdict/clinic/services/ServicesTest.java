@@ -1,5 +1,6 @@
 package dev.verdict.clinic.services;
 
+import static org.junit.jupiter.api.Assertions.assertDoesNotThrow;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
@@ -452,10 +453,16 @@ class ServicesTest extends ServicesBase {
     }
 
     @Test
-    void theTimeoutOfAMethodEndsItsWaitForTheLockOfAnEarlierCall() throws Exception {
+    void theTimeoutOfAMethodEndsItsWaitForALock() throws Exception {
+        bank.manager.begin();
+        bank.call("http", shop, this::credit);
+        var holder = bank.manager.suspend();
         assertDoomed("a method timed out after 1000 ms", () -> {
-            bank.call("http", shop, this::credit);
-            bank.call("http", shop, () -> runMethod(shop, false, 1, this::credit));
+            try {
+                bank.call("http", shop, () -> runMethod(shop, false, 1, this::credit));
+            } finally {
+                assertDoesNotThrow(holder::rollback);
+            }
         });
     }
 

@@ -5,6 +5,7 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 import static org.junit.jupiter.api.Assumptions.assumeFalse;
 
+import dev.verdict.Result;
 import jakarta.persistence.EntityManagerFactory;
 import java.lang.reflect.Proxy;
 import java.sql.Connection;
@@ -111,6 +112,7 @@ public class WrappersTest extends JpaBase {
                 "write{ sql load sql blue sql schema }",
                 "write{ load change newBlue{ insert sql } items sql }",
                 "write{ load new{ items } }",
+                "write{ load newBlue{ items } }",
                 "write{ load change blue peek red sql }",
                 "write{ load after{ items schema newBlue{ insert } } }"));
     }
@@ -143,8 +145,7 @@ public class WrappersTest extends JpaBase {
             assertEquals(runHere(manager, own, inCall, false), observe(program(app), inCall,
                     work -> shop.methods.run(() -> shop.call("grpc", bank, work))));
 
-            for (String text : List.of("load change blue write{ insert }", "write{ load } blue items",
-                    "write{ load newBlue{ items } }")) {
+            for (String text : List.of("load change blue write{ insert }", "write{ load } blue items")) {
                 var refusal = assertThrows(RuntimeException.class, () -> runHere(manager, own, text, true), text);
                 assertTrue(NestedExceptionUtils.getMostSpecificCause(refusal).getMessage().contains("one tenant"));
             }

@@ -7,6 +7,7 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import dev.verdict.Verdict;
+import dev.verdict.jta.VerdictTransactionManager;
 import dev.verdict.servers.ArtemisServer;
 import dev.verdict.servers.DatabaseServer;
 import dev.verdict.spring.VerdictAutoConfiguration;
@@ -14,6 +15,7 @@ import dev.verdict.testing.TestCluster;
 import dev.verdict.v1.Outcome;
 import io.agroal.api.AgroalDataSource;
 import jakarta.jms.ConnectionFactory;
+import jakarta.persistence.EntityManager;
 import jakarta.transaction.TransactionManager;
 import jakarta.transaction.TransactionSynchronizationRegistry;
 import jakarta.transaction.UserTransaction;
@@ -22,11 +24,14 @@ import java.nio.charset.StandardCharsets;
 import java.sql.Connection;
 import java.sql.DriverManager;
 import java.sql.SQLException;
+import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Collections;
 import java.util.List;
 import java.util.UUID;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.Supplier;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import javax.sql.DataSource;
@@ -42,8 +47,13 @@ import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.boot.builder.SpringApplicationBuilder;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.core.NestedExceptionUtils;
+import org.springframework.dao.ConcurrencyFailureException;
+import org.springframework.dao.PessimisticLockingFailureException;
+import org.springframework.dao.support.DataAccessUtils;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jms.core.JmsTemplate;
+import org.springframework.orm.jpa.vendor.HibernateJpaDialect;
+import org.springframework.retry.support.RetryTemplate;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.UnexpectedRollbackException;
 import org.springframework.transaction.jta.JtaTransactionManager;
@@ -122,6 +132,62 @@ class StarterTest {
                 () -> xid.set(context.getBean(TransactionSynchronizationRegistry.class).getTransactionKey()));
         assertTransferred(1, 5);
         assertEquals(Outcome.COMMITTED, context.getBean(Verdict.class).get((UUID) xid.get()).getOutcome());
+    }
+
+    /** The victim has the shop's row, and waits for the bank's. */
+    @ParameterizedTest
+    @CsvSource({"61, jdbc, verdict", "62, flush, spring", "63, commit, spring", "64, commit, verdict"})
+    void victimGetsAConcurrencyFailureAndIsRepeated(int account, String place, String retry) throws Exception {
+        String touch = "UPDATE account SET balance = balance WHERE id = " + account;
+        JdbcTemplate first = new JdbcTemplate(context.getBean(DataSource.class));
+        CompletableFuture<Void> hasBank = new CompletableFuture<>();
+        CompletableFuture<Void> hasShop = new CompletableFuture<>();
+        CompletableFuture<Void> rival = CompletableFuture.runAsync(() ->
+                new TransactionTemplate(context.getBean(JtaTransactionManager.class)).executeWithoutResult(status -> {
+                    first.update(touch);
+                    hasBank.complete(null);
+                    hasShop.join();
+                    new JdbcTemplate(context.getBean("shopDataSource", DataSource.class)).update(touch);
+                }));
+        hasBank.get();
+        Thread.sleep(5);
+        List<RuntimeException> errors = new ArrayList<>();
+        Supplier<Void> work = () -> {
+            try {
+                transfers.transfer(account, 5, () -> {
+                    hasShop.complete(null);
+                    if (place.equals("jdbc")) {
+                        first.update(touch);
+                    } else if (place.equals("flush")) {
+                        context.getBean(EntityManager.class).flush();
+                    }
+                });
+                return null;
+            } catch (RuntimeException error) {
+                rival.join();
+                // As in a repository.
+                errors.add(DataAccessUtils.translateIfNecessary(error, new HibernateJpaDialect()));
+                throw errors.get(errors.size() - 1);
+            }
+        };
+        if (retry.equals("spring")) {
+            RetryTemplate.builder().retryOn(ConcurrencyFailureException.class).build().execute(state -> work.get());
+        } else {
+            context.getBean(VerdictTransactionManager.class).retrying(work::get);
+        }
+        assertEquals(1, errors.size());
+        String text = assertInstanceOf(PessimisticLockingFailureException.class, errors.get(0)).getMessage();
+        assertTrue(text.contains("deadlock: it waited in bank"), text);
+        assertTransferred(account, 5);
+    }
+
+    @Test
+    void propertyTurnsNamesOff() {
+        try (ConfigurableApplicationContext unnamed = run(Application.class, "--verdict.name-branches=false")) {
+            unnamed.getBean(Transfers.class).transfer(65, 5, () -> assertEquals("PostgreSQL JDBC Driver",
+                    new JdbcTemplate(unnamed.getBean(DataSource.class))
+                            .queryForObject("SHOW application_name", String.class)));
+        }
     }
 
     @Test

@@ -222,6 +222,7 @@ class DataSourcesTest {
     private static ConfigurableApplicationContext run(List<Class<?>> beans, String... arguments) {
         return new SpringApplicationBuilder(Starter.class).sources(beans.toArray(Class<?>[]::new))
                 .web(WebApplicationType.NONE).bannerMode(Banner.Mode.OFF).properties("logging.level.root=off",
+                        "verdict.compatibility=plain",
                         "verdict.nodes=" + cluster.nodes().get(0), "verdict.datasource.resource=bank").run(arguments);
     }
 

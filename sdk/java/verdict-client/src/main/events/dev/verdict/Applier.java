@@ -1,0 +1,194 @@
+package dev.verdict;
+
+import dev.verdict.Inbox.Applied;
+import dev.verdict.Inbox.Order;
+import dev.verdict.InboxTables.Parked;
+import java.sql.SQLException;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.atomic.LongAdder;
+
+/** Applies the events of a key in an order, and parks those that cannot be applied now. It lasts for one call. */
+final class Applier<E extends Exception> {
+    /** Why an event is parked that was not refused: an earlier one has not arrived, or is parked. */
+    private static final String EARLY = "early";
+    private static final String BEHIND = "behind";
+    private static final Set<String> OWN_REASONS = Set.of(EARLY, BEHIND, InboxTables.BLOCKED);
+    private static final String HANDLER_ENDED =
+            "a handler ended the transaction with DDL, COMMIT or ROLLBACK: see docs/outbox.md#blocked-messages";
+    /** With the pools of verdict-jta, its value changes when the transaction writes to another resource. */
+    private static final String OTHER_WORK = "dev.verdict.other-work";
+    private static final int MYSQL_NO_SAVEPOINT = 1305;
+    private static final Set<String> POSTGRES_NO_SAVEPOINT = Set.of("3B001", "25P01");
+
+    /** Marks an event as {@link InboxTables} describes. */
+    private interface Mark {
+        void set() throws SQLException;
+    }
+
+    private final InboxTables tables;
+    private final Inbox.Handler<E> handler;
+    private final LongAdder accepted;
+
+    Applier(InboxTables tables, Inbox.Handler<E> handler, LongAdder accepted) {
+        this.tables = tables;
+        this.handler = Objects.requireNonNull(handler, "the handler");
+        this.accepted = accepted;
+    }
+
+    Applied apply(Event event, Order order) throws SQLException, E {
+        tables.db.checkName("the key", event.key());
+        if (order == Order.VERSION && event.version().isPresent()) {
+            return applyVersion(event, event.version().getAsLong());
+        }
+        if (order == Order.ARRIVAL) {
+            tables.lockKey(event.key());
+        }
+        if (!tables.remember(event, InboxTables.Progress.RUNNING)) {
+            requireUnblocked(event, tables.isBlocked(event));
+            return Applied.BEFORE;
+        }
+        Applied applied = applyNew(event, order);
+        tables.finish(event);
+        return applied;
+    }
+
+    private Applied applyNew(Event event, Order order) throws SQLException, E {
+        if (order == Order.VERSION) {
+            return park(event, Order.ANY, "the message has no version");
+        }
+        if (order == Order.ARRIVAL && tables.nextParked(event.key(), null) != null) {
+            return park(event, order, BEHIND);
+        }
+        Optional<String> refusal = runHandler(event, () -> { });
+        return refusal.isPresent() ? park(event, order, refusal.get()) : Applied.NOW;
+    }
+
+    private Applied applyVersion(Event event, long version) throws SQLException, E {
+        long last = tables.lockKey(event.key());
+        requireUnblocked(event, last < InboxTables.LOWEST_VERSION);
+        if (version <= last) {
+            return Applied.BEFORE;
+        }
+        Optional<String> parked = tables.whyParked(event);
+        if (parked.isPresent()) {
+            requireUnblocked(event, parked.get().equals(InboxTables.BLOCKED));
+            return Applied.BEFORE;
+        }
+        if (version > last + 1) {
+            return park(event, Order.VERSION, EARLY);
+        }
+        Optional<String> refusal = runHandler(event, () -> tables.markKey(event.key()));
+        if (refusal.isPresent()) {
+            return park(event, Order.VERSION, refusal.get());
+        }
+        tables.setVersion(event.key(), version);
+        applyParked(event.key(), version);
+        return Applied.NOW;
+    }
+
+    int applyReleased() throws SQLException, E {
+        int applied = 0;
+        for (String key : tables.releasedKeys()) {
+            applied += applyParked(key, tables.lockKey(key));
+        }
+        return applied;
+    }
+
+    /** The key is locked, and has this version. */
+    private int applyParked(String key, long version) throws SQLException, E {
+        int applied = 0;
+        long last = version;
+        for (Parked next = tables.nextParked(key, null); next != null; next = tables.nextParked(key, next)) {
+            if (next.order() == Order.VERSION && next.place() <= last) {
+                // Another event had the same version.
+                tables.unpark(next.event());
+            } else if (isDue(next, last) && retry(next)) {
+                tables.unpark(next.event());
+                applied++;
+                if (next.order() == Order.VERSION) {
+                    last = next.place();
+                    tables.setVersion(key, last);
+                }
+            } else if (next.order() != Order.ANY) {
+                // The others follow this one. Until then the key must not keep other keys from their turn.
+                tables.endRelease(key);
+                break;
+            }
+        }
+        return applied;
+    }
+
+    private static boolean isDue(Parked parked, long last) {
+        return switch (parked.order()) {
+            case ANY -> parked.isReleased();
+            case ARRIVAL -> parked.isReleased() || parked.reason().equals(BEHIND);
+            case VERSION -> parked.place() == last + 1 && (parked.isReleased() || parked.reason().equals(EARLY));
+        };
+    }
+
+    private boolean retry(Parked parked) throws SQLException, E {
+        Event event = parked.event();
+        // A redrive of all keys must not repeat the work of a blocked event.
+        Optional<String> refusal = parked.reason().equals(InboxTables.BLOCKED) ? Optional.of(InboxTables.BLOCKED)
+                : runHandler(event, () -> tables.parkAgain(event, InboxTables.BLOCKED));
+        if (refusal.isPresent()) {
+            tables.parkAgain(event, refusal.get());
+            logRefusal(event, refusal.get());
+        }
+        return refusal.isEmpty();
+    }
+
+    /** If the handler refuses the event, undoes what it has changed and returns the reason. */
+    private Optional<String> runHandler(Event event, Mark mark) throws SQLException, E {
+        // As SQL, because drivers refuse setSavepoint in an XA branch.
+        tables.db.execute("SAVEPOINT verdict_inbox");
+        mark.set();
+        String otherWork = tables.db.connection.getClientInfo(OTHER_WORK);
+        try {
+            handler.apply(tables.db.connection, event);
+        } catch (Refusal refusal) {
+            if (!Objects.equals(otherWork, tables.db.connection.getClientInfo(OTHER_WORK))) {
+                throw new SQLException(event + " cannot be parked, because its handler has written to another "
+                        + "resource: roll back, and refuse before such work", "25000", refusal);
+            }
+            endSavepoint("ROLLBACK TO", event);
+            endSavepoint("RELEASE", event);
+            String text = refusal.reason().getText();
+            return Optional.of(OWN_REASONS.contains(text) ? "refused: " + text : text);
+        }
+        endSavepoint("RELEASE", event);
+        accepted.increment();
+        return Optional.empty();
+    }
+
+    private void endSavepoint(String verb, Event event) throws SQLException {
+        try {
+            tables.db.execute(verb + " SAVEPOINT verdict_inbox");
+        } catch (SQLException e) {
+            boolean isLost = e.getErrorCode() == MYSQL_NO_SAVEPOINT
+                    || POSTGRES_NO_SAVEPOINT.contains(String.valueOf(e.getSQLState()));
+            throw isLost ? new SQLException(event + " has failed, because " + HANDLER_ENDED, e) : e;
+        }
+    }
+
+    private static void requireUnblocked(Event event, boolean isBlocked) throws SQLException {
+        if (isBlocked) {
+            throw new SQLException(event + " is blocked, because " + HANDLER_ENDED);
+        }
+    }
+
+    private Applied park(Event event, Order order, String reason) throws SQLException {
+        tables.park(event, order, reason);
+        if (!OWN_REASONS.contains(reason)) {
+            logRefusal(event, reason);
+        }
+        return Applied.PARKED;
+    }
+
+    private void logRefusal(Event event, String reason) {
+        String text = "parked " + event + ", which " + tables.consumer + " refused: " + reason;
+        Calls.LOG.log(System.Logger.Level.WARNING, text.replaceAll("\\p{Cntrl}", " "));
+    }
+}

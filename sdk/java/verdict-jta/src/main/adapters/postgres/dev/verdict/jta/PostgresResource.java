@@ -1,0 +1,488 @@
+package dev.verdict.jta;
+
+import dev.verdict.jta.internal.SessionSettings;
+import java.lang.System.Logger;
+import java.lang.reflect.Field;
+import java.lang.reflect.Method;
+import java.sql.Connection;
+import java.sql.PreparedStatement;
+import java.sql.ResultSet;
+import java.sql.SQLException;
+import java.sql.Statement;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Supplier;
+import javax.transaction.xa.XAException;
+import javax.transaction.xa.XAResource;
+import javax.transaction.xa.Xid;
+
+/**
+ * Branches in PostgreSQL, with plain SQL. The driver's XAResource is not used: the cluster would not find its names,
+ * and it reports success when PostgreSQL has rolled back because of an error that the application ignored.
+ */
+final class PostgresResource extends DatabaseResource {
+    private static final Logger LOG = System.getLogger(PostgresResource.class.getName());
+    /**
+     * Only the role that prepares a transaction can end it, so this is the role that logged in. Deferred constraints
+     * are checked before that, as the role that did the work. With the numbers the cluster can find out later whether
+     * the branch was committed.
+     */
+    private static final String EVIDENCE = """
+            SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE;
+            SELECT current_setting('verdict.branch', true), pg_current_xact_id_if_assigned()::text::int8,
+                extract(epoch FROM pg_postmaster_start_time())::text""";
+    /** Aurora refuses pg_current_wal_lsn() unless wal_level is logical. */
+    private static final String IDENTITY = """
+            SELECT (SELECT system_identifier FROM pg_control_system()),
+                CASE WHEN to_regproc('aurora_version') IS NULL
+                THEN ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8
+                WHEN NOT pg_is_in_recovery() THEN (SELECT timeline_id::int8 FROM pg_control_checkpoint()) END""";
+    private static final String MARK = "SELECT current_setting('verdict.branch', true)";
+    /** With this first mark, an empty one after a rollback shows that a RESET ALL was committed. */
+    private static final String OPEN_SESSION =
+            "SELECT current_setting('search_path'), set_config('verdict.branch', 'none', false)";
+    /** RESET ALL empties the mark. This lock then shows that the transaction is the same. It takes no snapshot. */
+    private static final String LOCK = "LOCK pg_catalog.pg_settings IN ROW SHARE MODE";
+    private static final String FIND_LOCK = "SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid() "
+            + "AND relation = 'pg_catalog.pg_settings'::regclass AND mode = 'RowShareLock'";
+    /** A write to a foreign table takes no transaction number. With one, PREPARE refuses the branch. */
+    private static final String NUMBER_IF_FOREIGN_WRITE = """
+            SELECT pg_current_xact_id()::text::int8 WHERE EXISTS (SELECT FROM pg_foreign_table)
+                AND EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation
+                    WHERE pid = pg_backend_pid() AND mode NOT IN ('AccessShareLock', 'RowShareLock'))""";
+    /** A COMMIT has to run the query of such a cursor, fails with this text, and rolls back. */
+    private static final String GUARD = "DECLARE verdict_guard CURSOR WITH HOLD FOR "
+            + "SELECT current_setting('the application must not end the transaction')";
+    /** After a longer pause, a query precedes COMMIT: if the session is lost, that makes the rollback certain. */
+    private static final long FRESH_REPLY_NANOS = 1_000_000;
+    /** System and timeline, by resource and the start of its server. Neither changes while a server takes writes. */
+    private static final Map<String, List<String>> IDENTITIES = new ConcurrentHashMap<>();
+    private static final AtomicBoolean HAS_WARNED_OF_NAME = new AtomicBoolean();
+
+    private final boolean isGuarded;
+    private final String searchPath;
+    /** IDLE, OPEN or FAILED. Empty if the driver does not tell. */
+    private final Supplier<String> state;
+    /** The mark costs a round trip, so it is set only before work that could end the transaction. */
+    private final AtomicBoolean isMarked = new AtomicBoolean();
+    /** Whether the server has reported the branch's transaction as open. */
+    private volatile boolean hasBegun;
+    private volatile long repliedAt;
+    /** Null until it is read. Empty if the branch has written nothing. */
+    private String evidence;
+    /** Whether the mark was found after the application's last statement. */
+    private boolean isIntact;
+    private boolean mayBePrepared;
+    private volatile boolean mayHaveCommitted;
+    /** From the start of a text with a COMMIT, until the mark has shown what it did. */
+    private volatile boolean isCommitSuspected;
+    private volatile Xid current;
+    /** The agent counts from the start of the database's transaction, which is no earlier than that of the branch. */
+    private volatile long secondsAtStart;
+    private volatile boolean areWritesForbidden;
+
+    PostgresResource(String name, DatabaseSession session, XAResource driver, boolean isGuarded) throws SQLException {
+        super(DatabaseLocations.locatePostgres(name, session.connection), session, driver);
+        this.isGuarded = isGuarded;
+        state = watchTransactionState(session.connection);
+        try (Statement statement = session.connection.createStatement();
+                ResultSet row = statement.executeQuery(OPEN_SESSION)) {
+            row.next();
+            searchPath = row.getString(1);
+        }
+    }
+
+    @Override
+    SessionSettings accessSettings() {
+        // Local, because the application may have used SET LOCAL.
+        return new SessionSettings.Postgres(session.connection, true);
+    }
+
+    /** {@code setSchema} replaces the whole search path, and {@code getSchema} returns only one of its entries. */
+    @Override
+    DatabaseSession.SavedSetting saveSchema() {
+        return () -> {
+            try (PreparedStatement statement =
+                    session.connection.prepareStatement("SELECT set_config('search_path', ?, false)")) {
+                statement.setString(1, searchPath);
+                statement.execute();
+            }
+        };
+    }
+
+    /** The server sends its state with each reply. With another driver than pgJDBC, only the mark shows an end. */
+    private static Supplier<String> watchTransactionState(Connection connection) {
+        try {
+            Class<?> type = findDriverType(connection);
+            Object driver = connection.unwrap(type);
+            Method state = type.getMethod("getTransactionState");
+            return () -> {
+                try {
+                    return state.invoke(driver).toString();
+                } catch (ReflectiveOperationException error) {
+                    throw new IllegalStateException("could not read the state of a connection to PostgreSQL", error);
+                }
+            };
+        } catch (ReflectiveOperationException | SQLException error) {
+            return () -> "";
+        }
+    }
+
+    private static Class<?> findDriverType(Connection connection) throws ClassNotFoundException {
+        return Class.forName("org.postgresql.core.BaseConnection", false, connection.getClass().getClassLoader());
+    }
+
+    static String formatEvidence(String transaction, String system, String timeline) {
+        return transaction + "@" + system + "/" + timeline;
+    }
+
+    private static String gid(Xid xid) {
+        return ((BranchXid) xid).postgresGid();
+    }
+
+    private static String afterCommit(Xid xid) {
+        return "after " + gid(xid);
+    }
+
+    @Override
+    public void start(Xid xid, int flags) throws XAException {
+        evidence = null;
+        isIntact = false;
+        mayBePrepared = false;
+        mayHaveCommitted = false;
+        isCommitSuspected = false;
+        current = xid;
+        secondsAtStart = session.secondsLeft();
+        isNamed.set(false);
+        hasBegun = false;
+        areWritesForbidden = false;
+        isMarked.set(false);
+        try {
+            beforeWork(!isGuarded && state.get().equals("IDLE") && !session.connection.getAutoCommit());
+        } catch (SQLException error) {
+            throw XaErrors.create(XAException.XAER_RMFAIL, error.getMessage(), error);
+        }
+    }
+
+    @Override
+    void beforeWork(boolean isHarmless) throws SQLException {
+        noticeUnseenEnd();
+        // A failed transaction accepts no mark, and would lose it with its end anyway.
+        if (!isHarmless && !isMarked.getAndSet(true) && !state.get().equals("FAILED")) {
+            // The mark is gone if the application ends the transaction itself. Only a commit leaves the first value.
+            session.execute("SET verdict.branch = '" + afterCommit(current) + "'; SET LOCAL verdict.branch = '"
+                    + gid(current) + "'; " + LOCK + (isGuarded ? "; " + GUARD : ""));
+        }
+    }
+
+    @Override
+    boolean isReadyForName() {
+        return !state.get().equals("FAILED") && !(session.isExposed && mayBeCopying());
+    }
+
+    /** During a COPY, pgJDBC makes any other statement wait for its end. */
+    private boolean mayBeCopying() {
+        try {
+            Class<?> type = findDriverType(session.connection);
+            Object executor = type.getMethod("getQueryExecutor").invoke(session.connection.unwrap(type));
+            Field owner = executor.getClass().getDeclaredField("lockedFor");
+            return !owner.trySetAccessible() || owner.get(executor) != null;
+        } catch (ReflectiveOperationException | SQLException error) {
+            return true;
+        }
+    }
+
+    @Override
+    void writeName(BranchXid xid) throws SQLException {
+        // The statement would begin a new transaction, and so hide the end.
+        noticeUnseenEnd();
+        // The server reports each change to the driver, so this sends nothing.
+        String own = Objects.requireNonNullElse(session.connection.getClientInfo("ApplicationName"), "");
+        Optional<String> text = xid.sessionName(own, secondsAtStart);
+        if (text.isPresent()) {
+            String escaped = text.get().replace("\\", "\\\\").replace("'", "''");
+            session.execute("SET LOCAL application_name = E'" + escaped + "'");
+        } else if (!HAS_WARNED_OF_NAME.getAndSet(true)) {
+            LOG.log(Logger.Level.WARNING, "left a branch at " + name + " unnamed, so the cluster cannot end its "
+                    + "deadlocks: shorten the application_name \"" + own + "\" to 28 bytes");
+        }
+    }
+
+    @Override
+    boolean canForbidWrites() {
+        return true;
+    }
+
+    /** The mode that is set within a savepoint ends with it. */
+    @Override
+    void forbidWrites(boolean forbids) throws SQLException {
+        if (forbids != areWritesForbidden) {
+            session.execute(forbids ? "SAVEPOINT verdict_read_only; SET TRANSACTION READ ONLY"
+                    : "RELEASE SAVEPOINT verdict_read_only");
+            areWritesForbidden = forbids;
+        }
+    }
+
+    /** The branch then counts as one that has lost its mark. */
+    private void noticeUnseenEnd() {
+        if (hasBegun && !isMarked.get() && state.get().equals("IDLE")) {
+            isMarked.set(true);
+            mayHaveCommitted = true;
+        }
+    }
+
+    @Override
+    void startEmpty(BranchXid xid) throws SQLException, XAException {
+        session.connection.setAutoCommit(false);
+        start(xid, TMNOFLAGS);
+        session.execute("SELECT pg_current_xact_id()");
+    }
+
+    @Override
+    boolean wouldCommit(String sql) {
+        return PostgresText.hasCommit(sql);
+    }
+
+    @Override
+    void expectCommitByStatement() {
+        isCommitSuspected = true;
+    }
+
+    @Override
+    boolean hasEndedByStatement(boolean hasFailed) {
+        boolean hasEnded = state.get().equals("IDLE");
+        repliedAt = System.nanoTime() - (hasFailed ? FRESH_REPLY_NANOS : 0);
+        hasBegun |= !hasEnded;
+        if (!hasBegun && !isMarked.get()) {
+            // The driver has sent nothing, as for an empty batch.
+            return false;
+        }
+        // A COMMIT that fails rolls back. The mark shows whether an earlier one in the same text did not.
+        if (hasEnded && !hasFailed) {
+            mayHaveCommitted = true;
+            return true;
+        }
+        if (!isCommitSuspected) {
+            return hasEnded;
+        }
+        // After COMMIT AND CHAIN, or a BEGIN in the same text, the server reports an open transaction.
+        try {
+            String mark = queryRow(MARK).get(0);
+            boolean isMarkLost = !isSameTransaction(mark, current);
+            if (isMarkLost && (!hasFailed || showsCommit(mark, current))) {
+                mayHaveCommitted = true;
+            }
+            isCommitSuspected = false;
+            return isMarkLost;
+        } catch (SQLException error) {
+            // The transaction has failed or the connection is lost. Only a rollback can clear the suspicion.
+            return hasEnded;
+        }
+    }
+
+    @Override
+    boolean mayHaveCommitted() {
+        // In this order: the suspicion is cleared after the other flag is set.
+        return isCommitSuspected || mayHaveCommitted;
+    }
+
+    private void readEvidence(Xid xid) throws XAException {
+        if (evidence != null) {
+            return;
+        }
+        try {
+            // Deferred triggers may write.
+            forbidWrites(false);
+            List<String> row = queryInBranch(EVIDENCE, xid);
+            String number = row.get(1);
+            if (number == null) {
+                number = queryRow(NUMBER_IF_FOREIGN_WRITE).stream().findFirst().orElse(null);
+            }
+            String server = name + " " + row.get(2);
+            if (number != null && !IDENTITIES.containsKey(server)) {
+                IDENTITIES.put(server, queryRow(IDENTITY));
+            }
+            List<String> identity = IDENTITIES.get(server);
+            evidence = number == null ? "" : formatEvidence(number, identity.get(0), identity.get(1));
+        } catch (SQLException error) {
+            throw XaErrors.create(XAException.XA_RBROLLBACK, error.getMessage(), error);
+        }
+    }
+
+    /**
+     * Returns the row of a query whose first column is the mark, and lifts the guard. Fails if an earlier statement
+     * has failed.
+     */
+    private List<String> queryInBranch(String sql, Xid xid) throws SQLException {
+        noticeUnseenEnd();
+        List<String> row = queryRow(isGuarded ? "CLOSE verdict_guard; " + sql : sql);
+        if (isMarked.get() && !isSameTransaction(row.get(0), xid)) {
+            mayHaveCommitted = true;
+            throw new SQLException("the application ended the transaction itself", "25000");
+        }
+        isIntact = true;
+        return row;
+    }
+
+    /** For a mark that was read after the end of the transaction. The guard lets no COMMIT pass. */
+    private boolean showsCommit(String mark, Xid xid) {
+        return afterCommit(xid).equals(mark) || "".equals(mark) && isCommitSuspected && !isGuarded;
+    }
+
+    private boolean isSameTransaction(String mark, Xid xid) throws SQLException {
+        return gid(xid).equals(mark) || "".equals(mark) && !queryRow(FIND_LOCK).isEmpty();
+    }
+
+    /** Empty if there is no row. As a prepared statement the query is planned once for each connection. */
+    private List<String> queryRow(String sql) throws SQLException {
+        try (PreparedStatement statement = session.connection.prepareStatement(sql)) {
+            boolean hasRows = statement.execute();
+            while (!hasRows && statement.getUpdateCount() != -1) {
+                hasRows = statement.getMoreResults();
+            }
+            ResultSet row = statement.getResultSet();
+            List<String> values = new ArrayList<>();
+            if (row.next()) {
+                for (int column = 1; column <= row.getMetaData().getColumnCount(); column++) {
+                    values.add(row.getString(column));
+                }
+            }
+            return values;
+        }
+    }
+
+    @Override
+    boolean isLookUp(BranchXid xid) throws XAException {
+        return session.effects != Effects.ANY && isReadOnly(xid);
+    }
+
+    @Override
+    boolean beforePrepare(BranchXid xid) throws XAException {
+        return !isReadOnly(xid);
+    }
+
+    @Override
+    boolean isReadOnly(BranchXid xid) throws XAException {
+        readEvidence(xid);
+        return evidence.isEmpty();
+    }
+
+    @Override
+    public void end(Xid xid, int flags) throws XAException {
+        // Without evidence the branch commits in one phase, and COMMIT would hide an earlier error.
+        try {
+            isIntact |= !isMarked.get() && state.get().equals("OPEN")
+                    && System.nanoTime() - repliedAt < FRESH_REPLY_NANOS;
+            if (flags == TMSUCCESS && !isIntact) {
+                queryInBranch(MARK, xid);
+            }
+        } catch (SQLException error) {
+            throw XaErrors.create(XAException.XA_RBROLLBACK, error.getMessage(), error);
+        }
+    }
+
+    @Override
+    String payload() {
+        return evidence;
+    }
+
+    @Override
+    boolean wasCommitted(BranchXid xid) throws SQLException {
+        return queryRow("SELECT pg_xact_status('" + evidence.split("@")[0] + "')").contains("committed");
+    }
+
+    @Override
+    public int prepare(Xid xid) throws XAException {
+        mayBePrepared = true;
+        finishWork("PREPARE TRANSACTION '" + gid(xid) + "'");
+        return XA_OK;
+    }
+
+    @Override
+    public void commit(Xid xid, boolean onePhase) throws XAException {
+        if (onePhase) {
+            finishWork("COMMIT");
+        } else {
+            settle("COMMIT", xid);
+        }
+    }
+
+    @Override
+    public void rollback(Xid xid) throws XAException {
+        if (mayBePrepared) {
+            settle("ROLLBACK", xid);
+            return;
+        }
+        try {
+            noticeUnseenEnd();
+            if (!isIntact && isMarked.get() && showsCommit(queryRow("ROLLBACK; " + MARK).get(0), xid)) {
+                mayHaveCommitted = true;
+            }
+            isCommitSuspected = false;
+            // It sends nothing if no transaction is open.
+            session.connection.rollback();
+        } catch (SQLException error) {
+            throw XaErrors.create(XAException.XAER_RMFAIL, error.getMessage(), error);
+        }
+    }
+
+    private void finishWork(String sql) throws XAException {
+        hasBegun = false;
+        try {
+            session.execute(sql);
+        } catch (SQLException error) {
+            int code = isRefusal(error) ? XAException.XA_RBROLLBACK : XAException.XAER_RMFAIL;
+            throw XaErrors.create(code, error.getMessage(), error);
+        }
+    }
+
+    /** Only an error that the server has sent in a working session shows that the statement had no effect. */
+    private boolean isRefusal(SQLException error) {
+        if (error.getSQLState() == null || error.getSQLState().startsWith("08")) {
+            return false;
+        }
+        try {
+            session.execute("ROLLBACK");
+            return true;
+        } catch (SQLException lost) {
+            error.addSuppressed(lost);
+            return false;
+        }
+    }
+
+    /** The application's SET ROLE holds again after PREPARE, and that role may not end the branch. */
+    private void executeAsLoginRole(String sql) throws SQLException {
+        try {
+            session.execute(sql);
+        } catch (SQLException error) {
+            if (!"42501".equals(error.getSQLState())) {
+                throw error;
+            }
+            String role = queryRow("SELECT quote_ident(current_user)").get(0);
+            session.execute("SET ROLE NONE");
+            session.execute(sql);
+            try {
+                session.execute("SET ROLE " + role);
+            } catch (SQLException lost) {
+                // The branch has ended. The next user must not inherit the wrong role.
+                session.disconnect();
+            }
+        }
+    }
+
+    private void settle(String verb, Xid xid) throws XAException {
+        try {
+            // The statement cannot run inside a transaction.
+            session.connection.setAutoCommit(true);
+            executeAsLoginRole(verb + " PREPARED '" + gid(xid) + "'");
+        } catch (SQLException error) {
+            int code = "42704".equals(error.getSQLState()) ? XAException.XAER_NOTA : XAException.XAER_RMFAIL;
+            throw XaErrors.create(code, error.getMessage(), error);
+        }
+    }
+}

@@ -1,0 +1,61 @@
+package dev.verdict.spring;
+
+import dev.verdict.jta.VerdictTransactionManager;
+import java.lang.System.Logger;
+import java.lang.System.Logger.Level;
+import java.lang.reflect.AnnotatedElement;
+import java.util.Objects;
+import java.util.stream.Stream;
+import org.springframework.beans.BeanWrapperImpl;
+import org.springframework.beans.factory.ListableBeanFactory;
+import org.springframework.core.annotation.MergedAnnotations;
+import org.springframework.util.ClassUtils;
+
+/** Warns of routing data sources whose databases would not commit together, and fits MyBatis to them. */
+final class RouterCheck {
+    private static final Logger LOG = System.getLogger(RouterCheck.class.getName());
+    private static final String MYBATIS = "org.apache.ibatis.session.SqlSessionFactory";
+    private static final String DS_TRANSACTIONAL = "com.baomidou.dynamic.datasource.annotation.DSTransactional";
+
+    private RouterCheck() {
+    }
+
+    static void run(ListableBeanFactory beans, VerdictProperties properties) {
+        WrappedPool pool = properties.isPlain()
+                ? new DataAccess(beans, beans.getBean(VerdictTransactionManager.class)).find().pool() : null;
+        if (properties.routesEachStatement() && pool == null) {
+            throw new IllegalStateException("verdict.route-each-statement needs verdict.compatibility=plain, a primary "
+                    + "data source, and no JPA. With JPA, declare an entity manager factory for each database");
+        }
+        if (properties.routesEachStatement() && Libraries.has(MYBATIS)) {
+            // Its cache would answer a query for one database with the rows of another.
+            beans.getBeansOfType(ClassUtils.resolveClassName(MYBATIS, null)).values().forEach(
+                    each -> new BeanWrapperImpl(each).setPropertyValue("configuration.localCacheScope", "STATEMENT"));
+        }
+        if (properties.routeEachStatement() == null && pool != null && isRouter(pool.source.getClass())) {
+            LOG.log(Level.WARNING, "each transaction stays in the database that the routing data source chooses at "
+                    + "its start. Set verdict.route-each-statement=true to use several, or false to keep that");
+        }
+        if (Libraries.has(DS_TRANSACTIONAL)) {
+            Stream.of(beans.getBeanDefinitionNames()).map(name -> beans.getType(name, false)).filter(Objects::nonNull)
+                    .map(ClassUtils::getUserClass).filter(RouterCheck::hasOwnTransactions)
+                    .forEach(type -> LOG.log(Level.WARNING, type.getName() + " uses @DSTransactional, which commits "
+                            + "each database alone, and fails together with @Transactional: use only @Transactional"));
+        }
+    }
+
+    /** Spring and dynamic-datasource each have a class of this name. */
+    private static boolean isRouter(Class<?> type) {
+        return type != null
+                && (type.getSimpleName().equals("AbstractRoutingDataSource") || isRouter(type.getSuperclass()));
+    }
+
+    private static boolean hasOwnTransactions(Class<?> type) {
+        try {
+            return Stream.<AnnotatedElement>concat(Stream.of(type), Stream.of(type.getMethods()))
+                    .anyMatch(each -> MergedAnnotations.from(each).isPresent(DS_TRANSACTIONAL));
+        } catch (LinkageError lacksAnOptionalLibrary) {
+            return false;
+        }
+    }
+}
