@@ -1,12 +1,13 @@
-"""Checks that imports between the crates of the `verdict` binary point down only, and that the product and the
-simulation do not use the released edge of the core. Also that tests take their tools from the test kit. Tests itself
-first."""
+"""Checks that imports between the crates of the `verdict` binary and within the SDKs point down only, and that the
+product and the simulation do not use the released edge of the core. Also that tests take their tools from the test kit.
+Tests itself first."""
 
 import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path, PurePath
 
+import sdk_folders
 from files import listed
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -45,6 +46,7 @@ MAY_START_NODES = (
     "deploy/tests/test_packages.py",
     "docs/reference/generator/keys.py",
     "examples/python/tests/test_examples.py",
+    "sdk/python/tests/test_first_examples.py",
     "server/tests/browser/cluster.js",
     *(f"server/tests/suite/{name}.rs" for name in ("backup/mod", "cli", "config", "dev", "settings", "tls")),
     # It runs the three nodes of `verdict init` with TLS. Go's launcher is public, and has one plain node.
@@ -196,6 +198,7 @@ def main() -> None:
     found += [text for file in live for text in released_uses(file.relative_to(ROOT), file.read_text("utf-8"), names)]
     sources = [file for file in listed(*SOURCES) if file != RECORDER]
     found += [text for file in sources for text in kit_bypasses(file, (ROOT / file).read_text("utf-8"))]
+    found += sdk_folders.check()
     if found:
         sys.exit("\n".join(found))
     print(f"imports point down in {len(files)} files, and {len(live)} files keep to the live core")

@@ -38,7 +38,7 @@ class HaProxy:
         command = [*self._prefix, "setpriv", "--pdeathsig=KILL", PROGRAM, "-db", "-f", self._folder / "config"]
         self.process: subprocess.Popen[str] = start(self._stack, command)
         wait_for("HAProxy listens", lambda: ready.exists() or self.process.poll() is not None, LIMIT)
-        assert self.process.poll() is None, "HAProxy has ended"
+        assert self.process.poll() is None, "HAProxy has exited"
 
     def kill(self) -> None:
         self.process.kill()

@@ -6,7 +6,7 @@ import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 
 import grpc
-from verdict import _api
+from verdict._rpc import _api
 from verdict.types import new_xid
 
 PATIENCE = 60

@@ -6,6 +6,7 @@ Usage: python test_balancer.py PATH_OF_THE_VERDICT_BINARY
 import itertools
 import json
 import re
+import signal
 import subprocess
 import sys
 import unittest
@@ -84,6 +85,44 @@ class Balanced(Operated):
             event()
             wait_until_attached(lengths)
             run_steps()
+
+    def test_a_frozen_node_is_left(self) -> None:
+        def commit(**kinds: dict[str, Driver]) -> None:
+            drivers = {f"{name} {kind}": driver for kind, each in kinds.items() for name, driver in each.items()}
+            for key, driver in drivers.items():
+                driver.send(do="atomic", key=key, steps=[])
+            for key, driver in drivers.items():
+                with self.subTest(key):
+                    self.assertEqual((reply := driver.receive()).get("outcome"), "COMMITTED", reply)
+
+        def start_drivers(kind: str) -> dict[str, Driver]:
+            return {name: Driver(self.stack, [*outside.prefix, *it], [own[kind, name]]) for name, it in DRIVERS.items()}
+
+        def is_attached(name: str) -> bool:
+            return any(re.search(f"a participant connected.*{name}-json", self.nodes.log(node)) for node in FOUNDERS)
+
+        # Each driver has its own round. It starts with that node twice, because holds or probes may connect first.
+        frozen = self.follower()
+        order = [self.addresses[node] for node in (frozen, frozen, *sorted({*FOUNDERS} - {frozen}) * 4)]
+        pairs = itertools.product(("connected", "new", "participant"), DRIVERS)
+        own = {pair: f"127.0.0.3:{port}" for port, pair in enumerate(pairs, 7400)}
+        self.addCleanup((postgres := Postgres()).stop)
+        server = f"127.0.0.1:{urlsplit(postgres.url).port}"
+        # Rust relies on its keep-alive. Twice that time would be close to the deadline.
+        routes = {address: order[1:] if name == "rust" else order for (_, name), address in own.items()}
+        outside = Outside(self.stack, routes, plain=[server])
+        connected = start_drivers("connected")
+        commit(before=connected)
+        self.nodes.processes[frozen].send_signal(signal.SIGSTOP)
+        self.addCleanup(self.nodes.processes[frozen].send_signal, signal.SIGCONT)
+        commit(connected=connected, new=start_drivers("new"))
+        for name, driver in start_drivers("participant").items():
+            execute(postgres.url, f"CREATE DATABASE {name}")
+            database = f"{postgres.url.rpartition('/')[0]}/{name}"
+            driver.send(do="serve", json=f"{name}-json", bytes=f"{name}-bytes", database=database)
+        for name in DRIVERS:
+            with self.subTest(f"{name} participant"):
+                wait_for("it is attached", lambda name=name: is_attached(name), LIMIT)
 
     def test_a_sticky_balancer_is_named(self) -> None:
         def is_named(read: Callable[[], str]) -> bool:

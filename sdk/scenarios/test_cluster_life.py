@@ -22,8 +22,8 @@ from application import SDKS, Application, outcome
 from databases import Postgres
 from fixtures import LIMIT
 from servers import BINARY, Nodes, free_ports, wait_for
-from verdict import _api
-from verdict._calls import run
+from verdict._rpc import _api
+from verdict._rpc._calls import run
 from verdict.types import new_xid
 
 RESOURCES = {sdk: [f"{sdk}-seats", f"{sdk}-wallet"] for sdk in SDKS}

@@ -6,19 +6,16 @@ Usage: python test_costs.py PATH_OF_THE_VERDICT_BINARY [DRIVER...]
 """
 
 import contextlib
-import os
 import re
 import sys
-import tempfile
 import threading
 import time
 import uuid
 from pathlib import Path
-from urllib.parse import urlsplit
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "python/tests"))
-from fixtures import Driver, Servers, start
-from servers import free_ports, is_listening, wait_for
+from fixtures import Driver, Servers
+from servers import start_pgbouncer
 from test_scenarios import DRIVERS, ONLY_POSTGRES
 
 FIGURES = (
@@ -124,19 +121,6 @@ def check_order_of_triggers(books, driver, name):
     begin_transfer(books, driver, name, second="bank")
     assert driver.ask(do="commit")["outcome"] == "COMMITTED"
     assert order == [0, 1], (name, order)
-
-
-def start_pgbouncer(stack, url):
-    """Each transaction gets a session without any state. Returns its URL."""
-    (port,), server = free_ports(1), urlsplit(url)
-    config = Path(stack.enter_context(tempfile.TemporaryDirectory()), "pgbouncer.ini")
-    lines = ["[databases]", f"* = host=127.0.0.1 port={server.port} user={server.username}", "[pgbouncer]"]
-    lines += ["listen_addr = 127.0.0.1", f"listen_port = {port}", "unix_socket_dir =", "auth_type = any"]
-    lines += ["pool_mode = transaction", "server_reset_query_always = 1"]
-    config.write_text("\n".join([*lines, "ignore_startup_parameters = extra_float_digits\n"]))
-    start(stack, ["/usr/sbin/pgbouncer", "-q", *["-u", "nobody"] * (os.geteuid() == 0), config])
-    wait_for("PgBouncer listens", lambda: is_listening(f"127.0.0.1:{port}"))
-    return url.replace(f":{server.port}/", f":{port}/")
 
 
 def check_pgbouncer(books, driver, name, url):

@@ -18,7 +18,7 @@ import grpc
 from application import Application, outcome
 from fixtures import LIMIT
 from servers import wait_for
-from verdict import _api
+from verdict._rpc import _api
 
 # A call waits for its turn for a quarter of this, in seconds.
 DEADLINE = 2

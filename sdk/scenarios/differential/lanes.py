@@ -26,6 +26,7 @@ DRIVERS = {
     "python": [sys.executable, HERE / "drivers/with_python.py"],
     "typescript": ["node", HERE / "drivers/with_node.mjs"],
     "rust": [BINARY.parent / "examples/differential_driver"],
+    "sqlx": [ROOT / "target/sqlx/debug/examples/differential_driver"],
     "java": [*JVM, ROOT / "sdk/java/differential-driver/target/differential-driver.jar"],
     "go": [ROOT / "target/go/differential"],
 }

@@ -10,6 +10,9 @@ AFTERWARDS = 900
 ENDINGS = {"commit": 110, "rollback": 30, "refusal": 35, "late refusal": 23, "kill": 1, "late kill": 1}
 COUNT = "SELECT count(*) FROM item WHERE run = {run}"
 SHARED = "SELECT amount FROM shared WHERE run = {run}"
+DIGITS = "(" + " UNION ALL ".join(f"SELECT {digit} AS n" for digit in range(10)) + ")"
+# A thousand rows, which are more than a driver takes from its socket at once.
+MANY_ROWS = f"SELECT a.n, repeat('x', 300) AS filler FROM {DIGITS} a, {DIGITS} b, {DIGITS} c ORDER BY a.n"
 
 
 @dataclass
@@ -160,6 +163,20 @@ class Writer:
     def cursor(self):
         name = f"rows_{next(self.numbers)}"
         return [sql(f"DECLARE {name} CURSOR FOR {COUNT}"), sql(f"MOVE {name}")]
+
+    @feature(needs="stream", writes=False)
+    def stream(self):
+        return [{"do": "stream", "text": "SELECT n FROM item WHERE run = {run} ORDER BY n"}]
+
+    @feature(is_hazard=True, needs="half_stream", writes=False)
+    def half_stream(self):
+        return [{"do": "half_stream", "text": MANY_ROWS}]
+
+    @feature(is_hazard=True, needs="pool", writes=False)
+    def pool(self):
+        """No other hazard may change the session, because the pool's next user can get either connection."""
+        self.program.setup["spare_connection"] = True
+        return [{"do": "pool", "text": COUNT}]
 
     @feature(on="postgres", writes=False)
     def local_role(self):
@@ -313,6 +330,8 @@ class Writer:
             program.steps += getattr(self, name)()
         program.steps += self.last
         program.features += names
+        if "reread" in names and undoes_first_put(program.steps):
+            program.features.append("first_put_undone")
         program.ending, program.is_second_first = ending, self.random.random() < 0.5
         program.afterwards = [{"begin": True, "steps": [self.settings()], "end": "rollback"}]
         uses = [(True, "commit"), (True, "rollback"), (True, "abandon"), (False, "abandon")]
@@ -320,6 +339,20 @@ class Writer:
             program.afterwards.append({"begin": begin, "steps": [self.insert(number)], "end": end})
         program.afterwards += [{"begin": True, "steps": [step], "end": "commit"} for step in self.clean_up]
         return program
+
+
+def undoes_first_put(steps):
+    """Whether an ORM's save, which may read, may be rolled back to a savepoint at the start of the transaction."""
+    for step in steps:
+        if step["do"] == "nested":
+            texts = [each["text"] for each in step["steps"] if "text" in each]
+            if not step["fail"] and len(set(texts)) == len(texts):
+                return False
+            if "'put'" in str(step):
+                return True
+        elif step["do"] == "put" or step["do"] == "sql" and step["text"].startswith(("UPDATE", "DELETE")):
+            return False
+    return False
 
 
 def generate(seed, stack, abilities):
@@ -365,6 +398,11 @@ KNOWN = [
     (["write", "other_database"], "commit"),
     (["write", "other_kind"], "commit"),
     (["write", "participant"], "commit"),
+    (["write", "stream", "write"], "commit"),
+    (["write", "half_stream", "write"], "commit"),
+    (["write", "half_stream"], "commit"),
+    (["write", "half_stream"], "rollback"),
+    (["write", "pool", "write"], "commit"),
 ]
 
 

@@ -5,7 +5,7 @@ import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 import * as verdict from "../../typescript/dist/index.js";
 // Requests and replies have integers that JSON.parse would round.
-import { parseJson, writeJson } from "../../typescript/dist/json.js";
+import { parseJson, writeJson } from "../../typescript/dist/core/json.js";
 
 const require = createRequire(new URL("../../typescript/package.json", import.meta.url));
 const postgresPool = (connectionString) => new (require("pg").Pool)({ connectionString }).on("error", console.error);

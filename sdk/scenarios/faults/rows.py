@@ -106,7 +106,7 @@ def silent_application(stack, site, sdk, is_cut):
             "one prepared: its locks free": partial(seconds_until, one.debit.is_free, since[one]),
         }
         yield from side_by_side(3, measures)
-        # No node knows of a branch that is not prepared. Only the database's own timeouts end it.
+        # The cluster ends a branch that is not prepared only if it has a name.
         yield Measure("one prepared: the other's locks free", None, seconds_until(one.credit.is_free, since[one], 4))
     releases[one]()
     for each in transfers:

@@ -17,8 +17,8 @@ from databases import MariaDb, Postgres
 from fixtures import LIMIT, Book
 from proxy import Proxy
 from servers import BINARY, execute, wait_for
-from verdict import _api
 from verdict._nodes import spawn_node
+from verdict._rpc import _api
 
 from .network import HUB, add_host
 

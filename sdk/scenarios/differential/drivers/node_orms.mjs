@@ -1,18 +1,19 @@
-/** How with_node.mjs uses the ORMs that have a resource class of their own. Each has a pool of one connection. */
+/** How with_node.mjs uses the ORMs that have a resource class of their own. */
 
 import { setTimeout as sleep } from "node:timers/promises";
 import * as verdict from "../../../typescript/dist/index.js";
-import { ormHandleOf } from "../../../typescript/dist/orm-handles.js";
-import { GIVE_UP_MS, cached, require, statementOnConnect } from "./node_stacks.mjs";
+import { ormHandleOf } from "../../../typescript/dist/adapters/adapt.js";
+import { GIVE_UP_MS, cached, poolSizeOf, require, statementOnConnect } from "./node_stacks.mjs";
 
 const DATABASES = ["postgres", "mariadb", "mysql"];
 const levelOf = ({ isolation }, way) => (isolation?.way === way ? isolation.level : undefined);
 
 /** `create` makes the ORM's main object, `transact` runs its own transaction, and `workOn` has the steps for one. */
-function ormStack({ abilities, Resource, create, transact, workOn, spell = (level) => level }) {
+function ormStack({ abilities, Resource, create, transact, workOn, query, spell = (level) => level }) {
   function ormFor({ database, setup }) {
     const [isolationLevel, onConnect] = [spell(levelOf(setup, "default")), statementOnConnect(database, setup)];
-    return cached(create, [database.url, isolationLevel, onConnect].join(), () => create(database, isolationLevel, onConnect));
+    const settings = [poolSizeOf(setup), isolationLevel, onConnect];
+    return cached(create, [database.url, ...settings].join(), () => create(database, ...settings));
   }
   function optionsOf({ setup }) {
     const isolationLevel = spell(levelOf(setup, "config"));
@@ -29,6 +30,7 @@ function ormStack({ abilities, Resource, create, transact, workOn, spell = (leve
       const likeMysql2 = { query: async (text) => [await connection.query(text)] };
       return { connection: connection.batch ? likeMysql2 : connection, release: () => end(true) };
     },
+    queryPool: async (run, text) => query(await ormFor(run), text),
     natively: async (run, body) => transact(await ormFor(run), optionsOf(run), (handle) => body(stepsOn(handle))),
     async open(client, run) {
       const [orm, name] = [await ormFor(run), run.database.resource];
@@ -53,6 +55,7 @@ function typeOrmWork(manager) {
     sql: (text) => manager.query(text),
     put: (row) => manager.save("item", row),
     nested: (body) => manager.transaction((inner) => body(typeOrmWork(inner))),
+    stream: (text) => runner.stream(text),
     commit: () => runner.commitTransaction(),
     rollback: () => runner.rollbackTransaction(),
     before_commit: register("before_commit"),
@@ -64,15 +67,18 @@ function typeOrmWork(manager) {
 const typeOrm = (name, isolation) => ormStack({
   abilities: {
     databases: DATABASES,
-    steps: ["put", "nested", "commit", "rollback", "unawaited", "cancel", "before_commit", "after_commit", "after_rollback"],
+    steps: [
+      "put", "nested", "commit", "rollback", "unawaited", "cancel", "before_commit", "after_commit", "after_rollback",
+      "stream", "half_stream", "pool",
+    ],
     isolation,
   },
   Resource: verdict.TypeOrmResource,
-  async create({ kind, url }, isolationLevel) {
+  async create({ kind, url }, max, isolationLevel) {
     const { DataSource, EntitySchema } = require(name);
     const key = { type: "int", primary: true };
     const entities = [new EntitySchema({ name: "item", columns: { run: key, n: key } })];
-    const source = await new DataSource({ type: kind, url, entities, isolationLevel, poolSize: 1 }).initialize();
+    const source = await new DataSource({ type: kind, url, entities, isolationLevel, poolSize: max }).initialize();
     source.subscribers.push({
       beforeTransactionCommit: subscribe("before_commit", 1),
       afterTransactionCommit: subscribe("after_commit", 0),
@@ -81,6 +87,7 @@ const typeOrm = (name, isolation) => ormStack({
     return source;
   },
   transact: (source, { isolationLevel }, body) => source.transaction(isolationLevel, body),
+  query: (source, text) => source.query(text),
   workOn: typeOrmWork,
 });
 
@@ -99,21 +106,22 @@ function sequelizeWork(transaction) {
 const sequelize = ormStack({
   abilities: {
     databases: DATABASES,
-    steps: ["put", "nested", "commit", "rollback", "cancel", "after_commit"],
+    steps: ["put", "nested", "commit", "rollback", "cancel", "after_commit", "pool"],
     isolation: ["default", "config", "on connect"],
     read_only: ["on connect"],
   },
   Resource: verdict.SequelizeResource,
   // The dialect `mariadb` uses the package of that name, and `mysql` uses mysql2.
-  create({ kind, url }, isolationLevel, onConnect) {
+  create({ kind, url }, max, isolationLevel, onConnect) {
     const { Sequelize, INTEGER } = require("sequelize");
-    const orm = new Sequelize(url.replace(/^\w+/, kind), { isolationLevel, pool: { max: 1 }, logging: false });
+    const orm = new Sequelize(url.replace(/^\w+/, kind), { isolationLevel, pool: { max }, logging: false });
     if (onConnect) orm.afterConnect((connection) => (connection.promise?.() ?? connection).query(onConnect));
     const key = () => ({ type: INTEGER, primaryKey: true });
     orm.define("item", { run: key(), n: key() }, { tableName: "item", timestamps: false });
     return orm;
   },
   transact: (orm, options, body) => orm.transaction(options, body),
+  query: (orm, text) => orm.query(text, { type: "SELECT" }),
   workOn: sequelizeWork,
 });
 
@@ -126,21 +134,22 @@ function prismaWork(tx) {
 }
 
 const prisma = ormStack({
-  abilities: { databases: DATABASES, steps: ["put", "nested", "cancel"], isolation: ["default", "config"] },
+  abilities: { databases: DATABASES, steps: ["put", "nested", "cancel", "pool"], isolation: ["default", "config"] },
   Resource: verdict.PrismaResource,
   spell: (level) => level?.toLowerCase().replace(/(?:^| )(.)/g, (_, first) => first.toUpperCase()),
-  async create({ kind, url }, isolationLevel) {
+  async create({ kind, url }, max, isolationLevel) {
     const provider = kind === "postgres" ? "postgresql" : "mysql";
     const { PrismaClient } = await import(`../../../typescript/build/test/prisma/generated/${provider}/client.js`);
     // MySQL cannot prepare the statement SAVEPOINT.
     const options = { useTextProtocol: kind === "mysql" };
     const adapter = kind === "postgres"
-      ? new (require("@prisma/adapter-pg").PrismaPg)({ connectionString: url, max: 1 })
-      : new (require("@prisma/adapter-mariadb").PrismaMariaDb)(`${url}?connectionLimit=1&allowPublicKeyRetrieval=true`, options);
+      ? new (require("@prisma/adapter-pg").PrismaPg)({ connectionString: url, max })
+      : new (require("@prisma/adapter-mariadb").PrismaMariaDb)(`${url}?connectionLimit=${max}&allowPublicKeyRetrieval=true`, options);
     const transactionOptions = { isolationLevel, maxWait: 60_000, timeout: 60_000 };
     return verdict.instrumentPrisma(new PrismaClient({ adapter, transactionOptions }));
   },
   transact: (orm, options, body) => orm.$transaction(body, options),
+  query: (orm, text) => orm.$queryRawUnsafe(text),
   workOn: prismaWork,
 });
 

@@ -15,6 +15,7 @@ export function cached(owner, key, create) {
   return cache.get(key);
 }
 
+export const poolSizeOf = (setup) => (setup.spare_connection ? 2 : 1);
 export const rowsOf = (result) => (Array.isArray(result) ? result[0] : result.rows);
 
 /** The modes that the setup sets in this way, as SQL writes them. */
@@ -34,17 +35,28 @@ function startupOptions({ isolation, read_only: readOnly }) {
   ].filter(Boolean).join(" ");
 }
 
-/** A pool of pg or mysql2 with one connection. */
+/** A pool of pg or mysql2. */
 export function poolFor(database, setup, purpose = "work") {
   const [statement, options] = [statementOnConnect(database, setup), startupOptions(setup)];
-  return cached(purpose, [database.url, statement, options].join(), () => {
+  return cached(purpose, [database.url, statement, options, poolSizeOf(setup)].join(), () => {
     if (database.kind !== "postgres") {
-      const pool = require("mysql2/promise").createPool({ uri: database.url, connectionLimit: 1 });
+      const pool = require("mysql2/promise").createPool({ uri: database.url, connectionLimit: poolSizeOf(setup) });
       return pool.on("connection", (connection) => statement && connection.query(statement));
     }
-    const pool = new (require("pg").Pool)({ connectionString: database.url, options, max: 1 });
+    const pool = new (require("pg").Pool)({ connectionString: database.url, options, max: poolSizeOf(setup) });
     return pool.on("error", ignore).on("connect", (connection) => statement && connection.query(statement));
   });
+}
+
+const queryPool = async ({ database, setup }, text) => rowsOf(await poolFor(database, setup).query(text));
+
+async function* readCursor(connection, text) {
+  const cursor = connection.query(new (require("pg-cursor"))(text));
+  try {
+    for (let rows; (rows = await cursor.read(10)).length > 0; ) yield* rows;
+  } finally {
+    await cursor.close();
+  }
 }
 
 async function borrow({ database, setup }) {
@@ -84,6 +96,7 @@ function plainStack(abilities, begin, extras) {
   return {
     abilities,
     borrow,
+    queryPool,
     async natively(run, body) {
       let { connection, release } = await borrow(run);
       const close = () => {
@@ -103,7 +116,7 @@ function plainStack(abilities, begin, extras) {
 const pg = plainStack(
   {
     databases: ["postgres"],
-    steps: ["put", "nested", "close", "unawaited", "cancel"],
+    steps: ["put", "nested", "close", "unawaited", "cancel", "stream", "half_stream", "pool"],
     isolation: ["pool options", "on connect", "begin"],
     read_only: ["pool options", "on connect", "begin"],
     flags: ["unawaited_enlist"],
@@ -111,6 +124,7 @@ const pg = plainStack(
   (setup) => [`BEGIN ${modesOf(setup, "begin")}`.trim()],
   (connection) => ({
     put: ({ run, n }) => connection.query({ name: "put", text: "INSERT INTO item (run, n) VALUES ($1, $2)", values: [run, n] }),
+    stream: (text) => readCursor(connection, text),
     cancel: (text) => connection.query({ text, query_timeout: GIVE_UP_MS }),
   }),
 );
@@ -118,7 +132,7 @@ const pg = plainStack(
 const mysql2 = plainStack(
   {
     databases: ["mariadb", "mysql"],
-    steps: ["put", "nested", "commit", "rollback", "close", "unawaited", "cancel"],
+    steps: ["put", "nested", "commit", "rollback", "close", "unawaited", "cancel", "stream", "half_stream", "pool"],
     isolation: ["on connect", "set transaction"],
     read_only: ["on connect", "set transaction", "start transaction"],
     flags: ["unawaited_enlist"],
@@ -131,6 +145,7 @@ const mysql2 = plainStack(
     put: ({ run, n }) => connection.execute("INSERT INTO item (run, n) VALUES (?, ?)", [run, n]),
     commit: () => connection.commit(),
     rollback: () => connection.rollback(),
+    stream: (text) => connection.connection.query(text).stream(),
     cancel: (sql) => connection.query({ sql, timeout: GIVE_UP_MS }),
   }),
 );
@@ -139,12 +154,12 @@ const levelOf = ({ isolation }) => (isolation?.way === "config" ? isolation.leve
 
 function knexFor({ database, setup }) {
   const statement = statementOnConnect(database, setup);
-  return cached("knex", [database.url, statement].join(), () => {
+  return cached("knex", [database.url, statement, poolSizeOf(setup)].join(), () => {
     const afterCreate = (connection, done) => (statement ? connection.query(statement, (error) => done(error)) : done());
     const client = database.kind === "postgres" ? "pg" : "mysql2";
     // Knex logs to standard output, which has the replies.
     const log = { warn: console.error, error: console.error };
-    return require("knex")({ client, connection: database.url, pool: { min: 0, max: 1, afterCreate }, log });
+    return require("knex")({ client, connection: database.url, pool: { min: 0, max: poolSizeOf(setup), afterCreate }, log });
   });
 }
 
@@ -155,6 +170,7 @@ function knexWork(trx) {
     nested: (body) => trx.transaction((inner) => body(knexWork(inner))),
     commit: () => trx.commit(),
     rollback: () => trx.rollback(),
+    stream: (text) => trx.raw(text).stream(),
     cancel: (text) => trx.raw(text).timeout(GIVE_UP_MS, { cancel: true }),
     after_commit: (hook) => trx.executionPromise.then(hook, ignore),
     after_rollback: (hook) => trx.executionPromise.then(ignore, hook),
@@ -175,7 +191,7 @@ async function inKnex(run, connection, body) {
 const knex = {
   abilities: {
     databases: ["postgres", "mariadb", "mysql"],
-    steps: ["put", "nested", "commit", "rollback", "unawaited", "cancel", "after_commit", "after_rollback"],
+    steps: ["put", "nested", "commit", "rollback", "unawaited", "cancel", "after_commit", "after_rollback", "stream", "half_stream", "pool"],
     isolation: ["on connect", "config"],
     read_only: ["on connect", "config"],
     flags: ["unawaited_enlist"],
@@ -187,6 +203,7 @@ const knex = {
     return { connection: taken.promise?.() ?? taken, release: () => client.releaseConnection(taken) };
   },
   natively: (run, body) => inKnex(run, undefined, body),
+  queryPool: async (run, text) => rowsOf(await knexFor(run).raw(text)),
   inBranch: inKnex,
 };
 
@@ -218,8 +235,9 @@ function inDrizzle({ database, setup }, connection, body) {
 }
 
 const drizzle = {
-  abilities: { ...knex.abilities, steps: ["put", "nested", "rollback", "unawaited", "cancel"] },
+  abilities: { ...knex.abilities, steps: ["put", "nested", "rollback", "unawaited", "cancel", "pool"] },
   borrow,
+  queryPool,
   natively: (run, body) => inDrizzle(run, poolFor(run.database, run.setup), body),
   inBranch: inDrizzle,
 };

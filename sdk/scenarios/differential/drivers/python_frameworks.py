@@ -9,10 +9,10 @@ import sqlalchemy
 from django.conf import settings
 from django.db import connections, models, transaction
 from psycopg import IsolationLevel
-from python_libraries import ASYNC_FLAGS, ENDS, Library, mysql_login
+from python_libraries import ASYNC_FLAGS, ENDS, STREAMS, Library, mysql_login
 from sqlalchemy import event, orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from verdict._calls import with_block
+from verdict._rpc._calls import with_block
 
 DATABASES = ["postgres", "mariadb", "mysql"]
 HOOKS = ["before_commit", "after_commit", "after_rollback"]
@@ -48,7 +48,7 @@ def engine_for(url, driver, level, init_command):
 class SqlAlchemyCore(Library):
     abilities = {
         "databases": DATABASES,
-        "steps": ["put", "nested", "before_commit", *ENDS],
+        "steps": ["put", "nested", "before_commit", "pool", *STREAMS, *ENDS],
         "isolation": ["engine", "engine options", "connection options"],
         "read_only": ["engine options", "connection options"],
         "flags": ["guard"],
@@ -78,6 +78,19 @@ class SqlAlchemyCore(Library):
     def sql(self, text):
         result = yield self.db.execute(sqlalchemy.text(text))
         return result.all() if result.returns_rows else []
+
+    def stream(self, text, limit):
+        statement = sqlalchemy.text(text).execution_options(yield_per=10)
+        result = yield (self.db.stream if self.is_async else self.db.execute)(statement)
+        rows = yield result.fetchmany(limit)
+        yield result.close()
+        return rows
+
+    def sql_in_pool(self, text):
+        def read(other):
+            return (yield other.execute(sqlalchemy.text(text))).all()
+
+        return with_block((self.db.bind if self.is_orm else self.db.engine).connect(), read)
 
     def put(self, run, n):
         if self.is_orm:
@@ -124,14 +137,14 @@ class SqlAlchemyCore(Library):
 
 
 class SqlAlchemyOrm(SqlAlchemyCore):
-    abilities = SqlAlchemyCore.abilities | {"steps": ["put", "nested", *HOOKS, *ENDS]}
+    abilities = SqlAlchemyCore.abilities | {"steps": ["put", "nested", "pool", *HOOKS, *STREAMS, *ENDS]}
     is_orm = True
 
 
 class SqlAlchemyAsync(SqlAlchemyCore):
     abilities = SqlAlchemyOrm.abilities | {
         "databases": ["postgres"],
-        "steps": ["put", "nested", "cancel", *HOOKS, *ENDS],
+        "steps": ["put", "nested", "cancel", "pool", *HOOKS, *STREAMS, *ENDS],
         "flags": ASYNC_FLAGS,
     }
     postgres_drivers = ("psycopg_async", "asyncpg")
@@ -146,7 +159,7 @@ class SqlAlchemyAsync(SqlAlchemyCore):
 class Django(Library):
     abilities = {
         "databases": DATABASES,
-        "steps": ["put", "nested", "after_commit", *ENDS],
+        "steps": ["put", "nested", "after_commit", *STREAMS, *ENDS],
         "isolation": ["option", "session"],
         "read_only": ["session"],
         "flags": ["guard"],
@@ -168,6 +181,10 @@ class Django(Library):
         connections.settings.setdefault(self.alias, connections.configure_settings({"default": database})["default"])
         self.db = connections[self.alias]
         yield self.db.ensure_connection()
+
+    def streaming_cursor(self):
+        """That of `QuerySet.iterator`."""
+        return self.db.chunked_cursor()
 
     def put(self, run, n):
         yield DjangoItem.objects.using(self.alias).create(run=run, n=n)

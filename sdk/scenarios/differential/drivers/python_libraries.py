@@ -8,9 +8,10 @@ import asyncpg
 import psycopg
 import psycopg2
 import pymysql
-from verdict._calls import with_block
+from verdict._rpc._calls import with_block
 
 ENDS = ["commit", "rollback", "close"]
+STREAMS = ["stream", "half_stream"]
 ASYNC_FLAGS = ["guard", "unawaited_enlist"]
 _outside, _pools = {}, {}
 
@@ -47,6 +48,7 @@ class Library:
         self.autocommit = setup.get("autocommit", False)
         self.isolation_way, self.level = [setup.get("isolation", {}).get(name) for name in ("way", "level")]
         self.read_only_way = setup.get("read_only", {}).get("way")
+        self.pool_size = 2 if setup.get("spare_connection") else 1
         self.kinds = [step["do"] for step in request["steps"]]
         self.statements = [step.get("text") for step in request["steps"]]
         # Both runs of a program get the same number.
@@ -68,6 +70,16 @@ class Library:
     def sql(self, text):
         yield from ()
         return fetch(self.db, text)
+
+    def streaming_cursor(self):
+        return self.db.cursor("streamed" if self.is_postgres else pymysql.cursors.SSCursor)
+
+    def stream(self, text, limit):
+        def read(cursor):
+            yield cursor.execute(text)
+            return (yield cursor.fetchmany(limit))
+
+        return with_block(self.streaming_cursor(), read)
 
     def end(self, name):
         return getattr(self.db, name)()
@@ -103,7 +115,7 @@ class Library:
 class Psycopg(Library):
     abilities = {
         "databases": ["postgres"],
-        "steps": ["nested", *ENDS],
+        "steps": ["nested", *STREAMS, *ENDS],
         "isolation": ["attribute", "options"],
         "read_only": ["attribute", "deferrable", "options"],
         "flags": ["autocommit", "guard"],
@@ -141,14 +153,17 @@ class Psycopg(Library):
 
 
 class PsycopgAsync(Psycopg):
-    abilities = Psycopg.abilities | {"steps": ["nested", "cancel", *ENDS], "flags": ["autocommit", *ASYNC_FLAGS]}
+    abilities = Psycopg.abilities | {
+        "steps": ["nested", "cancel", *STREAMS, *ENDS],
+        "flags": ["autocommit", *ASYNC_FLAGS],
+    }
     connection_class, is_async = psycopg.AsyncConnection, True
 
 
 class Psycopg2(Library):
     abilities = {
         "databases": ["postgres"],
-        "steps": ENDS,
+        "steps": [*STREAMS, *ENDS],
         "isolation": ["before autocommit", "after autocommit", "options"],
         "read_only": ["before autocommit", "after autocommit", "options"],
         "flags": ["autocommit", "guard"],
@@ -159,6 +174,10 @@ class Psycopg2(Library):
         self.set_session("before autocommit")
         self.db.autocommit = self.autocommit
         self.set_session("after autocommit")
+
+    def streaming_cursor(self):
+        # With autocommit it refuses named cursors, even in `with connection:`.
+        return self.db.cursor(None if self.autocommit else "streamed")
 
     def set_session(self, way):
         if self.isolation_way == way:
@@ -173,7 +192,7 @@ class Psycopg2(Library):
 class PyMysql(Library):
     abilities = {
         "databases": ["mariadb", "mysql"],
-        "steps": ENDS,
+        "steps": [*STREAMS, *ENDS],
         "isolation": ["session", "next transaction"],
         "read_only": ["session", "next transaction"],
         "flags": ["autocommit"],
@@ -198,7 +217,7 @@ class PyMysql(Library):
 class Asyncpg(Library):
     abilities = {
         "databases": ["postgres"],
-        "steps": ["nested", "cancel", "close"],
+        "steps": ["nested", "cancel", "close", "pool", *STREAMS],
         "isolation": ["transaction", "pool"],
         "read_only": ["transaction", "pool"],
         "flags": ASYNC_FLAGS,
@@ -207,9 +226,9 @@ class Asyncpg(Library):
 
     def open(self):
         settings = self.server_settings("pool")
-        if (key := (self.url, *settings.items())) not in _pools:
+        if (key := (self.url, self.pool_size, *settings.items())) not in _pools:
             _pools[key] = yield asyncpg.create_pool(
-                self.url, min_size=1, max_size=1, ssl=False, server_settings=settings
+                self.url, min_size=1, max_size=self.pool_size, ssl=False, server_settings=settings
             )
         self.pool = _pools[key]
         self.db = yield self.pool.acquire()
@@ -219,6 +238,12 @@ class Asyncpg(Library):
 
     def nested(self):
         return self.db.transaction()
+
+    def stream(self, text, limit):
+        return (yield (yield self.db.cursor(text)).fetch(limit))
+
+    def sql_in_pool(self, text):
+        return (yield self.pool.fetch(text))
 
     def end(self, _name):
         return self.pool.release(self.db)

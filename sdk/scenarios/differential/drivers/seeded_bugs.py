@@ -2,7 +2,8 @@
 
 import sys
 
-from verdict import _databases, _drivers, _postgres, _session
+from verdict._adapters import _psycopg, _session
+from verdict._transaction import _databases, _postgres
 
 
 def commit_a_reader_with_its_vote():
@@ -17,11 +18,11 @@ def commit_a_reader_with_its_vote():
 
 
 def begin_without_settings():
-    _drivers.Psycopg._begin_statement = lambda _: "BEGIN"
+    _psycopg.Psycopg._begin_statement = lambda _: "BEGIN"
 
 
 def let_a_stray_commit_pass():
-    _session.intercept_end = lambda *_: False
+    _session.DatabaseSession.join = lambda *_: None
 
 
 def trust_each_connection():

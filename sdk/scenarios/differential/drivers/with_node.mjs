@@ -35,6 +35,19 @@ async function runSteps(run, work, steps, seen) {
       case "outside":
         record(seen, text, rowsOf(await poolFor(run.database, {}, "outside").query(text)));
         break;
+      case "stream":
+      case "half_stream": {
+        const rows = [];
+        for await (const row of await work.stream(text)) {
+          rows.push(row);
+          if (step.do === "half_stream") break;
+        }
+        record(seen, text, rows);
+        break;
+      }
+      case "pool":
+        record(seen, text, await stacks[run.stack].queryPool(run, text));
+        break;
       case "put":
         await work.put({ run: run.run, n: step.n });
         break;

@@ -12,7 +12,7 @@ import psycopg
 import verdict
 from python_frameworks import Django, SqlAlchemyAsync, SqlAlchemyCore, SqlAlchemyOrm
 from python_libraries import Asyncpg, Psycopg, Psycopg2, PsycopgAsync, PyMysql, connect_outside, fetch
-from verdict._calls import run, run_async, with_block
+from verdict._rpc._calls import run, run_async, with_block
 
 STACKS = {
     "psycopg": Psycopg,
@@ -57,6 +57,10 @@ class Run:
             match step["do"]:
                 case "sql":
                     record((yield from library.sql(step["text"])))
+                case "stream" | "half_stream" as kind:
+                    record((yield from library.stream(step["text"], 1 if kind == "half_stream" else 10_000)))
+                case "pool":
+                    record((yield from library.sql_in_pool(step["text"])))
                 case "outside":
                     record(fetch(connect_outside(self.request["database"]), step["text"]))
                 case "put":
