@@ -38,7 +38,9 @@ def build_rust(out: Path) -> None:
     # rustdoc keeps the pages and search entries of crates that were documented earlier.
     shutil.rmtree(target / "doc", ignore_errors=True)
     packages = [f"--package={crate}" for crate in CRATES]
-    run("cargo", "doc", "--no-deps", "--lib", "--locked", "--all-features", "--target-dir", target, *packages)
+    options = ["--no-deps", "--lib", "--locked", "--all-features", "--keep-going"]
+    # A broken link is a warning.
+    run("cargo", "doc", *options, "--target-dir", target, *packages, variables={"RUSTDOCFLAGS": "-D warnings"})
     shutil.copytree(target / "doc", out)
     # Stable rustdoc writes no first page. Each crate's page lists the other crates.
     (out / "index.html").write_text(

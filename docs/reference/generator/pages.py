@@ -3,7 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from . import commands, configuration, errors, limits, metrics
+from . import commands, configuration, errors, grpc_api, limits, metrics
 from .program import running_node
 from .source import ROOT
 
@@ -22,6 +22,7 @@ def render_pages(binary: Path) -> dict[str, str]:
             "commands.md": command_blocks.result(),
             "configuration.md": configuration.render(files),
             "errors.md": errors.render(),
+            "grpc.md": grpc_api.render(),
             "limits.md": limits.render(files),
             "metrics.md": metrics.render(node),
         }

@@ -11,7 +11,7 @@ from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from generator import commands, configuration, errors, limits, metrics
+from generator import commands, configuration, errors, grpc_api, limits, metrics
 from generator.pages import COMMAND, FOLDER, render_pages
 from generator.source import ROOT, SourceError
 
@@ -62,6 +62,20 @@ class NothingIsOmitted(unittest.TestCase):
         with edited(f"{errors.WEB}/common/guard.rs", '"TOO_SLOW"', "code"):
             with self.assertRaisesRegex(SourceError, "guard.rs has a `Problem::new\\(` of an unknown form"):
                 errors.render()
+
+    def test_new_service(self):
+        with edited(errors.PROTO, "service Holds {", "service New {}\nservice Holds {"):
+            with self.assertRaisesRegex(SourceError, "grpc_api.toml: add New$"):
+                grpc_api.render()
+
+    def test_new_call(self):
+        with edited(errors.PROTO, "service Holds {", "service Holds {\n// Text.\nrpc New(Gap) returns (stream Mark);"):
+            self.assertIn("| `New` | [Gap](#gap) | stream [Mark](#mark) | Text. |", "\n".join(grpc_api.render()))
+
+    def test_field_of_an_unknown_form(self):
+        with edited(errors.PROTO, "bytes xid = 1;", "bytes xid = 1 [deprecated = true];"):
+            with self.assertRaisesRegex(SourceError, "unknown form"):
+                grpc_api.render()
 
     def test_unlisted_metric(self):
         with self.assertRaisesRegex(SourceError, "verdict_new"):

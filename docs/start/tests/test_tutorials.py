@@ -29,7 +29,7 @@ from testkit import BINARY, ROOT, free_ports, is_listening  # noqa: E402
 PORTS = [*range(7401, 7410), 7481, 7482, 7483, 5440, 8080, 8101]
 # What the builds of the SDKs read.
 SDK_SOURCES = ["sdk/python", "sdk/java", "proto/proto", "client/participant/src"]
-SECONDS_FOR_A_PAGE = 500
+SECONDS_FOR_A_PAGE = 1200 if "Tutorials.test_rust" in sys.argv else 500
 # PostgreSQL refuses to run as root.
 AS_POSTGRES = """
 initdb() { setpriv --reuid=postgres --regid=postgres --clear-groups initdb "$@"; }
@@ -61,6 +61,8 @@ def environment(scratch):
     return inherited | {
         "PATH": f"{scratch / 'bin'}:{os.environ['PATH']}",
         "TMPDIR": str(scratch),
+        "CARGO_TARGET_DIR": str(ROOT / "target/tutorial"),
+        "CARGO_PROFILE_DEV_DEBUG": "false",
         "PSQLRC": os.devnull,
         "no_proxy": f"127.0.0.1,{os.environ.get('no_proxy', '')}",
         "MAVEN_OPTS": f"{os.environ.get('MAVEN_OPTS', '')} -Dmaven.repo.local={scratch / 'maven'}",
@@ -114,6 +116,10 @@ class Tutorials(unittest.TestCase):
     def test_python(self):
         self.follow("python.md")
 
+    @unittest.skipUnless("Tutorials.test_rust" in sys.argv, "it compiles for minutes, so it runs only by its name")
+    def test_rust(self):
+        self.follow("rust.md")
+
     def test_saga(self):
         self.follow("saga.md")
 
@@ -127,6 +133,7 @@ class Tutorials(unittest.TestCase):
         copy_sdks(scratch / "checkout")
         ports = dict(zip(map(str, PORTS), free_ports(len(PORTS)), strict=True))
         page = re.sub(r"\b\d{4}\b", lambda found: str(ports.get(found[0], found[0])), (PAGES / name).read_text())
+        page = page.replace("/path/to/verdict", str(ROOT))
         steps = read_steps(page.replace("~/verdict", str(scratch / "checkout")))
         self.assertEqual({type(step) for step in steps}, {File, Commands, Visit})
         terminal = Terminal(folder, scratch)
