@@ -52,10 +52,11 @@ impl Verdict {
     }
 
     /// A clone for transactions that another program goes on with after this one has ended. If their application dies,
-    /// prepared branches keep their locks for the server's `timeouts.grace` instead of `timeouts.hold`.
+    /// prepared branches keep their locks for the server's `timeouts.grace` instead of `timeouts.hold`. It implies
+    /// [`Self::without_branch_names`]: MariaDB does not show when a named branch was prepared, which starts that time.
     #[must_use]
     pub fn without_holds(&self) -> Self {
-        Self { holds: false, ..self.clone() }
+        Self { holds: false, ..self.without_branch_names() }
     }
 
     /// A clone whose branches do not name themselves in their databases, so PostgreSQL's `application_name` stays as it
