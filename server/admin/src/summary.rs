@@ -9,7 +9,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync;
 use verdict_client::{Caller, Clock as _, Role, SystemClock, Verdict};
-use verdict_engine::internal::is_recent_late_doubt;
+use verdict_engine::internal::{NOT_IN_REFUSE, NOT_IN_UNDONE, is_recent_late_doubt};
 use verdict_proto::v1::{ListParkedRequest, NodeFinding, ResourceProblems, node_finding::Severity};
 use verdict_support::format::{format_count, format_duration};
 
@@ -179,15 +179,10 @@ impl Summary {
             it.oldest_ms == 0 && self.step_problems.iter().any(|its| its.resource == it.resource && its.parked > 0)
         };
         for resource in self.blocked().filter(|it| !only_parks(it)) {
-            let what = format!(
-                "{}: {}, the oldest for {}: {}",
-                resource.resource,
-                format_count(resource.unsettled, "branch waits", "branches wait"),
-                format_duration(Duration::from_millis(resource.oldest_ms)),
-                resource.error.as_deref().unwrap_or("no answer yet"),
-            );
-            let advice = "it is called again until it succeeds: repair the participant, or make it reachable";
-            add(false, &format!("/in-doubt/{}", resource.resource), what, advice);
+            let (name, error) = (&resource.resource, resource.error.as_deref().unwrap_or("no answer yet"));
+            let age = format_duration(Duration::from_millis(resource.oldest_ms));
+            let what = format!("{name}: transactions wait, the oldest for {age}: {error}");
+            add(false, &format!("/in-doubt/{name}"), what, &advise_on_failing_calls(name, error));
         }
         for node in status.nodes.iter().filter(|node| !["up", cluster::UNREACHABLE].contains(&node.state)) {
             let what = format!("node {} at {} is {}", node.node, node.address, node.state);
@@ -225,6 +220,17 @@ impl Summary {
         findings.sort_by_key(|finding| !finding.is_urgent);
         findings
     }
+}
+
+fn advise_on_failing_calls(resource: &str, error: &str) -> String {
+    let (meaning, key) = if error.contains(NOT_IN_REFUSE) {
+        ("the service refuses the step", "refuse")
+    } else if error.contains(NOT_IN_UNDONE) {
+        ("the step is undone already", "undone")
+    } else {
+        return "it is called again until it succeeds: repair the participant, or make it reachable".to_owned();
+    };
+    format!("if this status means that {meaning}, list it under `{key}` in [web.{resource}], and send each node SIGHUP")
 }
 
 /// Such as `expires in 3 d 4 h`, if it is time to renew a certificate.

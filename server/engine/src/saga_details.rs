@@ -6,10 +6,12 @@ use verdict_client::wire::ToWire as _;
 use verdict_proto::v1::{self, StepDetails};
 use verdict_protocol::{Branch, BranchNumber, SagaRecord, Settlement, StepCall, StepKind, Vote, internal::StepNotes};
 
-use crate::group::parking;
+use crate::{group::parking, web_steps::resolve_declared};
 
 /// The bytes of inputs and results that the history keeps of one saga.
 const KEPT_BYTES: usize = 8 << 10;
+/// References are filled in only within this size, because the log waits while an ended saga is recorded.
+const RESOLVED_BYTES: usize = 16 << 10;
 
 /// What the history keeps of a saga besides its outcome.
 #[derive(Message)]
@@ -56,13 +58,14 @@ fn step(record: &SagaRecord, number: BranchNumber, branch: &Branch) -> StepDetai
         let unrecorded = StepCall { started_at: parked.at, attempts: 1, ..StepCall::default() };
         call.get_or_insert(unrecorded).last_error = parking::describe(parked).into();
     }
+    let input = resolved_input(record, number, &branch.payload).unwrap_or_else(|| branch.payload.clone());
     StepDetails {
         number,
         resource: branch.resource.to_string(),
         kind: kind.to_wire().into(),
-        input: branch.payload.clone(),
+        input_bytes: length(input.len()),
+        input,
         result: Bytes::copy_from_slice(result),
-        input_bytes: length(branch.payload.len()),
         result_bytes: length(result_bytes),
         // The votes before a refusal need not be in the log.
         done: !has_refused
@@ -73,6 +76,14 @@ fn step(record: &SagaRecord, number: BranchNumber, branch: &Branch) -> StepDetai
         settlement: branch.settlement.map_or(v1::Settlement::Unspecified, Settlement::to_wire).into(),
         by_hand: saga.is_some_and(|saga| saga.is_by_hand(number)),
     }
+}
+
+/// The payload with the values of its declared references, once they are known.
+fn resolved_input(record: &SagaRecord, number: BranchNumber, payload: &Bytes) -> Option<Bytes> {
+    let references = StepNotes::of(record, number).references?;
+    let bytes = payload.len() + record.transaction.branches.keys().map(|step| record.result(*step).1).sum::<usize>();
+    let results = (bytes <= RESOLVED_BYTES).then(|| record.transaction.results_before(number))?;
+    resolve_declared(payload, references, &results).ok().filter(|input| input.len() <= RESOLVED_BYTES)
 }
 
 fn call(StepCall { started_at, ended_at, attempts, last_error }: StepCall) -> v1::StepCall {

@@ -313,7 +313,7 @@ pub enum Refusal {
     SenderNeedsPivot,
     #[error("a saga has at most {limit} {what}: split it, or pass ids in the place of data")]
     SagaTooLarge { what: String, limit: u64 },
-    #[error("saga {holder} holds this idempotency key, and has other steps: use another key, or the same steps")]
+    #[error("saga {holder} holds this idempotency key, and has other steps or payloads: look up its outcome")]
     KeyMismatch { holder: Xid },
     #[error(
         "FROZEN: the cluster was restored from a backup, and this work may be from before that. If it is new, start it \

@@ -31,6 +31,7 @@ pub use crate::{
         built_in::timer_delay_ms,
         notes::{AtAbort, KeyForm, NamedTexts, Parking, RequestForm, Skip, StepNote, StepNotes, callable_since},
         plan::check_plan,
+        reasons::{NEVER_SENT, name_refusal},
         remarks::may_be_presumed,
     },
     sealed::{Prefetch, Source, Unloading, check_table, finish_reads, has_expired_tables, is_table},

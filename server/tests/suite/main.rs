@@ -77,6 +77,7 @@ mod versions;
 mod waiting_sagas;
 mod watch;
 mod web_aborts;
+mod web_endings;
 mod web_shapes;
 mod web_steps;
 mod wrong_database;

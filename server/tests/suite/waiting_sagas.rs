@@ -96,6 +96,8 @@ async fn a_wait_that_cannot_work_is_refused() {
         (json!([{"resource": "approval", "kind": "PIVOT"}]), "neither the pivot nor retriable"),
         (json!([{"resource": "approval", "url": "http://127.0.0.1/"}]), "url"),
         (json!([{"resource": "approval", "give_up_after": "4d"}]), "raise the saga's time limit"),
+        (json!([{"resource": "seats", "kind": "PIVOT"}, {"resource": "approval"}]), "wait in a second saga"),
+        (json!([{"resource": "seats", "kind": "RETRIABLE"}, pause("1s")]), "wait in a second saga"),
         (json!([]), "step"),
     ] {
         let refused = start(&cluster, "key", &steps);

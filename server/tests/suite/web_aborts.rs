@@ -14,12 +14,12 @@ use crate::{
 /// Longer than the longest pause between attempts.
 const QUIET: Duration = Duration::from_millis(2_500);
 
-async fn cancel(cluster: &Cluster, saga: Xid) {
+pub(crate) async fn cancel(cluster: &Cluster, saga: Xid) {
     assert_eq!(cluster.client().resume(saga).rollback("too slow").await.unwrap().outcome, Outcome::Aborted);
 }
 
 /// Waits until the calls of a step, such as `run: done`, are these.
-async fn wait_for_calls(cluster: &Cluster, saga: Xid, step: u32, expected: &[&str]) {
+pub(crate) async fn wait_for_calls(cluster: &Cluster, saga: Xid, step: u32, expected: &[&str]) {
     let shows_them = |_: &Cluster| {
         let saga = http(&cluster.http[&1], &format!("GET /v1/sagas/{saga}"), &[], "").json();
         let calls = saga["calls"].as_array().into_iter().flatten().filter(|call| call["step"] == step);

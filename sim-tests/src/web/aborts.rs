@@ -70,8 +70,7 @@ impl Aborts<'_> {
         let plan = SagaPlan { outage, ..SagaPlan::undisturbed(vec![Kind::Table, Kind::Signal, Kind::Web]) };
         let saga = start_saga(verdict, self.services, &plan).await;
         sleep(Duration::from_millis(200)).await;
-        let leader = verdict.cluster_status().await.ok().and_then(|status| status.leader).unwrap_or(1);
-        let (machine, disk) = &self.nodes[usize::try_from(leader - 1).expect("there are three")];
+        let (machine, disk) = self.leader().await;
         let ((listener, undo), xid) = (oneshot::channel(), saga.xid());
         self.services.state.lock().undo_listener = Some(listener);
         self.services.state.lock().effects.insert(BranchId { xid, number: 2 }, Effect { at: now(), stands: true });
@@ -97,17 +96,22 @@ impl Aborts<'_> {
         Handle::current().restart(machine.id());
     }
 
+    pub(super) async fn leader(&self) -> &(NodeHandle, SimDisk) {
+        let leader = self.verdict.cluster_status().await.ok().and_then(|status| status.leader).unwrap_or(1);
+        &self.nodes[usize::try_from(leader - 1).expect("there are three")]
+    }
+
     async fn wait_until_parked(&self) {
         while !self.verdict.list_parked(Default::default()).await.is_ok_and(|list| !list.steps.is_empty()) {
             sleep(Duration::from_millis(100)).await;
         }
     }
 
-    fn end_outage(&self, saga: &StartedSaga) {
+    pub(super) fn end_outage(&self, saga: &StartedSaga) {
         self.services.state.lock().plans.entry(saga.xid()).and_modify(|plan| plan.outage = None);
     }
 
-    async fn check_end(&self, saga: &StartedSaga) {
+    pub(super) async fn check_end(&self, saga: &StartedSaga) {
         let has_committed = matches!(saga.end().await.expect("the saga ends"), SagaOutcome::Committed(_));
         assert_eq!(self.services.state.lock().contradiction(saga.xid(), has_committed), None);
     }

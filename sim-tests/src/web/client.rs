@@ -24,7 +24,7 @@ use verdict_server::{
 };
 
 use super::{
-    plan::{Kind, Outage},
+    plan::{Kind, LONG_LIMIT, Outage},
     services::{Services, State},
 };
 use crate::history::now;
@@ -56,7 +56,7 @@ impl State {
         let is_bounded = self.kind(step) == Kind::Card && !self.requests.forced.contains(&step.xid);
         assert!(!(is_expired && is_bounded), "{step} was repeated after its key had expired");
         let since = *self.requests.tried.entry(step).or_insert(now());
-        let (number, outage, lasts) = self.plans[&step.xid].outage.filter(|_| !self.is_healed)?;
+        let (number, outage, lasts) = self.plans[&step.xid].outage.filter(|(.., lasts)| !self.is_healed || *lasts == LONG_LIMIT)?;
         (number == step.number && now() < since + lasts).then_some(outage)
     }
 
@@ -84,6 +84,7 @@ impl WebResource {
         let action = Shape::new(target("http://pay/charges"), answers.expect("they can be final"));
         let undo = |body| Shape { body, ..Shape::new(target("http://pay/refunds"), Answers::default()) };
         let mut rules = WebRules::new(Some(action), Some(undo(Body::Result)));
+        rules.not_processed = vec![401];
         match self.1.as_str() {
             "letters" => rules.undo = None,
             "stock" => (rules.undo, rules.is_undo_safe) = (Some(undo(Body::Payload).into()), true),
@@ -145,6 +146,8 @@ impl WebClient for StepClient<'_> {
             let handle = move |state: &mut State| match outage {
                 Some(Outage::Error) => (StatusCode::INTERNAL_SERVER_ERROR, Bytes::new()),
                 Some(Outage::StoredError) => (StatusCode::FAILED_DEPENDENCY, Bytes::new()),
+                Some(Outage::TurnedAwayAfter(status)) if is_first => (status, state.answer(step, false, key, body).1),
+                Some(Outage::TurnedAway | Outage::TurnedAwayAfter(_)) => (StatusCode::UNAUTHORIZED, Bytes::new()),
                 Some(_) if is_first => (StatusCode::GATEWAY_TIMEOUT, state.answer(step, false, key, body).1),
                 Some(_) => (StatusCode::UNPROCESSABLE_ENTITY, Bytes::new()),
                 None => state.answer(step, is_undo, key, body),

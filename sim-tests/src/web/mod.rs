@@ -4,6 +4,7 @@
 
 mod aborts;
 mod client;
+mod endings;
 mod external;
 mod main_run;
 mod plan;
@@ -54,6 +55,7 @@ pub(crate) fn is_due(seed: u64) -> bool {
 
 pub(crate) fn check(seed: u64) -> Option<Violation> {
     side_run::check(seed, INVARIANT, scenario(stream(seed, "web")))
+.or_else(|| side_run::check(seed, INVARIANT, endings::scenario(stream(seed, "endings"))))
 }
 
 async fn pause(random: &mut StdRng, most_ms: u64) {

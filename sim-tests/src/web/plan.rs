@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use http::StatusCode;
 use rand::{RngExt as _, rngs::StdRng};
 use verdict_client::{CallError, Saga, SagaStep, Verdict};
 
@@ -59,6 +60,10 @@ pub(super) enum Outage {
     StoredError,
     /// The request takes effect without a reply, and copies get status 422.
     Slow,
+    /// Status 401, which is listed as not processed.
+    TurnedAway,
+    /// The first request takes effect, but a proxy answers with this status. Later ones are turned away.
+    TurnedAwayAfter(StatusCode),
 }
 
 /// What the client does to a saga besides approving its signals.

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use verdict_client::{Outcome, Reason, SagaStatus, StepAttempts, StepDetails};
 use verdict_engine::internal::PARKED;
-use verdict_protocol::internal::Skip;
+use verdict_protocol::internal::{NEVER_SENT, Skip};
 
 /// The call that does a step, undoes it or confirms it. For a signal or timer: the wait.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
@@ -63,6 +63,7 @@ fn run(step: &StepDetails, outcome: Option<Outcome>, rejection: Option<&Reason>)
     let refusal = step.refusal.as_ref().or(rejection);
     let view = call(step, "run", step.run.as_ref());
     let state = match (refusal, &step.run) {
+        (Some(reason), _) if reason.source_code == NEVER_SENT => Skip::NeverSent.name(),
         (Some(_), _) => "refused",
         _ if step.done => "done",
         _ if step.by_hand && outcome == Some(Outcome::Committed) && step.settle.is_none() => "by hand",

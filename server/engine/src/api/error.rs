@@ -24,6 +24,11 @@ pub(crate) enum ApiError {
     #[error(transparent)]
     Refused(#[from] Refusal),
     #[error(
+        "saga {holder} holds this idempotency key, has other steps or payloads, and {state}. Nothing new has started: \
+         find that saga by the key, or run `verdict tx show {holder}`"
+    )]
+    KeyMismatch { holder: Xid, state: &'static str },
+    #[error(
         "session {name} is not open yet: transaction {xid} of an earlier instance must be decided first, and waits for \
          {branches}: call again, or see `verdict tx resolve`"
     )]
@@ -100,6 +105,7 @@ impl ApiError {
             Self::Forwarded(status) => status.code() == Code::Unavailable && !status.message().starts_with("FROZEN"),
             Self::Invalid(_)
             | Self::SessionWaits { .. }
+            | Self::KeyMismatch { .. }
             | Self::Refused(_)
             | Self::TooManyCalls { .. }
             | Self::TooManyBytes { .. }
@@ -135,6 +141,7 @@ impl ApiError {
             Self::Interrupted => (Code::Unavailable, Detail::Interrupted, 0),
             Self::SessionWaits { .. } => (Code::FailedPrecondition, Detail::Interrupted, OVERLOAD_MS),
             Self::Invalid(_) => (Code::InvalidArgument, Detail::Invalid, 0),
+            Self::KeyMismatch { holder, .. } => refused(&Refusal::KeyMismatch { holder }),
             Self::Refused(refusal) => refused(&refusal),
             Self::Congested(_)
             | Self::TooManyCalls { .. }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use verdict_client::wire::{FromWire as _, ToWire};
 use verdict_proto::v1::{self, RunSagaRequest, SagaRequest, TransactionStatus};
 use verdict_protocol::{
-    ClusterVersion, NewBranch, PlannedStep, ReplyWhen, ResourceName, RetryPolicy, SagaPlan, Settings, StepKind,
+    ClusterVersion, NewBranch, Outcome, PlannedStep, ReplyWhen, ResourceName, RetryPolicy, SagaPlan, Settings, StepKind,
     StepOrder, Xid, format_duration,
     internal::{self, Refusal, ResourceKind, timer_delay_ms},
 };
@@ -82,6 +82,7 @@ async fn run(
         |step: &PlannedStep| ResourceKind::of(&step.branch.resource, &settings).is_some_and(ResourceKind::is_built_in);
     let mut notes = Vec::new();
     if plan.steps.iter().any(is_built_in) || !references.is_empty() {
+        check_late_steps(api, &plan, &settings).map_err(ApiError::Invalid)?;
         // Sizes first, because the next checks compare each step with all others.
         internal::check_plan(&plan, api.group.version())?;
         check_built_ins(&plan, &settings).map_err(ApiError::Invalid)?;
@@ -102,6 +103,14 @@ async fn run(
             if api.group.read(|ledger, _| internal::is_thawed_without_list(ledger, holder)) =>
         {
             Refusal::KeyTaken { holder }.into()
+        }
+        ApiError::Refused(Refusal::KeyMismatch { holder }) => {
+            let state = match api.group.read(|ledger, _| ledger.outcome(holder)).map(|outcome| outcome.value()) {
+                Some(Outcome::Committed) => "has committed",
+                Some(Outcome::Aborted) => "was aborted",
+                None => "is still running",
+            };
+            ApiError::KeyMismatch { holder, state }
         }
         error => error,
     });
@@ -154,6 +163,25 @@ fn plan(api: &Call<'_>, xid: Xid, wire: RunSagaRequest) -> Result<SagaPlan, wire
         undo_at_once: wire.undo_at_once,
         sender_commits: wire.sender_commits,
     })
+}
+
+/// Refuses a step after the pivot that could not be made retriable either.
+fn check_late_steps(api: &Call<'_>, plan: &SagaPlan, settings: &Settings) -> Result<(), wire::Invalid> {
+    let lasting = plan.steps.iter().filter(|step| step.order.kind != StepKind::Step);
+    let Some(first) = lasting.map(|step| step.branch.number).min() else { return Ok(()) };
+    for PlannedStep { branch: NewBranch { number, resource, .. }, order } in &plan.steps {
+        let rules = || api.group.dispatcher.directory.web_service(resource)?.rules().ok()?;
+        let advice = match ResourceKind::of(resource, settings) {
+            _ if *number <= first => continue,
+            Some(kind) if kind.only_waits() => "wait in a second saga, as \"Chain two sagas\" in docs/web-sagas.md shows",
+            Some(ResourceKind::Web) if order.kind == StepKind::Step && rules().is_some_and(|it| it.action.is_none()) => {
+                "make a call on abort the first step"
+            }
+            Some(_) | None => continue,
+        };
+        return Err(format!("step {number} ({resource}) cannot follow step {first}, which cannot be undone: {advice}"));
+    }
+    Ok(())
 }
 
 /// Refuses steps that a built-in resource cannot carry out, and timers that cannot pass in time.

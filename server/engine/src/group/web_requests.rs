@@ -29,7 +29,7 @@ pub(super) struct WebRequests {
 
 #[derive(Debug, Default)]
 pub(crate) struct Sent {
-    /// Requests for the action. Those of earlier leaders count as one.
+    /// Requests for the action, unless they were turned away. Those of earlier leaders count as one.
     pub(crate) actions: u32,
     /// Those of them that may still be running.
     pub(crate) unanswered: u32,
@@ -38,6 +38,10 @@ pub(crate) struct Sent {
     /// Of the action, and of the undo.
     pub(crate) attempts: [u32; 2],
     pub(crate) doubted_refusals: u32,
+    /// Attempts of the action that have failed, also for lack of a connection.
+    pub(crate) failures: u32,
+    /// The running attempt has come to the gate. One that ends in a pause for `Retry-After` has not.
+    pub(crate) has_tried: bool,
     /// The action's final answer, if its vote may miss the log.
     pub(crate) answer: Option<Answer>,
     is_skipped: bool,
@@ -133,6 +137,7 @@ impl Gate for Sending {
         if is_barred || sent.is_skipped || sent.is_parked_unsent {
             return Err(unwanted());
         }
+        sent.has_tried = true;
         self.count(sent, 1);
         Ok(())
     }
@@ -143,6 +148,15 @@ impl Gate for Sending {
 }
 
 impl Group {
+    /// Closes the gate for a pivot, unless it may have been sent. That binds only this term: the next leader sends the
+    /// pivot, unless the abort is in its log.
+    pub(crate) fn bar_unsent(&self, pivot: BranchId, term: u64) -> bool {
+        self.lock().sent(pivot, term).is_ok_and(|sent| {
+            sent.is_skipped |= sent.actions == 0;
+            sent.is_skipped
+        })
+    }
+
     /// Returns whether a web step of an aborted saga ends without a request. That is in the log by then, so no later leader
     /// sends it after the steps before it were undone.
     pub(crate) async fn skip_undo(

@@ -21,7 +21,7 @@ use verdict_protocol::{
     internal::{Coordinator, Event},
 };
 
-use super::{contacts::Failure, directory::Participant, message::Message, web::settle_without_request};
+use super::{contacts::Failure, directory::Participant, message::Message, web::{fence_without_request, settle_without_request}};
 use crate::{
     group::{Group, parking::Park},
     panics::catch_in_driver,
@@ -79,6 +79,9 @@ impl Call {
             {
                 return group.report(stamp.term, |leads| leads.map(|_| event));
             }
+            if let Some(event) = fence_without_request(&group, &message) {
+                return group.report(stamp.term, |leads| leads.map(|_| event));
+            }
             let (group, began) = (Arc::clone(&group), Instant::now());
             participant.contact.begin_call(message.is_step());
             let call = Self {
@@ -122,7 +125,8 @@ impl Call {
                     () = tokio::time::sleep(ATTEMPT) => self.end_if_unwanted(&attempts),
                 }
             };
-            if !self.continues_with(&next) {
+            // The open request may still wait for its connection.
+            if !self.continues_with(&next) || fence_without_request(&self.group, &next).is_some() {
                 return Some(next);
             }
             let may_be_slow = next.is_step() || matches!(next, Message::Prepare(_));
@@ -141,7 +145,9 @@ impl Call {
     /// The first reply counts. An error counts only if no other message is open.
     async fn attempt(&mut self) -> Result<Event, Failure> {
         let start = Instant::now();
-        self.deadline = self.message.time_left().map(|left| start + *left);
+        // The late reply of a web service may spare the step a repeat after the abort.
+        let is_web = self.participant.kind().calls_web_service();
+        self.deadline = self.message.time_left().filter(|_| !is_web).map(|left| start + *left);
         let end = self.deadline.map_or(start + ATTEMPT, |deadline| deadline.min(start + ATTEMPT));
         let (mut wake, mut error) = (start, None);
         while wake < end {

@@ -12,11 +12,11 @@ use std::{
 use bytes::Bytes;
 use verdict_participant::{ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
 use verdict_protocol::{
-    BranchId, BranchNumber, ClusterVersion, Conclusion, Outcome, Reason, Settlement, StepOutput, StepResult,
-    internal::{Event, Request, StepNote, StepNotes},
+    BranchId, BranchNumber, ClusterVersion, Conclusion, Outcome, Reason, ReasonCode, Settlement, StepOutput, StepResult,
+    internal::{Event, NEVER_SENT, Request, StepNote, StepNotes, name_refusal},
 };
 
-use super::{contacts::Failure, message::Message, web_attempts::attempt_within_bounds};
+use super::{contacts::Failure, message::Message, web_attempts::{attempt_within_bounds, reason_to_give_up}};
 use crate::{
     group::{
         Group,
@@ -137,6 +137,23 @@ pub(super) async fn settle_without_request(group: &Arc<Group>, message: &Message
     }
 }
 
+/// The result of a fence for a web pivot that no request has reached.
+pub(super) fn fence_without_request(group: &Group, message: &Message) -> Option<Event> {
+    let Message::Decide(OnePhase { fence: true, branch, resource, stamp, .. }) = message else { return None };
+    let is_web = group.dispatcher.directory.get(resource)?.kind().calls_web_service();
+    if !(is_web && group.bar_unsent(*branch, stamp.term)) {
+        return None;
+    }
+    let mut text = format!("step {} ({resource}), the pivot, was not reached within the time limit", branch.number);
+    let call = group.saga_record(branch.xid).and_then(|saga| saga.call(branch.number, false));
+    text.extend(call.filter(|it| !it.last_error.is_empty()).map(|it| format!("; its last error: {}", it.last_error)));
+    Some(Event::Concluded { branch: *branch, conclusion: never_sent(Reason::new(ReasonCode::Deadline, text)) })
+}
+
+fn never_sent(reason: Reason) -> Conclusion {
+    Conclusion::Fenced(Some(Reason { source_code: NEVER_SENT.to_owned(), ..reason }))
+}
+
 /// Aborts the saga without the step's vote, so that the step is undone. If this fails, the next attempt comes here again.
 async fn abort(sending: &Sending, reason: Reason) -> NotAnswered {
     let error = ErrorReply::wrap(reason.text.clone(), "");
@@ -156,7 +173,13 @@ impl ResourceManager for WebParticipant {
         let Some(step) = step else { return Ok(Voted::refused(only_in_sagas())) };
         let sending = self.sending(branch, stamp.term, false)?;
         let group = &sending.group;
-        match self.act(&sending, WebStep { branch, payload, results: step.results }).await? {
+        let answer = self.act(&sending, WebStep { branch, payload, results: step.results }).await;
+        if let Err(error) = &answer
+            && let Some(reason) = reason_to_give_up(&*self.service, &sending, &resource, error)
+        {
+            drop(abort(&sending, reason).await);
+        }
+        match answer? {
             Answer::Done(Done { body: Some(result), headers, undo_problem }) if result.len() <= MAX_RESULT => {
                 if let Some(problem) = undo_problem {
                     group.record_undo_problem(branch, &resource, &problem);
@@ -177,7 +200,7 @@ impl ResourceManager for WebParticipant {
                 if self.service.rules()?.is_some_and(|rules| rules.is_undo_safe)
                     && sending.with_sent(|sent| sent.unanswered > 0)? =>
             {
-                Err(abort(&sending, reason).await)
+                Err(abort(&sending, name_refusal(branch.number, &resource, reason, group.version())).await)
             }
             Answer::Refused(reason) => Ok(Voted::refused(reason)),
         }
@@ -203,19 +226,21 @@ impl ResourceManager for WebParticipant {
         Ok(Settled::DONE)
     }
 
-    /// A fence stops nothing: the pivot may have been sent, so only the service's answer tells.
+    /// A fence that comes here stops nothing: the pivot may have been sent, so only the service's answer tells.
     async fn commit_one_phase(&self, request: OnePhase) -> Result<Conclusion, NotAnswered> {
-        let OnePhase { stamp, branch, payload, step, fence, .. } = request;
+        let OnePhase { stamp, branch, resource, payload, step, fence, .. } = request;
         let Some(step) = step else { return Ok(Conclusion::Fenced(Some(only_in_sagas()))) };
         let sending = self.sending(branch, stamp.term, step.retriable)?;
+        let sent = WebStep { branch, payload, results: step.results };
+        let answer = attempt_within_bounds(&*self.service, &sending, sent, None).await;
+        if let Err(error) = &answer
+            && let Some(reason) = reason_to_give_up(&*self.service, &sending, &resource, error)
+            && sending.group.bar_unsent(branch, stamp.term)
+        {
+            return Ok(never_sent(reason));
+        }
         Ok(
-            match attempt_within_bounds(
-                &*self.service,
-                &sending,
-                WebStep { branch, payload, results: step.results },
-                None,
-            )
-            .await?
+            match answer?
             {
                 Answer::Done(Done { body: result, .. }) => {
                     if result.is_none() && !step.retriable {

@@ -1,11 +1,11 @@
 //! One attempt of a web step or of its undo, within the bounds of its resource.
 
-use std::sync::Arc;
+use std::{mem, sync::Arc};
 
 use verdict_client::{wire::millis, with_causes};
 use verdict_participant::{ErrorReply, NotAnswered};
 use verdict_protocol::{
-    ClusterVersion, SagaRecord, StepKind, format_duration,
+    ClusterVersion, Reason, ReasonCode, ResourceName, SagaRecord, StepKind, format_duration,
     internal::{AtAbort, StepNote, StepNotes, callable_since},
 };
 
@@ -59,14 +59,14 @@ pub(super) async fn attempt_within_bounds(
     sending.with_sent(|sent| {
         sent.is_parked_unsent = false;
         if sent.serial != parking.serial {
-            (sent.serial, sent.attempts, sent.doubted_refusals) = (parking.serial, [0; 2], 0);
+            (sent.serial, sent.attempts, sent.doubted_refusals, sent.failures) = (parking.serial, [0; 2], 0, 0);
         }
     })?;
 
     let attempt = Attempt { step, kind, form: notes.form, references: notes.references, undoes: done, gate: sending };
     let heard = service.attempt(attempt).await;
     sending.with_sent(|sent| {
-        let is_over = matches!(heard, Ok(Heard::Final(_) | Heard::Doubtful(..) | Heard::Rejected(_)));
+        let is_over = matches!(heard, Ok(Heard::Final(_) | Heard::Doubtful(..) | Heard::Rejected(_) | Heard::TurnedAway(_)));
         sent.unanswered = sent.unanswered.saturating_sub((is_over && !sending.is_undo).into());
         let error = match heard {
             Ok(Heard::Final(answer)) => return Ok(answer),
@@ -83,14 +83,35 @@ pub(super) async fn attempt_within_bounds(
                 ErrorReply::wrap(text, "")
             }
             Ok(Heard::Hopeless(reason)) => return Err(park(sent, reason)),
+            Ok(Heard::TurnedAway(error)) => {
+                // An earlier attempt may have taken effect.
+                sent.actions = sent.actions.saturating_sub((!sending.is_undo).into());
+                error
+            }
             Ok(Heard::Rejected(error)) | Err(error) => error,
         };
+        sent.failures = sent.failures.saturating_add(mem::take(&mut sent.has_tried).into());
         let attempts = sent.attempts[usize::from(sending.is_undo)];
         if bounds.attempts.is_some_and(|most| attempts >= most.get()) {
             return Err(park(sent, format!("no final answer in attempt {attempts}: {}", with_causes(&error))));
         }
         Err(error)
     })?
+}
+
+/// The reason to abort the saga, if `error` has ended the last attempt that the resource allows.
+pub(super) fn reason_to_give_up(
+    service: &dyn WebService,
+    sending: &Sending,
+    resource: &ResourceName,
+    error: &NotAnswered,
+) -> Option<Reason> {
+    let most = service.rules().ok()??.abort_after_attempts?;
+    let (failures, number) = (sending.with_sent(|sent| sent.failures).ok()?, sending.step.number);
+    (failures >= most.get() && !sending.after_decision && Park::in_error(error).is_none()).then(|| {
+        let text = format!("gave up step {number} ({resource}) after attempt {failures}: {}", with_causes(error));
+        Reason::new(ReasonCode::Deadline, text)
+    })
 }
 
 /// None if the refusal is final after all.

@@ -9,6 +9,9 @@ use super::{WebResponse, references::selector, template::as_text};
 /// These statuses may also be the answer to a repeat of a request that has taken effect.
 const NEVER_FINAL: [u16; 5] = [401, 407, 408, 425, 429];
 const SHOWN_BYTES: usize = 200;
+/// These follow a status in an error if listing it would end the repeats.
+pub const NOT_IN_REFUSE: &str = ", which is not listed under `refuse`";
+pub const NOT_IN_UNDONE: &str = ", which is not listed under `undone`";
 
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
@@ -108,6 +111,11 @@ impl Answers {
 
     pub(super) fn has_rule(&self, status: StatusCode) -> bool {
         self.rules_for(status).next().is_some()
+    }
+
+    /// Whether the status could be final, and the configuration does not mention it.
+    pub(super) fn is_unlisted(&self, status: StatusCode) -> bool {
+        status.is_client_error() && !NEVER_FINAL.contains(&status.as_u16()) && !self.has_rule(status)
     }
 
     pub(super) fn may_park(&self) -> bool {

@@ -14,7 +14,7 @@ use verdict_protocol::{
 
 use super::{
     Gate, Meaning, Shape, WebClient, WebRequest, WebResponse, WebRules,
-    answers::Reading,
+    answers::{NOT_IN_REFUSE, NOT_IN_UNDONE, Reading},
     references::{resolve, resolve_declared, with_references},
     released_form,
     shape::Filled,
@@ -66,8 +66,10 @@ pub enum Heard {
     Final(Answer),
     /// A refusal, unless there were earlier attempts.
     Doubtful(Reason, Doubt),
-    /// This attempt has had no effect.
+    /// This attempt no longer runs. A proxy may have answered so after the request took effect.
     Rejected(NotAnswered),
+    /// This attempt has had no effect, as the configuration promises for its status.
+    TurnedAway(NotAnswered),
     /// A repeat would not help.
     Hopeless(String),
 }
@@ -97,7 +99,7 @@ impl Heard {
         match self {
             Self::Final(answer) => Ok(answer),
             Self::Doubtful(reason, _) => Ok(Answer::Refused(reason)),
-            Self::Rejected(error) => Err(error),
+            Self::Rejected(error) | Self::TurnedAway(error) => Err(error),
             Self::Hopeless(reason) => Err(ErrorReply::wrap(reason, "")),
         }
     }
@@ -223,8 +225,15 @@ impl WebRules {
             let bytes = reply.body.as_ref().filter(|_| answers.reads_body(reply.status)).map_or(0, Bytes::len);
             let (reading, reply) = run(client, bytes, move || (shared.answers.read(&reply), reply)).await?;
             if reading.meaning != Meaning::Done {
-                let sender = format!("the {name} at {} port {}", target.host, target.port);
-                return not_done(&sender, kind, has_changed, &reading, &reply);
+                let status = reply.status.as_u16();
+                let mut head = format!("the {name} at {} port {} answered with status {status}", target.host, target.port);
+                if reading.meaning == Meaning::Pending && self.not_processed.contains(&status) {
+                    return Ok(Heard::TurnedAway(ErrorReply::wrap(head + &excerpt(&reply), "")));
+                }
+                if answers.is_unlisted(reply.status) && kind != StepKind::Retriable {
+                    head += if is_undo { NOT_IN_UNDONE } else { NOT_IN_REFUSE };
+                }
+                return not_done(&head, kind, has_changed, &reading, &reply);
             }
             done.headers = undo.map(|undo| kept_headers(undo, &asked, &reply.headers)).unwrap_or_default();
             done.body = reply.body.map(Into::into);
@@ -258,7 +267,7 @@ impl WebRules {
 }
 
 fn not_done(
-    sender: &str,
+    head: &str,
     kind: StepKind,
     has_changed: bool,
     reading: &Reading,
@@ -266,7 +275,7 @@ fn not_done(
 ) -> Result<Heard, NotAnswered> {
     let (status, Reading { meaning, is_by_default, found }) = (reply.status, reading);
     let text = || {
-        format!("{sender} answered with status {}{}", status.as_u16(), found.clone().unwrap_or_else(|| excerpt(reply)))
+        format!("{head}{}", found.clone().unwrap_or_else(|| excerpt(reply)))
     };
     match meaning {
         Meaning::Park => Ok(Heard::Hopeless(text())),

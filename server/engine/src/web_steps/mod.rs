@@ -20,9 +20,9 @@ use verdict_protocol::{
     internal::{KeyForm, NamedTexts, RequestForm},
 };
 
-pub(crate) use self::references::check_declared;
+pub(crate) use self::references::{check_declared, resolve_declared};
 pub use self::{
-    answers::{Answers, Meaning, ReplyRule},
+    answers::{Answers, Meaning, NOT_IN_REFUSE, NOT_IN_UNDONE, ReplyRule},
     body::{Body, Encoding, Fields},
     client::{Gate, WebClient, WebRequest, WebResponse},
     exchange::{Answer, Attempt, Done, Doubt, Heard},
@@ -43,6 +43,9 @@ pub struct WebRules {
     /// For new sagas.
     pub form: RequestForm,
     pub bounds: Bounds,
+    /// With these statuses the service turns a request away, without an effect and without keeping its key.
+    pub not_processed: Vec<u16>,
+    pub abort_after_attempts: Option<NonZeroU32>,
 }
 
 /// Beyond these a step is parked.
@@ -75,7 +78,7 @@ impl WebRules {
     #[must_use]
     pub fn new(action: Option<Shape>, undo: Option<Shape>) -> Self {
         let (action, undo, form) = (action.map(Arc::new), undo.map(Arc::new), released_form("idempotency-key", 0));
-        Self { action, undo, is_undo_safe: false, form, bounds: Bounds::DEFAULT }
+        Self { action, undo, is_undo_safe: false, form, bounds: Bounds::DEFAULT, not_processed: Vec::new(), abort_after_attempts: None }
     }
 
     /// The action comes first.

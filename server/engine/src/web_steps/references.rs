@@ -59,7 +59,7 @@ pub(super) fn resolve(payload: &Bytes, results: &[StepResult]) -> Result<Bytes, 
     replace(payload, &among_results(results))
 }
 
-pub(super) fn resolve_declared(
+pub(crate) fn resolve_declared(
     payload: &Bytes,
     declared: &NamedTexts,
     results: &[StepResult],

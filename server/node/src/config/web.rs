@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use axum::http::{HeaderName, Uri, header};
+use axum::http::{HeaderName, StatusCode, Uri, header};
 use serde::Deserialize;
 use verdict_connect::{
     Secret,
@@ -55,6 +55,7 @@ pub(super) struct Web {
     undo_replies: Vec<ReplyRule>,
     refuse: Option<Vec<u16>>,
     undone: Vec<u16>,
+    not_processed: Vec<u16>,
     undo_is_safe: bool,
     references: References,
     key_header: Option<String>,
@@ -62,6 +63,7 @@ pub(super) struct Web {
     key_field: Option<String>,
     key_lifetime: Option<Time>,
     attempts: Option<u32>,
+    abort_after_attempts: Option<u32>,
     undo_earlier_when_parked: bool,
     headers: BTreeMap<String, String>,
     header_files: BTreeMap<String, PathBuf>,
@@ -133,6 +135,8 @@ impl Web {
             action: action.read_optional(insecure, taken)?.map(encoded),
             undo: undo.read_optional(insecure, taken)?.map(encoded),
             is_undo_safe: self.undo_is_safe,
+            not_processed: self.not_processed.clone(),
+            abort_after_attempts: self.abort_after_attempts.and_then(NonZeroU32::new),
             form: RequestForm {
                 key: self.key_form,
                 key_header: key_header.to_string(),
@@ -153,6 +157,10 @@ impl Web {
         let has_no_body = rules.shapes().all(|shape| matches!(shape.body, Body::None));
         let is_nameless = |path: &String| path.split('/').any(str::is_empty);
         let needs_reply = rules.undo.as_ref().is_some_and(|undo| undo.needs_reply());
+        let may_have_run = self.not_processed.iter().any(|status| !matches!(status, 400..500 | 503));
+        let mut turned_away = self.not_processed.iter().filter_map(|status| StatusCode::from_u16(*status).ok());
+        let is_ambiguous = turned_away.any(|status| rules.action.iter().any(|it| it.answers.may_be_final(status)));
+        let parks_first = self.attempts.is_some() && self.attempts <= self.abort_after_attempts;
         let problems = [
             (rules.shapes().count() == 0, "action", "cannot be \"none\" if the undo is"),
             (rules.action.is_none() && needs_reply, "undo", "cannot use a reply: there is no action"),
@@ -163,6 +171,10 @@ impl Web {
             (self.key_field.is_some() && has_no_body, "key_field", "has no effect: no request has a body"),
             (self.key_field.as_ref().is_some_and(is_nameless), "key_field", "write a name, or a path such as meta/key"),
             (self.attempts == Some(0), "attempts", "must be at least 1"),
+            (self.abort_after_attempts == Some(0), "abort_after_attempts", "must be at least 1"),
+            (parks_first, "abort_after_attempts", "must be below `attempts`, after which the step is parked"),
+            (may_have_run, "not_processed", "list only statuses 4xx and 503: after others a request may have run"),
+            (is_ambiguous, "not_processed", "has a status to which `refuse` or a rule gives another meaning"),
         ];
         problems.into_iter().try_for_each(|(applies, key, problem)| if applies { Err((key, problem)) } else { Ok(()) })
     }
@@ -264,6 +276,10 @@ mod tests {
             (format!("{BOTH}key_field = ''"), "key_field"),
             (format!("{BOTH}undo_fields.a = '{{$key}}'"), "undo_fields"),
             (format!("{BOTH}undo_fields.a = '{{$Location}}'"), "undo_fields"),
+            (format!("{BOTH}not_processed = [504]"), "not_processed"),
+            (format!("{BOTH}not_processed = [402]"), "not_processed"),
+            (format!("{BOTH}abort_after_attempts = 0"), "abort_after_attempts"),
+            (format!("{BOTH}abort_after_attempts = 3\nattempts = 3"), "abort_after_attempts"),
             (format!("{BOTH}attempts = 0"), "attempts"),
             (format!("{BOTH}action_replies = [{{ status = [500], header = 'a', means = 'park' }}]"), "action_replies"),
             (format!("{BOTH}ca = 'ca.pem'"), "ca"),

@@ -306,7 +306,7 @@ impl Coordinator {
                 self.progress.entry(*xid).or_default().saga.knows_all_calls = true;
                 self.handle_list_closed(now, *xid, *deadline, ledger, effects);
             }
-            Change::Delegated { xid } => self.ask_delegate(now, *xid, ledger, effects),
+            Change::Delegated { xid } => self.handle_delegated(now, *xid, ledger, effects),
             Change::Decided { xid, outcome } => {
                 self.handle_decided(now, *xid, *outcome, ledger, effects);
                 self.answer_session_requests(ledger, effects);

@@ -58,6 +58,8 @@ pub(crate) struct SagaProgress {
     pub(crate) ready_since: BranchMap<LogTime>,
     /// This leader logged the list, so no other one has called a step.
     pub(crate) knows_all_calls: bool,
+    /// The turn of a pivot at a web service came under this leader, so no other one has sent it.
+    pub(crate) has_own_web_pivot: bool,
     /// Why the client cancelled while the pivot was deciding.
     pub(crate) cancelled: Option<Reason>,
     /// The client has committed the pivot itself, or never will.

@@ -6,7 +6,8 @@ use std::{collections::BTreeMap, mem};
 
 use sha2::{Digest as _, Sha256};
 
-use crate::{BranchNumber, LedgerSnapshot, ListedBranch, NewBranch, SagaPlan};
+use super::canonical_json::canonical_json;
+use crate::{BranchNumber, ClusterVersion, LedgerSnapshot, ListedBranch, NewBranch, SagaPlan};
 
 /// Computes digests of one ledger. A section that has not changed since the last digest is not encoded again.
 #[derive(Debug, Default)]
@@ -61,8 +62,13 @@ pub(crate) fn list_digest(branches: &[ListedBranch], delegate: Option<BranchNumb
     digest
 }
 
-/// Identifies a saga: equal for a repeated call, whatever its time limit.
-pub(crate) fn plan_digest(plan: &SagaPlan) -> u64 {
-    let steps = postcard::to_allocvec(&(&plan.steps, plan.undo_at_once, plan.sender_commits, &plan.key));
+/// Identifies a saga: equal for a repeated call, whatever its time limit. From version 7 also however its JSON is written.
+pub(crate) fn plan_digest(plan: &SagaPlan, version: ClusterVersion) -> u64 {
+    let steps = plan.steps.iter().map(|step| {
+        let json = (version >= ClusterVersion::V7).then(|| canonical_json(&step.branch.payload)).flatten();
+        let payload = json.map_or_else(|| step.branch.payload.clone(), Into::into);
+        (NewBranch { payload, ..step.branch.clone() }, &step.order)
+    });
+    let steps = postcard::to_allocvec(&(steps.collect::<Vec<_>>(), plan.undo_at_once, plan.sender_commits, &plan.key));
     fnv(FNV_OFFSET, &steps.expect("a plan has no unserializable value"))
 }

@@ -1,6 +1,7 @@
 //! What nodes store and compare: the layouts of entries and snapshots, the digests, and the cluster version that
 //! selects among them. A released layout never changes.
 
+mod canonical_json;
 pub(crate) mod codec;
 pub(crate) mod digest;
 mod format1;

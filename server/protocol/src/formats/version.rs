@@ -20,7 +20,8 @@ impl ClusterVersion {
     /// branches cannot change from or to a built-in kind. Transactions are aborted when their application stops holding them.
     /// Steps of sagas have notes. Buckets of keys and outcomes are sealed into tables.
     pub const V6: Self = Self(6);
-    /// The ledger records the identity of each database, and whether it awaits a confirmation.
+    /// The ledger records the identity of each database, and whether it awaits a confirmation. A saga with equal JSON is a
+    /// repeat, and a refusal names its step.
     pub const V7: Self = Self(7);
     /// The highest version that this program supports.
     pub const HIGHEST: Self = Self::V7;

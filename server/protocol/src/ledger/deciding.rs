@@ -256,6 +256,7 @@ impl Ledger {
     /// Fixes the outcome.
     pub(crate) fn decide(&mut self, xid: Xid, outcome: Outcome, reason: Option<Reason>, changes: &mut Vec<Change>) {
         let (at, index) = (self.at, self.index);
+        let reason = reason.map(|reason| self.reason_for_clients(xid, reason));
         if outcome == Outcome::Aborted {
             self.record_refusals(xid);
         }

@@ -116,7 +116,7 @@ impl OpenTransaction {
         self.branches.iter().filter(|(_, branch)| branch.awaits_settling()).map(|(number, branch)| (*number, branch))
     }
 
-    pub(super) fn first_refused(&self) -> Option<(BranchNumber, &Branch)> {
+    pub(crate) fn first_refused(&self) -> Option<(BranchNumber, &Branch)> {
         let mut branches = self.branches.iter();
         branches.find(|(_, branch)| branch.vote == Some(Vote::Refused)).map(|(number, branch)| (*number, branch))
     }

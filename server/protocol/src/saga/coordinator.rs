@@ -149,7 +149,8 @@ impl Coordinator {
     ) -> bool {
         let Some(open) = ledger.transaction(xid).filter(|open| open.saga.is_some()) else { return false };
         let Phase::Delegated { delegate, .. } = open.phase else { return false };
-        if let Some(pivot) = Parking::of(ledger, BranchId { xid, number: delegate }).and(open.branches.get(&delegate)) {
+        let needs_operator = self.needs_operator(BranchId { xid, number: delegate }, ledger);
+        if let Some(pivot) = open.branches.get(&delegate).filter(|_| needs_operator) {
             let problem =
                 "is the pivot, and parked: retry it, or decide with `verdict tx resolve --outcome`".to_owned();
             let refusal = Refusal::InvalidStep { number: delegate, resource: pivot.resource.clone(), problem };

@@ -29,8 +29,7 @@ impl Ledger {
         tenant: Option<&TenantName>,
         changes: &mut Vec<Change>,
     ) -> Answer {
-        let list = plan_digest(plan);
-        match next_action(self.txn_state(xid), Input::Prepare(self.match_plan(xid, plan, list))) {
+        match next_action(self.txn_state(xid), Input::Prepare(self.match_plan(xid, plan))) {
             Action::CloseList => {}
             // No step has run, so nobody needs a recorded outcome.
             Action::AbortAndRefuse(refusal) => return Err(refusal),
@@ -39,7 +38,7 @@ impl Ledger {
         plan.check(self.version)?;
         if let Some(key) = &plan.key {
             self.check_key(key, xid).map_err(|refusal| match refusal {
-                Refusal::KeyTaken { holder } if self.closed_list_digest(holder).is_some_and(|other| other != list) => {
+                Refusal::KeyTaken { holder } if self.closed_list_digest(holder).is_some_and(|other| !self.is_digest_of(other, plan)) => {
                     Refusal::KeyMismatch { holder }
                 }
                 refusal => refusal,
@@ -51,7 +50,7 @@ impl Ledger {
         let transaction = Arc::make_mut(self.open.get_mut(&xid).expect("it was just opened"));
         transaction.key.clone_from(&plan.key);
         transaction.saga = Some(Box::new(Saga::new(plan)));
-        transaction.phase = Phase::Voting { deadline, list, delegate: plan.pivot() };
+        transaction.phase = Phase::Voting { deadline, list: plan_digest(plan, self.version), delegate: plan.pivot() };
         for step in &plan.steps {
             transaction.register(xid, &step.branch, &mut self.usage);
         }
@@ -79,9 +78,14 @@ impl Ledger {
         })
     }
 
-    fn match_plan(&self, xid: Xid, plan: &SagaPlan, list: u64) -> ListMatch {
+    /// The saga may have begun before version 7.
+    fn is_digest_of(&self, stored: u64, plan: &SagaPlan) -> bool {
+        [ClusterVersion::V6, self.version].into_iter().any(|version| plan_digest(plan, version) == stored)
+    }
+
+    fn match_plan(&self, xid: Xid, plan: &SagaPlan) -> ListMatch {
         match (self.closed_list_digest(xid), self.transaction(xid)) {
-            (Some(closed), _) if closed == list => ListMatch::Same,
+            (Some(closed), _) if self.is_digest_of(closed, plan) => ListMatch::Same,
             // It was begun in another way: its other branches, its key and its session do not belong to a saga.
             (Some(_), _) | (None, Some(_)) => ListMatch::Conflict,
             (None, None) => self.match_branches(xid, plan.steps.iter().map(|step| &step.branch), true),
@@ -91,7 +95,7 @@ impl Ledger {
     /// Whether this saga was submitted already, or aborted before that, so that submitting it would change nothing.
     #[must_use]
     pub fn has_submitted(&self, xid: Xid, plan: &SagaPlan) -> bool {
-        let list = self.match_plan(xid, plan, plan_digest(plan));
+        let list = self.match_plan(xid, plan);
         self.cluster.is_some() && next_action(self.txn_state(xid), Input::Prepare(list)) == Action::NoChange
     }
 

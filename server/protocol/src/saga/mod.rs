@@ -8,4 +8,5 @@ pub(crate) mod ledger;
 pub(crate) mod notes;
 mod parking;
 pub(crate) mod plan;
+pub(crate) mod reasons;
 pub(crate) mod remarks;

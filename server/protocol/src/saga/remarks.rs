@@ -210,6 +210,7 @@ impl Ledger {
     /// The reason for the history, marked if branches are only presumed done, or steps may have happened. For a commit, the
     /// source code lists their resources. An abort keeps its codes.
     pub(crate) fn marked_reason(&self, xid: Xid, open: &OpenTransaction, reason: Option<&Reason>) -> Option<Reason> {
+        let reason = reason.map(|reason| self.reason_for_history(open, reason.clone()));
         let mut start = PRESUMED_DONE;
         let presumed = self.remarks_on(xid).iter().filter_map(|remark| match remark {
             Remark::PresumedDone { number } => Some((number, open.branches.get(number)?.resource.as_str())),
@@ -222,13 +223,13 @@ impl Ledger {
         let (names, resources): (Vec<_>, Vec<_>) =
             presumed.map(|(number, resource)| (format!("{number} ({resource})"), resource)).unzip();
         if names.is_empty() {
-            return reason.cloned();
+            return reason;
         }
         let mark = format!("{start}{}", names.join(", "));
         Some(match reason {
             Some(reason) => {
                 let text = shorten(&format!("{mark}; {}", reason.text), Reason::MAX_TEXT).to_string();
-                Reason { text, ..reason.clone() }
+                Reason { text, ..reason }
             }
             None => Reason { code: ReasonCode::Presumed, ..Reason::refused(mark, resources.join(","), false) },
         })

@@ -21,6 +21,7 @@ mod oracle;
 mod properties;
 mod released;
 mod releases;
+mod repeats;
 mod resources;
 mod restore;
 mod saga_model;
