@@ -126,10 +126,10 @@ impl<M: StateMachine> Lifecycle<M> {
 }
 
 impl<M: StateMachine> DynReplica for Lifecycle<M> {
-    fn propose(&self, entry: Bytes) -> BoxFuture<'_, Result<Applied, ProposeError>> {
-        Box::pin(async {
+    fn propose(&self, term: Option<u64>, entry: Bytes) -> BoxFuture<'_, Result<Applied, ProposeError>> {
+        Box::pin(async move {
             match (self.running.get(), self.stopped()) {
-                (Some(running), _) => running.propose(entry).await,
+                (Some(running), _) => running.propose(term, entry).await,
                 (None, Some(reason)) => Err(ProposeError::Stopped { reason }),
                 (None, None) => Err(ProposeError::NotLeader { leader: None }),
             }

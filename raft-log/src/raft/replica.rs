@@ -36,7 +36,7 @@ pub struct Applied {
 
 /// A replica without the type parameter of its state machine.
 pub(crate) trait DynReplica: Send + Sync {
-    fn propose(&self, entry: Bytes) -> BoxFuture<'_, Result<Applied, ProposeError>>;
+    fn propose(&self, term: Option<u64>, entry: Bytes) -> BoxFuture<'_, Result<Applied, ProposeError>>;
     fn read_barrier(&self) -> BoxFuture<'_, Result<Position, ReadError>>;
     fn status(&self) -> Status;
     fn status_changed(&self, seen: u64) -> BoxFuture<'_, Status>;
@@ -104,7 +104,13 @@ impl Replica {
     /// # Errors
     /// Only [`ProposeError::NotLeader`] and [`ProposeError::TooLarge`] mean that the entry has no effect.
     pub async fn propose(&self, entry: Bytes) -> Result<Applied, ProposeError> {
-        self.inner.propose(entry).await
+        self.propose_in(None, entry).await
+    }
+
+    /// As [`Self::propose`]. With a `term`, a leader that was elected again since then refuses the entry too.
+    #[doc(hidden)]
+    pub async fn propose_in(&self, term: Option<u64>, entry: Bytes) -> Result<Applied, ProposeError> {
+        self.inner.propose(term, entry).await
     }
 
     /// Returns once this node's state machine has applied every entry that any node acknowledged before the call. A

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::ReadPolicy;
 use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError};
+use openraft::impls::ProgressResponder;
 use openraft::raft::linearizable_read::LinearizerOption;
 use openraft_rt::watch::{WatchReceiver, WatchSender};
 
@@ -18,7 +19,7 @@ use super::replica::Applied;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_storage::SnapshotStorage;
 use super::state_machine::StateMachine;
-use super::types::{Body, LogId, TypeConfig, position};
+use super::types::{Body, LeaderId, LogId, TypeConfig, position};
 use super::wire::{self, ReadIndexReply};
 use crate::runtime::watch::{OrderedReceiver, OrderedSender};
 use crate::{
@@ -124,11 +125,22 @@ impl<M: StateMachine> Running<M> {
         }
     }
 
-    pub(crate) async fn propose(&self, entry: Bytes) -> Result<Applied, ProposeError> {
+    pub(crate) async fn propose(&self, term: Option<u64>, entry: Bytes) -> Result<Applied, ProposeError> {
         if entry.len() > self.options.max_entry_bytes {
             return Err(ProposeError::TooLarge { size: entry.len(), limit: self.options.max_entry_bytes });
         }
-        match self.raft.client_write(Body(entry)).await {
+        let written = match term {
+            None => self.raft.client_write(Body(entry)).await,
+            Some(term) => {
+                let (responder, written) = ProgressResponder::complete_only();
+                let leader = LeaderId { term, node_id: self.options.node.0 };
+                match self.raft.write(Body(entry)).with_leader(leader).responder(responder).await {
+                    Ok(()) => written.await.map_err(|_| ProposeError::Interrupted)?.map_err(RaftError::APIError),
+                    Err(fatal) => Err(RaftError::Fatal(fatal)),
+                }
+            }
+        };
+        match written {
             Ok(written) => Ok(Applied { position: position(&written.log_id), response: written.data.0 }),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
                 Err(ProposeError::NotLeader { leader: to.leader_id.map(NodeId) })

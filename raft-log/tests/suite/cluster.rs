@@ -192,6 +192,17 @@ async fn leadership_is_handed_over_without_losing_a_proposal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_leader_appends_a_proposal_of_an_earlier_term() {
+    let cluster = Cluster::on_real_disks(|_| {}).await;
+    let old = leader(&cluster.replicas).await;
+    let term = old.status().term;
+    hand_over(&old, None).await;
+    let proposed = leader(&cluster.replicas).await.propose_in(Some(term), Bytes::from_static(b"late")).await;
+    assert!(matches!(proposed, Err(ProposeError::NotLeader { .. })), "{proposed:?}");
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_barrier_sees_what_was_acknowledged_and_fails_on_a_deposed_leader() {
     let cluster = Cluster::on_real_disks(|_| {}).await;
     let old = leader(&cluster.replicas).await;

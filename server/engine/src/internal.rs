@@ -37,8 +37,9 @@ pub use crate::{
     restore::{BackupEnd, NO_TRACE},
     survivor::read_survivor,
     web_steps::{
-        Answer, Answers, Attempt, Body, Bounds, Done, Doubt, Encoding, Fields, Gate, Heard, Meaning, NOT_IN_REFUSE, NOT_IN_UNDONE, ReplyRule, Shape,
-        Target, Template, WebClient, WebRequest, WebResponse, WebRules, check_references, digest, idempotency_key,
+        Answer, Answers, Attempt, Body, Bounds, Done, Doubt, Encoding, Fields, Gate, Heard, Meaning, NOT_IN_REFUSE,
+        NOT_IN_UNDONE, ReplyRule, Shape, Target, Template, WebClient, WebRequest, WebResponse, WebRules,
+        check_references, digest, idempotency_key,
     },
 };
 

@@ -45,7 +45,8 @@ async fn a_pivot_that_was_never_reached_obeys_the_time_limit_and_a_cancel() {
     // It never completes a handshake.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let hangs = service.table("hangs").replace(&service.address, &silent.local_addr().unwrap().to_string());
-    let down = (service.table("down") + &service.table("parks") + "key_lifetime = '1s'\n").replace(&service.address, &closed);
+    let down =
+        (service.table("down") + &service.table("parks") + "key_lifetime = '1s'\n").replace(&service.address, &closed);
     let cluster = start_steady(service.table("stock") + &hangs.replace("http:", "https:") + &down).await;
     let cases = [("down", "did not answer"), ("hangs", "within"), ("parks", "parked")];
     let orders = cases.map(|(resource, _)| ["6s", "1h"].map(|limit| order(&cluster, resource, "PIVOT", limit)));
@@ -149,7 +150,8 @@ async fn the_manual_chains_two_sagas() {
     let block = |language: &str| section.split("```").find_map(|block| block.strip_prefix(language)).unwrap();
     let service = WebService::start().await;
     service.answer("shipping", Answer::With(200, r#"{"id": "P7"}"#));
-    let cluster = Cluster::start_with_config(&["payments", "shipping", "mail"].map(|it| service.table(it)).concat()).await;
+    let cluster =
+        Cluster::start_with_config(&["payments", "shipping", "mail"].map(|it| service.table(it)).concat()).await;
     reconfigure(&cluster, |config| config + &block("toml").replace("127.0.0.1:7480", &cluster.http[&2]));
     for (name, kind) in [("delivery", "web"), ("approval", "signal")] {
         let added = cluster.run(1, &["resource", "add", name, kind]);

@@ -72,7 +72,11 @@ async fn payloads_and_results_pass_unchanged_and_a_refusal_undoes_the_steps_befo
     service.answer("free", Answer::With(404, ""));
     let refused = post(3, "second").ok();
     let reason = &refused["reason"];
-    assert_eq!((&reason["text"], &reason["source_code"]), (&json!("step 3 (mail) refused: no such address"), &json!("422")), "{refused}");
+    assert_eq!(
+        (&reason["text"], &reason["source_code"]),
+        (&json!("step 3 (mail) refused: no such address"), &json!("422")),
+        "{refused}"
+    );
     cluster.wait_for_state(xid(&refused), State::Ended).await;
     assert_eq!(service.lines()[3..], ["PUT /rooms", "POST /pay", "POST /mail", "POST /undo-pay", "DELETE /free/a%2Fb"]);
     let refund = service.seen().into_iter().find(|request| request.line == "POST /undo-pay").unwrap();

@@ -56,7 +56,8 @@ impl State {
         let is_bounded = self.kind(step) == Kind::Card && !self.requests.forced.contains(&step.xid);
         assert!(!(is_expired && is_bounded), "{step} was repeated after its key had expired");
         let since = *self.requests.tried.entry(step).or_insert(now());
-        let (number, outage, lasts) = self.plans[&step.xid].outage.filter(|(.., lasts)| !self.is_healed || *lasts == LONG_LIMIT)?;
+        let (number, outage, lasts) =
+            self.plans[&step.xid].outage.filter(|(.., lasts)| !self.is_healed || *lasts == LONG_LIMIT)?;
         (number == step.number && now() < since + lasts).then_some(outage)
     }
 

@@ -47,7 +47,8 @@ pub(super) async fn scenario(mut random: StdRng) {
 impl Aborts<'_> {
     async fn start_during(&self, outage: Outage, kind: Kind, interference: Interference) -> StartedSaga {
         let (outage, steps) = (Some((2, outage, LONG_LIMIT)), vec![Kind::Table, kind]);
-        start_saga(self.verdict, self.services, &SagaPlan { outage, interference, ..SagaPlan::undisturbed(steps) }).await
+        start_saga(self.verdict, self.services, &SagaPlan { outage, interference, ..SagaPlan::undisturbed(steps) })
+            .await
     }
 
     /// Without a cancel, the time limit aborts it.

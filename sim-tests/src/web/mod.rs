@@ -55,7 +55,7 @@ pub(crate) fn is_due(seed: u64) -> bool {
 
 pub(crate) fn check(seed: u64) -> Option<Violation> {
     side_run::check(seed, INVARIANT, scenario(stream(seed, "web")))
-.or_else(|| side_run::check(seed, INVARIANT, endings::scenario(stream(seed, "endings"))))
+        .or_else(|| side_run::check(seed, INVARIANT, endings::scenario(stream(seed, "endings"))))
 }
 
 async fn pause(random: &mut StdRng, most_ms: u64) {

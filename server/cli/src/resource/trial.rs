@@ -161,7 +161,9 @@ impl Trial<'_> {
         loop {
             let attempt = Attempt { form: Some(&rules.form), ..Attempt::alone(self.step.clone(), undoes.cloned()) };
             match rules.attempt(self, attempt).await {
-                Ok(Heard::Rejected(_) | Heard::TurnedAway(_)) | Err(_) if start.elapsed() < self.wait => sleep(PAUSE).await,
+                Ok(Heard::Rejected(_) | Heard::TurnedAway(_)) | Err(_) if start.elapsed() < self.wait => {
+                    sleep(PAUSE).await
+                }
                 heard => return heard.and_then(Heard::into_answer).map_err(|error| with_causes(&error)),
             }
         }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use verdict_client::wire::{FromWire as _, ToWire};
 use verdict_proto::v1::{self, RunSagaRequest, SagaRequest, TransactionStatus};
 use verdict_protocol::{
-    ClusterVersion, NewBranch, Outcome, PlannedStep, ReplyWhen, ResourceName, RetryPolicy, SagaPlan, Settings, StepKind,
-    StepOrder, Xid, format_duration,
+    ClusterVersion, NewBranch, Outcome, PlannedStep, ReplyWhen, ResourceName, RetryPolicy, SagaPlan, Settings,
+    StepKind, StepOrder, Xid, format_duration,
     internal::{self, Refusal, ResourceKind, timer_delay_ms},
 };
 
@@ -173,8 +173,12 @@ fn check_late_steps(api: &Call<'_>, plan: &SagaPlan, settings: &Settings) -> Res
         let rules = || api.group.dispatcher.directory.web_service(resource)?.rules().ok()?;
         let advice = match ResourceKind::of(resource, settings) {
             _ if *number <= first => continue,
-            Some(kind) if kind.only_waits() => "wait in a second saga, as \"Chain two sagas\" in docs/web-sagas.md shows",
-            Some(ResourceKind::Web) if order.kind == StepKind::Step && rules().is_some_and(|it| it.action.is_none()) => {
+            Some(kind) if kind.only_waits() => {
+                "wait in a second saga, as \"Chain two sagas\" in docs/web-sagas.md shows"
+            }
+            Some(ResourceKind::Web)
+                if order.kind == StepKind::Step && rules().is_some_and(|it| it.action.is_none()) =>
+            {
                 "make a call on abort the first step"
             }
             Some(_) | None => continue,

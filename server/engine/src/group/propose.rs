@@ -38,6 +38,8 @@ pub(super) struct Proposal {
 /// The contents of the next entry.
 #[derive(Debug)]
 struct Batch {
+    /// That a web step was never sent holds only until another node leads, so no later term may append it.
+    term: Option<u64>,
     version: ClusterVersion,
     at: LogTime,
     proposals: Vec<Proposal>,
@@ -80,7 +82,8 @@ impl Group {
         let initial = state.initial_version.filter(|_| state.ledger.cluster().is_none());
         let remarks = state.remarks.take();
         let version = initial.unwrap_or(state.ledger.version());
-        Some(Batch { version, at: state.now(), proposals, settlements, remarks })
+        let term = state.coordinator.leads().then_some(state.term);
+        Some(Batch { term, version, at: state.now(), proposals, settlements, remarks })
     }
 
     fn has_settlements(&self) -> bool {
@@ -136,8 +139,12 @@ async fn sleep_until_some(at: Option<Instant>) {
 }
 
 /// None if the entry is not applied in time. It may still be.
-pub(super) async fn append(replica: &Replica, entry: Bytes) -> Option<Result<Applied, ProposeError>> {
-    let (mut proposed, began) = (pin!(replica.propose(entry)), Instant::now());
+pub(super) async fn append(
+    replica: &Replica,
+    term: Option<u64>,
+    entry: Bytes,
+) -> Option<Result<Applied, ProposeError>> {
+    let (mut proposed, began) = (pin!(replica.propose_in(term, entry)), Instant::now());
     loop {
         if let Ok(applied) = timeout(PROPOSE_TIMEOUT, &mut proposed).await {
             return Some(applied);
@@ -151,7 +158,7 @@ pub(super) async fn append(replica: &Replica, entry: Bytes) -> Option<Result<App
 
 /// Proposes one entry and gives the answers to the coordinator.
 async fn propose(group: Arc<Group>, replica: Replica, batch: Batch) {
-    let Batch { version, at, proposals, settlements, remarks } = batch;
+    let Batch { term, version, at, proposals, settlements, remarks } = batch;
     let answer_counts: Vec<(ProposalId, usize)> = proposals
         .iter()
         .map(|proposal| (proposal.id, proposal.commands.iter().filter(|it| it.has_answer()).count()))
@@ -164,7 +171,7 @@ async fn propose(group: Arc<Group>, replica: Replica, batch: Batch) {
     let (count, began) = (commands.len(), Instant::now());
     commands.extend(remarks.into_iter().map(|(xid, remark)| Command::Remark { xid, remark }));
     let entry = VersionedEntry::new(version, Entry { at, commands }).encode();
-    let applied = append(&replica, entry).await;
+    let applied = append(&replica, term, entry).await;
     if let Some(observer) = group.append_observer.lock().as_ref() {
         observer.record_append(count, began.elapsed());
     }

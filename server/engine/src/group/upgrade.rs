@@ -52,7 +52,7 @@ impl Group {
             return Some(Err(Refusal::NotInitialized));
         }
         let entry = VersionedEntry::new(self.version(), Entry { at: self.now(), commands: vec![command] }).encode();
-        let applied = append(replica, entry).await?.ok()?;
+        let applied = append(replica, None, entry).await?.ok()?;
         decode_response(&applied.response).ok()?.pop()
     }
 
@@ -66,6 +66,6 @@ impl Group {
         let configured = configured.map(|settings| (settings.resources.clone(), settings.timeouts));
         let commands = vec![Command::SetVersion { note, configured }];
         let entry = VersionedEntry::new(ClusterVersion::HIGHEST, Entry { at: self.now(), commands });
-        matches!(append(replica, entry.encode()).await, Some(Ok(_)))
+        matches!(append(replica, None, entry.encode()).await, Some(Ok(_)))
     }
 }

@@ -21,7 +21,12 @@ use verdict_protocol::{
     internal::{Coordinator, Event},
 };
 
-use super::{contacts::Failure, directory::Participant, message::Message, web::{fence_without_request, settle_without_request}};
+use super::{
+    contacts::Failure,
+    directory::Participant,
+    message::Message,
+    web::{fence_without_request, settle_without_request},
+};
 use crate::{
     group::{Group, parking::Park},
     panics::catch_in_driver,

@@ -12,11 +12,16 @@ use std::{
 use bytes::Bytes;
 use verdict_participant::{ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
 use verdict_protocol::{
-    BranchId, BranchNumber, ClusterVersion, Conclusion, Outcome, Reason, ReasonCode, Settlement, StepOutput, StepResult,
+    BranchId, BranchNumber, ClusterVersion, Conclusion, Outcome, Reason, ReasonCode, Settlement, StepOutput,
+    StepResult,
     internal::{Event, NEVER_SENT, Request, StepNote, StepNotes, name_refusal},
 };
 
-use super::{contacts::Failure, message::Message, web_attempts::{attempt_within_bounds, reason_to_give_up}};
+use super::{
+    contacts::Failure,
+    message::Message,
+    web_attempts::{attempt_within_bounds, reason_to_give_up},
+};
 use crate::{
     group::{
         Group,
@@ -239,21 +244,18 @@ impl ResourceManager for WebParticipant {
         {
             return Ok(never_sent(reason));
         }
-        Ok(
-            match answer?
-            {
-                Answer::Done(Done { body: result, .. }) => {
-                    if result.is_none() && !step.retriable {
-                        if !fence {
-                            return Err(ErrorReply::wrap(PIVOT_REPLY_TOO_LONG.to_owned(), ""));
-                        }
-                        tracing::warn!(%branch, "dropped the result of a pivot, because it is too long");
+        Ok(match answer? {
+            Answer::Done(Done { body: result, .. }) => {
+                if result.is_none() && !step.retriable {
+                    if !fence {
+                        return Err(ErrorReply::wrap(PIVOT_REPLY_TOO_LONG.to_owned(), ""));
                     }
-                    Conclusion::Committed(result.unwrap_or_default())
+                    tracing::warn!(%branch, "dropped the result of a pivot, because it is too long");
                 }
-                Answer::Refused(reason) => Conclusion::Fenced(Some(reason)),
-            },
-        )
+                Conclusion::Committed(result.unwrap_or_default())
+            }
+            Answer::Refused(reason) => Conclusion::Fenced(Some(reason)),
+        })
     }
 
     async fn recover(&self, _: usize) -> Result<Vec<BranchId>, NotAnswered> {

@@ -66,7 +66,8 @@ pub(super) async fn attempt_within_bounds(
     let attempt = Attempt { step, kind, form: notes.form, references: notes.references, undoes: done, gate: sending };
     let heard = service.attempt(attempt).await;
     sending.with_sent(|sent| {
-        let is_over = matches!(heard, Ok(Heard::Final(_) | Heard::Doubtful(..) | Heard::Rejected(_) | Heard::TurnedAway(_)));
+        let is_over =
+            matches!(heard, Ok(Heard::Final(_) | Heard::Doubtful(..) | Heard::Rejected(_) | Heard::TurnedAway(_)));
         sent.unanswered = sent.unanswered.saturating_sub((is_over && !sending.is_undo).into());
         let error = match heard {
             Ok(Heard::Final(answer)) => return Ok(answer),

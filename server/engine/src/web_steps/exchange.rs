@@ -226,7 +226,8 @@ impl WebRules {
             let (reading, reply) = run(client, bytes, move || (shared.answers.read(&reply), reply)).await?;
             if reading.meaning != Meaning::Done {
                 let status = reply.status.as_u16();
-                let mut head = format!("the {name} at {} port {} answered with status {status}", target.host, target.port);
+                let mut head =
+                    format!("the {name} at {} port {} answered with status {status}", target.host, target.port);
                 if reading.meaning == Meaning::Pending && self.not_processed.contains(&status) {
                     return Ok(Heard::TurnedAway(ErrorReply::wrap(head + &excerpt(&reply), "")));
                 }
@@ -274,9 +275,7 @@ fn not_done(
     reply: &WebResponse,
 ) -> Result<Heard, NotAnswered> {
     let (status, Reading { meaning, is_by_default, found }) = (reply.status, reading);
-    let text = || {
-        format!("{head}{}", found.clone().unwrap_or_else(|| excerpt(reply)))
-    };
+    let text = || format!("{head}{}", found.clone().unwrap_or_else(|| excerpt(reply)));
     match meaning {
         Meaning::Park => Ok(Heard::Hopeless(text())),
         Meaning::Refused if kind == StepKind::Retriable => Ok(Heard::Rejected(ErrorReply::wrap(

@@ -78,7 +78,15 @@ impl WebRules {
     #[must_use]
     pub fn new(action: Option<Shape>, undo: Option<Shape>) -> Self {
         let (action, undo, form) = (action.map(Arc::new), undo.map(Arc::new), released_form("idempotency-key", 0));
-        Self { action, undo, is_undo_safe: false, form, bounds: Bounds::DEFAULT, not_processed: Vec::new(), abort_after_attempts: None }
+        Self {
+            action,
+            undo,
+            is_undo_safe: false,
+            form,
+            bounds: Bounds::DEFAULT,
+            not_processed: Vec::new(),
+            abort_after_attempts: None,
+        }
     }
 
     /// The action comes first.

@@ -42,10 +42,7 @@ impl Coordinator {
             return;
         }
         let call = progress.prepare_calls.get_or_default(delegate);
-        if call.due.is_none()
-            && !needs_operator
-            && call.start(now, branch, &record.resource, &mut self.timers)
-        {
+        if call.due.is_none() && !needs_operator && call.start(now, branch, &record.resource, &mut self.timers) {
             effects.push(Effect::RequestDecision {
                 branch,
                 resource: record.resource.clone(),

@@ -156,7 +156,8 @@ mod tests {
         let nested = |depth| "[".repeat(depth) + "1" + &"]".repeat(depth);
         assert!(canonical_json(nested(32).as_bytes()).is_some());
         let strings = [r#""\ud83d""#, r#""\ude00""#, r#""\u+041""#, "\"\n\"", r#"{"a":1,"\u0061":1}"#];
-        for other in ["", "1 2", "01", "1.", "[1,]", "\u{feff}1", &nested(33), &nested(100_000)].iter().chain(&strings) {
+        for other in ["", "1 2", "01", "1.", "[1,]", "\u{feff}1", &nested(33), &nested(100_000)].iter().chain(&strings)
+        {
             assert_eq!(canonical_json(other.as_bytes()), None, "{other}");
         }
     }

@@ -38,7 +38,9 @@ impl Ledger {
         plan.check(self.version)?;
         if let Some(key) = &plan.key {
             self.check_key(key, xid).map_err(|refusal| match refusal {
-                Refusal::KeyTaken { holder } if self.closed_list_digest(holder).is_some_and(|other| !self.is_digest_of(other, plan)) => {
+                Refusal::KeyTaken { holder }
+                    if self.closed_list_digest(holder).is_some_and(|other| !self.is_digest_of(other, plan)) =>
+                {
                     Refusal::KeyMismatch { holder }
                 }
                 refusal => refusal,
