@@ -9,5 +9,6 @@ pub mod locks;
 pub mod resource;
 pub mod saga;
 pub mod saga_calls;
+pub mod states;
 pub mod transaction;
 mod unreachable;
