@@ -46,6 +46,7 @@ pub struct RabbitMq {
     exchange: String,
     drop_unroutable: bool,
     max_message_bytes: usize,
+    content_type: Option<String>,
 }
 
 impl RabbitMq {
@@ -55,7 +56,13 @@ impl RabbitMq {
 
     /// With certificates, or with URLs from a file.
     pub fn at(endpoint: Endpoint, exchange: impl Into<String>) -> Self {
-        Self { endpoint, exchange: exchange.into(), drop_unroutable: false, max_message_bytes: MAX_MESSAGE_BYTES }
+        Self {
+            endpoint,
+            exchange: exchange.into(),
+            drop_unroutable: false,
+            max_message_bytes: MAX_MESSAGE_BYTES,
+            content_type: None,
+        }
     }
 
     /// Lets RabbitMQ drop events that no queue receives. Otherwise the relay waits until one does.
@@ -70,11 +77,26 @@ impl RabbitMq {
         Self { max_message_bytes, ..self }
     }
 
+    /// The content type of events that have no header `content-type`, such as `application/json`.
+    #[must_use]
+    pub fn content_type(self, content_type: impl Into<String>) -> Self {
+        Self { content_type: Some(content_type.into()), ..self }
+    }
+
+    /// None also if AMQP's property cannot hold it. The header is still sent then.
+    fn content_type_of<'a>(&'a self, event: &'a Event) -> Option<&'a str> {
+        let header = event.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("content-type"));
+        header.map(|(_, value)| value.as_str()).or(self.content_type.as_deref()).filter(|it| fits_property(it))
+    }
+
     /// Checks the settings without connecting. Returns a host on another machine that is reached without TLS.
     ///
     /// # Errors
     /// What is invalid or not supported.
     pub fn validate(&self) -> Result<Option<String>, Error> {
+        if !self.content_type.as_deref().is_none_or(fits_property) {
+            return Err(format!("content_type must have 1 to {MAX_SHORT_STRING} bytes").into());
+        }
         crate::endpoint::validate(self.servers()?)
     }
 
@@ -97,6 +119,10 @@ impl RabbitMq {
         channel.exchange_declare(exchange, ExchangeKind::Topic, options, FieldTable::default()).await?;
         Ok(channel)
     }
+}
+
+fn fits_property(text: &str) -> bool {
+    (1..=MAX_SHORT_STRING).contains(&text.len())
 }
 
 fn reply_code(error: &lapin::Error) -> Option<u16> {
@@ -208,10 +234,13 @@ impl RabbitMq {
         for (name, value) in to_headers(message) {
             headers.insert(name.into(), AMQPValue::LongString(value.into()));
         }
-        let properties = BasicProperties::default()
+        let mut properties = BasicProperties::default()
             .with_delivery_mode(PERSISTENT)
             .with_message_id(id.to_string().into())
             .with_headers(headers);
+        if let Some(content_type) = self.content_type_of(&message.event) {
+            properties = properties.with_content_type(content_type.into());
+        }
         let options = BasicPublishOptions { mandatory: !self.drop_unroutable, ..BasicPublishOptions::default() };
         let (exchange, topic) = (self.exchange.as_str().into(), topic.as_str().into());
         match channel.basic_publish(exchange, topic, options, payload, properties).await?.await? {

@@ -25,6 +25,7 @@ pub(crate) struct BrokerTable {
     #[serde(default)]
     drop_unroutable: bool,
     max_message_bytes: Option<NonZeroUsize>,
+    content_type: Option<String>,
     properties_file: Option<PathBuf>,
     partitioner: Option<Partitioner>,
 }
@@ -62,6 +63,7 @@ impl BrokerTable {
             ("credentials_file", self.credentials_file.is_some(), Kind::Nats, "NATS"),
             ("drop_unroutable", self.drop_unroutable, Kind::RabbitMq, "RabbitMQ"),
             ("max_message_bytes", self.max_message_bytes.is_some(), Kind::RabbitMq, "RabbitMQ"),
+            ("content_type", self.content_type.is_some(), Kind::RabbitMq, "RabbitMQ"),
             ("properties_file", self.properties_file.is_some(), Kind::Kafka, "Kafka"),
             ("partitioner", self.partitioner.is_some(), Kind::Kafka, "Kafka"),
         ] {
@@ -93,6 +95,9 @@ impl BrokerTable {
                 let mut rabbitmq = RabbitMq::at(endpoint, &self.name);
                 if let Some(bytes) = self.max_message_bytes {
                     rabbitmq = rabbitmq.max_message_bytes(bytes.get());
+                }
+                if let Some(content_type) = &self.content_type {
+                    rabbitmq = rabbitmq.content_type(content_type);
                 }
                 let rabbitmq = if self.drop_unroutable { rabbitmq.drop_unroutable() } else { rabbitmq };
                 (rabbitmq.validate()?, Broker::RabbitMq(rabbitmq))

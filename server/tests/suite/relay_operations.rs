@@ -194,6 +194,8 @@ fn settings_that_would_be_ignored_are_refused() {
         ("nats", "nats://127.0.0.1:1?tls=true", "", "\"tls\" is not supported"),
         ("nats", "127.0.0.1:1", "ca = 'missing.pem'", "missing.pem"),
         ("nats", "127.0.0.1:1", "max_message_bytes = 1", "only RabbitMQ"),
+        ("nats", "127.0.0.1:1", "content_type = 'text/plain'", "only RabbitMQ"),
+        ("rabbitmq", "amqp://127.0.0.1:1", "content_type = ''", "1 to 255 bytes"),
         ("nats", "127.0.0.1:1", "partitioner = 'java'", "only Kafka"),
         ("nats", "127.0.0.1:1", "credentials_file = 'broker.url'", "credentials file"),
         ("nats", "127.0.0.1:1", "[wait_for_end]\nnodes = ['127.0.0.1:1']\nca = 'ca.pem'", "TLS needs"),
