@@ -125,7 +125,7 @@ groups:
         expr: "max by (job, lane) (verdict_outbox_oldest_seconds) > 30"
         for: 0m
         annotations:
-          summary: "An event is unpublished for more than 30 seconds. `verdict outbox status` names the relay, whose log has the cause."
+          summary: "An event is unpublished for more than 30 seconds. `verdict outbox status` shows why its lane stands still."
       - alert: VerdictEventsParked
         expr: "max by (job, lane) (verdict_outbox_parked) > 0"
         for: 10m

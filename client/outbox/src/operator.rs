@@ -1,6 +1,6 @@
 //! What operators see and change in an outbox. `verdict outbox` uses it.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use serde::Serialize;
 use uuid::Uuid;
@@ -14,6 +14,11 @@ pub trait Operator: Send {
 
     /// The lanes, in order.
     fn lanes(&mut self) -> impl Future<Output = Result<Vec<LaneStatus>, OpenError>> + Send;
+
+    /// The last error of each lane that stands still, as its relay has recorded it.
+    fn lane_problems(&mut self) -> impl Future<Output = Result<BTreeMap<u16, String>, Error>> + Send {
+        async { Ok(BTreeMap::new()) }
+    }
 
     /// Counts the events in lanes that do not exist. No relay publishes them.
     fn strays(&mut self) -> impl Future<Output = Result<u64, Error>> + Send;

@@ -50,6 +50,7 @@ mod postgres;
 mod previews;
 mod relay_brokers;
 mod relay_operations;
+mod relay_status;
 mod reports;
 mod resource_commands;
 mod restart;

@@ -52,6 +52,7 @@ async fn a_lane_can_stop_at_a_refused_event() {
     relay.wait_for("it names the row", || relay.warnings().contains("stopped at the event with seq 2")).await;
     assert_eq!((relay.count("verdict_outbox"), relay.count("verdict_parked"), relay.is_ready()), (2, 0, false));
     assert!(relay.of_lane("oldest_seconds") > Some(30.0));
+    crate::relay_status::wait_for_status(&relay, "stopped at the event with seq 2").await;
     let doctor = || stdout(&verdict(["doctor", "--relay", &relay.address]).output().unwrap());
     relay.wait_for("the doctor names the lane", || doctor().contains("lane 0 cannot publish")).await;
     relay.database.execute_batch("DELETE FROM verdict_outbox WHERE seq = 2").unwrap();

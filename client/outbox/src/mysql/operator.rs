@@ -1,8 +1,16 @@
+use std::collections::BTreeMap;
+
 use mysql_async::{Conn, TxOpts, prelude::Queryable as _};
 use uuid::Uuid;
 
 use super::{Outbox, open_error, store::lossy};
-use crate::{Error, LaneStatus, OpenError, Operator, ParkedStatus, relay::refusal::shown_id};
+use crate::{
+    Error, LaneStatus, OpenError, Operator, ParkedStatus,
+    relay::{
+        holder::{Holder, problems},
+        refusal::shown_id,
+    },
+};
 
 impl Operator for Conn {
     async fn init(&mut self, lanes: u16) -> Result<(), OpenError> {
@@ -15,15 +23,14 @@ impl Operator for Conn {
                      (SELECT TIMESTAMPDIFF(MICROSECOND, MIN(at), NOW(6)) / 1e6 FROM verdict_outbox e WHERE e.lane = r.lane), \
                      (SELECT COUNT(*) FROM verdict_parked p WHERE p.lane = r.lane) \
                      FROM verdict_relay r ORDER BY lane";
-        let lane = |(lane, holder, renewed_seconds, events, oldest_seconds, parked)| LaneStatus {
-            lane,
-            holder,
-            renewed_seconds,
-            events,
-            oldest_seconds,
-            parked,
+        let lane = |(lane, holder, renewed_seconds, events, oldest_seconds, parked): (_, String, _, _, _, _)| {
+            LaneStatus { lane, holder: Holder::parse(&holder).name, renewed_seconds, events, oldest_seconds, parked }
         };
         self.query_map(lanes, lane).await.map_err(open_error)
+    }
+
+    async fn lane_problems(&mut self) -> Result<BTreeMap<u16, String>, Error> {
+        Ok(problems(self.query("SELECT lane, holder FROM verdict_relay").await?))
     }
 
     async fn strays(&mut self) -> Result<u64, Error> {

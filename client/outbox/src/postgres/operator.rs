@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use tokio_postgres::Client;
 use uuid::Uuid;
 
@@ -6,7 +8,10 @@ use super::{
     text::{lossy, select_bytes},
     visibility::check_visibility,
 };
-use crate::{Error, LaneStatus, OpenError, Operator, ParkedStatus};
+use crate::{
+    Error, LaneStatus, OpenError, Operator, ParkedStatus,
+    relay::holder::{Holder, problems},
+};
 
 impl Operator for Client {
     async fn init(&mut self, lanes: u16) -> Result<(), OpenError> {
@@ -25,13 +30,18 @@ impl Operator for Client {
         let count = |count: i64| u32::try_from(count).unwrap_or(u32::MAX);
         let lane = |row: &tokio_postgres::Row| LaneStatus {
             lane: row.get::<_, i16>(0).cast_unsigned(),
-            holder: row.get(1),
+            holder: Holder::parse(row.get(1)).name,
             renewed_seconds: row.get(2),
             events: count(row.get(3)),
             oldest_seconds: row.get(4),
             parked: count(row.get(5)),
         };
         Ok(rows.iter().map(lane).collect())
+    }
+
+    async fn lane_problems(&mut self) -> Result<BTreeMap<u16, String>, Error> {
+        let rows = self.query("SELECT lane, holder FROM verdict_relay", &[]).await?;
+        Ok(problems(rows.iter().map(|row| (row.get::<_, i16>(0).cast_unsigned(), row.get(1))).collect()))
     }
 
     async fn strays(&mut self) -> Result<u64, Error> {

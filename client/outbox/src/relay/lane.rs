@@ -13,6 +13,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     convert::Infallible,
+    pin::pin,
     sync::atomic::Ordering::Relaxed,
     time::Duration,
 };
@@ -24,6 +25,7 @@ use verdict_types::Xid;
 use super::{
     Activity, End, OnRefused, Shared,
     broker::{Broker, PublishError},
+    holder::{Holder, describe},
     lease::{Batch, HEARTBEAT, Lease, Moves, limited, wait_until_free},
     portion::Portion,
     refusal::{check_readable, stored_reason},
@@ -45,6 +47,8 @@ const MAX_FAILING: Duration = Duration::from_secs(15);
 const MAX_STOPPING: Duration = Duration::from_secs(3);
 /// How long a lane that has stopped at an event waits before the next attempt.
 const HALT: Duration = Duration::from_secs(5);
+/// After this time, a call that the broker has not answered is recorded as the lane's problem.
+const SLOW: Duration = Duration::from_secs(5);
 /// Events in a batch.
 const BATCH: usize = 500;
 
@@ -63,18 +67,22 @@ pub(super) struct Lane<'a, S, B> {
     parked_at: Option<Instant>,
 }
 
-/// Waits for the lane and publishes its events, until something ends that.
+/// Waits for the lane and publishes its events, until something ends that. `problem` has ended the attempt before.
 pub(super) async fn run<S: Store, B: Broker>(
     number: u16,
     mut store: S,
     broker: B,
     shared: &Shared,
     portion: &Portion,
+    mut problem: Option<String>,
 ) -> Result<Infallible, End> {
-    let stands_by = || shared.report(number, Activity::Ready(true));
+    let stands_by = || {
+        problem = None;
+        shared.report(number, Activity::Ready(true));
+    };
     let state = shared.unless_stopped(wait_until_free(&mut store, stands_by)).await?;
     sleep(DELAY_PER_LANE * shared.held.load(Relaxed)).await;
-    let lease = Lease::take(store, &state, shared.settings.options.name.clone()).await?;
+    let lease = Lease::take(store, &state, Holder { name: shared.settings.options.name.clone(), problem }).await?;
     info!(source = %lease.source, unconfirmed = lease.batch().numbers.len(), "took the lane");
 
     shared.held.fetch_add(1, Relaxed);
@@ -118,6 +126,7 @@ impl<S: Store, B: Broker> Lane<'_, S, B> {
                 self.record(Vec::new(), Moves::default()).await?;
                 return Err(self.stop_at(problem).await);
             }
+            *self.lease.problem() = None;
             self.report(Activity::Ready(true));
         }
     }
@@ -238,8 +247,10 @@ impl<S: Store, B: Broker> Lane<'_, S, B> {
     /// Holds the lane for a while. New connections then read the event and the broker's limits again.
     async fn stop_at(&mut self, problem: String) -> End {
         self.report(Activity::Ready(false));
+        *self.lease.problem() = Some(problem.clone());
         match self.lease.renew_during(timeout(HALT, self.shared.stopped())).await {
-            Ok(_) => self.give_up(&problem).await,
+            Ok(Ok(())) => self.give_up(&problem).await,
+            Ok(Err(_)) => self.lease.release_with(Some(problem.clone())).await.err().unwrap_or_else(|| problem.into()),
             Err(end) => end,
         }
     }
@@ -265,6 +276,7 @@ impl<S: Store, B: Broker> Lane<'_, S, B> {
             let confirmed = match self.send(&messages[..count]).await? {
                 Ok(()) => {
                     (pause, progress) = (PAUSES.0, Instant::now());
+                    *self.lease.problem() = None;
                     count
                 }
                 Err(PublishError::PositionTaken { last }) => {
@@ -289,6 +301,8 @@ impl<S: Store, B: Broker> Lane<'_, S, B> {
                     let first = messages.get(error.confirmed()).map(|message| &message.event);
                     let (event, key) = first.map(|first| (tracing::field::display(first.id), &first.key)).unzip();
                     warn!(event, key, error = &error as &dyn std::error::Error, "cannot publish, will retry");
+                    let cause = describe(std::error::Error::source(&error).unwrap_or(&error));
+                    *self.lease.problem() = first.map(|first| format!("cannot publish event {}: {cause}", first.id));
                     self.report(Activity::Ready(false));
                     if self.shared.is_stopped() {
                         self.lease.release().await?;
@@ -323,7 +337,16 @@ impl<S: Store, B: Broker> Lane<'_, S, B> {
                 () = async { self.shared.stopped().await; sleep(MAX_STOPPING).await } => None,
             }
         };
-        let published = self.lease.renew_during(publishing).await?;
+        let published = {
+            let mut publishing = pin!(publishing);
+            match self.lease.renew_during(timeout(SLOW, &mut publishing)).await? {
+                Ok(published) => published,
+                Err(_) => {
+                    self.lease.problem().get_or_insert_with(|| "the broker has not confirmed a batch yet".to_owned());
+                    self.lease.renew_during(publishing).await?
+                }
+            }
+        };
         let is_stored = matches!(published, Some(Ok(())));
         self.portion.adapt(messages, began.elapsed(), is_stored);
         if is_stored {

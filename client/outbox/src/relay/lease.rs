@@ -7,6 +7,7 @@ use uuid::Uuid;
 
 use super::{
     End,
+    holder::Holder,
     store::{Advance, LaneState, Store, StoredEvent},
 };
 use crate::Error;
@@ -19,13 +20,16 @@ pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a relay looks at the lane of another one.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a lane must be unchanged before a relay that cannot work overwrites its holder. Relays of earlier releases take
+/// a recorded problem for a name, and must get the time to see it expire.
+const QUIET: Duration = EXPIRY.saturating_mul(2);
 
 pub(super) struct Lease<S> {
     pub(super) store: S,
     pub(super) source: Uuid,
     /// The number of the lane after our last change.
     n: i64,
-    holder: String,
+    holder: Holder,
     batch: Batch,
     last_change: Instant,
 }
@@ -47,11 +51,12 @@ pub(super) struct Moves<'a> {
 }
 
 /// Waits until no other relay works on the lane.
-pub(super) async fn wait_until_free<S: Store>(store: &mut S, stands_by: impl Fn()) -> Result<LaneState, End> {
+pub(super) async fn wait_until_free<S: Store>(store: &mut S, mut stands_by: impl FnMut()) -> Result<LaneState, End> {
     let mut last: Option<i64> = None;
     let mut changed = Instant::now();
     loop {
-        let state = limited(store.state()).await?.ok_or("the lane is gone from verdict_relay")?;
+        let mut state = limited(store.state()).await?.ok_or("the lane is gone from verdict_relay")?;
+        state.holder = Holder::parse(&state.holder).name;
         if last != Some(state.n) {
             changed = Instant::now();
         }
@@ -67,9 +72,26 @@ pub(super) async fn wait_until_free<S: Store>(store: &mut S, stands_by: impl Fn(
     }
 }
 
+/// Records why this relay cannot take the lane, unless another one works on it. The lane stays free. `seen` is its number
+/// at earlier calls, and since when it has had that number.
+pub(super) async fn leave_problem(
+    mut store: impl Store,
+    problem: String,
+    seen: &mut Option<(i64, Instant)>,
+) -> Result<(), End> {
+    let Some(state) = limited(store.state()).await? else { return Ok(()) };
+    seen.take_if(|(n, _)| *n != state.n);
+    let is_quiet = seen.get_or_insert((state.n, Instant::now())).1.elapsed() >= QUIET;
+    let holder = Holder { name: String::new(), problem: Some(problem) };
+    if (is_quiet || state.holder.is_empty()) && state.holder != holder.to_column() {
+        Lease::take(store, &state, holder).await?;
+    }
+    Ok(())
+}
+
 impl<S: Store> Lease<S> {
     /// Takes the lane, unless it has changed since it was in this state.
-    pub(super) async fn take(store: S, state: &LaneState, holder: String) -> Result<Self, End> {
+    pub(super) async fn take(store: S, state: &LaneState, holder: Holder) -> Result<Self, End> {
         let batch = Batch { position: state.position, numbers: state.batch.clone() };
         let mut lease = Self { store, source: state.source, n: state.n, holder, batch, last_change: Instant::now() };
         lease.renew().await?;
@@ -78,6 +100,11 @@ impl<S: Store> Lease<S> {
 
     pub(super) fn batch(&self) -> &Batch {
         &self.batch
+    }
+
+    /// Why the lane stands still. The next change records it.
+    pub(super) fn problem(&mut self) -> &mut Option<String> {
+        &mut self.holder.problem
     }
 
     /// When the lease has to be renewed.
@@ -126,15 +153,21 @@ impl<S: Store> Lease<S> {
 
     /// Makes the lane free. The next relay publishes the recorded batch again.
     pub(super) async fn release(&mut self) -> Result<(), End> {
-        self.holder.clear();
+        self.release_with(None).await
+    }
+
+    /// The same, and leaves a problem that the next relay will have too.
+    pub(super) async fn release_with(&mut self, problem: Option<String>) -> Result<(), End> {
+        self.holder = Holder { name: String::new(), problem };
         self.renew().await
     }
 
     async fn advance(&mut self, published: &[i64], moves: Moves<'_>) -> Result<(), End> {
+        let holder = self.holder.to_column();
         let change = Advance {
             position: self.batch.position,
             batch: &self.batch.numbers,
-            holder: &self.holder,
+            holder: &holder,
             published,
             park: moves.park,
             redrive: moves.redrive,

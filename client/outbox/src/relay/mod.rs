@@ -11,6 +11,7 @@
 
 mod boxed;
 mod broker;
+pub(crate) mod holder;
 mod lane;
 mod lease;
 pub mod memory;
@@ -209,18 +210,31 @@ async fn run_lane(
     shared: &Arc<Shared>,
 ) {
     let portion = portion::Portion::unlimited();
+    let (mut problem, mut seen) = (None, None);
     loop {
         let work = async {
-            let connect = async { Ok((database.connect(lane).await?, broker.connect(lane).await?)) };
+            let connect = async {
+                let store = database.connect(lane).await?;
+                match broker.connect(lane).await {
+                    Ok(broker) => Ok((store, broker)),
+                    Err(error) => {
+                        let text = format!("cannot connect to the broker: {}", holder::describe(&*error));
+                        // The log needs the broker's error, also if the database fails now.
+                        let _ = lease::leave_problem(store, text, &mut seen).await;
+                        Err(End::Failed(error))
+                    }
+                }
+            };
             let connect = async { timeout(MAX_CONNECTING, connect).await.map_err(|_| "a server does not answer")? };
             let (store, broker) = shared.unless_stopped(connect).await?;
-            lane::run(lane, store, broker, shared, &portion).await
+            lane::run(lane, store, broker, shared, &portion, problem.take()).await
         };
         let Err(end): Result<Infallible, End> = catch_panic(work).await;
         match end {
             End::Stopped => return,
             End::TakenOver => info!("another relay works on the lane"),
             End::Failed(error) => {
+                problem = Some(holder::describe(&*error));
                 shared.report(lane, Activity::Ready(false));
                 warn!(error = &*error as &(dyn std::error::Error + 'static), "cannot work on the lane, will retry");
                 let _ = timeout(RECONNECT, shared.stopped()).await;

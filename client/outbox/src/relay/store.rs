@@ -41,7 +41,8 @@ pub struct LaneState {
     pub position: i64,
     /// The numbers of the events that are being published.
     pub batch: Vec<i64>,
-    /// The relay that works on the lane, for people. Empty if it has released the lane.
+    /// The relay that works on the lane, for people. Empty if it has released the lane. While the lane stands still,
+    /// a line with the cause follows.
     pub holder: String,
     /// The database's clock.
     pub now: SystemTime,

@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use rusqlite::{Connection, Row, TransactionBehavior, params};
 use uuid::Uuid;
 
@@ -5,7 +7,13 @@ use super::{
     Outbox, open_error,
     store::{find_parked, lossy},
 };
-use crate::{Error, LaneStatus, OpenError, Operator, ParkedStatus, relay::refusal::shown_id};
+use crate::{
+    Error, LaneStatus, OpenError, Operator, ParkedStatus,
+    relay::{
+        holder::{Holder, problems},
+        refusal::shown_id,
+    },
+};
 
 /// These calls block for as long as another connection writes.
 impl Operator for Connection {
@@ -22,7 +30,7 @@ impl Operator for Connection {
         let lane = |row: &Row<'_>| {
             Ok(LaneStatus {
                 lane: row.get(0)?,
-                holder: row.get(1)?,
+                holder: Holder::parse(&row.get::<_, String>(1)?).name,
                 renewed_seconds: row.get(2)?,
                 events: row.get(3)?,
                 oldest_seconds: row.get(4)?,
@@ -31,6 +39,12 @@ impl Operator for Connection {
         };
         let lanes = self.prepare(lanes).and_then(|mut lanes| lanes.query_map([], lane)?.collect());
         lanes.map_err(open_error)
+    }
+
+    async fn lane_problems(&mut self) -> Result<BTreeMap<u16, String>, Error> {
+        let mut select = self.prepare("SELECT lane, holder FROM verdict_relay")?;
+        let lanes = select.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?.collect::<Result<_, _>>()?;
+        Ok(problems(lanes))
     }
 
     async fn strays(&mut self) -> Result<u64, Error> {

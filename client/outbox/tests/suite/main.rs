@@ -16,3 +16,4 @@ mod relay;
 mod reused_numbers;
 mod row_security;
 mod rows;
+mod stalled_lanes;

@@ -124,7 +124,7 @@ async fn positions_stay_above_those_that_the_broker_has() {
 }
 
 /// A broker that does not answer.
-struct Silent;
+pub(crate) struct Silent;
 
 impl Connect for Silent {
     type Connection = Self;

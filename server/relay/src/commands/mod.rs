@@ -11,7 +11,10 @@ use clap::{ArgGroup, Args, Subcommand};
 use futures_util::future::LocalBoxFuture;
 use serde::Serialize;
 use verdict_outbox::{LaneStatus, Operator, ParkedStatus, Uuid};
-use verdict_support::output::{Format, Table, new_table, print};
+use verdict_support::{
+    escape::one_line,
+    output::{Format, Table, new_table, print},
+};
 
 pub use self::{inbox::Inbox, relay::Relay};
 use crate::{Operation, OutboxError, parked_reason, seconds};
@@ -40,7 +43,7 @@ enum OutboxCommand {
         #[arg(long)]
         new_source: bool,
     },
-    /// Show the lanes: their relay, and how many events wait for how long.
+    /// Show the lanes: their relay, how many events wait for how long, and why a lane stands still.
     Status,
     /// List events that were set aside, because the broker refused them or an earlier event of their key.
     Parked {
@@ -73,6 +76,14 @@ struct CountView {
     events: u64,
 }
 
+#[derive(Debug, Serialize)]
+struct LaneView {
+    #[serde(flatten)]
+    status: LaneStatus,
+    /// Why the lane stands still.
+    problem: Option<String>,
+}
+
 impl Outbox {
     pub fn run(self) -> LocalBoxFuture<'static, Result<ExitCode, OutboxError>> {
         Box::pin(self.execute())
@@ -103,7 +114,9 @@ impl Operation for Outbox {
             }
             OutboxCommand::Status => {
                 let lanes = outbox.lanes().await?;
-                print(output, &lanes, |lanes| lane_table(lanes).to_string())?;
+                let mut errors = outbox.lane_problems().await.map_err(OutboxError::Database)?;
+                let lanes: Vec<_> = lanes.into_iter().map(|lane| view_lane(errors.remove(&lane.lane), lane)).collect();
+                print(output, &lanes, |lanes| lanes_text(lanes))?;
                 let strays = outbox.strays().await.map_err(OutboxError::Database)?;
                 if strays > 0 {
                     eprintln!(
@@ -142,9 +155,26 @@ impl Operation for Outbox {
     }
 }
 
-fn lane_table(lanes: &[LaneStatus]) -> Table {
+fn view_lane(error: Option<String>, status: LaneStatus) -> LaneView {
+    let problem = match error {
+        Some(error) if status.is_idle() => Some(format!("no relay works on it; last error: {error}")),
+        None if status.is_idle() && status.events > 0 => {
+            Some("no relay works on it: start `verdict relay`, or read its log".to_owned())
+        }
+        error => error,
+    };
+    LaneView { status, problem }
+}
+
+fn lanes_text(lanes: &[LaneView]) -> String {
+    let line =
+        |it: &LaneView| Some(format!("\nlane {} stands still: {}", it.status.lane, one_line(it.problem.as_ref()?)));
+    format!("{}\n{}", lane_table(lanes), lanes.iter().filter_map(line).collect::<String>())
+}
+
+fn lane_table(lanes: &[LaneView]) -> Table {
     let mut table = new_table(&["LANE", "RELAY", "EVENTS", "OLDEST", "PARKED"]);
-    for lane in lanes {
+    for LaneView { status: lane, .. } in lanes {
         let relay = match (lane.is_idle(), lane.holder.is_empty()) {
             (false, _) => lane.holder.clone(),
             (true, true) => "none".to_owned(),

@@ -24,7 +24,7 @@ pub const ALERTS: &[Alert] = &[
         name: "VerdictOutboxLate",
         expression: "max by (job, lane) (verdict_outbox_oldest_seconds) > 30",
         lasts: "0m",
-        summary: "An event is unpublished for more than 30 seconds. `verdict outbox status` names the relay, whose log has the cause.",
+        summary: "An event is unpublished for more than 30 seconds. `verdict outbox status` shows why its lane stands still.",
     },
     Alert {
         name: "VerdictEventsParked",
