@@ -61,8 +61,8 @@ def parse_help(name: str, text: str) -> Command:
     command = Command(name, about.split("\n\n"), re.sub(r"\n +", "\n", usage))
     for section in sections:
         heading, _, body = section.partition("\n")
-        if heading == "Commands:":
-            command.subcommands = dict(re.findall(r"(?m)^  (\S+) *(.*)", body))
+        if heading == "Commands:" or name == "verdict" and re.match(r"  [a-z]", body):
+            command.subcommands |= dict(re.findall(r"(?m)^  (\S+) *(.*)", body))
         elif heading in ("Arguments:", "Options:") or re.match(r" {2,6}-", body):
             flags = map(parse_flag, re.split(r"\n(?= {2,6}\S)", body))
             command.flags += [flag for flag in flags if flag.name != "-h, --help"]

@@ -12,6 +12,7 @@ mod console;
 mod context;
 mod doctor;
 mod failure;
+mod help;
 mod metrics;
 mod parked;
 mod participant_check;

@@ -25,7 +25,7 @@ use clap_complete::Shell;
 use verdict_demo as demo;
 use verdict_support::{deprecated::translate_arguments, escape::printable_json, output::Format, runtime, stderr};
 
-use crate::failure::Failure;
+use crate::{failure::Failure, help::group_commands};
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -57,7 +57,7 @@ enum Command {
     /// Run a node of a cluster.
     Serve(verdict_node::serve::Serve),
     Console(crate::console::Console),
-    /// Commit, list, follow and resolve transactions.
+    /// Run, list, follow, cancel and resolve transactions and sagas.
     #[command(subcommand)]
     Tx(crate::tx::Tx),
     /// List, retry and resolve steps of sagas that are not called any more.
@@ -104,6 +104,10 @@ enum Command {
     Completion {
         shell: Shell,
     },
+    /// Print the help of a command, as in `verdict help tx`.
+    Help {
+        command: Vec<String>,
+    },
     /// Check a participant.
     #[command(subcommand)]
     Participant(ParticipantCommand),
@@ -127,7 +131,7 @@ enum ParticipantCommand {
 pub fn main() -> ExitCode {
     let _stderr = stderr::MainGuard::install();
     verdict_engine::internal::panics::start_counting();
-    let arguments = Cli::command().get_matches_from(translate_arguments(std::env::args_os().collect()));
+    let arguments = group_commands(Cli::command()).get_matches_from(translate_arguments(std::env::args_os().collect()));
     let cli = Cli::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit());
     match run(cli.command) {
         Ok(code) => code,
@@ -179,6 +183,12 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             Command::Bench(bench) => bench.run().await.map_err(Failure::from),
             Command::Completion { shell } => {
                 clap_complete::generate(shell, &mut Cli::command(), "verdict", &mut std::io::stdout());
+                Ok(ExitCode::SUCCESS)
+            }
+            Command::Help { command } => {
+                let words = ["verdict"].into_iter().chain(command.iter().map(String::as_str)).chain(["--help"]);
+                // Prints the help, or that there is no such command, and exits.
+                group_commands(Cli::command()).get_matches_from(words);
                 Ok(ExitCode::SUCCESS)
             }
             Command::Cluster(cluster) => cluster.run().await.map_err(Failure::from),

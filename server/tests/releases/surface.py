@@ -105,7 +105,9 @@ def command_facts(machine: Machine, binary: Path, *command: str) -> set[str]:
         facts |= {f"{name} {found[2]}{suffix} ${variable}" for variable in re.findall(r"\[env: (\w+)", option)}
         for values in re.findall(r"\[possible values: (.*?)\]", option):
             facts |= {f"{name} {found[2]}={value}" for value in values.split(", ")}
-    for inner in re.findall(r"(?m)^  ([a-z][\w-]*)", text.partition("Commands:\n")[2].partition("\n\n")[0]):
+    # The first page has a heading for each group of commands.
+    listed = text.partition("Commands:\n")[2].partition("\n\n")[0] if command else text.partition("\nOptions:")[0]
+    for inner in re.findall(r"(?m)^  ([a-z][\w-]*)", listed):
         facts |= command_facts(machine, binary, *command, inner) if inner != "help" else set()
     return facts
 

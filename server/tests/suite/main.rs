@@ -23,6 +23,7 @@ mod faulty_code;
 mod fuzz;
 mod graceful_stop;
 mod health;
+mod help;
 mod history;
 mod holds;
 mod http;
