@@ -3,10 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use thiserror::Error;
-use verdict_client::{CallError, Clock, Connector, Options, OptionsError, Verdict, tls::TlsError};
+use verdict_client::{CallError, Clock, Connector, Options, OptionsError, Verdict, Xid, tls::TlsError};
 use verdict_engine::address::{is_loopback, parse_address};
 use verdict_protocol::IdError;
 use verdict_support::output::OutputError;
+
+use crate::views::states::PIVOT_IS_DECIDING;
 
 /// How long a single node may take to reply before it counts as down.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,6 +32,8 @@ pub enum ClientError {
     Settings(String),
     #[error("the change is not complete: {0}. Repeat the command to continue, or remove a new node to give it up")]
     Incomplete(String),
+    #[error("{text}. `verdict tx watch {0}` waits for the outcome", text = PIVOT_IS_DECIDING)]
+    PivotIsDeciding(Xid),
     #[error(transparent)]
     Call(#[from] CallError),
     #[error(transparent)]

@@ -49,7 +49,9 @@ impl Failure {
     pub(crate) fn view(&self) -> FailureView {
         let code = match self.client_error() {
             Some(ClientError::Call(CallError::Refused { code, .. })) => Some(code.to_string()),
-            Some(ClientError::Call(CallError::Unknown { .. })) => Some("UNKNOWN".to_owned()),
+            Some(ClientError::Call(CallError::Unknown { .. }) | ClientError::PivotIsDeciding(_)) => {
+                Some("UNKNOWN".to_owned())
+            }
             _ => None,
         };
         FailureView { code, detail: with_causes(self), exit_code: self.exit_code() }
@@ -80,7 +82,10 @@ impl Failure {
         // A node with TLS closes a plain connection with a message that is no HTTP/2. Calls that wait for it are canceled.
         let last = with_causes(&**last);
         let was_closed = ["http2 error", "operation was canceled"].iter().any(|text| last.contains(text));
-        was_closed.then_some("The nodes may use TLS: add --ca, --cert and --key, or the variables in admin.env.")
+        was_closed.then_some(
+            "The nodes may use TLS: add --ca, --cert and --key, or the variables in admin.env. If you use a context, \
+             give them to `verdict context add`.",
+        )
     }
 
     /// `verdict --help` lists the exit codes.
@@ -97,7 +102,11 @@ impl Failure {
             ) => {
                 return 2;
             }
-            Some(ClientError::Call(CallError::Unknown { .. }) | ClientError::Incomplete(_)) => return 3,
+            Some(
+                ClientError::Call(CallError::Unknown { .. })
+                | ClientError::Incomplete(_)
+                | ClientError::PivotIsDeciding(_),
+            ) => return 3,
             Some(ClientError::Call(CallError::Refused { .. }) | ClientError::Output(_)) | None => {}
         }
         match self {

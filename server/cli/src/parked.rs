@@ -18,6 +18,9 @@ use verdict_support::{
 
 use super::{client::ClientArgs, tx::OperatorArgs};
 
+const UNDECIDED: &str = "the saga is undecided: `verdict parked cancel` aborts it, unless its pivot may have been sent. Then \
+                         decide it with `verdict tx resolve --outcome`";
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Parked {
     /// List the parked steps, and why they are parked.
@@ -109,17 +112,23 @@ impl Parked {
                 change_all(&client, resource, "retried", retry).await
             }
             Self::Cancel { resource, reason, client } => {
-                let cancel = async |cluster: &Verdict, step: &StepView| {
-                    let outcome = cluster.resume(step.id.xid).rollback(reason.clone()).await?.outcome;
-                    if outcome == OutcomeArg::Aborted.into() { Ok(()) } else { Err(refused("the saga has committed")) }
+                let cancel = async |cluster: &Verdict, step: &StepView| match super::tx::cancel(
+                    cluster,
+                    step.id.xid,
+                    reason.clone(),
+                )
+                .await
+                {
+                    Ok(verdict_client::Outcome::Aborted) => Ok(()),
+                    Ok(verdict_client::Outcome::Committed) => Err(refused("the saga has committed")),
+                    Err(ClientError::Call(error)) => Err(error),
+                    Err(error) => Err(refused(&error.to_string())),
                 };
                 change_all(&client, resource, "cancelled the sagas of", cancel).await
             }
             Self::Resolve { resource, sagas, ended, operator, client } => {
                 let resolve = async |cluster: &Verdict, step: &StepView| {
-                    let outcome = step
-                        .outcome
-                        .ok_or_else(|| refused("the saga is undecided: `verdict parked cancel` aborts it"))?;
+                    let outcome = step.outcome.ok_or_else(|| refused(UNDECIDED))?;
                     if outcome != verdict_client::Outcome::from(sagas).name() {
                         return Err(refused(&format!("the saga is {outcome}: add --sagas {}", outcome.to_lowercase())));
                     }

@@ -140,8 +140,7 @@ fn the_exit_code_tells_invalid_arguments_from_a_missing_reply() {
     assert_eq!((&error["code"], &error["exit_code"]), (&"UNKNOWN".into(), &3.into()), "{error}");
 
     for arguments in [
-        &["tx", "show", "not-an-xid"][..],
-        &["tx", "list", "--node", "localhost"],
+        &["tx", "list", "--node", "localhost"][..],
         &["tx", "list", "--limit", "0"],
         &["tx", "list", "--timeout", "5"],
         &["tx"],

@@ -15,7 +15,7 @@ fn each_command_is_in_one_group() {
     let (help, script) = (run("--help"), run("completion fish"));
     let groups = help.split_once("\nOptions:").unwrap().0;
     let mut listed: Vec<_> = groups.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).collect();
-    assert_eq!(listed[..2], ["demo", "dev"]);
+    assert_eq!(listed[..2].join(" "), "demo dev");
     assert!(help.lines().any(|line| line.starts_with("  tx ") && line.contains("sagas")), "{help}");
     // The completion knows the commands from the parser.
     let first_words = script.lines().filter(|line| line.contains("-n \"__fish_verdict_needs_command\""));

@@ -55,6 +55,7 @@ mod relay_status;
 mod reports;
 mod resource_commands;
 mod restart;
+mod saga_commands;
 mod saga_details;
 mod saga_failures;
 mod saga_sizes;

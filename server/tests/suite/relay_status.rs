@@ -72,7 +72,7 @@ async fn each_broker_that_is_down_is_named() {
 async fn each_database_keeps_the_cause_until_the_lane_works() {
     let (nats, postgres) = (BrokerServer::start(Broker::Nats).await, PostgresServer::start(&[]).await);
     postgres.database("shop").await;
-    let mariadb = MariaDb::start(&[]).await;
+    let mariadb = MariaDb::start().await;
     for (kind, dsn) in [("postgres", postgres.dsn("app", "shop")), ("mariadb", mariadb.url("root", "bank"))] {
         let mut relay = RelayProcess::prepare("nats", &format!("nats://anna:quince@{}", free_addresses(1)[0]), "");
         let config = std::fs::read_to_string(relay.path("relay.toml")).unwrap();

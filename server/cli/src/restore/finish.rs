@@ -12,11 +12,11 @@ use verdict_proto::v1::{
     self, AdvanceRestoreRequest, CloseRestoreRequest, ReviewRequest, ScanRecordsRequest, ScanRecordsResponse,
     ThawRequest, restore_status::Stage,
 };
-use verdict_protocol::{IdError, LogTime};
+use verdict_protocol::LogTime;
 use verdict_support::output::{Format, print};
 
 use super::findings::{Findings, GROUP_PREFIX, Group};
-use crate::{backup::report, settings::NoteArgs};
+use crate::{backup::report, settings::NoteArgs, tx::lookup::find_xid};
 
 /// Participants find a new node within this time.
 const CONNECT_WITHIN: Duration = Duration::from_secs(8);
@@ -32,14 +32,14 @@ pub(super) struct Finish {
     #[arg(long)]
     accept_loss: bool,
     /// Commit these transactions or groups, unless a resource proves their abort.
-    #[arg(long, value_name = "XID", value_delimiter = ',', value_parser = Named::parse)]
-    committed: Vec<Named>,
+    #[arg(long, value_name = "XID", value_delimiter = ',')]
+    committed: Vec<String>,
     /// Roll back or undo these transactions or groups, unless a resource proves their commit.
-    #[arg(long, value_name = "XID", value_delimiter = ',', value_parser = Named::parse)]
-    aborted: Vec<Named>,
+    #[arg(long, value_name = "XID", value_delimiter = ',')]
+    aborted: Vec<String>,
     /// Let these sagas or groups go on from where the backup has them.
-    #[arg(long, value_name = "XID", value_delimiter = ',', value_parser = Named::parse)]
-    continued: Vec<Named>,
+    #[arg(long, value_name = "XID", value_delimiter = ',')]
+    continued: Vec<String>,
     /// Roll back the transactions that began more than this long after the backup's end. All old nodes must have been lost by
     /// then, by the clock of each client. Too short a time is unsafe.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
@@ -60,12 +60,6 @@ enum Named {
     Xid(Xid),
 }
 
-impl Named {
-    fn parse(text: &str) -> Result<Self, IdError> {
-        if text.starts_with(GROUP_PREFIX) { Ok(Self::Group(text.to_owned())) } else { Xid::parse(text).map(Self::Xid) }
-    }
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Decision {
     Thaw(Outcome),
@@ -81,7 +75,7 @@ struct FinishView {
 
 impl Finish {
     pub(super) async fn run(self, cluster: &Verdict, output: Format) -> Result<ExitCode, ClientError> {
-        let named = self.named()?;
+        let named = self.named(cluster).await?;
         let (stage, backup_end) = (self.resume(cluster).await?, read_backup_end(cluster).await?);
         let (mut listed, mut findings) = (Findings::new(backup_end), Findings::new(backup_end));
         if !named.is_empty() || self.abort_begun_after.is_some() {
@@ -133,19 +127,23 @@ impl Finish {
         }
     }
 
-    fn named(&self) -> Result<BTreeMap<&Named, Decision>, ClientError> {
+    async fn named(&self, cluster: &Verdict) -> Result<BTreeMap<Named, Decision>, ClientError> {
         let mut named = BTreeMap::new();
         for (names, decision) in [
             (&self.committed, Decision::Thaw(Outcome::Committed)),
             (&self.aborted, Decision::Thaw(Outcome::Aborted)),
             (&self.continued, Decision::Continue),
         ] {
-            let twice = match names.iter().find(|name| named.insert(*name, decision).is_some()) {
-                Some(Named::Group(name)) => name.clone(),
-                Some(Named::Xid(xid)) => xid.to_string(),
-                None => continue,
-            };
-            return Err(ClientError::Settings(format!("{twice} is named twice")));
+            for text in names {
+                let name = if text.starts_with(GROUP_PREFIX) {
+                    Named::Group(text.clone())
+                } else {
+                    Named::Xid(find_xid(cluster, text).await?)
+                };
+                if named.insert(name, decision).is_some() {
+                    return Err(ClientError::Settings(format!("{text} is named twice")));
+                }
+            }
         }
         Ok(named)
     }
@@ -154,7 +152,7 @@ impl Finish {
     async fn select(
         &self,
         cluster: &Verdict,
-        named: BTreeMap<&Named, Decision>,
+        named: BTreeMap<Named, Decision>,
         listed: &Findings,
     ) -> Result<BTreeMap<Xid, Decision>, ClientError> {
         let mut decisions = BTreeMap::new();
@@ -163,7 +161,7 @@ impl Finish {
             decisions.extend(later.into_iter().map(|xid| (xid, Decision::Thaw(Outcome::Aborted))));
         }
         for (name, decision) in named {
-            match name {
+            match &name {
                 Named::Group(name) => {
                     for xid in listed.members(name).map_err(ClientError::Settings)? {
                         decisions.entry(*xid).or_insert(decision);

@@ -85,13 +85,14 @@ fn text(page: &PageView, now: LogTime) -> String {
     if page.transactions.is_empty() {
         lines.push("no ended transactions".to_owned());
     } else {
-        let mut list = new_table(&["XID", "OUTCOME", "ENDED AGO", "RESOURCES", "REASON"]);
+        let mut list = new_table(&["XID", "OUTCOME", "ENDED AGO", "KEY", "RESOURCES", "REASON"]);
         wrap_columns_after(&mut list, 3);
         for transaction in &page.transactions {
             list.add_row([
                 transaction.xid.clone(),
                 transaction.outcome.to_owned(),
                 ago(transaction.ended_ms),
+                transaction.key.clone().unwrap_or_default(),
                 transaction.resources.join(", "),
                 transaction.reason.as_ref().map(reason_text).unwrap_or_default(),
             ]);

@@ -2,6 +2,8 @@
 
 mod commit;
 mod history;
+mod list;
+pub(crate) mod lookup;
 mod saga;
 mod signal;
 mod text;
@@ -16,11 +18,11 @@ use verdict_admin::{
     choices::{EndedArg, OutcomeArg},
     connect::ClientError,
     preview::{decide, preview},
-    views::transaction::{ListView, complete_view, view},
+    views::transaction::{complete_view, view},
 };
 use verdict_client::{
     CallError, HistoryQuery, ListQuery, OperatorNote, Outcome, RefusalCode, Resolution, ResourceName, State,
-    TransactionStatus, Xid,
+    TransactionStatus, Verdict, Xid,
 };
 use verdict_engine::settings::parse_duration;
 use verdict_support::output::{Format, print};
@@ -28,8 +30,9 @@ use verdict_support::output::{Format, print};
 use self::{
     commit::Commit,
     history::History,
+    lookup::{find_optional_xid, find_xid},
     saga::RunSaga,
-    text::{list_text, preview_text, show_text},
+    text::{preview_text, show_text},
     watch::Watch,
 };
 use super::client::ClientArgs;
@@ -77,7 +80,7 @@ pub(crate) enum Tx {
     },
     /// Show a transaction and its branches.
     Show {
-        /// The id of the transaction.
+        /// The id or the idempotency key of the transaction.
         xid: String,
         #[command(flatten)]
         client: ClientArgs,
@@ -90,10 +93,12 @@ pub(crate) enum Tx {
     /// Cancel a transaction that is not decided yet.
     ///
     /// Prints the outcome, which is COMMITTED if the transaction was decided before. A saga undoes the steps that are done.
-    /// While its pivot runs, the command waits for the pivot's answer. It also rolls back the branches that `resource list`
+    /// Once its pivot is sent, the pivot decides: the command waits for that, and exits with 3 after --timeout.
+    ///
+    /// It also rolls back the branches that `resource list`
     /// shows of an application that died before its Commit, and the open branches that `tx waits` shows.
     Cancel {
-        /// The id of the transaction.
+        /// The id or the idempotency key of the transaction.
         xid: String,
         /// Reason, kept with the outcome.
         #[arg(long, value_name = "TEXT", default_value = "cancelled from the command line")]
@@ -105,7 +110,7 @@ pub(crate) enum Tx {
     ///
     /// Without this, they are called at their next scheduled attempt, which `tx show` prints, and parked steps never.
     Retry {
-        /// The id of the transaction.
+        /// The id or the idempotency key of the transaction.
         xid: String,
         /// Also a parked step whose idempotency key has expired. It may take effect twice.
         #[arg(long)]
@@ -123,7 +128,7 @@ pub(crate) enum Tx {
     /// command decides instead. In a decided transaction, a branch that will never answer can be marked as settled.
     /// Whatever can break atomicity needs --force. Name and reason are kept with the transaction and in the log.
     Resolve {
-        /// The id of the transaction.
+        /// The id or the idempotency key of the transaction.
         xid: String,
         /// Decide the transaction with this outcome.
         #[arg(long, value_enum, required_unless_present = "branch", conflicts_with = "branch")]
@@ -147,7 +152,7 @@ pub(crate) enum Tx {
     },
     /// Remove a settled transaction that is kept because a branch ended against the decision.
     Forget {
-        /// The id of the transaction.
+        /// The id or the idempotency key of the transaction.
         xid: String,
         #[command(flatten)]
         operator: OperatorArgs,
@@ -187,23 +192,26 @@ impl Tx {
                 after,
                 client,
             } => {
-                let after = after.as_deref().map(Xid::parse).transpose()?;
-                let none = match (in_doubt, stuck, sagas) {
-                    (true, ..) => "no transactions in doubt",
-                    (false, true, _) => "no transaction is stuck",
-                    (false, false, true) => "no open sagas",
-                    (false, false, false) => "no open transactions",
-                };
                 let older_than = older_than.unwrap_or_default();
                 let waits_for = waits_for.map(ResourceName::try_from).transpose()?;
+                let cluster = client.connect()?;
+                let after = find_optional_xid(&cluster, after.as_deref()).await?;
                 let query = ListQuery { limit, in_doubt, older_than, after, sagas, stuck, waits_for, heuristic };
-                let page = client.connect()?.list(query).await?;
-                print(client.output, &ListView::from(page), |view| list_text(view, none))?;
-                Ok(ExitCode::SUCCESS)
+                list::print_page(&cluster, query, client.output).await
             }
-            Self::Show { xid, client } => show(&client, client.connect()?.get(Xid::parse(&xid)?).await?).await,
+            Self::Show { xid: name, client } => {
+                let (cluster, xid) = connect_and_find(&client, &name).await?;
+                let status = cluster.get(xid).await?;
+                // Keys and the history are kept longer than outcomes.
+                if status.state == State::Expired && Xid::parse(&name).ok() != Some(xid) {
+                    let saga = cluster.find_saga(name).await?;
+                    print(client.output, &view(saga.transaction), show_text)?;
+                    return Ok(ExitCode::SUCCESS);
+                }
+                show(&client, status).await
+            }
             Self::Cancel { xid, reason, client } => {
-                let (verdict, xid) = (client.connect()?, Xid::parse(&xid)?);
+                let (verdict, xid) = connect_and_find(&client, &xid).await?;
                 // Aborting it would prevent a transaction that has not begun yet. Here it is more likely a mistyped id.
                 let status = verdict.get(xid).await?;
                 let is_unknown = status.state == State::Unknown
@@ -212,12 +220,12 @@ impl Tx {
                 if is_unknown || status.state == State::Expired {
                     return show(&client, status).await;
                 }
-                let decision = verdict.resume(xid).rollback(reason).await?;
+                let outcome = cancel(&verdict, xid, reason).await?;
                 print(client.output, &view(verdict.get(xid).await?), show_text)?;
-                Ok(if decision.outcome == Outcome::Aborted { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+                Ok(if outcome == Outcome::Aborted { ExitCode::SUCCESS } else { ExitCode::FAILURE })
             }
             Self::Retry { xid, force, client } => {
-                let (cluster, xid) = (client.connect()?, Xid::parse(&xid)?);
+                let (cluster, xid) = connect_and_find(&client, &xid).await?;
                 show(&client, if force { cluster.force_retry(xid).await } else { cluster.retry(xid).await }?).await
             }
             Self::Waits { client } => waits::list(&client).await,
@@ -234,7 +242,7 @@ impl Tx {
                     (outcome, ..) => Resolution::Decide(outcome.map_or(Outcome::Aborted, Outcome::from)),
                 };
                 let (force, note) = (operator.force, operator.into());
-                let (cluster, xid) = (client.connect()?, Xid::parse(&xid)?);
+                let (cluster, xid) = connect_and_find(&client, &xid).await?;
                 if dry_run {
                     let view = preview(&cluster.get(xid).await?, resolution);
                     print(client.output, &view, preview_text)?;
@@ -251,7 +259,8 @@ impl Tx {
             }
             Self::Forget { xid, operator, client } => {
                 let (force, note) = (operator.force, operator.into());
-                let status = client.connect()?.forget(Xid::parse(&xid)?, note, force).await?;
+                let (cluster, xid) = connect_and_find(&client, &xid).await?;
+                let status = cluster.forget(xid, note, force).await?;
                 print(client.output, &view(status), show_text)?;
                 Ok(ExitCode::SUCCESS)
             }
@@ -259,8 +268,29 @@ impl Tx {
     }
 }
 
+async fn connect_and_find(client: &ClientArgs, name: &str) -> Result<(Verdict, Xid), ClientError> {
+    let cluster = client.connect()?;
+    let xid = find_xid(&cluster, name).await?;
+    Ok((cluster, xid))
+}
+
+/// A cancel also gets no reply while the cluster waits for a pivot. The status tells that from a cluster that is down.
+pub(super) async fn cancel(cluster: &Verdict, xid: Xid, reason: String) -> Result<Outcome, ClientError> {
+    let error = match cluster.resume(xid).rollback(reason).await {
+        Err(error @ CallError::Unknown { .. }) => error,
+        decided => return Ok(decided?.outcome),
+    };
+    match cluster.get(xid).await {
+        Ok(TransactionStatus { decision: Some(decision), .. }) => Ok(decision.outcome),
+        Ok(status) if status.is_saga && status.state == State::Delegated && !view(status.clone()).is_frozen() => {
+            Err(ClientError::PivotIsDeciding(xid))
+        }
+        _ => Err(error.into()),
+    }
+}
+
 /// Whether `verdict resource list` shows a prepared branch of it. If that list may lack one, it says so.
-async fn holds_locks(verdict: &verdict_client::Verdict, xid: Xid) -> bool {
+async fn holds_locks(verdict: &Verdict, xid: Xid) -> bool {
     let resources = verdict.list_resources().await.unwrap_or_else(|error| {
         eprintln!("verdict: could not look for its prepared branches: {error}");
         Vec::new()

@@ -12,7 +12,7 @@ use verdict_admin::{
         transaction::{TransactionView, view},
     },
 };
-use verdict_client::{SagaStatus, Xid};
+use verdict_client::SagaStatus;
 use verdict_support::{
     escape::one_line,
     output::{Table, new_table, print, wrap_columns_after},
@@ -27,7 +27,7 @@ use crate::client::ClientArgs;
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("answer").args(["approve", "reject"]).required(true)))]
 pub(crate) struct Signal {
-    /// The id of the saga.
+    /// The id or the idempotency key of the saga.
     xid: String,
     /// Let the saga go on.
     #[arg(long)]
@@ -65,7 +65,8 @@ impl Signal {
         } else {
             verdict_client::Signal::Reject(self.reason.unwrap_or_default())
         };
-        let status = self.client.connect()?.signal(Xid::parse(&self.xid)?, self.step, signal).await?;
+        let (cluster, xid) = super::connect_and_find(&self.client, &self.xid).await?;
+        let status = cluster.signal(xid, self.step, signal).await?;
         show(&self.client, &status)?;
         if status.agrees_with(self.approve) {
             return Ok(ExitCode::SUCCESS);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use verdict_admin::{
     preview::PreviewView,
-    views::transaction::{BlockerView, BranchView, ListView, TransactionView, reason_text, state_name, waiting_for},
+    views::transaction::{BlockerView, BranchView, TransactionView, reason_text, state_name},
 };
 use verdict_client::State;
 use verdict_support::{
@@ -12,33 +12,6 @@ use verdict_support::{
     format::format_duration,
     output::{Table, new_table, wrap_columns_after},
 };
-
-pub(crate) fn list_text(view: &ListView, none: &str) -> String {
-    if view.transactions.is_empty() {
-        return format!(
-            "{none}\n`verdict tx history` lists ended ones, `verdict resource list` branches that databases still hold \
-             prepared"
-        );
-    }
-    let mut list = new_table(&["XID", "STATE", "OUTCOME", "AGE", "BRANCHES", "WAITING FOR"]);
-    wrap_columns_after(&mut list, 4);
-    for transaction in &view.transactions {
-        let branches: Vec<&str> = transaction.branches.iter().map(|branch| branch.resource.as_str()).collect();
-        list.add_row([
-            transaction.xid.clone(),
-            state_text(transaction).to_owned(),
-            transaction.outcome.unwrap_or("").to_owned(),
-            format_duration(Duration::from_millis(transaction.age_ms)),
-            branches.join(", "),
-            transaction.branches.iter().filter_map(waiting_for).collect::<Vec<_>>().join("; "),
-        ]);
-    }
-    let mut text = list.to_string();
-    if let Some(last) = view.transactions.last().filter(|_| view.more) {
-        text.push_str(&format!("\nnext page: --after {}", last.xid));
-    }
-    text
-}
 
 fn state_text(view: &TransactionView) -> &'static str {
     if view.is_frozen() { "FROZEN" } else { view.state }

@@ -23,7 +23,7 @@ const SERVICES: &str =
 /// An outcome against the evidence is refused. One without proof needs --force. See docs/backup.md.
 #[derive(Debug, Args)]
 pub(crate) struct Thaw {
-    /// Only this transaction.
+    /// Only the transaction with this id or idempotency key.
     xid: Option<String>,
     /// Decide the transaction with this outcome.
     #[arg(long, value_enum, requires = "xid")]
@@ -76,8 +76,8 @@ struct BranchView {
 
 impl Thaw {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
-        let xid = self.xid.as_deref().map(Xid::parse).transpose()?;
         let cluster = self.client.target()?.connect_patiently()?;
+        let xid = super::find_optional_xid(&cluster, self.xid.as_deref()).await?;
         let Some((xid, outcome)) = xid.zip(self.outcome.map(Outcome::from)) else {
             let (list, status) = (list(&cluster, xid).await?, RestoreView::from(cluster.restore_status().await?));
             print(self.client.output, &list, |list| text(list, &status))?;

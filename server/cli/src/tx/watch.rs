@@ -27,7 +27,7 @@ use crate::client::ClientArgs;
 /// With an xid: the changes of that transaction so far, as long as they are kept, and then new ones until it has ended.
 #[derive(Debug, Args)]
 pub(crate) struct Watch {
-    /// Only this transaction.
+    /// Only the transaction with this id or idempotency key.
     xid: Option<String>,
     /// Deprecated. Unlike the argument it only filters: it starts with new changes, and does not end.
     #[arg(long = "xid", hide = true, conflicts_with = "xid")]
@@ -47,12 +47,17 @@ pub(crate) struct Watch {
 
 impl Watch {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
-        let xid = self.xid.as_deref().map(Xid::parse).transpose()?;
         let resource = self.resource.map(ResourceName::try_from).transpose()?;
+        let (cluster, name) = (self.client.connect()?, self.xid.as_deref().or(self.xid_filter.as_deref()));
+        let filter = match super::find_optional_xid(&cluster, name).await {
+            // Unlike the look-up, watching an xid needs no leader.
+            Err(error @ ClientError::Call(_)) => Some(name.and_then(|name| Xid::parse(name).ok()).ok_or(error)?),
+            found => found?,
+        };
+        let xid = filter.filter(|_| self.xid.is_some());
         let after = self.after.or(xid.map(|_| 0));
-        let filter = self.xid_filter.as_deref().map(Xid::parse).transpose()?;
-        let query = WatchQuery { after, xid: xid.or(filter), resource, outcome: self.outcome.map(Into::into) };
-        let mut watch = self.client.connect()?.watch(query);
+        let query = WatchQuery { after, xid: filter, resource, outcome: self.outcome.map(Into::into) };
+        let mut watch = cluster.watch(query);
         let mut outcome = None;
         loop {
             let event = event_view(watch.next().await?);
