@@ -6,9 +6,9 @@ import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { chromium } from "playwright-core";
-import { VERDICT, firstFreePort, waitFor } from "../../../sdk/typescript/build/test/servers.js";
+import { VERDICT, firstFreePort, freePort, waitFor } from "../../../sdk/typescript/build/test/servers.js";
 
-export { waitFor };
+export { freePort, waitFor };
 
 /** Prepares everything. While its database is lost it settles nothing. */
 class Museum {

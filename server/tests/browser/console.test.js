@@ -92,7 +92,7 @@ test("the page of an ended saga shows each call in its order, with its values an
   assert.deepEqual(await column(6), ["1", "", "1", "1", ""]);
   const [seat, approval, refusal] = await column(7);
   assert.match(seat, /Input bus 42, seat 9/);
-  assert.match(approval, /Result \{"by":"<i>phone<\/i>"\}/);
+  assert.match(approval, /Result \{\s+"by": "<i>phone<\/i>"\s\}/);
   assert.match(refusal, /Reason .*sold out/);
   const bars = await tab.locator("line.call").evaluateAll((lines) => lines.map((line) => [line.x1.baseVal.value, line.x2.baseVal.value]));
   const places = bars.flat();
@@ -193,13 +193,13 @@ test("an operator finds a saga by its key, sees its input, and approves or rejec
     const { xid } = await startSaga(key);
     const find = async () => {
       await tab.goto("/sagas");
-      await tab.getByLabel("Part of the key").fill(key);
+      await tab.getByLabel("Key, id or reason").fill(key);
       await tab.getByRole("button", { name: "Search" }).click();
-      await tab.waitForURL("**/sagas?key=*");
+      await tab.waitForURL("**/transactions?text=*");
       await tab.locator(`a[href$="${xid}"]`).click();
     };
     await find();
-    await tab.getByText('{"note":"<b>long').waitFor();
+    await tab.getByText('"note": "<b>long').waitFor();
     await tab.getByLabel("result or reason").fill("by phone");
     await tab.getByLabel("result or reason").press("Enter");
     assert.equal((await cluster.ask(`/v1/sagas/${xid}`)).outcome, null);

@@ -20,6 +20,7 @@ let cluster, browser, tab;
 const start = (key, ...steps) => cluster.ask("/v1/sagas", { steps, time_limit: "5d", wait: "0s" }, { "idempotency-key": key });
 const find = (key) => cluster.ask(`/v1/sagas?key=${encodeURIComponent(key)}`);
 const column = (place) => tab.locator(`.dense tbody td:nth-child(${place})`).allTextContents();
+const names = () => tab.locator("td.name a").allTextContents();
 const picture = (name) => process.env.PICTURES && tab.screenshot({ path: `${process.env.PICTURES}/${name}.png` });
 
 async function press(name, role = "button") {
@@ -29,11 +30,11 @@ async function press(name, role = "button") {
 /** Returns the keys. */
 async function search({ key = "", state = "any", resource = "" }) {
   await tab.goto("/sagas");
-  await tab.getByLabel("Part of the key").fill(key);
+  await tab.getByLabel("Key, id or reason").fill(key);
   await tab.getByLabel("State").selectOption({ label: state });
   await tab.getByLabel("Resource").fill(resource);
   await press("Search");
-  return column(2);
+  return names();
 }
 
 before(async () => {
@@ -67,12 +68,12 @@ after(async () => {
 test("each row says what its saga waits for, and until when", async () => {
   await tab.goto("/sagas");
   await picture("sagas");
-  const keys = await column(2);
+  const keys = await names();
   const cells = await Promise.all([3, 4, 6].map(column));
   const row = (key) => cells.map((texts) => texts[keys.indexOf(key)]).join(" | ");
   assert.match(row("<b>trial</b>"), /^waiting for a timer \| pause 1 of 2 \| in 4 d/);
   assert.match(row("four eyes"), /^waiting for approval \| approval 1 of 2 \| in 1 d/);
-  assert.match(row("charge"), /^running failing \| payments 1 of 1.*503: <h1>.*… \| in 4 d/);
+  assert.match(row("charge"), /^running failing \| payments 1 of 1status 503 details.*<h1>.* \| in 4 d/);
   assert.match(row("letter"), /^finishing failing \| mail 1 of 1.* \| –/);
   assert.match(row("room"), /^undoing failing \| rooms 1 of 2/);
 });
@@ -83,17 +84,21 @@ test("filters search all sagas, and stay for the next page", async () => {
   assert.deepEqual(await search({ resource: "mail" }), ["letter"]);
   const first = await search({ key: "der 77", state: "waiting for approval" });
   await press("Next page", "link");
-  assert.deepEqual([first.length, new Set([...first, ...(await column(2))]).size], [100, 111]);
+  assert.deepEqual([first.length, new Set([...first, ...(await names())]).size], [100, 111]);
+  await tab.goto("/transactions?until=1h");
+  await tab.getByText("No transaction matches.").waitFor();
+  await start("one too many", APPROVAL);
+  await tab.reload();
+  await tab.getByText("The next page continues the search.").waitFor();
   assert.equal((await tab.goto("/sagas?state=happy")).status(), 400);
 });
 
 test("the overview has one notice for all failing services, with short errors", async () => {
   await tab.goto("/");
   await picture("overview");
-  const lines = await tab.locator(".attention li", { hasText: "503" }).locator(".finding").allTextContents();
-  assert.ok(lines.length === 3 && lines.every((line) => line.length < 160), String(lines));
+  const lines = await tab.locator(".attention li", { hasText: "503" }).locator(".finding > a").allTextContents();
+  assert.ok(lines.length === 3 && lines.every((line) => line.endsWith(": status 503")), String(lines));
   assert.equal(await tab.getByText("it is called again").count(), 1);
-  assert.equal(await tab.locator('nav [href="/in-doubt"]').textContent(), "In doubt");
 });
 
 test("several are approved at once, and one for which it is too late is named", async () => {
@@ -122,20 +127,20 @@ test("a selection outlasts refreshes and Enter, and a cancel needs a reason", as
   await tab.getByLabel("Select Order").check();
   await tab.getByLabel("result or reason").press("Enter");
   await tab.waitForTimeout(6000);
-  await press("Cancel and undo");
+  await press("Cancel");
   assert.match(await tab.getByRole("alert").textContent(), /needs a reason/);
   await tab.goBack();
   await tab.getByLabel("Select Order").check();
   await tab.getByLabel("result or reason").fill("out of stock");
   const { xid } = await find("Order 4711");
-  await press("Cancel and undo");
+  await press("Cancel");
   assert.match((await cluster.ask(`/v1/sagas/${xid}`)).reason.text, /out of stock/);
 });
 
 test("failing sagas are retried", async () => {
   await search({ state: "failing" });
   await tab.getByLabel("Select all").check();
-  await press("Retry now");
+  await press("Retry");
   assert.deepEqual(await tab.locator(".notice").allTextContents(), ["3 sagas were retried."]);
   broken.clear();
   await waitFor("none fails", async () => (await search({ state: "failing" })).length === 0);

@@ -3,7 +3,7 @@
 use schemars::{Schema, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
 
-use super::route::Route;
+use super::route::{Route, SAGAS};
 use crate::common::problem::Problem;
 
 pub(super) fn document(routes: &[Route]) -> Value {
@@ -44,7 +44,9 @@ fn operation(route: &Route, input: Schema, output: &Schema, problem: &Schema) ->
     };
     let text = json!({"type": "string"});
     let mut parameters = Vec::new();
-    if route.path.contains("{xid}") {
+    if route.path.starts_with(SAGAS) {
+        parameters.push(parameter("path", "xid", "The id of the saga, or else its idempotency key.", &text));
+    } else if route.path.contains("{xid}") {
         parameters.push(parameter("path", "xid", "The id of the transaction.", &text));
     }
     if route.has_key {

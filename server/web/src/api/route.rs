@@ -10,6 +10,7 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::{MethodRouter, get, post},
 };
+use percent_encoding::percent_decode_str;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -17,11 +18,14 @@ use verdict_client::Xid;
 use verdict_support::json::{parse_exact, parse_object};
 
 use crate::common::{
+    operations::find_xid,
     problem::Problem,
     requests::parse_xid,
     visitor::{Site, Visitor},
 };
 
+/// In paths that begin so, a key can stand for the xid.
+pub(super) const SAGAS: &str = "/v1/sagas/";
 /// The header with an idempotency key.
 const KEY: &str = "idempotency-key";
 
@@ -146,8 +150,7 @@ where
 {
     let answer = async {
         let visitor = site.admit(headers).await?;
-        // /v1/transactions/{xid}/…
-        let xid = uri.path().split('/').nth(3).map(parse_xid).transpose()?;
+        let xid = xid_in_path(&visitor, uri.path()).await?;
         let key = headers.get(KEY).map(|key| key.to_str().map(str::to_owned)).transpose();
         let key = key.map_err(|_| Problem::invalid("the header Idempotency-Key must be printable ASCII"))?;
         run(Request { visitor, xid, key }, read_input()?).await
@@ -156,6 +159,16 @@ where
         Ok(output) => (StatusCode::OK, Json(output)).into_response(),
         Err(problem) => problem.into_response(),
     }
+}
+
+/// The path is such as `/v1/transactions/{xid}/commit`.
+async fn xid_in_path(visitor: &Visitor, path: &str) -> Result<Option<Xid>, Problem> {
+    let Some(name) = path.split('/').nth(3) else { return Ok(None) };
+    if !path.starts_with(SAGAS) {
+        return parse_xid(name).map(Some);
+    }
+    let name = percent_decode_str(name).decode_utf8().map_err(|_| Problem::invalid("the key is not UTF-8"))?;
+    find_xid(&visitor.cluster, &name).await.map(Some)
 }
 
 /// Serves the routes, and `document` at `/openapi.json`.

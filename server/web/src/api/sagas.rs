@@ -6,14 +6,15 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, value::RawValue};
 use tokio::time::timeout;
-use verdict_admin::views::saga::SagaView;
-use verdict_client::{CallError, Saga, SagaStep, Signal, State, Verdict};
+use verdict_admin::views::{saga::SagaView, states::PIVOT_IS_DECIDING};
+use verdict_client::{CallError, Saga, SagaStep, Signal, Verdict};
 
 use super::{
     Reply,
     route::{Request, Route},
 };
 use crate::common::{
+    operations::cancel_saga,
     problem::Problem,
     requests::{Nothing, Rollback, Span},
 };
@@ -180,18 +181,9 @@ async fn show(request: Request, _: Nothing) -> Reply<SagaView> {
 }
 
 async fn cancel(request: Request, input: Rollback) -> Reply<SagaView> {
-    let (cluster, xid) = (&request.visitor.cluster, request.xid()?);
-    // A rollback would record an outcome for a mistyped xid.
-    cluster.saga_status(xid).await?;
-    let about = |error: CallError| Problem::from(error).about(xid);
-    let cancelled = cluster.resume(xid).rollback(input.reason).await;
-    let saga = cluster.saga_status(xid).await.map_err(about)?;
-    match cancelled {
-        Err(CallError::Unknown { .. }) if saga.transaction.state == State::Delegated => {
-            Err(Problem::unknown("the saga's pivot decides, and has not answered yet").about(xid))
-        }
-        cancelled => cancelled.map(|_| saga.into()).map_err(about),
-    }
+    let xid = request.xid()?;
+    let saga = cancel_saga(&request.visitor.cluster, xid, &input.reason).await?;
+    saga.map(Into::into).ok_or_else(|| Problem::unknown(PIVOT_IS_DECIDING).about(xid))
 }
 
 async fn signal(request: Request, input: NewSignal) -> Reply<SagaView> {

@@ -7,7 +7,7 @@ use verdict_admin::{
         transaction::{TransactionView, view},
     },
 };
-use verdict_client::{WatchQuery, Xid};
+use verdict_client::{CallError, SagaStatus, State, Verdict, WatchQuery, Xid};
 
 use super::{problem::Problem, requests as input, visitor::Visitor};
 
@@ -26,4 +26,26 @@ pub(crate) async fn preview(visitor: &Visitor, xid: Xid, input: input::Preview) 
 pub(crate) async fn decide(visitor: &Visitor, xid: Xid, input: input::Resolve) -> Result<TransactionView, Problem> {
     let resolution = input.what.resolution()?;
     Ok(view(preview::decide(&visitor.cluster, xid, resolution, input.note.into(), input.force, input.state).await?))
+}
+
+/// `name` is an xid, or else the key of a saga.
+pub(crate) async fn find_xid(cluster: &Verdict, name: &str) -> Result<Xid, Problem> {
+    match Xid::parse(name) {
+        Ok(xid) => Ok(xid),
+        Err(_) => Ok(cluster.find_saga(name).await?.transaction.xid),
+    }
+}
+
+/// Returns the saga with its outcome, or None while its pivot is deciding.
+pub(crate) async fn cancel_saga(cluster: &Verdict, xid: Xid, reason: &str) -> Result<Option<SagaStatus>, Problem> {
+    // A rollback would record an outcome for a mistyped xid.
+    cluster.saga_status(xid).await?;
+    let about = |error: CallError| Problem::from(error).about(xid);
+    let cancelled = cluster.resume(xid).rollback(reason).await;
+    let saga = cluster.saga_status(xid).await.map_err(about)?;
+    match cancelled {
+        Err(CallError::Unknown { .. }) if saga.transaction.state == State::Delegated => Ok(None),
+        Err(CallError::Unknown { .. }) if saga.transaction.decision.is_some() => Ok(Some(saga)),
+        cancelled => cancelled.map(|_| Some(saga)).map_err(about),
+    }
 }

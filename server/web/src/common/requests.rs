@@ -64,7 +64,7 @@ pub(crate) struct List {
     /// Only transactions that wait for a participant more than a minute after the decision.
     stuck: bool,
     /// Only settled transactions that are kept because a branch ended against the decision.
-    pub(crate) heuristic: bool,
+    heuristic: bool,
 }
 
 impl List {

@@ -4,6 +4,7 @@ use maud::html;
 use verdict_admin::views::audit::audit_view;
 
 use super::{
+    errors,
     layout::{ago, badge, link, nothing, number, show as show_page, span},
     overview::nodes,
     page::{Html, Page, Query},
@@ -70,7 +71,7 @@ pub(super) async fn resources(page: Page) -> Html {
                                     }
                                     td.right { (number(resource.unsettled)) }
                                     td.right { @if resource.prepared_count > 0 { (number(resource.prepared_count)) } }
-                                    td { (resource.error.as_deref().unwrap_or_default()) }
+                                    td { @if let Some(error) = &resource.error { (errors::show(&resource.resource, error)) } }
                                 }
                             }
                         }

@@ -8,13 +8,10 @@ use verdict_support::format::{format_duration, format_number};
 
 use super::page::Page;
 
-const PAGES: [(&str, &str); 11] = [
+pub(super) const TRANSACTIONS: &str = "Transactions";
+const PAGES: [(&str, &str); 7] = [
     ("/", "Overview"),
-    ("/in-doubt", "In doubt"),
-    ("/live", "Live"),
-    ("/transactions", "Open"),
-    ("/sagas", "Sagas"),
-    ("/history", "History"),
+    ("/transactions", TRANSACTIONS),
     ("/outbox", "Outbox"),
     ("/resources", "Resources"),
     ("/cluster", "Cluster"),
@@ -50,15 +47,13 @@ pub(super) fn layout(title: &str, menu: &Markup, body: &Markup) -> Markup {
 /// The menu. `page` is missing if the state of the cluster is not known.
 pub(super) fn menu(title: &str, page: Option<&Page>) -> Markup {
     let needs_attention = page.is_some_and(|page| page.summary.blocked().next().is_some());
-    // The steps of sagas are never in doubt.
-    let marked = if page.is_some_and(|page| page.summary.status.in_doubt > 0) { "/in-doubt" } else { "/" };
     let caller = page.and_then(|page| page.summary.status.caller.as_ref());
     html! {
         nav aria-label="Pages" {
             @for (path, name) in PAGES {
                 a href=(path) aria-current=[(name == title).then_some("page")] {
                     (name)
-                    @if path == marked && needs_attention { span.count title="Transactions wait for a resource" { "!" } }
+                    @if path == "/" && needs_attention { span.count title="Transactions wait for a resource" { "!" } }
                 }
             }
         }
@@ -97,10 +92,19 @@ pub(super) fn number(number: u64) -> String {
     format_number(number)
 }
 
+pub(super) fn now_ms() -> u64 {
+    u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+}
+
+/// How long it is until a deadline, with the time itself as a hint.
+pub(super) fn deadline(left_ms: u64) -> Markup {
+    let at = timestamp(now_ms().saturating_add(left_ms));
+    html! { @if left_ms == 0 { "passed" } @else { time datetime=(at) title=(at) { "in " (span(left_ms)) } } }
+}
+
 /// How long ago something happened, with the time itself as a hint.
 pub(super) fn ago(at_ms: u64) -> Markup {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    let passed = u64::try_from(now).unwrap_or(u64::MAX).saturating_sub(at_ms);
+    let passed = now_ms().saturating_sub(at_ms);
     html! { time datetime=(timestamp(at_ms)) title=(timestamp(at_ms)) { (span(passed)) " ago" } }
 }
 
@@ -128,12 +132,4 @@ pub(super) fn badge(text: &str) -> Markup {
 /// A link to a transaction.
 pub(super) fn link(xid: &str) -> Markup {
     html! { a.xid href={ "/transactions/" (xid) } { (xid) } }
-}
-
-/// The beginning of a text, with all of it as a hint.
-pub(super) fn brief(text: &str, characters: usize) -> Markup {
-    match text.char_indices().nth(characters) {
-        Some((end, _)) => html! { span title=(text) { (text[..end]) "…" } },
-        None => html! { (text) },
-    }
 }

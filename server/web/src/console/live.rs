@@ -13,7 +13,7 @@ use verdict_admin::views::{
 use verdict_client::WatchQuery;
 
 use super::{
-    layout::{badge, link, number, show as show_page, timestamp},
+    layout::{TRANSACTIONS, badge, link, number, show as show_page, timestamp},
     page::{Failure, Html, Page, Query},
 };
 use crate::common::{operations::past_events, problem::Problem, requests::parse_resource};
@@ -52,7 +52,7 @@ pub(super) async fn show(page: Page, Query(filter): Query<Filter>) -> Html {
         }
         noscript { p.notice { "This page needs its script. On the command line: " code { "verdict tx watch" } } }
     };
-    Ok(show_page("Live", &page, &body))
+    Ok(show_page(TRANSACTIONS, &page, &body))
 }
 
 pub(super) async fn rows(page: Page, Query(filter): Query<Filter>) -> Result<impl IntoResponse, Failure> {

@@ -6,8 +6,10 @@
 
 mod chart;
 mod cluster;
-mod history;
+mod errors;
+mod json;
 mod layout;
+mod list;
 mod live;
 mod login;
 mod outbox;
@@ -17,7 +19,6 @@ mod resolve;
 mod saga;
 mod saga_actions;
 mod saga_calls;
-mod saga_list;
 mod timeline;
 mod transactions;
 
@@ -38,14 +39,15 @@ pub(crate) fn router() -> Router<Site> {
         .route("/in-doubt/{resource}", get(transactions::waiting).post(resolve::settle_all))
         .route("/live", get(live::show))
         .route("/live/rows", get(live::rows))
-        .route("/transactions", get(transactions::list).post(resolve::forget_all))
+        .route("/transactions", get(list::show).post(resolve::forget_all))
         .route("/transactions/{xid}", get(transactions::show))
         .route("/transactions/{xid}/resolve", get(resolve::show).post(resolve::decide))
         .route("/transactions/{xid}/retry", post(resolve::retry))
         .route("/transactions/{xid}/forget", post(resolve::forget))
         .route("/transactions/{xid}/signal", post(saga::signal))
-        .route("/history", get(history::show))
-        .route("/sagas", get(saga_list::show).post(saga_actions::apply))
+        .route("/transactions/{xid}/cancel", post(saga::cancel))
+        .route("/history", get(list::show))
+        .route("/sagas", get(list::show).post(saga_actions::apply))
         .route("/sagas/find", get(saga::find))
         .route("/outbox", get(outbox::show).post(outbox::redrive))
         .route("/resources", get(cluster::resources))

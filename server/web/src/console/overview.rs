@@ -3,13 +3,17 @@
 use maud::{Markup, html};
 use verdict_admin::{
     summary::Summary,
-    views::{cluster::StatusView, locks::LocksView},
+    views::{
+        cluster::StatusView,
+        locks::{LocksView, PartyView},
+    },
 };
 use verdict_telemetry::metrics::{Metrics, Sample};
 
 use super::{
     chart::curve,
-    layout::{badge, brief, number, show as show_page, span},
+    errors,
+    layout::{badge, link, number, show as show_page, span},
     page::{Html, Page},
 };
 
@@ -39,14 +43,23 @@ fn attention(summary: &Summary) -> Markup {
                 @for group in findings.chunk_by(|one, other| (one.is_urgent, &one.advice) == (other.is_urgent, &other.advice)) {
                     li class={ "notice " (if group[0].is_urgent { "bad" } else { "warn" }) } {
                         @for finding in group {
-                            p.finding { a href=(finding.page) { (brief(&finding.what, 125)) } }
+                            @let short = errors::summarize(&finding.what);
+                            div.finding {
+                                a href=(finding.page) { (short) }
+                                @if short != finding.what { (errors::details(&finding.page, &finding.what)) }
+                            }
                         }
-                        p.note { (group[0].advice) }
+                        p.note { (advice(&group[0].advice)) }
                     }
                 }
             }
         }
     }
+}
+
+/// Advice is written for a terminal, with commands between backticks.
+fn advice(text: &str) -> Markup {
+    html! { @for (place, part) in text.split('`').enumerate() { @if place % 2 == 1 { code { (part) } } @else { (part) } } }
 }
 
 #[allow(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
@@ -101,9 +114,9 @@ fn lock_waits(locks: &LocksView) -> Markup {
                         @for wait in waits {
                             tr {
                                 th scope="row" { (wait.resource) }
-                                td { (wait.waiter) }
-                                td { (wait.holder) }
-                                td.right { (span(wait.waited_ms)) }
+                                td.tight { (party(&wait.waiter)) }
+                                td.tight { (party(&wait.holder)) }
+                                td.right.tight { (span(wait.waited_ms)) }
                             }
                         }
                     }
@@ -111,6 +124,11 @@ fn lock_waits(locks: &LocksView) -> Markup {
             }
         }
     }
+}
+
+fn party(party: &PartyView) -> Markup {
+    let Some(xid) = &party.xid else { return html! { (party) } };
+    html! { (link(xid)) " " span.note { @if let Some(session) = party.session { "session " (session) } @else { "prepared" } } }
 }
 
 pub(super) fn nodes(status: &StatusView) -> Markup {

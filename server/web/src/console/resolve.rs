@@ -10,13 +10,12 @@ use serde::Deserialize;
 use verdict_admin::{
     choices::EndedArg,
     preview::{PreviewView, SettledAllView},
-    views::transaction::ListView,
 };
 use verdict_client::{OperatorNote, Outcome, ResourceName, State, TransactionStatus};
 use verdict_support::format::format_count;
 
 use super::{
-    layout::{badge, link, number, show as show_page},
+    layout::{TRANSACTIONS, badge, link, number, show as show_page},
     page::{Failure, Form, Html, Page, Query},
 };
 use crate::common::{
@@ -68,7 +67,7 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(what): Query
             p { a href=(address) { "Other decisions" } }
         }
     };
-    Ok(show_page("Open", &page, &body))
+    Ok(show_page(TRANSACTIONS, &page, &body))
 }
 
 /// The decisions that are possible now.
@@ -175,7 +174,7 @@ pub(super) async fn decide(
 
 #[derive(Debug, Deserialize)]
 pub(super) struct ReasonForm {
-    reason: String,
+    pub(super) reason: String,
 }
 
 pub(super) async fn forget(
@@ -189,9 +188,8 @@ pub(super) async fn forget(
     Ok(Redirect::to(&format!("/transactions/{xid}")))
 }
 
-/// Removes the settled transactions that are kept for an operator.
-pub(super) fn forget_all_form(list: &ListView) -> Markup {
-    let last = list.transactions.iter().filter_map(|transaction| transaction.log_index).max();
+/// Removes the settled transactions that are kept for an operator, up to the decision at the log index `last`.
+pub(super) fn forget_all_form(last: Option<u64>) -> Markup {
     html! {
         @if let Some(last) = last {
             form.decision method="post" action="/transactions" {
@@ -215,11 +213,11 @@ pub(super) async fn forget_all(page: Page, Form(form): Form<ForgetAllForm>) -> R
     let note = OperatorNote::from(Note::new(form.reason));
     let done = verdict_admin::preview::forget_all(&page.visitor.cluster, form.last, &note).await?;
     let body = html! {
-        h1 { "Open transactions" }
+        h1 { (TRANSACTIONS) }
         p.notice.good { (format_count(done.settled, "transaction was", "transactions were")) " removed from the list." }
         (failed(&done))
     };
-    Ok(show_page("Open", &page, &body).into_response())
+    Ok(show_page(TRANSACTIONS, &page, &body).into_response())
 }
 
 fn failed(done: &SettledAllView) -> Markup {
@@ -287,7 +285,7 @@ pub(super) async fn settle_all(
     let done =
         verdict_admin::preview::settle_all(&page.visitor.cluster, &resource, form.ended.into(), form.last, &note, true)
             .await?;
-    Ok(show_page("In doubt", &page, &result(&resource, &done)).into_response())
+    Ok(show_page(TRANSACTIONS, &page, &result(&resource, &done)).into_response())
 }
 
 fn result(resource: &ResourceName, done: &SettledAllView) -> Markup {

@@ -1,16 +1,17 @@
-//! The forms for sagas: the search by key, and signals.
+//! The forms for sagas: the search by key, signals, and the cancel.
 
 use axum::{extract::Path, response::Redirect};
 use maud::{Markup, html};
 use serde::Deserialize;
+use verdict_admin::views::{states::PIVOT_IS_DECIDING, transaction::TransactionView};
 use verdict_client::{SagaStatus, Signal, State};
 use verdict_protocol::internal::ResourceKind;
 
 use super::{
     page::{Failure, Form, Page, Query},
-    resolve::check_role,
+    resolve::{ReasonForm, check_role},
 };
-use crate::common::{problem::Problem, requests::parse_xid};
+use crate::common::{operations::cancel_saga, problem::Problem, requests::parse_xid};
 
 #[derive(Debug, Deserialize)]
 pub(super) struct FindQuery {
@@ -66,4 +67,31 @@ pub(super) async fn signal(
         return Err(Problem::new(axum::http::StatusCode::CONFLICT, "CLOSED", text).into());
     }
     Ok(Redirect::to(&format!("/transactions/{xid}")))
+}
+
+pub(super) fn check_reason(reason: &str) -> Result<(), Problem> {
+    if reason.is_empty() { Err(Problem::invalid("a cancel needs a reason: go back, and give one")) } else { Ok(()) }
+}
+
+pub(super) async fn cancel(
+    page: Page,
+    Path(xid): Path<String>,
+    Form(form): Form<ReasonForm>,
+) -> Result<Redirect, Failure> {
+    check_role(&page)?;
+    let (xid, reason) = (parse_xid(&xid)?, form.reason.trim());
+    check_reason(reason)?;
+    cancel_saga(&page.visitor.cluster, xid, reason).await?;
+    Ok(Redirect::to(&format!("/transactions/{xid}?cancel=true")))
+}
+
+/// Why a cancel or the deadline has not aborted the saga. Empty if it has.
+pub(super) fn explain_no_abort(saga: &TransactionView) -> Markup {
+    html! {
+        @if saga.state == "DELEGATED" {
+            p.notice.warn { "The saga is not aborted, because " (PIVOT_IS_DECIDING) "." }
+        } @else if saga.outcome == Some("COMMITTED") {
+            p.notice.warn { "The cancel came too late: the saga has committed." }
+        }
+    }
 }

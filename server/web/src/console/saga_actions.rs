@@ -1,4 +1,4 @@
-//! Approves, cancels or retries the sagas that are selected in their table.
+//! Approves, cancels or retries the sagas that are selected in the list.
 
 use std::collections::BTreeMap;
 
@@ -6,15 +6,17 @@ use axum::extract::RawQuery;
 use futures_util::{StreamExt as _, stream};
 use maud::{Markup, html};
 use serde::Deserialize;
-use verdict_client::{Outcome, Signal, Verdict, Xid};
+use verdict_admin::views::states::PIVOT_IS_DECIDING;
+use verdict_client::{Signal, Verdict, Xid};
 use verdict_support::format::format_count;
 
 use super::{
-    layout::{link, show as show_page},
+    layout::{TRANSACTIONS, link, show as show_page},
     page::{Form, Html, Page},
     resolve::check_role,
+    saga::check_reason,
 };
-use crate::common::{problem::Problem, requests::parse_xid};
+use crate::common::{operations::cancel_saga, problem::Problem, requests::parse_xid};
 
 const CALLS_AT_ONCE: usize = 16;
 /// Those of one page.
@@ -42,10 +44,10 @@ pub(super) fn buttons() -> Markup {
         div.filters.selection {
             // Enter in a checkbox presses the first button.
             button disabled hidden {}
-            label { "For the selected, result or reason " input name="text" maxlength="256" size="18"; }
+            label { "For the selected sagas, result or reason " input name="text" maxlength="256" size="18"; }
             button name="do" value="approve" { "Approve" }
-            button name="do" value="retry" { "Retry now" }
-            button.danger name="do" value="cancel" { "Cancel and undo" }
+            button name="do" value="retry" { "Retry" }
+            button.danger name="do" value="cancel" { "Cancel" }
         }
     }
 }
@@ -57,7 +59,10 @@ impl Action {
                 let step = signals.parse().map_err(|_| "it waits for no approval, or for several: use its page")?;
                 cluster.signal(xid, Some(step), Signal::Approve(text.into())).await.map(|it| it.agrees_with(true))
             }
-            Self::Cancel => cluster.resume(xid).rollback(text).await.map(|it| it.outcome == Outcome::Aborted),
+            Self::Cancel => {
+                let saga = cancel_saga(cluster, xid, text).await.map_err(|problem| problem.detail)?;
+                Ok(saga.ok_or(PIVOT_IS_DECIDING)?.agrees_with(false))
+            }
             Self::Retry => cluster.retry(xid).await.map(|_| true),
         };
         let outcome = if self == Self::Approve { "aborted" } else { "committed" };
@@ -71,8 +76,8 @@ pub(super) async fn apply(page: Page, RawQuery(filter): RawQuery, Form(selection
     if !(1..=ROWS).contains(&selection.sagas.len()) {
         return Err(Problem::invalid(format!("select 1 to {ROWS} sagas")).into());
     }
-    if action == Action::Cancel && text.is_empty() {
-        return Err(Problem::invalid("a cancel needs a reason: go back, and give one").into());
+    if action == Action::Cancel {
+        check_reason(text)?;
     }
     let mut calls = Vec::new();
     for (name, signals) in &selection.sagas {
@@ -86,12 +91,14 @@ pub(super) async fn apply(page: Page, RawQuery(filter): RawQuery, Form(selection
         Action::Retry => "retried",
     };
     let body = html! {
-        h1 { "Sagas" }
+        h1 { (TRANSACTIONS) }
         p.notice.good[done > 0] { (format_count(done, "saga was", "sagas were")) " " (verb) "." }
         @for (xid, result) in selection.sagas.keys().zip(&results) {
-            @if let Err(problem) = result { p.notice.bad { (link(xid)) ": " (problem) } }
+            @if let Err(problem) = result {
+                p class={ "notice " (if problem == PIVOT_IS_DECIDING { "warn" } else { "bad" }) } { (link(xid)) ": " (problem) }
+            }
         }
-        p { a href={ "/sagas?" (filter.unwrap_or_default()) } { "Back to the list" } }
+        p { a href={ "/transactions?" (filter.unwrap_or_default()) } { "Back to the list" } }
     };
-    Ok(show_page("Sagas", &page, &body))
+    Ok(show_page(TRANSACTIONS, &page, &body))
 }

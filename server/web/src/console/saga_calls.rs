@@ -1,9 +1,14 @@
 //! The calls of a saga's steps, as a picture and as a table.
 
+use std::collections::BTreeSet;
+
 use maud::{Markup, html};
 use verdict_admin::views::{event::clock_time, saga_calls::CallView};
 
-use super::layout::{badge, span, timestamp};
+use super::{
+    errors, json,
+    layout::{badge, span, timestamp},
+};
 
 const WIDTH: u64 = 800;
 const NAMES: u64 = 190;
@@ -11,9 +16,12 @@ const ROW: usize = 24;
 /// Space at the right end for calls without an end.
 const OPEN: u64 = 60;
 /// A longer input or result is folded, in characters.
-const SHOWN: usize = 200;
+const SHOWN: usize = 300;
+const SHOWN_LINES: usize = 12;
+/// The characters that a folded value shows.
+const PREVIEW: usize = 40;
 
-/// A bar for each call that has started. `is_open`: whether a call without an end still goes on.
+/// A bar for each call that has started. `is_open`: whether a call without an end may still end.
 pub(super) fn draw(calls: &[CallView], is_open: bool) -> Markup {
     let started: Vec<(&CallView, u64)> = calls.iter().filter_map(|call| Some((call, call.started_ms?))).collect();
     let Some(&(_, first)) = started.first() else { return html! {} };
@@ -23,6 +31,10 @@ pub(super) fn draw(calls: &[CallView], is_open: bool) -> Markup {
     let foot = ROW * started.len();
     // A call that got no reply ended when its undo began.
     let given_up = |call: &CallView| calls.iter().find(|it| it.step == call.step && it.action == "undo")?.started_ms;
+    let is_pending = |call: &CallView| {
+        is_open && call.ended_ms.is_none() && ["running", "waiting", "failing", "parked"].contains(&call.state)
+    };
+    let pending: BTreeSet<_> = calls.iter().filter(|call| is_pending(call)).map(|call| call.state).collect();
     html! {
         figure.timeline tabindex="0" {
             svg viewBox={ "0 0 " (WIDTH) " " (foot + ROW) } role="img" aria-label="Time line of the saga" {
@@ -33,18 +45,17 @@ pub(super) fn draw(calls: &[CallView], is_open: bool) -> Markup {
                 }
                 @for (row, (call, at)) in started.iter().enumerate() {
                     @let y = ROW * row + ROW / 2;
-                    @let goes_on = is_open && call.ended_ms.is_none() && ["running", "waiting", "failing", "parked"].contains(&call.state);
                     @let end = call.ended_ms.or_else(|| given_up(call)).unwrap_or(first + length);
                     text x="0" y=(y + 4) { (name(call)) }
-                    line class=(if goes_on { "waits".to_owned() } else { format!("call {}", color(call)) })
-                        x1=(place(*at)) y1=(y) x2=(if goes_on { WIDTH - 8 } else { place(end) }) y2=(y) {
+                    line class=(if is_pending(call) { format!("waits {}", call.state) } else { format!("call {}", color(call)) })
+                        x1=(place(*at)) y1=(y) x2=(if is_pending(call) { WIDTH - 8 } else { place(end) }) y2=(y) {
                         title { (call.state) ", started " (timestamp(*at)) }
                     }
                 }
             }
             figcaption {
                 span.key.settled {} "done " span.key.undone {} "undone " span.key.differs {} "refused or given up"
-                @if is_open { " " span.key.waits {} "goes on" }
+                @for state in &pending { " " span class={ "key waits " (state) } {} (state) }
             }
         }
     }
@@ -85,9 +96,14 @@ pub(super) fn table(calls: &[CallView]) -> Markup {
                             td.right.tight { (took.unwrap_or_default()) }
                             td.right { @if call.attempts > 0 { (call.attempts) } }
                             td.values {
-                                (value("Input", call.input.as_deref()))
-                                (value("Result", call.result.as_deref()))
-                                (value(if call.state == "refused" { "Reason" } else { "Last error" }, call.error.as_deref()))
+                                (value(call, "Input", call.input.as_deref()))
+                                (value(call, "Result", call.result.as_deref()))
+                                @if let Some(error) = &call.error {
+                                    div {
+                                        span.note { (if call.state == "refused" { "Reason " } else { "Last error " }) }
+                                        (errors::show(&name(call), error))
+                                    }
+                                }
                             }
                         }
                     }
@@ -97,12 +113,19 @@ pub(super) fn table(calls: &[CallView]) -> Markup {
     }
 }
 
-fn value(label: &str, text: Option<&str>) -> Markup {
+fn value(call: &CallView, label: &str, text: Option<&str>) -> Markup {
     let Some(text) = text else { return html! {} };
-    match text.char_indices().nth(SHOWN) {
-        None => html! { p { span.note { (label) " " } code { (text) } } },
-        Some((cut, _)) => html! {
-            details { summary { span.note { (label) " " } code { (text[..cut]) "…" } } code { (text) } }
-        },
+    let indented = json::indent(text);
+    let shown = indented.as_deref().unwrap_or(text);
+    let lines = shown.lines().count();
+    html! {
+        @if lines > SHOWN_LINES || shown.chars().count() > SHOWN {
+            details data-keep={ (name(call)) " " (label) } {
+                summary { span.note { (label) " " } code { (text.chars().take(PREVIEW).collect::<String>()) "…" } }
+                pre { (shown) }
+            }
+        } @else {
+            div { span.note { (label) " " } @if lines > 1 { pre { (shown) } } @else { code { (shown) } } }
+        }
     }
 }

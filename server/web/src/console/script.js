@@ -4,9 +4,30 @@
 // Wide tables and pictures, which can be scrolled sideways.
 const wideParts = (part) => [...part.querySelectorAll("[tabindex]")];
 
+// Details and fields that keep their state, by their name and their place among those of that name.
+function keptParts(part) {
+  const kept = new Map();
+  for (const each of part.querySelectorAll("[data-keep]")) {
+    let name = each.dataset.keep;
+    while (kept.has(name)) name += "+";
+    kept.set(name, each);
+  }
+  return kept;
+}
+
 function replace(part, next) {
+  const [kept, focused] = [keptParts(part), document.activeElement];
+  let toFocus;
+  for (const [name, each] of keptParts(next)) {
+    const old = kept.get(name);
+    if (!old) continue;
+    if (each.matches("details")) each.open = old.open;
+    else each.value = old.value;
+    if (old.contains(focused)) toFocus = each.querySelector("summary");
+  }
   const before = wideParts(part).map((each) => ({ left: each.scrollLeft, hasFocus: each === document.activeElement }));
   part.replaceWith(next);
+  toFocus?.focus({ preventScroll: true });
   wideParts(next).forEach((each, place) => {
     each.scrollLeft = before[place]?.left ?? 0;
     if (before[place]?.hasFocus) each.focus({ preventScroll: true });
@@ -17,7 +38,7 @@ function replace(part, next) {
 for (const part of document.querySelectorAll("[data-refresh]")) {
   let shown = part;
   const isUsed = () =>
-    (shown.contains(document.activeElement) && !document.activeElement.hasAttribute("tabindex")) ||
+    (shown.contains(document.activeElement) && !document.activeElement.matches("[tabindex], [data-keep] > summary")) ||
     shown.querySelector("input:checked") ||
     !document.getSelection().isCollapsed;
   const refresh = async () => {
@@ -29,6 +50,8 @@ for (const part of document.querySelectorAll("[data-refresh]")) {
       // Somebody may have begun to use it while the reply was on its way.
       if (isUsed()) return;
       const next = page.querySelector("[data-refresh]");
+      // The transaction has ended, so its page has no forms and no refresh any more.
+      if (response.ok && !next) return location.reload();
       document.body.classList.toggle("stale", !next);
       if (next) {
         replace(shown, next);

@@ -1,26 +1,29 @@
-//! Pages about transactions: those in doubt, open ones, and a single one.
+//! Pages about transactions: the resources that they wait for, and a single one.
 
-use axum::extract::{Path, RawQuery};
+use axum::extract::Path;
 use maud::{Markup, html};
 use serde::Deserialize;
 use verdict_admin::views::{
     event::{EventView, TransitionView, clock_time, describe},
     history,
     saga_calls::calls,
-    transaction::{BranchView, ListView, TransactionView, reason_text, view, waiting_for},
+    states::{FAILING, listed_saga, stage_name, state_words},
+    transaction::{BranchView, TransactionView, reason_text, view, waiting_for},
 };
-use verdict_client::{HistoryQuery, ListQuery, State, WatchQuery, Xid};
+use verdict_client::{HistoryQuery, State, WatchQuery, Xid};
+use verdict_proto::v1::ListedSaga;
 use verdict_support::format::format_count;
 
 use super::{
-    layout::{ago, badge, link, nothing, number, show as show_page, span, timestamp},
+    errors,
+    layout::{TRANSACTIONS, ago, badge, deadline, nothing, number, show as show_page, span, timestamp},
+    list,
     page::{Html, Page, Query},
-    resolve::forget_all_form,
     saga, saga_calls, timeline,
 };
 use crate::common::{
-    operations::past_events,
-    requests::{self, parse_resource, parse_xid},
+    operations::{find_xid, past_events},
+    requests::parse_resource,
 };
 
 /// What transactions wait for, a line for each.
@@ -29,7 +32,7 @@ pub(super) async fn in_doubt(page: Page) -> Html {
     blocked.sort_by_key(|resource| std::cmp::Reverse(resource.oldest_ms));
     let body = html! {
         div data-refresh="2" {
-            h1 { "In doubt" }
+            h1 { "Waits by resource" }
             @if blocked.is_empty() {
                 (nothing(&page, &html! { "No transaction waits for a resource." }))
             } @else {
@@ -38,8 +41,8 @@ pub(super) async fn in_doubt(page: Page) -> Html {
                         li.notice.warn {
                             a href={ "/in-doubt/" (resource.resource) } { strong { (resource.resource) } }
                             ": " (format_count(resource.unsettled, "branch waits", "branches wait")) ", the oldest for " (span(resource.oldest_ms))
-                            @if let Some(error) = &resource.error { ". " (error) }
                             @if resource.next_attempt_ms > 0 { ". Next attempt in " (span(resource.next_attempt_ms)) }
+                            @if let Some(error) = &resource.error { div { (errors::show(&resource.resource, error)) } }
                         }
                     }
                 }
@@ -51,7 +54,7 @@ pub(super) async fn in_doubt(page: Page) -> Html {
             }
         }
     };
-    Ok(show_page("In doubt", &page, &body))
+    Ok(show_page(TRANSACTIONS, &page, &body))
 }
 
 /// The form for a lost database fetches all transactions that wait. With more branches than this, it is shown on request only.
@@ -67,14 +70,13 @@ pub(super) struct WaitingQuery {
 /// The transactions that wait for one resource.
 pub(super) async fn waiting(page: Page, Path(name): Path<String>, Query(asked): Query<WaitingQuery>) -> Html {
     let resource = parse_resource(name)?;
-    let query = ListQuery { waits_for: Some(resource.clone()), ..ListQuery::default() };
-    let list = ListView::from(page.visitor.cluster.list(query).await?);
+    let table = list::waiting_for(&page, &resource).await?;
     let state = page.summary.resources.iter().find(|it| it.resource == resource.as_str());
     let body = html! {
         h1 { "Waiting for " (resource.as_str()) }
-        @if let Some(error) = state.and_then(|state| state.error.as_ref()) { p.notice.warn { (error) } }
-        (table(&list, &format!("/transactions?waits_for={resource}&")))
-        @if page.summary.may_operate() && !list.transactions.is_empty() {
+        @if let Some(error) = state.and_then(|state| state.error.as_ref()) { div.notice.warn { (errors::show("resource", error)) } }
+        @if let Some(table) = &table { (table) } @else { p.notice { "There are none." } }
+        @if page.summary.may_operate() && table.is_some() {
             @if asked.lost || state.is_some_and(|state| state.unsettled <= MAX_COUNTED) {
                 (super::resolve::settle_all_form(&page, &resource, asked.lost).await?)
             } @else {
@@ -83,64 +85,7 @@ pub(super) async fn waiting(page: Page, Path(name): Path<String>, Query(asked): 
             }
         }
     };
-    Ok(show_page("In doubt", &page, &body))
-}
-
-/// The query of a list without the parameter that selects the page, so that another one can follow.
-pub(super) fn filter_of(query: Option<String>, page: &str) -> String {
-    let parts = query.as_deref().unwrap_or_default().split('&').filter(|part| !part.is_empty());
-    parts.filter(|part| part.split('=').next() != Some(page)).map(|part| format!("{part}&")).collect()
-}
-
-pub(super) async fn list(page: Page, Query(query): Query<requests::List>, RawQuery(raw): RawQuery) -> Html {
-    let (filter, is_heuristic) = (filter_of(raw, "after"), query.heuristic);
-    let list = ListView::from(page.visitor.cluster.list(query.query()?).await?);
-    let body = html! {
-        h1 { "Open transactions" }
-        p.filters {
-            a href="/transactions" { "all" }
-            a href="/transactions?in_doubt=true" { "in doubt" }
-            a href="/transactions?stuck=true" { "stuck" }
-            a href="/transactions?heuristic=true" { "heuristic outcome" }
-            a href="/transactions?older_than=30s" { "older than 30 s" }
-        }
-        (table(&list, &format!("/transactions?{filter}")))
-        @if is_heuristic && page.summary.may_operate() { (forget_all_form(&list)) }
-    };
-    Ok(show_page("Open", &page, &body))
-}
-
-/// `next` is the address of the next page, without the last xid.
-fn table(list: &ListView, next: &str) -> Markup {
-    html! {
-        @if list.transactions.is_empty() {
-            p.notice { "There are none." }
-        } @else {
-            div.scroll tabindex="0" {
-                table {
-                    thead { tr { th { "Transaction" } th { "State" } th { "Age" } th { "Branches" } th { "Waits for" } } }
-                    tbody {
-                        @for transaction in &list.transactions {
-                            tr {
-                                td { (link(&transaction.xid)) }
-                                td { (badge(transaction.outcome.unwrap_or(transaction.state))) }
-                                td.tight { (span(transaction.age_ms)) }
-                                td { (names(transaction)) }
-                                td { (transaction.branches.iter().filter_map(waiting_for).collect::<Vec<_>>().join("; ")) }
-                            }
-                        }
-                    }
-                }
-            }
-            @if let Some(last) = list.transactions.last().filter(|_| list.more) {
-                p { a href={ (next) "after=" (last.xid) } { "Next page" } }
-            }
-        }
-    }
-}
-
-fn names(transaction: &TransactionView) -> String {
-    transaction.branches.iter().map(|branch| branch.resource.as_str()).collect::<Vec<_>>().join(", ")
+    Ok(show_page(TRANSACTIONS, &page, &body))
 }
 
 /// What has just been done to the transaction.
@@ -149,10 +94,12 @@ fn names(transaction: &TransactionView) -> String {
 pub(super) struct Done {
     /// The participants that it waits for were called.
     called: bool,
+    /// The visitor has asked to cancel the saga.
+    cancel: bool,
 }
 
 pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query<Done>) -> Html {
-    let xid = parse_xid(&xid)?;
+    let xid = find_xid(&page.visitor.cluster, &xid).await?;
     let status = page.visitor.cluster.get(xid).await?;
     let is_open = !matches!(status.state, State::Ended | State::Expired);
     let events =
@@ -169,19 +116,19 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
         _ => transaction,
     };
     let open_saga = details.filter(|_| is_open);
+    let listed = if transaction.saga { listed_saga(&page.visitor.cluster, xid).await } else { None };
+    let is_overdue = listed.as_ref().is_some_and(|saga| saga.left_ms == Some(0));
     let body = html! {
         div data-refresh=[is_open.then_some("2")] {
             h1 { (if is_saga { "Saga " } else { "Transaction " }) span.xid { (transaction.xid) } }
-            p {
-                (badge(transaction.state)) " "
-                @if let Some(outcome) = transaction.outcome { (badge(outcome)) }
-                @if let Some(index) = transaction.log_index { " at log index " (number(index)) }
-                @if is_open && transaction.state != "UNKNOWN" { ", begun " (span(transaction.age_ms)) " ago" }
-            }
-            @if let Some(reason) = &transaction.reason { p.notice { (reason_text(reason)) } }
+            (state_line(&transaction, listed.as_ref(), is_open))
+            @if let Some(reason) = &transaction.reason { div.notice { (errors::show("reason", &reason_text(reason))) } }
+            @if is_saga && (done.cancel || is_overdue) { (saga::explain_no_abort(&transaction)) }
             (explain(transaction.state))
             @if !is_open { (recorded(&page, xid).await) }
             @if let Some(key) = open_saga.as_ref().and_then(|saga| saga.key.as_ref()) { p { "Idempotency key: " code { (key) } } }
+            @if page.summary.may_operate() && is_open && transaction.state != "UNKNOWN" { (actions(&transaction)) }
+            @if done.called && is_open { p.notice { "The participants that it waits for were called. The page shows their replies." } }
             @if calls.is_empty() {
                 (timeline::draw(&transaction, &events.events))
                 @if !transaction.branches.is_empty() { (branches(&transaction)) }
@@ -199,15 +146,43 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
             p { "The same on the command line: " code { (if is_open { "verdict tx show " } else { "verdict tx watch " }) (transaction.xid) } }
         }
         @if let Some(open) = &open_saga { (saga::signal_forms(&page, open).await?) }
-        @if done.called && is_open { p.notice { "The participants that it waits for were called. The page shows their replies." } }
-        @if page.summary.may_operate() && is_open && transaction.state != "UNKNOWN" {
-            div.actions {
-                a.button href={ "/transactions/" (transaction.xid) "/resolve" } { "Resolve by hand" }
-                form method="post" action={ "/transactions/" (transaction.xid) "/retry" } { button { "Call participants now" } }
+    };
+    Ok(show_page(TRANSACTIONS, &page, &body))
+}
+
+fn state_line(transaction: &TransactionView, listed: Option<&ListedSaga>, is_open: bool) -> Markup {
+    let (state, is_failing) = match listed {
+        Some(saga) => (stage_name(saga.stage()), !saga.error.is_empty()),
+        None => (state_words(transaction), errors::is_failing(transaction)),
+    };
+    html! {
+        p.state {
+            span {
+                (badge(state))
+                @if is_failing { " " (badge(FAILING)) }
+                @if let Some(outcome) = transaction.outcome.filter(|outcome| *outcome != state) { " " (badge(outcome)) }
+                @if let Some(index) = transaction.log_index { " at log index " (number(index)) }
+            }
+            @if is_open && transaction.state != "UNKNOWN" { " " span { "Begun " (span(transaction.age_ms)) " ago" } }
+            @if let Some(left_ms) = listed.and_then(|saga| saga.left_ms) { " " span { "Deadline " (deadline(left_ms)) } }
+        }
+    }
+}
+
+fn actions(transaction: &TransactionView) -> Markup {
+    let address = format!("/transactions/{}", transaction.xid);
+    html! {
+        div.actions {
+            form method="post" action={ (address) "/retry" } { button title="Call the participants that it waits for now" { "Retry" } }
+            a.button href={ (address) "/resolve" } { "Resolve by hand" }
+            @if transaction.saga && transaction.outcome.is_none() {
+                form.cancel method="post" action={ (address) "/cancel" } {
+                    input name="reason" required maxlength="256" aria-label="Reason to cancel" placeholder="Reason to cancel" data-keep="cancel";
+                    button.danger title="Abort the saga, and undo its steps" { "Cancel" }
+                }
             }
         }
-    };
-    Ok(show_page(if is_open { "Open" } else { "History" }, &page, &body))
+    }
 }
 
 /// What the history has about an ended transaction.
@@ -228,7 +203,7 @@ async fn recorded(page: &Page, xid: Xid) -> Markup {
 
 fn steps_table(steps: &[&TransitionView], outcome: Option<&str>, is_open: bool) -> Markup {
     html! {
-        details open[is_open] {
+        details open[is_open] data-keep="steps" {
             summary { "Steps" }
             div.scroll tabindex="0" {
                 table {
@@ -252,7 +227,9 @@ fn steps_table(steps: &[&TransitionView], outcome: Option<&str>, is_open: bool) 
 
 fn explain(state: &str) -> Markup {
     let text = match state {
-        "UNKNOWN" => "The cluster does not know this transaction. Its first call may not have arrived yet.",
+        "UNKNOWN" => {
+            "The cluster does not know this transaction yet. It learns of most transactions only when they ask to commit."
+        }
         "EXPIRED" => "The transaction has expired: it cannot commit any more, and its outcome is no longer kept.",
         _ => return html! {},
     };
@@ -283,7 +260,7 @@ fn branches(transaction: &TransactionView) -> Markup {
                                 td { (branch.vote.unwrap_or("–")) }
                                 td { @if let Some(settlement) = branch.settlement { (badge(settlement)) } @else { "–" } }
                             }
-                            td { (note(branch).unwrap_or_default()) }
+                            td { @if let Some(note) = note(branch) { (errors::show(&branch.number.to_string(), &note)) } }
                         }
                     }
                 }
