@@ -23,7 +23,7 @@ try {
   await sleep(10_000);
 
   mkdirSync(FOLDER, { recursive: true });
-  const tab = await browser.newPage({ baseURL: cluster.console, viewport: { width: 1120, height: 640 } });
+  const tab = await browser.newPage({ baseURL: cluster.console, viewport: { width: 1120, height: 660 } });
   const transaction = `/transactions/${waiting.xid}`;
   for (const [name, address] of [
     ["overview", "/"], ["transaction", transaction], ["decision", `${transaction}/resolve?branch=3&ended=ROLLED_BACK`],

@@ -52,7 +52,7 @@ pub(super) fn summarize(error: &str) -> String {
     match phrase {
         QUOTES => error.to_owned(),
         REPLIED if rest.len() <= SHORT_BODY => format!("{context}status {rest}"),
-        REPLIED => format!("{context}status {}", rest.get(..3).unwrap_or(rest)),
+        REPLIED => format!("{context}status {}", rest.split_once(": ").map_or(rest, |(head, _)| head)),
         _ => {
             let rest = rest.to_lowercase();
             let cause = CAUSES.into_iter().find(|(phrase, _)| rest.contains(phrase));

@@ -25,7 +25,7 @@ pub(super) async fn show(page: Page) -> Html {
             h1 { "Overview" }
             (attention(summary))
             (figures(summary, &samples))
-            (lock_waits(&summary.locks))
+            (lock_waits(&summary.locks, None))
             h2 { "Nodes" }
             (nodes(&summary.status))
         }
@@ -59,6 +59,10 @@ fn attention(summary: &Summary) -> Markup {
 
 /// Advice is written for a terminal, with commands between backticks.
 fn advice(text: &str) -> Markup {
+    // Backticks in SQL must stay.
+    if !text.split('`').skip(1).step_by(2).all(|part| part.starts_with("verdict ")) {
+        return html! { (text) };
+    }
     html! { @for (place, part) in text.split('`').enumerate() { @if place % 2 == 1 { code { (part) } } @else { (part) } } }
 }
 
@@ -101,9 +105,11 @@ fn figures(summary: &Summary, samples: &[Sample]) -> Markup {
     }
 }
 
-/// Short waits are normal, and would only make the page jump.
-fn lock_waits(locks: &LocksView) -> Markup {
-    let waits: Vec<_> = locks.waits.iter().filter(|wait| wait.waited_ms >= 1_000).collect();
+/// All waits, or those of one transaction. Short waits are normal, and would only make the page jump.
+pub(super) fn lock_waits(locks: &LocksView, xid: Option<&str>) -> Markup {
+    let is_wanted = |party: &PartyView| xid.is_none() || party.xid.as_deref() == xid;
+    let long = locks.waits.iter().filter(|wait| wait.waited_ms >= 1_000);
+    let waits: Vec<_> = long.filter(|wait| is_wanted(&wait.waiter) || is_wanted(&wait.holder)).collect();
     html! {
         @if !waits.is_empty() {
             h2 id="lock-waits" { "Lock waits" }

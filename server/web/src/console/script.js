@@ -50,12 +50,14 @@ for (const part of document.querySelectorAll("[data-refresh]")) {
       // Somebody may have begun to use it while the reply was on its way.
       if (isUsed()) return;
       const next = page.querySelector("[data-refresh]");
-      // The transaction has ended, so its page has no forms and no refresh any more.
-      if (response.ok && !next) return location.reload();
-      document.body.classList.toggle("stale", !next);
+      document.body.classList.toggle("stale", !next && !response.ok);
       if (next) {
         replace(shown, next);
         shown = next;
+      } else if (response.ok) {
+        // The transaction has ended, so its page has no forms and no refresh any more.
+        replace(document.querySelector("main"), page.querySelector("main"));
+        clearInterval(timer);
       }
       const [menu, newMenu] = [document, page].map((each) => each.querySelector("nav"));
       if (menu && newMenu && !menu.contains(document.activeElement)) menu.replaceWith(newMenu);
@@ -63,7 +65,7 @@ for (const part of document.querySelectorAll("[data-refresh]")) {
       document.body.classList.add("stale");
     }
   };
-  setInterval(refresh, Number(part.dataset.refresh) * 1000);
+  const timer = setInterval(refresh, Number(part.dataset.refresh) * 1000);
 }
 
 // The live page asks for the rows after the last one that it has.

@@ -18,6 +18,7 @@ use super::{
     errors,
     layout::{TRANSACTIONS, ago, badge, deadline, nothing, number, show as show_page, span, timestamp},
     list,
+    overview::lock_waits,
     page::{Html, Page, Query},
     saga, saga_calls, timeline,
 };
@@ -130,7 +131,7 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
             @if page.summary.may_operate() && is_open && transaction.state != "UNKNOWN" { (actions(&transaction)) }
             @if done.called && is_open { p.notice { "The participants that it waits for were called. The page shows their replies." } }
             @if calls.is_empty() {
-                (timeline::draw(&transaction, &events.events))
+                @if transaction.state != "UNKNOWN" { (timeline::draw(&transaction, &events.events)) }
                 @if !transaction.branches.is_empty() { (branches(&transaction)) }
             } @else {
                 (saga_calls::draw(&calls, is_open))
@@ -139,6 +140,7 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
                     p.notice.bad { "Step " (branch.number) " ended as " (badge(branch.settlement.unwrap_or_default())) }
                 }
             }
+            @if is_open { (lock_waits(&page.summary.locks, Some(transaction.xid.as_str()))) }
             @for note in &transaction.operator_notes {
                 p.notice { strong { (note.who) } ", " (ago(note.at_ms)) ": " (note.why) }
             }

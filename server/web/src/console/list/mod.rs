@@ -1,4 +1,4 @@
-//! The list of transactions: the open ones, oldest first, and then the ended ones, latest first.
+//! The list of transactions: the open ones in the order of their xids, and then the ended ones, latest first.
 
 mod filter;
 mod open;
