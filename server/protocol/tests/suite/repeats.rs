@@ -37,5 +37,9 @@ fn equal_json_is_a_repeat_from_version_7_and_equal_bytes_always() {
         let Phase::Voting { list, .. } = open.phase else { panic!("{open:?}") };
         digests.push(list);
     }
-    assert_eq!(digests, [0, 0, 0], "nodes store these");
+    assert_eq!(
+        digests,
+        [17_829_181_210_968_088_668, 17_829_181_210_968_088_668, 830_637_310_440_951_808],
+        "nodes store these"
+    );
 }
