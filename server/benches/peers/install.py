@@ -17,11 +17,11 @@ SDK = ROOT / "sdk/typescript"
 DRIVERS = HERE / "node"
 JAVA = ROOT / "sdk/java"
 
-VERSIONS = {"etcd": "3.4.23", "Restate": "1.8.1", "DTM": "1.19.0", "Node": "22.22.3"}
+VERSIONS = {"etcd": "3.7.4", "Restate": "1.8.1", "DTM": "1.19.0", "Node": "22.22.3"}
 
 NODE = PEERS / "node/bin/node"
 PYTHON = PEERS / "python/bin/python"
-ETCD = PEERS / "etcd/usr/bin/etcd"
+ETCD = PEERS / "etcd/etcd"
 ETCD_LOAD = PEERS / "etcd-load"
 DTM = PEERS / "dtm/dtm"
 DTM_SCHEMA = PEERS / "dtm/dtmsvr.storage.postgres.sql"
@@ -112,10 +112,12 @@ def java_class_path() -> str:
 def install_etcd() -> None:
     version = VERSIONS["etcd"]
     if not is_installed(PEERS / "etcd", version):
-        # Unpacked only: installing the package would start a service.
+        # Distributions have old releases, and `go install` refuses a module that has replacements.
         with installing(PEERS / "etcd", version) as folder:
-            run(["apt-get", "download", "-qq", f"etcd-server={version}-*"], folder)
-            run(["dpkg-deb", "--extract", *folder.glob("*.deb"), "."], folder)
+            server = "go.etcd.io/etcd/server/v3"
+            run(["go", "mod", "init", "peer"], folder)
+            run(["go", "get", f"{server}@v{version}"], folder)
+            run(["go", "build", "-o", ETCD, server], folder)
     run(["go", "build", "-o", ETCD_LOAD, "."], HERE / "etcd")
 
 

@@ -49,6 +49,8 @@ class Sample:
     p99_ms: float
     processor_ms: float | None
     """Of the application and its databases, for one operation."""
+    servers_ms: float
+    """The same of the nodes, or of the servers of a peer."""
 
 
 def measure(load: Load, verdict: Path, seconds: int) -> Sample:
@@ -72,8 +74,9 @@ def measure(load: Load, verdict: Path, seconds: int) -> Sample:
             accounts.check(result["total"])
     if result["failed"] != 0 or not result["rate"] > 0:
         raise Failure(f"{load.work} at {load.system} had failures, or nothing succeeded: {output}")
-    processor_ms = 1000 * use.result() / result["rate"] if load.has_databases else None
-    return Sample(result["rate"], result["latency_ms"]["p99"], processor_ms)
+    application_ms, servers_ms = (1000 * processors / result["rate"] for processors in use.result())
+    processor_ms = application_ms if load.has_databases else None
+    return Sample(result["rate"], result["latency_ms"]["p99"], processor_ms, servers_ms)
 
 
 def prepare_commits(processes: Processes, load: Load, verdict: Path) -> Command:
@@ -100,7 +103,7 @@ def prepare_sagas(processes: Processes, load: Load, verdict: Path) -> Command:
 
 def prepare_transfers(processes: Processes, load: Load, verdict: Path, accounts: Accounts) -> Command:
     """Starts the nodes, and returns the command of the driver."""
-    has_delay, nodes = load.work.endswith("-delay"), ""
+    has_delay, nodes = load.work.endswith(("-delay", "-hot")), ""
     bank, shop = (delay_url(processes, url) if has_delay else url for url in (accounts.bank, accounts.shop))
     if load.is_verdict:
         databases = {"bank": bank, "shop": shop}

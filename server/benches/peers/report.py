@@ -16,6 +16,7 @@ class Series:
     rate: float
     p99_ms: float
     processor_ms: float | None
+    servers_ms: float
     rounds: list[Sample]
 
     @staticmethod
@@ -23,7 +24,8 @@ class Series:
         times = [sample.processor_ms for sample in rounds if sample.processor_ms is not None]
         p99_ms = statistics.median(sample.p99_ms for sample in rounds)
         rate = statistics.median(sample.rate for sample in rounds)
-        return Series(system, rate, p99_ms, statistics.median(times) if times else None, rounds)
+        servers_ms = statistics.median(sample.servers_ms for sample in rounds)
+        return Series(system, rate, p99_ms, statistics.median(times) if times else None, servers_ms, rounds)
 
 
 @dataclass(frozen=True)
@@ -49,14 +51,14 @@ def format_table(comparisons: list[Comparison]) -> str:
         return [f"{series.rate:,.0f}/s", f"{series.p99_ms:,.1f} ms"]
 
     lines = [
-        "| work | Verdict | p99 | beside | rate | p99 | ratio | processor time | goal |",
-        "|---|--:|--:|---|--:|--:|--:|--:|---|",
+        "| work | Verdict | p99 | beside | rate | p99 | ratio | processor time | nodes | goal |",
+        "|---|--:|--:|---|--:|--:|--:|--:|--:|---|",
     ]
     for each in comparisons:
         goal = "" if each.goal is None else f"{each.goal:g}, {'met' if each.ratio >= each.goal else 'missed'}"
         cells = [each.title, *figures(each.verdict), each.peer.system, *figures(each.peer), each.format_ratio()]
         own, other = each.verdict.processor_ms, each.peer.processor_ms
-        cells += [f"{own / other:.2f}" if own and other else "", goal]
+        cells += [f"{own / other:.2f}" if own and other else "", f"{each.verdict.servers_ms:.2f} ms", goal]
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
 

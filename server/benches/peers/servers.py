@@ -16,7 +16,10 @@ RESTATE_PARTITIONS = 24
 
 
 class Verdict:
-    """Three nodes. Each of `streams` is a resource whose participant connects to the cluster."""
+    """Three nodes. Each of `streams` is a resource whose participant connects to the cluster.
+
+    `wrapper` is a command that runs each node, and `tables` are added to its configuration.
+    """
 
     def __init__(
         self,
@@ -26,10 +29,12 @@ class Verdict:
         host: str = "127.0.0.1",
         databases: Mapping[str, str] | None = None,
         has_delay: bool = False,
+        wrapper: Command = (),
+        tables: str = "",
     ) -> None:
         self._host = host
         self._processes = processes
-        self._binary = binary
+        self._program = [*wrapper, binary]
         self._nodes: dict[int, Process] = {}
         ports = {node: delay_port(processes, 7400 + node) if has_delay else 7400 + node for node in NODES}
         self.addresses = ",".join(f"{host}:{port}" for port in ports.values())
@@ -43,13 +48,16 @@ class Verdict:
             lines += [f'{name} = "{urlsplit(url).scheme}"' for name, url in (databases or {}).items()]
             for name in databases or {}:
                 lines += [f"[databases.{name}]", f'dsn_file = "{name}.dsn"']
-            (processes.folder / f"verdict-{node}.toml").write_text("\n".join(lines))
+            (processes.folder / f"verdict-{node}.toml").write_text("\n".join([*lines, tables]))
             self.start(node)
         self.wait_until_ready()
 
     def start(self, node: int) -> None:
         name = f"verdict-{node}"
-        self._nodes[node] = self._processes.start(name, [self._binary, "serve", "--config", f"{name}.toml"])
+        self._nodes[node] = self._processes.start(name, [*self._program, "serve", "--config", f"{name}.toml"])
+
+    def pid(self, node: int) -> int:
+        return self._nodes[node].child.pid
 
     def kill(self, node: int) -> None:
         self._processes.kill(self._nodes.pop(node))
@@ -69,7 +77,7 @@ class Verdict:
 
     def memory(self, node: int, field: str = "RssAnon") -> int:
         """By default the resident bytes, without the pages of files."""
-        status = Path(f"/proc/{self._nodes[node].child.pid}/status").read_text()
+        status = Path(f"/proc/{self.pid(node)}/status").read_text()
         return 1024 * int(status.partition(f"{field}:")[2].split()[0])
 
     def disk(self, node: int) -> int:

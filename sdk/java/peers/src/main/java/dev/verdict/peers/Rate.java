@@ -123,8 +123,9 @@ public final class Rate {
 
     private List<Run> transferUntil(long end, int account) throws Exception {
         List<Run> runs = new ArrayList<>();
+        int payer = options.getOrDefault("--work", "").endsWith("-hot") ? 0 : account;
         for (long began = System.nanoTime(); began < end; began = System.nanoTime()) {
-            int moved = sharesRows ? transferShared(end) : transfer(bank, account, shop, threads + account);
+            int moved = sharesRows ? transferShared(end) : transfer(bank, payer, shop, threads + account);
             runs.add(new Run(began, System.nanoTime(), moved));
         }
         return runs;
