@@ -4,6 +4,7 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import dev.verdict.servers.Await;
 import jakarta.transaction.HeuristicMixedException;
 import jakarta.transaction.RollbackException;
 import java.sql.Connection;
@@ -17,7 +18,9 @@ import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
+import org.mariadb.jdbc.MariaDbDataSource;
 import org.postgresql.jdbc.PgConnection;
 
 /** The round trips that a branch leaves out, and what they would have guarded against. */
@@ -117,6 +120,42 @@ class ShortcutsTest extends ServersBase {
             manager.commit();
         }
         assertEquals(3 + 1, counts.get(1) - counts.get(0));
+    }
+
+    @Test
+    void namedBranchCommitsInOracleMode() throws Exception {
+        sql("maria", "SET sql_mode = ORACLE");
+        begin();
+        add("bank", 5);
+        add("maria", 5);
+        assertEquals("1", sql("maria", "SELECT COUNT(*) FROM verdict_branches WHERE HEX(gtrid) LIKE '%"
+                + manager.current().xid.toString().replace("-", "") + "'"));
+        manager.commit();
+        assertBalance(105, "maria");
+    }
+
+    /** The driver repeats the branch's statements in a new session, up to the name, which the server refuses there. */
+    @ParameterizedTest
+    @CsvSource({"bank, maria, true", "bank, maria, false", "maria, bank, true", "maria, bank, false"})
+    void namedBranchDoesNotCommitAfterAReconnect(String first, String second, boolean goesOn) throws Exception {
+        String url = SERVERS.get("maria").jdbcUrl().replace("://", ":sequential://") + "&transactionReplay=true";
+        manager.close();
+        manager = VerdictTransactionManager.builder(client).build();
+        POOLS.put("bank", VerdictDataSource.builder(manager, "bank", SERVERS.get("bank").xaDataSource()).build());
+        POOLS.put("maria", VerdictDataSource.builder(manager, "maria", new MariaDbDataSource(url)).build());
+        begin();
+        add(first, 5);
+        add(second, 5);
+        String session = sql("maria", "SELECT CONNECTION_ID()");
+        SERVERS.get("maria").sql("KILL " + session);
+        Await.until("the session has ended", () -> SERVERS.get("maria")
+                .sql("SELECT 1 FROM information_schema.processlist WHERE id = " + session).isEmpty());
+        if (goesOn) {
+            assertThrows(SQLException.class, () -> add("maria", 1));
+        }
+        assertThrows(RollbackException.class, manager::commit);
+        assertBalance(100, "bank");
+        assertBalance(100, "maria");
     }
 
     @Test

@@ -19,6 +19,7 @@ final class MysqlResource extends DatabaseResource {
     private static final int DUPLICATE_KEY = 1062;
     private static final int REFUSED_IN_BRANCH = 1399;
     private static final int READ_ONLY_TRANSACTION = 1792;
+    private static final String LOST = "the connection was lost, and the branch with it";
     private static final String WRITES = "SHOW SESSION STATUS WHERE Variable_name IN ('Com_insert', 'Com_insert_select'"
             + ", 'Com_update', 'Com_update_multi', 'Com_delete', 'Com_delete_multi', 'Com_replace', "
             + "'Com_replace_select', 'Com_load')";
@@ -142,8 +143,7 @@ final class MysqlResource extends DatabaseResource {
     private void startWithName(BranchXid xid) throws XAException {
         isNamed.set(true);
         try {
-            executeInSameSession("XA START " + key(xid) + ", " + xid.getFormatId() + "; " + insert() + " VALUES ("
-                    + key(xid) + ", " + formatName() + ")");
+            executeTogether("XA START " + key(xid) + ", " + xid.getFormatId() + "; " + insertName(xid));
             hasEarlyRow = true;
         } catch (SQLException refusal) {
             // Either statement may have failed. If it was the INSERT, the session is in the branch.
@@ -162,13 +162,19 @@ final class MysqlResource extends DatabaseResource {
         return error.getErrorCode() == REFUSED_IN_BRANCH && String.valueOf(error.getMessage()).contains("ACTIVE");
     }
 
-    private void executeInSameSession(String statements) throws SQLException {
-        session.execute("IF " + isSameSession() + " THEN " + statements + "; ELSE SIGNAL SQLSTATE '08006' "
-                + "SET MESSAGE_TEXT = 'the connection was lost, and the branch with it'; END IF");
+    /** Up to the first error. A condition or a SIGNAL would cost MariaDB as much to parse as a further statement. */
+    private void executeTogether(String statements) throws SQLException {
+        session.execute("BEGIN NOT ATOMIC " + statements + "; END");
     }
 
-    private String formatName() {
-        return connectionId + " + " + (NAME_FLAG + (session.secondsLeft() << 40));
+    /**
+     * After a reconnect the key is NULL, which the server refuses. INSERT with SELECT would change the application's
+     * FOUND_ROWS().
+     */
+    private String insertName(BranchXid xid) {
+        return insert() + " VALUES (IF(" + isSameSession() + ", " + literal(xid.getGlobalTransactionId()) + ", NULL), "
+                + literal(xid.getBranchQualifier()) + ", " + connectionId + " + "
+                + (NAME_FLAG + (session.secondsLeft() << 40)) + ")";
     }
 
     private boolean canWriteRow() {
@@ -193,19 +199,13 @@ final class MysqlResource extends DatabaseResource {
         return canWriteRow() && (rows == null || rows.isClosed()) && (!hasOnlyLookedUp() || isSerializable());
     }
 
-    /**
-     * After a reconnect the key is NULL, which the server refuses. INSERT with SELECT would change the application's
-     * FOUND_ROWS().
-     */
     @Override
     void writeName(BranchXid xid) throws SQLException {
         if (writesBefore >= 0) {
             writesBefore++;
         }
-        String[] key = key(xid).split(", ");
         try {
-            writeRow(insert() + " VALUES (IF(" + isSameSession() + ", " + key[0] + ", NULL), " + key[1] + ", "
-                    + formatName() + ")");
+            writeRow(insertName(xid));
             hasEarlyRow = true;
         } catch (SQLException error) {
             if (!hasEarlyRow || error.getErrorCode() != DUPLICATE_KEY) {
@@ -326,8 +326,11 @@ final class MysqlResource extends DatabaseResource {
     }
 
     static String key(BranchXid xid) {
-        return "X'" + HexFormat.of().formatHex(xid.getGlobalTransactionId()) + "', X'"
-                + HexFormat.of().formatHex(xid.getBranchQualifier()) + "'";
+        return literal(xid.getGlobalTransactionId()) + ", " + literal(xid.getBranchQualifier());
+    }
+
+    private static String literal(byte[] data) {
+        return "X'" + HexFormat.of().formatHex(data) + "'";
     }
 
     @Override
@@ -373,7 +376,7 @@ final class MysqlResource extends DatabaseResource {
         try (Statement statement = session.connection.createStatement()) {
             if (statement.executeUpdate(sql) == 0) {
                 session.disconnect();
-                throw new SQLException("the connection was lost, and the branch with it", "08006");
+                throw new SQLException(LOST, "08006");
             }
         }
     }
@@ -417,8 +420,12 @@ final class MysqlResource extends DatabaseResource {
         String row = insert() + " VALUES (" + key + ", " + connectionId + "); ";
         String prepare = "XA END " + name + "; XA PREPARE " + name;
         try {
-            if (hasEarlyRow) {
-                executeInSameSession((mayHaveLostRow ? row.replaceFirst("INSERT", "INSERT IGNORE") : "") + prepare);
+            if (hasEarlyRow && !mayHaveLostRow && isDirect()) {
+                // The driver has not reconnected. If it does so now, the new session has no branch to end.
+                executeTogether(prepare);
+            } else if (hasEarlyRow) {
+                session.execute("IF " + isSameSession() + " THEN " + row.replaceFirst("INSERT", "INSERT IGNORE")
+                        + prepare + "; ELSE SIGNAL SQLSTATE '08006' SET MESSAGE_TEXT = '" + LOST + "'; END IF");
             } else {
                 writeRow("IF " + isSameSession() + " THEN " + row + prepare + "; END IF");
             }
