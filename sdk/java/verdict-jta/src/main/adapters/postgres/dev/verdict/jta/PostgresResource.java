@@ -2,9 +2,6 @@ package dev.verdict.jta;
 
 import dev.verdict.jta.internal.SessionSettings;
 import java.lang.System.Logger;
-import java.lang.reflect.Field;
-import java.lang.reflect.Method;
-import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
@@ -16,7 +13,6 @@ import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicBoolean;
-import java.util.function.Supplier;
 import javax.transaction.xa.XAException;
 import javax.transaction.xa.XAResource;
 import javax.transaction.xa.Xid;
@@ -66,8 +62,8 @@ final class PostgresResource extends DatabaseResource {
 
     private final boolean isGuarded;
     private final String searchPath;
-    /** IDLE, OPEN or FAILED. Empty if the driver does not tell. */
-    private final Supplier<String> state;
+    /** With another driver, only the mark shows the end of a transaction. */
+    private final PgJdbc pgJdbc;
     /** The mark costs a round trip, so it is set only before work that could end the transaction. */
     private final AtomicBoolean isMarked = new AtomicBoolean();
     /** Whether the server has reported the branch's transaction as open. */
@@ -89,7 +85,7 @@ final class PostgresResource extends DatabaseResource {
     PostgresResource(String name, DatabaseSession session, XAResource driver, boolean isGuarded) throws SQLException {
         super(DatabaseLocations.locatePostgres(name, session.connection), session, driver);
         this.isGuarded = isGuarded;
-        state = watchTransactionState(session.connection);
+        pgJdbc = PgJdbc.probe(name, session.connection);
         try (Statement statement = session.connection.createStatement();
                 ResultSet row = statement.executeQuery(OPEN_SESSION)) {
             row.next();
@@ -113,28 +109,6 @@ final class PostgresResource extends DatabaseResource {
                 statement.execute();
             }
         };
-    }
-
-    /** The server sends its state with each reply. With another driver than pgJDBC, only the mark shows an end. */
-    private static Supplier<String> watchTransactionState(Connection connection) {
-        try {
-            Class<?> type = findDriverType(connection);
-            Object driver = connection.unwrap(type);
-            Method state = type.getMethod("getTransactionState");
-            return () -> {
-                try {
-                    return state.invoke(driver).toString();
-                } catch (ReflectiveOperationException error) {
-                    throw new IllegalStateException("could not read the state of a connection to PostgreSQL", error);
-                }
-            };
-        } catch (ReflectiveOperationException | SQLException error) {
-            return () -> "";
-        }
-    }
-
-    private static Class<?> findDriverType(Connection connection) throws ClassNotFoundException {
-        return Class.forName("org.postgresql.core.BaseConnection", false, connection.getClass().getClassLoader());
     }
 
     static String formatEvidence(String transaction, String system, String timeline) {
@@ -163,7 +137,7 @@ final class PostgresResource extends DatabaseResource {
         areWritesForbidden = false;
         isMarked.set(false);
         try {
-            beforeWork(!isGuarded && state.get().equals("IDLE") && !session.connection.getAutoCommit());
+            beforeWork(!isGuarded && pgJdbc.state().equals("IDLE") && !session.connection.getAutoCommit());
         } catch (SQLException error) {
             throw XaErrors.create(XAException.XAER_RMFAIL, error.getMessage(), error);
         }
@@ -173,7 +147,7 @@ final class PostgresResource extends DatabaseResource {
     void beforeWork(boolean isHarmless) throws SQLException {
         noticeUnseenEnd();
         // A failed transaction accepts no mark, and would lose it with its end anyway.
-        if (!isHarmless && !isMarked.getAndSet(true) && !state.get().equals("FAILED")) {
+        if (!isHarmless && !isMarked.getAndSet(true) && !pgJdbc.state().equals("FAILED")) {
             // The mark is gone if the application ends the transaction itself. Only a commit leaves the first value.
             session.execute("SET verdict.branch = '" + afterCommit(current) + "'; SET LOCAL verdict.branch = '"
                     + gid(current) + "'; " + LOCK + (isGuarded ? "; " + GUARD : ""));
@@ -182,19 +156,7 @@ final class PostgresResource extends DatabaseResource {
 
     @Override
     boolean isReadyForName() {
-        return !state.get().equals("FAILED") && !(session.isExposed && mayBeCopying());
-    }
-
-    /** During a COPY, pgJDBC makes any other statement wait for its end. */
-    private boolean mayBeCopying() {
-        try {
-            Class<?> type = findDriverType(session.connection);
-            Object executor = type.getMethod("getQueryExecutor").invoke(session.connection.unwrap(type));
-            Field owner = executor.getClass().getDeclaredField("lockedFor");
-            return !owner.trySetAccessible() || owner.get(executor) != null;
-        } catch (ReflectiveOperationException | SQLException error) {
-            return true;
-        }
+        return !pgJdbc.state().equals("FAILED") && !(session.isExposed && pgJdbc.mayBeCopying());
     }
 
     @Override
@@ -230,7 +192,7 @@ final class PostgresResource extends DatabaseResource {
 
     /** The branch then counts as one that has lost its mark. */
     private void noticeUnseenEnd() {
-        if (hasBegun && !isMarked.get() && state.get().equals("IDLE")) {
+        if (hasBegun && !isMarked.get() && pgJdbc.state().equals("IDLE")) {
             isMarked.set(true);
             mayHaveCommitted = true;
         }
@@ -255,7 +217,7 @@ final class PostgresResource extends DatabaseResource {
 
     @Override
     boolean hasEndedByStatement(boolean hasFailed) {
-        boolean hasEnded = state.get().equals("IDLE");
+        boolean hasEnded = pgJdbc.state().equals("IDLE");
         repliedAt = System.nanoTime() - (hasFailed ? FRESH_REPLY_NANOS : 0);
         hasBegun |= !hasEnded;
         if (!hasBegun && !isMarked.get()) {
@@ -376,7 +338,7 @@ final class PostgresResource extends DatabaseResource {
     public void end(Xid xid, int flags) throws XAException {
         // Without evidence the branch commits in one phase, and COMMIT would hide an earlier error.
         try {
-            isIntact |= !isMarked.get() && state.get().equals("OPEN")
+            isIntact |= !isMarked.get() && pgJdbc.state().equals("OPEN")
                     && System.nanoTime() - repliedAt < FRESH_REPLY_NANOS;
             if (flags == TMSUCCESS && !isIntact) {
                 queryInBranch(MARK, xid);
