@@ -5,9 +5,13 @@ import (
 	"context"
 	"encoding/hex"
 	"errors"
+	"reflect"
 	"strconv"
 	"strings"
 	"sync"
+	"weak"
+
+	"github.com/jackc/pgx/v5"
 )
 
 // After a restart of the server, all idle connections of a pool are dead. Few pools have more.
@@ -62,6 +66,8 @@ type Pool struct {
 	identities cache[string, string]
 	// The databases in which verdict_branches exists.
 	tables cache[string, bool]
+	// The connections beneath a wrapper of the driver.
+	wrapped cache[any, weak.Pointer[pgx.Conn]]
 }
 
 // IsSame reports whether both were made from the same pool of the application.
@@ -162,4 +168,14 @@ func (c *cache[K, V]) get(key K, find func() (V, error)) (value V, err error) {
 		c.entries[key] = value
 	}
 	return value, err
+}
+
+// perConnection caches a value for the session's connection, if that has an identity.
+func perConnection[V any](c *cache[any, V], s Session, find func() (V, error)) (V, error) {
+	conn := reflect.ValueOf(s.connection())
+	if conn.Kind() != reflect.Pointer {
+		return find()
+	}
+	// The key keeps no closed connection in memory.
+	return c.get(weak.Make((*byte)(conn.UnsafePointer())), find)
 }

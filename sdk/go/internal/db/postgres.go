@@ -49,7 +49,7 @@ func (b *postgresBranch) begin(ctx context.Context, modes string) (any, error) {
 	if !b.name.IsShown {
 		return b.Begin(ctx, statements...)
 	}
-	own, err := readOwnName(ctx, b.Session)
+	own, err := b.pool.readOwnName(ctx, b.Session)
 	if err != nil {
 		return nil, err
 	}

@@ -5,9 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"reflect"
 	"strings"
-	"weak"
 )
 
 // The expressions that describe a server process. The cluster evaluates the same ones.
@@ -39,13 +37,7 @@ func (p *Pool) Locate(ctx context.Context, s Session) (Location, error) {
 }
 
 func (p *Pool) locateOnce(ctx context.Context, s Session) (Location, error) {
-	find := func() (Location, error) { return p.Locate(ctx, s) }
-	conn := reflect.ValueOf(s.connection())
-	if conn.Kind() != reflect.Pointer {
-		return find()
-	}
-	// The key keeps no closed connection in memory.
-	return p.locations.get(weak.Make((*byte)(conn.UnsafePointer())), find)
+	return perConnection(&p.locations, s, func() (Location, error) { return p.Locate(ctx, s) })
 }
 
 // QuotedDatabase is for MariaDB and MySQL.

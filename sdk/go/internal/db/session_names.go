@@ -2,9 +2,11 @@ package db
 
 import (
 	"context"
+	"database/sql/driver"
 	"encoding/base64"
 	"slices"
 	"strings"
+	"weak"
 
 	"github.com/jackc/pgx/v5"
 )
@@ -26,13 +28,37 @@ func (n Name) forSession(own string) string {
 	return name
 }
 
-// readOwnName asks the server only if a wrapper of the driver hides the connection.
-func readOwnName(ctx context.Context, s Session) (string, error) {
+// A connFinder is an argument of a statement. It passes through wrappers of the driver, and pgx shows it the connection.
+type connFinder struct{ conn *pgx.Conn }
+
+func (f *connFinder) RewriteQuery(_ context.Context, conn *pgx.Conn, query string, _ []any) (string, []any, error) {
+	f.conn = conn
+	return query, nil, nil
+}
+
+// findWrapped returns nil if the driver is not pgx, or if its wrapper takes only plain arguments.
+func (c *borrowedConn) findWrapped(ctx context.Context) *pgx.Conn {
+	var finder connFinder
+	if argument := (driver.NamedValue{Ordinal: 1, Value: &finder}); c.CheckNamedValue(&argument) == nil {
+		// Another driver refuses the argument. A lost connection fails again at the next statement.
+		c.ExecContext(ctx, "SELECT 1", []driver.NamedValue{argument})
+	}
+	return finder.conn
+}
+
+// readOwnName needs no round trip with pgx, to which the server reports each change.
+func (p *Pool) readOwnName(ctx context.Context, s Session) (string, error) {
 	switch conn := s.connection().(type) {
 	case *pgx.Conn:
 		return conn.PgConn().ParameterStatus("application_name"), nil
 	case interface{ Conn() *pgx.Conn }:
 		return conn.Conn().PgConn().ParameterStatus("application_name"), nil
+	}
+	wrapped, _ := perConnection(&p.wrapped, s, func() (weak.Pointer[pgx.Conn], error) {
+		return weak.Make(s.(*sqlSession).raw.findWrapped(ctx)), nil
+	})
+	if conn := wrapped.Value(); conn != nil && !conn.IsClosed() {
+		return conn.PgConn().ParameterStatus("application_name"), nil
 	}
 	rows, err := s.Run(ctx, "SHOW application_name")
 	return rows.Text(0, 0), err
