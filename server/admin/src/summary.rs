@@ -9,7 +9,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync;
 use verdict_client::{Caller, Clock as _, Role, SystemClock, Verdict};
-use verdict_engine::internal::{NOT_IN_REFUSE, NOT_IN_UNDONE, is_recent_late_doubt};
+use verdict_engine::internal::{NEEDS_ANSWER, NOT_IN_REFUSE, NOT_IN_UNDONE, is_recent_late_doubt};
 use verdict_proto::v1::{ListParkedRequest, NodeFinding, ResourceProblems, node_finding::Severity};
 use verdict_support::format::{format_count, format_duration};
 
@@ -223,14 +223,25 @@ impl Summary {
 }
 
 fn advise_on_failing_calls(resource: &str, error: &str) -> String {
-    let (meaning, key) = if error.contains(NOT_IN_REFUSE) {
-        ("the service refuses the step", "refuse")
+    let list =
+        |key| format!("list it under `{key}` in [web.{resource}], and send each node SIGHUP or restart `verdict dev`");
+    let has_status = |status: u16| error.contains(&format!(" answered with status {status}"));
+    if error.contains(NOT_IN_REFUSE) {
+        format!("if this status means that the service refuses the step, {}", list("refuse"))
     } else if error.contains(NOT_IN_UNDONE) {
-        ("the step is undone already", "undone")
+        format!("if this status means that the step is undone already, {}", list("undone"))
+    } else if has_status(401) || has_status(429) {
+        let cure = if has_status(401) { "renew the credentials" } else { "raise the service's rate limit, or wait" };
+        format!(
+            "{cure}. With this status under `not_processed` in [web.{resource}], new sagas can abort without the service"
+        )
+    } else if error.contains(NEEDS_ANSWER) {
+        "the step may have run, so it is repeated until it answers: repair the service, or check it by hand and run \
+         `verdict tx resolve`"
+            .to_owned()
     } else {
-        return "it is called again until it succeeds: repair the participant, or make it reachable".to_owned();
-    };
-    format!("if this status means that {meaning}, list it under `{key}` in [web.{resource}], and send each node SIGHUP")
+        "it is called again until it succeeds: repair the participant, or make it reachable".to_owned()
+    }
 }
 
 /// Such as `expires in 3 d 4 h`, if it is time to renew a certificate.

@@ -32,7 +32,7 @@ pub use crate::{
         multiplexer::{CallMonitor, multiplexer},
         xid_clock::xid_clock,
     },
-    group::parking::PARKED,
+    group::parking::{NEEDS_ANSWER, PARKED},
     late_doubts::is_recent_late_doubt,
     restore::{BackupEnd, NO_TRACE},
     survivor::read_survivor,

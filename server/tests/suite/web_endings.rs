@@ -80,7 +80,8 @@ async fn a_step_that_was_only_turned_away_is_neither_charged_nor_refunded() {
     service.answer("late", Answer::With(401, ""));
     wait_for_error(&cluster, charged, "status 401").await;
     cancel(&cluster, charged).await;
-    wait_for_calls(&cluster, charged, 2, &["run: given up", "undo: failing"]).await;
+    wait_for_error(&cluster, charged, "the undo needs the action's answer: ").await;
+    cluster.wait_for("the advice", |it| stdout(&it.run(1, &["doctor"])).contains("`not_processed`")).await;
     service.answer("late", Answer::With(200, "{}"));
     wait_for_abort(&cluster, charged).await;
     assert_eq!(["POST /undo-pay", "POST /undo-late"].map(|line| service.count(line) > 0), [false, true]);
@@ -99,6 +100,9 @@ async fn a_step_aborts_its_saga_after_its_attempts_unless_it_is_a_pivot_that_may
         let reason = wait_for_abort(&cluster, order(&cluster, resource, kind, "1h")).await;
         assert!(reason.text.starts_with(&format!("gave up step 2 ({resource}) after attempt 3: ")), "{reason:?}");
     }
+    assert!(
+        cluster.client().list_resources().await.unwrap().iter().any(|it| it.resource.as_str() == "down" && !it.reached)
+    );
     assert_eq!(service.count("POST /busy"), 6);
     cluster.wait_for("the pivot is repeated", |_| service.count("POST /broken") > 3).await;
     service.answer("broken", Answer::With(200, "{}"));

@@ -16,7 +16,7 @@ pub const STAGES: [(Stage, &str); 6] = [
 /// Shown beside the stage of a saga whose current step has an error.
 pub const FAILING: &str = "failing";
 /// For a cancel that got no outcome while the saga is `DELEGATED`.
-pub const PIVOT_IS_DECIDING: &str = "the pivot is deciding: it was sent and has not answered, so the saga commits if \
+pub const PIVOT_IS_DECIDING: &str = "the pivot is deciding: it was sent and has no final answer, so the saga commits if \
                                      the pivot succeeds, and is undone if it refuses";
 
 pub fn stage_name(stage: Stage) -> &'static str {

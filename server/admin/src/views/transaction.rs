@@ -9,6 +9,7 @@ use verdict_client::{
     Verdict, Vote, wire::millis,
 };
 use verdict_protocol::internal::Skip;
+use verdict_protocol::internal::{NEVER_SENT, Skip};
 
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "TransactionList")]
@@ -172,6 +173,9 @@ fn step_state(branch: &BranchStatus, outcome: Option<&str>) -> &'static str {
         return skip;
     }
     match (branch.settlement, branch.vote) {
+        (_, Some(Vote::Refused)) if branch.reason.as_ref().is_some_and(|it| it.source_code == NEVER_SENT) => {
+            Skip::NeverSent.name()
+        }
         (_, Some(Vote::Refused)) => "refused",
         (None, _) if branch.last_error.starts_with(verdict_engine::internal::PARKED) => "parked",
         (Some(Settlement::Done), Some(_)) if is_aborted => "undone",

@@ -21,8 +21,8 @@ const MARKERS: [(&str, AtAbort); 3] = [
     ("VERDICT_PARK_AND_UNDO_EARLIER: ", AtAbort::UndoEarlier),
     ("VERDICT_PARK_UNTIL_ABORT: ", AtAbort::RollBack),
 ];
-/// Begins the reason if the undo of a step is parked because of its action.
-pub(crate) const NEEDS_ANSWER: &str = "the undo needs the action's answer: ";
+/// Begins the error of an undo that fails, or is parked, because of the step's action.
+pub const NEEDS_ANSWER: &str = "the undo needs the action's answer: ";
 const REASON_BYTES: usize = 512;
 
 /// The cause of an error after which a step is parked.

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use tracing::warn;
 use verdict_participant::NotAnswered;
 use verdict_protocol::{
-    BranchId, BranchNumber, ClusterVersion, LogTime, Phase, ResourceName, Xid,
+    BranchId, BranchNumber, ClusterVersion, LogTime, Phase, Reason, ResourceName, Xid,
     internal::{Parking, Skip, StepNote, StepNotes, callable_since},
 };
 
@@ -42,6 +42,8 @@ pub(crate) struct Sent {
     pub(crate) failures: u32,
     /// The running attempt has come to the gate. One that ends in a pause for `Retry-After` has not.
     pub(crate) has_tried: bool,
+    /// Why a pivot is fenced before its time limit.
+    pub(crate) given_up: Option<Reason>,
     /// The action's final answer, if its vote may miss the log.
     pub(crate) answer: Option<Answer>,
     is_skipped: bool,
@@ -148,6 +150,10 @@ impl Gate for Sending {
 }
 
 impl Group {
+    pub(crate) fn given_up(&self, pivot: BranchId, term: u64) -> Option<Reason> {
+        self.lock().sent(pivot, term).ok()?.given_up.clone()
+    }
+
     /// Closes the gate for a pivot, unless it may have been sent. That binds only this term: the next leader sends the
     /// pivot, unless the abort is in its log.
     pub(crate) fn bar_unsent(&self, pivot: BranchId, term: u64) -> bool {

@@ -25,6 +25,7 @@ use super::{
 use crate::{
     group::{
         Group,
+        parking::{NEEDS_ANSWER, Park},
         web_requests::{Sending, unwanted},
     },
     web_steps::{Answer, Attempt, Done, Heard, WebRules},
@@ -142,21 +143,29 @@ pub(super) async fn settle_without_request(group: &Arc<Group>, message: &Message
     }
 }
 
-/// The result of a fence for a web pivot that no request has reached.
+/// The end of a web pivot that no request has reached, after a fence or its last attempt. It is no reply of the service.
 pub(super) fn fence_without_request(group: &Group, message: &Message) -> Option<Event> {
-    let Message::Decide(OnePhase { fence: true, branch, resource, stamp, .. }) = message else { return None };
-    let is_web = group.dispatcher.directory.get(resource)?.kind().calls_web_service();
-    if !(is_web && group.bar_unsent(*branch, stamp.term)) {
-        return None;
-    }
-    let mut text = format!("step {} ({resource}), the pivot, was not reached within the time limit", branch.number);
-    let call = group.saga_record(branch.xid).and_then(|saga| saga.call(branch.number, false));
-    text.extend(call.filter(|it| !it.last_error.is_empty()).map(|it| format!("; its last error: {}", it.last_error)));
-    Some(Event::Concluded { branch: *branch, conclusion: never_sent(Reason::new(ReasonCode::Deadline, text)) })
+    let Message::Decide(OnePhase { fence, branch, resource, stamp, .. }) = message else { return None };
+    group.dispatcher.directory.get(resource).filter(|it| it.kind().calls_web_service())?;
+    let too_late = || {
+        let mut text = format!("step {} ({resource}), the pivot, was not reached within the time limit", branch.number);
+        let error = group.saga_record(branch.xid).and_then(|saga| Some(saga.call(branch.number, false)?.last_error));
+        text.extend(error.filter(|error| !error.is_empty()).map(|error| format!("; its last error: {error}")));
+        Reason::new(ReasonCode::Deadline, text)
+    };
+    let reason = group.given_up(*branch, stamp.term).or_else(|| fence.then(too_late))?;
+    let conclusion = Conclusion::Fenced(Some(Reason { source_code: NEVER_SENT.to_owned(), ..reason }));
+    group.bar_unsent(*branch, stamp.term).then_some(Event::Concluded { branch: *branch, conclusion })
 }
 
-fn never_sent(reason: Reason) -> Conclusion {
-    Conclusion::Fenced(Some(Reason { source_code: NEVER_SENT.to_owned(), ..reason }))
+/// Says why the action is still sent after the abort. The reason of a parked step says so itself.
+fn explain_repeat(mut error: NotAnswered) -> NotAnswered {
+    if Park::in_error(&error).is_none()
+        && let NotAnswered::Unavailable { what, .. } = &mut error
+    {
+        what.insert_str(0, NEEDS_ANSWER);
+    }
+    error
 }
 
 /// Aborts the saga without the step's vote, so that the step is undone. If this fails, the next attempt comes here again.
@@ -223,7 +232,7 @@ impl ResourceManager for WebParticipant {
             (_, Some(rules)) if rules.undo.is_none() => return Err(unwanted()),
             (_, Some(rules)) if rules.is_undo_safe || rules.action.is_none() => Answer::Done(Done::default()),
             (Some(answer), _) => answer,
-            (None, _) => self.act(&sending, step.clone()).await?,
+            (None, _) => self.act(&sending, step.clone()).await.map_err(explain_repeat)?,
         };
         if let Answer::Done(done) = answer {
             attempt_within_bounds(&*self.service, &Sending { is_undo: true, ..sending }, step, Some(done)).await?;
@@ -240,9 +249,8 @@ impl ResourceManager for WebParticipant {
         let answer = attempt_within_bounds(&*self.service, &sending, sent, None).await;
         if let Err(error) = &answer
             && let Some(reason) = reason_to_give_up(&*self.service, &sending, &resource, error)
-            && sending.group.bar_unsent(branch, stamp.term)
         {
-            return Ok(never_sent(reason));
+            sending.with_sent(|sent| sent.given_up = Some(reason))?;
         }
         Ok(match answer? {
             Answer::Done(Done { body: result, .. }) => {
