@@ -8,7 +8,6 @@ use verdict_client::{
     BranchStatus, CallError, Decision, Reason, Settlement, State, StepKind, TransactionPage, TransactionStatus,
     Verdict, Vote, wire::millis,
 };
-use verdict_protocol::internal::Skip;
 use verdict_protocol::internal::{NEVER_SENT, Skip};
 
 #[derive(Debug, Serialize, JsonSchema)]
