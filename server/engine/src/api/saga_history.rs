@@ -6,7 +6,10 @@ use prost::Message as _;
 use tokio::time::sleep;
 use verdict_client::wire::ToWire as _;
 use verdict_proto::v1::{self, SagaStatus};
-use verdict_protocol::{EndedTransaction, Key, Xid};
+use verdict_protocol::{
+    ClusterVersion, EndedTransaction, Key, Reason, ResourceName, Xid,
+    internal::{ResourceKind, name_refusal},
+};
 
 use super::{call::Call, error::ApiError};
 use crate::{
@@ -63,7 +66,21 @@ impl Call<'_> {
             xid.map_or_else(has_key, |xid| ended.xid == xid) && tenant.as_ref().is_none_or(is_of)
         };
         let found = self.search_ended(xid, name, wanted).await?;
-        Ok(found.map(|(ended, kept)| (ended, KeptSaga::decode(&*kept).unwrap_or_default())))
+        let Some((mut ended, kept)) = found else { return Ok(None) };
+        let kept = KeptSaga::decode(&*kept).unwrap_or_default();
+        if let Some(reason) = &mut ended.reason
+            && let Some((named, own)) = kept.steps.iter().find_map(|step| self.refusal_of_participant(step))
+        {
+            reason.text = reason.text.replacen(&named, own, 1);
+        }
+        Ok(Some((ended, kept)))
+    }
+
+    /// The text with the step's name, as the history has it, and the participant's own, which its clients get.
+    fn refusal_of_participant<'a>(&self, step: &'a v1::StepDetails) -> Option<(String, &'a str)> {
+        let (own, resource) = (step.refusal.as_ref()?.text.as_str(), ResourceName::try_from(&*step.resource).ok()?);
+        let named = name_refusal(step.number, &resource, Reason::refused(own, "", false), ClusterVersion::V7);
+        (ResourceKind::of(&resource, &self.settings()) != Some(ResourceKind::Web)).then_some((named.text, own))
     }
 
     /// The transaction of any tenant. Do not show it to the caller.
