@@ -29,7 +29,7 @@ class Leader:
     """Commits everything, except that it replies with an error to the xids in `errors`."""
 
     def __init__(self, stack):
-        self.errors, self.seen = {}, Counter()
+        self.errors, self.seen, self.retry_after_ms = {}, Counter(), 1000
         methods = {name: self._handler(name) for name in ("Begin", "Commit", "RunSaga")}
         service = grpc.method_handlers_generic_handler("verdict.v1.Transactions", methods)
         server = grpc.server(ThreadPoolExecutor(2), [service], options=[("grpc.http2.max_ping_strikes", 0)])
@@ -43,7 +43,7 @@ class Leader:
         def answer(asked, context):
             self.seen[xid := str(uuid.UUID(bytes=asked.xid))] += 1
             if code := self.errors.get(xid):
-                detail = _api.message("ErrorDetail")(code=code, retry_after_ms=1000)
+                detail = _api.message("ErrorDetail")(code=code, retry_after_ms=self.retry_after_ms)
                 context.set_trailing_metadata([("grpc-status-details-bin", detail.SerializeToString())])
                 is_full = code == "OVERLOADED"
                 context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED if is_full else grpc.StatusCode.UNAVAILABLE, code)
@@ -98,6 +98,19 @@ class Blocking(unittest.TestCase):
         self.assertEqual({outcome(replies[xid]) for xid in refused}, {"OVERLOADED"})
         self.assertIn("was not sent", replies[refused[0]].result()["text"])
         self.assertEqual(outcome(application.send("commit", xid=refused[0])), "COMMITTED")
+
+    def test_a_refused_call_is_not_repeated_just_before_its_deadline(self):
+        stack = self.enterContext(contextlib.ExitStack())
+        leader = Leader(stack)
+        application = Application(stack, self.sdk, leader.address, deadline=60)
+        # Each pause would end in the last twentieth of the deadline, or after it.
+        leader.retry_after_ms = 57_100
+        started = time.monotonic()
+        for _ in range(50):
+            xid = application.make("seats", kind="begun", seconds=0.001)
+            leader.errors[xid] = "OVERLOADED"
+            self.assertIn(outcome(application.send("commit", xid=xid)), ("OVERLOADED", "UNKNOWN"))
+        self.assertLess(time.monotonic() - started, 57)
 
 
 class Asyncio(Blocking):

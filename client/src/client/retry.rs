@@ -121,7 +121,9 @@ impl Caller {
             pauses += 1;
             let pause = self.pause(pauses).saturating_sub(now.elapsed()).max(pause_at_least);
             let waited = start.elapsed();
-            if waited + pause >= deadline {
+            // An attempt that the deadline cuts short would turn the refusals into an unknown outcome.
+            let margin = if only_overloaded { deadline / 20 } else { Duration::ZERO };
+            if waited + pause + margin >= deadline {
                 if only_overloaded {
                     let code = RefusalCode::Overloaded;
                     return Err(CallError::Refused { code, text: status.message().to_owned() });

@@ -257,6 +257,18 @@ async fn an_overloaded_cluster_is_retried_after_the_requested_pause() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_refused_call_is_not_repeated_just_before_its_deadline() {
+    pace_clock();
+    // With its jitter, each pause would end in the last twentieth of the deadline, or after it.
+    let node = Node::start(|_| fails(Code::ResourceExhausted, Detail::Overloaded, None, 15_210));
+    let verdict = Verdict::new(options(&[node.address])).unwrap().with_deadline(Duration::from_secs(20));
+    for _ in 0..20 {
+        assert_eq!(transaction(&verdict).commit().await.unwrap_err().code(), Some(RefusalCode::Overloaded));
+    }
+    assert_eq!(node.call_count(), 20);
+}
+
+#[tokio::test(start_paused = true)]
 async fn overload_after_an_unanswered_attempt_is_unknown() {
     pace_clock();
     let node = Node::start(|before| match before {

@@ -129,10 +129,9 @@ async fn above_the_limit_on_open_bytes_new_work_is_refused_and_long_results_wait
     // More than the reserve of long sagas.
     let steps = vec![serde_json::json!({"resource": "echo", "payload": "x".repeat(60_000)}); 3];
     let body = serde_json::json!({"steps": steps, "time_limit": "3d"}).to_string();
-    // An attempt that finds no leader after the restart would make the outcome unknown.
-    let read = format!("GET /v1/transactions/{}", late.xid());
-    cluster.wait_for("node 1 finds the leader", |it| http(&it.http[&1], &read, &[], "").status == 200).await;
-    let reply = http(&cluster.http[&1], "POST /v1/sagas", &[], &body);
+    // One attempt that finds no leader after the restart makes the outcome unknown. The client then repeats its request.
+    let mut replies = (0..5).map(|_| http(&cluster.http[&1], "POST /v1/sagas", &[], &body));
+    let reply = replies.find(|reply| reply.json()["code"] != "UNKNOWN").unwrap();
     assert!(reply.json()["code"] == "OVERLOADED" && reply.body.contains("limits.open_bytes"), "{reply:?}");
     let metrics = http(&cluster.http[&1], "GET /metrics", &[], "").body;
     assert!(metrics.contains("verdict_limit_used_ratio{limit=\"open_bytes\"} 1.9"), "{metrics}");

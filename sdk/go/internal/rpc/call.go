@@ -106,10 +106,12 @@ func (c *Caller) Call(ctx context.Context, call Call) error {
 			// No node is working on the answer.
 			within = 0
 		}
-		if pause >= time.Until(by.Add(within)) {
-			if onlyOverloaded {
-				return call.Own.qualify(f.refusal())
-			}
+		left := time.Until(by.Add(within))
+		// An attempt that the deadline cuts short would turn the refusals into an unknown outcome.
+		if onlyOverloaded && pause+c.Timeout/20 >= left {
+			return call.Own.qualify(f.refusal())
+		}
+		if pause >= left {
 			if lastReply != "" && lastReply != last {
 				last += "; before that: " + lastReply
 			}

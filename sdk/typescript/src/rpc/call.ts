@@ -248,8 +248,9 @@ export class Caller {
       if (!this.#mayHaveReached && (own?.isUnused ?? true) && performance.now() + pause >= by - withinMs) {
         throw this.#giveUp(own !== undefined || FIRST_CALLS.includes(path), failure.text);
       }
+      // An attempt that the deadline cuts short would turn the refusals into an unknown outcome.
+      if (onlyOverloaded && performance.now() + pause + this.deadlineMs / 20 >= by) throw new Refused("OVERLOADED", failure.text);
       if (performance.now() + pause >= by) {
-        if (onlyOverloaded) throw new Refused("OVERLOADED", failure.text);
         if (lastReply && lastReply !== last) last += `; before that: ${lastReply}`;
         throw new Unknown(`no answer within ${this.deadlineMs + withinMs} ms; last error: ${last}`);
       }

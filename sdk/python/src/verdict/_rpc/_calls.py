@@ -349,6 +349,9 @@ class Calls:
             if was_redirected:
                 continue
             wait = max(pause * random.uniform(0.5, 1), at_least * random.uniform(1, 1.5))
+            # An attempt that the deadline cuts short would turn the refusals into an unknown outcome.
+            if retries == {Retry.LATER} and wait + self.deadline / 20 >= by - time.monotonic():
+                break
             if not maybe_sent and subject and subject.is_unused():
                 # The time for the work is not spent on waiting for a cluster that this client has never seen.
                 patience = by - time.monotonic() - (0 if self.router.has_reached_any() else within)

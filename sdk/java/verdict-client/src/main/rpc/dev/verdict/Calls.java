@@ -184,7 +184,12 @@ final class Calls {
                 if (!wasRedirected) {
                     long restMs = beganAt + limitMs.getAsLong() - nowMillis();
                     // The time of the attempt counts towards the pause.
-                    Thread.sleep(Math.max(0, Math.min(jitter(pauseMs - (nowMillis() - sentAt), atLeastMs), restMs)));
+                    long waitMs = jitter(pauseMs - (nowMillis() - sentAt), atLeastMs);
+                    // An attempt that the deadline cuts short would turn the refusals into an unknown outcome.
+                    if (onlyOverloaded && waitMs + millis(limit) / 20 >= restMs) {
+                        break;
+                    }
+                    Thread.sleep(Math.max(0, Math.min(waitMs, restMs)));
                     pauseMs = Math.min(pauseMs * 2, 1000);
                 }
             }
