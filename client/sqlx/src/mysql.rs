@@ -35,6 +35,13 @@ impl MySqlResource {
         opened.map(Self).map_err(|problem| explain(resource, problem))
     }
 
+    /// Skips the check for a ROLLBACK whose error a stored procedure has hidden, which saves the server work in each branch.
+    /// Use it only if no procedure or compound statement in a branch runs ROLLBACK: its work would commit.
+    #[must_use]
+    pub fn without_rollback_check(self) -> Self {
+        Self(self.0.without_rollback_check())
+    }
+
     /// Begins a branch on a connection of the pool.
     ///
     /// # Errors

@@ -16,6 +16,7 @@ from processor_time import average_use
 WARM_UP_SECONDS = {"rust": 2, "go": 2, "python": 2, "node": 20, "java": 40}
 # What a driver may take beyond its load, to start and to check.
 SPARE_SECONDS = 90
+UNCHECKED = "Verdict, unchecked"
 SAGA_SERVICES = ("first", "second", "third")
 
 
@@ -120,4 +121,5 @@ def prepare_transfers(processes: Processes, load: Load, verdict: Path, accounts:
         case "python":
             return [install.PYTHON, install.HERE / "transfers.py", *options]
         case _:
-            return [verdict.with_name("verdict-bench-transfers"), *options]
+            unchecked = ["--without-rollback-check"] if load.system == UNCHECKED else []
+            return [verdict.with_name("verdict-bench-transfers"), *options, *unchecked]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import install
 from arguments import executable, output_file, positive
-from measure import Load, Sample, measure
+from measure import UNCHECKED, Load, Sample, measure
 from processes import Failure, isolate, progress, run_script
 from report import Comparison, Series, draw_plot, format_table
 
@@ -32,6 +32,7 @@ TITLES = {
     "transfers-java-shared": "transfers both ways among ten accounts, Java, 16 threads",
     "transfers-java-names": "transfers with named branches, Java, 16 threads",
     "transfers": "transfers, Rust, 64 clients",
+    "transfers-unchecked": "transfers without the rollback check, Rust, 64 clients",
     "transfers-go": "transfers, Go, 64 clients",
     "transfers-node": "transfers, Node, 16 clients",
     "transfers-python": "transfers, Python, 8 threads",
@@ -60,6 +61,7 @@ PAIRS = [
     beside("transfers-java-shared", "Narayana", 16, 5),
     beside("transfers-java-names", "Verdict without names", 16, 0.95),
     beside("transfers", "drivers alone", 64, 0.6),
+    Pair("transfers-unchecked", Load(UNCHECKED, "transfers"), Load("drivers alone", "transfers"), 0.6),
     beside("transfers-go", "drivers alone", 64, 0.6),
     beside("transfers-node", "drivers alone", 16, 0.6),
     beside("transfers-python", "drivers alone", 8, 0.45),
@@ -85,8 +87,9 @@ def parse_arguments() -> tuple[argparse.Namespace, list[Pair]]:
     add("--plot", type=output_file, metavar="FILE.svg", help="draw the results")
     arguments = parser.parse_args()
     rows = arguments.only or TITLES
-    if "transfers" in rows and not arguments.verdict.with_name("verdict-bench-transfers").exists():
-        parser.error("the row transfers needs verdict-bench-transfers beside the binary")
+    has_rust = "transfers" in rows or "transfers-unchecked" in rows
+    if has_rust and not arguments.verdict.with_name("verdict-bench-transfers").exists():
+        parser.error("transfers in Rust need verdict-bench-transfers beside the binary")
     pairs = [pair for pair in PAIRS if pair.row in rows and pair.peer.system not in arguments.without]
     if not pairs:
         parser.error("--without leaves no row to measure")

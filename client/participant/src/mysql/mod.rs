@@ -135,6 +135,13 @@ impl Mysql {
         Self::open_with(verdict, resource, pool.into()).await
     }
 
+    /// Skips the check for a ROLLBACK whose error a stored procedure has hidden, which saves the server work in each branch.
+    /// Use it only if no procedure or compound statement in a branch runs ROLLBACK: its work would commit.
+    #[must_use]
+    pub fn without_rollback_check(self) -> Self {
+        Self { shared: self.shared.without_rollback_check() }
+    }
+
     /// As [`Self::open`], with a pool from [`pool_with`].
     ///
     /// # Errors

@@ -58,6 +58,18 @@ async fn a_procedure_that_rolls_back_refuses_its_branch() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB"]
+async fn only_a_resource_without_the_check_skips_it() {
+    let node = node_that_follows_votes();
+    let (server, verdict, bank) = start_bank(&node).await;
+    server.root("bank").await.query_drop(CREATE_PAY).await.unwrap();
+    run(&verdict, &bank.clone().without_rollback_check(), "CALL pay(1)").await;
+    run(&verdict, &bank, "CALL pay(1)").await;
+    assert_eq!(refused(&node).0, "25000");
+    assert_eq!((server.prepared().await, server.balances().await), (0, [95, 100]));
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB"]
 async fn a_new_procedure_and_a_compound_statement_are_checked_too() {
     let node = node_that_follows_votes();
     let (server, verdict, bank) = start_bank(&node).await;

@@ -125,6 +125,11 @@ impl<D: Driver> Resource<D> {
         Ok(Self { resource, cluster, driver, table, has_table, locations, rollbacks: Arc::default() })
     }
 
+    #[must_use]
+    pub fn without_rollback_check(self) -> Self {
+        Self { rollbacks: Arc::new(Rollbacks::unchecked()), ..self }
+    }
+
     async fn create_table(&self) -> Result<(), Problem<D::Error>> {
         let create = || async {
             let mut connection = self.driver.take().await.map_err(Problem::Connect)?;

@@ -189,9 +189,9 @@ impl<D: Driver> SessionBranch<D> {
     async fn prepare_xa(&self, state: &mut BranchState<D>) -> Result<Voted, NotAnswered> {
         let Self { xa_name: name, .. } = self;
         if self.access == AccessMode::ReadWrite {
-            let check = procedures::check(state.rollbacks_before);
+            let check = self.database.rollbacks.check(state.rollbacks_before);
             let insert = if state.has_row { String::new() } else { self.database.table.insert(name, false) + "; " };
-            let prepared = state.run_all(&format!("{check}; {insert}XA END {name}; XA PREPARE {name}")).await;
+            let prepared = state.run_all(&format!("{check}{insert}XA END {name}; XA PREPARE {name}")).await;
             match prepared.as_ref().err().and_then(error_code) {
                 Some(READ_ONLY_TRANSACTION) => {}
                 Some(OUT_OF_RANGE) => {
