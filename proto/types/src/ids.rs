@@ -102,6 +102,7 @@ impl Xid {
 
     /// Whether it is [postdated](Self::postdated).
     #[must_use]
+    #[inline]
     pub fn is_postdated(&self) -> bool {
         let bytes = self.as_bytes();
         [bytes[6], bytes[7] & 0xF0, bytes[8], bytes[9], bytes[10]] == POSTDATED
@@ -109,6 +110,7 @@ impl Xid {
 
     /// As [`Self::created_at`], without the time by which it is [postdated](Self::postdated).
     #[must_use]
+    #[inline]
     pub fn begun_at(&self) -> LogTime {
         self.created_at().minus(if self.is_postdated() { HOUR_MS << (self.as_bytes()[7] & 0x0F) } else { 0 })
     }
@@ -194,7 +196,7 @@ macro_rules! short_names {
 
             fn try_from(name: String) -> Result<Self, IdError> {
                 let fits = (1..=Self::MAX_LEN).contains(&name.len())
-                    && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b));
+                    && name.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.'));
                 if fits { Ok(Self(name.into())) } else { Err(IdError::$error(name)) }
             }
         }

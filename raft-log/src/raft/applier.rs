@@ -132,7 +132,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for Applier<M> {
         let decoded = match data.decoded {
             Some(decoded) => {
                 self.snapshots.set_current(meta.clone(), data.sections).await?;
-                decoded
+                *decoded
             }
             None => {
                 let decoded = self.snapshots.load::<M>(&data.sections).await?;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use openraft_rt::watch::{WatchReceiver, WatchSender};
+use openraft_rt::watch::WatchReceiver;
 use tokio::sync::{Mutex, Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -25,9 +25,10 @@ use super::replica::{Applied, DynReplica};
 use super::running::Running;
 use super::snapshot_storage::SnapshotStorage;
 use super::state_machine::StateMachine;
+use super::status_sender::StatusSender;
 use super::types::LogId;
 use super::{members, message_handler, upkeep};
-use crate::runtime::watch::{OrderedReceiver, OrderedSender};
+use crate::runtime::watch::OrderedReceiver;
 use crate::{
     ChangeProgress, Identity, MemberChange, MembersError, MessageError, MessageKind, NodeId, Position, ProposeError,
     ReadError, Role, Roster, Status, TransferError,
@@ -46,6 +47,7 @@ pub(crate) struct Lifecycle<M: StateMachine> {
     pub(crate) folder: IdentityFile,
     pub(crate) peer_logs: PeerLogs,
     pub(crate) status: OrderedReceiver<Status>,
+    pub(crate) leadership: OrderedReceiver<Status>,
     /// Set when Raft runs.
     pub(crate) running: Arc<OnceLock<Running<M>>>,
     /// Active while a node with a longer log is reachable.
@@ -88,13 +90,13 @@ impl<M: StateMachine> Drop for Lifecycle<M> {
 /// Reports why a node has not joined yet: in its status at once, in its log after a while.
 pub(crate) struct JoinReporter {
     node: NodeId,
-    status: OrderedSender<Status>,
+    status: StatusSender,
     since: Instant,
     logged: Option<(Instant, String)>,
 }
 
 impl JoinReporter {
-    pub(crate) fn new(node: NodeId, status: OrderedSender<Status>) -> Self {
+    pub(crate) fn new(node: NodeId, status: StatusSender) -> Self {
         Self { node, status, since: Instant::now(), logged: None }
     }
 
@@ -120,7 +122,7 @@ impl JoinReporter {
 
 impl<M: StateMachine> Lifecycle<M> {
     /// The reason why this replica has stopped.
-    fn stopped(&self) -> Option<String> {
+    pub(super) fn stopped(&self) -> Option<String> {
         self.status.borrow_watched().stopped.clone()
     }
 }
@@ -181,6 +183,10 @@ impl<M: StateMachine> DynReplica for Lifecycle<M> {
                 Err(_) => std::future::pending().await,
             }
         })
+    }
+
+    fn leadership(&self) -> OrderedReceiver<Status> {
+        self.leadership.clone()
     }
 
     fn transfer_leadership(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<(), TransferError>> {

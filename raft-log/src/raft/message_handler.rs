@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
-use openraft_rt::watch::WatchReceiver;
 use tokio::time::timeout;
 
 use super::lifecycle::Lifecycle;
@@ -28,12 +27,12 @@ pub(crate) async fn handle<M: StateMachine>(
     let unreadable = |e: WireError| MessageError::Malformed { from, kind, why: e.to_string() };
     let stopped = |fatal: Fatal<_>| MessageError::Stopped { reason: fatal.to_string() };
     let raft_stopped = |e: RaftError<_>| MessageError::Stopped { reason: e.to_string() };
-    let status = replica.status.borrow_watched().clone();
-    if let Some(reason) = status.stopped {
+    if let Some(reason) = replica.stopped() {
         return Err(MessageError::Stopped { reason });
     }
     replica.roster.check_sender(from).map_err(MessageError::NotNow)?;
     let running = replica.running.get();
+    // Rare work is boxed, or the future of each append would have room for it.
     let encoded = match (kind, running) {
         (MessageKind::Hello, _) => {
             let hello = wire::decode(&body).map_err(unreadable)?;
@@ -49,7 +48,7 @@ pub(crate) async fn handle<M: StateMachine>(
             wire::encode(&FetchReply::Extent(Box::new(Extent { vote, committed: None, purged, last, snapshot: None })))
         }
         (MessageKind::Fetch, None) if let Ok(Fetch::Section { section, offset }) = wire::decode(&body) => {
-            wire::encode(&fetch::serve_section(&replica.snapshots, &section, offset).await)
+            wire::encode(&Box::pin(fetch::serve_section(&replica.snapshots, &section, offset)).await)
         }
         (_, None) => {
             if kind == MessageKind::Append {
@@ -72,7 +71,8 @@ pub(crate) async fn handle<M: StateMachine>(
             if is_overtaken(running, &request) {
                 wire::encode(&AppendEntriesResponse::<TypeConfig>::Success)
             } else if is_heartbeat_behind_sync(running, &request) {
-                let reply = timeout(replica.options.heartbeat / 10, running.raft.append_entries(request)).await;
+                let reply =
+                    Box::pin(timeout(replica.options.heartbeat / 10, running.raft.append_entries(request))).await;
                 wire::encode(&reply.unwrap_or(Ok(AppendEntriesResponse::Success)).map_err(raft_stopped)?)
             } else {
                 wire::encode(&running.raft.append_entries(request).await.map_err(raft_stopped)?)
@@ -81,34 +81,34 @@ pub(crate) async fn handle<M: StateMachine>(
         (MessageKind::Vote, Some(running)) => {
             let request: VoteRequest<TypeConfig> = wire::decode(&body).map_err(unreadable)?;
             replica.vote_guard.check(request.last_log_id)?;
-            wire::encode(&running.raft.vote(request).await.map_err(raft_stopped)?)
+            wire::encode(&Box::pin(running.raft.vote(request)).await.map_err(raft_stopped)?)
         }
         (MessageKind::PreVote, Some(running)) => {
             let request: VoteRequest<TypeConfig> = wire::decode(&body).map_err(unreadable)?;
             replica.vote_guard.check(request.last_log_id)?;
-            wire::encode(&running.raft.pre_vote(request).await.map_err(raft_stopped)?)
+            wire::encode(&Box::pin(running.raft.pre_vote(request)).await.map_err(raft_stopped)?)
         }
         (MessageKind::TransferLeader, Some(running)) => {
             let request = wire::decode(&body).map_err(unreadable)?;
             replica.vote_guard.check(replica.store.last())?;
-            wire::encode(&running.raft.handle_transfer_leader(request).await.map_err(stopped)?)
+            wire::encode(&Box::pin(running.raft.handle_transfer_leader(request)).await.map_err(stopped)?)
         }
         (MessageKind::OfferSnapshot, Some(running)) => {
             let offer = wire::decode(&body).map_err(unreadable)?;
-            let reply = running.receiver.handle_offer(offer).await;
+            let reply = Box::pin(running.receiver.handle_offer(offer)).await;
             wire::encode(&reply.map_err(|e| MessageError::NotNow(e.to_string()))?)
         }
         (MessageKind::PutSections, Some(running)) => {
             let chunk = wire::decode(&body).map_err(unreadable)?;
-            let reply = running.receiver.handle_chunk(chunk).await;
+            let reply = Box::pin(running.receiver.handle_chunk(chunk)).await;
             wire::encode(&reply.map_err(|e| MessageError::NotNow(e.to_string()))?)
         }
         (MessageKind::Fetch, Some(running)) => {
             let request = wire::decode(&body).map_err(unreadable)?;
-            let reply = fetch::serve(running, request).await;
+            let reply = Box::pin(fetch::serve(running, request)).await;
             wire::encode(&reply.map_err(|e| MessageError::NotNow(e.to_string()))?)
         }
-        (MessageKind::ReadIndex, Some(running)) => match running.confirm_leadership().await {
+        (MessageKind::ReadIndex, Some(running)) => match Box::pin(running.confirm_leadership()).await {
             Ok(at) => wire::encode(&ReadIndexReply { at: Some(at) }),
             Err(ReadError::Stopped { reason }) => return Err(MessageError::Stopped { reason }),
             Err(_) => wire::encode(&ReadIndexReply { at: None }),

@@ -44,6 +44,7 @@ mod snapshot_storage;
 mod start;
 pub(crate) mod state_machine;
 pub(crate) mod status;
+mod status_sender;
 mod types;
 mod upkeep;
 mod wire;

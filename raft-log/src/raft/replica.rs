@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use openraft_rt::watch::WatchReceiver as _;
 
 use super::entry_codec;
 use super::hello::PeerLogs;
@@ -15,6 +16,7 @@ use super::start;
 use super::state_machine::StateMachine;
 use super::types::Payload;
 use crate::files::{Disk, Spawn};
+use crate::runtime::watch::OrderedReceiver;
 use crate::{
     ChangeProgress, Identity, MemberChange, MembersError, MessageError, MessageKind, NodeId, PeerLink, Position,
     ProposeError, ReadError, Roster, StartError, Status, TransferError,
@@ -39,6 +41,7 @@ pub(crate) trait DynReplica: Send + Sync {
     fn propose(&self, term: Option<u64>, entry: Bytes) -> BoxFuture<'_, Result<Applied, ProposeError>>;
     fn read_barrier(&self) -> BoxFuture<'_, Result<Position, ReadError>>;
     fn status(&self) -> Status;
+    fn leadership(&self) -> OrderedReceiver<Status>;
     fn status_changed(&self, seen: u64) -> BoxFuture<'_, Status>;
     fn since_quorum_reply(&self) -> Option<Duration>;
     fn disk_wait(&self) -> Duration;
@@ -129,6 +132,15 @@ impl Replica {
     /// Waits until the status differs from `seen`, and returns it. The status of a stopped replica no longer changes.
     pub async fn status_changed(&self, seen: &Status) -> Status {
         self.inner.status_changed(seen.version).await
+    }
+
+    /// As [`Self::status_changed`], but it ignores the progress of the log and the members.
+    #[doc(hidden)]
+    pub async fn leadership_changed(&self, seen: &Status) -> Status {
+        match self.inner.leadership().wait_until(|now| !now.has_leadership_of(seen)).await {
+            Ok(_) => self.status(),
+            Err(_) => std::future::pending().await,
+        }
     }
 
     /// How long ago the replicas of a majority last replied to this one as their leader. None if it does not lead, or has

@@ -55,7 +55,9 @@ impl Roster {
 
     /// During a change, the voters before it and after it.
     pub fn voters(&self) -> BTreeSet<NodeId> {
-        self.0.lock().current().voter_ids().map(NodeId).collect()
+        let mut voters = BTreeSet::new();
+        voters.extend(self.0.lock().current().get_joint_config().iter().flatten().copied().map(NodeId));
+        voters
     }
 
     /// Whether these nodes are a majority of the voters; during a change, of those before it and of those after it.

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::ReadPolicy;
 use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError};
 use openraft::impls::ProgressResponder;
 use openraft::raft::linearizable_read::LinearizerOption;
-use openraft_rt::watch::{WatchReceiver, WatchSender};
+use openraft::{ReadPolicy, ServerState};
+use openraft_rt::watch::WatchReceiver;
 
 use super::applier::{Applier, Progress};
 use super::hello::PeerLogs;
@@ -19,9 +19,11 @@ use super::replica::Applied;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_storage::SnapshotStorage;
 use super::state_machine::StateMachine;
+use super::status::list_members;
+use super::status_sender::StatusSender;
 use super::types::{Body, LeaderId, LogId, TypeConfig, position};
 use super::wire::{self, ReadIndexReply};
-use crate::runtime::watch::{OrderedReceiver, OrderedSender};
+use crate::runtime::watch::OrderedReceiver;
 use crate::{
     LinkError, MessageKind, NodeId, PeerLink, Position, ProposeError, ReadError, Role, Roster, Status, TransferError,
 };
@@ -38,7 +40,7 @@ pub(crate) struct Running<M: StateMachine> {
     pub(crate) receiver: SnapshotReceiver<M>,
     pub(crate) progress: OrderedReceiver<Progress>,
     pub(crate) status: OrderedReceiver<Status>,
-    pub(crate) status_sender: OrderedSender<Status>,
+    pub(crate) status_sender: StatusSender,
     pub(crate) roster: Roster,
     pub(crate) folder: IdentityFile,
     pub(crate) peer_logs: PeerLogs,
@@ -130,7 +132,7 @@ impl<M: StateMachine> Running<M> {
             return Err(ProposeError::TooLarge { size: entry.len(), limit: self.options.max_entry_bytes });
         }
         let written = match term {
-            None => self.raft.client_write(Body(entry)).await,
+            None => Box::pin(self.raft.client_write(Body(entry))).await,
             Some(term) => {
                 let (responder, written) = ProgressResponder::complete_only();
                 let leader = LeaderId { term, node_id: self.options.node.0 };
@@ -204,22 +206,26 @@ pub(crate) async fn publish_status<M: StateMachine>(
     raft: Raft<M>,
     roster: Roster,
     mut progress: OrderedReceiver<Progress>,
-    status: OrderedSender<Status>,
+    status: StatusSender,
 ) {
     let mut metrics = raft.metrics();
     drop(raft);
+    let mut listed = None;
     loop {
-        let now = super::status::status_of(&metrics.borrow_and_update(), progress.borrow_and_update().applied);
-        let logged = Arc::clone(&metrics.borrow_watched().membership_config);
-        // Raft's first metrics are empty.
-        if logged.log_id().is_some() {
-            roster.set_logged(&logged);
-        }
-        let over = now.stopped.is_some();
-        status
-            .send_if_modified(|known| known.stopped.is_none() && (over || now.term >= known.term) && known.update(now));
-        if over {
-            return;
+        let applied = progress.borrow_and_update().applied;
+        {
+            let now = metrics.borrow_and_update();
+            let logged = &now.membership_config;
+            // Raft's first metrics are empty.
+            if logged.log_id().is_some() {
+                roster.set_logged(logged);
+            }
+            let is_new = listed.replace(*logged.log_id()) != Some(*logged.log_id());
+            let members = is_new.then(|| list_members(logged.membership()));
+            status.send_if_modified(|known| known.stopped.is_none() && known.follow(&now, applied, members));
+            if now.running_state.is_err() || now.state == ServerState::Shutdown {
+                return;
+            }
         }
         tokio::select! {
             biased;

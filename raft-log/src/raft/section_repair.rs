@@ -24,7 +24,7 @@ const FIRST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Ends with Raft.
 pub(crate) async fn run<M: StateMachine>(running: &Running<M>) {
-    let mut status = running.status.clone();
+    let mut status = running.status_sender.follow_leadership();
     tokio::select! {
         biased;
         _ = status.wait_until(|status| status.stopped.is_some()) => {}

@@ -8,16 +8,17 @@
 use openraft::Raft;
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::Snapshot;
-use openraft_rt::watch::{WatchReceiver, WatchSender};
+use openraft_rt::watch::WatchReceiver;
 
 use super::applier::{Applier, Progress};
 use super::errors::with_causes;
 use super::snapshot_storage::{SnapshotData, SnapshotStorage};
 use super::state_machine::StateMachine;
+use super::status_sender::StatusSender;
 use super::types::{TypeConfig, Vote};
 use super::wire::{ChunkReply, OfferReply, SectionChunk, SectionInfo, SnapshotOffer};
-use crate::runtime::watch::{OrderedReceiver, OrderedSender};
-use crate::{DecodeError, Status};
+use crate::DecodeError;
+use crate::runtime::watch::OrderedReceiver;
 
 /// Larger sections are refused, because a section is assembled in memory; the state machine holds it in memory anyway.
 const SECTION_LIMIT: u64 = 1 << 30;
@@ -26,7 +27,7 @@ pub(crate) struct SnapshotReceiver<M: StateMachine> {
     raft: Raft<TypeConfig, Applier<M>>,
     snapshots: SnapshotStorage,
     progress: OrderedReceiver<Progress>,
-    status: OrderedSender<Status>,
+    status: StatusSender,
     /// Only one section is received at a time.
     transfer: tokio::sync::Mutex<Transfer>,
 }
@@ -55,7 +56,7 @@ impl<M: StateMachine> SnapshotReceiver<M> {
         raft: Raft<TypeConfig, Applier<M>>,
         snapshots: SnapshotStorage,
         progress: OrderedReceiver<Progress>,
-        status: OrderedSender<Status>,
+        status: StatusSender,
     ) -> Self {
         Self { raft, snapshots, progress, status, transfer: tokio::sync::Mutex::default() }
     }
@@ -80,7 +81,7 @@ impl<M: StateMachine> SnapshotReceiver<M> {
                 return Ok(OfferReply::Missing(missing));
             }
             match self.snapshots.load::<M>(&offer.sections).await {
-                Ok(decoded) => Some(decoded),
+                Ok(decoded) => Some(Box::new(decoded)),
                 Err(error) => return Err(self.stop(&error.downcast::<DecodeError>()?).await),
             }
         };

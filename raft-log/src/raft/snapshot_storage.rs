@@ -21,7 +21,8 @@ pub(crate) struct SnapshotData<M: StateMachine> {
     /// Its sections, in the order in which they are decoded. Their bodies are in the store.
     pub(crate) sections: Vec<SectionInfo>,
     /// The decoded state of a received snapshot that is to be installed; `None` for a stored one.
-    pub(crate) decoded: Option<M::Decoded>,
+    /// Boxed, or each command within openraft would have room for it.
+    pub(crate) decoded: Option<Box<M::Decoded>>,
 }
 
 impl<M: StateMachine> std::fmt::Debug for SnapshotData<M> {

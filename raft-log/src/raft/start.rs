@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::join4;
 use openraft::{Config, SnapshotPolicy};
-use openraft_rt::watch::{WatchReceiver, WatchSender};
+use openraft_rt::watch::WatchReceiver;
 use tokio::sync::{Mutex, Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -30,10 +30,11 @@ use super::section_files::SectionFiles;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_storage::SnapshotStorage;
 use super::state_machine::StateMachine;
+use super::status_sender::StatusSender;
 use super::{compaction, early_election, retired, section_repair, upkeep};
 use crate::files::{Damage, Disk, LogFiles, LogOptions, SnapshotStore, Spawn, StorageError};
 use crate::runtime;
-use crate::runtime::watch::{self, OrderedReceiver, OrderedSender};
+use crate::runtime::watch::{self, OrderedReceiver};
 use crate::{DecodeError, NodeId, PeerLink, Roster, StartError, Status};
 
 /// The opened files of a node.
@@ -75,7 +76,8 @@ pub(crate) async fn start<M: StateMachine>(
     let opened = request_repair::repair_if_damaged::<M>(&options, &roster, opened, &*link).await?;
     let store = LogStorage::start(opened.files, spawn).map_err(storage)?;
     roster.load(&store, &opened.snapshots, folder.record().applied).await.map_err(storage)?;
-    let (status_sender, status) = watch::channel(first_status(&options, &store));
+    let (status_sender, status) = StatusSender::new(first_status(&options, &store));
+    let leadership = status_sender.follow_leadership();
     let (running, vote_guard, give_up) = (Arc::new(OnceLock::new()), VoteGuard::default(), Arc::new(Notify::new()));
     let parts = StartParts {
         options: options.clone(),
@@ -96,6 +98,7 @@ pub(crate) async fn start<M: StateMachine>(
         join_and_run(parts, machine, Arc::clone(&running), vote_guard.clone(), Arc::clone(&give_up), reported),
     );
     Ok(Arc::new(Lifecycle {
+        leadership,
         disconnects,
         roster,
         folder,
@@ -122,11 +125,11 @@ pub(crate) struct StartParts {
     pub(crate) link: Arc<dyn PeerLink>,
     pub(super) peer_logs: PeerLogs,
     status: OrderedReceiver<Status>,
-    status_sender: OrderedSender<Status>,
+    status_sender: StatusSender,
 }
 
 /// Runs a task without which the replica cannot work. After a panic the status says that it has stopped.
-fn spawn_vital(status: OrderedSender<Status>, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+fn spawn_vital(status: StatusSender, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
     tokio::spawn(AssertUnwindSafe(Box::pin(work)).catch_unwind().map(move |result| {
         if let Err(panic) = result {
             status.send_if_modified(|status| status.set_stopped("a task of its log panicked".to_owned()));

@@ -1,10 +1,10 @@
 //! The status of a replica.
 
-use std::fmt;
+use std::{fmt, mem};
 
 use openraft::{RaftMetrics, ServerState};
 
-use super::types::{LogId, TypeConfig, position};
+use super::types::{LogId, Members, TypeConfig, position};
 
 /// The id of a node. It is never used again for another node of the cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
@@ -91,6 +91,34 @@ impl Status {
         self.role == Role::Leader && self.applied_own_entry
     }
 
+    pub(crate) fn has_leadership_of(&self, other: &Self) -> bool {
+        (self.role, self.leader, self.term, self.leads(), &self.waiting, &self.stopped)
+            == (other.role, other.leader, other.term, other.leads(), &other.waiting, &other.stopped)
+    }
+
+    /// Takes over openraft's metrics, unless this status is newer, and the members if they are new. Returns whether anything changed.
+    pub(crate) fn follow(
+        &mut self,
+        metrics: &RaftMetrics<TypeConfig>,
+        applied: Option<LogId>,
+        members: Option<Vec<Member>>,
+    ) -> bool {
+        let new = status_of(metrics, applied);
+        let mut is_changed = members.is_some();
+        let mut members = members.unwrap_or_else(|| mem::take(&mut self.members));
+        self.members.clear();
+        if new.stopped.is_some() || new.term >= self.term {
+            for member in &mut members {
+                let matched = metrics.replication.as_ref().and_then(|all| *all.get(&member.node.0)?).map(|at| at.index);
+                is_changed |= mem::replace(&mut member.matched, matched) != matched;
+            }
+            is_changed |= self.update(new);
+        }
+        self.members = members;
+        self.version += u64::from(is_changed);
+        is_changed
+    }
+
     /// Records that Raft ended without a reason, for example by a panic. Returns whether the status changed.
     pub(crate) fn set_ended(&mut self) -> bool {
         if self.stopped.is_some() {
@@ -130,8 +158,18 @@ pub struct Member {
     pub matched: Option<u64>,
 }
 
-/// Converts openraft's metrics.
-pub(crate) fn status_of(metrics: &RaftMetrics<TypeConfig>, applied: Option<LogId>) -> Status {
+pub(crate) fn list_members(membership: &Members) -> Vec<Member> {
+    let members = membership.nodes().map(|(id, node)| Member {
+        node: NodeId(*id),
+        address: node.addr.clone(),
+        voter: membership.get_joint_config().iter().any(|voters| voters.contains(id)),
+        matched: None,
+    });
+    members.collect()
+}
+
+/// Converts openraft's metrics, without the members.
+fn status_of(metrics: &RaftMetrics<TypeConfig>, applied: Option<LogId>) -> Status {
     let stopped = match &metrics.running_state {
         Err(fatal) => Some(fatal.to_string()),
         Ok(()) if metrics.state == ServerState::Shutdown => Some("it was stopped".to_owned()),
@@ -145,14 +183,6 @@ pub(crate) fn status_of(metrics: &RaftMetrics<TypeConfig>, applied: Option<LogId
         ServerState::Leader => Role::Leader,
         ServerState::Shutdown => Role::Stopped,
     };
-    let membership = metrics.membership_config.membership();
-    let matched = metrics.replication.as_ref();
-    let members = membership.nodes().map(|(id, node)| Member {
-        node: NodeId(*id),
-        address: node.addr.clone(),
-        voter: membership.get_joint_config().iter().any(|voters| voters.contains(id)),
-        matched: matched.and_then(|all| all.get(id).copied().flatten()).map(|at| at.index),
-    });
     Status {
         version: 0,
         node: NodeId(metrics.id),
@@ -163,7 +193,7 @@ pub(crate) fn status_of(metrics: &RaftMetrics<TypeConfig>, applied: Option<LogId
         applied: applied.as_ref().map(position),
         snapshot: metrics.snapshot.as_ref().map(position),
         purged: metrics.purged.as_ref().map(position),
-        members: members.collect(),
+        members: Vec::new(),
         waiting: None,
         stopped,
         applied_own_entry: applied.is_some_and(|applied| applied.leader_id == metrics.vote.leader_id),

@@ -73,6 +73,6 @@ pub(crate) async fn check_history<M: StateMachine>(
         applied.index, leader.node_id
     );
     running.roster.record_lost_commits();
-    running.halt(reason.clone()).await;
+    Box::pin(running.halt(reason.clone())).await;
     Err(MessageError::Stopped { reason })
 }

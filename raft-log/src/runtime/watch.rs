@@ -34,7 +34,15 @@ struct Waiters {
 
 impl<T> Shared<T> {
     fn wake_all(&self) {
-        let wakers = std::mem::take(&mut self.waiting.lock().wakers);
+        let mut waiting = self.waiting.lock();
+        if waiting.wakers.len() <= 1 {
+            // The usual case keeps the list's memory.
+            let only = waiting.wakers.pop();
+            drop(waiting);
+            return only.into_iter().for_each(|(_, waker)| waker.wake());
+        }
+        let wakers = std::mem::take(&mut waiting.wakers);
+        drop(waiting);
         for (_, waker) in wakers {
             waker.wake();
         }

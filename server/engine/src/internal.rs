@@ -49,6 +49,11 @@ pub fn count_late_doubts(services: &crate::Services) -> usize {
     services.count_late_doubts()
 }
 
+/// Like [`crate::Node::status_changed`], but only for the leadership, the settings and the cluster version. For one caller only.
+pub async fn cluster_changed(node: &crate::Node, known: &verdict_raft_log::Status) -> verdict_raft_log::Status {
+    node.cluster_changed(known).await
+}
+
 /// The parked steps, if this node leads.
 #[must_use]
 pub fn count_parked(services: &crate::Services) -> usize {

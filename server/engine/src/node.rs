@@ -239,6 +239,15 @@ impl Node {
         self.replica.status_changed(known).await
     }
 
+    /// Waits for a change of the leadership, the settings or the cluster version, and returns the status. For one caller only.
+    pub(crate) async fn cluster_changed(&self, known: &Status) -> Status {
+        tokio::select! {
+            biased;
+            status = self.replica.leadership_changed(known) => status,
+            () = self.services.settings_changed() => self.status(),
+        }
+    }
+
     /// The sizes of the coordinator's tables: what it holds for open transactions and waiting calls.
     #[must_use]
     pub fn coordinator_stats(&self) -> CoordinatorStats {

@@ -20,7 +20,7 @@ use verdict_admin::{
 use verdict_client::{Connector, tls::Tls};
 use verdict_engine::{
     Environment, GrpcTransport, MAX_MESSAGE_BYTES, Node, PROGRAM, Services, StartError,
-    internal::{multiplexer, panics::keep_running},
+    internal::{cluster_changed, multiplexer, panics::keep_running},
 };
 use verdict_proto::{
     peer::v1::peer_server::PeerServer,
@@ -60,7 +60,7 @@ use super::{
 /// How long a graceful stop waits for calls in progress.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How often the health status is refreshed, besides each change of the replicated log.
+/// How often the health status is refreshed, besides each change of the leadership.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a page waits for the cluster.
@@ -278,7 +278,9 @@ impl Serve {
                 signal = stop.received() => break StopCause::Signal(signal),
                 result = &mut server => break StopCause::Server(result),
                 Ok(()) = join.changed() => services.set_join(join.borrow_and_update().clone()),
-                next = node.status_changed(&status) => status = next,
+                next = cluster_changed(&node, &status) => status = next,
+                // Each entry may be the last one that it has to apply.
+                next = node.status_changed(&status), if !health.serving => status = next,
                 () = sleep(HEALTH_INTERVAL) => {}
             }
         };

@@ -35,4 +35,5 @@ pub use crate::{
         remarks::may_be_presumed,
     },
     sealed::{Prefetch, Source, Unloading, check_table, finish_reads, has_expired_tables, is_table},
+    secret::CredentialCache,
 };

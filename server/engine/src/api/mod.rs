@@ -96,6 +96,10 @@ pub(crate) use self::{call::TenantCalls, context::ApiContext, peer::RefusedNodes
 pub struct Services(Arc<ApiContext>);
 
 impl Services {
+    pub(crate) async fn settings_changed(&self) {
+        self.0.group.settings_changed.notified().await;
+    }
+
     pub(crate) fn new(context: ApiContext) -> Self {
         Self(Arc::new(context))
     }

@@ -347,15 +347,10 @@ impl ApiContext {
         xid: Xid,
         numbers: Vec<BranchNumber>,
     ) -> TransactionStatus {
-        self.group.read(|ledger, _| {
-            status.credentials = numbers
-                .into_iter()
-                .filter_map(|number| {
-                    let credential = ledger.credential(BranchId { xid, number })?.to_wire();
-                    Some(BranchCredential { number, credential })
-                })
-                .collect();
-        });
+        let credential = |number| {
+            Some(BranchCredential { number, credential: self.group.credential(BranchId { xid, number })?.to_wire() })
+        };
+        status.credentials = numbers.into_iter().filter_map(credential).collect();
         status
     }
 

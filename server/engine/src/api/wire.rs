@@ -26,7 +26,7 @@ pub(crate) fn branch_id(wire: Option<v1::BranchId>) -> Result<BranchId, Invalid>
 /// Whether the bytes are the credential of this branch.
 pub(crate) fn is_credential(group: &Group, branch: BranchId, bytes: &[u8]) -> bool {
     let credential = Credential::from_slice(bytes);
-    credential.is_some_and(|credential| group.read(|ledger, _| ledger.admits(branch, &credential)))
+    credential.is_some_and(|credential| group.admits(branch, &credential))
 }
 
 pub(crate) fn settlement(wire: i32) -> Result<Settlement, Invalid> {

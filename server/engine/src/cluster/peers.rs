@@ -233,7 +233,11 @@ impl Connection {
 
     /// Sends a message as a gRPC call of its own.
     async fn call(&self, message: Message) -> Result<Bytes, LinkError> {
-        let reply = self.client.clone().call(message).await.map_err(|status| link_error(&status))?.into_inner();
+        // Boxed, or the future of each append would have room for it.
+        let reply = Box::pin(async { self.client.clone().call(message).await })
+            .await
+            .map_err(|status| link_error(&status))?
+            .into_inner();
         Ok(self.open_reply(reply))
     }
 

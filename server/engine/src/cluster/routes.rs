@@ -68,23 +68,18 @@ impl PeerRoutes {
     }
 
     pub(super) fn candidates(&self, node: NodeId) -> Vec<String> {
-        let discovered = self.discovered.lock().get(&node).cloned();
-        let mut candidates = Vec::new();
-        for address in
-            [self.roster.address(node), self.configured.get(&node).cloned(), discovered].into_iter().flatten()
-        {
-            if !candidates.contains(&address) {
-                candidates.push(address);
-            }
-        }
-        candidates
+        let (recorded, discovered) = (self.roster.address(node), self.discovered.lock());
+        distinct([recorded.as_ref(), self.configured.get(&node), discovered.get(&node)]).cloned().collect()
     }
 
     fn with_route<T>(&self, node: NodeId, act: impl FnOnce(&mut Route) -> T) -> Option<T> {
-        let candidates = Some(self.candidates(node)).filter(|candidates| !candidates.is_empty())?;
+        let (recorded, discovered) = (self.roster.address(node), self.discovered.lock());
+        let candidates = distinct([recorded.as_ref(), self.configured.get(&node), discovered.get(&node)]);
+        candidates.clone().next()?;
         let mut routes = self.routes.lock();
         let route = routes.entry(node).or_default();
-        if route.candidates != candidates {
+        if !route.candidates.iter().eq(candidates.clone()) {
+            let candidates: Vec<String> = candidates.cloned().collect();
             *route = Route { addresses: candidates.clone(), candidates, ..Route::default() };
         }
         Some(act(route))
@@ -107,7 +102,8 @@ impl PeerRoutes {
         match state {
             CallState::Unanswered => route.unanswered_since = route.unanswered_since.or_else(|| Some(Instant::now())),
             CallState::Answered => {
-                (route.unanswered_since, route.confirmed, route.is_lost) = (None, Some(address.to_owned()), false)
+                (route.unanswered_since, route.is_lost) = (None, false);
+                address.clone_into(route.confirmed.get_or_insert_default());
             }
             CallState::Unreachable => route.switch(),
         }
@@ -121,4 +117,10 @@ impl PeerRoutes {
         self.with_route(node, |route| route.confirmed.as_ref().unwrap_or(&route.candidates[0]).clone())
             .unwrap_or_default()
     }
+}
+
+fn distinct([first, second, third]: [Option<&String>; 3]) -> impl Iterator<Item = &String> + Clone {
+    [first, second.filter(|_| second != first), third.filter(|_| third != first && third != second)]
+        .into_iter()
+        .flatten()
 }

@@ -57,6 +57,11 @@ impl Group {
             // Before the coordinator's next call to a participant.
             self.dispatcher.directory.update(&state.ledger.settings().resources);
         }
+        if (is_initialized, state.ledger.settings_version(), state.ledger.version())
+            != (was_initialized, version, cluster_version)
+        {
+            self.settings_changed.notify_one();
+        }
         let (changes, sagas) = (mem::take(&mut applied.changes), state.ledger.take_ended_sagas());
         sagas.iter().for_each(|(xid, _)| state.web_requests.forget(*xid));
         self.handle_events(state, [Event::Applied { changes }]);
@@ -128,6 +133,7 @@ impl StateMachine for LedgerStateMachine {
             (state.ledger.index(), state.ledger.at(), state.ledger.audit().cloned().collect::<Vec<_>>())
         };
         self.events.reset(index);
+        self.group.settings_changed.notify_one();
         if let Some(history) = &self.history {
             actions.reverse();
             history.skip_to(index, at, actions);

@@ -65,13 +65,16 @@ impl Group {
                 self.proposals_added.notify_one();
             }
             Effect::ProposeLater { item } => {
+                // Only the first one starts the wait for other commands.
+                if state.settlements.is_empty() {
+                    self.proposals_added.notify_one();
+                }
                 state.last_settlement += 1;
                 state.settlements.insert(item.branch, (state.last_settlement, item.settlement));
-                self.proposals_added.notify_one();
             }
             Effect::Prepare { branch, resource, payload, within_ms, results } => {
                 let Some(stamp) = state.stamp(Some(&resource)) else { return };
-                let credential = state.ledger.credential(branch);
+                let credential = state.credentials.get(&state.ledger, branch);
                 let vote_timeout = Duration::from_millis(within_ms);
                 let step = results.map(|results| StepContext { results, ..StepContext::default() });
                 let request = Prepare { stamp, branch, resource, payload, vote_timeout, credential, step };
@@ -109,8 +112,10 @@ impl Group {
                 }
             }
             Effect::WakeAt(at) => {
-                state.wake_at = Some(at);
-                self.wake_changed.notify_one();
+                // The timer finds a later time by itself, when the earlier one has come.
+                if state.wake_at.replace(at).is_none_or(|before| at < before) {
+                    self.wake_changed.notify_one();
+                }
             }
             Effect::Report(report) => reports.push(report),
         }

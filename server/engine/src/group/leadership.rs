@@ -41,7 +41,7 @@ pub(crate) async fn follow_raft(group: Arc<Group>, streams: Streams, replica: Re
             }
             led_term = leading_term;
         }
-        status = replica.status_changed(&status).await;
+        status = replica.leadership_changed(&status).await;
     }
 }
 

@@ -84,8 +84,10 @@ impl Group {
 
     fn wake(self: &Arc<Self>) {
         let mut state = self.lock();
-        state.wake_at = None;
-        self.handle_events(state, [Event::TimerFired]);
+        let now = state.now();
+        if state.wake_at.take_if(|at| *at <= now).is_some() {
+            self.handle_events(state, [Event::TimerFired]);
+        }
     }
 }
 

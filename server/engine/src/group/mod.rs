@@ -47,9 +47,9 @@ use tokio::{
 };
 use verdict_client::Stamp;
 use verdict_protocol::{
-    BranchId, CallToken, ClusterVersion, Ledger, LogClock, LogTime, ResourceName, RestoreStage, Settlement, StepResult,
-    Xid,
-    internal::{Coordinator, Reply},
+    BranchId, CallToken, ClusterVersion, Credential, Ledger, LogClock, LogTime, ResourceName, RestoreStage, Settlement,
+    StepResult, Xid,
+    internal::{Coordinator, CredentialCache, Reply},
 };
 use verdict_raft_log::{NodeId, internal::SectionFiles};
 
@@ -83,15 +83,18 @@ pub(crate) struct Group {
     pub(crate) superseded: std::sync::OnceLock<String>,
     /// There is something to propose.
     proposals_added: Notify,
-    /// [`GroupState::wake_at`] has changed.
+    /// [`GroupState::wake_at`] is earlier than before.
     wake_changed: Notify,
     /// There is a new leader or none, or the cluster was initialized.
     pub(crate) leadership_changed: Notify,
+    /// The cluster was initialized, or has other settings or another version. It has one waiter, which misses no change.
+    pub(crate) settings_changed: Notify,
 }
 
 #[derive(Debug)]
 struct GroupState {
     ledger: Ledger,
+    credentials: CredentialCache,
     /// See [`Group::break_down`].
     is_broken: bool,
     /// The version with which this node has proposed to initialize the cluster.
@@ -131,6 +134,7 @@ impl Group {
     pub(crate) fn new(dispatcher: Dispatcher, clocks: Arc<PeerClocks>, max_requests: usize) -> Self {
         let state = GroupState {
             ledger: Ledger::new(),
+            credentials: CredentialCache::default(),
             is_broken: false,
             initial_version: None,
             version_since: 0,
@@ -168,6 +172,7 @@ impl Group {
             proposals_added: Notify::new(),
             wake_changed: Notify::new(),
             leadership_changed: Notify::new(),
+            settings_changed: Notify::new(),
         }
     }
 
@@ -177,6 +182,17 @@ impl Group {
         let found = read(&state.ledger, &state.coordinator);
         self.check_reads(&mut state).ok();
         found
+    }
+
+    /// None before the cluster is initialized.
+    pub(crate) fn credential(&self, branch: BranchId) -> Option<Credential> {
+        let state = &mut *self.lock();
+        state.credentials.get(&state.ledger, branch)
+    }
+
+    pub(crate) fn admits(&self, branch: BranchId, credential: &Credential) -> bool {
+        let state = &mut *self.lock();
+        state.credentials.admits(&state.ledger, branch, credential)
     }
 
     /// Whether the cluster's first entry was applied: it has its id, its rules and its log time.

@@ -164,7 +164,9 @@ async fn propose(group: Arc<Group>, replica: Replica, batch: Batch) {
         .map(|proposal| (proposal.id, proposal.commands.iter().filter(|it| it.has_answer()).count()))
         .collect();
     let oldest = proposals.first().map(|proposal| proposal.made_at);
-    let mut commands: Vec<Command> = proposals.into_iter().flat_map(|proposal| proposal.commands).collect();
+    let listed: usize = proposals.iter().map(|proposal| proposal.commands.len()).sum();
+    let mut commands = Vec::with_capacity(listed + 1 + remarks.len());
+    proposals.into_iter().for_each(|proposal| commands.extend(proposal.commands));
     if !settlements.is_empty() {
         commands.push(Command::Settled { items: settlements });
     }

@@ -109,7 +109,9 @@ impl Bucket {
         if last.last().is_some_and(|(highest, _)| *highest < xid) {
             return (self.chunks.len() - 1, Err(last.len()));
         }
-        let chunk = self.chunks.partition_point(|chunk| chunk[0].0 <= xid).saturating_sub(1);
+        let begun =
+            if last[0].0 <= xid { self.chunks.len() } else { self.chunks.partition_point(|chunk| chunk[0].0 <= xid) };
+        let chunk = begun.saturating_sub(1);
         (chunk, self.chunks[chunk].binary_search_by_key(&xid, |(xid, _)| *xid))
     }
 

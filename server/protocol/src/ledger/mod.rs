@@ -29,6 +29,7 @@ mod transaction;
 pub(crate) mod transition;
 pub(crate) mod usage;
 pub(crate) mod xid_map;
+mod xid_table;
 
 use std::{collections::BTreeSet, sync::Arc};
 

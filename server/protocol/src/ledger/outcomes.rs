@@ -59,7 +59,11 @@ impl Outcomes {
 
     pub(crate) fn find_sealed(&self, xid: Xid, rules: &Rules, prefetch: Option<&mut Prefetch>) -> Option<&KeptOutcome> {
         let birth = xid.begun_at();
-        self.sealed.places((birth, xid), birth.as_millis() / rules.bucket_ms, prefetch).find_map(|place| match place {
+        let first = birth.as_millis() / rules.bucket_ms;
+        if self.sealed.ends_before(first) {
+            return None;
+        }
+        self.sealed.places((birth, xid), first, prefetch).find_map(|place| match place {
             Place::Bucket(bucket) => bucket.get(xid),
             Place::Record(kept) => Some(kept),
         })

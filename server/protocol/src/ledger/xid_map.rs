@@ -4,9 +4,7 @@
 //! only when it has changed. So sagas that wait for days cost other work little.
 
 use std::{
-    collections::BTreeMap,
     fmt,
-    ops::Bound::{Excluded, Unbounded},
     sync::{Arc, OnceLock},
 };
 
@@ -14,6 +12,7 @@ use bytes::Bytes;
 use serde::{Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
 
+use super::xid_table::XidTable;
 use crate::{ClusterVersion, LogTime, SectionBody, Xid, formats::codec};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -27,7 +26,7 @@ pub(crate) struct XidMap<V: ?Sized> {
 }
 
 struct Part<V: ?Sized> {
-    entries: BTreeMap<Xid, Arc<V>>,
+    entries: XidTable<Arc<V>>,
     /// Of the encoded entries.
     hash: OnceLock<u128>,
 }
@@ -60,11 +59,11 @@ impl<V: ?Sized> XidMap<V> {
 
     pub(super) fn get_or_insert_with(&mut self, xid: Xid, new: impl FnOnce() -> Arc<V>) -> &mut Arc<V> {
         let place = self.find(xid).unwrap_or_else(|place| {
-            let part = Part { entries: BTreeMap::new(), hash: OnceLock::new() };
+            let part = Part { entries: XidTable::new(), hash: OnceLock::new() };
             self.parts.insert(place, (hour(xid.created_at()), Arc::new(part)));
             place
         });
-        change(&mut self.parts[place].1).entry(xid).or_insert_with(|| {
+        change(&mut self.parts[place].1).get_or_insert_with(xid, || {
             self.len += 1;
             new()
         })
@@ -89,8 +88,7 @@ impl<V: ?Sized> XidMap<V> {
     /// The entries after `xid`, in order.
     pub(super) fn after(&self, xid: Option<Xid>) -> impl DoubleEndedIterator<Item = (&Xid, &Arc<V>)> {
         let first = xid.map_or(0, |xid| self.find(xid).unwrap_or_else(|place| place));
-        let range = (xid.map_or(Unbounded, Excluded), Unbounded);
-        self.parts[first..].iter().flat_map(move |(_, part)| part.entries.range(range))
+        self.parts[first..].iter().flat_map(move |(_, part)| part.entries.after(xid))
     }
 
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (&Xid, &Arc<V>)> {
@@ -103,10 +101,6 @@ impl<V: ?Sized> XidMap<V> {
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &Arc<V>> {
         self.iter().map(|(_, value)| value)
-    }
-
-    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut Arc<V>> {
-        self.parts.iter_mut().flat_map(|(_, part)| change(part).values_mut())
     }
 }
 
@@ -139,7 +133,7 @@ fn hash(bytes: &[u8]) -> u128 {
     Sha256::digest(bytes).iter().take(16).fold(0, |hash, byte| hash << 8 | u128::from(*byte))
 }
 
-fn change<V: ?Sized>(part: &mut Arc<Part<V>>) -> &mut BTreeMap<Xid, Arc<V>> {
+fn change<V: ?Sized>(part: &mut Arc<Part<V>>) -> &mut XidTable<Arc<V>> {
     let part = Arc::make_mut(part);
     part.hash.take();
     &mut part.entries
@@ -177,6 +171,11 @@ impl<V: ?Sized + fmt::Debug> fmt::Debug for XidMap<V> {
 
 #[cfg(test)]
 mod tests {
+    use std::{
+        collections::BTreeMap,
+        ops::Bound::{Excluded, Unbounded},
+    };
+
     use super::*;
 
     fn sections(map: &XidMap<u32>) -> Vec<(String, Bytes)> {

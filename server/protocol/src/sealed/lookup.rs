@@ -7,7 +7,7 @@ use std::{
     panic::AssertUnwindSafe,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
@@ -25,13 +25,20 @@ type BlockId = (TableId, usize);
 pub(super) struct Reads<B: Sealable> {
     /// Callers borrow records from these.
     lent: AssertUnwindSafe<FrozenBTreeMap<BlockId, Arc<Block<B>>>>,
+    /// Whether the other fields may have changed. Most lookups need no block.
+    is_used: AtomicBool,
     unprepared: AtomicUsize,
     failure: OnceLock<String>,
 }
 
 impl<B: Sealable> Default for Reads<B> {
     fn default() -> Self {
-        Self { lent: AssertUnwindSafe(FrozenBTreeMap::new()), unprepared: 0.into(), failure: OnceLock::new() }
+        Self {
+            lent: AssertUnwindSafe(FrozenBTreeMap::new()),
+            is_used: false.into(),
+            unprepared: 0.into(),
+            failure: OnceLock::new(),
+        }
     }
 }
 
@@ -43,6 +50,9 @@ impl<B: Sealable> Clone for Reads<B> {
 
 impl<B: Sealable> Reads<B> {
     fn finish(&mut self) -> io::Result<usize> {
+        if !mem::take(self.is_used.get_mut()) {
+            return Ok(0);
+        }
         if self.lent.len() > CACHED_BLOCKS {
             *self.lent = FrozenBTreeMap::new();
         }
@@ -71,6 +81,10 @@ fn search<'a, B: Sealable>(block: &'a Block<B>, key: &B::Key) -> Option<&'a B::V
 }
 
 impl<B: Sealable> Sealed<B> {
+    pub(crate) fn ends_before(&self, bucket: u64) -> bool {
+        self.tables.last_key_value().is_none_or(|(id, _)| id.bucket < bucket)
+    }
+
     /// Searches from the bucket `first` on. With a prefetch nothing is read: it notes the blocks that are missing.
     pub(crate) fn places<'a>(
         &'a self,
@@ -86,6 +100,7 @@ impl<B: Sealable> Sealed<B> {
                 Body::Stored(table) => table,
             };
             let number = table.block_of(&key)?;
+            self.reads.is_used.store(true, Ordering::Relaxed);
             let block = match (table.held_block(number), &mut prefetch) {
                 (Some(block), None) => block,
                 (Some(block), Some(prefetch)) => {

@@ -24,7 +24,8 @@ impl Ledger {
     /// a node has started from.
     pub(super) fn reduce_to_format1(&mut self) {
         self.audit = Audit::default();
-        for open in self.open.values_mut().map(Arc::make_mut) {
+        for xid in self.open.keys().copied().collect::<Vec<_>>() {
+            let Some(open) = self.open.get_mut(&xid).map(Arc::make_mut) else { continue };
             if let Phase::Decided { at, .. } = &mut open.phase {
                 *at = open.began_at;
             }
