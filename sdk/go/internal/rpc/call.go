@@ -106,7 +106,7 @@ func (c *Caller) Call(ctx context.Context, call Call) error {
 			// No node is working on the answer.
 			within = 0
 		}
-		left := time.Until(by.Add(within))
+		left = time.Until(by.Add(within))
 		// An attempt that the deadline cuts short would turn the refusals into an unknown outcome.
 		if onlyOverloaded && pause+c.Timeout/20 >= left {
 			return call.Own.qualify(f.refusal())
