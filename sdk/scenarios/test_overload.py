@@ -103,14 +103,14 @@ class Blocking(unittest.TestCase):
         stack = self.enterContext(contextlib.ExitStack())
         leader = Leader(stack)
         application = Application(stack, self.sdk, leader.address, deadline=60)
-        # Each pause would end in the last twentieth of the deadline, or after it.
-        leader.retry_after_ms = 57_100
+        # A commit has 10 s more for its votes. Each pause would end within the last 3 s, or after them.
+        leader.retry_after_ms = 67_100
         started = time.monotonic()
         for _ in range(50):
-            xid = application.make("seats", kind="begun", seconds=0.001)
+            xid = application.make("seats", kind="begun")
             leader.errors[xid] = "OVERLOADED"
             self.assertIn(outcome(application.send("commit", xid=xid)), ("OVERLOADED", "UNKNOWN"))
-        self.assertLess(time.monotonic() - started, 57)
+        self.assertLess(time.monotonic() - started, 67)
 
 
 class Asyncio(Blocking):

@@ -111,7 +111,7 @@ fn allocations_of_a_client_and_a_node() {
     commit_all();
     // Timers allocate too, and a slow round has more of them.
     let counted = (0..5).map(|_| allocation_counter::measure(commit_all)).min_by_key(|it| it.count_total).unwrap();
-    check(&[("allocations", counted.count_total, 255.0), ("allocated bytes", counted.bytes_total, 62_000.0)]);
+    check(&[("allocations", counted.count_total, 235.0), ("allocated bytes", counted.bytes_total, 52_000.0)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
