@@ -140,7 +140,8 @@
           <artifactId>maven-surefire-plugin</artifactId>
           <version>3.5.4</version>
           <configuration>
-            <argLine>-Xmx256m -XX:+UseSerialGC -XX:TieredStopAtLevel=1</argLine>
+            <!-- H2 runs without its own assertions, as in production. One can fail when it closes a file. -->
+            <argLine>-Xmx256m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -da:org.h2...</argLine>
             <systemPropertyVariables>
               <!-- The environment variable VERDICT_BINARY overrides it. -->
               <verdict.binary>${project.basedir}/../../../target/debug/verdict</verdict.binary>
