@@ -95,9 +95,16 @@ final class AbortWatch {
             return error;
         }
         boolean isVictim = logged != null && transaction.names.isActive()
-                && (logged.getSourceCode().equals("DEADLOCK") || logged.getCode().equals("OPERATOR"));
+                && (logged.getSourceCode().equals("DEADLOCK") || logged.getCode().equals("OPERATOR")
+                        || hasEndedSession(error.getCause()));
         return isVictim && !(error.getCause() instanceof ClusterAbortException)
                 ? describeAbort(error.getCause()).error() : error;
+    }
+
+    /** Whether the cluster has given up on a paused application, and a branch then found its session closed. */
+    private boolean hasEndedSession(Throwable refusal) {
+        return (logged.getCode().equals("PRESUMED") || logged.getCode().equals("TIMEOUT"))
+                && SqlErrors.isLostSession(refusal);
     }
 
     private Commit.Result describeAbort(Throwable cause) {
