@@ -1,6 +1,6 @@
 //! Answers a call on this node if it leads, or else forwards it to the leader.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -58,13 +58,16 @@ pub(super) trait LeaderCall: Message + Clone + Default + 'static {
 
 impl ApiContext {
     /// Answers a client's call, here or through the leader.
-    pub(super) async fn route<C: LeaderCall>(&self, request: Request<C>) -> Result<Response<C::Reply>, Status> {
+    pub(super) async fn route<C: LeaderCall>(
+        self: &Arc<Self>,
+        request: Request<C>,
+    ) -> Result<Response<C::Reply>, Status> {
         let credentials = Credentials::of(&request);
         self.respond(self.admit_and_answer(request.into_inner(), &credentials).await)
     }
 
     pub(super) async fn admit_and_answer<C: LeaderCall>(
-        &self,
+        self: &Arc<Self>,
         call: C,
         credentials: &Credentials,
     ) -> Result<C::Reply, ApiError> {
@@ -98,7 +101,11 @@ impl ApiContext {
 
     /// Answers a call, and tries again with the next leader if the leader is lost meanwhile: all calls are idempotent.
     /// So the client waits only for the election, and not for its own next attempt.
-    pub(super) async fn answer<C: LeaderCall>(&self, call: C, caller: Option<&Caller>) -> Result<C::Reply, ApiError> {
+    pub(super) async fn answer<C: LeaderCall>(
+        self: &Arc<Self>,
+        call: C,
+        caller: Option<&Caller>,
+    ) -> Result<C::Reply, ApiError> {
         let give_up_at = Instant::now() + LEADER_TIMEOUT;
         loop {
             let leadership_changed = self.group.leadership_changed.notified();
@@ -113,7 +120,7 @@ impl ApiContext {
     }
 
     pub(super) async fn answer_once<C: LeaderCall>(
-        &self,
+        self: &Arc<Self>,
         call: C,
         caller: Option<&Caller>,
     ) -> Result<C::Reply, ApiError> {
@@ -154,15 +161,19 @@ impl ApiContext {
         Ok((api, blocks.map_err(ApiError::Unreadable)?))
     }
 
+    async fn serve<C: LeaderCall>(self: &Arc<Self>, call: C, caller: Option<&Caller>) -> Result<C::Reply, ApiError> {
+        if FREQUENT.contains(&C::METHOD) && call.encoded_len() <= heavy_work::LIGHT_BYTES {
+            return self.handle(call, caller).await;
+        }
+        let (api, caller) = (Arc::clone(self), caller.cloned());
+        heavy_work::run(async move { api.handle(call, caller.as_ref()).await }.boxed()).await
+    }
+
     /// This is compiled for each method, so what does not depend on the method is in other functions.
-    async fn serve<C: LeaderCall>(&self, call: C, caller: Option<&Caller>) -> Result<C::Reply, ApiError> {
+    async fn handle<C: LeaderCall>(&self, call: C, caller: Option<&Caller>) -> Result<C::Reply, ApiError> {
         let failed_reads = self.group.failed_reads();
         let (api, _blocks) = self.prepare_call(C::METHOD, call.named(), caller).await?;
-        let reply = if FREQUENT.contains(&C::METHOD) && call.encoded_len() <= heavy_work::LIGHT_BYTES {
-            call.serve(&api).await
-        } else {
-            heavy_work::run(call.serve(&api).boxed()).await
-        };
+        let reply = call.serve(&api).await;
         if self.group.failed_reads() == failed_reads { reply } else { Err(ApiError::Interrupted) }
     }
 
@@ -213,7 +224,11 @@ impl ApiContext {
 
     /// Answers a call that another node forwarded. It is never forwarded again: if this node does not lead, that is an
     /// error.
-    pub(super) async fn answer_forwarded<C: LeaderCall>(&self, body: Bytes, caller: Option<&Caller>) -> ForwardReply {
+    pub(super) async fn answer_forwarded<C: LeaderCall>(
+        self: &Arc<Self>,
+        body: Bytes,
+        caller: Option<&Caller>,
+    ) -> ForwardReply {
         let result = match (C::decode(body), self.check_caller(caller, C::METHOD)) {
             (_, Err(error)) => Err(error),
             (Ok(call), Ok(())) if self.wait_until_leading().await => self.serve(call, caller).await,

@@ -31,7 +31,7 @@ pub(crate) async fn check(State(site): State<Site>, request: Request, next: Next
         Ok(Ok(body)) => {
             let is_light = parts.method == Method::POST && body.len() <= heavy_work::LIGHT_BYTES;
             let response = next.run(Request::from_parts(parts, body.into()));
-            return if is_light { response.await } else { heavy_work::run(response).await };
+            return if is_light { response.await } else { heavy_work::run(Box::pin(response)).await };
         }
         Ok(Err(error)) => {
             let text = format!("the request cannot be read, it may have more than {MAX_BODY} bytes: {error}");
