@@ -35,6 +35,31 @@ AS_POSTGRES = """
 initdb() { setpriv --reuid=postgres --regid=postgres --clear-groups initdb "$@"; }
 pg_ctl() { setpriv --reuid=postgres --regid=postgres --clear-groups pg_ctl "$@"; }
 """
+# The README's reader has the default ports, works in the checkout, and names the program's file.
+IN_README = {
+    "verdict dev": "verdict dev --port 7401",
+    "./sdk/python": "~/verdict/sdk/python",
+    "```python": "`transfer.py`:\n\n```python",
+}
+AFTER_README = """
+```sh
+curl -fs --retry 30 --retry-delay 1 --retry-all-errors 127.0.0.1:7407/readyz >/dev/null
+VERDICT_NODES=127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403 python transfer.py
+for db in bank shop; do psql $db -Atc 'SELECT balance FROM account'; done
+```
+
+```text
+70
+130
+```
+
+<http://127.0.0.1:7407/history> shows **COMMITTED**.
+
+```sh
+kill $! && wait $!
+pg_ctl -D pg stop
+```
+"""
 
 
 def copy_sdks(checkout):
@@ -126,13 +151,25 @@ class Tutorials(unittest.TestCase):
     def test_spring_boot(self):
         self.follow("spring-boot.md")
 
-    def follow(self, name):
+    def test_the_readme_with_the_server_of_the_python_tutorial(self):
+        def section(page, title):
+            return page.read_text().split(f"## {title}\n")[1].split("\n## ")[0]
+
+        server = section(PAGES / "python.md", "Start two databases").split("Create the databases")[0]
+        transfer = section(ROOT / "README.md", "Move money between two databases")
+        for printed, here in IN_README.items():
+            self.assertIn(printed, transfer)
+            transfer = transfer.replace(printed, here)
+        self.follow("README.md", server + transfer + AFTER_README)
+
+    def follow(self, name, text=None):
         scratch = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="verdict-tutorial-")))
         folder = scratch / "reader"
         folder.mkdir()
         copy_sdks(scratch / "checkout")
         ports = dict(zip(map(str, PORTS), free_ports(len(PORTS)), strict=True))
-        page = re.sub(r"\b\d{4}\b", lambda found: str(ports.get(found[0], found[0])), (PAGES / name).read_text())
+        page = text or (PAGES / name).read_text()
+        page = re.sub(r"\b\d{4}\b", lambda found: str(ports.get(found[0], found[0])), page)
         page = page.replace("/path/to/verdict", str(ROOT))
         steps = read_steps(page.replace("~/verdict", str(scratch / "checkout")))
         self.assertEqual({type(step) for step in steps}, {File, Commands, Visit})
