@@ -17,6 +17,7 @@ WARM_UP_SECONDS = {"rust": 2, "go": 2, "python": 2, "node": 20, "java": 40}
 # What a driver may take beyond its load, to start and to check.
 SPARE_SECONDS = 90
 UNCHECKED = "Verdict, unchecked"
+UNNAMED = "Verdict without names"
 SAGA_SERVICES = ("first", "second", "third")
 
 
@@ -110,6 +111,8 @@ def prepare_transfers(processes: Processes, load: Load, verdict: Path, accounts:
         databases = {"bank": bank, "shop": shop}
         nodes = servers.Verdict(processes, verdict, databases=databases, has_delay=has_delay).addresses
     options = ["--nodes", nodes, "--postgres", bank, "--mariadb", "" if load.work.endswith("-local") else shop]
+    if load.system == UNNAMED and load.language != "java":
+        options.append("--without-names")
     match load.language:
         case "java":
             program = ["java", "-cp", install.java_class_path(), "dev.verdict.peers.Rate"]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import install
 from arguments import executable, output_file, positive
-from measure import UNCHECKED, Load, Sample, measure
+from measure import UNCHECKED, UNNAMED, Load, Sample, measure
 from processes import Failure, isolate, progress, run_script
 from report import Comparison, Series, draw_plot, format_table
 
@@ -37,6 +37,10 @@ TITLES = {
     "transfers-node": "transfers, Node, 16 clients",
     "transfers-python": "transfers, Python, 8 threads",
     "transfers-python-1": "transfers, Python, one thread",
+    "transfers-names": "transfers with named branches, Rust, 64 clients",
+    "transfers-go-names": "transfers with named branches, Go, 64 clients",
+    "transfers-node-names": "transfers with named branches, Node, 16 clients",
+    "transfers-python-names": "transfers with named branches, Python, 8 threads",
     "votes": "votes brought along",
     "streams": "participants on streams",
     "endpoints": "participants at endpoints",
@@ -46,7 +50,7 @@ TITLES = {
 
 
 def beside(row: str, peer: str, clients: int, goal: float | None = None) -> Pair:
-    work = row.removesuffix("-1")
+    work = row.removesuffix("-1").removesuffix("-names")
     return Pair(row, Load("Verdict", work, clients), Load(peer, "puts" if peer == "etcd" else work, clients), goal)
 
 
@@ -59,13 +63,17 @@ PAIRS = [
     beside("transfers-java-hot", "Narayana", 16, 1),
     beside("transfers-java-local", "Narayana", 16, 1),
     beside("transfers-java-shared", "Narayana", 16, 5),
-    beside("transfers-java-names", "Verdict without names", 16, 0.95),
+    beside("transfers-java-names", UNNAMED, 16, 0.95),
     beside("transfers", "drivers alone", 64, 0.6),
     Pair("transfers-unchecked", Load(UNCHECKED, "transfers"), Load("drivers alone", "transfers"), 0.6),
     beside("transfers-go", "drivers alone", 64, 0.6),
     beside("transfers-node", "drivers alone", 16, 0.6),
     beside("transfers-python", "drivers alone", 8, 0.45),
     beside("transfers-python-1", "drivers alone", 1, 0.5),
+    beside("transfers-names", UNNAMED, 64, 0.95),
+    beside("transfers-go-names", UNNAMED, 64, 0.95),
+    beside("transfers-node-names", UNNAMED, 16, 0.95),
+    beside("transfers-python-names", UNNAMED, 8, 0.95),
     beside("votes", "etcd", 64, 3),
     beside("streams", "etcd", 64, 2),
     beside("endpoints", "etcd", 64, 1.1),
@@ -87,7 +95,7 @@ def parse_arguments() -> tuple[argparse.Namespace, list[Pair]]:
     add("--plot", type=output_file, metavar="FILE.svg", help="draw the results")
     arguments = parser.parse_args()
     rows = arguments.only or TITLES
-    has_rust = "transfers" in rows or "transfers-unchecked" in rows
+    has_rust = any(row in rows for row in ("transfers", "transfers-unchecked", "transfers-names"))
     if has_rust and not arguments.verdict.with_name("verdict-bench-transfers").exists():
         parser.error("transfers in Rust need verdict-bench-transfers beside the binary")
     pairs = [pair for pair in PAIRS if pair.row in rows and pair.peer.system not in arguments.without]

@@ -59,12 +59,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     for name in ("nodes", "postgres", "mariadb", "clients", "warm-up", "duration"):
         parser.add_argument(f"--{name}", required=True)
+    parser.add_argument("--without-names", action="store_true")
     options = parser.parse_args()
     tellers = [Teller(account, options.postgres, options.mariadb) for account in range(int(options.clients))]
     transfer = Teller.with_verdict if options.nodes else Teller.with_drivers
     start = time.monotonic() + int(options.warm_up.removesuffix("s"))
     end = start + int(options.duration.removesuffix("s"))
-    with verdict.Client(options.nodes.split(",")) as client, ThreadPoolExecutor(len(tellers)) as threads:
+    client = verdict.Client(options.nodes.split(","), name_branches=not options.without_names)
+    with client, ThreadPoolExecutor(len(tellers)) as threads:
         results = threads.map(lambda teller: repeat(lambda: transfer(teller, client), end), tellers)
         runs = [run for result in results for run in result]
     millis = sorted(1000 * (ended - began) for began, ended in runs if start < ended <= end)

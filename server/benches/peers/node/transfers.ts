@@ -10,7 +10,9 @@ const DEBIT = "UPDATE account SET balance = balance - 1 WHERE id = $1";
 const CREDIT = "UPDATE account SET balance = balance + 1 WHERE id = ?";
 const TEXT = { type: "string", default: "" } as const;
 
-const { values: options } = parseArgs({ options: { nodes: TEXT, postgres: TEXT, mariadb: TEXT, ...LOAD_OPTIONS } });
+const { values: options } = parseArgs({
+  options: { nodes: TEXT, postgres: TEXT, mariadb: TEXT, "without-names": { type: "boolean", default: false }, ...LOAD_OPTIONS },
+});
 const bankPool = new pg.Pool({ connectionString: options.postgres, max: Number(options.clients) });
 const shopPool = mysql.createPool({ uri: options.mariadb, connectionLimit: Number(options.clients) });
 
@@ -27,7 +29,7 @@ async function withDrivers(account: number): Promise<void> {
 }
 
 async function withVerdict(): Promise<typeof withDrivers> {
-  const client = new Client({ nodes: options.nodes.split(",") });
+  const client = new Client({ nodes: options.nodes.split(","), nameBranches: !options["without-names"] });
   const [bank, shop] = [new PostgresResource(client, "bank", bankPool), await MysqlResource.open(client, "shop", shopPool)];
   return (account) => client.atomic(async (transaction) => {
     await (await bank.enlist(transaction)).query(DEBIT, [account]);

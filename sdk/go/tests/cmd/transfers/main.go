@@ -43,8 +43,8 @@ func withDrivers(bankPool *pgxpool.Pool, shopPool *sql.DB, account int) {
 	other.Wait()
 }
 
-func withVerdict(bankPool *pgxpool.Pool, shopPool *sql.DB, nodes string) func(account int) {
-	client := support.Must(verdict.NewClient(verdict.Config{Nodes: strings.Split(nodes, ",")}))
+func withVerdict(bankPool *pgxpool.Pool, shopPool *sql.DB, config verdict.Config) func(account int) {
+	client := support.Must(verdict.NewClient(config))
 	bank, shop := verdict.Pgx("bank", bankPool), verdict.MySQL("shop", shopPool)
 	return func(account int) {
 		support.Check(client.Run(ctx, func(ctx context.Context, tx *verdict.Tx) error {
@@ -59,12 +59,13 @@ func main() {
 	nodes, postgres, mariadb := flag.String("nodes", "", "addresses"), flag.String("postgres", "", "URL"), flag.String("mariadb", "", "URL")
 	clients := flag.Int("clients", 64, "transfers at a time")
 	warmUp, duration := flag.Duration("warm-up", 2*time.Second, "not measured"), flag.Duration("duration", 5*time.Second, "measured")
+	withoutNames := flag.Bool("without-names", false, "branches do not name themselves")
 	flag.Parse()
 	bank, shop := support.OpenPgx(*postgres, fmt.Sprint("pool_max_conns=", *clients)), support.OpenSQL(*mariadb)
 	shop.SetMaxIdleConns(*clients)
 	transfer := func(account int) { withDrivers(bank, shop, account) }
 	if *nodes != "" {
-		transfer = withVerdict(bank, shop, *nodes)
+		transfer = withVerdict(bank, shop, verdict.Config{Nodes: strings.Split(*nodes, ","), DisableBranchNames: *withoutNames})
 	}
 	var running sync.WaitGroup
 	var mu sync.Mutex
