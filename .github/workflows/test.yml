@@ -67,7 +67,7 @@ jobs:
 
       # `sim` and `lint` compile with flags of their own. The others use what `build` has saved.
       - name: Cache Rust's dependencies
-        if: ${{ !contains(fromJSON('["format", "govet", "trees", "links", "install"]'), matrix.step) }}
+        if: ${{ !contains(fromJSON('["format", "govet", "trees", "links", "spec", "install"]'), matrix.step) }}
         uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
         with:
           shared-key: ${{ contains(fromJSON('["sim", "lint"]'), matrix.step) && matrix.step || 'build' }}-${{ hashFiles('.ci/env', '.ci/sim') }}
