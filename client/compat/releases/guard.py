@@ -19,6 +19,8 @@ BROKEN = "This breaks released Rust programs: see docs/upgrading-rust.md."
 # Not offered to users, so any release may change them.
 SERVER_PARTS = ["admin", "cli", "demo", "engine", "node", "relay", "support", "telemetry", "web"]
 INTERNAL = ("verdict_protocol::internal::", "verdict_server::internal::", *(f"verdict_{it}::" for it in SERVER_PARTS))
+# Public only for Verdict's own crates, such as verdict-sqlx.
+INTERNAL += ("verdict_participant::driver::", "verdict_compat::participant::driver::", "verdict_outbox::statements::")
 # Two spellings of one type in recorded signatures: the released one, and today's.
 RESPELLED = [(r"MysqlResult<(.*)>", r"Result<\1, Error>")]
 
@@ -73,7 +75,7 @@ def record(commit: str, sources: Path) -> None:
 
 def releases() -> list[str]:
     found = {path.parent.name for path in HERE.glob("*/recorded.json.xz")}
-    return sorted({FIRST, "487a5e0", "74d4b98", "dc71d81", *found})
+    return sorted({FIRST, "487a5e0", "74d4b98", "dc71d81", "95593eb", *found})
 
 
 def find_lost(today: set[str]) -> list[str]:
@@ -105,12 +107,20 @@ def adapt(name: str, text: str, commit: str) -> str:
     return text.replace("[lints]\nworkspace = true", '[lints]\nrust.warnings = "allow"')
 
 
+def without_test_settings(name: str, text: str) -> str:
+    """Drops the lines of a manifest that only turn tests off, which `cargo check` does not compile."""
+    if not name.endswith("Cargo.toml"):
+        return text
+    return re.sub(r"(?m)^(doc)?test = false\n", "", text).replace("[lib]\n\n", "")
+
+
 def select_packages(examples: dict[str, dict[str, str]]) -> list[str]:
     """Takes the files by release, and returns one folder for each distinct package. Cargo adds their dependencies."""
     folders: dict[object, str] = {}
     for commit, files in examples.items():
         for package in sorted({name.split("/")[1] for name in files}):
-            own = frozenset(file for file in files.items() if file[0].startswith(f"examples/{package}/"))
+            names = [name for name in files if name.startswith(f"examples/{package}/")]
+            own = frozenset((name, without_test_settings(name, files[name])) for name in names)
             # The first release compiles with another crate.
             folders.setdefault((commit == FIRST, own), f"{commit}/examples/{package}")
     return list(folders.values())

@@ -112,6 +112,17 @@ class Guard(unittest.TestCase):
         expected = [f"{commit}/examples/{name}" for commit in (guard.FIRST, "second") for name in ("a", "ab")]
         self.assertEqual(guard.select_packages(examples), [*expected, "third/examples/ab"])
 
+    def test_settings_of_tests_make_no_other_example(self):
+        manifests = {"old": "[[bin]]\n", "new": "[lib]\ndoctest = false\n\n[[bin]]\ntest = false\n", "other": ""}
+        examples = {commit: {"examples/a/Cargo.toml": text} for commit, text in manifests.items()}
+        self.assertEqual(guard.select_packages(examples), ["old/examples/a", "other/examples/a"])
+
+    def test_the_crate_with_a_workspace_of_its_own_is_guarded(self):
+        self.assertIn("95593eb: no longer true: verdict_sqlx::PgResource struct", guard.find_lost(set()))
+
+    def test_the_modules_that_drivers_share_are_not_guarded(self):
+        self.assertEqual([line for line in guard.find_lost(set()) if re.search("::(driver|statements)::", line)], [])
+
     def test_a_lost_name_is_reported(self):
         self.assertIn("487a5e0: no longer true: verdict_client::Verdict struct", guard.find_lost(set()))
 

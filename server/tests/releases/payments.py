@@ -1,10 +1,11 @@
-"""A web service for the steps of sagas. It replies with the body of the request."""
+"""A web service for the steps of sagas. It replies with the body of the request, and refuses a declined card."""
 
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from machine import Machine
 
+DECLINED = "declined"
 TABLE = """
 [web.payments]
 action = "http://127.0.0.1:7503/charges"
@@ -25,7 +26,7 @@ def serve_payments(machine: Machine) -> set[str]:
         def reply(self) -> None:
             body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
             requests.add(f"{self.command} {self.path} {self.headers['Idempotency-Key']} {body.decode()}")
-            self.send_response(200)
+            self.send_response(402 if DECLINED.encode() in body else 200)
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
             self.wfile.write(body)

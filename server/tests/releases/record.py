@@ -15,7 +15,7 @@ from go_names import go_facts, read_example
 from java_names import java_facts
 from machine import HERE, ROOT, Machine
 from recorded_cluster import RecordedCluster
-from release import OPENED_AT, RECORDED_AT, Release
+from release import OPENED_AT, RECORDED_AT, TYPESCRIPT_MODULES, Release
 from tables import record_branch_tables, record_outboxes
 from workload import Workload
 
@@ -60,7 +60,8 @@ def record_interfaces(machine: Machine, release: Release, binary: Path, sources:
     modules = ["verdict", *sorted(f"verdict.{path.stem}" for path in python.glob("verdict/[a-z]*.py"))]
     facts = machine.run(sys.executable, "-B", HERE / "python_names.py", *modules, env={"PYTHONPATH": str(python)})
     release.write("python", {"modules": modules, "facts": set(facts.splitlines())})
-    facts = machine.run("node", HERE / "typescript_names.mjs", sources / "sdk/typescript/src/index.ts")
+    files = [sources / f"sdk/typescript/src/{name}.ts" for name in TYPESCRIPT_MODULES]
+    facts = machine.run("node", HERE / "typescript_names.mjs", *(files if release.has_version_7 else files[:1]))
     release.write("typescript", set(facts.splitlines()))
     if not release.is_early:
         build_java(sources)

@@ -5,13 +5,14 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import identities
 from cluster import NODES, RETIRED, WALLETS, Cluster, debit
 from google.protobuf.json_format import MessageToDict
 from machine import Machine, wait_for
 from payments import payment_variables, serve_payments
 from release import Release
 from transfers import check_transfers, disconnect_databases, restore_transfers
-from workload import NOTE, refused_saga
+from workload import NOTE, declined_saga, refused_saga
 
 # These depend on the moment of the call, and are not stored.
 VOLATILE = {"ageMs", "lastError", "failedAttempts", "nextAttemptMs", "called"}
@@ -29,6 +30,8 @@ class RecordedCluster(Cluster):
         super().__init__(machine, release, binary)
         release.unpack("cluster", machine.folder)
         disconnect_databases(machine)
+        if release.has_version_7:
+            identities.disconnect(machine)
         self.work = release.read("work")
         self.xids = {name: bytes.fromhex(xid) for name, xid in self.work["xids"].items()}
         self.payments: set[str] = set()
@@ -81,6 +84,11 @@ class RecordedCluster(Cluster):
                     # Whether `transaction` has dropped results depends on what the leader has in memory.
                     found = ask("Sagas/Find", key=key, details=True)
                     answers[f"details {key}"] = {**found, "transaction": found["transaction"]["xid"]}
+            if self.release.has_version_7:
+                key = f"{part} saga declined"
+                rewritten = declined_saga(new_xid(), key, sort_keys=True, indent=1)
+                answers[f"equal JSON {key}"] = ask("Sagas/Run", **rewritten)
+                answers[f"other JSON {key}"] = ask("Sagas/Run", **declined_saga(new_xid(), key, cents=2))
         return answers
 
     def _member_answers(self) -> dict[str, Any]:
@@ -116,7 +124,9 @@ class RecordedCluster(Cluster):
 
     def finish_work(self) -> None:
         """Brings the participants and the databases back, and waits until all branches are settled."""
-        databases = restore_transfers(self)
+        postgres, mariadb = restore_transfers(self)
+        if self.release.has_version_7:
+            identities.connect(self.machine, postgres)
         if not self.release.is_first:
             settings = self.call("Operator/GetSettings")
             toml, note = settings.toml, {"who": "operator", "why": "the wallets moved"}
@@ -149,7 +159,9 @@ class RecordedCluster(Cluster):
             return all(branch.settlement for status in remaining for branch in status.branches)
 
         wait_for("all branches are settled", is_settled)
-        check_transfers(*databases)
+        check_transfers(postgres, mariadb)
+        for name in identities.NAMES if self.release.has_version_7 else []:
+            identities.wait_for_doubt(self, name)
 
     def results(self) -> dict[str, Any]:
         states = {name: self.state(xid) for name, xid in self.xids.items()}

@@ -14,6 +14,8 @@ from machine import FULL, HERE, TURN
 # No retention may exceed a year. So the nodes of a fixture always run on 1 January 2024, and it does not age.
 RECORDED_AT = 1_704_067_200
 OPENED_AT = RECORDED_AT + 2 * 3600
+# What the package for TypeScript exports. Before 95593eb, only the first was recorded.
+TYPESCRIPT_MODULES = ("index", "testing", "migrations")
 
 
 @dataclass(frozen=True)
@@ -38,6 +40,11 @@ class Release:
     def has_version_6(self) -> bool:
         """It has sealed tables, holds, parked steps, following backups and the Go SDK."""
         return not self.is_early and self.commit != "74d4b98"
+
+    @property
+    def has_version_7(self) -> bool:
+        """It remembers the identities of databases, names the step in a refusal, and compares sagas as JSON."""
+        return self.has_version_6 and self.commit != "dc71d81"
 
     @property
     def cluster_version(self) -> int:
@@ -79,7 +86,8 @@ def select_for_run(releases: list[Release]) -> list[Release]:
     return releases if FULL or not earlier else [earlier[TURN % len(earlier)], newest]
 
 
-FIRST, SECOND, THIRD, FOURTH = NAMED = [Release(commit) for commit in ("3d1344c", "487a5e0", "74d4b98", "dc71d81")]
+NAMED = [Release(commit) for commit in ("3d1344c", "487a5e0", "74d4b98", "dc71d81", "95593eb")]
+FIRST, SECOND, THIRD, FOURTH, FIFTH = NAMED
 # From the oldest to the newest.
 RELEASES = list(dict.fromkeys([*NAMED, *(Release(folder.name) for folder in sorted(HERE.glob("fixtures/*")))]))
 LATER_RELEASES = [release for release in RELEASES if not release.is_first]

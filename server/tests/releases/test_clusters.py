@@ -118,7 +118,7 @@ class Clusters(unittest.TestCase):
                     self.check("from a snapshot", release.read("answers"), cluster.answers(history_at=3 - absent))
 
     def test_the_backup_of_each_release_is_restored(self):
-        for release in RECENT_RELEASES:
+        for release in select_for_run(RECENT_RELEASES):
             with self.subTest(release=release.commit), Machine(OPENED_AT) as machine:
                 cluster = RecordedCluster(machine, release, BINARY)
                 expected = release.read("restored")
@@ -128,7 +128,7 @@ class Clusters(unittest.TestCase):
                 self.check("restored", expected, restored_answers(cluster))
 
     def test_the_following_backup_of_each_release_is_restored(self):
-        for release in RELEASES_FROM_VERSION_6:
+        for release in select_for_run(RELEASES_FROM_VERSION_6):
             with self.subTest(release=release.commit), Machine(OPENED_AT) as machine:
                 cluster = RecordedCluster(machine, release, BINARY)
                 self.check("restored", release.read("followed"), restored_answers(cluster, following=True))

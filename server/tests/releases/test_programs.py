@@ -8,7 +8,7 @@ import go_names
 import java_names
 from cluster import Cluster
 from machine import BINARY, FULL, HERE, ROOT, Machine
-from release import LATER_RELEASES, RECENT_RELEASES, RELEASES_FROM_VERSION_6, select_for_run
+from release import LATER_RELEASES, RECENT_RELEASES, RELEASES_FROM_VERSION_6, TYPESCRIPT_MODULES, select_for_run
 
 TYPESCRIPT = ROOT / "sdk/typescript"
 JAVAP = """
@@ -70,8 +70,8 @@ def python_facts(machine, *modules, **options):
     return set(machine.run(sys.executable, "-B", names, "--imported", *modules, **options).splitlines())
 
 
-def typescript_facts(machine, file):
-    return set(machine.run("node", HERE / "typescript_names.mjs", file).splitlines())
+def typescript_facts(machine, *files):
+    return set(machine.run("node", HERE / "typescript_names.mjs", *files).splitlines())
 
 
 class Programs(unittest.TestCase):
@@ -121,16 +121,21 @@ class Programs(unittest.TestCase):
                 self.assertIn(": ok", printed)
 
     def test_the_names_of_python(self):
+        today = {}
         for release in LATER_RELEASES:
             with self.subTest(release=release.commit), Machine() as machine:
                 released = release.read("python")
-                self.assertEqual(lost_facts(set(released["facts"]), python_facts(machine, *released["modules"])), [])
+                modules = tuple(released["modules"])
+                if modules not in today:
+                    today[modules] = python_facts(machine, *modules)
+                self.assertEqual(lost_facts(set(released["facts"]), today[modules]), [])
 
     def test_the_names_of_typescript(self):
         with Machine() as machine:
-            today = typescript_facts(machine, TYPESCRIPT / "dist/index.d.ts")
+            today = typescript_facts(machine, *(TYPESCRIPT / f"dist/{name}.d.ts" for name in TYPESCRIPT_MODULES))
         for release in LATER_RELEASES:
             self.assertEqual(sorted(set(release.read("typescript")) - today), [], release)
+        self.assertIn("testing: value startNode", LATER_RELEASES[-1].read("typescript"))
 
     def test_the_names_of_java(self):
         with Machine() as machine:

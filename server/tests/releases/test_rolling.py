@@ -13,7 +13,7 @@ import verdict
 from build import build, check_out
 from cluster import CURRENT_VERSION, FREQUENT_SNAPSHOTS, NODES, WALLETS, Cluster, debit
 from machine import BINARY, FULL, PATIENCE_SECONDS, Machine, stop, wait_for
-from release import FOURTH, SECOND, THIRD
+from release import FIFTH, FOURTH, SECOND, THIRD
 
 NEW = BINARY
 TABLES = """
@@ -275,6 +275,10 @@ class FromThird(RollingFromRecent, unittest.TestCase):
 
 class FromFourth(RollingFromRecent, unittest.TestCase):
     release, variable = FOURTH, "VERDICT_RELEASED_BINARY_DC71D81"
+
+
+class FromFifth(RollingFromRecent, unittest.TestCase):
+    release, variable = FIFTH, "VERDICT_RELEASED_BINARY_95593EB"
 
 
 if __name__ == "__main__":

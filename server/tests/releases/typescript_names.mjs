@@ -1,12 +1,15 @@
-// Prints what a TypeScript module exports, one fact on each line: node typescript_names.mjs FILE
+// Prints what a TypeScript module exports, one fact on each line: node typescript_names.mjs FILE [FURTHER_FILE ...]
+// The facts of a further file begin with its name, as in "testing: value startNode".
 
 import { createRequire } from "node:module";
+import { basename } from "node:path";
 import process from "node:process";
 import { URL, fileURLToPath } from "node:url";
 
 const sdk = new URL("../../../sdk/typescript/", import.meta.url);
 const ts = createRequire(sdk)("typescript");
-const program = ts.createProgram([process.argv[2]], {
+const files = process.argv.slice(2);
+const program = ts.createProgram(files, {
   strict: true,
   module: ts.ModuleKind.NodeNext,
   lib: ["lib.es2022.d.ts"],
@@ -54,9 +57,12 @@ function describeMembers(path, type, depth) {
   }
 }
 
-for (const exported of checker.getExportsOfModule(checker.getSymbolAtLocation(program.getSourceFile(process.argv[2])))) {
-  const symbol = exported.flags & ts.SymbolFlags.Alias ? checker.getAliasedSymbol(exported) : exported;
-  if (!isPublic(symbol.declarations[0])) continue;
-  if (symbol.flags & ts.SymbolFlags.Value) describe(`value ${exported.name}`, checker.getTypeOfSymbol(symbol), 3);
-  if (symbol.flags & ts.SymbolFlags.Type) describe(`type ${exported.name}`, checker.getDeclaredTypeOfSymbol(symbol), 3);
+for (const [place, file] of files.entries()) {
+  const prefix = place === 0 ? "" : `${basename(file).split(".")[0]}: `;
+  for (const exported of checker.getExportsOfModule(checker.getSymbolAtLocation(program.getSourceFile(file)))) {
+    const symbol = exported.flags & ts.SymbolFlags.Alias ? checker.getAliasedSymbol(exported) : exported;
+    if (!isPublic(symbol.declarations[0])) continue;
+    if (symbol.flags & ts.SymbolFlags.Value) describe(`${prefix}value ${exported.name}`, checker.getTypeOfSymbol(symbol), 3);
+    if (symbol.flags & ts.SymbolFlags.Type) describe(`${prefix}type ${exported.name}`, checker.getDeclaredTypeOfSymbol(symbol), 3);
+  }
 }

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import identities
 import payments
 from cluster import FREQUENT_SNAPSHOTS, NODES, RETIRED, Cluster, debit
 from databases import Postgres
@@ -72,6 +73,13 @@ def refused_saga(xid: bytes, key: str) -> dict[str, Any]:
     return {"saga": saga, "keep_aborted": True}
 
 
+def declined_saga(xid: bytes, key: str, cents: int = 1, **layout: Any) -> dict[str, Any]:
+    """The request of a saga that the web service refuses, and that keeps its key. `layout` is for `json.dumps`."""
+    charge = json.dumps({"id": key, "cents": cents, "card": payments.DECLINED}, **layout)
+    steps = [debit(1, "wallet", key), step(2, "payments", charge)]
+    return {"saga": {"xid": xid, "key": key, "steps": steps, "reply_when": "END"}, "keep_aborted": True}
+
+
 class Workload:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster, self.machine = cluster, cluster.machine
@@ -85,6 +93,9 @@ class Workload:
         cluster, release = self.cluster, self.cluster.release
         tables = TABLES if release.is_first else re.sub(r"_ms = (\d+)", r' = "\1ms"', TABLES)
         tables = tables.replace("OPEN_LIMIT", str(self.open_limit))
+        if release.has_version_7:
+            tables = identities.declare(tables)
+            identities.disconnect(self.machine)
         cluster.configure(tables)
         disconnect_databases(self.machine)
         cluster.variables |= FREQUENT_SNAPSHOTS
@@ -194,6 +205,9 @@ class Workload:
             self.add_and_remove_node(RETIRED[part])
         if self.cluster.release.has_version_6:
             self.add_parked_step(part)
+        if self.cluster.release.has_version_7:
+            self.add_named_refusal(part)
+            identities.record_identities(self.cluster, part)
 
     def add_sagas(self, part: str) -> None:
         for kind, state, resource, step in [
@@ -271,6 +285,12 @@ class Workload:
         self.send(name, "RunSaga", "DECIDED COMMITTED", steps=steps, key=name, time_limit_ms=DAY_MS)
         wait_for(f"{name} is listed", lambda: name in [parked.key for parked in call("WebSteps/ListParked").steps])
 
+    def add_named_refusal(self, part: str) -> None:
+        name = f"{part} saga declined"
+        self.cluster.call("Sagas/Run", **declined_saga(self.xid(name), name))
+        reason = self.cluster.call("Transactions/Get", xid=self.xid(name)).reason
+        assert reason.text.startswith("step 2 (payments) refused: "), reason
+
     def add_bulk(self) -> None:
         """Commits with keys, all in one bucket. Each twentieth gets a name, so that the tests look it up."""
         self.cluster.restart(later_seconds=self.seconds_to_next_bucket())
@@ -308,9 +328,10 @@ class Workload:
         self.cluster.release.pack("following", folder, files)
 
     def check_folders(self) -> None:
-        tables = ["sealed-keys-", "sealed-outcomes-"] if self.cluster.release.has_version_6 else []
+        later = ["sealed-keys-", "sealed-outcomes-"] if self.cluster.release.has_version_6 else []
+        later += ["identities-at-"] if self.cluster.release.has_version_7 else []
         for folder in (self.machine.folder / f"node-{node}" for node in NODES):
-            for section in ("open-part-", "remarks-part-", "raft.retired-", *tables):
+            for section in ("open-part-", "remarks-part-", "raft.retired-", *later):
                 assert any(folder.glob(f"section-{section}*")), f"the snapshot of {folder.name} has no {section}"
 
     def add_and_remove_node(self, node: int) -> None:

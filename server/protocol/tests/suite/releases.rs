@@ -68,7 +68,13 @@ fn entries_answers_events_and_snapshots_are_those_of_the_release_to_the_byte() {
             }
         }
     }
-    assert!(kinds.len() >= 16, "not every command is recorded: {kinds:?}");
+    assert!(kinds.len() >= 17, "not every command is recorded: {kinds:?}");
+}
+
+#[test]
+fn snapshots_of_format_7_are_recorded_with_identities_of_databases() {
+    let mut sections = logs(|format| format == 7).into_iter().flatten().flat_map(|recorded| recorded.sections);
+    assert!(sections.any(|(name, _)| name.starts_with("identities-at-")));
 }
 
 /// s132
