@@ -37,6 +37,6 @@ pub use runtime::spawn_blocking;
 pub mod internal {
     pub use crate::raft::fetch::copy_pace;
     pub use crate::raft::folder::{create_folder_from, open_folder};
-    pub use crate::raft::replica::read_entries;
+    pub use crate::raft::replica::{read_entries, since_reply};
     pub use crate::raft::section_files::{SectionFile, SectionFiles};
 }

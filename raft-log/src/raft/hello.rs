@@ -35,8 +35,12 @@ pub(crate) struct PeerLogs {
     durable: Arc<Mutex<BTreeMap<NodeId, PeerLog>>>,
     /// When each peer has last looked for a leader to copy from, because its own files are damaged or gone.
     lost: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
+    /// When each peer has last replied to an append, also with a refusal.
+    replied_at: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
     /// When their disks were last reported to be slow.
     slow_at: Arc<Mutex<Option<Instant>>>,
+    /// The leadership of this node that must send them nothing now; see [`super::check_quorum`].
+    silenced: Arc<Mutex<Option<Vote>>>,
 }
 
 #[derive(Debug)]
@@ -55,6 +59,22 @@ impl PeerLogs {
         // The last message of a deposed leader may report entries of its successor.
         let (up_to, under) = known.map_or((up_to, under.max(up_to.leader_id)), |known| (known.up_to, known.under));
         all.insert(peer, PeerLog { up_to, under, received_at: Instant::now() });
+    }
+
+    pub(crate) fn record_reply(&self, peer: NodeId) {
+        self.replied_at.lock().insert(peer, Instant::now());
+    }
+
+    pub(crate) fn last_reply(&self, peer: NodeId) -> Option<Instant> {
+        self.replied_at.lock().get(&peer).copied()
+    }
+
+    pub(crate) fn set_silenced(&self, leadership: Option<Vote>) {
+        *self.silenced.lock() = leadership;
+    }
+
+    pub(crate) fn is_silenced(&self, leadership: Vote) -> bool {
+        *self.silenced.lock() == Some(leadership)
     }
 
     pub(crate) fn record_slow(&self, are_slow: bool) {

@@ -54,7 +54,9 @@ use super::lifecycle::JoinReporter;
 use super::log_storage::LogStorage;
 use super::options::Options;
 use super::roster::{is_majority_of, is_quorum};
+use super::running::Running;
 use super::start::StartParts;
+use super::state_machine::StateMachine;
 use super::types::{Entry, LeaderId, LogId, Payload, Vote};
 use crate::files::Record;
 use crate::{LinkError, NodeId, PeerLink, Roster};
@@ -71,7 +73,7 @@ pub(crate) enum JoinOutcome {
     Joined,
     /// The cluster already existed, and another node has a longer log, which ends with this entry.
     Behind(LogId),
-    /// Like `Behind`, but this node may have acknowledged the missing entries. So it waits for them whatever happens.
+    /// Like `Behind`, but this node may have acknowledged the missing entries. So it waits for them also while the other node is down.
     Suspect(LogId),
     /// It was removed from the cluster, and takes no part.
     Removed,
@@ -226,6 +228,20 @@ fn longest_log(replies: &Replies) -> Option<LogId> {
         reply.last.filter(|_| members.log_id().is_none() || members.voter_ids().any(|id| id == peer.0))
     });
     logs.max()
+}
+
+/// What a strict node waits for in the place of `entry`, now that a peer has lost its data. That peer waits for a leader, and
+/// may have been the only one with the entry. A restart of this node would give the same result.
+pub(crate) async fn awaited_after_loss<M: StateMachine>(running: &Running<M>, entry: LogId) -> LogId {
+    let Running { options, roster, store, link, folder, peer_logs, .. } = running;
+    // A copy may have acknowledged the entry itself.
+    if folder.is_copy() || peer_logs.lost().is_empty() {
+        return entry;
+    }
+    let replies = hello::ask_peers(options, roster, store.last(), &**link).await;
+    let are_all_known = roster.other_members(options.node).is_subset(&(&repliers(&replies) | &peer_logs.lost()));
+    let longest = longest_log(&replies).max(store.last()).filter(|_| are_all_known);
+    longest.map_or(entry, |longest| longest.min(entry))
 }
 
 /// Waits until this node's log has reached `entry`, or all nodes with this entry are unreachable or have a hanging disk.

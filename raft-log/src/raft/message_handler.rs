@@ -105,6 +105,9 @@ pub(crate) async fn handle<M: StateMachine>(
         }
         (MessageKind::Fetch, Some(running)) => {
             let request = wire::decode(&body).map_err(unreadable)?;
+            if matches!(request, Fetch::Extent) {
+                replica.peer_logs.record_lost(from);
+            }
             let reply = Box::pin(fetch::serve(running, request)).await;
             wire::encode(&reply.map_err(|e| MessageError::NotNow(e.to_string()))?)
         }

@@ -13,6 +13,7 @@
 //! openraft's types stay in this module: [`types`] names them, [`wire`] and [`entry_codec`] convert them to bytes.
 
 mod applier;
+mod check_quorum;
 mod commit_notices;
 mod compaction;
 mod early_election;

@@ -41,8 +41,8 @@ const MIN_APPEND_TIMEOUT: Duration = Duration::from_millis(150);
 pub(super) const MAX_DISK_WAIT: Duration = Duration::from_secs(2);
 /// How many copies of an election message are sent at most.
 const MAX_COPIES: u32 = 3;
-/// The timeout of the first message of a snapshot transfer. Each one that is not answered doubles it for all later
-/// ones, so a slow connection only causes a few repeated messages.
+/// The timeout of the first message of a snapshot transfer. Each one that a reachable peer does not answer doubles it
+/// for all later ones, so a slow connection only causes a few repeated messages.
 const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The longest timeout of a snapshot message: before the receiver answers the last offer, it decodes and installs the
 /// snapshot.
@@ -146,10 +146,20 @@ impl<M: StateMachine> PeerClient<M> {
         select_ok(copies).await.map(|(reply, _)| reply)
     }
 
+    /// Call it before each message that a follower takes for a sign of its leader.
+    fn check_silence(&self, leadership: Vote) -> Sent<()> {
+        if self.shared.peer_logs.is_silenced(leadership) {
+            return Err(RPCError::Unreachable(Unreachable::from_string("no majority replies to this leader")));
+        }
+        Ok(())
+    }
+
     /// Offers the snapshot, sends the missing sections, and repeats this until it is installed.
     async fn send_snapshot(&self, offer: &SnapshotOffer) -> Result<Vote, StreamingError<TypeConfig>> {
         let mut within = FIRST_SNAPSHOT_TIMEOUT;
         for _ in 0..MAX_OFFERS {
+            self.check_silence(offer.vote)?;
+            let sent = Instant::now();
             match self.request(MessageKind::OfferSnapshot, offer, within).await {
                 Ok(OfferReply::Done(vote)) => {
                     // Raft counts it as an acknowledgement, so a folder without it is an older copy.
@@ -158,6 +168,8 @@ impl<M: StateMachine> PeerClient<M> {
                     }
                     return Ok(vote);
                 }
+                // The peer answers no heartbeat either. A longer timeout would only keep it waiting when it returns.
+                Err(RPCError::Timeout(_)) if self.shared.peer_logs.last_reply(self.to) < Some(sent) => {}
                 // The offer was lost, or the receiver is still installing the snapshot. Repeating it is harmless: the
                 // receiver continues where it is.
                 Err(RPCError::Timeout(_)) => within = (within * 2).min(MAX_SNAPSHOT_TIMEOUT),
@@ -224,6 +236,7 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
         if self.shared.store.writer.disk_wait() > MAX_DISK_WAIT && !self.shared.peer_logs.are_slow() {
             return Err(RPCError::Unreachable(Unreachable::from_string("the disk of this node hangs")));
         }
+        self.check_silence(request.vote)?;
         let body = wire::encode_append(&request, self.shared.store.flushed())
             .map_err(|e| RPCError::Network(NetworkError::new(&e)))?;
         let sent = Instant::now();
@@ -236,6 +249,7 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
         // The peer's disk may be as slow as this one. A repeat has later entries too, so its reply would come even later.
         self.append_timeout = next.min(self.shared.append_timeout.max(self.shared.store.writer.disk_latency() * 3));
         let reply = wire::decode(&reply?).map_err(|e| RPCError::Network(NetworkError::new(&e)))?;
+        self.shared.peer_logs.record_reply(self.to);
         let up_to = match &reply {
             AppendEntriesResponse::Success => request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id),
             AppendEntriesResponse::PartialSuccess(up_to) => *up_to,

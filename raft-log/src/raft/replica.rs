@@ -257,3 +257,9 @@ impl std::fmt::Debug for Replica {
         f.debug_struct("Replica").finish_non_exhaustive()
     }
 }
+
+/// How long ago the peer last replied to an append of the replica.
+#[must_use]
+pub fn since_reply(replica: &Replica, peer: NodeId) -> Option<Duration> {
+    replica.inner.peer_logs().last_reply(peer).map(|at| at.elapsed())
+}

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::join4;
+use futures_util::future::join5;
 use openraft::{Config, SnapshotPolicy};
 use openraft_rt::watch::WatchReceiver;
 use tokio::sync::{Mutex, Notify, mpsc};
@@ -18,7 +18,7 @@ use super::applier::{Applier, Progress};
 use super::errors::with_causes;
 use super::hello::{self, PeerLogs};
 use super::identity::{FolderRecord, IdentityFile};
-use super::join::{JoinOutcome, join_cluster, wait_until_caught_up};
+use super::join::{JoinOutcome, awaited_after_loss, join_cluster, wait_until_caught_up};
 use super::lifecycle::{JoinReporter, Lifecycle, VoteGuard, first_status};
 use super::log_storage::LogStorage;
 use super::network::PeerClients;
@@ -31,7 +31,7 @@ use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_storage::SnapshotStorage;
 use super::state_machine::StateMachine;
 use super::status_sender::StatusSender;
-use super::{compaction, early_election, retired, section_repair, upkeep};
+use super::{check_quorum, compaction, early_election, retired, section_repair, upkeep};
 use crate::files::{Damage, Disk, LogFiles, LogOptions, SnapshotStore, Spawn, StorageError};
 use crate::runtime;
 use crate::runtime::watch::{self, OrderedReceiver};
@@ -184,9 +184,11 @@ async fn join_and_run<M: StateMachine>(
             JoinOutcome::Joined | JoinOutcome::Removed => {}
             JoinOutcome::Formed => elect_first_leader(started).await,
             JoinOutcome::Behind(entry) => wait_until_caught_up(options, roster, store, &**link, entry).await,
-            JoinOutcome::Suspect(entry) => {
+            JoinOutcome::Suspect(mut entry) => {
                 while store.flushed() < Some(entry) {
                     tokio::time::sleep(options.heartbeat).await;
+                    entry = awaited_after_loss(started, entry).await;
+                    vote_guard.set(Some(entry));
                 }
             }
         }
@@ -199,10 +201,17 @@ async fn join_and_run<M: StateMachine>(
         }
         early_election::run(started, disconnects).await;
     };
+    let tasks = join5(
+        first_steps,
+        check_quorum::run(started),
+        compaction::bound_log(started),
+        upkeep::run(started),
+        section_repair::run(started),
+    );
     tokio::select! {
         biased;
         () = give_up.notified() => {}
-        _ = join4(first_steps, compaction::bound_log(started), upkeep::run(started), section_repair::run(started)) => {}
+        _ = tasks => {}
     }
 }
 
