@@ -184,6 +184,7 @@ impl Node {
             streams: streams.clone(),
             agents: agents.clone(),
             sweeps: Arc::clone(&sweep_results),
+            election_max: options.log.election_max,
         };
         tasks.keep_running("probing participants", reach.clone(), Reach::watch_calls);
         tasks.keep_running("looking for streams", reach, Reach::watch_streams);

@@ -243,7 +243,7 @@ impl ApiContext {
             }
             reached
         };
-        let (endpoints, databases) = join(self.group.dispatcher.reached_endpoints(), databases).await;
+        let (endpoints, databases) = join(self.group.dispatcher.reached_endpoints(|_| true), databases).await;
         let resources = endpoints.into_iter().chain(databases).map(String::from).collect();
         self.reply_to_node(&Reached { resources })
     }

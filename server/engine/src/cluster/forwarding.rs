@@ -75,16 +75,20 @@ impl GrpcPeers {
         reply
     }
 
-    /// Asks the other nodes which databases and endpoints they reach. If resources are `wanted`, a node that reaches none
-    /// of them need not log in at its other databases.
-    pub(crate) async fn reached_participants(&self, wanted: &[String]) -> Vec<(NodeId, BTreeSet<String>)> {
-        let replies =
-            self.ask_all::<Reached>(REACHED, format!("databases {}", wanted.join(" ")).into(), REACHED_TIMEOUT).await;
+    /// Asks the nodes which databases and endpoints they reach. If resources are `wanted`, a node that reaches none of them
+    /// need not log in at its other databases.
+    pub(crate) async fn reached_participants(
+        &self,
+        nodes: Vec<NodeId>,
+        wanted: &[String],
+    ) -> Vec<(NodeId, BTreeSet<String>)> {
+        let question = format!("databases {}", wanted.join(" ")).into();
+        let replies = self.ask_each::<Reached>(nodes, REACHED, question, REACHED_TIMEOUT).await;
         replies.into_iter().map(|(node, reached)| (node, reached.resources.into_iter().collect())).collect()
     }
 
-    pub(crate) async fn attempts_to_attach(&self) -> Vec<(NodeId, Attempts)> {
-        self.ask_all(ATTEMPTS, Bytes::new(), ATTEMPTS_TIMEOUT).await
+    pub(crate) async fn attempts_to_attach(&self, nodes: Vec<NodeId>) -> Vec<(NodeId, Attempts)> {
+        self.ask_each(nodes, ATTEMPTS, Bytes::new(), ATTEMPTS_TIMEOUT).await
     }
 
     /// Whether each is full.
@@ -104,10 +108,20 @@ impl GrpcPeers {
         self.ask_all(FINDINGS, Bytes::new(), FINDINGS_TIMEOUT).await
     }
 
-    /// Nodes that do not reply are left out.
     async fn ask_all<R: prost::Message + Default>(&self, kind: u32, body: Bytes, within: Duration) -> Vec<(NodeId, R)> {
+        self.ask_each(self.nodes().collect(), kind, body, within).await
+    }
+
+    /// Nodes that do not reply are left out.
+    async fn ask_each<R: prost::Message + Default>(
+        &self,
+        nodes: Vec<NodeId>,
+        kind: u32,
+        body: Bytes,
+        within: Duration,
+    ) -> Vec<(NodeId, R)> {
         let body = &body;
-        let replies = self.nodes().map(|node| async move {
+        let replies = nodes.into_iter().map(|node| async move {
             let reply = timeout(within, self.forward(node, kind, body.clone(), None, 0)).await;
             let Ok(Ok(ForwardReply { result: Some(forward_reply::Result::Reply(body)), .. })) = reply else {
                 return None;

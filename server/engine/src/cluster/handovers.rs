@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::warn;
 
-/// A handover did not help if the next leader misses the same resource within this time.
+/// A handover did not help if the last successor of a series misses the same resource within this time.
 const TRIAL: Duration = Duration::from_secs(10);
 const FIRST_PAUSE: Duration = Duration::from_secs(30);
 const LAST_PAUSE: Duration = Duration::from_secs(600);
@@ -54,10 +54,10 @@ struct Attempt {
 
 impl Attempt {
     /// The level of the next handover. None during the pause.
-    fn next_level(&mut self, now: Instant) -> Option<u32> {
+    fn next_level(&mut self, is_in_series: bool, now: Instant) -> Option<u32> {
         let (since, pause) =
             (now - self.at, FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(self.level)).min(LAST_PAUSE));
-        self.has_failed |= since <= TRIAL;
+        self.has_failed |= is_in_series && since <= TRIAL;
         if !self.has_failed || since > pause * 2 {
             return Some(0);
         }
@@ -66,11 +66,33 @@ impl Attempt {
 }
 
 impl Handovers {
+    /// Whether this term follows so many handovers in a row that a minority of faulty nodes cannot explain another one.
+    /// Pauses hold only then. After the death of a successor, an election may bring back the very node that had to hand over.
+    pub(crate) fn is_in_series(&self, term: u64, voters: usize) -> bool {
+        let state = self.0.lock();
+        let latest = state.recent.iter().rev().zip((0..term).rev());
+        latest.take_while(|((_, handover), ended)| handover.term == *ended).count() >= (voters / 2).max(1)
+    }
+
+    /// Whether the node has just had to hand over because of one of these resources.
+    pub(crate) fn has_missed(&self, node: u64, missed: &[String], now: Instant) -> bool {
+        let is_meant =
+            |it: &Handover| it.from == node && missed.iter().any(|resource| it.levels.contains_key(resource));
+        self.0.lock().recent.iter().any(|(at, handover)| now - *at <= TRIAL && is_meant(handover))
+    }
+
     /// Returns the [levels](Handover::levels) of a handover, unless the cluster pauses for all the resources that it is for.
-    pub(crate) fn admit(&self, missed: &[String], reason: &str, now: Instant) -> Option<BTreeMap<String, u32>> {
+    pub(crate) fn admit(
+        &self,
+        is_in_series: bool,
+        missed: &[String],
+        reason: &str,
+        now: Instant,
+    ) -> Option<BTreeMap<String, u32>> {
         let mut state = self.0.lock();
         let with_level = |resource: &String| {
-            Some((resource.clone(), state.by_resource.get_mut(resource).map_or(Some(0), |last| last.next_level(now))?))
+            let last = state.by_resource.get_mut(resource);
+            Some((resource.clone(), last.map_or(Some(0), |last| last.next_level(is_in_series, now))?))
         };
         let levels: BTreeMap<String, u32> = missed.iter().filter_map(with_level).collect();
         if missed.is_empty() || !levels.is_empty() {
@@ -115,10 +137,12 @@ mod tests {
     /// The seconds at which a leader hands over, of those at which it wants to.
     fn handovers(wishes: impl IntoIterator<Item = (u64, &'static str)>) -> Vec<u64> {
         let (all, start) = (Handovers::default(), Instant::now());
+        let mut term = 1;
         let hand_over = |(second, resource): (u64, &str)| {
             let now = start + Duration::from_secs(second);
-            let levels = all.admit(&[resource.to_owned()], "", now)?;
-            all.record(Handover { term: second, levels, ..Handover::default() }, now);
+            let levels = all.admit(all.is_in_series(term, 3), &[resource.to_owned()], "", now)?;
+            all.record(Handover { term, levels, ..Handover::default() }, now);
+            term += 1;
             Some(second)
         };
         wishes.into_iter().filter_map(hand_over).collect()
@@ -128,6 +152,15 @@ mod tests {
     fn the_pause_doubles_from_30_seconds_to_ten_minutes() {
         let always = (0..2_200).step_by(5).map(|second| (second, "shop"));
         assert_eq!(handovers(always), [0, 30, 90, 210, 450, 930, 1_530, 2_130]);
+    }
+
+    #[test]
+    fn a_series_has_a_handover_for_each_node_of_a_minority_and_ends_with_an_election() {
+        let (all, now) = (Handovers::default(), Instant::now());
+        all.record(Handover { term: 1, ..Handover::default() }, now);
+        assert_eq!([all.is_in_series(2, 3), all.is_in_series(2, 5), all.is_in_series(3, 3)], [true, false, false]);
+        all.record(Handover { term: 2, ..Handover::default() }, now);
+        assert_eq!([all.is_in_series(3, 5), all.is_in_series(4, 5)], [true, false]);
     }
 
     #[test]

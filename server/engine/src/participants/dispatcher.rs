@@ -39,13 +39,6 @@ impl Dispatcher {
         }
     }
 
-    /// Whether calls fail, and no participant has replied lately.
-    pub(crate) fn reaches_nobody(&self) -> bool {
-        let participants = self.directory.all();
-        participants.iter().any(|(_, participant)| participant.contact.is_silent())
-            && !participants.iter().any(|(_, participant)| participant.contact.has_replied_lately())
-    }
-
     /// The participants whose calls fail without a reply.
     pub(crate) fn silent(&self) -> Vec<ResourceName> {
         self.directory.all().into_iter().filter(|(_, it)| it.contact.is_silent()).map(|(name, _)| name).collect()
@@ -65,10 +58,10 @@ impl Dispatcher {
         }
     }
 
-    /// Calls all participants that have an endpoint, and returns those that reply.
-    pub(crate) async fn reached_endpoints(&self) -> Vec<ResourceName> {
+    /// Calls these participants if they have an endpoint, and returns those that reply.
+    pub(crate) async fn reached_endpoints(&self, is_meant: impl Fn(&ResourceName) -> bool) -> Vec<ResourceName> {
         let participants =
-            self.directory.all().into_iter().filter(|(_, participant)| participant.kind().has_endpoint());
+            self.directory.all().into_iter().filter(|(name, it)| it.kind().has_endpoint() && is_meant(name));
         let probes =
             participants.map(|(name, participant)| async move { self.probe(&participant).await.then_some(name) });
         join_all(probes).await.into_iter().flatten().collect()

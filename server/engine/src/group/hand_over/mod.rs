@@ -6,6 +6,7 @@
 pub(crate) mod disk;
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::Duration,
@@ -15,7 +16,7 @@ use futures_util::future::join;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 use verdict_protocol::ResourceName;
-use verdict_raft_log::{NodeId, Replica};
+use verdict_raft_log::{NodeId, Replica, Status, internal::since_reply};
 
 use super::Group;
 use crate::{
@@ -24,7 +25,8 @@ use crate::{
 };
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// How often the other nodes are asked to call their participants, while the leader misses the same ones.
+/// How often the other nodes are asked to call their participants, while the leader misses the same ones. The first pauses are
+/// shorter, because a question or a probe may have been lost.
 const ASK_PEERS_EVERY: Duration = Duration::from_secs(5);
 /// A participant that is redirected needs less time than this to reach the leader.
 const REDIRECT_TIME: Duration = Duration::from_millis(700);
@@ -32,7 +34,8 @@ const REDIRECT_TIME: Duration = Duration::from_millis(700);
 const REDIAL_TIME: Duration = Duration::from_millis(200);
 /// An attempt to attach that comes this much later belongs to another outage.
 const SAME_OUTAGE: Duration = Duration::from_secs(10);
-/// How often a node hands over while it has working streams. Their participants may not reach the successor.
+/// How often a node hands over while it has working streams. Their participants may not reach the successor, which then
+/// hands the leadership back.
 const LEAVE_STREAMS_EVERY: Duration = Duration::from_secs(600);
 /// A change of members that is not requested again for this long was given up.
 const LEAVING_TIME: Duration = Duration::from_secs(5);
@@ -47,8 +50,13 @@ pub(crate) async fn transfer(
     reason: &str,
     missed: &[String],
 ) {
-    let term = replica.status().term;
-    let Some(levels) = peers.handovers.admit(missed, reason, Instant::now()) else { return };
+    // There may have been a handover meanwhile, to another node or for another reason. This is no sign that it did not help.
+    let Some(term) = Some(replica.status()).filter(Status::leads).map(|status| status.term) else { return };
+    let is_in_series = peers.handovers.is_in_series(term, peers.roster.voters().len());
+    let Some(levels) = peers.handovers.admit(is_in_series, missed, reason, Instant::now()) else { return };
+    if to.is_some_and(|to| peers.handovers.has_missed(to.0, missed, Instant::now())) {
+        return;
+    }
     match timeout(TRANSFER_TIMEOUT, replica.transfer_leadership(to)).await {
         Ok(Ok(())) => warn!("handed the leadership over: {reason}"),
         Ok(Err(error)) => warn!(%error, "could not hand the leadership over, will retry: {reason}"),
@@ -71,28 +79,39 @@ pub(crate) struct Reach {
     pub(crate) streams: Streams,
     pub(crate) agents: Agents,
     pub(crate) sweeps: Arc<SweepResults>,
+    pub(crate) election_max: Duration,
 }
 
 impl Reach {
-    /// Acts if a database cannot be read, or no participant replies. Never returns.
+    /// Acts if a database cannot be read, or a participant does not reply. Never returns.
     pub(crate) async fn watch_calls(self) {
-        let (mut missed_before, mut ask_at) = (Default::default(), Instant::now());
+        let (mut missed_before, mut ask_at, mut pause) = (None, Instant::now(), CHECK_EVERY);
         loop {
             sleep(CHECK_EVERY).await;
-            let missed = (self.group.dispatcher.reaches_nobody(), self.sweeps.failing());
-            if !self.group.leads() || missed == Default::default() {
-                missed_before = Default::default();
-            } else if missed != missed_before || Instant::now() >= ask_at {
-                let successors = self.successors(&self.lost()).await;
-                // A participant that replies here now and then would do the same at another node.
-                let lost = self.lost();
-                let better = successors.into_iter().filter(|(_, more)| more.iter().any(|name| lost.contains(name)));
-                if let Some((node, more)) = better.max_by_key(|(_, more)| more.len()) {
-                    let reason = format!("this node does not reach {}, and node {node} does", more.join(", "));
-                    transfer(&self.replica, &self.peers, Some(node), &reason, &more).await;
-                }
-                (missed_before, ask_at) = (missed, Instant::now() + ASK_PEERS_EVERY);
+            let missed = Some((self.replica.status().term, self.lost()));
+            let missed = missed.filter(|(_, lost)| self.group.leads() && !lost.is_empty());
+            if missed != missed_before {
+                (ask_at, pause) = (Instant::now(), CHECK_EVERY);
             }
+            if missed.is_some() && Instant::now() >= ask_at {
+                self.hand_over_for_calls().await;
+                (ask_at, pause) = (Instant::now() + pause, ASK_PEERS_EVERY.min(pause * 4));
+            }
+            missed_before = missed;
+        }
+    }
+
+    async fn hand_over_for_calls(&self) {
+        let successors = self.successors(&self.lost()).await;
+        // A participant that replies here now and then would do the same at another node.
+        let lost = self.lost();
+        let mut better = Vec::from_iter(successors);
+        better.retain(|(_, more)| more.iter().any(|name| lost.contains(name)));
+        better.sort_by_key(|(_, more)| Reverse(more.len()));
+        // The best one may be unable to lead, for example because its disk hangs.
+        for (node, more) in better {
+            let reason = format!("this node does not reach {}, and node {node} does", more.join(", "));
+            transfer(&self.replica, &self.peers, Some(node), &reason, &more).await;
         }
     }
 
@@ -108,12 +127,14 @@ impl Reach {
             let every = if outages.since.is_empty() { CHECK_EVERY } else { CHECK_EVERY / 2 };
             sleep(every.saturating_sub(asked_at.elapsed())).await;
             asked_at = Instant::now();
-            let may_leave = self.group.leads() && (asked_at >= may_leave_at || self.streams.misses_all());
+            let is_back = asked_at < may_leave_at
+                && self.peers.handovers.is_in_series(self.replica.status().term, self.peers.roster.voters().len());
+            let may_leave = self.group.leads() && (!is_back || self.streams.misses_all());
             if !may_leave || self.streams.missed().is_empty() {
                 (outages, able) = Default::default();
                 continue;
             }
-            let mut tried = outages.update(self.peers.attempts_to_attach().await, &self.streams);
+            let mut tried = outages.update(self.peers.attempts_to_attach(self.responsive_peers()).await, &self.streams);
             if outages.since.is_empty() {
                 able.clear();
             } else if !tried.is_empty() && able.is_empty() {
@@ -128,8 +149,8 @@ impl Reach {
             sleep(REDIAL_TIME).await;
             outages.end_reached(&self.streams);
             tried.retain(|(node, it)| outages.since.contains_key(it) && able.contains_key(node) && self.stays(*node));
-            if let Some((node, resource)) = tried.first() {
-                let has_streams = !self.streams.misses_all();
+            let has_streams = !self.streams.misses_all();
+            for (node, resource) in &tried {
                 let reason = format!("{resource} reaches node {node}, but not this node");
                 transfer(&self.replica, &self.peers, Some(*node), &reason, std::slice::from_ref(resource)).await;
                 if has_streams && !self.replica.status().leads() {
@@ -138,6 +159,13 @@ impl Reach {
             }
             able.clear();
         }
+    }
+
+    /// Raft hands over to no other node, so waiting for the replies of others would only delay the handover.
+    fn responsive_peers(&self) -> Vec<NodeId> {
+        let has_replied =
+            |node: &NodeId| since_reply(&self.replica, *node).is_some_and(|since| since <= self.election_max);
+        self.peers.nodes().filter(has_replied).collect()
     }
 
     /// A node that is being removed would pass the leadership on at once.
@@ -149,11 +177,14 @@ impl Reach {
     /// The nodes that reach all that this one reaches, each with what only it reaches. If resources are `wanted`, a node
     /// that reaches none of them is of no interest.
     async fn successors(&self, wanted: &[String]) -> BTreeMap<NodeId, Vec<String>> {
-        let others = self.peers.reached_participants(wanted).await;
+        let others = self.peers.reached_participants(self.responsive_peers(), wanted).await;
         // Checked last, because participants that have just come back are reached by this node as well.
         let working = self.sweeps.working();
         let databases = self.agents.reached(&self.group, |name| !working.contains(name));
-        let (endpoints, databases) = join(self.group.dispatcher.reached_endpoints(), databases).await;
+        // An endpoint that all others reach keeps none of them from taking over, so it gets only the short probe below.
+        let is_missed_by_other =
+            |name: &ResourceName| others.iter().any(|(_, reached)| !reached.contains(name.as_str()));
+        let (endpoints, databases) = join(self.group.dispatcher.reached_endpoints(is_missed_by_other), databases).await;
         let own = endpoints.into_iter().chain(databases).chain(working).chain(self.sweeps.working());
         let mut own: BTreeSet<String> = own.map(ResourceName::into).collect();
         // One lost probe is no reason to change the leader.
