@@ -22,6 +22,10 @@ use crate::group::{BufferRead, EntryEvents};
 /// After this time without an event a watcher receives a mark. If that is missing, it has lost the connection.
 const MARK_EVERY: Duration = Duration::from_millis(500);
 
+/// After this time without an entry, the leader must confirm that there is none. A node whose acknowledgements are lost
+/// still receives heartbeats, but no further entries.
+const CONFIRM_EVERY: Duration = Duration::from_secs(2);
+
 const METHOD: &str = "Transactions/Watch";
 
 pub(super) type EventStream = Pin<Box<dyn Stream<Item = Result<WatchEvent, Status>> + Send>>;
@@ -35,6 +39,8 @@ struct Watcher {
     tenant: Option<Option<TenantName>>,
     /// When the rights of the caller were checked last.
     checked_at: Instant,
+    /// When this node last had a new entry, or was known to have all.
+    confirmed_at: Instant,
     /// Events up to this index were sent, or are in `pending`.
     after: u64,
     pending: VecDeque<WatchEvent>,
@@ -72,6 +78,7 @@ impl ApiContext {
             credentials,
             tenant,
             checked_at: Instant::now(),
+            confirmed_at: Instant::now(),
             after,
             pending,
             sent_at: None,
@@ -130,7 +137,7 @@ impl Watcher {
                     break WatchEvent { index: to, event: Some(Event::Gap(Gap { first })), ..WatchEvent::default() };
                 }
                 BufferRead::Events { entries, to } => {
-                    self.after = to;
+                    (self.after, self.confirmed_at) = (to, Instant::now());
                     entries.iter().for_each(|entry| self.add_pending(entry));
                     if self.pending.is_empty() && until_mark.is_zero() {
                         break self.mark()?;
@@ -139,6 +146,10 @@ impl Watcher {
                 BufferRead::Nothing if self.only_past => {
                     self.has_ended = true;
                     break self.mark()?;
+                }
+                BufferRead::Nothing if self.confirmed_at.elapsed() >= CONFIRM_EVERY => {
+                    api.replica.read_barrier().await.map_err(|_| api.no_leader())?;
+                    self.confirmed_at = Instant::now();
                 }
                 BufferRead::Nothing => {
                     if timeout(until_mark, changed).await.is_err() {
