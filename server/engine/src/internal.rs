@@ -83,6 +83,11 @@ pub fn set_max_http_requests(services: &crate::Services, limit: usize) {
     services.set_max_http_requests(limit);
 }
 
+/// Limits the blocks of keys, and those of outcomes, that stay in memory after their use.
+pub fn set_cached_blocks(services: &crate::Services, blocks: usize) {
+    services.set_cached_blocks(blocks);
+}
+
 #[must_use]
 pub fn web_step(branch: BranchId, payload: Bytes, results: Vec<StepResult>) -> crate::WebStep {
     crate::WebStep { branch, payload, results }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, io, sync::Arc};
 use bytes::Bytes;
 use verdict_protocol::{
     Backup, DecodedSnapshot, Ledger,
-    internal::{Command, VersionedEntry, add_tables, apply_versioned, finish_reads, is_table},
+    internal::{CACHED_BLOCKS, Command, VersionedEntry, add_tables, apply_versioned, finish_reads, is_table},
 };
 use verdict_raft_log::{NodeId, Options, files::Disk, internal::open_folder};
 
@@ -34,7 +34,7 @@ pub(crate) fn read(
     }
     for (position, body) in &folder.entries {
         apply_versioned(&mut ledger, position.index, &VersionedEntry::decode(body).map_err(io::Error::other)?);
-        finish_reads(&mut ledger)?;
+        finish_reads(&mut ledger, CACHED_BLOCKS)?;
     }
     let mut tail = BTreeMap::new();
     for (position, body) in &folder.tail {

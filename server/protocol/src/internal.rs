@@ -34,6 +34,6 @@ pub use crate::{
         reasons::{NEVER_SENT, name_refusal},
         remarks::may_be_presumed,
     },
-    sealed::{Prefetch, Source, Unloading, check_table, finish_reads, has_expired_tables, is_table},
+    sealed::{CACHED_BLOCKS, Prefetch, Source, Unloading, check_table, finish_reads, has_expired_tables, is_table},
     secret::CredentialCache,
 };

@@ -26,7 +26,9 @@ use tempfile::NamedTempFile;
 use verdict_proto::v1::LogBatch;
 use verdict_protocol::{
     Backup,
-    internal::{Source, VersionedEntry, apply_versioned, finish_reads, is_table, open_split_backup, table_names},
+    internal::{
+        CACHED_BLOCKS, Source, VersionedEntry, apply_versioned, finish_reads, is_table, open_split_backup, table_names,
+    },
 };
 
 use super::{frames, report, source};
@@ -250,7 +252,7 @@ fn replay(folder: &Path) -> io::Result<(Backup, u64)> {
             }
             for (index, body) in BTreeMap::from_iter(batch.entries).split_off(&(reached + 1)) {
                 apply_versioned(&mut backup.ledger, index, &VersionedEntry::decode(&body).map_err(io::Error::other)?);
-                finish_reads(&mut backup.ledger)?;
+                finish_reads(&mut backup.ledger, CACHED_BLOCKS)?;
             }
             if batch.last_index >= reached {
                 reached = batch.last_index;

@@ -143,6 +143,10 @@ impl Services {
         self.0.group.holds.record_read_delay(delay, tokio::time::Instant::now());
     }
 
+    pub(crate) fn set_cached_blocks(&self, blocks: usize) {
+        self.0.group.set_cached_blocks(blocks);
+    }
+
     pub(crate) fn set_max_http_requests(&self, limit: usize) {
         self.0.group.dispatcher.directory.set_max_requests(limit);
     }

@@ -49,7 +49,7 @@ use verdict_client::Stamp;
 use verdict_protocol::{
     BranchId, CallToken, ClusterVersion, Credential, Ledger, LogClock, LogTime, ResourceName, RestoreStage, Settlement,
     StepResult, Xid,
-    internal::{Coordinator, CredentialCache, Reply},
+    internal::{CACHED_BLOCKS, Coordinator, CredentialCache, Reply},
 };
 use verdict_raft_log::{NodeId, internal::SectionFiles};
 
@@ -94,6 +94,8 @@ pub(crate) struct Group {
 #[derive(Debug)]
 struct GroupState {
     ledger: Ledger,
+    /// How many blocks of each kind of table stay in memory after their use.
+    cached_blocks: usize,
     credentials: CredentialCache,
     /// See [`Group::break_down`].
     is_broken: bool,
@@ -134,6 +136,7 @@ impl Group {
     pub(crate) fn new(dispatcher: Dispatcher, clocks: Arc<PeerClocks>, max_requests: usize) -> Self {
         let state = GroupState {
             ledger: Ledger::new(),
+            cached_blocks: CACHED_BLOCKS,
             credentials: CredentialCache::default(),
             is_broken: false,
             initial_version: None,

@@ -76,6 +76,10 @@ impl Group {
         prefetch
     }
 
+    pub(crate) fn set_cached_blocks(&self, blocks: usize) {
+        self.lock().cached_blocks = blocks;
+    }
+
     /// A reply is void if this has changed while it was computed.
     pub(crate) fn failed_reads(&self) -> u64 {
         self.failed_reads.load(Ordering::SeqCst)
@@ -83,7 +87,7 @@ impl Group {
 
     /// Call it after lookups, before the lock is released. Returns how many blocks were not read ahead.
     pub(super) fn check_reads(&self, state: &mut GroupState) -> io::Result<usize> {
-        finish_reads(&mut state.ledger).inspect_err(|error| {
+        finish_reads(&mut state.ledger, state.cached_blocks).inspect_err(|error| {
             self.failed_reads.fetch_add(1, Ordering::SeqCst);
             debug!(%error, "a lookup has failed");
         })

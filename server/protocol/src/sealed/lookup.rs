@@ -16,8 +16,8 @@ use elsa::sync::FrozenBTreeMap;
 use super::{Body, Sealable, Sealed, TableId, table::Block};
 use crate::{Key, Ledger, Xid, internal::Command};
 
-/// Blocks of one kind that stay in memory after their use.
-const CACHED_BLOCKS: usize = if cfg!(madsim) { 0 } else { 32 };
+/// Blocks of one kind that stay in memory after their use, by default.
+pub const CACHED_BLOCKS: usize = 32;
 
 type BlockId = (TableId, usize);
 
@@ -49,11 +49,11 @@ impl<B: Sealable> Clone for Reads<B> {
 }
 
 impl<B: Sealable> Reads<B> {
-    fn finish(&mut self) -> io::Result<usize> {
+    fn finish(&mut self, cached_blocks: usize) -> io::Result<usize> {
         if !mem::take(self.is_used.get_mut()) {
             return Ok(0);
         }
-        if self.lent.len() > CACHED_BLOCKS {
+        if self.lent.len() > cached_blocks {
             *self.lent = FrozenBTreeMap::new();
         }
         let unprepared = mem::take(self.unprepared.get_mut());
@@ -61,12 +61,14 @@ impl<B: Sealable> Reads<B> {
     }
 }
 
-/// Returns how many blocks the lookups since the last call had to read themselves.
+/// Returns how many blocks the lookups since the last call had to read themselves. At most `cached_blocks` of each
+/// kind stay in memory.
 ///
 /// # Errors
 /// If one could not be read. Whatever was computed since the last call is then void.
-pub fn finish_reads(ledger: &mut Ledger) -> io::Result<usize> {
-    let (keys, outcomes) = (ledger.keys.sealed.reads.finish(), ledger.outcomes.sealed.reads.finish());
+pub fn finish_reads(ledger: &mut Ledger, cached_blocks: usize) -> io::Result<usize> {
+    let keys = ledger.keys.sealed.reads.finish(cached_blocks);
+    let outcomes = ledger.outcomes.sealed.reads.finish(cached_blocks);
     Ok(keys? + outcomes?)
 }
 

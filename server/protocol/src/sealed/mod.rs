@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use self::{index::Index, lookup::Reads, table::Table};
 pub(crate) use self::{index::PREFIX_BYTES, lookup::Place, table::AnyTable};
 pub use self::{
-    lookup::{Prefetch, finish_reads},
+    lookup::{CACHED_BLOCKS, Prefetch, finish_reads},
     source::Source,
     unloading::{Unloading, check_table, has_expired_tables, is_table},
 };

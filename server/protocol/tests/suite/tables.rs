@@ -15,8 +15,8 @@ use verdict_protocol::{
     Backup, ClusterVersion, DecodedSnapshot, Digester, Key, Ledger, Limit, Outcome, RestorePlan, Rules, Secret, Tenant,
     TenantName, Xid,
     internal::{
-        Command, Entry, Prefetch, Source, Unloading, VersionedEntry, add_tables, apply_versioned, finish_reads,
-        has_expired_tables, is_table, open_backup, write_backup,
+        CACHED_BLOCKS, Command, Entry, Prefetch, Source, Unloading, VersionedEntry, add_tables, apply_versioned,
+        finish_reads, has_expired_tables, is_table, open_backup, write_backup,
     },
 };
 
@@ -132,7 +132,7 @@ proptest! {
             let will_drop = has_expired_tables(&sealed.ledger, at(now));
             in_memory.apply_all(commands.clone());
             assert_eq!(sealed.apply_all(commands.clone()), plain.apply_all(commands));
-            assert_eq!(finish_reads(&mut sealed.ledger).unwrap(), 0, "all was read ahead");
+            assert_eq!(finish_reads(&mut sealed.ledger, CACHED_BLOCKS).unwrap(), 0, "all was read ahead");
             assert_eq!(will_drop, !before.is_subset(&Unloading::of(&sealed.ledger).names()));
             let view = |it: &Ledger| format!("{:?}", (it.status(old), it.tenant(old), it.key_holder(&key), it.key_count(), it.outcome_count()));
             assert_eq!(view(&sealed.ledger.clone()), view(&plain.ledger));
@@ -155,7 +155,7 @@ fn full_buckets_become_small_tables_that_outlast_a_restore() {
     let restored = open_backup(&(Arc::new(Bytes::from(file)) as _)).unwrap().ledger.into_restored(&plan).unwrap();
     let mut ledger = restore(sections(&restored));
     assert!((ORDERS..2 * ORDERS).all(|n| ledger.key_holder(&key(n)).is_none()));
-    assert!(finish_reads(&mut ledger).unwrap() <= 1, "new keys need no disk");
+    assert!(finish_reads(&mut ledger, CACHED_BLOCKS).unwrap() <= 1, "new keys need no disk");
     for n in 0..ORDERS {
         assert_eq!(ledger.key_holder(&key(n)), Some((xid(n), ledger.outcome(xid(n)))));
     }
@@ -178,7 +178,9 @@ fn no_flipped_bit_gives_a_wrong_answer_or_a_backup() {
             *file.bytes.lock().unwrap() = damaged.into();
             for mut ledger in start(&log.ledger, &files).into_iter().chain([running]) {
                 let found = (ledger.key_holder(&key("a")).map(|it| it.0), ledger.outcome(xid).map(|it| it.value()));
-                assert!(finish_reads(&mut ledger).is_err() || found == (Some(xid), Some(Outcome::Committed)));
+                assert!(
+                    finish_reads(&mut ledger, CACHED_BLOCKS).is_err() || found == (Some(xid), Some(Outcome::Committed))
+                );
                 assert!(write_backup(Backup::new(ledger, [].into(), [].into())).any(|piece| piece.is_err()));
             }
             assert!(file.is_reported.swap(false, Ordering::Relaxed));
@@ -206,7 +208,7 @@ fn the_keys_and_outcomes_of_all_releases_move_into_tables() {
                 assert_eq!((new.outcome(*xid), new.results(*xid)), (plain.outcome(*xid), plain.results(*xid)));
                 assert!(key.iter().all(|key| new.key_holder(key) == plain.key_holder(key)));
             }
-            *blocks_read.entry(log[0].entry[0]).or_insert(0) += finish_reads(&mut new).unwrap();
+            *blocks_read.entry(log[0].entry[0]).or_insert(0) += finish_reads(&mut new, CACHED_BLOCKS).unwrap();
         }
     }
     assert!(blocks_read.len() == 3 && blocks_read.values().all(|blocks| *blocks > 10), "{blocks_read:?}");
