@@ -83,6 +83,8 @@ impl Chart {
                 }
                 EventKind::FaultBegan(fault) => open.begin(&fault.to_string(), Kind::Fault, at, fault.to_string()),
                 EventKind::FaultEnded(fault) => open.end(&fault.to_string(), Kind::Fault, at),
+                EventKind::Absent(_) => open.begin(&format!("{host} is away"), Kind::Down, at, event.to_string()),
+                EventKind::Returned => open.end(&format!("{host} is away"), Kind::Down, at),
                 EventKind::AllFaultsEnded => {
                     faults_end = Some(at);
                     let begun: Vec<_> = open.begun.keys().cloned().collect();

@@ -15,6 +15,7 @@ use crate::{
     plan::{Fault, Host},
     report::Counters,
     shared::Span,
+    situations,
 };
 
 /// The counters of a run, and how long its branches were in doubt.
@@ -139,6 +140,7 @@ impl Counting<'_> {
 
     fn count_event(&mut self, event: &Event) {
         let Event { at, host, kind } = event;
+        self.add("faults", u64::from(matches!(kind, EventKind::FaultBegan(_) | EventKind::Absent(_))));
         match kind {
             EventKind::FaultBegan(Fault::Isolate | Fault::CutOneWay | Fault::CutPair) => self.add("partitions", 1),
             EventKind::Killed { power, led, prepared } => {
@@ -153,6 +155,8 @@ impl Counting<'_> {
                 let times = u64::from(*deposed && *prepared > 0);
                 self.add("! a leader was deposed while paused, with branches in doubt", times);
             }
+            EventKind::Absent(absence) if matches!(host, Host::Node(_)) => self.add(absence.situation(), 1),
+            EventKind::Absent(_) => self.add(situations::PARTICIPANT_ABSENT, 1),
             EventKind::BecameLeader { .. } => self.add("elections", 1),
             EventKind::Stopped(_) => self.add("nodes that stopped themselves", 1),
             EventKind::StartFailed(_) => self.add("failed starts", 1),
@@ -241,6 +245,7 @@ impl Counting<'_> {
             | EventKind::AllClocksSet { .. }
             | EventKind::FaultBegan(_)
             | EventKind::FaultEnded(_)
+            | EventKind::Returned
             | EventKind::AllFaultsEnded
             | EventKind::Fault(_)
             | EventKind::Note(_) => {}

@@ -1,4 +1,4 @@
-//! Injects the faults of the plan: each kind in a task of its own, again and again.
+//! Injects the faults of the plan: each kind in a task of its own, once or again and again.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -6,19 +6,25 @@ use std::{
 };
 
 use rand::{RngExt as _, rngs::StdRng};
-use tokio::{task::JoinHandle, time::sleep};
+use tokio::{
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
 use verdict_raft_log::NodeId;
 
 use crate::{
     folders,
     history::{EventKind, now},
     members,
-    plan::{COMMON_OFFSETS_MS, Fault, Host, LARGE_OFFSETS_MS},
+    plan::{COMMON_OFFSETS_MS, Fault, Host, LARGE_OFFSETS_MS, Moment, Timing, Trigger},
     randomness::{pick, stream},
     situations,
     world::World,
     xa_database::SimDatabase,
 };
+
+/// If a moment has not come within this time, a fault strikes without it.
+const MOMENT_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// The tasks that inject faults. Faults in progress when they are stopped are ended by [`heal_all`].
 #[derive(Debug)]
@@ -28,9 +34,9 @@ impl Faults {
     #[must_use]
     pub fn start(world: &Arc<World>) -> Self {
         let plan = &world.shared.plan;
-        let start = |(fault, gap): (&Fault, &Duration)| {
+        let start = |(fault, timing): (&Fault, &Timing)| {
             let random = stream(plan.seed, &fault.stream_name());
-            tokio::spawn(inject_repeatedly(Arc::clone(world), *fault, *gap, random))
+            tokio::spawn(inject_as_planned(Arc::clone(world), *fault, *timing, random))
         };
         let mut tasks: Vec<_> =
             plan.faults.iter().filter(|(fault, _)| **fault != Fault::ChangeMembers).map(start).collect();
@@ -78,12 +84,12 @@ async fn kill_on_request(world: Arc<World>, mut random: StdRng) {
     }
 }
 
-/// Ends all faults: reconnects all links, restarts all processes, and makes the network reliable.
+/// Reconnects all links, restarts all processes, and makes the network reliable. Only absent hosts stay as they are.
 pub fn heal_all(world: &World) {
     world.shared.network.end_message_faults();
     world.shared.faults_over.store(true, Ordering::Relaxed);
-    for pace in world.shared.paces.values() {
-        pace.set(world.shared.plan.sync);
+    for node in world.shared.plan.all_nodes() {
+        world.set_pace(Host::Node(node), world.shared.plan.sync);
     }
     world.shared.web.heal();
     world.shared.databases.values().for_each(SimDatabase::end_faults);
@@ -102,29 +108,50 @@ pub fn heal_all(world: &World) {
     }
 }
 
-async fn inject_repeatedly(world: Arc<World>, fault: Fault, gap: Duration, mut random: StdRng) {
-    loop {
-        let pause = gap.mul_f64(random.random_range(0.1..2.0));
-        sleep(pause).await;
-        let lock = &world.shared.fault_lock;
-        let _guard = match fault {
-            Fault::PutBackFolder => (Some(lock.write().await), None),
-            _ => (None, Some(lock.read().await)),
-        };
-        world.shared.history.record(Host::Admin, EventKind::FaultBegan(fault));
-        inject(&world, fault, &mut random).await;
-        world.shared.history.record(Host::Admin, EventKind::FaultEnded(fault));
+async fn inject_as_planned(world: Arc<World>, fault: Fault, timing: Timing, mut random: StdRng) {
+    match timing {
+        Timing::Once(trigger) => {
+            wait_for_trigger(&world, trigger).await;
+            strike(&world, fault, &mut random).await;
+        }
+        Timing::Every(gap) => loop {
+            let pause = gap.mul_f64(random.random_range(0.1..2.0));
+            sleep(pause).await;
+            strike(&world, fault, &mut random).await;
+        },
     }
 }
 
+pub(crate) async fn wait_for_trigger(world: &World, Trigger { after, moment }: Trigger) {
+    sleep(after.saturating_sub(now())).await;
+    wait_for_moment(world, moment).await;
+}
+
+pub(crate) async fn wait_for_moment(world: &World, moment: Moment) {
+    if timeout(MOMENT_TIMEOUT, world.shared.history.wait_for(moment)).await.is_ok() {
+        world.shared.history.record(Host::Admin, EventKind::Reached(situations::STRUCK_AT_MOMENT));
+    }
+}
+
+async fn strike(world: &Arc<World>, fault: Fault, random: &mut StdRng) {
+    let lock = &world.shared.fault_lock;
+    let _guard = match fault {
+        Fault::PutBackFolder => (Some(lock.write().await), None),
+        _ => (None, Some(lock.read().await)),
+    };
+    world.shared.history.record(Host::Admin, EventKind::FaultBegan(fault));
+    inject(world, fault, random).await;
+    world.shared.history.record(Host::Admin, EventKind::FaultEnded(fault));
+}
+
 /// Draws a node, more often than not the leader.
-fn pick_node(world: &World, random: &mut StdRng) -> Host {
+pub(crate) fn pick_node(world: &World, random: &mut StdRng) -> Host {
     let any = *pick(random, &world.shared.nodes());
     let leader = world.shared.leader().filter(|_| random.random_bool(0.6) || world.shared.plan.is_focused);
     Host::Node(leader.unwrap_or(any))
 }
 
-fn pick_host(world: &World, random: &mut StdRng, of: fn(&Host) -> bool) -> Host {
+pub(crate) fn pick_host(world: &World, random: &mut StdRng, of: fn(&Host) -> bool) -> Host {
     let hosts: Vec<Host> = world.hosts().filter(of).collect();
     *pick(random, &hosts)
 }
@@ -177,13 +204,13 @@ async fn inject(world: &Arc<World>, fault: Fault, random: &mut StdRng) {
             pause(world, other, random).await;
         }
         Fault::SlowSync => {
-            let Host::Node(node) = pick_node(world, random) else { return };
+            let node = pick_node(world, random);
             let each = Duration::from_millis(random.random_range(20..=1_500));
-            world.record_fault(Host::Node(node), format!("each sync takes {each:?}"));
-            world.shared.paces[&node].set(each);
+            world.record_fault(node, format!("each sync takes {each:?}"));
+            world.set_pace(node, each);
             sleep(draw_pause(random, 4_000)).await;
-            world.record_fault(Host::Node(node), "syncs at normal speed again");
-            world.shared.paces[&node].set(world.shared.plan.sync);
+            world.record_fault(node, "syncs at normal speed again");
+            world.set_pace(node, world.shared.plan.sync);
         }
         Fault::HalfConnect | Fault::HangDisk => {
             let (world, node) = (Arc::clone(world), pick_node(world, random));
@@ -268,15 +295,15 @@ async fn restart_with_longest_log(world: &World, leader: Host) {
 }
 
 async fn hang_disk(world: &World, host: Host, lasts: Duration) {
-    let (Host::Node(node), until) = (host, now() + lasts) else { return };
+    let until = now() + lasts;
     world.record_fault(host, format!("its disk hangs for {lasts:?}"));
     // It is not part of a majority.
     world.shared.timeline.set_cut(host, host, true);
     while now() < until && !world.shared.faults_over.load(Ordering::Relaxed) {
-        world.shared.paces[&node].set(until - now());
+        world.set_pace(host, until - now());
         sleep(Duration::from_millis(50)).await;
     }
-    world.shared.paces[&node].set(world.shared.plan.sync);
+    world.set_pace(host, world.shared.plan.sync);
     sleep(until.saturating_sub(now())).await;
     world.shared.timeline.set_cut(host, host, false);
 }

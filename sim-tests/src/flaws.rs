@@ -1,7 +1,7 @@
 //! Seeded bugs that are wrappers around a public interface of the product. Their numbers are those of
 //! `sim-tests/seeded-bugs.toml`.
 
-use std::fmt;
+use std::{fmt, str::FromStr};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Flaw {
@@ -61,6 +61,16 @@ impl Flaw {
     #[must_use]
     pub fn of_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|flaw| flaw.name() == name)
+    }
+}
+
+impl FromStr for Flaw {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, String> {
+        Self::of_name(name).ok_or_else(|| {
+            format!("unknown seeded bug {name:?}, expected one of: {}", Self::ALL.map(Self::name).join(", "))
+        })
     }
 }
 

@@ -22,6 +22,7 @@ pub(crate) fn mark_damaged(world: &World, node: u64) -> bool {
     let mut damaged = world.shared.damaged_node.lock();
     let allowed = damaged.is_none()
         && !is_changing
+        && !world.shared.has_outage()
         && world.shared.nodes().into_iter().all(|other| other == node || has_data(other));
     if allowed {
         *damaged = Some(node);
@@ -50,8 +51,8 @@ pub(crate) async fn remove(world: &World, random: &mut StdRng) {
         world.kill(Host::Node(*other), false);
     }
     sleep(draw_pause(random, 1_000)).await;
-    // A restart meanwhile has counted as its repair, so another node may be damaged now.
-    if *world.shared.damaged_node.lock().get_or_insert(node) != node {
+    // A restart meanwhile has counted as its repair, so another node may be damaged or away now.
+    if world.shared.has_outage() || *world.shared.damaged_node.lock().get_or_insert(node) != node {
         return down.iter().for_each(|other| world.restart(Host::Node(*other)));
     }
     world.kill(Host::Node(node), false);

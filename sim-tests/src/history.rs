@@ -12,11 +12,12 @@ use std::{
 
 use madsim::time::TimeHandle;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use verdict_protocol::{BranchId, Outcome, Settlement, State, Vote, Xid};
 
 use self::text::Head;
 use crate::{
-    plan::{Fault, Host},
+    plan::{Absence, Fault, Host, Moment},
     randomness::Fnv,
 };
 
@@ -291,10 +292,31 @@ pub enum EventKind {
     },
     FaultBegan(Fault),
     FaultEnded(Fault),
-    /// No more faults strike, and no new transactions begin.
+    /// The host is away from now on, until everything has settled without it.
+    Absent(Absence),
+    Returned,
+    /// No more faults strike, and no new transactions begin. Hosts that are absent stay so.
     AllFaultsEnded,
     Fault(String),
     Note(String),
+}
+
+impl EventKind {
+    const fn moment(&self) -> Option<Moment> {
+        Some(match self {
+            Self::Requested { request: Request::Commit | Request::RunSaga, .. } => Moment::CommitSent,
+            Self::PrepareReceived { .. } => Moment::PrepareReceived,
+            Self::Effect { effect: Effect::Reserved | Effect::Done, .. } => Moment::BranchPrepared,
+            Self::Concluded { .. } => Moment::DelegateDecided,
+            Self::OutcomeReceived { .. } => Moment::OutcomeReceived,
+            Self::Settled { .. } => Moment::BranchSettled,
+            Self::LogPurged { .. } => Moment::LogPurged,
+            Self::BecameLeader { .. } => Moment::LeaderElected,
+            Self::Started => Moment::ProcessStarted,
+            Self::SnapshotReceived => Moment::SnapshotReceived,
+            _ => return None,
+        })
+    }
 }
 
 /// What happened, where and when.
@@ -318,6 +340,7 @@ struct Inner {
     /// Also keeps notes of single messages. Otherwise these only go into the hash.
     full_trace: bool,
     requests: u64,
+    waiting: Vec<(Moment, oneshot::Sender<()>)>,
 }
 
 impl History {
@@ -327,6 +350,9 @@ impl History {
     }
 
     pub fn record(&self, host: Host, kind: EventKind) {
+        if let Some(moment) = kind.moment() {
+            self.announce(moment);
+        }
         let event = Event { at: now(), host, kind };
         let mut inner = self.0.lock();
         inner.feed(format_args!("{event}"));
@@ -341,6 +367,17 @@ impl History {
         if inner.full_trace {
             inner.events.push(Event { at, host, kind: EventKind::Note(text.to_string()) });
         }
+    }
+
+    /// Wakes the tasks that wait for this moment. They run before any message that is sent now arrives.
+    pub(crate) fn announce(&self, moment: Moment) {
+        self.0.lock().waiting.retain(|(wanted, _)| *wanted != moment);
+    }
+
+    pub(crate) async fn wait_for(&self, moment: Moment) {
+        let (sender, dropped) = oneshot::channel();
+        self.0.lock().waiting.push((moment, sender));
+        drop(dropped.await);
     }
 
     /// Numbers a request.

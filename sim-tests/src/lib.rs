@@ -8,6 +8,8 @@
 //!                    logs of the nodes ─▶ Oracle ─▶ invariants ─▶ Report
 //! ```
 //!
+//! That is a short or a long run. A scripted run plays one of the `scripts` instead, which check with assertions.
+//!
 //! The same seed always gives the same history, to the byte, so a seed is a complete bug report. The product does not
 //! know this crate: the simulation passes its own clock, random numbers, disk and network to the product's public
 //! interfaces. Some seeded bugs ([`flaws`]) are wrappers around these interfaces.
@@ -31,6 +33,7 @@ mod members;
 mod names;
 pub mod network;
 pub mod oracle;
+mod outage;
 pub mod overrides;
 pub mod participant;
 pub mod plan;
@@ -41,11 +44,14 @@ mod restore;
 pub mod rotation;
 pub mod run;
 pub mod runner;
+pub mod scenario;
+mod script_nodes;
+mod scripts;
 pub mod seeded_bugs;
+mod settling;
 pub mod shared;
 pub mod shrink;
-mod side_run;
-mod situations;
+pub mod situations;
 mod tables;
 mod trouble;
 mod waiting;

@@ -118,6 +118,11 @@ impl LogObserver {
         }
     }
 
+    /// Whether the node has ever applied an entry of a leader. Until then it has not joined the cluster.
+    pub(crate) fn has_joined(&self, node: u64) -> bool {
+        self.0.lock().last_applied.get(&node).is_some_and(|index| *index > 0)
+    }
+
     /// All nodes are lost. A leader with a slow disk may have applied entries that only its followers have written.
     pub fn record_loss(&self) {
         let inner = self.0.lock();

@@ -38,6 +38,8 @@ struct State {
     random: StdRng,
     message_faults: MessageFaults,
     cut: BTreeSet<(Host, Host)>,
+    /// How much longer each request to or from a host takes.
+    lags: BTreeMap<Host, Duration>,
     /// When each node sent each kind of request to each branch within the last second.
     recent_requests: BTreeMap<(u64, BranchId, &'static str), VecDeque<Duration>>,
     fast_retries: Vec<String>,
@@ -66,6 +68,7 @@ impl SimNetwork {
                 random,
                 message_faults,
                 cut: BTreeSet::new(),
+                lags: BTreeMap::new(),
                 recent_requests: BTreeMap::new(),
                 fast_retries: Vec::new(),
             }),
@@ -103,8 +106,16 @@ impl SimNetwork {
         self.state.lock().cut.remove(&(from, to))
     }
 
+    pub(crate) fn set_lag(&self, host: Host, lag: Duration) {
+        self.state.lock().lags.insert(host, lag);
+    }
+
     pub(crate) fn is_cut(&self, from: Host, to: Host) -> bool {
         self.state.lock().cut.contains(&(from, to))
+    }
+
+    pub(crate) fn is_cut_either_way(&self, one: Host, other: Host) -> bool {
+        self.is_cut(one, other) || self.is_cut(other, one)
     }
 
     #[must_use]
@@ -129,12 +140,13 @@ impl SimNetwork {
     }
 
     pub(crate) fn draw_delivery(&self, from: Host, to: Host) -> Delivery {
-        let State { random, message_faults, cut, .. } = &mut *self.state.lock();
+        let State { random, message_faults, cut, lags, .. } = &mut *self.state.lock();
+        let lag: Duration = [from, to].iter().filter_map(|host| lags.get(host)).sum();
         let max_delay = u64::try_from(message_faults.max_delay.as_micros()).unwrap_or(0).max(1);
         let mut draw_delay = || Duration::from_micros(random.random_range(0..max_delay));
         let (delay, duplicate_delay) = (draw_delay(), draw_delay());
         Delivery {
-            delay: if random.random_bool(message_faults.delay) { delay } else { Duration::ZERO },
+            delay: lag + if random.random_bool(message_faults.delay) { delay } else { Duration::ZERO },
             lost: random.random_bool(message_faults.loss) || cut.contains(&(from, to)),
             reply_lost: random.random_bool(message_faults.loss) || cut.contains(&(to, from)),
             duplicate_after: random.random_bool(message_faults.duplicate).then_some(duplicate_delay * 3),

@@ -35,6 +35,9 @@ pub struct Overrides {
     /// Limit the number of transactions of all clients
     #[arg(long, value_name = "N")]
     pub transactions: Option<u64>,
+    /// Let no node or participant stay away
+    #[arg(long)]
+    pub no_outage: bool,
     /// Give every participant an endpoint, instead of a stream to the cluster
     #[arg(long)]
     pub no_streams: bool,
@@ -93,6 +96,9 @@ impl Overrides {
         plan.clients = plan.clients.min(self.clients.unwrap_or(usize::MAX));
         plan.workers = plan.workers.min(self.workers.unwrap_or(usize::MAX));
         plan.transactions = plan.transactions.min(self.transactions.unwrap_or(u64::MAX));
+        if self.no_outage {
+            plan.outage = None;
+        }
         if self.no_streams {
             plan.streams.clear();
         }
@@ -139,6 +145,7 @@ impl fmt::Display for Overrides {
             }
         }
         let flags = [
+            ("no-outage", self.no_outage),
             ("no-streams", self.no_streams),
             ("reliable-network", self.reliable_network),
             ("reliable-participants", self.reliable_participants),

@@ -1,14 +1,14 @@
 //! The results of one seed, and of a batch of seeds.
 
-use std::{collections::BTreeMap, fmt, time::Duration};
+use std::{any::Any, collections::BTreeMap, fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
     chart::Chart,
     histogram::Histogram,
-    history::Intrusion,
     names::{self, Name},
+    plan::Kind,
     situations,
 };
 
@@ -38,6 +38,8 @@ pub struct Report {
     pub histograms: BTreeMap<Name, Histogram>,
     /// The longest time that something was blocked while a majority was connected (I7).
     pub longest: Option<(Duration, String)>,
+    /// The same, of the waits that ended after a node had gone away that never returned.
+    pub longest_without_node: Option<(Duration, String)>,
     pub chart: Chart,
     /// The history, if it was requested or the seed failed.
     pub trace: Vec<String>,
@@ -47,6 +49,11 @@ impl Report {
     /// The report of a seed that has not run to its end.
     pub(crate) fn failed(seed: u64, invariant: Name, what: String) -> Self {
         Self { seed, violations: vec![Violation { invariant, what }], ..Self::default() }
+    }
+
+    pub(crate) fn panicked(seed: u64, invariant: Name, panic: &(dyn Any + Send)) -> Self {
+        let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
+        Self::failed(seed, invariant, text.unwrap_or("a panic without a message").to_owned())
     }
 
     #[must_use]
@@ -79,12 +86,14 @@ pub struct SeedSummary {
 /// The results of many seeds. Their size does not depend on the number of seeds.
 #[derive(Clone, Debug, Default)]
 pub struct Totals {
+    pub kind: Kind,
     pub seeds: u64,
     pub simulated: Duration,
     pub counters: Counters,
     pub histograms: BTreeMap<&'static str, Histogram>,
     /// The longest time that something was blocked, its seed, and what it was.
     pub longest: Option<(Duration, u64, String)>,
+    pub longest_without_node: Option<(Duration, u64, String)>,
     pub failed: u64,
     /// The first seeds that failed.
     pub failures: Vec<SeedSummary>,
@@ -102,11 +111,9 @@ impl Totals {
             let Report { seed, hash, violations, chart, .. } = report.clone();
             kept.push(SeedSummary { seed, hash, violations, chart });
         }
-        if let Some((of, what)) = &report.longest
-            && self.longest.as_ref().is_none_or(|(most, ..)| most < of)
-        {
-            self.longest = Some((*of, report.seed, what.clone()));
-        }
+        let with_seed = |wait: &Option<(Duration, String)>| wait.clone().map(|(of, what)| (of, report.seed, what));
+        self.longest = self.longest.take().max(with_seed(&report.longest));
+        self.longest_without_node = self.longest_without_node.take().max(with_seed(&report.longest_without_node));
         for (name, count) in &report.counters {
             let total = self.counters.entry(name).or_default();
             // Some counters are maxima.
@@ -124,7 +131,7 @@ impl Totals {
             let least = if self.seeds < WHOLE_BATCH { 0 } else { LEAST * self.seeds / LEAST_IN };
             (*name, self.counters.get(name).copied().unwrap_or(0), least)
         };
-        REQUIRED_SITUATIONS.iter().map(of).collect()
+        situations::required(self.kind).iter().map(of).collect()
     }
 
     /// Why the batch failed. Empty if it passed.
@@ -145,87 +152,10 @@ impl Totals {
 const LEAST: u64 = 10;
 const LEAST_IN: u64 = 400;
 
-/// Situations that a batch must reach: the dangerous ones.
-pub const REQUIRED_SITUATIONS: [&str; 73] = [
-    situations::HANGING_LEADER,
-    situations::HALF_CONNECTED_LEADER,
-    situations::LONG_HOLD,
-    situations::TABLE_READ,
-    situations::KEYS_READ,
-    situations::TABLE_REPAIRED,
-    situations::WEB_COMMIT,
-    situations::WAITING_SECTION,
-    situations::XA_SETTLED,
-    situations::STREAM_OF_CALLS,
-    situations::TENANT_CLIENT,
-    situations::NODE_REPLACED,
-    situations::STRICT_COPY,
-    situations::THAWED,
-    "! sagas ran at web services, with signals and timers",
-    "! sagas waited beyond the horizon, and for operators",
-    "! a cluster was restored from a backup",
-    "! the members of a cluster were changed",
-    "! a leader died while branches were in doubt",
-    "! the leader died between the last vote and its append",
-    "! a participant died between vote and outcome",
-    "! a leader was deposed while paused, with branches in doubt",
-    "! a majority reconnected while branches were in doubt",
-    "! an outcome was sent by a newer leader than the one that logged it",
-    "! a write or a sync of the log failed",
-    "! a torn write was truncated",
-    "! a node lost its data folder",
-    "! a node detected that its data folder is an older copy",
-    "! a snapshot was sent to a follower",
-    "! a snapshot was sent while transactions were voting",
-    "! a log was purged while branches were in doubt",
-    "! a node repaired damaged data from a peer",
-    "! a later message overtook an append",
-    "! a branch received Prepare twice",
-    "! a vote arrived after the decision",
-    "! a branch received its outcome twice",
-    "! a rollback arrived before its Prepare",
-    "! a booking was refused because the seat was reserved",
-    "! a reader found a transaction in all its lists",
-    "! a branch decided its transaction",
-    "! a branch was fenced before it decided",
-    "! a fence arrived after the branch had decided",
-    "! an attempt acquired its idempotency key",
-    "! a session was taken over",
-    "! a client settled a branch that it had prepared",
-    "! a client voted with another branch's credential",
-    "! a participant reopened its stream with a branch in doubt",
-    "! an agent settled a branch that its client left prepared",
-    "! a prepared branch still belonged to a connected session",
-    "! a database prepared a branch after the decision",
-    "! an operator aborted a transaction",
-    "! an operator was refused",
-    "! a step of a saga was undone",
-    "! the pivot of a saga was called",
-    "! a retriable step was called",
-    "! transactions committed beside many bad sagas",
-    "! a transaction committed while all clocks were far ahead of log time",
-    "! an agent found a commit by name, without evidence",
-    "! two admins changed the settings at the same time",
-    Intrusion::Rollback.situation(),
-    Intrusion::Commit.situation(),
-    Intrusion::Enlist.situation(),
-    Intrusion::Get.situation(),
-    Intrusion::List.situation(),
-    Intrusion::Inquire.situation(),
-    Intrusion::Attach.situation(),
-    Intrusion::NodeMessage.situation(),
-    Intrusion::RunSaga.situation(),
-    Intrusion::FindSaga.situation(),
-    Intrusion::Signal.situation(),
-    "! an admin raised the cluster version",
-    "digests of ledgers",
-    "fault-free seeds",
-];
-
 impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let hours = self.simulated.as_secs_f64() / 3600.0;
-        writeln!(f, "{} seeds, {} failed, {hours:.2} simulated hours", self.seeds, self.failed)?;
+        writeln!(f, "{} {} seeds, {} failed, {hours:.2} simulated hours", self.seeds, self.kind, self.failed)?;
         for (name, count) in &self.counters {
             writeln!(f, "{count:>10}  {name}")?;
         }
@@ -234,6 +164,9 @@ impl fmt::Display for Totals {
         }
         if let Some((of, seed, what)) = &self.longest {
             writeln!(f, "longest time in doubt while a majority was connected: {of:.3?}, in seed {seed}: {what}")?;
+        }
+        if let Some((of, seed, what)) = &self.longest_without_node {
+            writeln!(f, "longest time in doubt with a node that never returned: {of:.3?}, in seed {seed}: {what}")?;
         }
         Ok(())
     }

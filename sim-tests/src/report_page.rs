@@ -11,9 +11,8 @@ use serde_json::{Value, json};
 
 use crate::{
     histogram::Histogram,
-    overrides::Overrides,
     report::{SeedSummary, Totals},
-    runner::{self, Batch},
+    runner::Batch,
 };
 
 const PAGE: &str = include_str!("report_page.html");
@@ -49,6 +48,7 @@ fn report(batch: &Batch, totals: &Totals, took: Duration) -> Value {
     });
     let seeds = |seeds: &[SeedSummary]| seeds.iter().map(|summary| seed(batch, summary)).collect::<Vec<_>>();
     json!({
+        "kind": batch.kind.to_string(),
         "first": batch.first,
         "seeds": totals.seeds,
         "flaw": batch.flaw.map(|flaw| flaw.to_string()),
@@ -86,7 +86,7 @@ fn seed(batch: &Batch, summary: &SeedSummary) -> Value {
         "seed": summary.seed,
         "hash": format!("{:016x}", summary.hash),
         "violations": summary.violations.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "reproduce": runner::reproduce(summary.seed, batch.flaw, &Overrides::default()),
+        "reproduce": batch.scenario(summary.seed).replay_command(),
         "chart": summary.chart,
     })
 }

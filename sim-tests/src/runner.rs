@@ -1,7 +1,8 @@
-//! Runs seeds with a timeout in wall time. Each gets a process of its own, because madsim never frees the memory of a run.
+//! Runs seeds with a timeout in wall time. A process runs only a few, because madsim never frees the memory of a run.
 
 use std::{
     env, fs,
+    ops::Range,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::{Arc, OnceLock, mpsc},
@@ -13,20 +14,23 @@ use parking_lot::Mutex;
 
 use crate::{
     flaws::Flaw,
-    overrides::Overrides,
-    plan::Plan,
+    plan::Kind,
     report::{Report, Totals},
-    run,
+    scenario::Scenario,
 };
 
 /// A seed that takes longer than this hangs.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The start of a process would take a fifth of the time of a short run.
+const SHORT_SEEDS_PER_PROCESS: u64 = 10;
 
 /// Unoptimized futures need more than the default of 2 MiB.
 const STACK_BYTES: usize = 16 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Batch {
+    pub kind: Kind,
     pub first: u64,
     pub seeds: u64,
     /// The number of seeds that run at the same time.
@@ -34,49 +38,75 @@ pub struct Batch {
     pub flaw: Option<Flaw>,
 }
 
-/// A `sim` program, which is started once for each seed.
+impl Batch {
+    #[must_use]
+    pub fn scenario(&self, seed: u64) -> Scenario {
+        Scenario { flaw: self.flaw, ..Scenario::new(self.kind, seed) }
+    }
+}
+
+/// A `sim` program, which is started again for further seeds.
 #[derive(Clone, Debug)]
-pub struct Program(pub PathBuf);
+pub struct Program {
+    pub path: PathBuf,
+    /// The seeded bug that is switched on, if the program has their edits.
+    pub bug: Option<u16>,
+}
 
 impl Program {
+    #[must_use]
+    pub fn at(path: impl Into<PathBuf>) -> Self {
+        Self { path: path.into(), bug: None }
+    }
+
     /// The program of this process.
     #[must_use]
     pub fn current() -> Self {
         // On Linux, this path stays valid if a build replaces the file during a long batch.
         let running = Some(PathBuf::from("/proc/self/exe")).filter(|path| path.exists());
-        Self(running.unwrap_or_else(|| env::current_exe().expect("the system knows the path of this program")))
+        Self::at(running.unwrap_or_else(|| env::current_exe().expect("the system knows the path of this program")))
+    }
+
+    /// Calls [`run_here`] in a new process. If that dies, the seed fails.
+    #[must_use]
+    pub fn run(&self, scenario: &Scenario) -> Report {
+        self.run_within(scenario, HANG_TIMEOUT)
     }
 
     #[must_use]
-    pub fn run_seed(&self, seed: u64, flaw: Option<Flaw>) -> Report {
-        self.run(seed, flaw, &Overrides::default(), HANG_TIMEOUT)
+    pub fn run_within(&self, scenario: &Scenario, limit: Duration) -> Report {
+        self.run_seeds(scenario, 1, limit).swap_remove(0)
     }
 
-    /// Calls [`run_plan`] in a new process. If that dies, the seed fails.
-    #[must_use]
-    pub fn run(&self, seed: u64, flaw: Option<Flaw>, overrides: &Overrides, limit: Duration) -> Report {
-        let arguments = format!("report {} --limit-ms {}", format_scenario(seed, flaw, overrides), limit.as_millis());
-        let output = Command::new(&self.0).args(arguments.split_whitespace()).stderr(Stdio::inherit()).output();
+    /// Runs `seeds` seeds from that of `first` on, in one process. If it dies, the last report is that of the seed that ran.
+    fn run_seeds(&self, first: &Scenario, seeds: u64, limit: Duration) -> Vec<Report> {
+        let arguments = format!("report {first} --seeds {seeds} --limit-ms {}", limit.as_millis());
+        let mut command = Command::new(&self.path);
+        command.args(arguments.split_whitespace()).stderr(Stdio::inherit());
+        let output = command.envs(self.bug.map(|bug| ("VERDICT_SEEDED_BUG", bug.to_string()))).output();
         // Not a failed seed, which a search would take for a found bug.
-        let output = output.unwrap_or_else(|error| panic!("cannot start {}: {error}", self.0.display()));
+        let output = output.unwrap_or_else(|error| panic!("cannot start {}: {error}", self.path.display()));
+        let reports = serde_json::Deserializer::from_slice(&output.stdout).into_iter().collect::<Result<_, _>>();
+        let mut reports: Vec<Report> = reports.expect("`sim report` prints only its reports");
         if !output.status.success() {
-            return Report::failed(seed, "process", format!("it died: {}", output.status));
+            let seed = first.seed + reports.len() as u64;
+            reports.push(Report::failed(seed, "process", format!("it died: {}", output.status)));
         }
-        serde_json::from_slice(&output.stdout).expect("`sim report` prints only its report")
+        reports
     }
 }
 
-/// Runs a plan on a new thread, for at most `limit` of wall time. Time in which it waits for a processor does not count.
+/// Runs a scenario on a new thread, for at most `limit` of wall time. Time in which it waits for a processor does not count.
 #[must_use]
-pub fn run_plan(plan: Plan, full_trace: bool, limit: Duration) -> Report {
-    let seed = plan.seed;
+pub fn run_here(scenario: &Scenario, full_trace: bool, limit: Duration) -> Report {
+    let (seed, scenario) = (scenario.seed, scenario.clone());
     let failed = |what: &str| Report::failed(seed, "run", what.to_owned());
     let (send, receive) = mpsc::channel();
     let task: Arc<OnceLock<PathBuf>> = Arc::default();
     let own_task = Arc::clone(&task);
     let work = move || {
         own_task.get_or_init(|| fs::canonicalize("/proc/thread-self").unwrap_or_default());
-        drop(send.send(run::run(plan, full_trace)));
+        drop(send.send(scenario.run(full_trace)));
     };
     // A thread that hangs is abandoned.
     let Ok(_thread) = thread::Builder::new().stack_size(STACK_BYTES).name(format!("seed-{seed}")).spawn(work) else {
@@ -105,23 +135,24 @@ fn read_processor_wait(task: &Path) -> Option<Duration> {
 
 /// Runs a batch and passes on each report as it arrives. Stops early if `next` says so.
 pub fn run_batch(program: &Program, batch: &Batch, mut next: impl FnMut(&Report) -> Flow) -> Totals {
-    let next_seed = Mutex::new(batch.first);
     let end = batch.first.saturating_add(batch.seeds);
+    let per_process = if batch.kind == Kind::Short { SHORT_SEEDS_PER_PROCESS } else { 1 };
+    let next_seed = Mutex::new(batch.first);
+    let take_seeds = || {
+        let mut next = next_seed.lock();
+        let taken = *next..next.saturating_add(per_process).min(end);
+        *next = taken.end;
+        Some(taken).filter(|taken| !taken.is_empty())
+    };
     let (send, receive) = mpsc::sync_channel(batch.jobs);
-    let mut totals = Totals::default();
+    let mut totals = Totals { kind: batch.kind, ..Totals::default() };
     thread::scope(|scope| {
         for _ in 0..batch.jobs.max(1) {
-            let (next_seed, send) = (&next_seed, send.clone());
+            let send = send.clone();
             scope.spawn(move || {
-                loop {
-                    let seed = {
-                        let mut next = next_seed.lock();
-                        let seed = *next;
-                        *next = next.saturating_add(1);
-                        seed
-                    };
+                while let Some(seeds) = take_seeds() {
                     // The receiver is gone once the batch has been stopped.
-                    if seed >= end || send.send(program.run_seed(seed, batch.flaw)).is_err() {
+                    if run_all(program, batch, seeds).into_iter().any(|report| send.send(report).is_err()) {
                         return;
                     }
                 }
@@ -138,19 +169,17 @@ pub fn run_batch(program: &Program, batch: &Batch, mut next: impl FnMut(&Report)
     totals
 }
 
+/// After a process has died, another one runs the seeds that are left.
+fn run_all(program: &Program, batch: &Batch, seeds: Range<u64>) -> Vec<Report> {
+    let mut reports = Vec::new();
+    while let Some(next) = seeds.clone().nth(reports.len()) {
+        reports.extend(program.run_seeds(&batch.scenario(next), seeds.end - next, HANG_TIMEOUT));
+    }
+    reports
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flow {
     Continue,
     Stop,
-}
-
-/// The command that runs a seed again.
-#[must_use]
-pub fn reproduce(seed: u64, flaw: Option<Flaw>, overrides: &Overrides) -> String {
-    format!("cargo sim replay {} --trace", format_scenario(seed, flaw, overrides))
-}
-
-fn format_scenario(seed: u64, flaw: Option<Flaw>, overrides: &Overrides) -> String {
-    let flaw = flaw.map_or_else(String::new, |flaw| format!(" --flaw {flaw}"));
-    format!("{seed}{flaw}{overrides}")
 }

@@ -17,11 +17,11 @@ use std::{
 use verdict_client::wire::millis;
 
 use crate::{
-    flaws::Flaw,
     overrides::Overrides,
     plan::{Fault, Plan},
     report::{Report, Violation},
     runner,
+    scenario::Scenario,
 };
 
 #[derive(Clone, Debug)]
@@ -78,8 +78,7 @@ impl Size {
 
 struct Search<'a> {
     program: &'a runner::Program,
-    seed: u64,
-    flaw: Option<Flaw>,
+    scenario: &'a Scenario,
     invariant: &'static str,
     limit: Duration,
     until: Instant,
@@ -87,31 +86,28 @@ struct Search<'a> {
     log: &'a mut dyn FnMut(&str),
 }
 
-/// Finds a smaller scenario, and passes on each step. Returns `None` if the seed does not fail.
+/// Finds a smaller scenario, and passes on each step. Returns `None` if the seed does not fail, or is scripted.
 pub fn shrink(
     program: &runner::Program,
-    seed: u64,
-    flaw: Option<Flaw>,
-    from: Overrides,
+    scenario: &Scenario,
     budget: Duration,
     mut log: impl FnMut(&str),
 ) -> Option<Shrunk> {
     let begun = Instant::now();
-    let plan = from.apply(Plan::draw(seed, flaw));
-    let report = program.run(seed, flaw, &from, runner::HANG_TIMEOUT);
+    let plan = scenario.plan()?;
+    let report = program.run(scenario);
     let violation = report.violations.first()?.clone();
     let size = Size::of(&plan, &report);
-    log(&format!("seed {seed} fails, {violation}\n  {size}"));
+    log(&format!("seed {} fails, {violation}\n  {size}", scenario.seed));
     let invariant = violation.invariant;
     let mut search = Search {
         program,
-        seed,
-        flaw,
+        scenario,
         invariant,
         // A smaller scenario takes less time, unless it hangs as the seed does.
         limit: (begun.elapsed() * 3 + Duration::from_secs(5)).min(runner::HANG_TIMEOUT),
         until: begun + budget,
-        best: Shrunk { overrides: from, size, violation, runs: 1 },
+        best: Shrunk { overrides: scenario.overrides.clone(), size, violation, runs: 1 },
         log: &mut log,
     };
     while search.try_everything() {}
@@ -125,6 +121,7 @@ impl Search<'_> {
         self.shorter();
         self.fewer_transactions();
         self.fewer_faults();
+        self.attempt(Overrides { no_outage: true, ..self.best.overrides.clone() });
         self.attempt(Overrides { no_streams: true, ..self.best.overrides.clone() });
         self.attempt(Overrides { reliable_network: true, ..self.best.overrides.clone() });
         self.attempt(Overrides { reliable_participants: true, ..self.best.overrides.clone() });
@@ -203,8 +200,9 @@ impl Search<'_> {
         if overrides == self.best.overrides || Instant::now() >= self.until {
             return false;
         }
-        let plan = overrides.apply(Plan::draw(self.seed, self.flaw));
-        let report = self.program.run(self.seed, self.flaw, &overrides, self.limit);
+        let smaller = Scenario { overrides: overrides.clone(), ..self.scenario.clone() };
+        let plan = smaller.plan().expect("the whole scenario has a plan");
+        let report = self.program.run_within(&smaller, self.limit);
         self.best.runs += 1;
         let Some(violation) = report.violations.iter().find(|violation| violation.invariant == self.invariant) else {
             return false;

@@ -45,10 +45,10 @@ impl Flips<'_> {
     }
 }
 
-/// When the faults end, the damage stays, unless a second node has lost data.
+/// When the faults end, the damage stays, unless a second node has lost data or is away.
 impl Drop for Flips<'_> {
     fn drop(&mut self) {
-        if self.0.shared.damaged_node.lock().is_some_and(|other| other != self.1) {
+        if self.0.shared.has_outage() || self.0.shared.damaged_node.lock().is_some_and(|other| other != self.1) {
             self.undo();
         }
     }

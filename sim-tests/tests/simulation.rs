@@ -9,11 +9,20 @@ use std::{
     process::{Command, Stdio},
 };
 
-const SEEDS: u64 = 6;
+/// Short ones. `sim mutants` checks that they find the seeded bugs with `in_cargo_test`.
+const SEEDS: u64 = 100;
 
 /// The seeds must reach these situations.
-const SITUATIONS: [&str; 4] =
-    ["transactions committed", "kills", "partitions", "! a leader died while branches were in doubt"];
+const SITUATIONS: [&str; 8] = [
+    "transactions committed",
+    "! a leader died while branches were in doubt",
+    "! a node stayed dead",
+    "! a node stayed paused",
+    "! a node stayed slow",
+    "! a node stayed cut off",
+    "! a node stayed cut off in one direction",
+    "! a leader died while another node stayed away",
+];
 
 #[test]
 fn seeds_with_crashes_and_partitions_keep_all_invariants() {
@@ -37,9 +46,10 @@ fn seeds_with_crashes_and_partitions_keep_all_invariants() {
         io::stdout().write_all(line.as_bytes()).unwrap();
         line
     };
-    show(&format!("{SEEDS} seeds, 0 failed"));
+    show(&format!("{SEEDS} short seeds, 0 failed"));
     for situation in SITUATIONS {
         assert_ne!(show(&format!("  {situation}\n")).split_whitespace().next(), Some("0"));
     }
-    show("longest time in doubt");
+    show("longest time in doubt while a majority was connected");
+    show("longest time in doubt with a node that never returned");
 }

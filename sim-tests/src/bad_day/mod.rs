@@ -20,9 +20,8 @@ use verdict_server::{DatabaseOptions, GrpcTransport, Options, ParticipantAddress
 
 use self::database::{Pool, Server};
 use crate::{
-    randomness::stream,
-    report::Violation,
-    side_run::{self, connect, node_address, serve_node_with},
+    script_nodes::{connect, node_address, serve_node_with},
+    scripts::Script,
 };
 
 const STATUS: &str = "I12 a status never goes back";
@@ -31,21 +30,38 @@ const HANDOVERS: &str = "I36 the leadership moves only if that can help";
 const FAILOVER: &str = "I37 after a failover only recorded outcomes end branches";
 const DEADLOCKS: &str = "I38 a deadlock ends soon, and harms only its victim";
 
-pub(crate) fn is_due(seed: u64) -> bool {
-    seed % 4 != 3
-}
-
-pub(crate) fn check(seed: u64) -> Option<Violation> {
-    let random = stream(seed, "bad day");
-    match seed / 2 % 5 {
-        _ if seed % 4 == 1 => side_run::check(seed, DEADLOCKS, shared_rows::run(random)),
-        4 => side_run::check(seed, STATUS, scenarios::the_leader_loses_its_peers(random)),
-        0 => side_run::check(seed, HANDOVERS, scenarios::every_leader_is_stalled(random)),
-        1 => side_run::check(seed, SESSIONS, scenarios::commits_are_blocked(random)),
-        2 => side_run::check(seed, HANDOVERS, scenarios::all_disks_are_slow(random)),
-        _ => side_run::check(seed, FAILOVER, scenarios::the_database_fails_over(random)),
-    }
-}
+pub(crate) const SCRIPTS: [Script; 6] = [
+    Script {
+        name: "! transactions deadlocked across databases",
+        invariant: DEADLOCKS,
+        play: |random, _| Box::pin(shared_rows::run(random)),
+    },
+    Script {
+        name: "! the leader lost its peers",
+        invariant: STATUS,
+        play: |random, _| Box::pin(scenarios::the_leader_loses_its_peers(random)),
+    },
+    Script {
+        name: "! every leader was stalled",
+        invariant: HANDOVERS,
+        play: |random, _| Box::pin(scenarios::every_leader_is_stalled(random)),
+    },
+    Script {
+        name: "! a database blocked commits",
+        invariant: SESSIONS,
+        play: |random, _| Box::pin(scenarios::commits_are_blocked(random)),
+    },
+    Script {
+        name: "! all disks were slow",
+        invariant: HANDOVERS,
+        play: |random, _| Box::pin(scenarios::all_disks_are_slow(random)),
+    },
+    Script {
+        name: "! a database failed over",
+        invariant: FAILOVER,
+        play: |random, _| Box::pin(scenarios::the_database_fails_over(random)),
+    },
+];
 
 /// Three nodes with default timeouts, and the databases `bank` and `shop`.
 struct World {

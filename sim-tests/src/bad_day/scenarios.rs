@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use verdict_client::{Outcome, State, Xid};
 
 use super::World;
-use crate::{history::now, side_run::connect};
+use crate::{history::now, script_nodes::connect};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -2,7 +2,7 @@
 //! deadline, and no reachable participant stays in doubt, for longer than [`BOUND`].
 //!
 //! Only the time within one unbroken connection of one majority counts. A participant must be reachable from every
-//! node of that majority all the time.
+//! node of that majority all the time. A node whose disk or links stay slow is not part of a majority.
 //!
 //! - A transaction counts from its vote deadline. While it is delegated to a branch it does not count.
 //! - A branch counts from the vote deadline, or from the decision if that is earlier.
@@ -25,9 +25,8 @@ use super::{Evidence, holds, sagas::before};
 use crate::{
     addresses::participant_of,
     history::{Effect, Event, EventKind},
-    plan::Host,
+    plan::{ELECTION_MOST, HOLD, Host},
     shared::Span,
-    world::{ELECTION_MOST, GRACE, HOLD},
 };
 
 /// Ten times the largest election timeout.
@@ -37,7 +36,10 @@ pub const BOUND: Duration = ELECTION_MOST.saturating_mul(10);
 #[derive(Clone, Debug)]
 pub struct Blocked {
     pub what: String,
+    /// Only the time that counts.
     pub duration: Duration,
+    /// When the wait ended.
+    pub until: Duration,
 }
 
 pub(super) fn check(evidence: &Evidence) -> Vec<String> {
@@ -109,83 +111,101 @@ pub fn undecided(evidence: &Evidence) -> Vec<Blocked> {
     let blocked = |(xid, due): (Xid, Duration)| {
         let until = delegated_at(evidence, xid).or(evidence.decided_at(xid)).unwrap_or(evidence.end);
         let duration = longest_within(&spans, &[], due, until);
-        Blocked { what: format!("{xid}, due at {due:?}, stayed undecided"), duration }
+        Blocked { what: format!("{xid}, due at {due:?}, stayed undecided"), duration, until }
     };
     deadlines(evidence).into_iter().map(blocked).collect()
+}
+
+/// A branch from its PREPARE until it was settled, or until the end of the run.
+struct Doubt {
+    branch: BranchId,
+    host: Host,
+    prepared: Duration,
+    settled: Duration,
+}
+
+/// Without the steps of sagas, which wait for each other: see [`saga_steps`].
+fn doubts(evidence: &Evidence) -> Vec<Doubt> {
+    let (mut open, mut ended) = (BTreeMap::new(), Vec::new());
+    for Event { at, host, kind } in &evidence.events {
+        match *kind {
+            EventKind::Effect { branch, effect: Effect::Reserved } if !evidence.is_saga(branch.xid) => {
+                open.insert(branch, Doubt { branch, host: *host, prepared: *at, settled: evidence.end });
+            }
+            EventKind::Effect { branch, effect: Effect::Confirmed | Effect::Cancelled } => {
+                ended.extend(open.remove(&branch).map(|doubt| Doubt { settled: *at, ..doubt }));
+            }
+            _ => {}
+        }
+    }
+    ended.into_iter().chain(open.into_values()).collect()
+}
+
+/// Finds the times in which a branch should have been settled.
+struct Overdue<'a> {
+    evidence: &'a Evidence,
+    deadlines: BTreeMap<Xid, Duration>,
+    holds: BTreeMap<Xid, (Host, Span)>,
+    holds_since: Duration,
+}
+
+impl Overdue<'_> {
+    fn spans(&self, doubt: &Doubt) -> Vec<Span> {
+        let xid = doubt.branch.xid;
+        let decided = self.evidence.decided_at(xid);
+        let has_delegate = self.evidence.oracle.transactions.get(&xid).is_some_and(|it| it.delegate.is_some());
+        let since = |time: Duration| (time.max(doubt.prepared), doubt.settled);
+        let mut spans = match self.deadlines.get(&xid) {
+            // It may wait for the delegate until the decision.
+            _ if has_delegate => Vec::new(),
+            Some(deadline) => vec![since(*deadline)],
+            None => self.after_grace_periods(doubt, decided.unwrap_or(doubt.settled).min(doubt.settled)),
+        };
+        spans.extend(decided.map(since));
+        spans
+    }
+
+    /// For a branch of an unknown transaction: from the end of each grace period until the next one begins.
+    fn after_grace_periods(&self, doubt: &Doubt, until: Duration) -> Vec<Span> {
+        let Evidence { plan, events, end, .. } = self.evidence;
+        let is_database = plan.is_database(doubt.host);
+        let begins_again = |event: &&Event| match event.kind {
+            EventKind::Started => event.host == doubt.host,
+            EventKind::BecameLeader { .. } => is_database,
+            _ => false,
+        };
+        let later = events.iter().filter(begins_again).map(|event| event.at).filter(|at| *at > doubt.prepared);
+        let beginnings: Vec<Duration> = [doubt.prepared].into_iter().chain(later).collect();
+        let held = self.holds.get(&doubt.branch.xid).filter(|_| is_database);
+        let silent_since = held.map_or(*end, |(_, (_, dropped))| self.holds_since.max(*dropped));
+        let period_end = |begun: Duration| (begun + plan.timeouts.grace).min(begun.max(silent_since) + HOLD);
+        let next_beginnings = beginnings.iter().copied().skip(1).chain([until]);
+        beginnings.iter().zip(next_beginnings).map(|(begun, next)| (period_end(*begun), next.min(until))).collect()
+    }
 }
 
 /// How long branches stayed in doubt after their deadline.
 #[must_use]
 pub fn in_doubt(evidence: &Evidence) -> Vec<Blocked> {
-    let mut reached: BTreeMap<Host, Vec<Span>> = BTreeMap::new();
-    let mut due = deadlines(evidence);
-    due.retain(|xid, _| evidence.oracle.transactions[xid].delegate.is_none());
-    let led = evidence
-        .events
-        .iter()
-        .filter(|event| matches!(event.kind, EventKind::BecameLeader { .. }))
-        .map(|event| event.at);
-    let led: Vec<Duration> = led.collect();
-    let mut starts: BTreeMap<Host, Vec<Duration>> = BTreeMap::new();
-    for event in evidence.events.iter().filter(|event| event.kind == EventKind::Started) {
-        starts.entry(event.host).or_default().push(event.at);
-    }
-    let mut prepared: BTreeMap<BranchId, Duration> = BTreeMap::new();
-    let (held, holds_since) = (holds::spans(evidence), holds::in_force_since(evidence));
-    let mut all = Vec::new();
-    let mut ended = |host: Host, branch: BranchId, prepared: Duration, settled: Duration| {
-        let spans = reached.entry(host).or_insert_with(|| evidence.with_majority(Some(host)));
-        let slow = &evidence.timeline.slow_replies(host, branch);
-        let decided = evidence.decided_at(branch.xid);
-        let duration = if let Some(due) = due.get(&branch.xid) {
-            let from = decided.map_or(*due, |decided| decided.min(*due)).max(prepared);
-            longest_within(spans, slow, from, settled)
-        } else if evidence
-            .oracle
-            .transactions
-            .get(&branch.xid)
-            .is_some_and(|transaction| transaction.delegate.is_some())
-        {
-            // It may wait for the delegate, but not after the decision.
-            decided.map_or(Duration::ZERO, |decided| longest_within(spans, slow, decided.max(prepared), settled))
-        } else {
-            // It may wait for the grace period, but not after the decision.
-            let undecided = settled.min(decided.unwrap_or(settled));
-            let led = led.iter().filter(|_| evidence.plan.is_database(host));
-            let lives = starts.get(&host).into_iter().flatten().chain(led).copied();
-            let since = lives.filter(|start| *start > prepared).chain([prepared]).collect::<BTreeSet<_>>();
-            let until = since.iter().copied().skip(1).chain([undecided]);
-            let held = held.get(&branch.xid).filter(|_| evidence.plan.is_database(host));
-            let silent = held.map_or(evidence.end, |(_, (_, until))| holds_since.max(*until));
-            let due = |since: Duration| (since + GRACE).min(since.max(silent) + HOLD);
-            let waits = since
-                .iter()
-                .zip(until)
-                .map(|(since, until)| longest_within(spans, slow, due(*since), until.min(undecided)));
-            waits.chain([longest_within(spans, slow, undecided.max(prepared), settled)]).max().unwrap_or_default()
-        };
-        all.push(Blocked { what: format!("{branch} at {host}, prepared at {prepared:?}, stayed in doubt"), duration });
+    let overdue = Overdue {
+        evidence,
+        deadlines: deadlines(evidence),
+        holds: holds::spans(evidence),
+        holds_since: holds::in_force_since(evidence),
     };
-    let mut hosts = BTreeMap::new();
-    for event in &evidence.events {
-        match &event.kind {
-            // The steps of a saga wait for each other, see `saga_steps`.
-            EventKind::Effect { branch, effect: Effect::Reserved } if !evidence.is_saga(branch.xid) => {
-                prepared.insert(*branch, event.at);
-                hosts.insert(*branch, event.host);
-            }
-            EventKind::Effect { branch, effect: Effect::Confirmed | Effect::Cancelled } => {
-                if let Some(since) = prepared.remove(branch) {
-                    ended(event.host, *branch, since, event.at);
-                }
-            }
-            _ => {}
+    let mut reached: BTreeMap<Host, Vec<Span>> = BTreeMap::new();
+    let blocked = |doubt: Doubt| {
+        let Doubt { branch, host, prepared, settled } = doubt;
+        let connected = reached.entry(host).or_insert_with(|| evidence.with_majority(Some(host)));
+        let slow = evidence.timeline.slow_replies(host, branch);
+        let waits = overdue.spans(&doubt).into_iter().map(|(from, to)| longest_within(connected, &slow, from, to));
+        Blocked {
+            what: format!("{branch} at {host}, prepared at {prepared:?}, stayed in doubt"),
+            duration: waits.max().unwrap_or_default(),
+            until: settled,
         }
-    }
-    for (branch, since) in prepared {
-        ended(hosts[&branch], branch, since, evidence.end);
-    }
-    all
+    };
+    doubts(evidence).into_iter().map(blocked).collect()
 }
 
 /// How long steps of sagas waited after their turn had come. Before the decision, [`undecided`] bounds the whole saga.
@@ -231,6 +251,7 @@ pub fn saga_steps(evidence: &Evidence) -> Vec<Blocked> {
             all.push(Blocked {
                 what: format!("step {branch} at {host}, whose turn came at {turn:?}, waited"),
                 duration,
+                until,
             });
         }
     }

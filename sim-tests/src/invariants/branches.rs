@@ -11,7 +11,6 @@ use super::Evidence;
 use crate::{
     history::{Effect, EventKind},
     plan::Host,
-    world::GRACE,
 };
 
 /// I8: a branch takes effect at most once, and never after the opposite outcome.
@@ -199,7 +198,7 @@ pub(super) fn presumed_after_grace(evidence: &Evidence) -> Vec<String> {
     for (xid, _) in evidence.oracle.transactions.iter().filter(|(_, transaction)| transaction.presumed) {
         let Some(at) = evidence.decided_at(*xid) else { continue };
         let since = prepared.get(xid);
-        if since.is_none_or(|since| *since + GRACE * (100 - DRIFT) / 100 > at) {
+        if since.is_none_or(|since| *since + evidence.plan.timeouts.grace * (100 - DRIFT) / 100 > at) {
             wrong.push(format!("{xid} was presumed aborted at {at:?}; its first branch was prepared at {since:?}"));
         }
     }

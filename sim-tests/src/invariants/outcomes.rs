@@ -7,7 +7,7 @@ use verdict_protocol::{Outcome, State, Vote, Xid};
 use super::{Evidence, ReportedOutcome};
 use crate::{
     history::{Answer, EventKind, Request},
-    run::SETTLES_WITHIN,
+    settling::SETTLES_WITHIN,
 };
 
 /// I1: nodes, participants and clients agree on one outcome for each transaction.

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use madsim::runtime::Handle;
+use rand::{RngExt as _, rngs::StdRng};
 use tonic::transport::Server;
 use verdict_proto::{
     peer::v1::peer_server::PeerServer,
@@ -14,26 +15,46 @@ use verdict_raft_log::{
 };
 use verdict_server::{Compatibility, Environment, GrpcTransport, Membership, Node, Options};
 
-use crate::{addresses::NODE_PORT, history::EventKind, plan::Host, shared::Shared};
+use crate::{
+    addresses::NODE_PORT,
+    history::{EventKind, History},
+    plan::Host,
+    randomness::stream,
+    script_nodes::AheadClock,
+};
 
 pub(super) fn address(node: u64) -> String {
     format!("10.0.5.{node}:{NODE_PORT}")
 }
 
 pub(super) struct Machine {
-    shared: Arc<Shared>,
+    history: History,
+    random: StdRng,
+    sync: Duration,
     number: u64,
     id: madsim::task::NodeId,
     pub(super) disk: SimDisk,
     pub(super) join: Vec<String>,
+    /// `restart = "strict"`
+    pub(super) is_strict: bool,
     pub(super) process: Option<Node>,
 }
 
 impl Machine {
-    pub(super) fn new(shared: &Arc<Shared>, number: u64, join: Vec<String>) -> Self {
+    pub(super) fn new(number: u64, join: Vec<String>, sync: Duration, seed: u64, history: History) -> Self {
         let socket: SocketAddr = address(number).parse().expect("an address");
         let id = Handle::current().create_node().name(format!("member-{number}")).ip(socket.ip()).build().id();
-        Self { shared: Arc::clone(shared), number, id, disk: SimDisk::new(), join, process: None }
+        Self {
+            history,
+            random: stream(seed, "machine"),
+            sync,
+            number,
+            id,
+            disk: SimDisk::new(),
+            join,
+            is_strict: false,
+            process: None,
+        }
     }
 
     /// Without `listens`, no other node reaches it.
@@ -43,12 +64,13 @@ impl Machine {
         let mut options = Options::new("changing", node, [(node, address.clone())].into());
         (options.log.snapshot_every, options.log.keep_entries, options.log.segment_bytes) = (20, 5, 32 << 10);
         let mut membership = Membership::default();
+        membership.strict_restart = self.is_strict;
         membership.join.clone_from(&self.join);
         let environment = Environment {
             disk: Arc::new(self.disk.mount()),
-            log_driver: Spawn::Task { write: Duration::ZERO, sync: self.shared.plan.sync },
-            clock: self.shared.clock(Host::Admin),
-            seed: self.shared.draw(),
+            log_driver: Spawn::Task { write: Duration::ZERO, sync: self.sync },
+            clock: Arc::new(AheadClock(0)),
+            seed: self.random.random(),
             transport: Arc::new(GrpcTransport::default()),
             databases: BTreeMap::new(),
             history: None,
@@ -76,7 +98,7 @@ impl Machine {
         Handle::current().kill(self.id);
         Handle::current().restart(self.id);
         self.process = None;
-        self.disk.crash(&mut *self.shared.random.lock());
+        self.disk.crash(&mut self.random);
     }
 
     pub(super) fn files(&self) -> Vec<(String, Vec<u8>)> {
@@ -84,6 +106,6 @@ impl Machine {
     }
 
     fn record(&self, what: &str) {
-        self.shared.history.record(Host::Admin, EventKind::Fault(format!("member {} {what}", self.number)));
+        self.history.record(Host::Admin, EventKind::Fault(format!("member {} {what}", self.number)));
     }
 }

@@ -14,7 +14,6 @@ use std::{
     time::Duration,
 };
 
-use madsim::runtime::Handle;
 use rand::{RngExt as _, rngs::StdRng, seq::SliceRandom as _};
 use tokio::time::{sleep, timeout};
 use verdict_client::{CallError, Decision, MemberChange, Verdict};
@@ -24,7 +23,7 @@ use verdict_server::Node;
 
 use self::machines::{Machine, address};
 pub(crate) use self::replacement::replace_node;
-use crate::{folders::replace_files, plan::Host, randomness::stream, shared::Shared};
+use crate::{folders::replace_files, history::History, randomness::pick, script_nodes::AheadClock, scripts::Script};
 
 /// Time for several elections.
 const A_WHILE: Duration = Duration::from_secs(2);
@@ -35,7 +34,9 @@ const ATTEMPTS: usize = 200;
 type Checked<T = ()> = Result<T, String>;
 
 struct Cluster {
-    shared: Arc<Shared>,
+    history: History,
+    /// How long a sync takes.
+    sync: Duration,
     random: StdRng,
     /// Configured with the founder only.
     client: Verdict,
@@ -45,34 +46,27 @@ struct Cluster {
     acknowledged: Vec<Decision>,
 }
 
-/// Returns the first violation.
-pub(crate) async fn run(shared: &Arc<Shared>) -> Checked {
-    let operator = Handle::current().create_node().name("operator").ip("10.0.6.1".parse().expect("an address")).build();
-    let shared = Arc::clone(shared);
-    let running = operator.spawn(async move {
-        let mut options = verdict_client::Options::new([address(1)]);
-        options.clock = shared.clock(Host::Admin);
-        options.seed = Some(shared.draw());
-        let (client, random) =
-            (Verdict::new(options).expect("the address is right"), stream(shared.plan.seed, "members"));
-        let mut cluster = Cluster {
-            shared,
-            random,
-            client,
-            machines: BTreeMap::new(),
-            voters: Vec::new(),
-            retired: BTreeSet::new(),
-            acknowledged: Vec::new(),
-        };
-        let result = cluster.run_scenarios().await;
-        cluster.machines.values_mut().for_each(Machine::cut_power);
-        result
-    });
-    let result = running.await.map_err(|error| error.to_string())?;
-    Handle::current().kill(operator.id());
-    // Killed tasks are dropped when they are scheduled next.
-    sleep(PAUSE).await;
-    result
+pub(crate) const SCRIPT: Script = Script {
+    name: "! the members of a cluster were changed",
+    invariant: "members",
+    play: |random, history| Box::pin(play(random, history)),
+};
+
+async fn play(mut random: StdRng, history: History) {
+    let mut options = verdict_client::Options::new([address(1)]);
+    options.clock = Arc::new(AheadClock(0));
+    options.seed = Some(random.random());
+    let mut cluster = Cluster {
+        history,
+        sync: Duration::from_millis(*pick(&mut random, &[1, 1, 3, 10])),
+        random,
+        client: Verdict::new(options).expect("the address is right"),
+        machines: BTreeMap::new(),
+        voters: Vec::new(),
+        retired: BTreeSet::new(),
+        acknowledged: Vec::new(),
+    };
+    cluster.run_scenarios().await.unwrap_or_else(|violation| panic!("{violation}"));
 }
 
 impl Cluster {
@@ -86,7 +80,7 @@ impl Cluster {
             self.check().await?;
             self.voters.shuffle(&mut self.random);
             let (first, second, third) = (self.voters[0], self.voters[1], self.voters[2]);
-            match self.random.random_range(0..6) {
+            match self.random.random_range(0..7) {
                 0 => {
                     self.change(2, &[]).await?;
                     self.change(0, &[first, second]).await?;
@@ -110,6 +104,7 @@ impl Cluster {
                     self.change(1, &[second]).await?;
                     self.start(&[third]).await;
                 }
+                5 => self.lose_longest_log_after_strict_start().await?,
                 _ => {
                     let copy = self.machine(third).files();
                     self.kill(&[second]);
@@ -141,6 +136,24 @@ impl Cluster {
             }
         }
         self.change(0, &[learner]).await
+    }
+
+    /// The other nodes wait for an entry that only the former leader had.
+    async fn lose_longest_log_after_strict_start(&mut self) -> Checked {
+        let (Some(leader), voters) = (self.leader(), self.voters.clone()) else { return Ok(()) };
+        self.kill(&Vec::from_iter(voters.iter().copied().filter(|node| *node != leader)));
+        drop(timeout(PAUSE, self.client.transaction().rollback("an outcome without a majority")).await);
+        self.kill(&[leader]);
+        self.machines.values_mut().for_each(|machine| machine.is_strict = true);
+        self.start(&voters).await;
+        self.machines.values_mut().for_each(|machine| machine.is_strict = false);
+        sleep(PAUSE).await;
+        self.kill(&[leader]);
+        replace_files(&self.machine(leader).disk, Vec::new());
+        // The founder knows only its own address, and no leader calls it.
+        self.machine(leader).join = voters.into_iter().map(address).collect();
+        self.start(&[leader]).await;
+        self.write(1).await
     }
 
     async fn start_foreign_folder(&mut self, node: u64) -> Checked {
@@ -258,8 +271,8 @@ impl Cluster {
 
     async fn add_machine(&mut self) -> u64 {
         let node = self.machines.len() as u64 + 1;
-        self.machines
-            .insert(node, Machine::new(&self.shared, node, self.voters.iter().copied().map(address).collect()));
+        let join = self.voters.iter().copied().map(address).collect();
+        self.machines.insert(node, Machine::new(node, join, self.sync, self.random.random(), self.history.clone()));
         self.start(&[node]).await;
         node
     }

@@ -29,7 +29,7 @@ pub(crate) async fn replace_node(world: Arc<World>) {
     {
         sleep(PAUSE).await;
     }
-    if shared.registry.is_closing() {
+    if shared.registry.is_closing() || shared.has_outage() {
         return;
     }
     let (old, new) = (random.random_range(1..=shared.plan.nodes), shared.plan.nodes + 1);

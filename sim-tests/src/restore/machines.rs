@@ -19,7 +19,7 @@ use verdict_server::{GrpcTransport, Options, ParticipantAddress};
 
 use crate::{
     addresses::resource_name,
-    side_run::{connect, node_address, serve_node},
+    script_nodes::{connect, node_address, serve_node},
 };
 
 pub(super) const RESTORED: u64 = 4;

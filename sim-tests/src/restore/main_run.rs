@@ -33,7 +33,7 @@ use crate::{
     randomness::stream,
     shared::Shared,
     situations,
-    world::{GRACE, World},
+    world::World,
 };
 
 pub(crate) const NODE_AFTER_LOSS: u64 = 9;
@@ -68,7 +68,7 @@ pub(crate) async fn lose_and_restore(world: &Arc<World>, file: &[u8]) -> Result<
     heal_all(world);
     world.restart(Host::Admin);
     on_admin(world, |admin| async move { advance(&admin, Stage::Resumed).await }).await?;
-    sleep(GRACE * 2).await;
+    sleep(shared.plan.timeouts.grace * 2).await;
     let web_steps = &standing ^ &shared.web.standing();
     let mut moved = effects(shared, since).into_iter().map(|(branch, _)| branch).chain(web_steps);
     if let Some(branch) = moved.find(|branch| ledger.is_frozen(branch.xid)) {

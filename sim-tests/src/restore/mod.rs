@@ -33,23 +33,18 @@ pub(crate) use self::main_run::{NODE_AFTER_LOSS, lose_and_restore, take_backups}
 use crate::{
     addresses::resource_name,
     randomness::stream,
-    report::Violation,
-    run::SETTLES_WITHIN,
-    side_run::{self, AheadClock, connect, node_address},
+    script_nodes::{AheadClock, connect, node_address},
+    scripts::Script,
+    settling::SETTLES_WITHIN,
 };
 
 pub(crate) const INVARIANT: &str = "I32 a restored cluster contradicts no outcome of the lost one";
-/// One seed in this many has a restore.
-const EVERY: u64 = 4;
 
-pub(crate) fn is_due(seed: u64) -> bool {
-    seed.is_multiple_of(EVERY)
-}
-
-/// Runs the restore of this seed.
-pub(crate) fn check(seed: u64) -> Option<Violation> {
-    side_run::check(seed, INVARIANT, scenario(stream(seed, "restore")))
-}
+pub(crate) const SCRIPT: Script = Script {
+    name: "! a cluster was restored from a backup",
+    invariant: INVARIANT,
+    play: |random, _| Box::pin(scenario(random)),
+};
 
 /// What outlives the cluster.
 struct Witnesses {

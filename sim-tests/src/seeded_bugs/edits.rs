@@ -44,7 +44,7 @@ struct Splice {
 /// For each edit that does not fit: what is wrong, and where its code probably is now.
 pub fn apply<'a>(
     sources: &[Source],
-    edits: impl IntoIterator<Item = (u8, &'a Edit)>,
+    edits: impl IntoIterator<Item = (u16, &'a Edit)>,
 ) -> Result<BTreeMap<PathBuf, String>, Vec<String>> {
     let mut splices: BTreeMap<usize, Vec<Splice>> = BTreeMap::new();
     let mut misfits = Vec::new();
@@ -65,7 +65,7 @@ pub fn apply<'a>(
     if misfits.is_empty() { Ok(changed) } else { Err(misfits) }
 }
 
-fn locate(sources: &[Source], number: u8, edit: &Edit) -> Result<(usize, Splice), String> {
+fn locate(sources: &[Source], number: u16, edit: &Edit) -> Result<(usize, Splice), String> {
     let wanted = tokens(&edit.find)?;
     if wanted.is_empty() {
         return Err(format!("`find` is empty: quote the code in {} that the edit is about", edit.function));
@@ -104,7 +104,7 @@ fn occurrences(source: &Source, function: &Function, wanted: &[Token]) -> Vec<Ra
 }
 
 /// Replaces [`SWITCH`] with a call that asks whether the bug is switched on.
-fn switched(text: &str, number: u8) -> Result<String, String> {
+fn switched(text: &str, number: u16) -> Result<String, String> {
     let switches = tokens(text)?.into_iter().filter(|token| token.text == SWITCH);
     let call = format!("crate::seeded_bug({number})");
     splice(text, switches.map(|token| Splice { bytes: token.bytes(), text: call.clone() }).collect())

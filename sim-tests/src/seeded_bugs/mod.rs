@@ -10,9 +10,10 @@ pub mod source;
 
 use std::{collections::BTreeMap, fs, path::Path};
 
+use clap::ValueEnum as _;
 use serde::Deserialize;
 
-use crate::flaws::Flaw;
+use crate::{flaws::Flaw, plan::Kind};
 use edits::Edit;
 
 /// The list, relative to the root of the workspace.
@@ -20,9 +21,11 @@ pub const LIST: &str = "sim-tests/seeded-bugs.toml";
 
 #[derive(Clone, Debug)]
 pub struct SeededBug {
-    pub number: u8,
+    pub number: u16,
     pub wrong: String,
     pub how: How,
+    /// The short seeds of `cargo test` must find it.
+    pub in_cargo_test: bool,
 }
 
 /// How the bug is added.
@@ -42,6 +45,8 @@ struct Entry {
     #[serde(default)]
     edit: Vec<Edit>,
     missing: Option<String>,
+    #[serde(default)]
+    in_cargo_test: bool,
 }
 
 impl SeededBug {
@@ -65,7 +70,7 @@ impl SeededBug {
             (None, edits, Some(why)) if edits.is_empty() => How::Missing(why),
             _ => return Err(format!("{name} needs one of `wrapper`, `edit` and `missing`")),
         };
-        Ok(Self { number, wrong: entry.wrong, how })
+        Ok(Self { number, wrong: entry.wrong, how, in_cargo_test: entry.in_cargo_test })
     }
 }
 
@@ -73,7 +78,7 @@ impl SeededBug {
 ///
 /// # Errors
 /// It is not the name of a seeded bug.
-pub fn number(name: &str) -> Result<u8, String> {
+pub fn number(name: &str) -> Result<u16, String> {
     let number = name.strip_prefix(['M', 'm']).and_then(|number| number.parse().ok());
     number.ok_or_else(|| format!("{name:?} is not the name of a seeded bug, such as M16"))
 }
@@ -99,20 +104,35 @@ pub fn parse(text: &str) -> Result<Vec<SeededBug>, String> {
     Ok(bugs)
 }
 
-/// Parses the recorded killers: for each seeded bug the seed that finds it, and the invariant that fails.
+/// A seed that has found a bug.
+#[derive(Clone, Debug)]
+pub struct Killer {
+    pub kind: Kind,
+    pub seed: u64,
+    /// How many fresh seeds of its kind the search needed.
+    pub tried: u64,
+    /// The first one that failed.
+    pub invariant: String,
+}
+
+/// By the number of the bug.
+pub type Killers = BTreeMap<u16, Killer>;
+
+/// Parses the recorded killers.
 ///
 /// # Errors
 /// A line is malformed.
-pub fn killers(text: &str) -> Result<BTreeMap<u8, (u64, String)>, String> {
-    let mut killers = BTreeMap::new();
-    for line in text.lines().filter(|line| !line.starts_with('#') && !line.is_empty()) {
-        let mut words = line.split_whitespace();
-        let name = words.next().and_then(|name| number(name).ok());
-        let seed = words.next().and_then(|seed| seed.parse().ok());
-        let (Some(name), Some(seed)) = (name, seed) else {
-            return Err(format!("{line:?} is not a line like \"M1 4711 I6 ...\""));
+pub fn killers(text: &str) -> Result<Killers, String> {
+    let parse = |line: &str| {
+        let [name, kind, seed, tried, invariant] = line.splitn(5, ' ').collect::<Vec<_>>().try_into().ok()?;
+        let killer = Killer {
+            kind: Kind::from_str(kind, false).ok()?,
+            seed: seed.parse().ok()?,
+            tried: tried.parse().ok()?,
+            invariant: invariant.to_owned(),
         };
-        killers.insert(name, (seed, words.collect::<Vec<_>>().join(" ")));
-    }
-    Ok(killers)
+        Some((number(name).ok()?, killer))
+    };
+    let lines = text.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
+    lines.map(|line| parse(line).ok_or_else(|| format!("{line:?} is not like \"M1 short 4711 3 I6 ...\""))).collect()
 }

@@ -46,7 +46,7 @@ use crate::{
     logs::LogObserver,
     network::SimNetwork,
     participant::Participant,
-    plan::{Host, Plan},
+    plan::{Absence, Host, Plan},
     randomness::stream,
     web,
     xa_database::SimDatabase,
@@ -90,6 +90,8 @@ pub struct Shared {
     pub kill_at_next_vote: AtomicBool,
     /// The node whose disk has lost data, until it has been repaired.
     pub damaged_node: Mutex<Option<u64>>,
+    /// The hosts that stay away.
+    pub(crate) absences: Mutex<BTreeMap<Host, Absence>>,
     /// Every fault holds a read lock while it strikes. One that must strike alone holds the write lock.
     pub fault_lock: RwLock<()>,
     pub(crate) members: Mutex<Members>,
@@ -136,6 +138,7 @@ impl Shared {
             clock_jump_ms: Arc::default(),
             common_jump_ms: Arc::default(),
             damaged_node: Mutex::default(),
+            absences: Mutex::default(),
             fault_lock: RwLock::default(),
             members: Mutex::new(Members { founders: plan.nodes, leaving: None, replaced_at: None }),
             has_tenants: AtomicBool::new(false),
@@ -149,6 +152,15 @@ impl Shared {
     /// The present members.
     pub(crate) fn nodes(&self) -> Vec<u64> {
         self.members.lock().present()
+    }
+
+    pub(crate) fn is_absent(&self, host: Host) -> bool {
+        self.absences.lock().contains_key(&host)
+    }
+
+    /// A node that has lost data or is being added needs the others, so neither happens during an outage.
+    pub(crate) fn has_outage(&self) -> bool {
+        !self.absences.lock().is_empty()
     }
 
     /// Draws a seed for something that starts now.
@@ -246,11 +258,17 @@ impl Shared {
     /// The number of prepared branches at all participants.
     #[must_use]
     pub fn branches_in_doubt(&self) -> usize {
-        let in_databases: usize = self.databases.values().map(SimDatabase::prepared_branches).sum();
+        self.branches_in_doubt_at(|_| true)
+    }
+
+    pub(crate) fn branches_in_doubt_at(&self, counts: impl Fn(Host) -> bool) -> usize {
+        let counts = |participant: usize| counts(Host::Participant(participant));
+        let databases = self.databases.iter().filter(|(participant, _)| counts(**participant));
+        let in_databases: usize = databases.map(|(_, database)| database.prepared_branches()).sum();
         let branches: BTreeSet<_> = self.registry.all_branches();
         let held = |(participant, branch)| {
             let memory: Option<&Memory<Participant>> = self.memories.get(participant);
-            memory.is_some_and(|memory| memory.record(branch) == Some(Record::Prepared))
+            counts(participant) && memory.is_some_and(|memory| memory.record(branch) == Some(Record::Prepared))
         };
         branches.into_iter().filter(|at| held(*at)).count() + in_databases
     }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
+use verdict_client::wire::millis;
 use verdict_participant::{
     NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Stamp, Voted,
     memory::{Memory, MemoryManager},
@@ -82,8 +83,6 @@ struct Misbehavior {
     dies: Option<Duration>,
 }
 
-/// The longest stall. Some votes then arrive after their deadline.
-const LONGEST_STALL_MS: u64 = 5_000;
 /// The longest time between a vote and the death of the process.
 const DIES_WITHIN_MS: u64 = 60;
 
@@ -101,7 +100,7 @@ impl SimParticipant {
         }
         let ParticipantFaults { refuses, stalls, dies_voting, dies_in_doubt } = self.shared.plan.participant_faults;
         let random = &mut *self.random.lock();
-        let stall = Duration::from_millis(random.random_range(1..=LONGEST_STALL_MS));
+        let stall = Duration::from_millis(random.random_range(1..=millis(self.shared.plan.timeouts.longest_stall())));
         let soon = Duration::from_millis(random.random_range(1..=DIES_WITHIN_MS));
         Misbehavior {
             refuses: random.random_bool(refuses),

@@ -46,8 +46,10 @@ enum Change {
     Paused(Host, bool),
     /// Whether one direction between two hosts is cut.
     Cut(Host, Host, bool),
+    /// Whether a node's disk or links stay slow. It is then not part of a majority.
+    Slow(Host, bool),
     /// A host was slow to answer, or to fail, during this span.
-    Slow(Host, Span, Subject),
+    SlowReply(Host, Span, Subject),
 }
 
 impl Timeline {
@@ -63,12 +65,16 @@ impl Timeline {
         self.add(Change::Paused(host, is));
     }
 
+    pub(crate) fn set_slow(&self, host: Host, is: bool) {
+        self.add(Change::Slow(host, is));
+    }
+
     pub(crate) fn set_cut(&self, from: Host, to: Host, is: bool) {
         self.add(Change::Cut(from, to, is));
     }
 
     pub(crate) fn record_slow_reply(&self, host: Host, span: Span, subject: Subject) {
-        self.add(Change::Slow(host, span, subject));
+        self.add(Change::SlowReply(host, span, subject));
     }
 
     /// When the host was slow with an answer that this branch needs: disjoint spans, in order.
@@ -76,8 +82,10 @@ impl Timeline {
     pub fn slow_replies(&self, of: Host, branch: BranchId) -> Vec<Span> {
         let changes = self.0.lock();
         let slow = changes.iter().filter_map(|(_, change)| match change {
-            Change::Slow(host, span, subject) if *host == of && subject.is_needed_by(branch) => Some(*span),
-            Change::Slow(..) | Change::Serving(..) | Change::Paused(..) | Change::Cut(..) => None,
+            Change::SlowReply(host, span, subject) if *host == of && subject.is_needed_by(branch) => Some(*span),
+            Change::SlowReply(..) | Change::Slow(..) | Change::Serving(..) | Change::Paused(..) | Change::Cut(..) => {
+                None
+            }
         });
         let mut spans: Vec<Span> = Vec::new();
         for (since, until) in slow.collect::<BTreeSet<_>>() {
@@ -102,12 +110,13 @@ impl Timeline {
         cuts.into_iter().map(|(from, to)| if from == host { to } else { from }).collect()
     }
 
-    /// When all these hosts were running, not paused, and connected in both directions: spans without interruption,
+    /// When all these hosts were running, neither paused nor slow, and connected in both directions: spans without interruption,
     /// until `end`.
     #[must_use]
     pub fn connected(&self, hosts: &[Host], end: Duration) -> Vec<Span> {
         let mut serving: BTreeMap<Host, bool> = hosts.iter().map(|host| (*host, false)).collect();
         let mut paused = BTreeSet::new();
+        let mut slow = BTreeSet::new();
         let mut cuts = BTreeSet::new();
         let mut spans = Vec::new();
         let mut since = None;
@@ -124,9 +133,12 @@ impl Timeline {
                     cuts.insert((*from, *to));
                 }
                 Change::Cut(from, to, _) => drop(cuts.remove(&(*from, *to))),
-                Change::Slow(..) => {}
+                Change::Slow(host, true) if serving.contains_key(host) => drop(slow.insert(*host)),
+                Change::Slow(host, _) => drop(slow.remove(host)),
+                Change::SlowReply(..) => {}
             }
-            let connected = paused.is_empty() && cuts.is_empty() && serving.values().all(|serves| *serves);
+            let connected =
+                paused.is_empty() && slow.is_empty() && cuts.is_empty() && serving.values().all(|serves| *serves);
             if connected {
                 since.get_or_insert(*at);
             } else {

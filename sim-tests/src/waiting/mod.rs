@@ -18,9 +18,8 @@ use verdict_server::{Options, ParticipantAddress};
 
 use self::services::{Service, Services};
 use crate::{
-    randomness::stream,
-    report::Violation,
-    side_run::{self, connect, node_address, serve_node},
+    script_nodes::{connect, node_address, serve_node},
+    scripts::Script,
 };
 
 const I14: &str = "I14 an aborted saga undoes what took effect, the last step first";
@@ -30,17 +29,28 @@ const I34: &str = "I34 a step's own transaction and a message's sender obey thei
 /// How long after its start a transaction is behind the horizon.
 const HORIZON_AFTER: Duration = Duration::from_secs(8);
 
-pub(crate) fn is_due(seed: u64) -> bool {
-    seed % 4 == 3
-}
-
-pub(crate) fn check(seed: u64) -> Option<Violation> {
-    let random = || stream(seed, "waiting");
-    side_run::check(seed, I27, horizons::scenario(random()))
-        .or_else(|| side_run::check(seed, I28, interventions::by_hand(random())))
-        .or_else(|| side_run::check(seed, I34, interventions::own_transactions(random())))
-        .or_else(|| side_run::check(seed, I14, interventions::inquiry_out_of_turn(random())))
-}
+pub(crate) const SCRIPTS: [Script; 4] = [
+    Script {
+        name: "! sagas waited beyond the horizon",
+        invariant: I27,
+        play: |random, _| Box::pin(horizons::scenario(random)),
+    },
+    Script {
+        name: "! an operator undid a step by hand",
+        invariant: I28,
+        play: |random, _| Box::pin(interventions::by_hand(random)),
+    },
+    Script {
+        name: "! steps had transactions of their own",
+        invariant: I34,
+        play: |random, _| Box::pin(interventions::own_transactions(random)),
+    },
+    Script {
+        name: "! a step inquired out of turn",
+        invariant: I14,
+        play: |random, _| Box::pin(interventions::inquiry_out_of_turn(random)),
+    },
+];
 
 struct World {
     verdict: Verdict,

@@ -18,7 +18,7 @@ use super::{
     services::{Services, State},
     start_node, start_saga,
 };
-use crate::{randomness::stream, side_run::connect};
+use crate::{randomness::stream, script_nodes::connect};
 
 const SECOND: Duration = Duration::from_secs(1);
 

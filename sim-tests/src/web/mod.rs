@@ -36,8 +36,8 @@ pub(crate) use self::{
 use crate::{
     history::now,
     randomness::stream,
-    report::Violation,
-    side_run::{self, connect, node_address, serve_node},
+    script_nodes::{connect, node_address, serve_node},
+    scripts::Script,
 };
 
 pub(crate) const INVARIANT: &str = "I33 web steps, signals and timers keep a saga's promises";
@@ -49,14 +49,18 @@ const LONG_TIMER: Duration = Duration::from_secs(30);
 /// Each saga ends within this time of the start.
 const ENDS_WITHIN: Duration = Duration::from_secs(60);
 
-pub(crate) fn is_due(seed: u64) -> bool {
-    seed % 4 == 2
-}
-
-pub(crate) fn check(seed: u64) -> Option<Violation> {
-    side_run::check(seed, INVARIANT, scenario(stream(seed, "web")))
-        .or_else(|| side_run::check(seed, INVARIANT, endings::scenario(stream(seed, "endings"))))
-}
+pub(crate) const SCRIPTS: [Script; 2] = [
+    Script {
+        name: "! sagas ran at web services, with signals and timers",
+        invariant: INVARIANT,
+        play: |random, _| Box::pin(scenario(random)),
+    },
+    Script {
+        name: "! sagas ended although services turned steps away",
+        invariant: INVARIANT,
+        play: |random, _| Box::pin(endings::scenario(random)),
+    },
+];
 
 async fn pause(random: &mut StdRng, most_ms: u64) {
     sleep(Duration::from_millis(random.random_range(0..most_ms))).await;

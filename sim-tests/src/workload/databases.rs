@@ -14,9 +14,8 @@ use super::Worker;
 use crate::{
     addresses::participant_of,
     history::{EventKind, now},
-    plan::Host,
+    plan::{HOLD, Host},
     situations,
-    world::HOLD,
     xa_database::Connection,
 };
 

@@ -11,11 +11,11 @@ use verdict_participant::{
 use verdict_protocol::{BranchId, ClusterId, Outcome, Settlement};
 use verdict_server::Databases;
 
-use super::{ELECTION_MOST, links::LOST_CALL_TIMEOUT};
+use super::links::LOST_CALL_TIMEOUT;
 use crate::{
     addresses::resource_name,
     history::{EventKind, now},
-    plan::Host,
+    plan::{ELECTION_MOST, Host},
     shared::{Shared, Subject, Timeline},
     xa_database::SimDatabase,
 };
@@ -55,7 +55,7 @@ impl DatabaseLink {
         if !database.is_up() {
             return Err(NotAnswered::unavailable("the database is down"));
         }
-        if shared.network.is_cut(*node, *host) || shared.network.is_cut(*host, *node) {
+        if shared.network.is_cut_either_way(*node, *host) {
             sleep(LOST_CALL_TIMEOUT).await;
             return Err(NotAnswered::unavailable("the database does not answer"));
         }

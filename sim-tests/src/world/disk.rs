@@ -14,7 +14,7 @@ use crate::{
     flaws::Flaw,
     history::{EventKind, History},
     logs::{self, LogObserver},
-    plan::Host,
+    plan::{Host, Moment},
     situations, tables,
 };
 
@@ -107,6 +107,7 @@ impl DiskFile for WatchedFile {
         self.note(format_args!("writes {} bytes at {offset} of {}", bytes.len(), self.name));
         if logs::is_segment(&self.name) {
             self.disk.log_observer.record_write(self.disk.node, &self.name, bytes);
+            self.disk.history.announce(Moment::EntryWritten);
         }
         Ok(())
     }
@@ -143,6 +144,7 @@ impl DiskFile for WatchedFile {
                 let done = self.file.sync();
                 if done.is_ok() && self.is_log_or_ballot() {
                     self.disk.log_observer.record_sync(self.disk.node, &self.name);
+                    self.disk.history.announce(if ballot { Moment::BallotSynced } else { Moment::EntrySynced });
                     if self.disk.failed.load(Ordering::Relaxed) {
                         let what = EventKind::AfterDiskFailed(format!("syncs {}", self.name));
                         self.disk.history.record(Host::Node(self.disk.node), what);

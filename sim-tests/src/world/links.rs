@@ -278,6 +278,11 @@ impl ResourceManager for FaultyParticipant {
     }
 
     async fn recover(&self, limit: usize) -> Result<Vec<BranchId>, NotAnswered> {
-        self.inner.recover(limit).await
+        let FaultyLinks { node, network, .. } = &self.links;
+        let (from, to) = (Host::Node(*node), self.to);
+        let delivery = network.draw_delivery(from, to);
+        network.history.note(from, format_args!("asks {to} for its prepared branches{delivery}"));
+        let send = |to: Arc<dyn ResourceManager>, limit| async move { to.recover(limit).await };
+        self.carry(delivery, limit, send).await
     }
 }

@@ -7,6 +7,7 @@
 //!   network: messages in transit, which outlive their senders
 //! ```
 
+mod absences;
 mod databases;
 mod disk;
 mod faulty_service;
@@ -26,7 +27,6 @@ use madsim::runtime::{Handle, NodeHandle};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-pub use self::processes::{ELECTION_MOST, GRACE, HOLD};
 use crate::{
     addresses::address_of,
     history::{EventKind, History},
@@ -41,6 +41,8 @@ pub struct World {
     down: Mutex<BTreeSet<Host>>,
     /// Paused processes, and whether they led when they were paused.
     paused: Mutex<BTreeMap<Host, bool>>,
+    /// The links of absent hosts that are not reconnected.
+    lasting_cuts: Mutex<BTreeSet<(Host, Host)>>,
 }
 
 impl fmt::Debug for World {
@@ -85,7 +87,7 @@ impl World {
             });
             machines.insert(host, machine.build());
         }
-        Self { shared, machines, down: Mutex::default(), paused: Mutex::default() }
+        Self { shared, machines, down: Mutex::default(), paused: Mutex::default(), lasting_cuts: Mutex::default() }
     }
 
     pub(crate) fn record_fault(&self, host: Host, text: impl Into<String>) {
@@ -161,7 +163,7 @@ impl World {
 
     /// Restarts a process if it is down.
     pub fn restart(&self, host: Host) {
-        if !self.is_down(host) || !self.takes_part(host) {
+        if !self.is_down(host) || !self.takes_part(host) || self.stays_stopped(host) {
             return;
         }
         if self.down.lock().remove(&host) {
@@ -183,6 +185,9 @@ impl World {
     }
 
     pub fn resume(&self, host: Host) {
+        if self.stays_stopped(host) {
+            return;
+        }
         if let Some(led) = self.paused.lock().remove(&host) {
             let deposed = led && self.shared.leader().map(Host::Node) != Some(host);
             self.shared.history.record(host, EventKind::Resumed { deposed, prepared: self.shared.branches_in_doubt() });
@@ -209,7 +214,7 @@ impl World {
 
     /// Reconnects it.
     pub fn reconnect(&self, from: Host, to: Host) {
-        if self.shared.network.reconnect(from, to) {
+        if !self.lasting_cuts.lock().contains(&(from, to)) && self.shared.network.reconnect(from, to) {
             self.shared.timeline.set_cut(from, to, false);
         }
     }

@@ -29,7 +29,7 @@ use verdict_raft_log::{
 };
 use verdict_server::{
     Compatibility, DatabaseOptions, Environment, Membership, Node, Options, ParticipantAddress, Services,
-    internal::multiplexer,
+    internal::{multiplexer, set_cached_blocks},
 };
 
 use super::{
@@ -52,24 +52,14 @@ use crate::{
 /// How often a node's coordinator statistics are recorded.
 const STATS_EVERY: Duration = Duration::from_millis(250);
 
-/// The longest vote timeout, in milliseconds.
-const MAX_VOTE_MS: u64 = 4_000;
-/// How long a branch of an unknown transaction is held before the transaction is presumed aborted.
-pub const GRACE: Duration = Duration::from_millis(MAX_VOTE_MS + 500);
-/// The default of `timeouts.hold`.
-pub const HOLD: Duration = Duration::from_millis(1_500);
-/// The largest election timeout: [`verdict_raft_log::Options::election_max`], plus a random time of up to the same
-/// length.
-pub const ELECTION_MOST: Duration = Duration::from_millis(2 * ELECTION_MAX_MS);
-const ELECTION_MAX_MS: u64 = 300;
-
 fn options(shared: &Shared, node: u64) -> Options {
     let known = if node > shared.plan.nodes { node..=node } else { 1..=shared.plan.nodes };
     let nodes: BTreeMap<NodeId, String> = known.map(|node| (NodeId(node), node_address(node))).collect();
     let mut options = Options::new("simulated", NodeId(node), nodes);
+    let timeouts = shared.plan.timeouts;
     let agent = DatabaseOptions {
         sweep_every: Duration::from_millis(500),
-        settle_after: Duration::from_millis(1_500),
+        settle_after: timeouts.inquire_after,
         ..DatabaseOptions::default()
     };
     let resource = |participant| {
@@ -91,13 +81,15 @@ fn options(shared: &Shared, node: u64) -> Options {
     };
     options.resources = (0..shared.plan.participants + shared.plan.databases).map(resource).collect();
     options.allow_plaintext = true;
-    options.timeouts.vote_ms = 2_500;
-    options.timeouts.max_vote_ms = MAX_VOTE_MS;
-    options.timeouts.transaction_ms = 5_000;
-    options.timeouts.grace_ms = MAX_VOTE_MS + 500;
+    options.timeouts.vote_ms = millis(timeouts.vote);
+    options.timeouts.max_vote_ms = millis(timeouts.max_vote);
+    options.timeouts.transaction_ms = millis(timeouts.transaction);
+    options.timeouts.grace_ms = millis(timeouts.grace);
     options.timeouts.settle_grace_ms = millis(shared.plan.settle_grace);
     options.rules = shared.plan.rules;
-    options.log.election_max = Duration::from_millis(ELECTION_MAX_MS);
+    options.log.heartbeat = timeouts.heartbeat;
+    options.log.election_min = timeouts.election_min;
+    options.log.election_max = timeouts.election_max;
     options.log.snapshot_every = shared.plan.snapshot_every;
     options.log.keep_entries = shared.plan.keep_entries;
     options.log.segment_bytes = shared.plan.segment_bytes;
@@ -162,6 +154,7 @@ pub(super) async fn node(shared: Arc<Shared>, node: u64) {
         shared.timeline.set_serving(host, true);
     }
     let services = started.services().clone();
+    set_cached_blocks(&services, plan.cached_blocks);
     let ingress = Ingress { network: Arc::clone(&shared.network), node, failed, multiplexes: plan.multiplexes };
     drop(tokio::spawn(serve(services, ingress)));
     record_status(&shared, node, &started, is_damaged).await;
@@ -268,7 +261,7 @@ pub(super) async fn participant(shared: Arc<Shared>, participant: usize) {
     };
     shared.servers.lock().insert(participant, server.clone());
     let inquiry = InquiryOptions {
-        inquire_after: Duration::from_millis(1_500),
+        inquire_after: shared.plan.timeouts.inquire_after,
         sweep_every: Duration::from_millis(500),
         ..InquiryOptions::default()
     };

@@ -63,9 +63,8 @@ const TWIN_RATE: f64 = 0.05;
 const NO_EVIDENCE_RATE: f64 = 0.2;
 /// How often a request of the agent fails.
 const FAILURE_RATE: f64 = 0.02;
-/// How often a request is delayed, and for how long at most.
+/// How often a request is delayed.
 const DELAY_RATE: f64 = 0.03;
-const MAX_DELAY_MS: u64 = 2_500;
 
 /// Clones are the same database.
 #[derive(Clone)]
@@ -77,6 +76,7 @@ struct Inner {
     flavor: Flavor,
     /// The maximum number of prepared branches.
     max_prepared: usize,
+    max_delay: Duration,
     /// Whether the plan has no faults: then nothing is delayed or fails.
     fault_free: bool,
     /// Set when the faults of the plan are over.
@@ -131,6 +131,7 @@ impl SimDatabase {
             history: history.clone(),
             flavor,
             max_prepared: if full { 3 } else { usize::MAX },
+            max_delay: plan.longest_database_delay(),
             fault_free: plan.is_fault_free(),
             faults_over: AtomicBool::new(false),
             data: Participant::open(host, history),
@@ -196,7 +197,7 @@ impl SimDatabase {
         let slow = !self.is_reliable();
         let random = &mut self.state().random;
         if slow && random.random_bool(DELAY_RATE) {
-            return Duration::from_millis(random.random_range(1..=MAX_DELAY_MS));
+            return random.random_range(Duration::from_millis(1)..=self.0.max_delay);
         }
         Duration::from_micros(random.random_range(50..=2_000))
     }

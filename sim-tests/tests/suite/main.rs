@@ -8,5 +8,5 @@ mod seeds;
 mod shrink;
 
 fn sim() -> verdict_sim_tests::runner::Program {
-    verdict_sim_tests::runner::Program(env!("CARGO_BIN_EXE_sim").into())
+    verdict_sim_tests::runner::Program::at(env!("CARGO_BIN_EXE_sim"))
 }

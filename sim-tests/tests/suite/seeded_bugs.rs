@@ -45,7 +45,7 @@ fn bugs() -> Vec<SeededBug> {
     parse(LIST).expect("the list is valid")
 }
 
-fn edits(bugs: &[SeededBug]) -> Vec<(u8, &Edit)> {
+fn edits(bugs: &[SeededBug]) -> Vec<(u16, &Edit)> {
     let How::Edits(edits) = &bugs[1].how else { panic!("{:?} is put in by edits", bugs[1]) };
     edits.iter().map(|edit| (bugs[1].number, edit)).collect()
 }

@@ -9,8 +9,8 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use clap::{Args, Parser, Subcommand};
-use verdict_sim_tests::{classic, flaws::Flaw, overrides::Overrides, plan::Plan};
+use clap::{CommandFactory as _, Parser, Subcommand, error::ErrorKind};
+use verdict_sim_tests::{classic, plan::Kind, scenario::Scenario};
 
 use super::mutants;
 
@@ -33,6 +33,8 @@ enum Command {
         #[command(flatten)]
         scenario: Scenario,
         #[arg(long)]
+        seeds: u64,
+        #[arg(long)]
         limit_ms: u64,
     },
     /// Run seeds twice and compare their histories
@@ -41,6 +43,9 @@ enum Command {
         /// Run this many seeds, beginning with SEED
         #[arg(long, default_value_t = 1)]
         seeds: u64,
+        /// The kind of run
+        #[arg(long, value_enum, default_value_t)]
+        kind: Kind,
     },
     /// Find a smaller scenario in which a seed still fails
     Shrink(shrink::Options),
@@ -54,29 +59,6 @@ enum Command {
     Mutants(mutants::Arguments),
 }
 
-#[derive(Args, Clone, Debug)]
-struct Scenario {
-    seed: u64,
-    /// Add a seeded bug
-    #[arg(long, value_parser = flaw)]
-    flaw: Option<Flaw>,
-    #[command(flatten)]
-    overrides: Overrides,
-}
-
-impl Scenario {
-    fn plan(&self) -> Plan {
-        self.overrides.apply(Plan::draw(self.seed, self.flaw))
-    }
-}
-
-fn flaw(name: &str) -> Result<Flaw, String> {
-    Flaw::of_name(name).ok_or_else(|| {
-        let names: Vec<&str> = Flaw::ALL.iter().map(|flaw| flaw.name()).collect();
-        format!("unknown seeded bug {name:?}, expected one of: {}", names.join(", "))
-    })
-}
-
 pub(super) fn seed_from_time() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_secs() * 1_000)
 }
@@ -85,8 +67,8 @@ pub(super) fn main() -> ExitCode {
     match Arguments::parse().command {
         Command::Run(options) => batch::run(&options),
         Command::Replay(options) => replay::replay(&options),
-        Command::Report { scenario, limit_ms } => replay::print_report(&scenario, limit_ms),
-        Command::Determinism { seed, seeds } => replay::compare(seed, seeds),
+        Command::Report { scenario, seeds, limit_ms } => replay::print_reports(&scenario, seeds, limit_ms),
+        Command::Determinism { seed, seeds, kind } => replay::compare(kind, seed, seeds),
         Command::Shrink(options) => shrink::shrink(&options),
         Command::Mutants(arguments) => mutants::run(&arguments),
         Command::Scenarios { record } => scenarios(record),
@@ -101,6 +83,11 @@ fn scenarios(record: bool) -> ExitCode {
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS
+}
+
+/// Ends the program as a wrong command line does.
+fn refuse_usage(why: &str) -> ! {
+    Arguments::command().error(ErrorKind::ArgumentConflict, why).exit()
 }
 
 fn code(passed: bool) -> ExitCode {

@@ -26,8 +26,8 @@ const PROGRAM: &str = "sim-seeded";
 /// Added to every edited crate.
 const SWITCH: &str = "
 /// Whether the seeded bug of this number is switched on.
-pub(crate) fn seeded_bug(number: u8) -> bool {
-    static CHOSEN: std::sync::OnceLock<Option<u8>> = std::sync::OnceLock::new();
+pub(crate) fn seeded_bug(number: u16) -> bool {
+    static CHOSEN: std::sync::OnceLock<Option<u16>> = std::sync::OnceLock::new();
     let chosen = CHOSEN.get_or_init(|| std::env::var(\"VERDICT_SEEDED_BUG\").ok()?.parse().ok());
     *chosen == Some(number)
 }
@@ -95,7 +95,7 @@ fn top(path: impl AsRef<Path>) -> PathBuf {
     path.as_ref().iter().next().map(PathBuf::from).unwrap_or_default()
 }
 
-fn all_edits(bugs: &[SeededBug]) -> impl Iterator<Item = (u8, &Edit)> {
+fn all_edits(bugs: &[SeededBug]) -> impl Iterator<Item = (u16, &Edit)> {
     bugs.iter().flat_map(|bug| match &bug.how {
         How::Edits(edits) => edits.iter().map(|edit| (bug.number, edit)).collect(),
         How::Wrapper(_) | How::Missing(_) => Vec::new(),

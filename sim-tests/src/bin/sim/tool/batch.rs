@@ -10,20 +10,24 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use verdict_sim_tests::{
     flaws::Flaw,
-    overrides::Overrides,
+    plan::Kind,
     report::Report,
     report_page,
     runner::{self, Batch, Flow},
 };
 
 use super::{
-    code, flaw,
+    code, refuse_usage,
     replay::{seconds, show},
     seed_from_time,
 };
 
 #[derive(Args, Debug)]
 pub(super) struct Options {
+    /// The kind of run
+    #[arg(long, value_enum, default_value_t)]
+    kind: Kind,
+    /// Run this many seeds
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
     /// Start with this seed (default: from the current time)
@@ -33,7 +37,7 @@ pub(super) struct Options {
     #[arg(long, default_value_t = 2)]
     jobs: usize,
     /// Add a seeded bug
-    #[arg(long, value_parser = flaw)]
+    #[arg(long)]
     flaw: Option<Flaw>,
     /// Continue after a failed seed
     #[arg(long)]
@@ -48,8 +52,9 @@ const PRINT_EVERY: Duration = Duration::from_secs(15);
 
 pub(super) fn run(options: &Options) -> ExitCode {
     let first = options.first.unwrap_or_else(seed_from_time);
-    let batch = Batch { first, seeds: options.seeds, jobs: options.jobs, flaw: options.flaw };
-    println!("seeds {first} to {}", first.saturating_add(batch.seeds.saturating_sub(1)));
+    let batch = Batch { kind: options.kind, first, seeds: options.seeds, jobs: options.jobs, flaw: options.flaw };
+    batch.scenario(first).check().unwrap_or_else(|why| refuse_usage(&why));
+    println!("{} seeds {first} to {}", batch.kind, first.saturating_add(batch.seeds.saturating_sub(1)));
     let begun = Instant::now();
     let mut progress = Progress::new(batch.seeds);
     let totals = runner::run_batch(&runner::Program::current(), &batch, |report| {
@@ -59,7 +64,7 @@ pub(super) fn run(options: &Options) -> ExitCode {
         }
         progress.suspend(|| {
             show(report);
-            println!("  {}", runner::reproduce(report.seed, batch.flaw, &Overrides::default()));
+            println!("  {}", batch.scenario(report.seed).replay_command());
         });
         if options.keep_going { Flow::Continue } else { Flow::Stop }
     });

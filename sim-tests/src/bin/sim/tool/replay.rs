@@ -7,9 +7,9 @@ use std::{
 };
 
 use clap::Args;
-use verdict_sim_tests::{plan::Plan, report::Report, runner};
+use verdict_sim_tests::{plan::Kind, report::Report, runner, scenario::Scenario};
 
-use super::{Scenario, code};
+use super::{code, refuse_usage};
 
 #[derive(Args, Debug)]
 pub(super) struct Options {
@@ -30,7 +30,8 @@ pub(super) struct Options {
 }
 
 pub(super) fn replay(options: &Options) -> ExitCode {
-    let report = runner::run_plan(options.scenario.plan(), options.trace, runner::HANG_TIMEOUT);
+    options.scenario.check().unwrap_or_else(|why| refuse_usage(&why));
+    let report = runner::run_here(&options.scenario, options.trace, runner::HANG_TIMEOUT);
     if options.trace {
         let mut out = BufWriter::new(io::stdout().lock());
         for line in report.trace.iter().filter(|line| is_wanted(options, line)) {
@@ -51,10 +52,14 @@ pub(super) fn replay(options: &Options) -> ExitCode {
 }
 
 /// Prints what [`runner::Program`] reads.
-pub(super) fn print_report(scenario: &Scenario, limit_ms: u64) -> ExitCode {
-    let report = runner::run_plan(scenario.plan(), false, Duration::from_millis(limit_ms));
-    let json = serde_json::to_vec(&Report { trace: Vec::new(), ..report }).expect("all keys are strings");
-    code(io::stdout().write_all(&json).is_ok())
+pub(super) fn print_reports(first: &Scenario, seeds: u64, limit_ms: u64) -> ExitCode {
+    let print = |place: u64| {
+        let scenario = Scenario { seed: first.seed + place, ..first.clone() };
+        let report = runner::run_here(&scenario, false, Duration::from_millis(limit_ms));
+        let json = serde_json::to_string(&Report { trace: Vec::new(), ..report }).expect("all keys are strings");
+        writeln!(io::stdout(), "{json}").is_ok()
+    };
+    code((0..seeds).all(print))
 }
 
 fn is_wanted(options: &Options, line: &str) -> bool {
@@ -72,12 +77,13 @@ pub(super) fn show(report: &Report) {
     }
 }
 
-pub(super) fn compare(first: u64, seeds: u64) -> ExitCode {
+pub(super) fn compare(kind: Kind, first: u64, seeds: u64) -> ExitCode {
     let mut same = true;
     let program = runner::Program::current();
-    let trace = |seed| runner::run_plan(Plan::draw(seed, None), true, runner::HANG_TIMEOUT);
+    let trace = |seed| runner::run_here(&Scenario::new(kind, seed), true, runner::HANG_TIMEOUT);
     for seed in first..first.saturating_add(seeds) {
-        let (one, other) = (program.run_seed(seed, None), program.run_seed(seed, None));
+        let scenario = Scenario::new(kind, seed);
+        let (one, other) = (program.run(&scenario), program.run(&scenario));
         if (one.hash, one.lines) == (other.hash, other.lines) {
             println!("seed {seed}: {} lines, the same history twice: {:016x}", one.lines, one.hash);
             continue;

@@ -3,9 +3,9 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
-use verdict_sim_tests::{runner, shrink};
+use verdict_sim_tests::{plan::Kind, runner, scenario::Scenario, shrink};
 
-use super::Scenario;
+use super::refuse_usage;
 
 #[derive(Args, Debug)]
 pub(super) struct Options {
@@ -17,19 +17,20 @@ pub(super) struct Options {
 }
 
 pub(super) fn shrink(options: &Options) -> ExitCode {
-    let Scenario { seed, flaw, overrides } = &options.scenario;
+    let scenario = &options.scenario;
+    if scenario.kind == Kind::Scripted {
+        refuse_usage("a scripted run has no plan that could be made smaller");
+    }
     let budget = Duration::from_secs(options.budget);
-    match shrink::shrink(&runner::Program::current(), *seed, *flaw, overrides.clone(), budget, |step| {
-        println!("{step}")
-    }) {
+    match shrink::shrink(&runner::Program::current(), scenario, budget, |step| println!("{step}")) {
         None => {
-            println!("seed {seed} passes: there is nothing to shrink");
+            println!("seed {} passes: there is nothing to shrink", scenario.seed);
             ExitCode::SUCCESS
         }
         Some(shrunk) => {
             println!("smallest scenario after {} runs: {}", shrunk.runs, shrunk.size);
             println!("  VIOLATION {}", shrunk.violation);
-            println!("  {}", runner::reproduce(*seed, *flaw, &shrunk.overrides));
+            println!("  {}", Scenario { overrides: shrunk.overrides, ..scenario.clone() }.replay_command());
             ExitCode::FAILURE
         }
     }

@@ -1,6 +1,11 @@
 //! The plan of a run, drawn from its seed: the size of the cluster, the kinds of faults and how often each strikes.
 
 mod clocks;
+mod fault;
+mod outage;
+mod short;
+mod timeouts;
+mod trigger;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,11 +14,18 @@ use std::{
     time::Duration,
 };
 
+use clap::ValueEnum;
 use rand::{RngExt as _, rngs::StdRng};
-use verdict_protocol::{ClusterVersion, Rules};
+use verdict_protocol::{ClusterVersion, Rules, internal::CACHED_BLOCKS};
 
 use self::clocks::skews;
-pub use self::clocks::{COMMON_OFFSETS_MS, LARGE_OFFSETS_MS};
+pub use self::{
+    clocks::{COMMON_OFFSETS_MS, LARGE_OFFSETS_MS},
+    fault::{Fault, Timing},
+    outage::{Absence, Direction, Others, Outage},
+    timeouts::{ELECTION_MOST, HOLD, Timeouts},
+    trigger::{Moment, Trigger},
+};
 use crate::{
     flaws::Flaw,
     randomness::{pick, stream},
@@ -28,130 +40,22 @@ pub const SEATS: u32 = 4;
 /// Lists of each participant.
 pub const LISTS: u32 = 2;
 
-/// A kind of fault.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fault {
-    /// A node's process dies. What it had written and not synced stays in the page cache of its machine.
-    KillNode,
-    /// A node's machine loses power.
-    PowerLoss,
-    /// All nodes lose power.
-    PowerLossEverywhere,
-    KillParticipant,
-    KillClient,
-    /// Nodes, participants and clients die at once.
-    KillAll,
-    /// The leader is asked to transfer its leadership.
-    Transfer,
-    /// A node is cut off from all other hosts.
-    Isolate,
-    /// One direction between two hosts is cut.
-    CutOneWay,
-    /// Both directions between two hosts are cut.
-    CutPair,
-    /// A node's process is paused for a while, and does not notice.
-    Pause,
-    /// A participant or a client is paused.
-    PauseOther,
-    /// A node's syncs take very long for a while.
-    SlowSync,
-    /// A node dies when it has received a vote and not yet written it to its log.
-    KillAtVote,
-    /// A sync fails.
-    FailSync,
-    /// A node's disk is almost full for a while.
-    FullDisk,
-    /// A bit flips on the disk of a node that is down. No other node is damaged until this one has been repaired.
-    BitFlip,
-    /// A node's wall clock jumps. It is always the same node: two wrong clocks of three would be a majority.
-    ClockJump,
-    /// A node's data folder is removed. Only one node is damaged at a time.
-    RemoveFolder,
-    /// A node's data folder is replaced by an older copy. Only one node is damaged at a time.
-    PutBackFolder,
-    /// The wall clocks of all machines jump together, as after a suspend or a correction of their time server.
-    AllClocksJump,
-    /// One node is replaced by a new one. After the run, a second cluster goes through many changes.
-    ChangeMembers,
-    /// A node reaches its peers, but not the clients, or no other host at all.
-    HalfConnect,
-    /// A sync of a node does not return for seconds.
-    HangDisk,
+/// The kind of run that a seed stands for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub enum Kind {
+    /// A few transactions, and faults at events of the protocol
+    #[default]
+    Short,
+    /// Hundreds of transactions, and faults at random times
+    Long,
+    /// One of the scripts, such as a restore or a deadlock, with random details
+    Scripted,
 }
 
-impl Fault {
-    pub const ALL: [Self; 24] = [
-        Self::KillNode,
-        Self::PowerLoss,
-        Self::PowerLossEverywhere,
-        Self::KillParticipant,
-        Self::KillClient,
-        Self::KillAll,
-        Self::Transfer,
-        Self::Isolate,
-        Self::CutOneWay,
-        Self::CutPair,
-        Self::Pause,
-        Self::PauseOther,
-        Self::SlowSync,
-        Self::KillAtVote,
-        Self::FailSync,
-        Self::FullDisk,
-        Self::BitFlip,
-        Self::ClockJump,
-        Self::RemoveFolder,
-        Self::PutBackFolder,
-        Self::AllClocksJump,
-        Self::ChangeMembers,
-        Self::HalfConnect,
-        Self::HangDisk,
-    ];
-
-    /// The name of the kind's random stream.
-    pub(crate) fn stream_name(self) -> String {
-        match self {
-            // Its former name: another one would change what recorded seeds do.
-            Self::KillParticipant => "KillBank".to_owned(),
-            _ => format!("{self:?}"),
-        }
-    }
-
-    /// The shortest and the longest mean time between two faults of this kind, in milliseconds.
-    const fn gaps(self) -> (u64, u64) {
-        match self {
-            Self::KillNode | Self::PowerLoss | Self::Transfer => (800, 6_000),
-            Self::KillParticipant
-            | Self::KillClient
-            | Self::CutOneWay
-            | Self::CutPair
-            | Self::Pause
-            | Self::PauseOther => (800, 5_000),
-            Self::Isolate | Self::SlowSync | Self::KillAtVote => (1_500, 6_000),
-            Self::ClockJump => (1_000, 6_000),
-            Self::AllClocksJump | Self::HalfConnect | Self::HangDisk => (2_000, 10_000),
-            Self::PowerLossEverywhere
-            | Self::KillAll
-            | Self::FailSync
-            | Self::FullDisk
-            | Self::BitFlip
-            | Self::ChangeMembers
-            | Self::RemoveFolder
-            | Self::PutBackFolder => (4_000, 15_000),
-        }
-    }
-}
-
-/// The name on the command line: the variant's in kebab case.
-impl fmt::Display for Fault {
+/// The name on the command line.
+impl fmt::Display for Kind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut name = String::new();
-        for letter in format!("{self:?}").chars() {
-            if letter.is_ascii_uppercase() && !name.is_empty() {
-                name.push('-');
-            }
-            name.push(letter.to_ascii_lowercase());
-        }
-        f.pad(&name)
+        f.pad(self.to_possible_value().expect("no kind is hidden").get_name())
     }
 }
 
@@ -198,6 +102,7 @@ pub struct Skew {
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seed: u64,
+    pub kind: Kind,
     pub flaw: Option<Flaw>,
     pub nodes: u64,
     pub participants: usize,
@@ -205,8 +110,9 @@ pub struct Plan {
     pub databases: usize,
     /// Participants that open a stream to the cluster. The others have an endpoint.
     pub streams: BTreeSet<usize>,
-    /// The kinds of faults, with the mean time between two.
-    pub faults: BTreeMap<Fault, Duration>,
+    /// The faults that end by themselves.
+    pub faults: BTreeMap<Fault, Timing>,
+    pub outage: Option<Outage>,
     /// How long faults strike and clients begin transactions.
     pub length: Duration,
     pub clients: usize,
@@ -228,7 +134,10 @@ pub struct Plan {
     pub keep_entries: u64,
     /// The size of a log file. Small ones fill up, and are purged, within a run.
     pub segment_bytes: u64,
+    /// How many blocks of tables a node keeps in memory.
+    pub cached_blocks: usize,
     pub rules: Rules,
+    pub timeouts: Timeouts,
     /// How long the cluster waits for a client to settle the branches that it prepared itself.
     pub settle_grace: Duration,
     /// Whether a client watches the cluster's events.
@@ -261,9 +170,15 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Draws the plan of a seed. It does not depend on the flaw.
+    /// Draws the plan of a short run. It does not depend on the flaw.
     #[must_use]
-    pub fn draw(seed: u64, flaw: Option<Flaw>) -> Self {
+    pub fn draw_short(seed: u64, flaw: Option<Flaw>) -> Self {
+        Self { flaw, ..short::shorten(Self::draw_long(seed, None)) }
+    }
+
+    /// Draws the plan of a long run. It does not depend on the flaw.
+    #[must_use]
+    pub fn draw_long(seed: u64, flaw: Option<Flaw>) -> Self {
         let random = &mut stream(seed, "plan");
         let (watching, folders) = (&mut stream(seed, "watching"), &mut stream(seed, "folders"));
         let fault_free = random.random_bool(0.06);
@@ -282,7 +197,7 @@ impl Plan {
             let (random, share) = if is_long { (own, 0.2) } else { (random, share) };
             let (drawn, gap) = (random.random_bool(share), random.random_range(least..=most));
             if drawn && !fault_free {
-                faults.insert(fault, Duration::from_millis(gap));
+                faults.insert(fault, Timing::Every(Duration::from_millis(gap)));
             }
         }
         let message_faults = message_faults(random);
@@ -301,12 +216,14 @@ impl Plan {
         let is_strict = features.random_bool(if faults.contains_key(&Fault::PutBackFolder) { 0.3 } else { 0.03 });
         let mut plan = Self {
             seed,
+            kind: Kind::Long,
             flaw,
             nodes,
             participants,
             databases: *pick(&mut stream(seed, "databases"), &[0, 0, 1, 2]),
             streams: streams(seed, participants),
             faults,
+            outage: None,
             length: Duration::from_millis(random.random_range(4_000..longest)),
             clients,
             transactions: u64::MAX,
@@ -321,7 +238,9 @@ impl Plan {
             snapshot_every: *pick(random, &[20, 60, 5_000]),
             keep_entries: *pick(random, &[0, 10, 500]),
             segment_bytes: *pick(random, &[8 << 10, 32 << 10, 1 << 20]),
+            cached_blocks: *pick(&mut stream(seed, "cache"), &[0, 0, 0, 1, 4, CACHED_BLOCKS]),
             rules: Rules::default(),
+            timeouts: Timeouts::draw(&mut stream(seed, "timeouts"), fault_free, &[2_500, 2_500, 1_000]),
             settle_grace: Duration::from_millis(*pick(random, &[0, 200, 1_000])),
             has_watcher: watching.random_bool(0.5),
             watch_buffer: *pick(watching, &[30, 300, 50_000]),
@@ -344,20 +263,26 @@ impl Plan {
         if random.random_bool(0.25) {
             plan.rules = Rules { retention_ms: 4_000, max_lifetime_ms: 8_000, bucket_ms: 1_000, ..plan.rules };
         }
+        // A strict node needs all others for each start.
+        if !fault_free && !plan.is_strict && !plan.loses_cluster {
+            let begins = plan.length / 2..plan.length * 9 / 10;
+            plan.outage = Outage::draw(&mut stream(seed, "outage"), nodes, begins, &[0, 0, 30]);
+        }
         plan
     }
 
     /// The plan of a second run, for some seeds. Among other faults, the bounds on these two seldom apply.
     pub(crate) fn focused(&self) -> Option<Self> {
         let fault = match self.seed % 50 {
-            _ if self.is_focused => return None,
+            _ if self.is_focused || self.kind != Kind::Long => return None,
             23 => Fault::HalfConnect,
             47 => Fault::HangDisk,
             _ => return None,
         };
         Some(Self {
             is_focused: true,
-            faults: [(fault, Duration::from_secs(1))].into(),
+            faults: [(fault, Timing::Every(Duration::from_secs(1)))].into(),
+            outage: None,
             length: Duration::from_secs(12),
             databases: 2,
             message_faults: MessageFaults::default(),
@@ -377,7 +302,10 @@ impl Plan {
         let ParticipantFaults { refuses, stalls, dies_voting, dies_in_doubt } = self.participant_faults;
         let probabilities =
             [self.message_faults.loss, self.message_faults.delay, refuses, stalls, dies_voting, dies_in_doubt];
-        self.faults.is_empty() && self.flaw.is_none() && probabilities.iter().all(|probability| *probability == 0.0)
+        self.faults.is_empty()
+            && self.outage.is_none()
+            && self.flaw.is_none()
+            && probabilities.iter().all(|probability| *probability == 0.0)
     }
 
     /// Whether the participant is an XA database. These keep no tombstones.
@@ -396,6 +324,22 @@ impl Plan {
     #[must_use]
     pub fn all_nodes(&self) -> RangeInclusive<u64> {
         1..=self.nodes + u64::from(self.faults.contains_key(&Fault::ChangeMembers))
+    }
+
+    /// The longest time that a delayed or repeated message takes to arrive, or a stalled request to take effect.
+    #[must_use]
+    pub fn longest_delay(&self) -> Duration {
+        let stall = match (self.participant_faults.stalls > 0.0, self.databases > 0) {
+            (true, _) => self.timeouts.longest_stall(),
+            (false, true) => self.longest_database_delay(),
+            (false, false) => Duration::ZERO,
+        };
+        stall.max(self.message_faults.max_delay * 4)
+    }
+
+    #[must_use]
+    pub fn longest_database_delay(&self) -> Duration {
+        self.timeouts.longest_stall() / 2
     }
 
     /// Whether outcomes are forgotten during the run.

@@ -1,13 +1,7 @@
-//! Scenarios that some seeds run after their main run, each on a small cluster of its own. They check with assertions.
+//! The nodes and clients of [scripted runs](crate::scripts).
 
-use std::{
-    net::SocketAddr,
-    panic::{AssertUnwindSafe, catch_unwind},
-    sync::Arc,
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use madsim::runtime::Runtime;
 use tonic::transport::Server;
 use verdict_client::{Clock, LogTime, Verdict, wire::millis};
 use verdict_proto::{
@@ -21,24 +15,7 @@ use verdict_proto::{
 use verdict_raft_log::files::{Spawn, testing::SimDisk};
 use verdict_server::{Databases, Environment, Node, Options, Transport};
 
-use crate::{history::now, report::Violation};
-
-/// Runs a scenario on a machine that stays up. A panic violates the invariant.
-pub(crate) fn check(
-    seed: u64,
-    invariant: &'static str,
-    scenario: impl Future<Output = ()> + Send + 'static,
-) -> Option<Violation> {
-    let mut runtime = Runtime::with_seed_and_config(seed, madsim::Config::default());
-    runtime.set_time_limit(Duration::from_secs(600));
-    let admin = runtime.create_node().ip([10, 3, 3, 1].into()).build();
-    let run = async { admin.spawn(scenario).await.expect("the admin's machine stays up") };
-    let panic = catch_unwind(AssertUnwindSafe(|| runtime.block_on(run))).err()?;
-    // The tasks of a runtime that panicked cannot be dropped safely.
-    std::mem::forget(runtime);
-    let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
-    Some(Violation { invariant, what: text.unwrap_or("a panic without a message").to_owned() })
-}
+use crate::history::now;
 
 /// Simulated time, this many milliseconds ahead.
 #[derive(Clone, Copy, Debug)]
