@@ -16,9 +16,9 @@ use super::types::Vote;
 
 /// Checks are counted, and not time, because this process may have been paused itself.
 const CHECKS_PER_TIMEOUT: u32 = 2;
-/// After so many times `election_max` without a lease the pause begins.
+/// The time without a lease before the pause, as a multiple of `election_max`.
 const PATIENCE: u32 = 3;
-/// Its length. A follower starts an election within twice `election_max`.
+/// The length of the pause, in the same unit. A follower starts an election within twice `election_max`.
 const PAUSE: u32 = 3;
 
 /// Never returns while the replica exists.
@@ -35,7 +35,10 @@ pub(crate) async fn run<M: StateMachine>(running: &Running<M>) {
         failed_checks += u32::from(leadership.is_some());
         if failed_checks == PATIENCE * CHECKS_PER_TIMEOUT {
             if !std::mem::replace(&mut has_warned, true) {
-                warn!("paused as the leader, because no majority replies in time: the others may elect a new one");
+                warn!(
+                    "paused as the leader, because no majority replies in time: the others may elect a new one. If a round trip \
+                     between the nodes takes longer than log.heartbeat, raise that and the election timeout"
+                );
             }
             peer_logs.set_silenced(leadership);
             sleep(options.election_max * PAUSE).await;
