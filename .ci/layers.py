@@ -55,7 +55,7 @@ MAY_START_NODES = (
     "server/benches/peers/servers.py",
 )
 # It names files of old commits.
-RECORDER = "server/tests/releases/record.py"
+RECORDER = "tests/releases/record.py"
 
 COMMENT_OR_LITERAL = re.compile(r"""//[^\n]*|/\*.*?\*/|\bb?r(#*)".*?"\1|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])'""", re.S)
 

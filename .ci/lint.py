@@ -15,7 +15,13 @@ RUFF = ["target/python/bin/ruff", "--config", ".ci/ruff.toml"]
 MYPY = ["target/python/bin/mypy", "--config-file", ".ci/mypy.ini"]
 ESLINT = [".ci/node_modules/.bin/eslint", "--config", ".ci/eslint.config.js", "--max-warnings", "0"]
 NODE_DRIVERS = "server/benches/peers/node"
+# mypy skips tests, except for these.
+TYPED_TESTS = ("tests/releases/api-guard/guard.py", "tests/releases/api-guard/rust_")
 TSC = [f"{NODE_DRIVERS}/node_modules/.bin/tsc", "--project"]
+
+
+def is_typed(name: str) -> bool:
+    return name.startswith(TYPED_TESTS) or not {"test", "tests", "scenarios"} & set(Path(name).parts)
 
 
 def passes(command: list[str], files: list[str]) -> bool:
@@ -50,7 +56,7 @@ def main() -> int:
     files = linted(*arguments.paths)
     python = [name for name in files if name.endswith((".py", ".pyi"))]
     scripts = [name for name in files if name.endswith((".ts", ".mts", ".cts", ".js", ".mjs", ".cjs"))]
-    typed = [name for name in python if not {"test", "tests", "scenarios"} & set(Path(name).parts)]
+    typed = [name for name in python if is_typed(name)]
     results = [
         passes([*RUFF, "check", *fix], python),
         passes([*RUFF, "format", *([] if fix else ["--diff"])], python),

@@ -36,8 +36,8 @@ impl Recorded {
 
 /// The logs of the releases with these formats.
 pub(crate) fn logs(has_format: impl Fn(u8) -> bool) -> Vec<Vec<Recorded>> {
-    let folder = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures")).unwrap();
-    let files: BTreeSet<_> = folder.map(|file| file.unwrap().path()).collect();
+    let folder = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/releases/fixtures")).unwrap();
+    let files: BTreeSet<_> = folder.map(|release| release.unwrap().path().join("protocol.ledger")).collect();
     let read = |file| postcard::from_bytes::<Vec<Vec<Recorded>>>(&fs::read(file).unwrap()).unwrap();
     let logs: Vec<_> = files.iter().flat_map(read).filter(|log| has_format(log[0].entry[0])).collect();
     assert!(!logs.is_empty());

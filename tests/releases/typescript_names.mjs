@@ -6,7 +6,7 @@ import { basename } from "node:path";
 import process from "node:process";
 import { URL, fileURLToPath } from "node:url";
 
-const sdk = new URL("../../../sdk/typescript/", import.meta.url);
+const sdk = new URL("../../sdk/typescript/", import.meta.url);
 const ts = createRequire(sdk)("typescript");
 const files = process.argv.slice(2);
 const program = ts.createProgram(files, {

@@ -2,12 +2,9 @@
 
 import random
 import re
-import sys
 import tempfile
 import unittest
 from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "releases"))
 
 import guard
 from rust_api import Api
@@ -102,7 +99,7 @@ class Guard(unittest.TestCase):
         internal = core.exports(core.lookup(core.crates["verdict_protocol"], "internal"))
         self.assertIn("ResourceKind", internal)
         pattern = re.compile(rf" .*\b({'|'.join(internal)})\b")
-        released = guard.read(guard.HERE / "74d4b98/recorded.json.xz")["api"]
+        released = guard.read(guard.FIXTURES / "74d4b98/rust/recorded.json.xz")["api"]
         new = [line for line in guard.public_api(guard.ROOT) - set(released) if line.startswith("verdict_protocol::")]
         self.assertEqual([line for line in new if pattern.search(line)], [])
 

@@ -3,9 +3,9 @@
 import { createRequire } from "node:module";
 import process from "node:process";
 import { URL } from "node:url";
-import { BranchTable, Client, Participants } from "../../../sdk/typescript/dist/index.js";
+import { BranchTable, Client, Participants } from "../../sdk/typescript/dist/index.js";
 
-const load = createRequire(new URL("../../../sdk/typescript/", import.meta.url));
+const load = createRequire(new URL("../../sdk/typescript/", import.meta.url));
 const [address, url] = process.argv.slice(2);
 
 function connect() {

@@ -13,7 +13,7 @@ from build import build, build_java, cargo, check_out
 from cluster import Cluster
 from go_names import go_facts, read_example
 from java_names import java_facts
-from machine import HERE, ROOT, Machine
+from machine import HERE, Machine
 from recorded_cluster import RecordedCluster
 from release import OPENED_AT, RECORDED_AT, TYPESCRIPT_MODULES, Release
 from tables import record_branch_tables, record_outboxes
@@ -82,13 +82,13 @@ def main() -> None:
         parser.error(f"{release.folder} exists: move it away to record the release again")
     sources = check_out(release.commit)
     binary = (arguments.binary or build(sources)).resolve()
+    release.folder.mkdir(parents=True)
     # The first two releases do not have this example. Their ledgers and Rust APIs are in the repository.
     if not release.is_early:
-        ledger = ROOT / f"server/protocol/tests/fixtures/{release.commit}.ledger"
+        ledger = release.folder / "protocol.ledger"
         cargo(sources, "run", "-p", "verdict-protocol", "--example", "record_ledger", str(ledger))
-        guard = ROOT / "client/compat/releases/guard.py"
+        guard = HERE / "api-guard/guard.py"
         subprocess.run([sys.executable, guard, "record", release.commit, sources], check=True)
-    release.folder.mkdir(parents=True)
     with Machine() as machine:
         record_interfaces(machine, release, binary, sources)
         if not release.is_first:

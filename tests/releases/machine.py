@@ -13,11 +13,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, TypeVar
 
-sys.path.append(str(Path(__file__).resolve().parents[3] / "client/testkit/python"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "client/testkit/python"))
 import testkit
 
 HERE = Path(__file__).resolve().parent
-ROOT = HERE.parents[2]
+ROOT = HERE.parents[1]
 BINARY = testkit.BINARY
 FULL = os.environ.get("VERDICT_TEST_FULL") == "1"
 TURN = int(os.environ.get("VERDICT_TEST_TURN", "0"))

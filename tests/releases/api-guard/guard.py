@@ -12,8 +12,9 @@ from typing import Any
 
 from rust_api import Api
 
-HERE = Path(__file__).resolve().parent
-ROOT = HERE.parents[2]
+ROOT = Path(__file__).resolve().parents[3]
+FIXTURES = ROOT / "tests/releases/fixtures"
+COMPAT = ROOT / "client/compat"
 FIRST = "3d1344c"
 BROKEN = "This breaks released Rust programs: see docs/upgrading-rust.md."
 # Not offered to users, so any release may change them.
@@ -57,7 +58,7 @@ def write(file: Path, value: object) -> None:
 
 
 def record(commit: str, sources: Path) -> None:
-    folder = HERE / commit
+    folder = FIXTURES / commit / "rust"
     if not re.fullmatch("[0-9a-f]{7}", commit):
         sys.exit("write the commit as seven hexadecimal digits")
     if folder.exists():
@@ -68,13 +69,13 @@ def record(commit: str, sources: Path) -> None:
         name = file.relative_to(sources)
         if file.is_file() and name.parts[2] not in ("tests", "README.md"):
             examples[name.as_posix()] = file.read_text("utf-8")
-    folder.mkdir()
+    folder.mkdir(parents=True)
     write(folder / "recorded.json.xz", {"api": sorted(api)})
     write(folder / "examples.json.xz", examples)
 
 
 def releases() -> list[str]:
-    found = {path.parent.name for path in HERE.glob("*/recorded.json.xz")}
+    found = {path.parents[1].name for path in FIXTURES.glob("*/rust/recorded.json.xz")}
     return sorted({FIRST, "487a5e0", "74d4b98", "dc71d81", "95593eb", *found})
 
 
@@ -82,7 +83,7 @@ def find_lost(today: set[str]) -> list[str]:
     return [
         f"{commit}: no longer true: {line}"
         for commit in releases()
-        for line in read(HERE / commit / "recorded.json.xz")["api"]
+        for line in read(FIXTURES / commit / "rust/recorded.json.xz")["api"]
         if line not in today and not any(re.sub(old, new, line) in today for old, new in RESPELLED)
     ]
 
@@ -102,7 +103,7 @@ def adapt(name: str, text: str, commit: str) -> str:
     text = re.sub(r'(?m)^name = "(.*)"', rf'name = "\1-{commit}"', text)
     text = re.sub(r"(?m)^(verdict-example-\S+) = \{", rf'\1 = {{ package = "\1-{commit}",', text)
     if commit == FIRST:
-        facade = f'verdict-client = {{ package = "verdict-compat", path = {json.dumps(str(HERE.parent))}'
+        facade = f'verdict-client = {{ package = "verdict-compat", path = {json.dumps(str(COMPAT))}'
         text = text.replace("verdict-client = { workspace = true", facade)
     return text.replace("[lints]\nworkspace = true", '[lints]\nrust.warnings = "allow"')
 
@@ -130,7 +131,7 @@ def compile_examples() -> None:
     """They form a workspace of their own, with today's crates and lock file."""
     workspace = ROOT / "target/released-examples"
     shutil.rmtree(workspace, ignore_errors=True)
-    examples = {commit: read(HERE / commit / "examples.json.xz") for commit in releases()}
+    examples = {commit: read(FIXTURES / commit / "rust/examples.json.xz") for commit in releases()}
     for commit, files in examples.items():
         for name, text in files.items():
             (workspace / commit / name).parent.mkdir(parents=True, exist_ok=True)
