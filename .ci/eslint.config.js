@@ -6,5 +6,5 @@ export default [
   js.configs.recommended,
   ...typescript.configs.recommended,
   { ignores: ["server/web/src/**"], languageOptions: { globals: globals.node } },
-  { files: ["server/web/src/**", "server/tests/browser/**"], languageOptions: { globals: globals.browser } },
+  { files: ["server/web/src/**", "tests/console/**"], languageOptions: { globals: globals.browser } },
 ];

@@ -25,11 +25,11 @@ EDGES = [CORE / "lib.rs", CORE / "released", PurePath("server/engine/src/release
 # The released entries are also the layouts of the log, which only `formats/` converts.
 LAYOUTS = ("crate", "formats", "layout")
 
-SOURCES = ["*.py", "*.rs", "*.ts", "*.js", "*.mjs", "*.java", "*.go", ":!.ci", ":!client/testkit"]
+SOURCES = ["*.py", "*.rs", "*.ts", "*.js", "*.mjs", "*.java", "*.go", ":!.ci", ":!client/testkit", ":!tests/support"]
 # These look only into strings. A message may name a command, such as `.ci/setup`.
 STARTS_NODES = r"""(?:["']|\} )(?:serve|dev)(?:["'],\s*(?:f?["'`]--|\*|\.\.\.)| --)|(?:, | \[)["'](?:serve|dev)["']\]"""
 KIT_RULES = {
-    r"""["'](?:[./]*/)?\.ci(?:/[\w./-]*)?["']""": "uses a file of .ci/: move that to client/testkit",
+    r"""["'](?:[./]*/)?\.ci(?:/[\w./-]*)?["']""": "uses a file of .ci/: move that to tests/support",
     r"""["'/](?:initdb|mariadb-install-db)["']""": "creates a database server: run verdict-test-server",
     STARTS_NODES: "starts nodes: use the launcher of its language, which MAY_START_NODES in .ci/layers.py names",
 }
@@ -47,7 +47,7 @@ MAY_START_NODES = (
     "docs/reference/generator/keys.py",
     "examples/python/tests/test_examples.py",
     "sdk/python/tests/test_first_examples.py",
-    "server/tests/browser/cluster.js",
+    "tests/console/cluster.js",
     *(f"server/tests/suite/{name}.rs" for name in ("backup/mod", "cli", "config", "dev", "settings", "tls")),
     # It runs the three nodes of `verdict init` with TLS. Go's launcher is public, and has one plain node.
     "sdk/go/tests/client_test.go",

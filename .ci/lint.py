@@ -16,12 +16,12 @@ MYPY = ["target/python/bin/mypy", "--config-file", ".ci/mypy.ini"]
 ESLINT = [".ci/node_modules/.bin/eslint", "--config", ".ci/eslint.config.js", "--max-warnings", "0"]
 NODE_DRIVERS = "server/benches/peers/node"
 # mypy skips tests, except for these.
-TYPED_TESTS = ("tests/releases/api-guard/guard.py", "tests/releases/api-guard/rust_")
+TYPED_TESTS = ("tests/releases/api-guard/guard.py", "tests/releases/api-guard/rust_", "tests/support/")
 TSC = [f"{NODE_DRIVERS}/node_modules/.bin/tsc", "--project"]
 
 
 def is_typed(name: str) -> bool:
-    return name.startswith(TYPED_TESTS) or not {"test", "tests", "scenarios"} & set(Path(name).parts)
+    return name.startswith(TYPED_TESTS) or not {"test", "tests"} & set(Path(name).parts)
 
 
 def passes(command: list[str], files: list[str]) -> bool:

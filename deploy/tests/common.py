@@ -4,7 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "client/testkit/python"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/support"))
 import testkit
 from testkit import ROOT as ROOT
 from testkit import free_ports as free_ports

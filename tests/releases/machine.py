@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, TypeVar
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "client/testkit/python"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/support"))
 import testkit
 
 HERE = Path(__file__).resolve().parent

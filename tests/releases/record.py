@@ -29,6 +29,7 @@ PROGRAMS = [
 # The test of examples/python and what it imports. A release has only some of these.
 EXAMPLE_TESTS = [
     "examples/python/tests/test_examples.py",
+    "tests/support/testkit.py",
     "client/testkit/python/testkit.py",
     ".ci/python_examples.py",
     ".ci/ports.py",

@@ -1,4 +1,4 @@
-//! The Rust driver of the scenarios that all SDKs run. `sdk/scenarios/README.md` describes its protocol.
+//! The Rust driver of the scenarios that all SDKs run. `tests/scenarios/README.md` describes its protocol.
 
 use std::{collections::BTreeSet, env, error::Error, io, ops::RangeInclusive, sync::Arc, thread, time::Duration};
 

@@ -1,4 +1,4 @@
-//! The sqlx driver of the differential check. `sdk/scenarios/differential/README.md` describes its protocol.
+//! The sqlx driver of the differential check. `tests/scenarios/differential/README.md` describes its protocol.
 
 use std::{collections::BTreeMap, env, error::Error, io, mem, time::Duration};
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from .source import ROOT, SourceError
 
 # `_nodes` is imported without its package, which would need gRPC.
-sys.path += [str(ROOT / "client/testkit/python"), str(ROOT / "sdk/python/src/verdict")]
+sys.path += [str(ROOT / "tests/support"), str(ROOT / "sdk/python/src/verdict")]
 
 TIMEOUT_SECONDS = 60
 

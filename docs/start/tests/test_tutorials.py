@@ -21,7 +21,7 @@ from urllib.parse import urljoin
 from tutorial import Commands, File, Visit, is_shown, read_steps
 
 PAGES = Path(__file__).resolve().parents[1]
-sys.path.append(str(PAGES.parents[1] / "client/testkit/python"))
+sys.path.append(str(PAGES.parents[1] / "tests/support"))
 
 from testkit import BINARY, ROOT, free_ports, is_listening  # noqa: E402
 
@@ -101,7 +101,7 @@ class Terminal:
 
     def __init__(self, folder, scratch):
         self.script, self.output = scratch / "commands", scratch / "output"
-        command = [sys.executable, ROOT / "client/testkit/python/limit.py", str(SECONDS_FOR_A_PAGE), "bash"]
+        command = [sys.executable, ROOT / "tests/support/limit.py", str(SECONDS_FOR_A_PAGE), "bash"]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         self.bash = subprocess.Popen(command, cwd=folder, env=environment(scratch), **pipes)
         # Status 137 is that of a program which the page kills.

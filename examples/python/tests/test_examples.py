@@ -14,7 +14,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[3] / "client/testkit/python"))
+sys.path.append(str(Path(__file__).resolve().parents[3] / "tests/support"))
 from testkit import BINARY, ROOT, Server, execute, free_ports, query, wait_for
 
 EXAMPLES = ROOT / "examples/python"

@@ -11,7 +11,7 @@ import jsonServer from "json-server";
 import { createProxy } from "proxy";
 import stripeMock from "stripe-stateful-mock";
 import { VERDICT } from "../../../sdk/typescript/build/test/servers.js";
-import { Cluster, waitFor } from "../../../server/tests/browser/cluster.js";
+import { Cluster, waitFor } from "../../../tests/console/cluster.js";
 
 const folder = mkdtempSync(`${tmpdir()}/recipes-`);
 const config = `${folder}/web.toml`;

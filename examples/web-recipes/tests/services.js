@@ -7,7 +7,7 @@ import { tmpdir } from "node:os";
 import jsonServer from "json-server";
 import stripeMock from "stripe-stateful-mock";
 import { freePort } from "../../../sdk/typescript/build/test/servers.js";
-import { Cluster } from "../../../server/tests/browser/cluster.js";
+import { Cluster } from "../../../tests/console/cluster.js";
 
 export const TOKEN = "Bearer sk_test_recipe";
 

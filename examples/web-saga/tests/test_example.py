@@ -16,7 +16,7 @@ from pathlib import Path
 from verdict._nodes import spawn_node
 
 EXAMPLE = Path(__file__).resolve().parents[1]
-sys.path.insert(0, str(EXAMPLE.parents[1] / "client/testkit/python"))
+sys.path.insert(0, str(EXAMPLE.parents[1] / "tests/support"))
 
 from testkit import BINARY, free_ports  # noqa: E402
 

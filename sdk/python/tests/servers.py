@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 from verdict import _nodes, testing
 
-sys.path.append(str(Path(__file__).resolve().parents[3] / "client/testkit/python"))
+sys.path.append(str(Path(__file__).resolve().parents[3] / "tests/support"))
 from testkit import BINARY, ROOT, Server, execute, free_ports, is_listening, query, wait_for  # noqa: E402, F401
 
 for name in ("VERDICT_NODES", "VERDICT_TOKEN"):

@@ -1,4 +1,4 @@
-"""The size of the window, with a clock that only the test moves. sdk/scenarios has the clients under overload."""
+"""The size of the window, with a clock that only the test moves. tests/scenarios has the clients under overload."""
 
 import asyncio
 import unittest

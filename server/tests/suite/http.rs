@@ -1,4 +1,4 @@
-//! The HTTP port: JSON API, console, probes and metrics. Tests in a real browser are in `server/tests/browser`.
+//! The HTTP port: JSON API, console, probes and metrics. Tests in a real browser are in `tests/console`.
 
 use std::{
     collections::BTreeSet,

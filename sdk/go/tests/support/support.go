@@ -1,4 +1,4 @@
-// Package support has what the tests and the drivers of sdk/scenarios share.
+// Package support has what the tests and the drivers of tests/scenarios share.
 package support
 
 import (

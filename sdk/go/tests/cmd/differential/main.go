@@ -1,4 +1,4 @@
-// The driver for sdk/scenarios/differential.
+// The driver for tests/scenarios/differential.
 package main
 
 import (

@@ -1,4 +1,4 @@
-// The driver for sdk/scenarios, with pgx and go-sql-driver/mysql.
+// The driver for tests/scenarios, with pgx and go-sql-driver/mysql.
 package main
 
 import (

@@ -1,0 +1,101 @@
+/** The driver for the TypeScript package, with pg and mysql2. ../README.md describes the protocol. */
+
+import { createRequire } from "node:module";
+import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
+import * as verdict from "../../../sdk/typescript/dist/index.js";
+// Requests and replies have integers that JSON.parse would round.
+import { parseJson, writeJson } from "../../../sdk/typescript/dist/core/json.js";
+
+const require = createRequire(new URL("../../../sdk/typescript/package.json", import.meta.url));
+const postgresPool = (connectionString) => new (require("pg").Pool)({ connectionString }).on("error", console.error);
+const client = new verdict.Client({ nodes: JSON.parse(process.argv[2]).nodes });
+const send = (message) => console.log(writeJson(message));
+const failed = new Set();
+
+const steps = {
+  async run(_db, { branch, input, key, results }) {
+    if (input.bytes) return Buffer.from(input.bytes);
+    await sleep(input.sleep_ms ?? 0);
+    send({ call: `run ${branch.number}`, tag: input.tag, seen: Object.fromEntries(results) });
+    if (input.refuse) throw new verdict.Refusal("refused by the scenario", input.refuse, input.retryable);
+    if (input.fail_once && !failed.has(key)) {
+      failed.add(key);
+      throw new Error("failed by the scenario");
+    }
+    return input.letters ? "x".repeat(input.letters) : input.value;
+  },
+  async undo(_db, { branch, input, result }) {
+    send({ call: `undo ${branch.number}`, tag: input.tag, seen: { [branch.number]: result } });
+  },
+};
+
+const describeDecision = (decision) => ({ ...decision, source_code: decision.sourceCode ?? "" });
+const byStep = (results, convert) => Object.fromEntries([...results].map(([step, value]) => [step, convert(value)]));
+const describeStatus = ({ decision, results, rawResults, resultsDropped }) => ({
+  ...describeDecision(decision),
+  results: byStep(results, (value) => (value instanceof Buffer ? "not JSON" : value)),
+  raw: byStep(rawResults, (bytes) => [...bytes]),
+  dropped: resultsDropped,
+});
+
+function describeError(error) {
+  if (error instanceof verdict.Aborted) return describeDecision(error.decision);
+  if (error instanceof verdict.Refused) return { error: error.code };
+  if (error instanceof verdict.Existing) return { error: "EXISTING" };
+  if (error instanceof verdict.Unknown) return { error: "UNKNOWN" };
+  throw error;
+}
+
+const application = {
+  async serve({ database, json, bytes }) {
+    const table = await verdict.BranchTable.open(postgresPool(database), steps);
+    await new verdict.Participants(client, { [json]: table, [bytes]: table }).attach();
+    return {};
+  },
+  async saga({ key, steps }, run = (saga) => saga.run()) {
+    const saga = client.saga(key);
+    for (const step of steps) saga[step.kind ?? "step"](step.resource, step, { after: step.after });
+    this.status = await run(saga);
+    return describeStatus(this.status);
+  },
+  wait(request) {
+    return this.saga(request, async (saga) => (await saga.start()).wait());
+  },
+  async watch({ xid }) {
+    const events = client.watch({ xid, outcome: "COMMITTED" })[Symbol.asyncIterator]();
+    await events.next();
+    send({});
+    while ((await events.next()).value.xid !== xid);
+    return { outcome: "COMMITTED" };
+  },
+  async get() {
+    return describeStatus(await client.get(this.status.xid));
+  },
+  async atomic({ key, steps, rollback }) {
+    await client.atomic(async (transaction) => {
+      for (const step of steps) transaction.add(step.resource, writeJson(step));
+      if (rollback) await transaction.rollback("not wanted");
+    }, { key });
+    return { outcome: "COMMITTED" };
+  },
+  async transfer({ key, work }) {
+    this.transaction = key ? await client.beginOnce(key) : client.transaction();
+    for (const { resource, url, sql } of work) {
+      const database = url.startsWith("postgres")
+        ? new verdict.PostgresResource(client, resource, postgresPool(url))
+        : await verdict.MysqlResource.open(client, resource, require("mysql2/promise").createPool(url));
+      await (await database.enlist(this.transaction)).query(sql);
+    }
+    return { xid: this.transaction.xid };
+  },
+  async commit() {
+    return describeDecision(await this.transaction.commit());
+  },
+};
+
+for await (const line of createInterface({ input: process.stdin })) {
+  const request = parseJson(line);
+  send(await application[request.do](request).catch(describeError));
+}
+process.exit();

@@ -1,0 +1,161 @@
+"""Nodes whose disks and limits fill up. Each has a small file system of its own.
+
+Usage: python test_capacity.py PATH_OF_THE_VERDICT_BINARY
+"""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+import unittest
+import urllib.request
+import uuid
+from pathlib import Path
+from unittest import mock
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
+import verdict
+from faults.network import enter_own_network
+from fixtures import LIMIT
+from servers import BINARY, Nodes, free_ports, wait_for
+
+MIB = 1 << 20
+
+
+class Capacity(unittest.TestCase):
+    def setUp(self):
+        self.nodes = Nodes()
+        self.addCleanup(self.nodes.stop)
+        self.folder = self.nodes.folder
+
+    def start(self, size):
+        self.addresses = {node: f"127.0.0.1:{port}" for node, port in enumerate(free_ports(size), 1)}
+        self.http = dict(enumerate(free_ports(size), 1))
+        for node in self.addresses:
+            (disk := self.folder / str(node)).mkdir()
+            subprocess.run(["mount", "-t", "tmpfs", "-o", "size=400m", "disk", disk], check=True)
+            self.addCleanup(subprocess.run, ["umount", "--lazy", disk], check=True)
+            lines = ['cluster = "test"', f"node = {node}", f'data = "{node}/data"', 'resources.seats = "stream"']
+            lines += [f'http = "127.0.0.1:{self.http[node]}"']
+            lines += [f'nodes.{other} = "{address}"' for other, address in self.addresses.items()]
+            (self.folder / f"{node}.toml").write_text("\n".join(lines))
+            self.restart(node)
+        self.client = self.enterContext(verdict.Client(self.addresses.values(), deadline=LIMIT))
+
+    def restart(self, node):
+        self.nodes.start(node, self.folder / f"{node}.toml")
+
+    def ask(self, *command):
+        command = [BINARY, *command, "--node", ",".join(self.addresses.values()), "-o", "json"]
+        return json.loads(subprocess.run(command, capture_output=True, timeout=LIMIT).stdout)
+
+    def problems(self):
+        return "\n".join(each["problem"] for each in self.ask("doctor"))
+
+    def metric(self, node, name):
+        with urllib.request.urlopen(f"http://127.0.0.1:{self.http[node]}/metrics", timeout=LIMIT) as reply:
+            return float(re.search(rf"^verdict_{re.escape(name)} (.*)", reply.read().decode(), re.M)[1])
+
+    def leave_free(self, node, mib):
+        with open(self.folder / f"{node}/other", "ab") as file:
+            os.posix_fallocate(file.fileno(), file.tell(), shutil.disk_usage(file.name).free - mib * MIB)
+
+    def commit(self):
+        transaction = self.client.begin_once(key := str(uuid.uuid4()))
+        self.assertEqual(transaction.commit().outcome, "COMMITTED")
+        return key, transaction.xid
+
+    def refusal(self, work=lambda client: client.transaction().commit()):
+        with verdict.Client(self.addresses.values(), deadline=1.5) as client:
+            try:
+                work(client)
+            except verdict.Refused as refused:
+                return str(refused)
+            except verdict.Unknown:
+                pass
+        return ""
+
+    def assert_kept(self, commits):
+        for key, xid in commits:
+            with self.assertRaises(verdict.Existing) as caught:
+                self.client.begin_once(key)
+            self.assertEqual(
+                (caught.exception.status.xid, caught.exception.status.decision.outcome), (xid, "COMMITTED")
+            )
+
+    def test_full_disks_refuse_only_new_work_and_lose_nothing(self):
+        def leader():
+            return self.ask("cluster", "status")["leader"]
+
+        def start_saga(client):
+            saga = client.saga()
+            saga.step("seats", "A3")
+            saga.start()
+
+        self.start(3)
+        commits, begun = [self.commit()], self.client.begin_once("begun", timeout=600)
+        self.leave_free(first := leader() or 1, 45)
+        wait_for("doctor sees it", lambda: f"the disk of node {first} is full" in self.problems(), LIMIT)
+        self.assertEqual(self.metric(first, 'capacity_left_seconds{of="disk"}'), 0)
+        wait_for("another node leads", lambda: leader() not in (None, first), LIMIT)
+        commits.append(self.commit())
+
+        # The majority now needs the full disk.
+        self.nodes.kill(follower := min(self.addresses.keys() - {first, leader()}))
+        wait_for("work is refused", lambda: f"full at node {first}:" in self.refusal(), LIMIT)
+        self.restart(follower)
+        commits.append(self.commit())
+
+        self.leave_free(follower, 45)
+        text = "OVERLOADED: .* full at node {}, node {}:".format(*sorted([first, follower]))
+        wait_for("commits are refused", lambda: re.match(text, self.refusal()), LIMIT)
+        for work in (start_saga, lambda client: client.begin_once(str(uuid.uuid4()))):
+            wait_for("other work is refused", lambda work=work: re.match(text, self.refusal(work)), LIMIT)
+        self.assertEqual(begun.commit().outcome, "COMMITTED")
+        self.assert_kept(commits := [*commits, ("begun", begun.xid)])
+
+        (self.folder / f"{follower}/other").unlink()
+        commits.append(self.commit())
+        self.assertEqual([each.poll() for each in self.nodes.processes.values()], [None] * 3)
+        for node in self.addresses:
+            self.restart(node)
+        self.assert_kept(commits)
+
+    def test_doctor_warns_hours_before(self):
+        def set_clock(seconds):
+            (self.folder / "next").write_text(f"+{seconds}")
+            (self.folder / "next").replace(self.folder / "clock")
+
+        set_clock(0)
+        libraries = [
+            each for at in ("lib*/*", "lib*") for each in Path("/usr").glob(f"{at}/faketime/libfaketimeMT.so.1")
+        ]
+        clock = {"LD_PRELOAD": str(libraries[0]), "FAKETIME_TIMESTAMP_FILE": str(self.folder / "clock")}
+        with mock.patch.dict(os.environ, clock, FAKETIME_NO_CACHE="1", FAKETIME_DONT_FAKE_MONOTONIC="1"):
+            self.start(1)
+        for name in ("faketime_shm", "sem.faketime_sem"):
+            self.addCleanup(Path(f"/dev/shm/{name}_{self.nodes.processes[1].pid}").unlink, missing_ok=True)
+        self.commit()
+        self.ask("cluster", "limits", "set", "keys=120")
+        self.assertNotIn("present rate", self.problems())
+        # A key and 2 MiB in 100 seconds, so both last for three more hours.
+        for step in range(1, 13):
+            self.commit()
+            self.leave_free(1, free := 290 - 2 * step)
+            set_clock(100 * step)
+            wait_for("it is measured", lambda free=free: self.metric(1, "disk_free_bytes") < (free + 1) * MIB, LIMIT)
+        time.sleep(1)
+        for name in ("disk", "keys"):
+            self.assertAlmostEqual(self.metric(1, f'capacity_left_seconds{{of="{name}"}}') / 3600, 3.5, delta=1.5)
+        self.assertRegex(self.problems(), r"the disk of node 1 will be full in [234] h")
+        self.assertRegex(self.problems(), r"the limit keys will be reached in [234] h.*: 13 of 120")
+
+
+if __name__ == "__main__":
+    if reason := enter_own_network("--mount"):
+        print(f"skipped: {reason}")
+        sys.exit(bool(os.environ.get("VERDICT_TEST_FULL")))
+    unittest.main()

@@ -1,0 +1,48 @@
+"""Runs rows of failures.py. It checks the outcomes, and that each failure is overcome while it lasts.
+
+Usage: python test_failures.py PATH_OF_THE_VERDICT_BINARY
+"""
+
+import contextlib
+import os
+import sys
+import unittest
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
+from faults.network import enter_own_network
+from faults.rows import FULL_RATE, ROWS
+from faults.site import Site
+from faults.work import PATIENCE
+from test_scenarios import DRIVERS
+
+IS_FULL = bool(os.environ.get("VERDICT_TEST_FULL"))
+TURN = int(os.environ.get("VERDICT_TEST_TURN", "0"))
+OF_NODES = ["half-one", "disk-busy", "half-apps", "disk-follower", "half-databases"]
+# A turn has one of these shares, with one driver.
+OF_SDKS = [["app-killed", "leader-cut"], ["app-frozen", "leader-frozen", "both-killed"], ["app-killed-key", "app-cut"]]
+
+
+def cases():
+    if IS_FULL:
+        return [(name, sdk) for name in ROWS for sdk in DRIVERS]
+    sdk = list(DRIVERS)[TURN // len(OF_SDKS) % len(DRIVERS)]
+    return [(name, "rust") for name in OF_NODES] + [(name, sdk) for name in OF_SDKS[TURN % len(OF_SDKS)]]
+
+
+class Failures(unittest.TestCase):
+    def test_locks_are_freed_and_commits_go_on(self):
+        site = Site(self.enterContext(contextlib.ExitStack()), {sdk for _, sdk in cases()})
+        self.addCleanup(lambda: print(site.logs(), file=sys.stderr))
+        for name, sdk in cases():
+            with self.subTest(row=name, sdk=sdk):
+                # A busy machine has no steady rate.
+                measures = [each for each in ROWS[name].run(site, sdk) if each.goal and each.what != FULL_RATE]
+                self.assertEqual([each for each in measures if each.seconds > PATIENCE], [])
+
+
+if __name__ == "__main__":
+    if reason := enter_own_network():
+        print(reason if IS_FULL else f"skipped: {reason}")
+        sys.exit(IS_FULL)
+    unittest.main()

@@ -1,0 +1,34 @@
+"""The SDKs' tests of MariaDB, against Oracle's MySQL in target/servers.
+
+Usage: VERDICT_TEST_FULL=1 python test_oracle_mysql.py PATH_OF_THE_VERDICT_BINARY
+"""
+
+import os
+import subprocess
+import sys
+import unittest
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).parents[2] / "sdk/python/tests"))
+
+from servers import BINARY, ROOT
+
+MYSQL = {"VERDICT_TEST_NEWEST_SERVERS": "1"}
+
+
+@unittest.skipUnless(os.environ.get("VERDICT_TEST_FULL") == "1", "part of the full run")
+class OracleMysql(unittest.TestCase):
+    def test_python(self):
+        for name in ("stores", "stacks", "events", "connections"):
+            with self.subTest(name):
+                command = [sys.executable, ROOT / f"sdk/python/tests/test_{name}.py", BINARY]
+                subprocess.run(command, env=os.environ | MYSQL, check=True)
+
+    def test_typescript(self):
+        environment = os.environ | MYSQL | {"VERDICT_BINARY": str(BINARY)}
+        command = ["node", "--test", "build/test/databases.test.js"]
+        subprocess.run(command, cwd=ROOT / "sdk/typescript", env=environment, check=True)
+
+
+if __name__ == "__main__":
+    unittest.main()
