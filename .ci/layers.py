@@ -52,7 +52,7 @@ MAY_START_NODES = (
     # It runs the three nodes of `verdict init` with TLS. Go's launcher is public, and has one plain node.
     "sdk/go/tests/client_test.go",
     # It runs Verdict and the other systems under the same supervision.
-    "server/benches/peers/servers.py",
+    "benches/peers/servers.py",
 )
 # It names files of old commits.
 RECORDER = "tests/releases/record.py"

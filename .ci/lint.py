@@ -14,7 +14,7 @@ from files import ROOT, linted, listed
 RUFF = ["target/python/bin/ruff", "--config", ".ci/ruff.toml"]
 MYPY = ["target/python/bin/mypy", "--config-file", ".ci/mypy.ini"]
 ESLINT = [".ci/node_modules/.bin/eslint", "--config", ".ci/eslint.config.js", "--max-warnings", "0"]
-NODE_DRIVERS = "server/benches/peers/node"
+NODE_DRIVERS = "benches/peers/node"
 # mypy skips tests, except for these.
 TYPED_TESTS = ("tests/releases/api-guard/guard.py", "tests/releases/api-guard/rust_", "tests/support/")
 TSC = [f"{NODE_DRIVERS}/node_modules/.bin/tsc", "--project"]

@@ -1,4 +1,4 @@
-// Closed load of transfers from PostgreSQL to MariaDB, for server/benches/peers.
+// Closed load of transfers from PostgreSQL to MariaDB, for benches/peers.
 // Without nodes, the drivers commit in two phases by themselves.
 package main
 

@@ -8,7 +8,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a benchmark")]
 
-#[path = "../tests/suite/support/mod.rs"]
+#[path = "../server/tests/suite/support/mod.rs"]
 mod support;
 
 use std::{

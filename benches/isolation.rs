@@ -5,7 +5,7 @@
 
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation, reason = "a benchmark")]
 
-#[path = "../tests/suite/support/mod.rs"]
+#[path = "../server/tests/suite/support/mod.rs"]
 mod support;
 
 use std::{

@@ -11,7 +11,7 @@ from pathlib import Path
 from processes import Command, Failure, progress
 
 HERE = Path(__file__).resolve().parent
-ROOT = HERE.parents[2]
+ROOT = HERE.parents[1]
 PEERS = ROOT / "target/peers"
 SDK = ROOT / "sdk/typescript"
 DRIVERS = HERE / "node"
