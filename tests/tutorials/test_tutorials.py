@@ -20,11 +20,11 @@ from urllib.parse import urljoin
 
 from tutorial import Commands, File, Visit, is_shown, read_steps
 
-PAGES = Path(__file__).resolve().parents[1]
-sys.path.append(str(PAGES.parents[1] / "tests/support"))
+sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
 
-from testkit import BINARY, ROOT, free_ports, is_listening  # noqa: E402
+from testkit import BINARY, ROOT, free_ports, is_listening
 
+PAGES = ROOT / "docs/start"
 # Those of `verdict dev` stay in a row.
 PORTS = [*range(7401, 7410), 7481, 7482, 7483, 5440, 8080, 8101]
 # What the builds of the SDKs read.

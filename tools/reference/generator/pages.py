@@ -8,8 +8,8 @@ from .program import running_node
 from .source import ROOT
 
 FOLDER = ROOT / "docs/reference"
-COMMAND = "python3 docs/reference/generate.py"
-NOTICE = f"<!-- Generated from the code and docs/reference/generator. To update: {COMMAND} target/debug/verdict -->"
+COMMAND = "python3 tools/reference/generate.py"
+NOTICE = f"<!-- Generated from the code and tools/reference/generator. To update: {COMMAND} target/debug/verdict -->"
 
 
 def render_pages(binary: Path) -> dict[str, str]:

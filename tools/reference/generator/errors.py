@@ -31,7 +31,7 @@ def find_each(path: str, marker: str, pattern: str) -> list[tuple[str, str]]:
     text = read(path)
     found = re.findall(pattern, text)
     if len(found) != text.count(marker):
-        raise SourceError(f"{path} has a `{marker}` of an unknown form: adapt docs/reference/generator/errors.py")
+        raise SourceError(f"{path} has a `{marker}` of an unknown form: adapt tools/reference/generator/errors.py")
     return found
 
 

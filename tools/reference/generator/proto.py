@@ -57,6 +57,6 @@ def parse(path: str) -> list[Definition]:
         elif scopes and (found := re.fullmatch(FIELD, line)):
             scopes[-1].members.append(Member(found[2], [found[1]] if found[1] else [], comment, found[3], oneof))
         elif not re.fullmatch(IGNORED, line):
-            raise SourceError(f"{path}:{number} has an unknown form: extend docs/reference/generator/proto.py")
+            raise SourceError(f"{path}:{number} has an unknown form: extend tools/reference/generator/proto.py")
         comment = ""
     return definitions

@@ -1,6 +1,6 @@
 """Lists the dead links and anchors of a built site. Links to other hosts are not followed.
 
-Usage: python3 docs/site/dead_links.py target/site      after mdBook and the API documentation are built
+Usage: python3 tools/site/dead_links.py target/site      after mdBook and the API documentation are built
 """
 
 import os

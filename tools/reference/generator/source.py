@@ -20,13 +20,13 @@ class SourceError(Exception):
 def read(path: str) -> str:
     """A file of the repository, without its module of Rust tests."""
     if not (ROOT / path).is_file():
-        raise SourceError(f"{path} is missing: correct its path in docs/reference/generator")
+        raise SourceError(f"{path} is missing: correct its path in tools/reference/generator")
     text = (ROOT / path).read_text(encoding="utf-8")
     return re.sub(r"(?ms)^#\[cfg\(test\)\]\nmod \w+ \{$.*?^\}$", "", text)
 
 
 def read_texts(page: str) -> dict[str, Any]:
-    return tomllib.loads(read(f"docs/reference/generator/{page}.toml"))
+    return tomllib.loads(read(f"tools/reference/generator/{page}.toml"))
 
 
 def rust_files(folder: str) -> list[str]:
@@ -37,7 +37,7 @@ def find_one(path: str, pattern: str) -> str:
     """The first group of a pattern that must match exactly once."""
     found: list[str] = re.findall(pattern, read(path), re.DOTALL)
     if len(found) != 1:
-        raise SourceError(f"{path} has {len(found)} matches of `{pattern}`, not 1: adapt docs/reference/generator")
+        raise SourceError(f"{path} has {len(found)} matches of `{pattern}`, not 1: adapt tools/reference/generator")
     return found[0]
 
 
@@ -47,7 +47,7 @@ def check_described(what: str, in_code: Iterable[str], described: Iterable[str],
     problems = [f"add {name}" for name in sorted(actual - known)]
     problems += [f"remove {name}" for name in sorted(known - actual)]
     if problems:
-        raise SourceError(f"the {what} have changed. In docs/reference/generator/{page}.toml: {'; '.join(problems)}")
+        raise SourceError(f"the {what} have changed. In tools/reference/generator/{page}.toml: {'; '.join(problems)}")
 
 
 def evaluate(expression: str) -> int | timedelta:
@@ -60,7 +60,7 @@ def evaluate(expression: str) -> int | timedelta:
 def _integer(expression: str) -> int:
     parts = re.fullmatch(r"([\d_]+(?: \* [\d_]+)*)(?: << (\d+))?", expression)
     if not parts:
-        raise SourceError(f"`{expression}` cannot be evaluated: extend docs/reference/generator/source.py")
+        raise SourceError(f"`{expression}` cannot be evaluated: extend tools/reference/generator/source.py")
     return math.prod(map(int, parts[1].split(" * "))) << int(parts[2] or 0)
 
 

@@ -68,7 +68,7 @@ class SmallSite(unittest.TestCase):
         self.root = Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.site = self.root / "target/site"
         subprocess.run(["git", "init", "--quiet"], cwd=self.root, check=True)
-        for name in ("book.toml", "docs/site/preprocess.py", "docs/site/site.css"):
+        for name in ("book.toml", "tools/site/preprocess.py", "docs/site/site.css"):
             self.write(name, (ROOT / name).read_text())
         self.write("docs/SUMMARY.md", "[Front](README.md)\n[SDK](../sdk/README.md)\n")
         self.write("sdk/README.md", "# SDK\n\n## Sagas\n\nA pivot. [Back](../docs/README.md#front)\n")

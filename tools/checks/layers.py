@@ -10,7 +10,7 @@ from pathlib import Path, PurePath
 import sdk_folders
 from files import listed
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 SERVER = ROOT / "server"
 # From top to bottom. A crate may depend on those to its right.
 CRATES = ["cli", "relay", "demo", "node", "web", "admin", "telemetry", "support", "engine"]
@@ -25,13 +25,25 @@ EDGES = [CORE / "lib.rs", CORE / "released", PurePath("server/engine/src/release
 # The released entries are also the layouts of the log, which only `formats/` converts.
 LAYOUTS = ("crate", "formats", "layout")
 
-SOURCES = ["*.py", "*.rs", "*.ts", "*.js", "*.mjs", "*.java", "*.go", ":!.ci", ":!client/testkit", ":!tests/support"]
+SOURCES = [
+    "*.py",
+    "*.rs",
+    "*.ts",
+    "*.js",
+    "*.mjs",
+    "*.java",
+    "*.go",
+    ":!.ci",
+    ":!tools/checks",
+    ":!client/testkit",
+    ":!tests/support",
+]
 # These look only into strings. A message may name a command, such as `.ci/setup`.
 STARTS_NODES = r"""(?:["']|\} )(?:serve|dev)(?:["'],\s*(?:f?["'`]--|\*|\.\.\.)| --)|(?:, | \[)["'](?:serve|dev)["']\]"""
 KIT_RULES = {
     r"""["'](?:[./]*/)?\.ci(?:/[\w./-]*)?["']""": "uses a file of .ci/: move that to tests/support",
     r"""["'/](?:initdb|mariadb-install-db)["']""": "creates a database server: run verdict-test-server",
-    STARTS_NODES: "starts nodes: use the launcher of its language, which MAY_START_NODES in .ci/layers.py names",
+    STARTS_NODES: "starts nodes: use the launcher of its language, see MAY_START_NODES in tools/checks/layers.py",
 }
 MAY_START_NODES = (
     # The launchers.
@@ -44,7 +56,7 @@ MAY_START_NODES = (
     "server/tests/suite/support/node_process.rs",
     # Their subject is `verdict dev`, a printed command, or a start that is refused.
     "deploy/tests/test_packages.py",
-    "docs/reference/generator/keys.py",
+    "tools/reference/generator/keys.py",
     "examples/python/tests/test_examples.py",
     "sdk/python/tests/test_first_examples.py",
     "tests/console/cluster.js",

@@ -1,4 +1,4 @@
-"""Runs ruff, mypy and ESLint on all files except those in unlinted.txt. `.ci/setup linters` installs them.
+"""Runs ruff, mypy and ESLint on all files except those in .ci/unlinted.txt. `.ci/setup linters` installs them.
 
 The drivers of the benchmark beside other systems are also checked with tsc, and with gofmt if Go is present.
 """
@@ -16,7 +16,12 @@ MYPY = ["target/python/bin/mypy", "--config-file", ".ci/mypy.ini"]
 ESLINT = [".ci/node_modules/.bin/eslint", "--config", ".ci/eslint.config.js", "--max-warnings", "0"]
 NODE_DRIVERS = "benches/peers/node"
 # mypy skips tests, except for these.
-TYPED_TESTS = ("tests/releases/api-guard/guard.py", "tests/releases/api-guard/rust_", "tests/support/")
+TYPED_TESTS = (
+    "tests/releases/api-guard/guard.py",
+    "tests/releases/api-guard/rust_",
+    "tests/support/",
+    "tests/tutorials/test_readme.py",
+)
 TSC = [f"{NODE_DRIVERS}/node_modules/.bin/tsc", "--project"]
 
 

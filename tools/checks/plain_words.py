@@ -1,6 +1,6 @@
 """Refuses phrases that readers have to puzzle over, in comments, messages, names of functions and documents.
 
-Usage: python3 .ci/plain_words.py [PATH ...]     without paths: the .rs, .md, .proto, .toml, .py and .ts files
+Usage: python3 tools/checks/plain_words.py [PATH ...]     without paths: the .rs, .md, .proto, .toml, .py and .ts files
 """
 
 import re

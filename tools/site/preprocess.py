@@ -1,6 +1,6 @@
-"""mdBook's preprocessor: makes links that are written for the repository work in the site. README.md has the rules.
+"""mdBook's preprocessor: makes links that are written for the repository work in the site.
 
-mdBook sends the book as JSON on stdin, and reads the changed book from stdout.
+docs/site/README.md has the rules. mdBook sends the book as JSON on stdin, and reads the changed book from stdout.
 """
 
 import html
