@@ -60,7 +60,8 @@ MAY_START_NODES = (
     "examples/python/tests/test_examples.py",
     "sdk/python/tests/test_first_examples.py",
     "tests/console/cluster.js",
-    *(f"server/tests/suite/{name}.rs" for name in ("backup/mod", "cli", "config", "dev", "settings", "tls")),
+    *(f"server/tests/suite/cli/{name}.rs" for name in ("basics", "config", "dev")),
+    *(f"server/tests/suite/cluster/{name}.rs" for name in ("backup/mod", "settings", "tls")),
     # It runs the three nodes of `verdict init` with TLS. Go's launcher is public, and has one plain node.
     "sdk/go/tests/client_test.go",
     # It runs Verdict and the other systems under the same supervision.

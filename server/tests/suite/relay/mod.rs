@@ -1,0 +1,6 @@
+//! `verdict relay` and `verdict outbox`, with real databases and brokers.
+
+mod brokers;
+mod operations;
+mod outbox;
+pub(crate) mod status;
