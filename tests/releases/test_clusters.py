@@ -1,4 +1,4 @@
-"""The data folders of each release open whole in today's program (s131, s132)."""
+"""The data folders of each release open whole in today's program."""
 
 import hashlib
 import random

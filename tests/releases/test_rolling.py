@@ -1,4 +1,4 @@
-"""Nodes of a release and today's nodes in one cluster (s129, s130). Only in the full run."""
+"""Nodes of a release and today's nodes in one cluster. Only in the full run."""
 
 import itertools
 import json
@@ -112,7 +112,7 @@ class Rolling:
         cluster.compare_ledgers()
         self.assertEqual(cluster.versions(), {CURRENT_VERSION})
 
-    def test_s129_a_rolling_upgrade_and_the_way_back(self):
+    def test_a_rolling_upgrade_and_the_way_back(self):
         """No node gets another's snapshot, so a difference between the programs would last until the digests."""
         with Machine() as machine:
             cluster = self.form(machine, *[self.old] * 3, variables={"VERDICT_LOG__KEEP_ENTRIES": "1000000"})
@@ -124,7 +124,7 @@ class Rolling:
                     load.proceed()
             self.upgrade(cluster, load)
 
-    def test_s129_snapshots_in_both_directions(self):
+    def test_snapshots_in_both_directions(self):
         for sender, receiver in [(self.old, NEW), (NEW, self.old)]:
             with self.subTest(sender=sender.name), Machine() as machine:
                 cluster = self.form(machine, sender, sender, receiver, variables=FREQUENT_SNAPSHOTS)
@@ -143,7 +143,7 @@ class Rolling:
 class FromSecond(Rolling, unittest.TestCase):
     release, variable = SECOND, "VERDICT_RELEASED_BINARY"
 
-    def test_s129_an_old_founder_keeps_the_cluster_at_version_4(self):
+    def test_an_old_founder_keeps_the_cluster_at_version_4(self):
         for old in (1, 3):
             with self.subTest(old=old), Machine() as machine:
                 cluster = self.form(machine, *(self.old if node == old else NEW for node in NODES))
@@ -161,7 +161,7 @@ class FromSecond(Rolling, unittest.TestCase):
                 self.replace(cluster, old, NEW)
                 self.upgrade(cluster, load)
 
-    def test_s130_a_downgraded_node_stops_and_rejoins_with_the_new_program(self):
+    def test_a_downgraded_node_stops_and_rejoins_with_the_new_program(self):
         for meets in ("an entry", "a snapshot", "its own log", "its own snapshot"):
             with self.subTest(meets=meets), Machine() as machine:
                 variables = FREQUENT_SNAPSHOTS if "snapshot" in meets else {"VERDICT_LOG__SNAPSHOT_EVERY": "1000000"}

@@ -344,7 +344,7 @@ class Workload:
         assert process.wait(PATIENCE_SECONDS) == 0
 
     def reach_open_limit(self) -> None:
-        """The first release counts heuristic transactions. Later rules would commit what it aborts here (s132)."""
+        """The first release counts heuristic transactions. Later rules would commit what it aborts here."""
         call, fillers = self.cluster.call, []
         # Long sagas have a limit of their own.
         uncounted = 0 if self.cluster.release.is_first else 2 + len(self.waiting)

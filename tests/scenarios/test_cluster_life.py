@@ -136,7 +136,6 @@ class ClusterLife(unittest.TestCase):
         self.assertEqual([outcome(reply) for reply in decisions], ["COMMITTED"] * len(SDKS))
 
     def test_a_branch_of_a_commit_after_the_backup_waits_for_the_thaw(self):
-        """s140"""
         self.serve()
         self.command("backup", backup := self.folder / "backup")
         clients, xids = self.applications(deadline=3), {}

@@ -185,7 +185,7 @@ BUGS = {
     ),
     "M131": Bug(
         "a message that RabbitMQ returns counts as published",
-        "s96_s127",
+        "events_wait_for_a_queue_and_for_room_in_it",
         r"relay\.stats\(\)\.published, outbox\.parked",
         "rabbitmq.rs",
         [("Confirmation::Ack(None) => Ok(()),", "Confirmation::Ack(_) => Ok(()),")],
@@ -244,7 +244,7 @@ BUGS = {
     ),
     "M136": Bug(
         "a consumer of a queue remembers the highest position instead of ids",
-        "s124",
+        "a_message_that_comes_again_behind_later_ones",
         r"messages arrived",
         "inbox/mod.rs",
         [("self.remember(&mut database, message, true)", 'self.newer(database, "", message.position)')],

@@ -211,7 +211,7 @@ impl World {
 }
 
 #[test]
-fn s133_the_leader_is_killed_at_every_step_of_growing_and_shrinking() {
+fn the_leader_is_killed_at_every_step_of_growing_and_shrinking() {
     simulate(1, |mut world| async move {
         world.start(&[2, 3, 4, 5]).await;
         for change in [change(&[2, 3], &[]), change(&[4, 5], &[]), change(&[], &[1, 2])] {
@@ -246,7 +246,7 @@ fn s133_the_leader_is_killed_at_every_step_of_growing_and_shrinking() {
 }
 
 #[test]
-fn s134_a_dead_learner_is_not_promoted() {
+fn a_dead_learner_is_not_promoted() {
     simulate(3, |mut world| async move {
         let add = change(&[4], &[]);
         for _ in 0..3 {
@@ -266,7 +266,7 @@ fn s134_a_dead_learner_is_not_promoted() {
 }
 
 #[test]
-fn s135_a_wiped_learner_and_the_wiped_founder_copy_first() {
+fn a_wiped_learner_and_the_wiped_founder_copy_first() {
     simulate(1, |mut world| async move {
         let add = change(&[2, 3], &[]);
         world.write(60).await;
@@ -286,7 +286,7 @@ fn s135_a_wiped_learner_and_the_wiped_founder_copy_first() {
 }
 
 #[test]
-fn s136_a_removed_node_stops_and_its_number_stays_retired() {
+fn a_removed_node_stops_and_its_number_stays_retired() {
     simulate(3, |mut world| async move {
         world.kill(&[3]);
         world.start(&[4]).await;
@@ -307,7 +307,7 @@ fn s136_a_removed_node_stops_and_its_number_stays_retired() {
 }
 
 #[test]
-fn s136_a_foreign_folder_does_not_join() {
+fn a_foreign_folder_does_not_join() {
     simulate(3, |mut world| async move {
         for (node, incarnation) in [(1, 2), (2, 2), (3, 1)] {
             world.running[&node].0.record_identity(Identity::new([7; 16], incarnation)).await.unwrap();
@@ -320,7 +320,7 @@ fn s136_a_foreign_folder_does_not_join() {
 }
 
 #[test]
-fn s137_a_member_sleeps_through_two_replacements() {
+fn a_member_sleeps_through_two_replacements() {
     simulate(3, |mut world| async move {
         world.kill(&[3]);
         world.start(&[4, 5]).await;
@@ -338,7 +338,7 @@ fn s137_a_member_sleeps_through_two_replacements() {
 }
 
 #[test]
-fn s138_an_older_copy_elects_nobody() {
+fn an_older_copy_elects_nobody() {
     simulate(3, |mut world| async move {
         world.put_back_copy().await;
         world.check_no_election_without_node_1().await;
@@ -346,7 +346,7 @@ fn s138_an_older_copy_elects_nobody() {
 }
 
 #[test]
-fn s138_a_strict_start_covers_a_copy_that_is_not_recognized() {
+fn a_strict_start_covers_a_copy_that_is_not_recognized() {
     simulate(3, |mut world| async move {
         world.put_back_copy().await;
         assert!(world.disks[&3].lose_file("identity.slots"));
@@ -356,7 +356,7 @@ fn s138_a_strict_start_covers_a_copy_that_is_not_recognized() {
 }
 
 #[test]
-fn s138_an_older_copy_keeps_waiting_when_the_longest_log_is_gone_again() {
+fn an_older_copy_keeps_waiting_when_the_longest_log_is_gone_again() {
     simulate(3, |mut world| async move {
         world.put_back_copy().await;
         world.start(&[1, 2, 3]).await;

@@ -1,4 +1,4 @@
-//! s130: a replica stops at an entry or a snapshot that its state machine cannot read, and names the reason.
+//! A replica stops at an entry or a snapshot that its state machine cannot read, and names the reason.
 
 use verdict_raft_log::{Options, Replica};
 

@@ -99,7 +99,7 @@ class Cases:
         self.serve()
         self.assert_ended(self.cancel(self.start(fault="lose", cents=1001)), "ABORTED", [])
 
-    def test_s104_a_charge_arrives_after_its_undo(self):
+    def test_a_charge_arrives_after_its_undo(self):
         self.serve()
         status = self.cancel(self.start(fault="delay"))
         self.provider.arrive.set()

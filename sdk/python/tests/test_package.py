@@ -52,7 +52,7 @@ class Package(unittest.TestCase):
     def test_the_fixtures_ignore_the_developers_own_cluster(self):
         self.run_pytest(VERDICT_CA="missing.pem", VERDICT_SERVER_NAME="nodes.shop", VERDICT_NODE="7")
 
-    def test_p26_the_oldest_protobuf_and_grpcio(self):
+    def test_the_oldest_protobuf_and_grpcio(self):
         oldest = dict(re.findall(r'"(grpcio|protobuf)>=([\d.]+)"', (ROOT / "sdk/python/pyproject.toml").read_text()))
         with tempfile.TemporaryDirectory() as folder:
             install = [sys.executable, "-m", "pip", "install", "-qq", "--no-deps", "--no-compile", "--target", folder]

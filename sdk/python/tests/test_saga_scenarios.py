@@ -72,7 +72,7 @@ class Scenarios(unittest.TestCase):
                 participants.attach()
                 yield
 
-    def test_s72_the_time_limit_passes_inside_a_handler(self):
+    def test_the_time_limit_passes_inside_a_handler(self):
         entered, may_return = threading.Event(), threading.Event()
         with self.wallet("wallet", inside=lambda: (entered.set(), may_return.wait(30))):
             saga = self.client.saga(time_limit=2)
@@ -84,7 +84,7 @@ class Scenarios(unittest.TestCase):
             self.assertFalse(handle.wait())
         self.assertEqual((self.balance(), self.database.sql("SELECT state FROM verdict_branch")), (100, [(7,)]))
 
-    def test_s78_an_error_page_is_no_reply_to_a_fence(self):
+    def test_an_error_page_is_no_reply_to_a_fence(self):
         self.rooms.statuses = [200, 404, 409, 500, 502]
         with self.wallet("wallet"):
             saga = self.client.saga(time_limit=2)
@@ -98,7 +98,7 @@ class Scenarios(unittest.TestCase):
         sold = self.rooms.rooms.db.execute("SELECT room, is_sold FROM booking").fetchall()
         self.assertEqual((self.balance(), sold), (70, [("room 7", 1)]))
 
-    def test_s83_a_service_is_redeployed_with_its_steps_renamed(self):
+    def test_a_service_is_redeployed_with_its_steps_renamed(self):
         def order(key, name):
             saga = self.client.saga(key)
             saga.step(name, 10)

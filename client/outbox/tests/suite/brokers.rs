@@ -17,10 +17,10 @@ mod rabbitmq {
     use super::*;
     use crate::common::brokers::{TestBroker as _, TestRabbitMq};
 
-    /// s96: an event that no queue receives counts as not published.
+    /// An event that no queue receives counts as not published.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs RabbitMQ"]
-    async fn s96_s127_events_wait_for_a_queue_and_for_room_in_it() {
+    async fn events_wait_for_a_queue_and_for_room_in_it() {
         let broker = TestRabbitMq::start().await;
         let (_connection, channel) = broker.channel().await;
         channel.queue_delete(TestRabbitMq::QUEUE.into(), Default::default()).await.unwrap();
@@ -58,11 +58,11 @@ mod rabbitmq {
         relay.stop().await;
     }
 
-    /// s124: a message that a consumer gives back comes again behind later ones. An inbox that remembers ids loses none.
+    /// A message that a consumer gives back comes again behind later ones. An inbox that remembers ids loses none.
     #[cfg(feature = "sqlite")]
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs RabbitMQ"]
-    async fn s124_a_message_that_comes_again_behind_later_ones_is_applied() {
+    async fn a_message_that_comes_again_behind_later_ones_is_applied() {
         let broker = TestRabbitMq::start().await;
         broker.bind("classic", &[]).await;
         let outbox = MemoryOutbox::default();
@@ -115,10 +115,10 @@ mod nats {
 
     use super::*;
 
-    /// s95: the leader of the stream is killed while events are published. Each is stored once.
+    /// The leader of the stream is killed while events are published. Each is stored once.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs NATS"]
-    async fn s95_events_survive_the_leader_of_their_stream() {
+    async fn events_survive_the_leader_of_their_stream() {
         let mut servers = nats_cluster().await;
         let urls = servers.each_ref().map(|server| server.url());
         let context = jetstream::new(connect(&urls[..]).await.unwrap());

@@ -11,7 +11,7 @@ async fn publishes(broker: &MemoryBroker, events: usize, within: Duration) {
     eventually(&format!("{events} events"), within, async || broker.messages().len() >= events).await;
 }
 
-/// s87, s121: a branch in doubt holds back only its own event.
+/// A branch in doubt holds back only its own event.
 async fn a_branch_in_doubt_holds_back_its_own_event(entities: impl Entities) {
     let broker = MemoryBroker::default();
     let relay = Relay::start("test", [0], entities.relay(), broker.clone());
@@ -85,7 +85,7 @@ async fn a_payload_that_was_written_as_text_in_sqlite_is_published() {
     relay.stop().await;
 }
 
-/// s86: the events were written on a server whose transaction ids were higher, and restored here.
+/// The events were written on a server whose transaction ids were higher, and restored here.
 #[cfg(feature = "postgres")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs PostgreSQL"]
@@ -105,7 +105,7 @@ async fn events_of_a_restored_outbox_are_published() {
     publishes(&broker, 6, Duration::from_secs(10)).await;
 }
 
-/// s88, s98, s99, s122, s123: beside a reader that holds a snapshot, the relay walks over none of the deleted rows. It holds
+/// Beside a reader that holds a snapshot, the relay walks over none of the deleted rows. It holds
 /// back nothing itself: without that reader the tables become small again.
 #[cfg(feature = "postgres")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -73,7 +73,7 @@ macro_rules! check_inbox {
         let rows = Vec::from_iter(operator::count_rows($transaction).await.unwrap());
         assert_eq!(rows, [("mail".to_owned(), 1), ("wallet".to_owned(), 1)]);
 
-        // s94: what is older than the window by the wall clock, but not by the messages, is kept.
+        // What is older than the window by the wall clock, but not by the messages, is kept.
         let inbox = Inbox::new("late", WINDOW);
         for age in [10 * HOUR, 7 * HOUR] {
             assert!(inbox.once($transaction, &self::message(age)).await.unwrap());
@@ -153,7 +153,7 @@ macro_rules! check_inbox {
     }};
 }
 
-/// s128: two consumers get the changes of one key, each of them twice and in any order, and refuse one.
+/// Two consumers get the changes of one key, each of them twice and in any order, and refuse one.
 macro_rules! check_shuffled {
     ($connections:expr, $begin:expr, $transaction:ident, $reference:expr) => {{
         let inbox = Inbox::new("ledger", WINDOW);

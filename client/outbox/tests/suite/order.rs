@@ -87,7 +87,6 @@ async fn kafka_stores_each_event() {
     events_keep_their_order(SqliteEntities::create(1), 4, broker).await;
 }
 
-/// s85, s89, s92
 async fn events_keep_their_order<B: TestBroker>(entities: impl Entities, writers: u32, mut broker: B) {
     // `RUST_LOG=info` shows what the relays do.
     let _ = tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).with_test_writer().try_init();

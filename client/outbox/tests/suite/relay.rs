@@ -81,7 +81,7 @@ async fn a_stopped_relay_is_replaced_at_once_and_a_dead_one_after_its_lease() {
     next.stop().await;
 }
 
-/// s93: a refused event holds back later events of its key, and only those. Redriven, they go out in order.
+/// A refused event holds back later events of its key, and only those. Redriven, they go out in order.
 #[tokio::test(start_paused = true)]
 async fn a_refused_event_parks_its_key() {
     let (outbox, broker) = (MemoryOutbox::default(), MemoryBroker::default());
@@ -108,7 +108,7 @@ async fn a_refused_event_parks_its_key() {
     relay.stop().await;
 }
 
-/// s125: the outbox was restored to a time before its last events.
+/// The outbox was restored to a time before its last events.
 #[tokio::test(start_paused = true)]
 async fn positions_stay_above_those_that_the_broker_has() {
     let (outbox, broker) = (MemoryOutbox::default(), MemoryBroker::default());
@@ -160,7 +160,7 @@ async fn a_recorded_batch_is_published_although_the_broker_has_later_positions()
     relay.stop().await;
 }
 
-/// s90, s92, s97: four relays of one name work on one key, and fail and hang at any point. The broker stores what is sent
+/// Four relays of one name work on one key, and fail and hang at any point. The broker stores what is sent
 /// again: at most one batch after each takeover or error, with the same positions.
 #[tokio::test(start_paused = true)]
 async fn one_relay_at_a_time_publishes() {
@@ -226,7 +226,6 @@ impl Broker for Outage {
     }
 }
 
-/// s126
 #[tokio::test(start_paused = true)]
 async fn an_outage_of_the_broker_parks_nothing_and_keeps_the_relay() {
     let outbox = MemoryOutbox::default();

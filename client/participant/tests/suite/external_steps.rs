@@ -96,7 +96,7 @@ async fn assert_no_money_is_lost(table: impl ResourceManager) {
     assert_eq!(charges.prepare(step(1, "50")).await.unwrap().vote, Vote::Refused);
     assert_eq!(provider.close(), (0, 2, 1), "a recorded answer needs no further call");
 
-    // s104: the charge has no reply, and arrives after its undo. The undo has used its key by then.
+    // The charge has no reply, and arrives after its undo. The undo has used its key by then.
     for (n, loses_requests) in [(2, true), (3, false)] {
         provider.with(|book| (book.loses_requests, book.loses_replies) = (loses_requests, true));
         unanswered(charges.prepare(step(n, "50")).await);

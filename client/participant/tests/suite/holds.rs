@@ -51,7 +51,7 @@ async fn assert_holds_isolate_sagas(seat: &dyn Seat) {
     assert_eq!(seat.hold(second, LONG, &verdict).await, held, "two sagas would sell the same seat");
     assert_eq!(node.call_count(), 0, "its time is not over");
 
-    // s105: the time of the hold is over, and the saga goes on.
+    // The time of the hold is over, and the saga goes on.
     assert_eq!(seat.hold(first, NOW, &verdict).await, Ok(2));
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!(seat.hold(second, LONG, &verdict).await, held, "the first saga may still commit");

@@ -82,7 +82,7 @@ async fn assert_steps_keep_their_rules(table: &dyn ResourceManager, database: &m
     }
     assert_eq!(table.prepare(step(1, r#"{"taka": 850}"#)).await.unwrap().vote, Vote::Refused);
 
-    // s100: the call arrives after its undo.
+    // The call arrives after its undo.
     table.rollback(settle(2)).await.unwrap();
     assert_eq!(table.prepare(step(2, r#"{"taka": 850}"#)).await.unwrap().vote, Vote::Refused);
 
@@ -107,7 +107,7 @@ async fn assert_steps_keep_their_rules(table: &dyn ResourceManager, database: &m
     assert_eq!(table.commit_one_phase(by_hand(1)).await.unwrap(), Conclusion::COMMITTED, "it was undone before");
     database.run("UPDATE wallets SET taka = 5000").await;
 
-    // s74: a newer client asks for what this service does not know.
+    // A newer client asks for what this service does not know.
     assert_eq!(refused(table.prepare(step(5, r#"{"points": 3}"#)).await).0, "UNKNOWN_INPUT");
 
     // A retriable step cannot refuse: it is done as soon as it is possible.
@@ -151,7 +151,7 @@ async fn purge_the_fence(table: &dyn ResourceManager, database: &mut dyn Session
     );
 }
 
-/// s102: while another transaction has locked the wallet, a step is not refused, but repeated.
+/// While another transaction has locked the wallet, a step is not refused, but repeated.
 async fn assert_a_lock_timeout_is_no_refusal(table: &dyn ResourceManager, holder: &mut dyn Session) {
     holder.run("BEGIN").await;
     holder.run("UPDATE wallets SET taka = taka").await;

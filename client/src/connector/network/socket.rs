@@ -125,7 +125,6 @@ mod tests {
         }
     }
 
-    /// p19
     #[test]
     fn participants_have_no_link_local_or_metadata_address() {
         let metadata = ["169.254.169.254", "::ffff:169.254.169.254", "100.100.100.200", "fd00:ec2::254"];
@@ -141,7 +140,6 @@ mod tests {
         }
     }
 
-    /// p19
     #[test]
     fn a_dns_answer_that_changes_is_checked_for_each_connection() {
         let network = FakeNetwork::new(&[&["192.0.2.1"], &["169.254.169.254"], &["169.254.169.254", "192.0.2.2"]]);

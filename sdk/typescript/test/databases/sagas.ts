@@ -97,7 +97,7 @@ for (const [kind, server] of [["postgres", bankUrl], ["mysql", shopUrl], ["sqlit
       assertEnded(await cancel(await start("step", { cents: 1001 }, "lose")), "ABORTED", [850, -850]);
     });
 
-    void test("s104 a charge arrives after its undo", async (t) => {
+    void test("a charge arrives after its undo", async (t) => {
       const { provider, start, cancel, assertEnded } = await setUp(t);
       const status = await cancel(await start("step", { cents: 850 }, "delay"));
       provider.arrive!();

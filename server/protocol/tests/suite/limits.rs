@@ -133,7 +133,7 @@ fn the_ledger_keeps_the_latest_actions_and_whole_entries() {
     assert_eq!((kept.len(), kept.first(), kept.last()), (10_000, Some(&"10001"), Some(&"2")));
 }
 
-/// The ledger's part of p14: one list does not look at all transactions. The server's tests count the lists of a page.
+/// One list does not look at all transactions. The server's tests count the lists of a page.
 #[test]
 #[allow(clippy::disallowed_methods, reason = "measures how long it takes itself")]
 fn what_a_page_shows_of_100_000_transactions_in_doubt_is_found_at_once() {

@@ -77,7 +77,6 @@ fn snapshots_of_format_7_are_recorded_with_identities_of_databases() {
     assert!(sections.any(|(name, _)| name.starts_with("identities-at-")));
 }
 
-/// s132
 #[test]
 fn a_log_of_format_1_leads_to_the_snapshots_of_its_release() {
     for (number, log) in logs(|format| format == 1).into_iter().enumerate() {
@@ -91,7 +90,7 @@ fn a_log_of_format_1_leads_to_the_snapshots_of_its_release() {
     }
 }
 
-/// s131: a node may come to `SetVersion` by a replay, from a snapshot of the release, or from one of this program.
+/// A node may come to `SetVersion` by a replay, from a snapshot of the release, or from one of this program.
 #[test]
 fn every_way_through_an_upgrade_leads_to_the_same_ledger() {
     const UPGRADE_AFTER: usize = 50;

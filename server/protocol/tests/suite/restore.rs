@@ -149,7 +149,6 @@ fn a_decided_commit_settles_once_the_cluster_resumes() {
     assert_eq!(leader.advance(Resumed), Ok(vec![]));
 }
 
-/// s139
 #[test]
 fn a_last_vote_decides_nothing_after_a_restore() {
     let mut log = Log::new();
@@ -161,7 +160,6 @@ fn a_last_vote_decides_nothing_after_a_restore() {
     assert_eq!(leader.log.ledger.check_thaw(&against), Err(RestoreError::OtherOutcome(Outcome::Aborted)));
 }
 
-/// s140
 #[test]
 fn a_commit_after_the_backup_waits_and_its_evidence_is_kept() {
     let log = Log::new();
@@ -175,7 +173,6 @@ fn a_commit_after_the_backup_waits_and_its_evidence_is_kept() {
     assert_eq!(leader.thaw(&thaw), Ok(vec![]));
 }
 
-/// s141
 #[test]
 fn the_window_covers_clients_whose_clocks_are_ahead() {
     let mut leader = restored(&Log::with(Rules::default()).ledger, at(10), Resumed);
@@ -184,7 +181,6 @@ fn the_window_covers_clients_whose_clocks_are_ahead() {
     leader.log.apply_ok(enlist(xid_created_at(300_011, 1), &[1]));
 }
 
-/// s142
 #[test]
 fn a_pivot_without_a_record_undoes_nothing() {
     let mut log = Log::new();
@@ -197,7 +193,6 @@ fn a_pivot_without_a_record_undoes_nothing() {
     assert!(matches!(leader.log.ledger.check_thaw(&thaw), Err(RestoreError::NeedsForce(_))));
 }
 
-/// s143
 #[test]
 fn a_decided_saga_waits_and_skips_the_steps_that_people_finished() {
     let mut log = Log::new();
@@ -215,7 +210,6 @@ fn a_decided_saga_waits_and_skips_the_steps_that_people_finished() {
     assert_eq!(leader.log.ledger.check_thaw(&thaw), Err(RestoreError::Called(1)));
 }
 
-/// s143
 #[test]
 fn a_lost_key_waits_for_the_release() {
     let mut log = Log::new();
@@ -232,7 +226,6 @@ fn a_lost_key_waits_for_the_release() {
     leader.log.apply_ok(begin(new, Some("other"), None));
 }
 
-/// s144
 #[test]
 fn two_restores_of_one_backup_share_no_epoch_credential_or_token() {
     let mut settings = settings(RULES);
@@ -252,7 +245,6 @@ fn two_restores_of_one_backup_share_no_epoch_credential_or_token() {
     assert!(second.ledger.settings().tokens.is_empty());
 }
 
-/// s145
 #[test]
 fn a_late_branch_waits_after_the_close_and_another_restore() {
     let mut first = restored(&Log::new().ledger, at(10), Closed);
@@ -270,7 +262,6 @@ fn a_late_branch_waits_after_the_close_and_another_restore() {
     assert_eq!(second.log.ledger.instruction(branch(xid(1), 2)), commit);
 }
 
-/// s146
 #[test]
 fn every_truncation_and_every_flipped_bit_of_a_backup_is_refused() {
     let file = backup_file(&Log::new().ledger);

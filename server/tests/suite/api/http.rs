@@ -97,7 +97,7 @@ async fn a_request_whose_body_does_not_arrive_ends() {
     assert!(reply.starts_with("HTTP/1.1 408"), "{reply}");
 }
 
-/// p07, and what a client is told when nobody answers.
+/// What a client is told when nobody answers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
 async fn a_node_without_a_majority_lives_and_is_not_ready() {
@@ -117,7 +117,6 @@ async fn a_node_without_a_majority_lives_and_is_not_ready() {
     assert!(overview.body.contains("majority"), "the console explains it: {overview:?}");
 }
 
-/// p18
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_pages_of_other_sites_cause_are_refused() {
     let cluster = Cluster::start().await;
@@ -129,7 +128,7 @@ async fn requests_that_pages_of_other_sites_cause_are_refused() {
     }
 }
 
-/// p22 and p23: the exported metrics are those of the catalog, and callers cannot add series.
+/// The exported metrics are those of the catalog, and callers cannot add series.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metrics_are_those_of_the_catalog_whatever_callers_send() {
     let cluster = Cluster::start().await;
@@ -170,7 +169,7 @@ async fn metrics_are_those_of_the_catalog_whatever_callers_send() {
     assert_eq!(exported, listed.into_iter().filter(is_due).collect());
 }
 
-/// p13: what many open tabs cost.
+/// What many open tabs cost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_tabs_cost_the_cluster_about_one_call_a_second() {
     let cluster = Cluster::start().await;
@@ -194,7 +193,7 @@ async fn a_hundred_tabs_cost_the_cluster_about_one_call_a_second() {
     assert!((1..=most).contains(&calls), "{calls} calls for 300 pages, at most {most} expected");
 }
 
-/// p11: a decision that can break atomicity.
+/// A decision that can break atomicity.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forced_decision_needs_the_preview_a_reason_and_a_piece_of_the_id() {
     let cluster = Cluster::start().await;
@@ -225,7 +224,6 @@ async fn a_forced_decision_needs_the_preview_a_reason_and_a_piece_of_the_id() {
     cluster.control("wallet").commit_one_phase.open();
 }
 
-/// p12
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_transactions_that_wait_for_a_lost_database_need_one_decision() {
     const COUNT: usize = 1_000;
@@ -284,7 +282,7 @@ fn body_for(path: &str) -> Value {
     }
 }
 
-/// p01, p06, p09 and p10: the port has no rights of its own.
+/// The port has no rights of its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_tls_each_visitor_has_the_rights_of_its_token() {
     let mut shop = Shop::open().await;

@@ -9,7 +9,7 @@ use crate::support::{MAX_WAIT, NodeProcess, free_addresses, http, name};
 
 const COUNT: usize = 20_000;
 
-/// p14. The work of a page is the number of lists that it fetches, each of at most 1,000 transactions.
+/// The work of a page is the number of lists that it fetches, each of at most 1,000 transactions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_page_does_not_fetch_all_transactions_in_doubt() {
     // One node, so that no election repeats a call.

@@ -84,7 +84,6 @@ async fn wait_for_answer(address: &str, node: &str, code: i32, answer: &str) {
     }
 }
 
-/// p08
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
 async fn a_node_cannot_stop_until_a_lagging_one_has_caught_up() {

@@ -81,7 +81,7 @@ fn run_command(shop: &Shop, line: &str) -> Result<String, String> {
     if output.status.success() { Ok(stdout(&output)) } else { Err(stderr(&output)) }
 }
 
-/// s133. The client and the participant are configured with the founder only, which is removed.
+/// The client and the participant are configured with the founder only, which is removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
 async fn a_cluster_grows_and_shrinks_under_load_without_a_failed_call() {
@@ -199,7 +199,6 @@ async fn the_copied_folder_of_a_single_node_starts_unless_the_restart_is_strict(
     assert_eq!(client.get(decision.xid).await.unwrap().decision, Some(decision));
 }
 
-/// s144
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_node_grows_before_it_resumes_and_refuses_an_old_node() {
     let mut shop = Shop::open().await;

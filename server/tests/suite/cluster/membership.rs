@@ -103,7 +103,7 @@ async fn a_node_that_is_no_member_and_a_node_of_another_cluster_are_refused() {
     cluster.wait_for_log(1, other_cluster).await;
 }
 
-/// s138: no running node knows that the copy is older.
+/// No running node knows that the copy is older.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_copy_waits_for_the_only_node_with_the_commits() {
     let mut cluster = Cluster::start().await;
@@ -126,7 +126,7 @@ async fn an_older_copy_waits_for_the_only_node_with_the_commits() {
     cluster.wait_for_log(3, "joined the cluster").await;
 }
 
-/// s136: both clusters have the same name.
+/// Both clusters have the same name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_folder_of_another_cluster_is_refused() {
     let mut other = Cluster::start().await;
@@ -145,7 +145,7 @@ async fn the_folder_of_another_cluster_is_refused() {
     assert_eq!(commit(transaction, &RESOURCES[..1], "work").await.outcome, Outcome::Committed);
 }
 
-/// s137: no node is at its recorded address.
+/// No node is at its recorded address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_addresses_change_at_once() {
     let mut cluster = Cluster::start().await;

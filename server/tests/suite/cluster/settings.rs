@@ -67,9 +67,9 @@ async fn a_file_changes_settings_after_its_differences_were_shown() {
     assert!(audit.contains("ada") && audit.contains("less is enough"), "{audit}");
 }
 
-/// p02: what the settings withdraw ends at once, and nothing else does.
+/// What the settings withdraw ends at once, and nothing else does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p02_a_blocked_client_and_a_revoked_token_lose_their_rights_at_once() {
+async fn a_blocked_client_and_a_revoked_token_lose_their_rights_at_once() {
     let shop = Shop::open().await;
     let (blocked, other) =
         (shop.connect(shop.create("client", "old")), shop.connect(shop.create("client", "checkout")));
@@ -114,9 +114,9 @@ async fn p02_a_blocked_client_and_a_revoked_token_lose_their_rights_at_once() {
     assert!(stdout(&shop.as_admin(&["audit"])).contains("admin admin"));
 }
 
-/// p21: a tenant at its quota still reads and ends its transactions, and takes no room from others.
+/// A tenant at its quota still reads and ends its transactions, and takes no room from others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p21_tenants_do_not_see_each_other_and_have_quotas() {
+async fn tenants_do_not_see_each_other_and_have_quotas() {
     let shop = Shop::open().await;
     let _participants = shop.attach(&["seats", "wallet"]).await;
     let (checkout, bank) =
@@ -172,9 +172,9 @@ async fn p21_tenants_do_not_see_each_other_and_have_quotas() {
     assert!(stdout(&shop.as_admin(&["tx", "show", &of_bank.xid().to_string()])).contains("ACTIVE"));
 }
 
-/// p03: after everything has expired, each node names the file and the date; with new certificates nothing is lost.
+/// After everything has expired, each node names the file and the date; with new certificates nothing is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p03_a_cluster_goes_on_after_its_certificates_have_expired() {
+async fn a_cluster_goes_on_after_its_certificates_have_expired() {
     let mut shop = Shop::open().await;
     let client = shop.connect(shop.create("client", "checkout"));
     let xid = {

@@ -17,10 +17,9 @@ use verdict_proto::peer::v1::{Message, peer_client::PeerClient};
 
 use crate::support::{MAX_WAIT, NodeProcess, Shop, free_addresses, name, stderr, stdout, verdict};
 
-/// p05, p09, p31, p32
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
-async fn p05_from_an_empty_folder_to_a_commit_with_certificates() {
+async fn from_an_empty_folder_to_a_commit_with_certificates() {
     let shop = Shop::open().await;
     let plain = verdict(["cluster", "status", "--timeout", "1s", "--node", &shop.nodes[0]]).output().unwrap();
     assert!(stderr(&plain).contains("may use TLS"), "{}", stderr(&plain));
@@ -31,7 +30,7 @@ async fn p05_from_an_empty_folder_to_a_commit_with_certificates() {
     booking.add(name("wallet"), "".into()).unwrap();
     assert_eq!(booking.commit().await.unwrap().outcome, Outcome::Committed);
 
-    // p09: whichever node gets the call, a reader changes nothing, and sees everything.
+    // Whichever node gets the call, a reader changes nothing, and sees everything.
     shop.create("reader", "anna");
     for node in &shop.nodes {
         let refused = shop.run("anna", &["tx", "retry", "--node", node, &booking.xid().to_string()]);
@@ -42,7 +41,7 @@ async fn p05_from_an_empty_folder_to_a_commit_with_certificates() {
     let without = verdict(["cluster", "status", "--node", &shop.nodes[0]]).output().unwrap();
     assert!(!without.status.success());
 
-    // p31: a participant can't attach for another one, and gets none of its payloads.
+    // A participant can't attach for another one, and gets none of its payloads.
     let spy = shop.participant("seats", "spy");
     let by = Instant::now() + MAX_WAIT;
     loop {
@@ -55,7 +54,7 @@ async fn p05_from_an_empty_folder_to_a_commit_with_certificates() {
         sleep(Duration::from_millis(20)).await;
     }
 
-    // p32: with the certificate of node 2, nobody can send messages as node 3.
+    // With the certificate of node 2, nobody can send messages as node 3.
     let tls = shop.load(&shop.path("node-2/node"));
     let address = endpoint(&shop.nodes[0], Duration::from_secs(2)).unwrap();
     let send = async |tls: &Tls| {
@@ -67,10 +66,10 @@ async fn p05_from_an_empty_folder_to_a_commit_with_certificates() {
     assert_eq!(send(&shop.create("client", "mallory")).await.code(), Code::PermissionDenied);
 }
 
-/// p20: connections that never finish their handshake are in nobody's way.
+/// Connections that never finish their handshake are in nobody's way.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "measures time, so it needs an idle machine"]
-async fn p20_a_thousand_silent_connections_do_not_delay_a_client() {
+async fn a_thousand_silent_connections_do_not_delay_a_client() {
     let shop = Shop::open().await;
     let tls = shop.create("client", "checkout");
     // Each time with a new connection.
@@ -88,9 +87,9 @@ async fn p20_a_thousand_silent_connections_do_not_delay_a_client() {
     assert!(beside < before * 5 + Duration::from_millis(100), "{before:?} before, {beside:?} beside them");
 }
 
-/// p04: a certificate with another name, or one that does not fit its key, does not replace the old one.
+/// A certificate with another name, or one that does not fit its key, does not replace the old one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p04_certificates_are_replaced_while_a_program_runs() {
+async fn certificates_are_replaced_while_a_program_runs() {
     let shop = Shop::open().await;
     let tls = shop.create("client", "checkout");
     let client = shop.connect(tls.clone());

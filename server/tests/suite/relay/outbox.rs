@@ -97,7 +97,7 @@ async fn add(client: &Client, key: &str, payload: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs PostgreSQL and NATS"]
-async fn s91_relays_publish_events_and_take_over_from_a_killed_one() {
+async fn relays_publish_events_and_take_over_from_a_killed_one() {
     let shop = Shop::open().await;
     let (code, _, errors) = shop.outbox(&["status"]);
     assert_eq!(code, Some(1));
@@ -128,10 +128,10 @@ async fn s91_relays_publish_events_and_take_over_from_a_killed_one() {
     assert!(errors.contains("lanes that do not exist"), "{errors}");
 }
 
-/// s120: a relay that is stopped at any point, also while it changes its lane, is replaced. When it goes on, it adds nothing.
+/// A relay that is stopped at any point, also while it changes its lane, is replaced. When it goes on, it adds nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs PostgreSQL and NATS"]
-async fn s120_a_relay_that_is_paused_is_replaced_and_adds_nothing_later() {
+async fn a_relay_that_is_paused_is_replaced_and_adds_nothing_later() {
     let shop = Shop::open().await;
     shop.outbox(&["init"]);
     let client = shop.postgres.client("shop").await;

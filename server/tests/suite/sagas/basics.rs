@@ -91,9 +91,9 @@ async fn the_outcome_of_a_saga_needs_two_appends_and_with_a_pivot_three() {
     }
 }
 
-/// s110: a client repeats its key while its first saga is being undone.
+/// A client repeats its key while its first saga is being undone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s70_s110_undo_is_repeated_in_order_and_then_the_key_is_free() {
+async fn undo_is_repeated_in_order_and_then_the_key_is_free() {
     let cluster = Cluster::start().await;
     let verdict = cluster.client();
     let mut saga = two_steps(&verdict, "booking 1");
@@ -113,9 +113,9 @@ async fn s70_s110_undo_is_repeated_in_order_and_then_the_key_is_free() {
     assert!(matches!(two_steps(&verdict, "booking 1").run().await, Ok(SagaOutcome::Committed(_))), "the key is free");
 }
 
-/// s84: the leader dies between a reply and the next call.
+/// The leader dies between a reply and the next call.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s84_a_saga_goes_on_after_the_loss_of_its_leader() {
+async fn a_saga_goes_on_after_the_loss_of_its_leader() {
     let mut cluster = Cluster::start().await;
     let verdict = cluster.client();
     for (leader_dies, kept) in [("wallet", "step 2 runs"), ("tickets", "the pivot decides")] {
@@ -145,9 +145,9 @@ async fn s84_a_saga_goes_on_after_the_loss_of_its_leader() {
     }
 }
 
-/// s71: all nodes die with many sagas under way, and no client asks again.
+/// All nodes die with many sagas under way, and no client asks again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s71_sagas_end_after_all_nodes_were_killed_without_a_new_request() {
+async fn sagas_end_after_all_nodes_were_killed_without_a_new_request() {
     const SAGAS: usize = 100;
     let mut cluster = Cluster::start().await;
     let verdict = cluster.client();
@@ -199,9 +199,9 @@ async fn give_up_silent_step() -> Duration {
     took
 }
 
-/// s80: a participant never replies.
+/// A participant never replies.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s80_a_step_without_a_reply_is_undone_after_its_time() {
+async fn a_step_without_a_reply_is_undone_after_its_time() {
     give_up_silent_step().await;
 }
 
@@ -212,9 +212,9 @@ async fn a_step_without_a_reply_gives_up_in_time() {
     assert!(took < Duration::from_secs(4), "it took {took:?}");
 }
 
-/// s107: a cancel while the pivot runs.
+/// A cancel while the pivot runs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s107_a_cancel_while_the_pivot_decides_returns_the_outcome() {
+async fn a_cancel_while_the_pivot_decides_returns_the_outcome() {
     let cluster = Cluster::start().await;
     let verdict = cluster.client();
     let pivot = &cluster.control("tickets").commit_one_phase;
@@ -239,9 +239,9 @@ async fn s107_a_cancel_while_the_pivot_decides_returns_the_outcome() {
     assert_eq!(cluster.runs("seats", saga.xid(), 1), (1, 1 - committed));
 }
 
-/// s82: a list over the limit.
+/// A list over the limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s82_a_saga_that_cannot_be_carried_out_is_refused_before_its_first_step() {
+async fn a_saga_that_cannot_be_carried_out_is_refused_before_its_first_step() {
     let cluster = Cluster::start().await;
     let verdict = cluster.client();
     let mut long = verdict.saga("long");
@@ -274,9 +274,9 @@ async fn s82_a_saga_that_cannot_be_carried_out_is_refused_before_its_first_step(
     assert_eq!(cluster.control("seats").prepare.calls(), 0);
 }
 
-/// s103: an operator records a refund by hand while the service is down, and then it comes back.
+/// An operator records a refund by hand while the service is down, and then it comes back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s103_a_step_that_was_undone_by_hand_delays_no_other_and_is_not_undone_again() {
+async fn a_step_that_was_undone_by_hand_delays_no_other_and_is_not_undone_again() {
     let cluster = Cluster::start().await;
     let verdict = cluster.client();
     let mut saga = two_steps(&verdict, "booking 1");
@@ -318,9 +318,9 @@ async fn a_step_that_was_undone_by_hand_and_by_its_service_is_reported() {
     cluster.wait_for_status(saga.xid(), "the step was undone twice", is_reported).await;
 }
 
-/// s79: the sender of a message dies, after its local transaction has committed or rolled back.
+/// The sender of a message dies, after its local transaction has committed or rolled back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s79_a_message_is_sent_if_and_only_if_the_senders_transaction_commits() {
+async fn a_message_is_sent_if_and_only_if_the_senders_transaction_commits() {
     let cluster = Cluster::start().await;
     let verdict = cluster.client();
     for (commits, sender_dies) in [(true, false), (true, true), (false, false), (false, true)] {

@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep};
 use verdict_client::{CallError, SagaOutcome, SagaStep, State, Transaction};
 use verdict_participant::{ParticipantOptions, Participants, ResourceManager, TransactionHandler, TransactionStep};
 
-/// s75: refuse at each step, kill the leader there, and exactly what was done is undone.
+/// Refuse at each step, kill the leader there, and exactly what was done is undone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s75_a_refusal_at_any_step_undoes_what_was_done_although_the_leader_dies() {
+async fn a_refusal_at_any_step_undoes_what_was_done_although_the_leader_dies() {
     const ORDER: [&str; 3] = ["seats", "wallet", "tickets"];
     let mut cluster = Cluster::start().await;
     let verdict = cluster.client();
@@ -39,10 +39,10 @@ async fn s75_a_refusal_at_any_step_undoes_what_was_done_although_the_leader_dies
     }
 }
 
-/// s77: a step's own time limit holds over two changes of leader.
+/// A step's own time limit holds over two changes of leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "measures time, so it needs an idle machine"]
-async fn s77_a_step_gives_up_in_time_although_the_leader_changes_twice() {
+async fn a_step_gives_up_in_time_although_the_leader_changes_twice() {
     const GIVE_UP: Duration = Duration::from_secs(5);
     let mut cluster = Cluster::start().await;
     let verdict = cluster.client();
@@ -86,17 +86,17 @@ async fn sagas_commit_while_others_wait_for_an_absent_participant() {
     run_sagas_beside_waiting_ones().await;
 }
 
-/// s73: one participant is gone, and the sagas that do not need it end in time.
+/// One participant is gone, and the sagas that do not need it end in time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "measures time, so it needs an idle machine"]
-async fn s73_sagas_that_do_not_need_an_absent_participant_are_not_delayed() {
+async fn sagas_that_do_not_need_an_absent_participant_are_not_delayed() {
     let took = run_sagas_beside_waiting_ones().await;
     assert!(took < Duration::from_secs(15), "it took {took:?}");
 }
 
-/// s109: a refund while the service behind it is down.
+/// A refund while the service behind it is down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s109_a_service_that_is_down_delays_the_undo_before_it_unless_all_are_undone_at_once() {
+async fn a_service_that_is_down_delays_the_undo_before_it_unless_all_are_undone_at_once() {
     let cluster = Cluster::start().await;
     let verdict = cluster.client();
     for at_once in [false, true] {
@@ -134,9 +134,9 @@ impl TransactionHandler for Move {
     }
 }
 
-/// s76: the leader dies while a step's own transaction runs. The step is done once.
+/// The leader dies while a step's own transaction runs. The step is done once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s76_a_transaction_as_a_step_is_done_once_and_undone_by_another_one() {
+async fn a_transaction_as_a_step_is_done_once_and_undone_by_another_one() {
     let mut cluster = Cluster::start_by_stream(&[], &["tickets"]).await;
     let verdict = cluster.client();
     let manager: Arc<dyn ResourceManager> = Arc::new(TransactionStep::new(verdict.clone(), Move));

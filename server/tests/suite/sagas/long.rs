@@ -35,9 +35,9 @@ fn postdated_xids_match_the_vectors_of_all_sdks() {
     }
 }
 
-/// s108: a client opens its session while its saga waits.
+/// A client opens its session while its saga waits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s108_waiting_sagas_delay_no_session_take_no_room_from_other_work_and_cause_no_inquiries() {
+async fn waiting_sagas_delay_no_session_take_no_room_from_other_work_and_cause_no_inquiries() {
     let cluster =
         Cluster::start_with_config("approval = 'signal'\n[limits]\nopen = 3\nbranches_per_resource = 2\n").await;
     let verdict = cluster.client();
@@ -60,9 +60,9 @@ async fn s108_waiting_sagas_delay_no_session_take_no_room_from_other_work_and_ca
     cluster.wait_until_confirmed(&[("seats", branch)]).await;
 }
 
-/// s81: many waiting sagas are cancelled at once. `VERDICT_TEST_RUNS=200` makes it 100,000.
+/// Many waiting sagas are cancelled at once. `VERDICT_TEST_RUNS=200` makes it 100,000.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s81_after_all_waiting_sagas_are_cancelled_no_timer_or_call_is_left() {
+async fn after_all_waiting_sagas_are_cancelled_no_timer_or_call_is_left() {
     let node = crate::support::LocalNode::start(|options, _| {
         let kind = |address: &str| verdict_server::ParticipantAddress::Endpoint(address.to_owned());
         options.resources.extend(["signal", "timer"].map(|it| (crate::support::name(it), kind(it))));

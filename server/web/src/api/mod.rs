@@ -262,7 +262,7 @@ mod tests {
 
     use super::*;
 
-    /// p17: no client breaks by accident.
+    /// No client breaks by accident.
     #[test]
     fn the_api_is_as_documented() {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/openapi.json");

@@ -92,7 +92,6 @@ pub(crate) async fn add_headers(mut response: Response) -> Response {
 mod tests {
     use super::*;
 
-    /// p18
     #[test]
     fn a_name_that_another_site_can_have_is_refused() {
         for host in ["127.0.0.1:7480", "[::1]:7480", "localhost", "localhost:9000", "verdict.lan:7480", "10.0.0.7"] {

@@ -159,7 +159,6 @@ mod tests {
         })
     }
 
-    /// p16
     #[test]
     fn as_many_branches_as_a_transaction_can_have_are_in_one_picture() {
         let names: Vec<String> = (1..=256).map(|number| format!("r{number}")).collect();

@@ -64,7 +64,6 @@ impl Cluster {
     }
 }
 
-/// s140
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_branch_of_a_commit_after_the_backup_waits_and_is_shown() {
     let mut cluster = Cluster::start().await;
@@ -113,7 +112,6 @@ async fn a_branch_of_a_commit_after_the_backup_waits_and_is_shown() {
     succeeded(&cluster.admin_command("tx saga seats=3"));
 }
 
-/// s139
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_vote_that_only_the_survivor_has_decides_nothing() {
     let mut cluster = Cluster::start().await;
@@ -145,7 +143,6 @@ async fn a_vote_that_only_the_survivor_has_decides_nothing() {
     cluster.wait_for("the rollback", |it| it.runs("seats", xid, 1) == (1, 1)).await;
 }
 
-/// s144, s146
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
 async fn a_restore_overwrites_nothing_and_each_one_is_a_new_incarnation() {
