@@ -1,9 +1,12 @@
-//! What must hold for any bytes. The tests of the client try those in `corpus`. To look for others, in the folder `client`:
+//! What must hold for any bytes. The tests of the client try those in the archives of `corpus`. To look for others, in
+//! the folder `client`:
 //!
 //! ```sh
 //! cargo install cargo-fuzz
-//! cargo +nightly fuzz run certificate        # or: message
-//! cargo +nightly fuzz cmin certificate       # keeps only inputs that others do not replace
+//! tar -C fuzz/corpus -xf fuzz/corpus/certificate.tar    # or: message
+//! cargo +nightly fuzz run certificate
+//! cargo +nightly fuzz cmin certificate                  # keeps only inputs that others do not replace
+//! tar -C fuzz/corpus -cf fuzz/corpus/certificate.tar --format=ustar --sort=name --mtime=@0 --owner=0 --group=0 certificate
 //! ```
 
 use std::fmt::Debug;
