@@ -92,19 +92,6 @@
   <build>
     <pluginManagement>
       <plugins>
-        <!-- Each folder in a module's folders.txt is a source root. They share a package, so that no class has to be public. -->
-        <plugin>
-          <groupId>org.codehaus.mojo</groupId>
-          <artifactId>build-helper-maven-plugin</artifactId>
-          <version>3.6.1</version>
-          <executions>
-            <execution>
-              <goals>
-                <goal>add-source</goal>
-              </goals>
-            </execution>
-          </executions>
-        </plugin>
         <plugin>
           <artifactId>maven-clean-plugin</artifactId>
           <version>3.5.0</version>
@@ -165,7 +152,7 @@
           <configLocation>checkstyle.xml</configLocation>
           <includeTestSourceDirectory>true</includeTestSourceDirectory>
           <!-- Without the generated sources. -->
-          <sourceDirectories>${project.basedir}/src/main</sourceDirectories>
+          <sourceDirectories>${project.basedir}/src/main/java</sourceDirectories>
         </configuration>
         <executions>
           <execution>

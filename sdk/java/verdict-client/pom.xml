@@ -71,22 +71,6 @@
     </resources>
     <plugins>
       <plugin>
-        <groupId>org.codehaus.mojo</groupId>
-        <artifactId>build-helper-maven-plugin</artifactId>
-        <configuration>
-          <sources>
-            <source>src/main/client</source>
-            <source>src/main/events</source>
-            <source>src/main/transaction</source>
-            <source>src/main/saga</source>
-            <source>src/main/participant</source>
-            <source>src/main/db</source>
-            <source>src/main/rpc</source>
-            <source>src/main/core</source>
-          </sources>
-        </configuration>
-      </plugin>
-      <plugin>
         <groupId>io.github.ascopes</groupId>
         <artifactId>protobuf-maven-plugin</artifactId>
         <version>3.10.3</version>

@@ -73,30 +73,4 @@
       <scope>test</scope>
     </dependency>
   </dependencies>
-
-  <build>
-    <plugins>
-      <plugin>
-        <groupId>org.codehaus.mojo</groupId>
-        <artifactId>build-helper-maven-plugin</artifactId>
-        <configuration>
-          <sources>
-            <source>src/main/adapters/jms</source>
-            <source>src/main/adapters/agroal</source>
-            <source>src/main/adapters/h2</source>
-            <source>src/main/adapters/mysql</source>
-            <source>src/main/adapters/postgres</source>
-            <source>src/main/db</source>
-            <source>src/main/guards/procedures</source>
-            <source>src/main/guards/tenants</source>
-            <source>src/main/services</source>
-            <source>src/main/transaction</source>
-            <source>src/main/participant</source>
-            <source>src/main/rpc</source>
-            <source>src/main/core</source>
-          </sources>
-        </configuration>
-      </plugin>
-    </plugins>
-  </build>
 </project>

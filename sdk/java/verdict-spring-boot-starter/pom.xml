@@ -165,26 +165,6 @@
   <build>
     <plugins>
       <plugin>
-        <groupId>org.codehaus.mojo</groupId>
-        <artifactId>build-helper-maven-plugin</artifactId>
-        <configuration>
-          <sources>
-            <source>src/main/client</source>
-            <source>src/main/guards/start</source>
-            <source>src/main/adapters/actuator</source>
-            <source>src/main/services</source>
-            <source>src/main/adapters/redis</source>
-            <source>src/main/guards/caches</source>
-            <source>src/main/transaction</source>
-            <source>src/main/adapters/hibernate</source>
-            <source>src/main/guards/tenants</source>
-            <source>src/main/db</source>
-            <source>src/main/adapters/spring</source>
-            <source>src/main/core</source>
-          </sources>
-        </configuration>
-      </plugin>
-      <plugin>
         <artifactId>maven-compiler-plugin</artifactId>
         <configuration>
           <!-- It needs spring-web, so only verdict-spring-boot4-tests runs it. -->
