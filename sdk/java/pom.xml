@@ -10,23 +10,20 @@
   <name>Verdict for Java</name>
 
   <modules>
-    <module>acceptance</module>
-    <module>clinic-boot3</module>
-    <module>clinic-boot4</module>
-    <module>differential-driver</module>
-    <module>scenario-driver</module>
-    <module>verdict-testing</module>
     <module>verdict-client</module>
-    <module>verdict-test-servers</module>
     <module>verdict-jta</module>
     <module>verdict-plain-spring-boot-starter</module>
     <module>verdict-spring-boot-starter</module>
-    <module>verdict-spring-boot4-tests</module>
+    <module>verdict-testing</module>
   </modules>
 
   <properties>
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
+    <!-- The tests need servers and further modules, which the profile `tests` adds. -->
+    <maven.test.skip>true</maven.test.skip>
+    <!-- The top of the repository. Modules in tests/ are one folder deeper, and set it themselves. -->
+    <checkout>${project.basedir}/../../..</checkout>
     <checkstyle.version>12.3.1</checkstyle.version>
     <feign.version>13.6</feign.version>
     <grpc.version>1.85.1</grpc.version>
@@ -131,7 +128,7 @@
             <argLine>-Xmx256m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -da:org.h2...</argLine>
             <systemPropertyVariables>
               <!-- The environment variable VERDICT_BINARY overrides it. -->
-              <verdict.binary>${project.basedir}/../../../target/debug/verdict</verdict.binary>
+              <verdict.binary>${checkout}/target/debug/verdict</verdict.binary>
             </systemPropertyVariables>
           </configuration>
         </plugin>
@@ -167,11 +164,28 @@
   </build>
 
   <profiles>
+    <!-- Adds the modules in tests/, and compiles and runs the tests of all modules. -->
+    <profile>
+      <id>tests</id>
+      <properties>
+        <maven.test.skip>false</maven.test.skip>
+      </properties>
+      <modules>
+        <module>tests/acceptance</module>
+        <module>tests/clinic-boot3</module>
+        <module>tests/clinic-boot4</module>
+        <module>tests/differential-driver</module>
+        <module>tests/scenario-driver</module>
+        <module>tests/verdict-spring-boot4-tests</module>
+        <module>tests/verdict-test-servers</module>
+      </modules>
+    </profile>
     <!-- Adds the comparison with Narayana and Atomikos, which takes minutes. -->
     <profile>
       <id>peers</id>
       <modules>
-        <module>peers</module>
+        <module>../../benches/peers/java</module>
+        <module>tests/verdict-test-servers</module>
       </modules>
     </profile>
     <!-- Adds jars with the sources and the Javadoc. -->

@@ -33,35 +33,13 @@
       <groupId>com.google.code.gson</groupId>
       <artifactId>gson</artifactId>
     </dependency>
-    <dependency>
-      <groupId>dev.verdict</groupId>
-      <artifactId>verdict-testing</artifactId>
-      <scope>test</scope>
-    </dependency>
-    <dependency>
-      <groupId>org.junit.jupiter</groupId>
-      <artifactId>junit-jupiter</artifactId>
-      <scope>test</scope>
-    </dependency>
-    <dependency>
-      <groupId>dev.verdict</groupId>
-      <artifactId>verdict-test-servers</artifactId>
-      <version>${project.version}</version>
-      <scope>test</scope>
-      <exclusions>
-        <exclusion>
-          <groupId>org.apache.activemq</groupId>
-          <artifactId>*</artifactId>
-        </exclusion>
-      </exclusions>
-    </dependency>
   </dependencies>
 
   <build>
     <!-- All SDKs have the same tables. -->
     <resources>
       <resource>
-        <directory>${project.basedir}/../../../client/participant/src</directory>
+        <directory>${checkout}/client/participant/src</directory>
         <targetPath>dev/verdict</targetPath>
         <includes>
           <include>postgres/table/verdict_branch.sql</include>
@@ -77,7 +55,7 @@
         <configuration>
           <protocVersion>${protobuf.version}</protocVersion>
           <sourceDirectories>
-            <sourceDirectory>${project.basedir}/../../../proto/proto</sourceDirectory>
+            <sourceDirectory>${checkout}/proto/proto</sourceDirectory>
           </sourceDirectories>
           <includes>
             <include>verdict/v1/verdict.proto</include>
@@ -102,4 +80,35 @@
       </plugin>
     </plugins>
   </build>
+
+  <profiles>
+    <!-- Maven resolves the dependencies of tests even if it skips the tests. -->
+    <profile>
+      <id>tests</id>
+      <dependencies>
+        <dependency>
+          <groupId>dev.verdict</groupId>
+          <artifactId>verdict-testing</artifactId>
+          <scope>test</scope>
+        </dependency>
+        <dependency>
+          <groupId>org.junit.jupiter</groupId>
+          <artifactId>junit-jupiter</artifactId>
+          <scope>test</scope>
+        </dependency>
+        <dependency>
+          <groupId>dev.verdict</groupId>
+          <artifactId>verdict-test-servers</artifactId>
+          <version>${project.version}</version>
+          <scope>test</scope>
+          <exclusions>
+            <exclusion>
+              <groupId>org.apache.activemq</groupId>
+              <artifactId>*</artifactId>
+            </exclusion>
+          </exclusions>
+        </dependency>
+      </dependencies>
+    </profile>
+  </profiles>
 </project>
