@@ -5,6 +5,8 @@ import dev.verdict.Rules.Plan;
 import dev.verdict.Rules.Request;
 import dev.verdict.Rules.Row;
 import dev.verdict.Rules.Work;
+import dev.verdict.internal.db.LocalTransaction;
+import dev.verdict.internal.participant.BranchLocks;
 import dev.verdict.v1.BranchId;
 import dev.verdict.v1.OnePhaseRequest;
 import dev.verdict.v1.OnePhaseResponse;

@@ -3,6 +3,7 @@ package dev.verdict;
 import com.google.protobuf.ByteString;
 import com.google.protobuf.MessageLite;
 import dev.verdict.Probes.Health;
+import dev.verdict.internal.Texts;
 import dev.verdict.v1.Branch;
 import dev.verdict.v1.ClusterStatusRequest;
 import dev.verdict.v1.ClusterStatusResponse;

@@ -5,6 +5,7 @@ import dev.verdict.Intentions.Intention;
 import dev.verdict.Rules.Request;
 import dev.verdict.Rules.Row;
 import dev.verdict.Rules.State;
+import dev.verdict.internal.participant.BranchLocks;
 import dev.verdict.v1.BranchId;
 import dev.verdict.v1.OnePhaseRequest;
 import dev.verdict.v1.OnePhaseResponse;

@@ -1,6 +1,7 @@
 package dev.verdict;
 
 import com.google.protobuf.ByteString;
+import dev.verdict.internal.Threads;
 import dev.verdict.v1.HoldRequest;
 import dev.verdict.v1.HoldResponse;
 import dev.verdict.v1.HoldsGrpc;

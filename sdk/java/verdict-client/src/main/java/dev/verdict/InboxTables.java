@@ -1,6 +1,8 @@
 package dev.verdict;
 
 import dev.verdict.Inbox.Order;
+import dev.verdict.internal.events.EventDatabase;
+import dev.verdict.internal.events.EventHeaders;
 import java.sql.Connection;
 import java.sql.ResultSet;
 import java.sql.SQLException;

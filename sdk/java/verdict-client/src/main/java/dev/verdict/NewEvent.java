@@ -1,5 +1,6 @@
 package dev.verdict;
 
+import dev.verdict.internal.events.EventDatabase;
 import java.util.Map;
 import java.util.Objects;
 import java.util.TreeMap;

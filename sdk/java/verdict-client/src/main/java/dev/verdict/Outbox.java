@@ -1,5 +1,7 @@
 package dev.verdict;
 
+import dev.verdict.internal.events.EventDatabase;
+import dev.verdict.internal.events.EventHeaders;
 import java.nio.charset.StandardCharsets;
 import java.sql.Connection;
 import java.sql.SQLException;

@@ -1,6 +1,7 @@
 package dev.verdict;
 
 import dev.verdict.Rules.Row;
+import dev.verdict.internal.db.LocalTransaction;
 import dev.verdict.v1.BranchId;
 import dev.verdict.v1.Reason;
 import dev.verdict.v1.Stamp;

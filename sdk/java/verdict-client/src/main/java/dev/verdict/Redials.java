@@ -1,5 +1,6 @@
 package dev.verdict;
 
+import dev.verdict.internal.Threads;
 import io.grpc.ClientCall;
 import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;

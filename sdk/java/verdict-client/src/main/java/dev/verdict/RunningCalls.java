@@ -1,5 +1,7 @@
 package dev.verdict;
 
+import dev.verdict.internal.Texts;
+import dev.verdict.internal.Threads;
 import dev.verdict.v1.Ask;
 import dev.verdict.v1.BranchId;
 import dev.verdict.v1.NotAnswered;

@@ -1,5 +1,6 @@
 package dev.verdict;
 
+import dev.verdict.internal.Texts;
 import dev.verdict.v1.FindSagaRequest;
 import dev.verdict.v1.SagasGrpc;
 import dev.verdict.v1.SignalRequest;

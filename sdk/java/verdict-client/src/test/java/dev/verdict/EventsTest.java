@@ -7,6 +7,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import dev.verdict.Inbox.Applied;
 import dev.verdict.Inbox.Effect;
 import dev.verdict.Inbox.Order;
+import dev.verdict.internal.db.Statements;
 import dev.verdict.servers.DatabaseServer;
 import dev.verdict.testing.TestCluster;
 import java.io.IOException;

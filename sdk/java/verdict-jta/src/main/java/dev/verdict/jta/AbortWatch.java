@@ -1,5 +1,6 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.xa.SqlErrors;
 import dev.verdict.v1.Outcome;
 import dev.verdict.v1.Reason;
 import dev.verdict.v1.TransactionStatus;

@@ -3,6 +3,8 @@ package dev.verdict.jta;
 import com.google.protobuf.ByteString;
 import dev.verdict.Hold;
 import dev.verdict.VerdictException;
+import dev.verdict.jta.internal.xa.BranchXid;
+import dev.verdict.jta.internal.xa.XaErrors;
 import dev.verdict.v1.Branch;
 import dev.verdict.v1.BranchStatus;
 import dev.verdict.v1.Outcome;

@@ -1,6 +1,8 @@
 package dev.verdict.jta;
 
 import dev.verdict.VerdictException;
+import dev.verdict.jta.internal.Backoff;
+import dev.verdict.jta.internal.xa.BranchXid;
 import dev.verdict.v1.Branch;
 import dev.verdict.v1.Outcome;
 import dev.verdict.v1.Settlement;

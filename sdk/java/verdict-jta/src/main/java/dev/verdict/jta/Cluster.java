@@ -9,6 +9,8 @@ import dev.verdict.UnknownOutcomeException;
 import dev.verdict.Verdict;
 import dev.verdict.VerdictException;
 import dev.verdict.Xids;
+import dev.verdict.jta.internal.xa.BranchXid;
+import dev.verdict.jta.internal.xa.XaErrors;
 import dev.verdict.v1.BeginRequest;
 import dev.verdict.v1.Branch;
 import dev.verdict.v1.BranchId;

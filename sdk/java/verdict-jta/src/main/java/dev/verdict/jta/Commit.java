@@ -2,6 +2,8 @@ package dev.verdict.jta;
 
 import dev.verdict.Hold;
 import dev.verdict.VerdictException;
+import dev.verdict.jta.internal.xa.BranchXid;
+import dev.verdict.jta.internal.xa.XaErrors;
 import dev.verdict.v1.Branch;
 import dev.verdict.v1.Outcome;
 import dev.verdict.v1.Reason;

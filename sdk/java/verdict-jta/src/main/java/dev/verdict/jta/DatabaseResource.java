@@ -1,6 +1,7 @@
 package dev.verdict.jta;
 
 import dev.verdict.jta.internal.SessionSettings;
+import dev.verdict.jta.internal.xa.BranchXid;
 import dev.verdict.v1.CheckDatabaseRequest;
 import java.sql.SQLException;
 import java.sql.Statement;

@@ -1,6 +1,14 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.Proxies;
 import dev.verdict.jta.internal.SessionSettings;
+import dev.verdict.jta.internal.db.Effects;
+import dev.verdict.jta.internal.db.LazyAutoCommit;
+import dev.verdict.jta.internal.db.TextKind;
+import dev.verdict.jta.internal.tenants.HandleSetup;
+import dev.verdict.jta.internal.tenants.Routines;
+import dev.verdict.jta.internal.tenants.WatchedSession;
+import dev.verdict.jta.internal.xa.XaErrors;
 import io.agroal.api.transaction.TransactionAware;
 import jakarta.transaction.SystemException;
 import java.lang.System.Logger;

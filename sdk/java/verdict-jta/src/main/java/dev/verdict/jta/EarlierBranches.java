@@ -1,5 +1,8 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.Backoff;
+import dev.verdict.jta.internal.xa.BranchXid;
+import dev.verdict.jta.internal.xa.XaErrors;
 import java.lang.System.Logger;
 import java.sql.Connection;
 import java.sql.PreparedStatement;

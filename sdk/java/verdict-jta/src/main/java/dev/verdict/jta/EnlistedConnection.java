@@ -1,5 +1,7 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.Proxies;
+import dev.verdict.jta.internal.tenants.SwitchedHandle;
 import io.agroal.pool.ConnectionHandler;
 import jakarta.transaction.Transaction;
 import java.lang.reflect.Method;

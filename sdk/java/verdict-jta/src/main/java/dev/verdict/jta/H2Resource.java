@@ -1,5 +1,7 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.db.PostgresText;
+import dev.verdict.jta.internal.xa.BranchXid;
 import java.sql.SQLException;
 import java.util.regex.Pattern;
 import javax.transaction.xa.XAException;

@@ -1,6 +1,11 @@
 package dev.verdict.jta;
 
 import dev.verdict.jta.internal.SessionSettings;
+import dev.verdict.jta.internal.db.BranchesTable;
+import dev.verdict.jta.internal.db.Effects;
+import dev.verdict.jta.internal.db.ProcedureWatch;
+import dev.verdict.jta.internal.xa.BranchXid;
+import dev.verdict.jta.internal.xa.XaErrors;
 import java.lang.reflect.Method;
 import java.sql.Connection;
 import java.sql.ResultSet;

@@ -1,5 +1,6 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.xa.BranchXid;
 import java.sql.SQLException;
 import java.util.concurrent.atomic.LongAdder;
 import javax.transaction.xa.XAException;

@@ -2,6 +2,7 @@ package dev.verdict.jta;
 
 import dev.verdict.Hold;
 import dev.verdict.Verdict;
+import dev.verdict.jta.internal.xa.BranchXid;
 import dev.verdict.v1.Branch;
 import dev.verdict.v1.CheckDatabaseRequest;
 import dev.verdict.v1.Outcome;

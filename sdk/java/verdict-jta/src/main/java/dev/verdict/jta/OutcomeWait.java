@@ -1,6 +1,7 @@
 package dev.verdict.jta;
 
 import dev.verdict.VerdictException;
+import dev.verdict.jta.internal.Backoff;
 import dev.verdict.v1.Outcome;
 import dev.verdict.v1.Settlement;
 import dev.verdict.v1.State;

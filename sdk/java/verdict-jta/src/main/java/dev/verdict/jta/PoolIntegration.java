@@ -1,5 +1,7 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.tenants.SettingsSwitch;
+import dev.verdict.jta.internal.tenants.SwitchedHandle;
 import io.agroal.api.transaction.TransactionAware;
 import io.agroal.api.transaction.TransactionIntegration;
 import io.agroal.pool.ConnectionHandler;

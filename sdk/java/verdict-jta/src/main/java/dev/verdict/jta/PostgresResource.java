@@ -1,6 +1,10 @@
 package dev.verdict.jta;
 
 import dev.verdict.jta.internal.SessionSettings;
+import dev.verdict.jta.internal.db.Effects;
+import dev.verdict.jta.internal.db.PostgresText;
+import dev.verdict.jta.internal.xa.BranchXid;
+import dev.verdict.jta.internal.xa.XaErrors;
 import java.lang.System.Logger;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;

@@ -1,5 +1,6 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.xa.BranchXid;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.time.Duration;

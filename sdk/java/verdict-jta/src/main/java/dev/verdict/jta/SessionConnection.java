@@ -1,6 +1,10 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.Proxies;
 import dev.verdict.jta.internal.SettingNames;
+import dev.verdict.jta.internal.db.Effects;
+import dev.verdict.jta.internal.db.TextKind;
+import dev.verdict.jta.internal.tenants.HandleSetup;
 import java.lang.reflect.Method;
 import java.sql.Connection;
 import java.sql.DatabaseMetaData;

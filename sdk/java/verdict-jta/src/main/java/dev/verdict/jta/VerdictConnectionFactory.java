@@ -1,5 +1,7 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.Proxies;
+import dev.verdict.jta.internal.xa.BranchXid;
 import jakarta.jms.ConnectionFactory;
 import jakarta.jms.JMSException;
 import jakarta.jms.QueueSession;

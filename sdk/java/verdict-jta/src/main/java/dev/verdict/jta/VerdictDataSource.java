@@ -1,5 +1,11 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.db.BranchesTable;
+import dev.verdict.jta.internal.db.DatabaseChecks;
+import dev.verdict.jta.internal.db.Login;
+import dev.verdict.jta.internal.tenants.HandleSetup;
+import dev.verdict.jta.internal.tenants.Routines;
+import dev.verdict.jta.internal.xa.BranchXid;
 import dev.verdict.v1.CheckDatabaseRequest;
 import io.agroal.api.AgroalDataSource;
 import io.agroal.api.AgroalDataSourceListener;

@@ -3,6 +3,8 @@ package dev.verdict.jta;
 import dev.verdict.Hold;
 import dev.verdict.Verdict;
 import dev.verdict.VerdictException;
+import dev.verdict.jta.internal.Threads;
+import dev.verdict.jta.internal.xa.BranchXid;
 import jakarta.transaction.HeuristicMixedException;
 import jakarta.transaction.HeuristicRollbackException;
 import jakarta.transaction.InvalidTransactionException;

@@ -1,6 +1,8 @@
 package dev.verdict.jta;
 
 import com.google.protobuf.ByteString;
+import dev.verdict.jta.internal.xa.BranchXid;
+import dev.verdict.jta.internal.xa.XaErrors;
 import dev.verdict.v1.Branch;
 import dev.verdict.v1.Settlement;
 import dev.verdict.v1.Vote;

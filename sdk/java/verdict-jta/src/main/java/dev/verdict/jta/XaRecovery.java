@@ -3,6 +3,8 @@ package dev.verdict.jta;
 import com.google.protobuf.ByteString;
 import dev.verdict.Participant;
 import dev.verdict.Xids;
+import dev.verdict.jta.internal.xa.BranchXid;
+import dev.verdict.jta.internal.xa.XaErrors;
 import dev.verdict.v1.BranchId;
 import dev.verdict.v1.OnePhaseRequest;
 import dev.verdict.v1.OnePhaseResponse;

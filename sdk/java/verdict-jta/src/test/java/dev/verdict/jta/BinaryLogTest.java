@@ -4,6 +4,7 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import dev.verdict.Verdict;
+import dev.verdict.jta.internal.Proxies;
 import dev.verdict.servers.Await;
 import dev.verdict.servers.DatabaseServer;
 import dev.verdict.testing.TestCluster;

@@ -3,6 +3,7 @@ package dev.verdict.jta;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
+import dev.verdict.jta.internal.Proxies;
 import dev.verdict.servers.Await;
 import dev.verdict.v1.Outcome;
 import java.nio.file.Path;

@@ -6,6 +6,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.google.protobuf.ByteString;
 import dev.verdict.Xids;
+import dev.verdict.jta.internal.xa.BranchXid;
 import dev.verdict.servers.Await;
 import dev.verdict.v1.BranchId;
 import dev.verdict.v1.OnePhaseRequest;

@@ -12,6 +12,7 @@ import dev.verdict.Saga;
 import dev.verdict.Transaction;
 import dev.verdict.Verdict;
 import dev.verdict.Xids;
+import dev.verdict.jta.internal.db.DatabaseChecks;
 import dev.verdict.servers.DatabaseServer;
 import dev.verdict.v1.CommitRequest;
 import dev.verdict.v1.Vote;

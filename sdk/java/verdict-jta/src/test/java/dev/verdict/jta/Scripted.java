@@ -1,5 +1,6 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.xa.XaErrors;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;

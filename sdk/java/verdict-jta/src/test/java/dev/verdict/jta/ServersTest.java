@@ -5,6 +5,7 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import dev.verdict.Verdict;
+import dev.verdict.jta.internal.xa.BranchXid;
 import dev.verdict.servers.Await;
 import dev.verdict.servers.DatabaseServer;
 import dev.verdict.testing.TestCluster;

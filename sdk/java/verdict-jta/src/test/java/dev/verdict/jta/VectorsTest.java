@@ -7,6 +7,8 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import com.google.gson.JsonElement;
 import com.google.gson.JsonObject;
 import com.google.gson.JsonParser;
+import dev.verdict.jta.internal.db.DatabaseChecks;
+import dev.verdict.jta.internal.xa.BranchXid;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;

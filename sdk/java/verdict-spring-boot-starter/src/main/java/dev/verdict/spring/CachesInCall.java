@@ -1,5 +1,6 @@
 package dev.verdict.spring;
 
+import dev.verdict.spring.internal.caches.CacheRules;
 import jakarta.persistence.CacheRetrieveMode;
 import jakarta.persistence.CacheStoreMode;
 import jakarta.transaction.Status;

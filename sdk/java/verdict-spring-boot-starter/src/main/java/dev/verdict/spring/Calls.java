@@ -3,6 +3,8 @@ package dev.verdict.spring;
 import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.OutgoingCall;
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.internal.Libraries;
+import dev.verdict.spring.internal.SpringInternals;
 import jakarta.transaction.RollbackException;
 import java.io.Closeable;
 import java.io.IOException;

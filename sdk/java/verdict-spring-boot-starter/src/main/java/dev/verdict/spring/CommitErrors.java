@@ -1,6 +1,7 @@
 package dev.verdict.spring;
 
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.internal.Libraries;
 import java.sql.SQLException;
 import java.util.Collection;
 import org.springframework.dao.CannotAcquireLockException;

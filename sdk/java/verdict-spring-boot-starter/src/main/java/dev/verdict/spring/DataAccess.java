@@ -1,6 +1,9 @@
 package dev.verdict.spring;
 
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.internal.JpaFactories;
+import dev.verdict.spring.internal.Libraries;
+import dev.verdict.spring.internal.tenants.WrappedPool;
 import jakarta.persistence.EntityManagerFactory;
 import java.util.List;
 import javax.sql.DataSource;

@@ -1,5 +1,6 @@
 package dev.verdict.spring;
 
+import dev.verdict.spring.internal.Libraries;
 import java.lang.reflect.Method;
 import java.util.ArrayList;
 import java.util.Arrays;

@@ -2,6 +2,11 @@ package dev.verdict.spring;
 
 import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.internal.Proxies;
+import dev.verdict.spring.internal.SpringInternals;
+import dev.verdict.spring.internal.caches.CacheChanges;
+import dev.verdict.spring.internal.caches.CacheRules;
+import dev.verdict.spring.internal.caches.EvictionLog;
 import jakarta.transaction.TransactionSynchronizationRegistry;
 import java.util.Map;
 import java.util.Objects;

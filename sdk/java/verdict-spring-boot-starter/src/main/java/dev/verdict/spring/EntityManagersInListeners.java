@@ -1,5 +1,7 @@
 package dev.verdict.spring;
 
+import dev.verdict.spring.internal.Libraries;
+import dev.verdict.spring.internal.db.BoundConnections;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;

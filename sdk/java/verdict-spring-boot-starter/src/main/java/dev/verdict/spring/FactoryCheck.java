@@ -1,5 +1,6 @@
 package dev.verdict.spring;
 
+import dev.verdict.spring.internal.Libraries;
 import jakarta.persistence.EntityManagerFactory;
 import java.util.List;
 import java.util.Map;

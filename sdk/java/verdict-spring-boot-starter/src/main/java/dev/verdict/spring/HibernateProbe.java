@@ -1,7 +1,9 @@
 package dev.verdict.spring;
 
+import dev.verdict.spring.internal.Libraries;
 import java.io.IOException;
 import java.io.UncheckedIOException;
+import java.util.List;
 import java.util.Set;
 import java.util.TreeSet;
 import java.util.concurrent.Callable;
@@ -58,9 +60,11 @@ final class HibernateProbe {
     static Set<String> findMissing(ClassLoader loader) {
         HibernateProbe probe = new HibernateProbe(loader);
         try {
-            for (Resource each : new PathMatchingResourcePatternResolver(loader)
-                    .getResources("classpath*:dev/verdict/spring/*.class")) {
-                probe.read(each);
+            for (String classes : List.of("*.class", "internal/**/*.class")) {
+                for (Resource each : new PathMatchingResourcePatternResolver(loader)
+                        .getResources("classpath*:dev/verdict/spring/" + classes)) {
+                    probe.read(each);
+                }
             }
         } catch (IOException error) {
             throw new UncheckedIOException(error);

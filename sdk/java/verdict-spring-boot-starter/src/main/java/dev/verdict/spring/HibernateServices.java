@@ -1,6 +1,10 @@
 package dev.verdict.spring;
 
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.internal.Proxies;
+import dev.verdict.spring.internal.tenants.SessionAnchor;
+import dev.verdict.spring.internal.tenants.TenantConnection;
+import dev.verdict.spring.internal.tenants.WrappedPool;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;

@@ -1,6 +1,9 @@
 package dev.verdict.spring;
 
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.internal.JpaFactories;
+import dev.verdict.spring.internal.SpringInternals;
+import dev.verdict.spring.internal.tenants.WrappedPool;
 import jakarta.persistence.EntityManager;
 import java.util.Map;
 import java.util.Properties;

@@ -1,5 +1,6 @@
 package dev.verdict.spring;
 
+import dev.verdict.spring.internal.Libraries;
 import java.util.Set;
 import org.springframework.transaction.support.TransactionSynchronization;
 

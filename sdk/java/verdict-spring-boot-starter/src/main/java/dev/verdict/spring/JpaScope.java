@@ -1,5 +1,10 @@
 package dev.verdict.spring;
 
+import dev.verdict.spring.internal.Libraries;
+import dev.verdict.spring.internal.db.BoundConnections;
+import dev.verdict.spring.internal.tenants.PoolUsers;
+import dev.verdict.spring.internal.tenants.SessionAnchor;
+import dev.verdict.spring.internal.tenants.TenantSwitch;
 import jakarta.transaction.TransactionSynchronizationRegistry;
 import java.util.ArrayList;
 import java.util.HashMap;

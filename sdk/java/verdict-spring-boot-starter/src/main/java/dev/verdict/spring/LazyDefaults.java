@@ -1,5 +1,6 @@
 package dev.verdict.spring;
 
+import dev.verdict.spring.internal.SpringInternals;
 import java.util.Collection;
 import java.util.List;
 import java.util.Objects;

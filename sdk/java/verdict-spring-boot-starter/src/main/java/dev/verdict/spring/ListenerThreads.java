@@ -1,6 +1,11 @@
 package dev.verdict.spring;
 
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.internal.JpaFactories;
+import dev.verdict.spring.internal.Libraries;
+import dev.verdict.spring.internal.db.RoutingKeys;
+import dev.verdict.spring.internal.tenants.TenantSwitch;
+import dev.verdict.spring.internal.tenants.WrappedPool;
 import jakarta.transaction.InvalidTransactionException;
 import jakarta.transaction.Transaction;
 import jakarta.transaction.TransactionSynchronizationRegistry;

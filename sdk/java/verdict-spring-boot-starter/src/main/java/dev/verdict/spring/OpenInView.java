@@ -1,5 +1,7 @@
 package dev.verdict.spring;
 
+import dev.verdict.spring.internal.tenants.SessionAnchor;
+import dev.verdict.spring.internal.tenants.WrappedPool;
 import jakarta.persistence.EntityManagerFactory;
 import org.springframework.orm.jpa.EntityManagerFactoryInfo;
 import org.springframework.orm.jpa.EntityManagerFactoryUtils;

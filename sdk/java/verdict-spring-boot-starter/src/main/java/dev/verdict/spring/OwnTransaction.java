@@ -2,6 +2,7 @@ package dev.verdict.spring;
 
 import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.internal.Proxies;
 import jakarta.transaction.Synchronization;
 import java.lang.reflect.Field;
 import java.lang.reflect.Method;

@@ -1,6 +1,10 @@
 package dev.verdict.spring;
 
 import dev.verdict.Verdict;
+import dev.verdict.spring.internal.Libraries;
+import dev.verdict.spring.internal.caches.EvictionLog;
+import dev.verdict.spring.internal.caches.RedisEvictionLog;
+import dev.verdict.spring.internal.caches.RedisSweep;
 import java.util.Map;
 import java.util.Optional;
 import java.util.Set;

@@ -2,6 +2,8 @@ package dev.verdict.spring;
 
 import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.internal.Proxies;
+import dev.verdict.spring.internal.caches.CacheRules;
 import java.lang.reflect.Method;
 import java.util.List;
 import java.util.Set;

@@ -1,5 +1,7 @@
 package dev.verdict.spring;
 
+import dev.verdict.spring.internal.caches.CacheRules;
+import dev.verdict.spring.internal.caches.EvictionLog;
 import jakarta.transaction.TransactionSynchronizationRegistry;
 import java.util.List;
 import java.util.Optional;

@@ -1,6 +1,8 @@
 package dev.verdict.spring;
 
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.internal.Libraries;
+import dev.verdict.spring.internal.tenants.WrappedPool;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.lang.reflect.AnnotatedElement;

@@ -1,5 +1,6 @@
 package dev.verdict.spring;
 
+import dev.verdict.spring.internal.tenants.SessionAnchor;
 import jakarta.persistence.EntityManager;
 import java.sql.Connection;
 import java.util.Collection;

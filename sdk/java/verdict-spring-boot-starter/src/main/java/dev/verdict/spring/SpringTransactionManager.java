@@ -2,6 +2,9 @@ package dev.verdict.spring;
 
 import dev.verdict.jta.IncomingCall;
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.internal.JpaFactories;
+import dev.verdict.spring.internal.Libraries;
+import dev.verdict.spring.internal.db.BoundConnections;
 import jakarta.transaction.NotSupportedException;
 import jakarta.transaction.Synchronization;
 import jakarta.transaction.SystemException;

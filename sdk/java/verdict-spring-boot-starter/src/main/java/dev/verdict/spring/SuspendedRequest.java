@@ -1,5 +1,6 @@
 package dev.verdict.spring;
 
+import dev.verdict.spring.internal.Libraries;
 import jakarta.transaction.SystemException;
 import jakarta.transaction.Transaction;
 import java.util.Map;

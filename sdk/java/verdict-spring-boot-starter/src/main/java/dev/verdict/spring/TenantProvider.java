@@ -1,6 +1,10 @@
 package dev.verdict.spring;
 
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.internal.JpaFactories;
+import dev.verdict.spring.internal.tenants.ConnectionSource;
+import dev.verdict.spring.internal.tenants.SessionAnchor;
+import dev.verdict.spring.internal.tenants.TenantConnection;
 import jakarta.transaction.Transaction;
 import java.lang.reflect.Method;
 import java.lang.reflect.Modifier;
@@ -77,7 +81,7 @@ final class TenantProvider extends ConnectionSource implements MethodInterceptor
     }
 
     @Override
-    Connection get(Object tenant) throws SQLException {
+    public Connection get(Object tenant) throws SQLException {
         Connection connection = (Connection) call(GET, tenant);
         // A lazy proxy takes its connection only for this call.
         if (manager.getTransaction() != null
@@ -96,12 +100,12 @@ final class TenantProvider extends ConnectionSource implements MethodInterceptor
     }
 
     @Override
-    void release(Object tenant, Connection connection) throws SQLException {
+    public void release(Object tenant, Connection connection) throws SQLException {
         call(RELEASE, tenant, connection);
     }
 
     @Override
-    boolean isThreadsTenant(Object tenant) {
+    public boolean isThreadsTenant(Object tenant) {
         return Tenants.current(factory).filter(tenant::equals).isPresent();
     }
 

@@ -1,5 +1,6 @@
 package dev.verdict.spring;
 
+import dev.verdict.spring.internal.tenants.WrappedPool;
 import java.lang.reflect.Method;
 import java.util.Optional;
 import org.hibernate.SharedSessionContract;

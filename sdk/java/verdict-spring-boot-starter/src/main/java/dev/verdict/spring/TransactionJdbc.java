@@ -1,5 +1,10 @@
 package dev.verdict.spring;
 
+import dev.verdict.spring.internal.Proxies;
+import dev.verdict.spring.internal.db.BoundConnections;
+import dev.verdict.spring.internal.tenants.SessionAnchor;
+import dev.verdict.spring.internal.tenants.TenantConnection;
+import dev.verdict.spring.internal.tenants.WrappedPool;
 import java.lang.reflect.Method;
 import java.sql.Connection;
 import java.sql.SQLException;

@@ -6,6 +6,7 @@ import dev.verdict.Tls;
 import dev.verdict.Verdict;
 import dev.verdict.jta.VerdictConnectionFactory;
 import dev.verdict.jta.VerdictTransactionManager;
+import dev.verdict.spring.internal.JpaFactories;
 import jakarta.jms.XAConnectionFactory;
 import jakarta.transaction.TransactionSynchronizationRegistry;
 import java.lang.reflect.Method;

@@ -1,0 +1,2 @@
+/** Helpers of the client. It is no API, and can change in any release. */
+package dev.verdict.internal;
