@@ -9,6 +9,14 @@
   <packaging>pom</packaging>
   <name>Verdict for Java</name>
 
+  <licenses>
+    <license>
+      <name>Apache-2.0</name>
+      <url>https://www.apache.org/licenses/LICENSE-2.0.txt</url>
+      <distribution>repo</distribution>
+    </license>
+  </licenses>
+
   <modules>
     <module>verdict-client</module>
     <module>verdict-jta</module>
@@ -24,6 +32,8 @@
     <maven.test.skip>true</maven.test.skip>
     <!-- The top of the repository. Modules in tests/ are one folder deeper, and set it themselves. -->
     <checkout>${project.basedir}/../../..</checkout>
+    <!-- Each module for users sets the name that Java derives from its jar's file, which programs may already require. -->
+    <module.name>verdict.tests</module.name>
     <checkstyle.version>12.3.1</checkstyle.version>
     <feign.version>13.6</feign.version>
     <grpc.version>1.85.1</grpc.version>
@@ -104,6 +114,13 @@
         <plugin>
           <artifactId>maven-jar-plugin</artifactId>
           <version>3.4.2</version>
+          <configuration>
+            <archive>
+              <manifestEntries>
+                <Automatic-Module-Name>${module.name}</Automatic-Module-Name>
+              </manifestEntries>
+            </archive>
+          </configuration>
         </plugin>
         <plugin>
           <artifactId>maven-resources-plugin</artifactId>

@@ -11,6 +11,10 @@
   <artifactId>verdict-client</artifactId>
   <description>Transactions, sagas and participants of Verdict.</description>
 
+  <properties>
+    <module.name>verdict.client</module.name>
+  </properties>
+
   <dependencies>
     <dependency>
       <groupId>io.grpc</groupId>

@@ -11,6 +11,10 @@
   <artifactId>verdict-jta</artifactId>
   <description>A Jakarta Transactions manager whose log is a Verdict cluster, with pools for JDBC and JMS.</description>
 
+  <properties>
+    <module.name>verdict.jta</module.name>
+  </properties>
+
   <dependencies>
     <dependency>
       <groupId>dev.verdict</groupId>

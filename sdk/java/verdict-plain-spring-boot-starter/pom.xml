@@ -11,6 +11,10 @@
   <artifactId>verdict-plain-spring-boot-starter</artifactId>
   <description>Verdict's starter for a Spring Boot application that was written without JTA.</description>
 
+  <properties>
+    <module.name>verdict.plain.spring.boot.starter</module.name>
+  </properties>
+
   <dependencies>
     <dependency>
       <groupId>dev.verdict</groupId>

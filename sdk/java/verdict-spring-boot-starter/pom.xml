@@ -12,6 +12,7 @@
   <description>Makes Verdict the JTA transaction manager of a Spring Boot 3.1 to 4 application.</description>
 
   <properties>
+    <module.name>verdict.spring.boot.starter</module.name>
     <spring-boot.version>3.5.16</spring-boot.version>
   </properties>
 

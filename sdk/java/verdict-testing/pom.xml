@@ -10,4 +10,8 @@
   </parent>
   <artifactId>verdict-testing</artifactId>
   <description>Starts real Verdict nodes for tests.</description>
+
+  <properties>
+    <module.name>verdict.testing</module.name>
+  </properties>
 </project>
