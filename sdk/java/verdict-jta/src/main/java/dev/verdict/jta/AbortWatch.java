@@ -66,17 +66,20 @@ final class AbortWatch {
         }
     }
 
-    /** Call it after the last statement. Returns null if the transaction may commit without the log. */
-    Commit.Result checkUnloggedCommit() {
+    /** Call it after the last statement. Empty if the transaction may commit without the log. */
+    Optional<Commit.Result> checkUnloggedCommit() {
         if (cancel == null && !transaction.names.mayBeVictim()) {
-            return null;
+            return Optional.empty();
         }
         boolean hasReply = lookUp(cancel != null);
         if (logged != null) {
-            return describeAbort(cancel);
+            return Optional.of(describeAbort(cancel));
         }
-        return hasReply || cancel == null ? null : Commit.Result.rolledBack(transaction.xid,
-                "a statement was cancelled, perhaps because of a deadlock, and the cluster did not reply", cancel);
+        if (hasReply || cancel == null) {
+            return Optional.empty();
+        }
+        return Optional.of(Commit.Result.rolledBack(transaction.xid,
+                "a statement was cancelled, perhaps because of a deadlock, and the cluster did not reply", cancel));
     }
 
     /**

@@ -103,29 +103,27 @@ final class Commit {
     }
 
     Result run(Hold hold) {
-        Result result = endWriters();
-        if (result == null) {
-            result = hasOneWriter() && writers.get(0).resource.isOnePhaseDurable()
-                    ? commitOnePhase(writers.get(0)) : commitTwoPhases(hold);
-        }
+        Result result = endWriters().orElseGet(() -> commitWriters(hold));
         return endReaders(result);
+    }
+
+    private Result commitWriters(Hold hold) {
+        return hasOneWriter() && writers.get(0).resource.isOnePhaseDurable()
+                ? commitOnePhase(writers.get(0)) : commitTwoPhases(hold);
     }
 
     private boolean hasOneWriter() {
         return writers.size() == 1 && !spansServices;
     }
 
-    /** Returns null unless the work is rolled back. */
-    Result prepareForCaller() {
-        Result refusal = endWriters();
-        if (refusal == null) {
-            refusal = prepareWriters();
-        }
-        if (refusal == null) {
+    /** Returns the refusal, if the work is rolled back. */
+    Optional<Result> prepareForCaller() {
+        Optional<Result> refusal = endWriters().or(this::prepareWriters);
+        if (refusal.isEmpty()) {
             // Otherwise a caller with more look-ups than the pool has connections would wait for itself.
             lookUps.forEach(XaBranch::commitReadOnly);
             lookUps.forEach(XaBranch::release);
-            return null;
+            return Optional.empty();
         }
         // This needs no recorded abort: no vote has left this process, so no Commit can list the branches.
         Map<BranchXid, Settlement> settlements = new LinkedHashMap<>();
@@ -133,7 +131,7 @@ final class Commit {
             branch.settle(false, true);
             settlements.put(branch.xid, branch.settlement());
         }
-        return endReaders(judge(false, settlements, refusal));
+        return Optional.of(endReaders(judge(false, settlements, refusal)));
     }
 
     /** With those of the services that this one has called. */
@@ -144,7 +142,7 @@ final class Commit {
 
     /** Applies the outcome of the caller's transaction. */
     Result follow(TransactionStatus decided) {
-        return endReaders(apply(decided, null));
+        return endReaders(apply(decided, Optional.empty()));
     }
 
     private List<XaBranch> listPrepared() {
@@ -158,8 +156,8 @@ final class Commit {
         return result.unlessDamaged(xid, branches, callees);
     }
 
-    /** Sets the read-only branches aside. Returns null unless a branch has refused. */
-    private Result endWriters() {
+    /** Sets the read-only branches aside. Returns the refusal, if a branch has refused. */
+    private Optional<Result> endWriters() {
         boolean hasSeveral = spansServices || branches.size() > 1;
         XaBranch current = null;
         try {
@@ -193,10 +191,10 @@ final class Commit {
             }
         } catch (XAException | RuntimeException error) {
             abandonUnprepared();
-            return refused(current, error);
+            return Optional.of(refused(current, error));
         }
         readers.forEach(XaBranch::voteReadOnly);
-        return null;
+        return Optional.empty();
     }
 
     private void abandonUnprepared() {
@@ -204,10 +202,10 @@ final class Commit {
         branches.forEach(XaBranch::abandon);
     }
 
-    /** Before a commit without the log. Returns null unless the work is rolled back. */
-    private Result abandonIfAborted() {
-        Result abort = aborts.checkUnloggedCommit();
-        if (abort != null) {
+    /** Before a commit without the log. Returns the abort, if the work is rolled back. */
+    private Optional<Result> abandonIfAborted() {
+        Optional<Result> abort = aborts.checkUnloggedCommit();
+        if (abort.isPresent()) {
             abandonUnprepared();
         }
         return abort;
@@ -219,9 +217,9 @@ final class Commit {
     }
 
     private Result commitOnePhase(XaBranch branch) {
-        Result abort = abandonIfAborted();
-        if (abort != null) {
-            return abort;
+        Optional<Result> abort = abandonIfAborted();
+        if (abort.isPresent()) {
+            return abort.get();
         }
         onStatus.accept(Status.STATUS_COMMITTING);
         try {
@@ -232,7 +230,8 @@ final class Commit {
                 return refused(branch, error);
             }
             if (XaErrors.isHeuristic(error)) {
-                return judge(true, Map.of(branch.xid, XaErrors.settlement(error, true).orElseThrow()), null);
+                Settlement settlement = XaErrors.settlement(error, true).orElseThrow();
+                return judge(true, Map.of(branch.xid, settlement), Optional.empty());
             }
             String advice = "its only branch failed to commit, and only the data in " + branch.xid.resource()
                     + " shows whether it did: " + XaErrors.describe(error);
@@ -240,21 +239,21 @@ final class Commit {
         }
     }
 
-    /** Returns null unless a branch has refused. */
-    private Result prepareWriters() {
+    /** Returns the refusal, if a branch has refused. */
+    private Optional<Result> prepareWriters() {
         for (List<XaBranch> group : Parallel.group(writers)) {
             Parallel.run(group, workers, XaBranch::prepare);
             for (XaBranch branch : group) {
                 if (branch.refusal() != null) {
                     abandonUnprepared();
-                    return refused(branch, branch.refusal());
+                    return Optional.of(refused(branch, branch.refusal()));
                 }
                 if (branch.isIdle()) {
                     readers.add(branch);
                 }
             }
         }
-        return null;
+        return Optional.empty();
     }
 
     private Result commitTwoPhases(Hold hold) {
@@ -265,19 +264,19 @@ final class Commit {
             return Result.rolledBack(xid, "could not record the reply of a called service: " + problem.get(), null);
         }
         // Before PREPARE, because a prepared branch could not roll back during an outage.
-        Result abort = hasOneWriter() ? abandonIfAborted() : null;
-        if (abort != null) {
-            return abort;
+        Optional<Result> abort = hasOneWriter() ? abandonIfAborted() : Optional.empty();
+        if (abort.isPresent()) {
+            return abort.get();
         }
         long start = System.nanoTime();
-        Result refusal = prepareWriters();
-        if (listPrepared().isEmpty() && (refusal != null || !spansServices)) {
-            return refusal == null ? Objects.requireNonNullElse(abandonIfAborted(), Result.COMMITTED) : refusal;
+        Optional<Result> refusal = prepareWriters();
+        if (listPrepared().isEmpty() && (refusal.isPresent() || !spansServices)) {
+            return refusal.or(this::abandonIfAborted).orElse(Result.COMMITTED);
         }
-        if (refusal == null) {
+        if (refusal.isEmpty()) {
             onStatus.accept(Status.STATUS_PREPARED);
         }
-        boolean triesAlone = refusal == null && hasOneWriter() && System.nanoTime() - start < MAX_ALONE_NANOS;
+        boolean triesAlone = refusal.isEmpty() && hasOneWriter() && System.nanoTime() - start < MAX_ALONE_NANOS;
         if (triesAlone && writers.get(0).commitAlone()) {
             return Result.COMMITTED;
         }
@@ -286,8 +285,8 @@ final class Commit {
         try {
             decided = cluster.decide(xid, votes(), hold::close);
         } catch (VerdictException failure) {
-            if (refusal != null) {
-                return refusal;
+            if (refusal.isPresent()) {
+                return refusal.get();
             }
             String advice = "look it up with `verdict tx show " + xid + "` (" + failure.getMessage() + ")";
             return new Result(Status.STATUS_UNKNOWN, new OutcomeUnknownException(xid, advice, failure));
@@ -301,13 +300,13 @@ final class Commit {
         return result;
     }
 
-    private Result apply(TransactionStatus decided, Result refusal) {
+    private Result apply(TransactionStatus decided, Optional<Result> refusal) {
         aborts.noticeStatus(decided);
         Reason reason = decided.getReason();
         boolean commit = decided.getOutcome() == Outcome.COMMITTED;
         isDecidedToCommit = commit;
-        if (!commit && refusal == null) {
-            refusal = Result.rolledBack(xid, reason.getText() + " (" + reason.getCode() + ")", null);
+        if (!commit && refusal.isEmpty()) {
+            refusal = Optional.of(Result.rolledBack(xid, reason.getText() + " (" + reason.getCode() + ")", null));
         }
         Map<BranchXid, Settlement> settlements = settle(listPrepared(), decided, commit);
         if (!isJoined) {
@@ -363,10 +362,10 @@ final class Commit {
     }
 
     /** An unsettled branch counts as ending as decided, since the cluster repeats the decision. */
-    private Result judge(boolean commit, Map<BranchXid, Settlement> settlements, Result refusal) {
+    private Result judge(boolean commit, Map<BranchXid, Settlement> settlements, Optional<Result> refusal) {
         Collection<Settlement> all = settlements.values();
         if (all.stream().allMatch(each -> each == Settlement.DONE || each == Settlement.SETTLEMENT_UNSPECIFIED)) {
-            return commit ? Result.COMMITTED : refusal;
+            return commit ? Result.COMMITTED : refusal.orElseThrow();
         }
         String text = "transaction " + xid + " had to " + (commit ? "commit" : "roll back")
                 + ", but a resource decided by itself: " + settlements;

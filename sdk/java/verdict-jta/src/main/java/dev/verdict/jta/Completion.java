@@ -14,6 +14,7 @@ import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.util.List;
 import java.util.Objects;
+import java.util.Optional;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Consumer;
@@ -87,22 +88,20 @@ final class Completion {
 
     /** Ends the work of a request. Its connections and synchronizations then wait for the outcome in a worker. */
     Votes prepareForCaller() {
-        Commit commit = null;
         Commit.Result refusal;
         try {
             manager.runAssociated(transaction, transaction::runBeforeCompletion);
             if (transaction.startPreparing()) {
-                commit = new Commit(transaction, branches, callees, transaction::setStatus);
-                refusal = commit.prepareForCaller();
-                if (refusal != null) {
-                    transaction.aborts.awaitCancels();
+                Commit commit = new Commit(transaction, branches, callees, transaction::setStatus);
+                Optional<Commit.Result> refused = commit.prepareForCaller();
+                if (refused.isEmpty()) {
+                    return awaitOutcomeInBackground(commit);
                 }
+                refusal = refused.get();
+                transaction.aborts.awaitCancels();
             } else {
                 rollBackBranches();
                 refusal = judgeRollback();
-            }
-            if (refusal == null) {
-                return awaitOutcomeInBackground(commit);
             }
         } catch (RuntimeException | Error error) {
             LOG.log(Level.ERROR, "could not prepare " + transaction, error);
