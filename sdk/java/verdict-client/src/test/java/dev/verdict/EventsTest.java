@@ -37,7 +37,7 @@ import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.FieldSource;
 
-/** sdk/scenarios/test_events.py adds a relay, and another SDK. */
+/** tests/scenarios/test_events.py adds a relay, and another SDK. */
 class EventsTest {
     private static final List<DatabaseServer> SERVERS = new ArrayList<>();
     @TempDir

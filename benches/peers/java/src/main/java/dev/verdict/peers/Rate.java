@@ -34,7 +34,7 @@ import org.mariadb.jdbc.MariaDbDataSource;
 import org.postgresql.xa.PGXADataSource;
 
 /**
- * Closed load of transfers on one manager, for {@code server/benches/peers/run.py}. Prints one line of JSON. The peers
+ * Closed load of transfers on one manager, for {@code benches/peers/run.py}. Prints one line of JSON. The peers
  * keep their logs in the working directory.
  */
 public final class Rate {

@@ -15,7 +15,7 @@ import org.springframework.context.annotation.AnnotationConfigApplicationContext
 import org.springframework.core.env.MapPropertySource;
 import org.springframework.transaction.jta.JtaTransactionManager;
 
-/** The driver for the Java SDK. sdk/scenarios/differential/README.md describes the protocol. */
+/** The driver for the Java SDK. tests/scenarios/differential/README.md describes the protocol. */
 public final class Driver {
     private static final Gson JSON = new Gson();
 

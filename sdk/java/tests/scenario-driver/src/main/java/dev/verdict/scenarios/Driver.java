@@ -25,7 +25,7 @@ import java.util.UUID;
 import java.util.stream.IntStream;
 import org.postgresql.ds.PGSimpleDataSource;
 
-/** The driver for the Java SDK. sdk/scenarios/README.md describes the protocol. */
+/** The driver for the Java SDK. tests/scenarios/README.md describes the protocol. */
 public final class Driver {
     private final Verdict verdict;
     private UUID lastSaga;
