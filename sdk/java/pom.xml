@@ -9,24 +9,31 @@
   <packaging>pom</packaging>
   <name>Verdict for Java</name>
 
+  <licenses>
+    <license>
+      <name>Apache-2.0</name>
+      <url>https://www.apache.org/licenses/LICENSE-2.0.txt</url>
+      <distribution>repo</distribution>
+    </license>
+  </licenses>
+
   <modules>
-    <module>acceptance</module>
-    <module>clinic-boot3</module>
-    <module>clinic-boot4</module>
-    <module>differential-driver</module>
-    <module>scenario-driver</module>
-    <module>verdict-testing</module>
     <module>verdict-client</module>
-    <module>verdict-test-servers</module>
     <module>verdict-jta</module>
     <module>verdict-plain-spring-boot-starter</module>
     <module>verdict-spring-boot-starter</module>
-    <module>verdict-spring-boot4-tests</module>
+    <module>verdict-testing</module>
   </modules>
 
   <properties>
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
+    <!-- The tests need servers and further modules, which the profile `tests` adds. -->
+    <maven.test.skip>true</maven.test.skip>
+    <!-- The top of the repository. Modules in tests/ are one folder deeper, and set it themselves. -->
+    <checkout>${project.basedir}/../../..</checkout>
+    <!-- Each module for users sets the name that Java derives from its jar's file, which programs may already require. -->
+    <module.name>verdict.tests</module.name>
     <checkstyle.version>12.3.1</checkstyle.version>
     <feign.version>13.6</feign.version>
     <grpc.version>1.85.1</grpc.version>
@@ -92,19 +99,6 @@
   <build>
     <pluginManagement>
       <plugins>
-        <!-- Each folder in a module's folders.txt is a source root. They share a package, so that no class has to be public. -->
-        <plugin>
-          <groupId>org.codehaus.mojo</groupId>
-          <artifactId>build-helper-maven-plugin</artifactId>
-          <version>3.6.1</version>
-          <executions>
-            <execution>
-              <goals>
-                <goal>add-source</goal>
-              </goals>
-            </execution>
-          </executions>
-        </plugin>
         <plugin>
           <artifactId>maven-clean-plugin</artifactId>
           <version>3.5.0</version>
@@ -120,6 +114,13 @@
         <plugin>
           <artifactId>maven-jar-plugin</artifactId>
           <version>3.4.2</version>
+          <configuration>
+            <archive>
+              <manifestEntries>
+                <Automatic-Module-Name>${module.name}</Automatic-Module-Name>
+              </manifestEntries>
+            </archive>
+          </configuration>
         </plugin>
         <plugin>
           <artifactId>maven-resources-plugin</artifactId>
@@ -144,7 +145,7 @@
             <argLine>-Xmx256m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -da:org.h2...</argLine>
             <systemPropertyVariables>
               <!-- The environment variable VERDICT_BINARY overrides it. -->
-              <verdict.binary>${project.basedir}/../../../target/debug/verdict</verdict.binary>
+              <verdict.binary>${checkout}/target/debug/verdict</verdict.binary>
             </systemPropertyVariables>
           </configuration>
         </plugin>
@@ -165,7 +166,7 @@
           <configLocation>checkstyle.xml</configLocation>
           <includeTestSourceDirectory>true</includeTestSourceDirectory>
           <!-- Without the generated sources. -->
-          <sourceDirectories>${project.basedir}/src/main</sourceDirectories>
+          <sourceDirectories>${project.basedir}/src/main/java</sourceDirectories>
         </configuration>
         <executions>
           <execution>
@@ -180,11 +181,28 @@
   </build>
 
   <profiles>
+    <!-- Adds the modules in tests/, and compiles and runs the tests of all modules. -->
+    <profile>
+      <id>tests</id>
+      <properties>
+        <maven.test.skip>false</maven.test.skip>
+      </properties>
+      <modules>
+        <module>tests/acceptance</module>
+        <module>tests/clinic-boot3</module>
+        <module>tests/clinic-boot4</module>
+        <module>tests/differential-driver</module>
+        <module>tests/scenario-driver</module>
+        <module>tests/verdict-spring-boot4-tests</module>
+        <module>tests/verdict-test-servers</module>
+      </modules>
+    </profile>
     <!-- Adds the comparison with Narayana and Atomikos, which takes minutes. -->
     <profile>
       <id>peers</id>
       <modules>
-        <module>peers</module>
+        <module>../../benches/peers/java</module>
+        <module>tests/verdict-test-servers</module>
       </modules>
     </profile>
     <!-- Adds jars with the sources and the Javadoc. -->
@@ -207,7 +225,7 @@
             <artifactId>maven-javadoc-plugin</artifactId>
             <version>3.11.3</version>
             <configuration>
-              <excludePackageNames>dev.verdict.jta.internal</excludePackageNames>
+              <excludePackageNames>*.internal:*.internal.*</excludePackageNames>
               <doclint>all,-missing</doclint>
               <failOnWarnings>true</failOnWarnings>
               <quiet>true</quiet>

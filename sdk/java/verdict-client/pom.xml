@@ -11,6 +11,10 @@
   <artifactId>verdict-client</artifactId>
   <description>Transactions, sagas and participants of Verdict.</description>
 
+  <properties>
+    <module.name>verdict.client</module.name>
+  </properties>
+
   <dependencies>
     <dependency>
       <groupId>io.grpc</groupId>
@@ -33,35 +37,13 @@
       <groupId>com.google.code.gson</groupId>
       <artifactId>gson</artifactId>
     </dependency>
-    <dependency>
-      <groupId>dev.verdict</groupId>
-      <artifactId>verdict-testing</artifactId>
-      <scope>test</scope>
-    </dependency>
-    <dependency>
-      <groupId>org.junit.jupiter</groupId>
-      <artifactId>junit-jupiter</artifactId>
-      <scope>test</scope>
-    </dependency>
-    <dependency>
-      <groupId>dev.verdict</groupId>
-      <artifactId>verdict-test-servers</artifactId>
-      <version>${project.version}</version>
-      <scope>test</scope>
-      <exclusions>
-        <exclusion>
-          <groupId>org.apache.activemq</groupId>
-          <artifactId>*</artifactId>
-        </exclusion>
-      </exclusions>
-    </dependency>
   </dependencies>
 
   <build>
     <!-- All SDKs have the same tables. -->
     <resources>
       <resource>
-        <directory>${project.basedir}/../../../client/participant/src</directory>
+        <directory>${checkout}/client/participant/src</directory>
         <targetPath>dev/verdict</targetPath>
         <includes>
           <include>postgres/table/verdict_branch.sql</include>
@@ -71,29 +53,13 @@
     </resources>
     <plugins>
       <plugin>
-        <groupId>org.codehaus.mojo</groupId>
-        <artifactId>build-helper-maven-plugin</artifactId>
-        <configuration>
-          <sources>
-            <source>src/main/client</source>
-            <source>src/main/events</source>
-            <source>src/main/transaction</source>
-            <source>src/main/saga</source>
-            <source>src/main/participant</source>
-            <source>src/main/db</source>
-            <source>src/main/rpc</source>
-            <source>src/main/core</source>
-          </sources>
-        </configuration>
-      </plugin>
-      <plugin>
         <groupId>io.github.ascopes</groupId>
         <artifactId>protobuf-maven-plugin</artifactId>
         <version>3.10.3</version>
         <configuration>
           <protocVersion>${protobuf.version}</protocVersion>
           <sourceDirectories>
-            <sourceDirectory>${project.basedir}/../../../proto/proto</sourceDirectory>
+            <sourceDirectory>${checkout}/proto/proto</sourceDirectory>
           </sourceDirectories>
           <includes>
             <include>verdict/v1/verdict.proto</include>
@@ -118,4 +84,35 @@
       </plugin>
     </plugins>
   </build>
+
+  <profiles>
+    <!-- Maven resolves the dependencies of tests even if it skips the tests. -->
+    <profile>
+      <id>tests</id>
+      <dependencies>
+        <dependency>
+          <groupId>dev.verdict</groupId>
+          <artifactId>verdict-testing</artifactId>
+          <scope>test</scope>
+        </dependency>
+        <dependency>
+          <groupId>org.junit.jupiter</groupId>
+          <artifactId>junit-jupiter</artifactId>
+          <scope>test</scope>
+        </dependency>
+        <dependency>
+          <groupId>dev.verdict</groupId>
+          <artifactId>verdict-test-servers</artifactId>
+          <version>${project.version}</version>
+          <scope>test</scope>
+          <exclusions>
+            <exclusion>
+              <groupId>org.apache.activemq</groupId>
+              <artifactId>*</artifactId>
+            </exclusion>
+          </exclusions>
+        </dependency>
+      </dependencies>
+    </profile>
+  </profiles>
 </project>

@@ -11,6 +11,10 @@
   <artifactId>verdict-jta</artifactId>
   <description>A Jakarta Transactions manager whose log is a Verdict cluster, with pools for JDBC and JMS.</description>
 
+  <properties>
+    <module.name>verdict.jta</module.name>
+  </properties>
+
   <dependencies>
     <dependency>
       <groupId>dev.verdict</groupId>
@@ -38,65 +42,48 @@
       <version>${pooled-jms.version}</version>
       <optional>true</optional>
     </dependency>
-    <dependency>
-      <groupId>dev.verdict</groupId>
-      <artifactId>verdict-testing</artifactId>
-      <scope>test</scope>
-    </dependency>
-    <dependency>
-      <groupId>dev.verdict</groupId>
-      <artifactId>verdict-test-servers</artifactId>
-      <version>${project.version}</version>
-      <scope>test</scope>
-    </dependency>
-    <dependency>
-      <groupId>org.junit.jupiter</groupId>
-      <artifactId>junit-jupiter</artifactId>
-      <scope>test</scope>
-    </dependency>
-    <dependency>
-      <groupId>com.h2database</groupId>
-      <artifactId>h2</artifactId>
-      <version>2.3.232</version>
-      <scope>test</scope>
-    </dependency>
-    <dependency>
-      <groupId>org.apache.derby</groupId>
-      <artifactId>derby</artifactId>
-      <version>10.16.1.1</version>
-      <scope>test</scope>
-    </dependency>
-    <dependency>
-      <groupId>org.apache.derby</groupId>
-      <artifactId>derbytools</artifactId>
-      <version>10.16.1.1</version>
-      <scope>test</scope>
-    </dependency>
   </dependencies>
 
-  <build>
-    <plugins>
-      <plugin>
-        <groupId>org.codehaus.mojo</groupId>
-        <artifactId>build-helper-maven-plugin</artifactId>
-        <configuration>
-          <sources>
-            <source>src/main/adapters/jms</source>
-            <source>src/main/adapters/agroal</source>
-            <source>src/main/adapters/h2</source>
-            <source>src/main/adapters/mysql</source>
-            <source>src/main/adapters/postgres</source>
-            <source>src/main/db</source>
-            <source>src/main/guards/procedures</source>
-            <source>src/main/guards/tenants</source>
-            <source>src/main/services</source>
-            <source>src/main/transaction</source>
-            <source>src/main/participant</source>
-            <source>src/main/rpc</source>
-            <source>src/main/core</source>
-          </sources>
-        </configuration>
-      </plugin>
-    </plugins>
-  </build>
+  <profiles>
+    <!-- Maven resolves the dependencies of tests even if it skips the tests. -->
+    <profile>
+      <id>tests</id>
+      <dependencies>
+        <dependency>
+          <groupId>dev.verdict</groupId>
+          <artifactId>verdict-testing</artifactId>
+          <scope>test</scope>
+        </dependency>
+        <dependency>
+          <groupId>dev.verdict</groupId>
+          <artifactId>verdict-test-servers</artifactId>
+          <version>${project.version}</version>
+          <scope>test</scope>
+        </dependency>
+        <dependency>
+          <groupId>org.junit.jupiter</groupId>
+          <artifactId>junit-jupiter</artifactId>
+          <scope>test</scope>
+        </dependency>
+        <dependency>
+          <groupId>com.h2database</groupId>
+          <artifactId>h2</artifactId>
+          <version>2.3.232</version>
+          <scope>test</scope>
+        </dependency>
+        <dependency>
+          <groupId>org.apache.derby</groupId>
+          <artifactId>derby</artifactId>
+          <version>10.16.1.1</version>
+          <scope>test</scope>
+        </dependency>
+        <dependency>
+          <groupId>org.apache.derby</groupId>
+          <artifactId>derbytools</artifactId>
+          <version>10.16.1.1</version>
+          <scope>test</scope>
+        </dependency>
+      </dependencies>
+    </profile>
+  </profiles>
 </project>

@@ -7,6 +7,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import dev.verdict.Inbox.Applied;
 import dev.verdict.Inbox.Effect;
 import dev.verdict.Inbox.Order;
+import dev.verdict.internal.db.Statements;
 import dev.verdict.servers.DatabaseServer;
 import dev.verdict.testing.TestCluster;
 import java.io.IOException;
@@ -36,7 +37,7 @@ import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.FieldSource;
 
-/** sdk/scenarios/test_events.py adds a relay, and another SDK. */
+/** tests/scenarios/test_events.py adds a relay, and another SDK. */
 class EventsTest {
     private static final List<DatabaseServer> SERVERS = new ArrayList<>();
     @TempDir
