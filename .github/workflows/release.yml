@@ -80,8 +80,7 @@ jobs:
       - name: Java
         run: |
           DEBIAN_FRONTEND=noninteractive apt-get install -y -qq default-jdk-headless maven
-          mvn --batch-mode --no-transfer-progress --strict-checksums --file sdk/java \
-            install -Prelease -DskipTests -pl verdict-plain-spring-boot-starter -am
+          mvn --batch-mode --no-transfer-progress --strict-checksums --file sdk/java install -Prelease
           tar -czf "target/sdks/verdict-java-$GITHUB_REF_NAME.tar.gz" -C ~/.m2/repository \
             dev/verdict/verdict-{parent,client,jta,spring-boot-starter,plain-spring-boot-starter,testing}
       - uses: actions/upload-artifact@v7

@@ -98,7 +98,7 @@ def install_python_drivers() -> None:
 
 
 def install_java_drivers() -> None:
-    run(["mvn", "--batch-mode", "--quiet", "-Ppeers", "package", "-DskipTests", "-pl", "peers", "-am"], JAVA)
+    run(["mvn", "--batch-mode", "--quiet", "-Ppeers", "package", "-DskipTests", "-pl", ":peers", "-am"], JAVA)
 
 
 def install_go_drivers() -> None:
@@ -106,7 +106,8 @@ def install_go_drivers() -> None:
 
 
 def java_class_path() -> str:
-    return f"{JAVA}/peers/target/classes:{(JAVA / 'peers/target/classpath').read_text()}"
+    built = ROOT / "benches/peers/java/target"
+    return f"{built}/classes:{(built / 'classpath').read_text()}"
 
 
 def install_etcd() -> None:

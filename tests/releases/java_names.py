@@ -10,6 +10,8 @@ from machine import Machine
 MODULES = ("verdict-client", "verdict-jta", "verdict-spring-boot-starter", "verdict-testing")
 # surface.grpc_facts covers what this package is generated from.
 GENERATED = "dev/verdict/v1"
+# Internal packages are no API, but the fixtures of releases contain these classes.
+RECORDED_INTERNALS = ("SessionSettings", "SettingNames")
 MODIFIERS = r"((?:(?:public|protected|static|final|abstract|default|synchronized|native|volatile|transient) )*)"
 
 
@@ -17,8 +19,14 @@ def class_folders(sources: Path) -> list[Path]:
     return [sources / "sdk/java" / module / "target/classes" for module in MODULES]
 
 
+def is_recorded(path: Path) -> bool:
+    if "internal" in path.parts:
+        return path.name.startswith(RECORDED_INTERNALS)
+    return not path.is_relative_to(GENERATED)
+
+
 def list_classes(machine: Machine, folder: Path) -> str:
-    files = [path for path in sorted(folder.rglob("*.class")) if not path.is_relative_to(folder / GENERATED)]
+    files = [path for path in sorted(folder.rglob("*.class")) if is_recorded(path.relative_to(folder))]
     assert files, f"{folder} has no classes: `.ci/test releases` builds them"
     return machine.run("javap", "-J-XX:TieredStopAtLevel=1", "-protected", *files)
 

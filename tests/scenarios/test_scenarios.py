@@ -30,7 +30,7 @@ DRIVERS = {
     "asyncio": [sys.executable, HERE / "drivers/with_asyncio.py"],
     "typescript": ["node", HERE / "drivers/with_node.mjs"],
     "rust": [BINARY.parent / "examples/scenario_driver"],
-    "java": ["java", *SMALL_JVM, "-jar", HERE.parents[1] / "sdk/java/scenario-driver/target/scenario-driver.jar"],
+    "java": ["java", *SMALL_JVM, "-jar", HERE.parents[1] / "sdk/java/tests/scenario-driver/target/scenario-driver.jar"],
     "go": [HERE.parents[1] / "target/go/scenario"],
 }
 # These SDKs check deferred constraints before they prepare anything.

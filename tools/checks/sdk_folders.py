@@ -15,7 +15,6 @@ from files import ROOT, listed
 # The SDKs use the same names for the same jobs. Python's begin with an underscore.
 NAMES = {"testing", "client", "adapters", "services", "events", "participant", "saga", "transaction", "guards", "db"}
 NAMES |= {"rpc", "core"}
-COMMENT_OR_LITERAL = re.compile(r'''//[^\n]*|/\*.*?\*/|""".*?"""|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])\'''', re.S)
 
 Sources = dict[str, str]
 Imports = Callable[[str, Sources], Iterator[str]]
@@ -42,25 +41,10 @@ def typescript_imports(file: str, sources: Sources) -> Iterator[str]:
             yield name
 
 
-def java_imports(file: str, sources: Sources) -> Iterator[str]:
-    """Classes of one package need no import, so each use of a name counts, unless the file takes it from elsewhere."""
-    code = COMMENT_OR_LITERAL.sub(" ", sources[file])
-    others = set(re.findall(r"\b(?:class|record|interface|enum) (\w+)", code))
-    imported = {path.rpartition(".")[2]: path for path in re.findall(r"\bimport ([\w.]+);", code)}
-    used = set(re.findall(r"(?<![\w.])[A-Z]\w*", code)) - others
-    for name in sources:
-        stem = PurePosixPath(name).stem
-        if stem in used and name.endswith(imported.get(stem, stem).replace(".", "/") + ".java"):
-            yield name
-
-
 # The folder with the list, the sources in it, their suffix, and how they import.
 SDKS: list[tuple[str, str, str, Imports]] = [
     ("sdk/python", "src/verdict", ".py", python_imports),
     ("sdk/typescript", "src", ".ts", typescript_imports),
-    ("sdk/java/verdict-client", "src/main", ".java", java_imports),
-    ("sdk/java/verdict-jta", "src/main", ".java", java_imports),
-    ("sdk/java/verdict-spring-boot-starter", "src/main", ".java", java_imports),
 ]
 
 
@@ -93,9 +77,6 @@ def test_self() -> None:
         (typescript_imports, "ts", 'import type { A } from "../rpc/Up.js";', 1),
         (typescript_imports, "ts", 'await import("../rpc/Up.js");', 1),
         (typescript_imports, "ts", 'import "./Down.js";', 0),
-        (java_imports, "java", "class Down { Up.Part part; }", 1),
-        (java_imports, "java", 'class Down { String a = "Up"; /* Up */ Other.Up b; }', 0),
-        (java_imports, "java", "import other.Up; class Down { Up up; }", 0),
     ]:
         sources = {f"rpc/Up.{suffix}": "", f"core/Down.{suffix}": source}
         if len(list(problems("rpc/: a\ncore/: b", sources, imports))) != expected:

@@ -68,13 +68,7 @@ def build_java(out: Path) -> None:
     pages = folder / "target/reports/apidocs"
     shutil.rmtree(pages, ignore_errors=True)
     maven = ["mvn", "--batch-mode", "--quiet", "--strict-checksums", "-Prelease"]
-    # --also-make adds the servers that the modules' tests need.
-    modules = [
-        "--projects",
-        ",".join(JAVA_MODULES),
-        "--also-make",
-        "-Dmaven.javadoc.skippedModules=verdict-test-servers",
-    ]
+    modules = ["--projects", ",".join(JAVA_MODULES), "--also-make"]
     # The default footer claims "All rights reserved".
     run(*maven, *modules, "-Dbottom=Apache License 2.0", "compile", "javadoc:aggregate", folder=folder)
     shutil.copytree(pages, out)

@@ -27,7 +27,7 @@ DRIVERS = {
     "typescript": ["node", HERE / "drivers/with_node.mjs"],
     "rust": [BINARY.parent / "examples/differential_driver"],
     "sqlx": [ROOT / "target/sqlx/debug/examples/differential_driver"],
-    "java": [*JVM, ROOT / "sdk/java/differential-driver/target/differential-driver.jar"],
+    "java": [*JVM, ROOT / "sdk/java/tests/differential-driver/target/differential-driver.jar"],
     "go": [ROOT / "target/go/differential"],
 }
 # The mistakes in drivers/seeded_bugs.py, each with the kinds of difference that have to show.
