@@ -10,6 +10,7 @@ use openraft_rt::watch::WatchReceiver;
 use tokio::time::sleep;
 use tracing::warn;
 
+use super::heartbeats;
 use super::running::Running;
 use super::state_machine::StateMachine;
 use super::types::Vote;
@@ -17,7 +18,7 @@ use super::types::Vote;
 /// Checks are counted, and not time, because this process may have been paused itself.
 const CHECKS_PER_TIMEOUT: u32 = 2;
 /// The time without a lease before the pause, as a multiple of `election_max`.
-const PATIENCE: u32 = 3;
+const PAUSE_AFTER: u32 = 3;
 /// The length of the pause, in the same unit. A follower starts an election within twice `election_max`.
 const PAUSE: u32 = 3;
 
@@ -33,11 +34,12 @@ pub(crate) async fn run<M: StateMachine>(running: &Running<M>) {
             (known, failed_checks, has_warned) = (leadership, 0, false);
         }
         failed_checks += u32::from(leadership.is_some());
-        if failed_checks == PATIENCE * CHECKS_PER_TIMEOUT {
+        if failed_checks == PAUSE_AFTER * CHECKS_PER_TIMEOUT {
             if !std::mem::replace(&mut has_warned, true) {
                 warn!(
-                    "paused as the leader, because no majority replies in time: the others may elect a new one. If a round trip \
-                     between the nodes takes longer than log.heartbeat, raise that and the election timeout"
+                    "paused as the leader, because no majority replies in time: the others may elect a new one. If round trips \
+                     between the nodes take longer than {:?}, raise log.election_min and log.election_max",
+                    heartbeats::reply_timeout(options)
                 );
             }
             peer_logs.set_silenced(leadership);

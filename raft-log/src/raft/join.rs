@@ -230,7 +230,7 @@ fn longest_log(replies: &Replies) -> Option<LogId> {
     logs.max()
 }
 
-/// What a strict node waits for in the place of `entry`, now that a peer has lost its data. That peer waits for a leader, and
+/// What a strict node waits for instead of `entry`, now that a peer has lost its data. That peer waits for a leader, and
 /// may have been the only one with the entry. A restart of this node would give the same result.
 pub(crate) async fn awaited_after_loss<M: StateMachine>(running: &Running<M>, entry: LogId) -> LogId {
     let Running { options, roster, store, link, folder, peer_logs, .. } = running;

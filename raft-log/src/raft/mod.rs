@@ -21,6 +21,7 @@ mod entry_codec;
 pub(crate) mod errors;
 pub(crate) mod fetch;
 pub(crate) mod folder;
+mod heartbeats;
 mod hello;
 pub(crate) mod identity;
 mod join;

@@ -146,7 +146,7 @@ impl<M: StateMachine> PeerClient<M> {
         select_ok(copies).await.map(|(reply, _)| reply)
     }
 
-    /// Call it before each message that a follower takes for a sign of its leader.
+    /// Call it before each message that resets a follower's election timer.
     fn check_silence(&self, leadership: Vote) -> Sent<()> {
         if self.shared.peer_logs.is_silenced(leadership) {
             return Err(RPCError::Unreachable(Unreachable::from_string("no majority replies to this leader")));

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::join5;
+use futures_util::future::{join, join5};
 use openraft::{Config, SnapshotPolicy};
 use openraft_rt::watch::WatchReceiver;
 use tokio::sync::{Mutex, Notify, mpsc};
@@ -31,7 +31,7 @@ use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_storage::SnapshotStorage;
 use super::state_machine::StateMachine;
 use super::status_sender::StatusSender;
-use super::{check_quorum, compaction, early_election, retired, section_repair, upkeep};
+use super::{check_quorum, compaction, early_election, heartbeats, retired, section_repair, upkeep};
 use crate::files::{Damage, Disk, LogFiles, LogOptions, SnapshotStore, Spawn, StorageError};
 use crate::runtime;
 use crate::runtime::watch::{self, OrderedReceiver};
@@ -203,7 +203,7 @@ async fn join_and_run<M: StateMachine>(
     };
     let tasks = join5(
         first_steps,
-        check_quorum::run(started),
+        join(heartbeats::run(started), check_quorum::run(started)),
         compaction::bound_log(started),
         upkeep::run(started),
         section_repair::run(started),
@@ -336,7 +336,8 @@ fn config(options: &Options) -> Config {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     Config {
         cluster_name: "verdict".to_owned(),
-        heartbeat_interval: millis(options.heartbeat),
+        heartbeat_interval: millis(heartbeats::reply_timeout(options)),
+        enable_heartbeat: false,
         election_timeout_min: millis(options.election_min),
         election_timeout_max: millis(options.election_max),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(options.snapshot_every),

@@ -30,7 +30,7 @@ const HANDOVERS: &str = "I36 the leadership moves only if that can help";
 const FAILOVER: &str = "I37 after a failover only recorded outcomes end branches";
 const DEADLOCKS: &str = "I38 a deadlock ends soon, and harms only its victim";
 
-pub(crate) const SCRIPTS: [Script; 6] = [
+pub(crate) const SCRIPTS: [Script; 7] = [
     Script {
         name: "! transactions deadlocked across databases",
         invariant: DEADLOCKS,
@@ -60,6 +60,11 @@ pub(crate) const SCRIPTS: [Script; 6] = [
         name: "! a database failed over",
         invariant: FAILOVER,
         play: |random, _| Box::pin(scenarios::the_database_fails_over(random)),
+    },
+    Script {
+        name: "! the nodes were far apart",
+        invariant: HANDOVERS,
+        play: |random, _| Box::pin(scenarios::the_nodes_are_far_apart(random)),
     },
 ];
 

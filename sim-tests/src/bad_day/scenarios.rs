@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
-use madsim::net::NetSim;
+use madsim::{net::NetSim, runtime::Handle};
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
 use verdict_client::{Outcome, State, Xid};
@@ -68,6 +68,28 @@ pub(super) async fn all_disks_are_slow(mut random: StdRng) {
     };
     join_all((0..4).map(client)).await;
     assert_eq!(world.term().await, term, "the leader has changed");
+}
+
+/// Round trips are longer than the interval of the heartbeats. The leader stays, and has a successor when it dies.
+pub(super) async fn the_nodes_are_far_apart(mut random: StdRng) {
+    let world = World::start(&mut random).await;
+    let one_way = Duration::from_millis(random.random_range(30..=50));
+    NetSim::current().update_config(|config| config.send_latency = one_way..one_way * 11 / 10);
+    let before = world.verdict.cluster_status().await.expect("a node answers");
+    let commit_within = async |limit: Duration| {
+        let began = now();
+        world.commit("bank").await;
+        assert!(now() - began < limit, "a commit took {:?}, and a message {one_way:?}", now() - began);
+    };
+    for _ in 0..3 {
+        sleep(SECOND * 2).await;
+        commit_within(SECOND * 2).await;
+    }
+    assert_eq!(world.term().await, before.term, "the leader has changed");
+
+    let leader = usize::try_from(before.leader.expect("one leads") - 1).expect("there are three");
+    Handle::current().kill(world.nodes[leader].0.id());
+    commit_within(SECOND * 6).await;
 }
 
 pub(super) async fn the_database_fails_over(mut random: StdRng) {

@@ -118,9 +118,9 @@ impl Fault {
             | Self::FailSync
             | Self::FullDisk
             | Self::BitFlip
-            | Self::ChangeMembers
-            | Self::RemoveFolder
-            | Self::PutBackFolder => (4_000, 15_000),
+            | Self::ChangeMembers => (4_000, 15_000),
+            // These cannot strike once a minority stays away, so they must come early.
+            Self::RemoveFolder | Self::PutBackFolder => (2_000, 8_000),
         }
     }
 }

@@ -49,7 +49,7 @@ impl Connection {
         payload: Bytes,
     ) -> Result<(Voted, Bytes), NotAnswered> {
         // It waits for a lock, and may still wait when its client has given up.
-        let waits = !self.database.is_reliable() && self.database.state().random.random_bool(0.01);
+        let waits = !self.database.is_reliable() && self.database.state().random.random_bool(0.025);
         let wait = if waits { REPLY_TIMEOUT * 3 / 2 } else { Duration::ZERO };
         self.send(network, wait, move |own| own.database.prepare(own.number, name, &payload)).await?
     }

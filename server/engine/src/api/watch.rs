@@ -22,8 +22,8 @@ use crate::group::{BufferRead, EntryEvents};
 /// After this time without an event a watcher receives a mark. If that is missing, it has lost the connection.
 const MARK_EVERY: Duration = Duration::from_millis(500);
 
-/// After this time without an entry, the leader must confirm that there is none. A node whose acknowledgements are lost
-/// still receives heartbeats, but no further entries.
+/// If no entry arrives for this long, the node asks the leader whether it has missed any. Heartbeats do not show that: a
+/// node whose acknowledgements are lost still receives them, but no further entries.
 const CONFIRM_EVERY: Duration = Duration::from_secs(2);
 
 const METHOD: &str = "Transactions/Watch";

@@ -76,9 +76,9 @@ impl Handovers {
 
     /// Whether the node has just had to hand over because of one of these resources.
     pub(crate) fn has_missed(&self, node: u64, missed: &[String], now: Instant) -> bool {
-        let is_meant =
+        let is_its_handover =
             |it: &Handover| it.from == node && missed.iter().any(|resource| it.levels.contains_key(resource));
-        self.0.lock().recent.iter().any(|(at, handover)| now - *at <= TRIAL && is_meant(handover))
+        self.0.lock().recent.iter().any(|(at, handover)| now - *at <= TRIAL && is_its_handover(handover))
     }
 
     /// Returns the [levels](Handover::levels) of a handover, unless the cluster pauses for all the resources that it is for.

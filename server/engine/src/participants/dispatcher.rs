@@ -59,9 +59,9 @@ impl Dispatcher {
     }
 
     /// Calls these participants if they have an endpoint, and returns those that reply.
-    pub(crate) async fn reached_endpoints(&self, is_meant: impl Fn(&ResourceName) -> bool) -> Vec<ResourceName> {
+    pub(crate) async fn reached_endpoints(&self, is_selected: impl Fn(&ResourceName) -> bool) -> Vec<ResourceName> {
         let participants =
-            self.directory.all().into_iter().filter(|(name, it)| it.kind().has_endpoint() && is_meant(name));
+            self.directory.all().into_iter().filter(|(name, it)| it.kind().has_endpoint() && is_selected(name));
         let probes =
             participants.map(|(name, participant)| async move { self.probe(&participant).await.then_some(name) });
         join_all(probes).await.into_iter().flatten().collect()

@@ -31,6 +31,9 @@ pub(super) struct Options {
 
 pub(super) fn replay(options: &Options) -> ExitCode {
     options.scenario.check().unwrap_or_else(|why| refuse_usage(&why));
+    if options.from.zip(options.to).is_some_and(|(from, to)| from > to) {
+        refuse_usage("--from must not be later than --to");
+    }
     let report = runner::run_here(&options.scenario, options.trace, runner::HANG_TIMEOUT);
     if options.trace {
         let mut out = BufWriter::new(io::stdout().lock());

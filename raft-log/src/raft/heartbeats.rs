@@ -1,0 +1,31 @@
+//! Sends the leader's heartbeats.
+//!
+//! openraft waits for the reply to a heartbeat only until the next one is due. Without such replies a leader has no lease
+//! and refuses all work, so nodes whose round trips are longer than the interval could not form a majority. Therefore
+//! openraft is given the [`reply_timeout`] as its interval, and the heartbeats are triggered here.
+
+use std::time::Duration;
+
+use openraft_rt::watch::WatchReceiver;
+use tokio::time::sleep;
+
+use super::options::Options;
+use super::running::Running;
+use super::state_machine::StateMachine;
+
+/// How long the leader waits for the reply to a heartbeat. openraft accepts hardly more, and waits no longer than
+/// `election_min` for a vote either.
+pub(crate) fn reply_timeout(options: &Options) -> Duration {
+    options.election_min * 4 / 5
+}
+
+/// Never returns while the replica exists. A peer that has not yet replied gets the next heartbeat when it does.
+pub(crate) async fn run<M: StateMachine>(running: &Running<M>) {
+    loop {
+        sleep(running.options.heartbeat).await;
+        if running.raft.metrics().borrow_watched().state.is_leader() {
+            // Fails only if the replica has stopped; its status shows why.
+            running.raft.trigger().heartbeat().await.ok();
+        }
+    }
+}
