@@ -55,9 +55,11 @@ impl Outage {
     /// None for some seeds. It begins at the first moment after a time within `after`, and may end after one of `ends_s`.
     pub(super) fn draw(random: &mut StdRng, nodes: u64, after: Range<Duration>, ends_s: &[u64]) -> Option<Self> {
         let moments = [Moment::OF_COMMITS.as_slice(), &[Moment::LeaderElected; 3]].concat();
+        // Handovers are hardest if they may lead from one faulty node to the other.
+        let draw_absence = if random.random_bool(0.15) { Absence::draw_from_participants } else { Absence::draw };
         let outage = Self {
             begins: Trigger { after: random.random_range(after), moment: *pick(random, &Moment::OF_COMMITS) },
-            absences: (0..if random.random_bool(0.7) { nodes / 2 } else { 1 }).map(|_| Absence::draw(random)).collect(),
+            absences: (0..if random.random_bool(0.7) { nodes / 2 } else { 1 }).map(|_| draw_absence(random)).collect(),
             loses_participant: random.random_bool(0.15),
             leader_deaths: (0..*pick(random, &[0, 0, 1, 1, 2])).map(|_| *pick(random, &moments)).collect(),
             ends_after: random.random_bool(0.5).then(|| Duration::from_secs(*pick(random, ends_s))),
@@ -66,21 +68,28 @@ impl Outage {
     }
 }
 
+impl Direction {
+    fn draw(random: &mut StdRng) -> Self {
+        *pick(random, &[Self::Incoming, Self::Outgoing, Self::Both])
+    }
+}
+
 impl Absence {
     fn draw(random: &mut StdRng) -> Self {
-        let direction = *pick(random, &[Direction::Incoming, Direction::Outgoing, Direction::Both]);
-        // Without its participants a leader keeps its majority, so it must notice the fault itself.
-        let participants = *pick(random, &[Others::AllButNodes, Others::OneParticipant]);
-        let others =
-            *pick(random, &[Others::All, Others::Nodes, Others::OneNode, participants, participants, participants]);
         match random.random_range(0..12) {
             0..3 => Self::Dead,
             3 => Self::Paused,
             4 => Self::SlowDisk(Duration::from_millis(random.random_range(20..=3_000))),
             5 => Self::HangingDisk,
             6 => Self::SlowLinks(Duration::from_millis(random.random_range(20..=1_000))),
-            _ => Self::CutOff(direction, others),
+            7..9 => Self::draw_from_participants(random),
+            _ => Self::CutOff(Direction::draw(random), *pick(random, &[Others::All, Others::Nodes, Others::OneNode])),
         }
+    }
+
+    /// Without its participants a leader keeps its majority, so it must notice the fault itself.
+    fn draw_from_participants(random: &mut StdRng) -> Self {
+        Self::CutOff(Direction::draw(random), *pick(random, &[Others::AllButNodes, Others::OneParticipant]))
     }
 
     /// The name of its counter.

@@ -30,7 +30,7 @@ impl Aborts<'_> {
     pub(super) async fn run(&self, mut random: StdRng) {
         self.cancel_parked(Kind::Card, random.random()).await;
         self.cancel_parked(Kind::Stock, true).await;
-        for most_ms in [4, 4, 10, 500] {
+        for most_ms in [30, 30, 30, 30, 500] {
             self.kill_at_the_first_undo(&mut random, most_ms).await;
         }
     }
@@ -75,10 +75,12 @@ impl Aborts<'_> {
         self.services.state.lock().undo_listener = Some(listener);
         self.services.state.lock().effects.insert(BranchId { xid, number: 2 }, Effect { at: now(), stands: true });
         // Behind other appends, the approval and the cancel may share an entry.
-        for _ in 0..8 {
+        for turn in 0..25 {
             let verdict = verdict.clone();
-            drop(tokio::spawn(async move { verdict.resume(verdict.new_xid()).rollback(String::new()).await }));
-            sleep(Duration::from_millis(1)).await;
+            drop(tokio::spawn(async move {
+                sleep(Duration::from_millis(2) * turn).await;
+                verdict.resume(verdict.new_xid()).rollback(String::new()).await
+            }));
         }
         let cancel = async {
             pause(random, most_ms).await;

@@ -3,7 +3,7 @@
 //! A node tells the others when it has handed over. If that message is lost, or a node restarts, one more handover follows.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -66,12 +66,27 @@ impl Attempt {
 }
 
 impl Handovers {
-    /// Whether this term follows so many handovers in a row that a minority of faulty nodes cannot explain another one.
-    /// Pauses hold only then. After the death of a successor, an election may bring back the very node that had to hand over.
-    pub(crate) fn is_in_series(&self, term: u64, voters: usize) -> bool {
+    /// Whether the leadership has come to `leader` through so many nodes that a minority of faulty ones cannot explain
+    /// another handover. Pauses hold only then.
+    pub(crate) fn is_in_series(&self, leader: u64, term: u64, voters: usize) -> bool {
+        let former = self.former_leaders(term);
+        let nodes: BTreeSet<u64> = former.iter().copied().chain([leader]).collect();
+        // Two nodes must not take turns for ever.
+        nodes.len() > (voters / 2).max(1) || former.len() >= voters
+    }
+
+    /// Whether `leader` has just got the leadership back from `node`. A third node may reach what each of them misses.
+    pub(crate) fn has_handed_back(&self, node: u64, leader: u64, term: u64, now: Instant) -> bool {
+        let is_recent = self.0.lock().recent.back().is_some_and(|(at, _)| now - *at <= TRIAL);
+        is_recent && self.former_leaders(term).starts_with(&[node, leader])
+    }
+
+    /// The nodes whose handovers in a row have led to this term, the latest first. An election ends the row: after the
+    /// death of a successor, it may bring back the very node that had to hand over.
+    fn former_leaders(&self, term: u64) -> Vec<u64> {
         let state = self.0.lock();
-        let latest = state.recent.iter().rev().zip((0..term).rev());
-        latest.take_while(|((_, handover), ended)| handover.term == *ended).count() >= (voters / 2).max(1)
+        let latest = state.recent.iter().rev().map(|(_, handover)| handover).zip((0..term).rev());
+        latest.take_while(|(handover, ended)| handover.term == *ended).map(|(handover, _)| handover.from).collect()
     }
 
     /// Whether the node has just had to hand over because of one of these resources.
@@ -140,8 +155,8 @@ mod tests {
         let mut term = 1;
         let hand_over = |(second, resource): (u64, &str)| {
             let now = start + Duration::from_secs(second);
-            let levels = all.admit(all.is_in_series(term, 3), &[resource.to_owned()], "", now)?;
-            all.record(Handover { term, levels, ..Handover::default() }, now);
+            let levels = all.admit(all.is_in_series(term % 3, term, 3), &[resource.to_owned()], "", now)?;
+            all.record(Handover { term, from: term % 3, levels, ..Handover::default() }, now);
             term += 1;
             Some(second)
         };
@@ -155,12 +170,30 @@ mod tests {
     }
 
     #[test]
-    fn a_series_has_a_handover_for_each_node_of_a_minority_and_ends_with_an_election() {
+    fn a_series_has_more_nodes_than_a_minority_and_ends_with_an_election() {
         let (all, now) = (Handovers::default(), Instant::now());
-        all.record(Handover { term: 1, ..Handover::default() }, now);
-        assert_eq!([all.is_in_series(2, 3), all.is_in_series(2, 5), all.is_in_series(3, 3)], [true, false, false]);
-        all.record(Handover { term: 2, ..Handover::default() }, now);
-        assert_eq!([all.is_in_series(3, 5), all.is_in_series(4, 5)], [true, false]);
+        all.record(Handover { term: 1, from: 1, ..Handover::default() }, now);
+        assert!(all.is_in_series(2, 2, 3));
+        assert!(!all.is_in_series(2, 2, 5));
+        assert!(!all.is_in_series(2, 3, 3));
+        all.record(Handover { term: 2, from: 2, ..Handover::default() }, now);
+        assert!(all.is_in_series(3, 3, 5));
+        assert!(!all.is_in_series(3, 4, 5));
+    }
+
+    #[test]
+    fn a_leader_that_is_back_tries_a_third_node_and_two_do_not_take_turns_for_ever() {
+        let (all, now) = (Handovers::default(), Instant::now());
+        let hand_over = |term: u64| all.record(Handover { term, from: 2 - term % 2, ..Handover::default() }, now);
+        hand_over(1);
+        assert!(!all.has_handed_back(1, 2, 2, now));
+        hand_over(2);
+        assert!(!all.is_in_series(1, 3, 5));
+        assert!(all.has_handed_back(2, 1, 3, now));
+        assert!(!all.has_handed_back(3, 1, 3, now));
+        assert!(!all.has_handed_back(2, 1, 3, now + TRIAL * 2));
+        (3..=5).for_each(hand_over);
+        assert!(all.is_in_series(2, 6, 5));
     }
 
     #[test]

@@ -25,9 +25,9 @@ use crate::{
 };
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// How often the other nodes are asked to call their participants, while the leader misses the same ones. The first pauses are
-/// shorter, because a question or a probe may have been lost.
-const ASK_PEERS_EVERY: Duration = Duration::from_secs(5);
+/// How often the other nodes are asked to call their participants, while the leader misses the same ones. A participant
+/// that comes back, and that only they reach, waits this long. The first pause is shorter, because a probe may have been lost.
+const ASK_PEERS_EVERY: Duration = Duration::from_secs(2);
 /// A participant that is redirected needs less time than this to reach the leader.
 const REDIRECT_TIME: Duration = Duration::from_millis(700);
 /// Behind a load balancer, a participant that has just tried a follower makes several further attempts in this time.
@@ -51,10 +51,14 @@ pub(crate) async fn transfer(
     missed: &[String],
 ) {
     // There may have been a handover meanwhile, to another node or for another reason. This is no sign that it did not help.
-    let Some(term) = Some(replica.status()).filter(Status::leads).map(|status| status.term) else { return };
-    let is_in_series = peers.handovers.is_in_series(term, peers.roster.voters().len());
-    let Some(levels) = peers.handovers.admit(is_in_series, missed, reason, Instant::now()) else { return };
-    if to.is_some_and(|to| peers.handovers.has_missed(to.0, missed, Instant::now())) {
+    let Some(before) = Some(replica.status()).filter(Status::leads) else { return };
+    let (handovers, term, now) = (&peers.handovers, before.term, Instant::now());
+    let Some(levels) = handovers.admit(is_in_series(peers, &before), missed, reason, now) else { return };
+    let has_failed = |to: NodeId| {
+        handovers.has_missed(to.0, missed, now)
+            || !missed.is_empty() && handovers.has_handed_back(to.0, before.node.0, term, now)
+    };
+    if to.is_some_and(has_failed) {
         return;
     }
     match timeout(TRANSFER_TIMEOUT, replica.transfer_leadership(to)).await {
@@ -68,6 +72,10 @@ pub(crate) async fn transfer(
         peers.handovers.record(handover.clone(), Instant::now());
         peers.announce_handover(&handover).await;
     }
+}
+
+fn is_in_series(peers: &GrpcPeers, own: &Status) -> bool {
+    peers.handovers.is_in_series(own.node.0, own.term, peers.roster.voters().len())
 }
 
 /// Compares what the leader reaches with what its peers reach.
@@ -95,7 +103,7 @@ impl Reach {
             }
             if missed.is_some() && Instant::now() >= ask_at {
                 self.hand_over_for_calls().await;
-                (ask_at, pause) = (Instant::now() + pause, ASK_PEERS_EVERY.min(pause * 4));
+                (ask_at, pause) = (Instant::now() + pause, ASK_PEERS_EVERY);
             }
             missed_before = missed;
         }
@@ -127,8 +135,7 @@ impl Reach {
             let every = if outages.since.is_empty() { CHECK_EVERY } else { CHECK_EVERY / 2 };
             sleep(every.saturating_sub(asked_at.elapsed())).await;
             asked_at = Instant::now();
-            let is_back = asked_at < may_leave_at
-                && self.peers.handovers.is_in_series(self.replica.status().term, self.peers.roster.voters().len());
+            let is_back = asked_at < may_leave_at && is_in_series(&self.peers, &self.replica.status());
             let may_leave = self.group.leads() && (!is_back || self.streams.misses_all());
             if !may_leave || self.streams.missed().is_empty() {
                 (outages, able) = Default::default();
