@@ -1,4 +1,4 @@
-//! s133 to s138: a cluster grows from one node and goes through random changes, while its leaders lose power.
+//! A cluster grows from one node and goes through random changes, while its leaders lose power.
 //!
 //! Invariants: each change ends; all voters agree on the cluster, its members and the retired numbers; none stops; and every
 //! acknowledged outcome keeps its place in the log.

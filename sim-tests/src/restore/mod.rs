@@ -83,7 +83,7 @@ async fn scenario(mut random: StdRng) {
     let file = lose_cluster(&witnesses, &mut random).await;
     let mut damaged = file.clone();
     damaged[random.random_range(0..file.len())] ^= 1;
-    assert!(Backup::decode(&damaged).is_err(), "s146: a damaged backup was accepted");
+    assert!(Backup::decode(&damaged).is_err(), "a damaged backup was accepted");
     let backup = Backup::decode(&file).expect("the backup is whole");
     let (old, disk) = (backup.ledger.clone(), SimDisk::new());
     let plan = RestorePlan::new(AheadClock(0).now().as_millis() * 1_000, Secret(random.random()), note());
@@ -93,8 +93,8 @@ async fn scenario(mut random: StdRng) {
         .expect("the disk is empty");
     disk.crash(&mut random);
     let unseen = BranchId { xid: Xid::new(old.at(), 0, 1), number: 1 };
-    assert_eq!(new.horizon(), old.horizon(), "s140: evidence expires");
-    assert_ne!(new.credential(unseen), old.credential(unseen), "s144: old credentials are valid");
+    assert_eq!(new.horizon(), old.horizon(), "evidence expires");
+    assert_ne!(new.credential(unseen), old.credential(unseen), "old credentials are valid");
 
     let node = machines::start_node(RESTORED, &disk);
     let admin = connect(RESTORED..=RESTORED, random.random(), 0).with_deadline(SETTLES_WITHIN);
@@ -109,7 +109,7 @@ async fn scenario(mut random: StdRng) {
     advance(&admin, Stage::Released).await;
     while !close(&admin, |xid| witnesses.outcome(xid)).await.expect("nothing is prepared") {}
     let instruction = admin.inquire(unseen, Duration::from_secs(86_400)).await;
-    assert!(matches!(instruction, Ok(Instruction::Wait { .. })), "s145: a late branch got {instruction:?}");
+    assert!(matches!(instruction, Ok(Instruction::Wait { .. })), "a late branch got {instruction:?}");
     let outcome = book(admin, true, "yes", Arc::clone(&witnesses.answers)).await;
     assert!(matches!(outcome, Ok(Outcome::Committed)), "new work got {outcome:?}");
 
@@ -122,7 +122,7 @@ async fn scenario(mut random: StdRng) {
     let cluster = old.cluster().expect("a backup has a cluster");
     let stamp = Stamp { cluster, incarnation: old.incarnation(), term: 1_000, horizon: LogTime::default() };
     let late = Settle { stamp, branch: unseen, resource: resource_name(0), payload: bytes::Bytes::new() };
-    assert!(witnesses.memories[0].open().rollback(late).await.is_err(), "s144: the lost cluster is not fenced");
+    assert!(witnesses.memories[0].open().rollback(late).await.is_err(), "the lost cluster is not fenced");
 }
 
 /// Returns a backup of the running cluster, or of one node after the loss.
@@ -168,7 +168,7 @@ fn interrupt_restore(backup: Backup, plan: &RestorePlan, random: &mut StdRng) {
     disk.die_after(None);
     if let Ok((left, _)) = read_survivor(&mount(), node) {
         let digest = |ledger: &Ledger| Digester::default().digest(ledger.snapshot());
-        assert_eq!(digest(&left.ledger), digest(&whole), "s146: half a restore is readable");
+        assert_eq!(digest(&left.ledger), digest(&whole), "half a restore is readable");
     }
 }
 
@@ -215,7 +215,7 @@ async fn resume(admin: &Verdict, backup: &Ledger, witnesses: &Witnesses) {
         let reply = hasty.resume(xid).rollback("the client gave up").await;
         assert!(reply.is_err(), "the rollback of {xid} got {reply:?}");
     }
-    assert!(hasty.begin_once("lost", Duration::from_secs(1)).await.is_err(), "s143: an unknown key was admitted");
+    assert!(hasty.begin_once("lost", Duration::from_secs(1)).await.is_err(), "an unknown key was admitted");
 }
 
 async fn thaw_all(admin: &Verdict, witnesses: &Witnesses) {
@@ -228,7 +228,7 @@ async fn thaw_all(admin: &Verdict, witnesses: &Witnesses) {
             let request =
                 ThawRequest { xid: frozen.xid, outcome, note: Some(note().to_wire()), ..ThawRequest::default() };
             let is_safe = proven.is_some_and(|proven| frozen.has_list || proven == Outcome::Aborted);
-            assert_eq!(admin.thaw(request.clone()).await.is_ok(), is_safe, "s142: {xid} without force");
+            assert_eq!(admin.thaw(request.clone()).await.is_ok(), is_safe, "{xid} without force");
             admin.thaw(ThawRequest { force: true, ..request }).await.expect("the true outcome can be forced");
         }
         if !page.more && page.unread.is_empty() {

@@ -1,4 +1,4 @@
-//! s106: sagas wait for several times the retention, beside short ones. The participants know one horizon, as released ones do.
+//! Sagas wait for several times the retention, beside short ones. The participants know one horizon, as released ones do.
 
 use std::time::Duration;
 

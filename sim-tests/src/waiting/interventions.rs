@@ -35,7 +35,7 @@ pub(super) async fn by_hand(mut random: StdRng) {
     let world = World::start(&mut random, false).await;
     let wallet = &world.wallet;
 
-    // s103: the service is down while people refund its charge.
+    // The service is down while people refund its charge.
     let saga = world.start_saga("wallet", "refunded").await;
     world.pass_time(&mut random).await;
     wallet.set_down(true);
@@ -86,7 +86,7 @@ pub(super) async fn own_transactions(mut random: StdRng) {
     assert_eq!(world.verdict.get(saga.xid()).await.expect("the cluster runs").state, State::Ended);
     assert_eq!(wallet.runs("work").0, wallet.runs("work back").0, "the moves, and the moves back");
 
-    // s79: the sender of a message dies right after its local commit.
+    // The sender of a message dies right after its local commit.
     let mut message = world.verdict.message("hello", "wallet").expect("the name is valid");
     message = message.time_limit(Duration::from_secs(1));
     message.to("seats", &7).expect("the step is valid");

@@ -1,4 +1,4 @@
-//! s131: an admin raises the cluster version while transactions run and faults strike.
+//! An admin raises the cluster version while transactions run and faults strike.
 
 use std::{sync::Arc, time::Duration};
 

@@ -243,7 +243,7 @@ mod tests {
         }
     }
 
-    /// p09: a reader changes nothing.
+    /// A reader changes nothing.
     #[test]
     fn a_reader_is_refused_every_method_that_changes_something() {
         let reads = [
