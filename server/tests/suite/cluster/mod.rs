@@ -4,6 +4,7 @@ mod backup;
 mod bad_day;
 mod certificate_expiry;
 mod clocks;
+mod distant_nodes;
 mod failover;
 mod faulty_code;
 mod graceful_stop;
