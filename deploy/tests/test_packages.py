@@ -1,7 +1,7 @@
 """Installs each package outside the checkout, and uses it.
 
 Usage: python test_packages.py FOLDER    the packages that package.py wrote there; each runs the demo
-       python test_packages.py BINARY    packs it first; one package runs the demo, by VERDICT_TEST_TURN
+       python test_packages.py BINARY    packs it first; only the wheel runs the demo
 """
 
 import os
@@ -19,7 +19,7 @@ from common import GIVEN, ROOT, free_ports, run
 
 PACK = [sys.executable, ROOT / "deploy/package.py"]
 KINDS = ["tar.gz", "deb", "whl"]
-WITH_DEMO = KINDS if GIVEN.is_dir() else [KINDS[int(os.environ.get("VERDICT_TEST_TURN", 0)) % len(KINDS)]]
+WITH_DEMO = KINDS if GIVEN.is_dir() else ["whl"]
 USES_SDK = """
 from verdict.testing import Node
 with Node() as node, node.client(deadline=60) as client:

@@ -41,7 +41,6 @@ pub mod randomness;
 pub mod report;
 pub mod report_page;
 mod restore;
-pub mod rotation;
 pub mod run;
 pub mod runner;
 pub mod scenario;

@@ -25,8 +25,8 @@ from differential.lanes import BUGS, DRIVERS, Lane, Servers
 from servers import ROOT
 
 IS_FULL = os.environ.get("VERDICT_TEST_FULL") == "1"
-TURN = int(os.environ.get("VERDICT_TEST_TURN", "0"))
-FULL_COUNT, SHARE = 2000, 10
+FULL_COUNT = 2000
+COUNT = FULL_COUNT if IS_FULL else 10
 LANES = ["lane1", "lane2"]
 
 
@@ -34,7 +34,7 @@ def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("languages", nargs="*", help=f"some of {', '.join(DRIVERS)}")
     parser.add_argument("--stack", default="*", help="a pattern for the names of stacks")
-    parser.add_argument("--count", type=int, default=FULL_COUNT if IS_FULL else SHARE, help="programs for each stack")
+    parser.add_argument("--count", type=int, default=COUNT, help="programs for each stack")
     parser.add_argument("--seed", type=int, help="of the first program; leaves out the programs of known faults")
     parser.add_argument("--show", type=int, default=2, help="failures to show of each kind")
     parser.add_argument("--table", action="store_true", help="print the table for the manual")
@@ -46,18 +46,26 @@ def parse_arguments():
 
 
 def list_programs(stacks, arguments):
-    """Pairs of a name and a program. The default share has one of each kill for each language."""
-    first = TURN * SHARE % FULL_COUNT if arguments.seed is None and not IS_FULL else arguments.seed or 0
+    """Pairs of a name and a program."""
+    first = arguments.seed or 0
     for stack, abilities in stacks.items():
         if arguments.seed is None:
-            yield from (("a known fault", each) for each in programs.known_faults(stack, abilities, TURN))
+            # A full run tries each known fault in each database.
+            for shift in range(len(abilities["databases"]) if IS_FULL else 1):
+                yield from (("a known fault", each) for each in programs.known_faults(stack, abilities, shift))
         for seed in range(first, first + arguments.count):
             yield f"--seed {seed}", programs.generate(seed, stack, abilities)
-    killable = [stack for stack, abilities in stacks.items() if abilities.get("kills", True)]
-    for number, ending in enumerate(["kill", "late kill"] if killable and arguments.seed is None else [], TURN):
-        abilities = stacks[stack := killable[number % len(killable)]]
-        writer = programs.Writer(number, stack, abilities, abilities["databases"][TURN % len(abilities["databases"])])
-        yield "a kill", writer.finish(["write"], ending)
+    if arguments.seed is None:
+        yield from (("a kill", each) for each in list_kills(stacks))
+
+
+def list_kills(stacks):
+    """Both kinds of kills: once for each language, or in a full run for each stack and database."""
+    killable = {stack: abilities for stack, abilities in stacks.items() if abilities.get("kills", True)}
+    places = [(stack, database) for stack, abilities in killable.items() for database in abilities["databases"]]
+    cases = [(*place, ending) for place in places for ending in ("kill", "late kill")]
+    for number, (stack, database, ending) in enumerate(cases if IS_FULL else cases[:1] + cases[-1:]):
+        yield programs.Writer(number, stack, killable[stack], database).finish(["write"], ending)
 
 
 def run_twice(lane, language, program):
@@ -69,7 +77,7 @@ def run_twice(lane, language, program):
 
 def is_found(lane, bug):
     abilities, kinds = lane.driver(bug).ask(do="stacks")["psycopg"], set()
-    for program in programs.known_faults("psycopg", abilities, TURN):
+    for program in programs.known_faults("psycopg", abilities, 0):
         kinds |= set(compare.excuse(program, run_twice(lane, bug, program)[2])[0])
     lane.stop_drivers()
     print(f"the seeded bug {bug} shows as: {', '.join(sorted(kinds))}")

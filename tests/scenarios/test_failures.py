@@ -17,17 +17,15 @@ from faults.work import PATIENCE
 from test_scenarios import DRIVERS
 
 IS_FULL = bool(os.environ.get("VERDICT_TEST_FULL"))
-TURN = int(os.environ.get("VERDICT_TEST_TURN", "0"))
 OF_NODES = ["half-one", "disk-busy", "half-apps", "disk-follower", "half-databases"]
-# A turn has one of these shares, with one driver.
-OF_SDKS = [["app-killed", "leader-cut"], ["app-frozen", "leader-frozen", "both-killed"], ["app-killed-key", "app-cut"]]
+# Outside of a full run, each of these rows has one driver.
+OF_SDKS = [("app-killed", "python"), ("app-frozen", "typescript"), ("leader-cut", "java"), ("app-killed-key", "go")]
 
 
 def cases():
     if IS_FULL:
         return [(name, sdk) for name in ROWS for sdk in DRIVERS]
-    sdk = list(DRIVERS)[TURN // len(OF_SDKS) % len(DRIVERS)]
-    return [(name, "rust") for name in OF_NODES] + [(name, sdk) for name in OF_SDKS[TURN % len(OF_SDKS)]]
+    return [(name, "rust") for name in OF_NODES] + OF_SDKS
 
 
 class Failures(unittest.TestCase):

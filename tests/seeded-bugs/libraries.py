@@ -2,7 +2,7 @@
 
 Usage: source .ci/env && python3 tests/seeded-bugs/libraries.py [M120 ...]
 
-Without numbers: all of them, or a share if VERDICT_TEST_TURN is set and VERDICT_TEST_FULL is not.
+Without numbers, it tries all of them.
 A bug is found if its test passes without it, and fails with it at the expected assertion.
 """
 
@@ -250,16 +250,6 @@ BUGS = {
         [("self.remember(&mut database, message, true)", 'self.newer(database, "", message.position)')],
     ),
 }
-# Their tests need no server.
-QUICK = ["M128", "M133", "M134", "M135"]
-
-
-def share():
-    turn = os.environ.get("VERDICT_TEST_TURN")
-    if not turn or os.environ.get("VERDICT_TEST_FULL") == "1":
-        return list(BUGS)
-    slow = [number for number in BUGS if number not in QUICK]
-    return [numbers[int(turn) % len(numbers)] for numbers in (slow, QUICK)]
 
 
 def with_bug(number):
@@ -382,4 +372,4 @@ def main(numbers):
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:] or share()))
+    sys.exit(main(sys.argv[1:] or list(BUGS)))

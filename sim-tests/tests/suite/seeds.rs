@@ -12,7 +12,6 @@ use verdict_sim_tests::{
     history::Intrusion,
     plan::{Kind, Plan},
     report::{Totals, WHOLE_BATCH},
-    rotation::{SHARES, Share},
     runner::{self, Batch, Flow},
     scenario::Scenario,
     seeded_bugs::{self, How, Killers},
@@ -22,15 +21,11 @@ use verdict_sim_tests::{
 use crate::sim;
 
 const KINDS: [Kind; 3] = [Kind::Short, Kind::Long, Kind::Scripted];
-const SEEDS_PER_SHARE: u64 = 175;
-/// The number of transactions that the long runs of all shares together decide, at least.
+const FIXED_SEEDS: u64 = 700;
+/// The number of transactions that the fixed long seeds decide, at least.
 const DECIDED: u64 = 100_000;
-/// The number of new seeds of each kind in a full test run.
+/// The number of new seeds of each kind.
 const NEW_SEEDS: [(Kind, u64); 3] = [(Kind::Short, 5_000), (Kind::Long, 60), (Kind::Scripted, 280)];
-
-fn share() -> Share {
-    Share::from_env().unwrap()
-}
 
 fn from_env(name: &str) -> Option<u64> {
     env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is a number, not {text:?}")))
@@ -43,7 +38,7 @@ fn killers() -> Killers {
 #[test]
 fn the_same_seed_gives_the_same_history() {
     for kind in KINDS {
-        for scenario in (1..=20).filter(|seed| share().contains(*seed)).map(|seed| Scenario::new(kind, seed)) {
+        for scenario in (1..=20).map(|seed| Scenario::new(kind, seed)) {
             let (one, other) = (sim().run(&scenario), sim().run(&scenario));
             assert!(kind == Kind::Scripted || one.lines > 100, "seed {scenario} did nothing");
             assert_eq!((one.hash, one.lines), (other.hash, other.lines), "seed {scenario} differs from itself");
@@ -74,23 +69,13 @@ fn most_seeds_have_an_outage_of_a_minority_with_three_nodes_and_with_five() {
     }
 }
 
-/// A share has to reach every required situation. It is too small to judge the rate of rare ones: the whole does that.
 #[test]
 fn fixed_seeds_pass() {
     for kind in KINDS {
-        match share() {
-            Share::Turn(turn) => {
-                let totals = run(kind, 1 + turn % SHARES * SEEDS_PER_SHARE, SEEDS_PER_SHARE);
-                let missed: Vec<_> = totals.coverage().into_iter().filter(|(_, met, _)| *met == 0).collect();
-                assert!(missed.is_empty(), "required situations never arose: {missed:?}");
-            }
-            Share::All => {
-                let totals = run(kind, 1, SHARES * SEEDS_PER_SHARE);
-                if kind == Kind::Long {
-                    let decided = totals.counters["transactions committed"] + totals.counters["transactions aborted"];
-                    assert!(decided >= DECIDED, "{} seeds decided {decided} transactions only", totals.seeds);
-                }
-            }
+        let totals = run(kind, 1, FIXED_SEEDS);
+        if kind == Kind::Long {
+            let decided = totals.counters["transactions committed"] + totals.counters["transactions aborted"];
+            assert!(decided >= DECIDED, "{} seeds decided {decided} transactions only", totals.seeds);
         }
     }
 }
@@ -142,16 +127,6 @@ fn a_batch_keeps_no_memory_of_its_seeds() {
 }
 
 #[test]
-fn any_four_turns_in_a_row_take_everything_once() {
-    for (first, number) in
-        [0, 3, u64::from(u32::MAX)].into_iter().flat_map(|first| (0..20).map(move |number| (first, number)))
-    {
-        assert_eq!((first..first + 4).filter(|turn| Share::Turn(*turn).contains(number)).count(), 1);
-        assert!(Share::All.contains(number));
-    }
-}
-
-#[test]
 fn a_batch_fails_if_the_intruder_leaves_out_an_attempt() {
     let counters = situations::required(Kind::Long).into_iter().map(|name| (name, 100)).collect();
     let complete = Totals { kind: Kind::Long, seeds: WHOLE_BATCH, counters, ..Totals::default() };
@@ -163,8 +138,7 @@ fn a_batch_fails_if_the_intruder_leaves_out_an_attempt() {
     }
 }
 
-/// Runs new seeds, from the current time on. `SIM_FIRST` and `SIM_SEEDS` choose others. `.ci/sim` skips
-/// this unless the run is a full one.
+/// Runs new seeds, from the current time on. `SIM_FIRST` and `SIM_SEEDS` choose others.
 #[test]
 fn new_seeds_pass() {
     let clock = SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_secs() * 1_000);
@@ -197,8 +171,8 @@ fn recorded_seeds_pass() {
         let seed = rest.split_whitespace().next().and_then(|seed| seed.parse().ok());
         (kind, seed.unwrap_or_else(|| panic!("seeds/failed: {line:?} does not begin with a seed")))
     });
-    let due = killers().into_iter().filter(|(number, _)| share().contains((*number).into()));
-    let seeds: BTreeSet<(Kind, u64)> = failed.chain(due.map(|(_, killer)| (killer.kind, killer.seed))).collect();
+    let seeds: BTreeSet<(Kind, u64)> =
+        failed.chain(killers().into_values().map(|killer| (killer.kind, killer.seed))).collect();
     assert!(!seeds.is_empty(), "no seeds are recorded");
     for scenario in seeds.into_iter().map(|(kind, seed)| Scenario::new(kind, seed)) {
         let report = sim().run(&scenario);
@@ -211,7 +185,7 @@ fn recorded_seeds_pass() {
 fn seeded_bugs_are_found_by_their_killers() {
     let (killers, mut missed) = (killers(), Vec::new());
     let bugs = seeded_bugs::read(Path::new("..")).expect("the list of seeded bugs is valid");
-    for bug in bugs.iter().filter(|bug| share().contains(bug.number.into())) {
+    for bug in &bugs {
         let (How::Wrapper(flaw), Some(killer)) = (&bug.how, killers.get(&bug.number)) else { continue };
         let scenario = Scenario { flaw: Some(*flaw), ..Scenario::new(killer.kind, killer.seed) };
         if sim().run(&scenario).passed() {

@@ -406,9 +406,9 @@ KNOWN = [
 ]
 
 
-def known_faults(stack, abilities, turn):
+def known_faults(stack, abilities, first):
     """Those of `KNOWN`, and one for each way to set the isolation level or read-only. The databases take turns."""
-    databases, numbers = abilities["databases"], itertools.count(turn)
+    databases, numbers = abilities["databases"], itertools.count(first)
 
     def start(names):
         number = next(numbers)

@@ -234,7 +234,7 @@
   </build>
 
   <profiles>
-    <!-- For a run in which the other version of Spring Boot gets all tests. -->
+    <!-- For a run in which only the newer version of Spring Boot gets all tests. -->
     <profile>
       <id>basic-boot3</id>
       <properties>

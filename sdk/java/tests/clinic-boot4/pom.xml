@@ -250,14 +250,4 @@
       </plugin>
     </plugins>
   </build>
-
-  <profiles>
-    <!-- For a run in which the other version of Spring Boot gets all tests. -->
-    <profile>
-      <id>basic-boot4</id>
-      <properties>
-        <test>ClinicTest,LinkageTest,OldBootTest,PlainJpaTest,ServicesTest</test>
-      </properties>
-    </profile>
-  </profiles>
 </project>

@@ -9,7 +9,6 @@ use std::{path::Path, process::ExitCode, thread, time::Instant};
 use parking_lot::Mutex;
 use verdict_sim_tests::{
     plan::Kind,
-    rotation::Share,
     runner::Program,
     scenario::Scenario,
     seeded_bugs::{self, How, Killers, SeededBug},
@@ -45,9 +44,6 @@ pub(super) struct Arguments {
     /// Only build the edited program
     #[arg(long)]
     build: bool,
-    /// Search only for the share of the bugs that VERDICT_TEST_TURN selects, unless VERDICT_TEST_FULL is 1
-    #[arg(long, conflicts_with_all = ["only", "record"])]
-    share: bool,
     /// Try the recorded killers first, and other seeds only if they find nothing
     #[arg(long, conflicts_with = "record")]
     recorded: bool,
@@ -122,10 +118,7 @@ fn choose<'a>(bugs: &'a [SeededBug], arguments: &Arguments) -> Result<Vec<&'a Se
         return Err(format!("there is no seeded bug M{unknown}, see {}", seeded_bugs::LIST));
     }
     let is_named = |bug: &&SeededBug| arguments.only.is_empty() || arguments.only.contains(&bug.number);
-    let share = if arguments.share { Share::from_env()? } else { Share::All };
-    // Every share reports what is not covered, and checks the seeds of `cargo test`.
-    let is_due = |bug: &&SeededBug| bug.is_missing() || bug.in_cargo_test || share.contains(bug.number.into());
-    Ok(bugs.iter().filter(is_named).filter(is_due).collect())
+    Ok(bugs.iter().filter(is_named).collect())
 }
 
 /// M0: without a bug, the edited program must behave as this one, and find nothing.
