@@ -60,7 +60,7 @@
         <dependency>
           <groupId>dev.verdict</groupId>
           <artifactId>verdict-spring-boot-starter</artifactId>
-          <version>0.1.0</version>
+          <version>0.1.5</version>
         </dependency>
       </dependencies>
     </profile>

@@ -176,7 +176,7 @@ verdict_inbox_repeated_total{consumer="a\"\\\n"} 4
       assert.match(String(warning.mock.calls[0]?.arguments[0]), /grant this user SELECT on verdict_relay/);
     });
 
-    // The least that the release 0.1.0 needs for these events. In PostgreSQL and MySQL, FOR UPDATE needs a privilege to write.
+    // The least that release 0.1.2 needs for these events. In PostgreSQL and MySQL, FOR UPDATE needs a privilege to write.
     const keys = "SELECT, INSERT, UPDATE ON verdict_inbox_key";
     const locks = name === "MariaDB" && MYSQL === "mariadb" ? "SELECT" : "SELECT, UPDATE";
     const roles: [order: Order, grants: string[], missing: RegExp | undefined][] = [
