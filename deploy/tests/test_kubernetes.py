@@ -17,6 +17,7 @@ namespaces = (f"test-{number}" for number in itertools.count())
 
 
 def setUpModule():
+    # The commit of release 0.1.2, which has chart 0.1.0.
     run("git", "archive", f"--output={FOLDER}/released.tar", "74d4b98", "deploy/helm", cwd=ROOT)
     run("tar", "-xf", "released.tar", cwd=FOLDER)
     plane.start()

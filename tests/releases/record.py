@@ -1,4 +1,4 @@
-"""Records the fixtures of a release into fixtures/COMMIT, with that release's programs. See README.md."""
+"""Records the fixtures of a release into fixtures/VERSION, with that release's programs. See README.md."""
 
 import argparse
 import json
@@ -73,15 +73,17 @@ def record_interfaces(machine: Machine, release: Release, binary: Path, sources:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("commit", help="the first seven digits of the release's commit")
+    parser.add_argument("version", help="such as 0.1.4. The table in docs/upgrading.md must name its commit")
     parser.add_argument("--binary", type=Path, help="the release's `verdict`, if it is built already")
     arguments = parser.parse_args()
-    release = Release(arguments.commit)
-    if len(release.commit) != 7 or set(release.commit) - set("0123456789abcdef"):
-        parser.error("write the commit as seven hexadecimal digits")
+    release = Release(arguments.version)
+    try:
+        commit = release.commit
+    except LookupError as error:
+        parser.error(str(error))
     if release.folder.exists():
         parser.error(f"{release.folder} exists: move it away to record the release again")
-    sources = check_out(release.commit)
+    sources = check_out(commit)
     binary = (arguments.binary or build(sources)).resolve()
     release.folder.mkdir(parents=True)
     # The first two releases do not have this example. Their ledgers and Rust APIs are in the repository.
@@ -89,7 +91,7 @@ def main() -> None:
         ledger = release.folder / "protocol.ledger"
         cargo(sources, "run", "-p", "verdict-protocol", "--example", "record_ledger", str(ledger))
         guard = HERE / "api-guard/guard.py"
-        subprocess.run([sys.executable, guard, "record", release.commit, sources], check=True)
+        subprocess.run([sys.executable, guard, "record", release.version, sources], check=True)
     with Machine() as machine:
         record_interfaces(machine, release, binary, sources)
         if not release.is_first:

@@ -3,52 +3,61 @@
 import io
 import json
 import lzma
+import re
 import tarfile
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from machine import FULL, HERE, TURN
+from machine import FULL, HERE, ROOT, TURN
 
+VERSIONS = ROOT / "docs/upgrading.md"
 # No retention may exceed a year. So the nodes of a fixture always run on 1 January 2024, and it does not age.
 RECORDED_AT = 1_704_067_200
 OPENED_AT = RECORDED_AT + 2 * 3600
-# What the package for TypeScript exports. Before 95593eb, only the first was recorded.
+# What the package for TypeScript exports. Before 0.1.4, only the first was recorded.
 TYPESCRIPT_MODULES = ("index", "testing", "migrations")
 
 
 @dataclass(frozen=True)
 class Release:
-    commit: str
+    version: str
+
+    @property
+    def commit(self) -> str:
+        row = re.search(rf"^\| {re.escape(self.version)} \| ([0-9a-f]{{7}}) \|", VERSIONS.read_text(), re.M)
+        if not row:
+            raise LookupError(f"the table of versions in {VERSIONS} has no commit for {self.version}")
+        return row[1]
 
     @property
     def folder(self) -> Path:
-        return HERE / "fixtures" / self.commit
+        return HERE / "fixtures" / self.version
 
     @property
     def is_first(self) -> bool:
         """It has no sagas, settings, history, HTTP, outbox or SDKs, and its times are keys that end in `_ms`."""
-        return self.commit == "3d1344c"
+        return self.version == "0.1.0"
 
     @property
     def is_early(self) -> bool:
         """It precedes cluster version 5, and has no long sagas, web steps, changes of members, backups or Java SDK."""
-        return self.commit in ("3d1344c", "487a5e0")
+        return self.version in ("0.1.0", "0.1.1")
 
     @property
     def has_version_6(self) -> bool:
         """It has sealed tables, holds, parked steps, following backups and the Go SDK."""
-        return not self.is_early and self.commit != "74d4b98"
+        return not self.is_early and self.version != "0.1.2"
 
     @property
     def has_version_7(self) -> bool:
         """It remembers the identities of databases, names the step in a refusal, and compares sagas as JSON."""
-        return self.has_version_6 and self.commit != "dc71d81"
+        return self.has_version_6 and self.version != "0.1.3"
 
     @property
     def cluster_version(self) -> int:
-        return {"3d1344c": 1, "487a5e0": 4}.get(self.commit) or int(self.read("work")["cluster_version"])
+        return {"0.1.0": 1, "0.1.1": 4}.get(self.version) or int(self.read("work")["cluster_version"])
 
     def read_bytes(self, name: str) -> bytes:
         return lzma.decompress((self.folder / f"{name}.xz").read_bytes())
@@ -86,10 +95,13 @@ def select_for_run(releases: list[Release]) -> list[Release]:
     return releases if FULL or not earlier else [earlier[TURN % len(earlier)], newest]
 
 
-NAMED = [Release(commit) for commit in ("3d1344c", "487a5e0", "74d4b98", "dc71d81", "95593eb")]
+NAMED = [Release(version) for version in ("0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.1.4")]
 FIRST, SECOND, THIRD, FOURTH, FIFTH = NAMED
 # From the oldest to the newest.
-RELEASES = list(dict.fromkeys([*NAMED, *(Release(folder.name) for folder in sorted(HERE.glob("fixtures/*")))]))
+RELEASES = sorted(
+    {*NAMED, *(Release(folder.name) for folder in HERE.glob("fixtures/*"))},
+    key=lambda release: [int(part) for part in release.version.split(".")],
+)
 LATER_RELEASES = [release for release in RELEASES if not release.is_first]
 RECENT_RELEASES = [release for release in RELEASES if not release.is_early]
 RELEASES_FROM_VERSION_6 = [release for release in RELEASES if release.has_version_6]

@@ -31,7 +31,7 @@ class Clusters(unittest.TestCase):
 
     def test_each_release_opens_upgrades_and_finishes_its_work(self):
         for release in select_for_run(RELEASES):
-            with self.subTest(release=release.commit), Machine(OPENED_AT) as machine:
+            with self.subTest(release=release.version), Machine(OPENED_AT) as machine:
                 cluster = RecordedCluster(machine, release, BINARY)
                 cluster.start()
                 self.check("opened", release.read("answers"), cluster.answers())
@@ -83,7 +83,7 @@ class Clusters(unittest.TestCase):
     def test_a_killed_upgrade_can_be_repeated(self):
         releases = [release for release in RELEASES if release.cluster_version < CURRENT_VERSION]
         for release, seed in [(release, TURN + n) for release in releases for n in range(12 if FULL else 1)]:
-            with self.subTest(release=release.commit, seed=seed), Machine(OPENED_AT) as machine:
+            with self.subTest(release=release.version, seed=seed), Machine(OPENED_AT) as machine:
                 cluster, chance = RecordedCluster(machine, release, BINARY), random.Random(seed)
                 cluster.variables["VERDICT_LOG__SNAPSHOT_EVERY"] = chance.choice(["1", "3", "20000"])
                 cluster.start()
@@ -104,7 +104,7 @@ class Clusters(unittest.TestCase):
         tails = [(1, "UNKNOWN"), (2, "ENDED ABORTED")]
         for number, release in enumerate(select_for_run(RELEASES)):
             for absent, tail in tails if FULL else [tails[(TURN // (len(RELEASES) - 1) + number) % 2]]:
-                with self.subTest(release=release.commit, absent=absent), Machine(OPENED_AT) as machine:
+                with self.subTest(release=release.version, absent=absent), Machine(OPENED_AT) as machine:
                     cluster = RecordedCluster(machine, release, BINARY)
                     cluster.variables |= FREQUENT_SNAPSHOTS
                     cluster.start(*(node for node in NODES if node != absent))
@@ -119,23 +119,23 @@ class Clusters(unittest.TestCase):
 
     def test_the_backup_of_each_release_is_restored(self):
         for release in select_for_run(RECENT_RELEASES):
-            with self.subTest(release=release.commit), Machine(OPENED_AT) as machine:
+            with self.subTest(release=release.version), Machine(OPENED_AT) as machine:
                 cluster = RecordedCluster(machine, release, BINARY)
                 expected = release.read("restored")
-                # Without a history, 74d4b98 left out the key that the saga was found by.
+                # Without a history, 0.1.2 left out the key that the saga was found by.
                 for name in (name for name in expected if name.startswith("details ")):
                     expected[name].setdefault("key", name.removeprefix("details "))
                 self.check("restored", expected, restored_answers(cluster))
 
     def test_the_following_backup_of_each_release_is_restored(self):
         for release in select_for_run(RELEASES_FROM_VERSION_6):
-            with self.subTest(release=release.commit), Machine(OPENED_AT) as machine:
+            with self.subTest(release=release.version), Machine(OPENED_AT) as machine:
                 cluster = RecordedCluster(machine, release, BINARY)
                 self.check("restored", release.read("followed"), restored_answers(cluster, following=True))
 
     def test_newer_data_is_refused_and_untouched(self):
         for release in LATER_RELEASES:
-            with self.subTest(release=release.commit), Machine(OPENED_AT) as machine:
+            with self.subTest(release=release.version), Machine(OPENED_AT) as machine:
                 cluster, data = RecordedCluster(machine, release, BINARY), machine.folder / "node-1"
                 (data / "cluster-version").write_text(f"{CURRENT_VERSION + 1}\n")
                 before = hashes(data)

@@ -119,7 +119,7 @@ class Interfaces(unittest.TestCase):
             file.rename(machine.folder / file.name)
         self.assertEqual(sum(key.endswith("_ms") for key in FIRST.read("keys")), 16)
         for release, as_variables in [(release, flag) for release in RELEASES for flag in (False, True)]:
-            with self.subTest(release=release.commit, as_variables=as_variables):
+            with self.subTest(release=release.version, as_variables=as_variables):
                 keys = release.read("keys")
                 self.assertIsNone(self.refusal_of(keys, as_variables=as_variables))
                 self.assertIn("log.none", self.refusal_of({**keys, "log.none": "1"}, as_variables=as_variables))

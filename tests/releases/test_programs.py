@@ -79,7 +79,7 @@ class Programs(unittest.TestCase):
 
     def test_the_examples_of_the_sdks(self):
         for release in select_for_run(LATER_RELEASES):
-            with self.subTest(release=release.commit), Machine() as machine:
+            with self.subTest(release=release.version), Machine() as machine:
                 release.unpack("programs", machine.folder)
                 cluster, seats = Cluster(machine, release, BINARY), machine.address("seats")
                 resources = f'[resources]\nrooms = "stream"\npurse = "stream"\nseats = "http://{seats}"\n'
@@ -109,7 +109,7 @@ class Programs(unittest.TestCase):
 
     def test_the_examples_without_an_sdk(self):
         for release in select_for_run(LATER_RELEASES):
-            with self.subTest(release=release.commit), Machine() as machine:
+            with self.subTest(release=release.version), Machine() as machine:
                 release.unpack("programs", machine.folder)
                 # They load their own verdict.proto as the package `verdict`, which must hide the installed SDK.
                 protos = machine.folder / "proto/proto"
@@ -123,7 +123,7 @@ class Programs(unittest.TestCase):
     def test_the_names_of_python(self):
         today = {}
         for release in LATER_RELEASES:
-            with self.subTest(release=release.commit), Machine() as machine:
+            with self.subTest(release=release.version), Machine() as machine:
                 released = release.read("python")
                 modules = tuple(released["modules"])
                 if modules not in today:

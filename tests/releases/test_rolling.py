@@ -141,7 +141,7 @@ class Rolling:
 
 
 class FromSecond(Rolling, unittest.TestCase):
-    release, variable = SECOND, "VERDICT_RELEASED_BINARY"
+    release, variable = SECOND, "VERDICT_RELEASED_BINARY_0_1_1"
 
     def test_an_old_founder_keeps_the_cluster_at_version_4(self):
         for old in (1, 3):
@@ -240,7 +240,7 @@ class RollingFromRecent(Rolling):
 
 
 class FromThird(RollingFromRecent, unittest.TestCase):
-    release, variable = THIRD, "VERDICT_RELEASED_BINARY_74D4B98"
+    release, variable = THIRD, "VERDICT_RELEASED_BINARY_0_1_2"
 
     def test_an_old_leader_leaves_a_database_unchecked(self):
         def check(node):
@@ -274,11 +274,11 @@ class FromThird(RollingFromRecent, unittest.TestCase):
 
 
 class FromFourth(RollingFromRecent, unittest.TestCase):
-    release, variable = FOURTH, "VERDICT_RELEASED_BINARY_DC71D81"
+    release, variable = FOURTH, "VERDICT_RELEASED_BINARY_0_1_3"
 
 
 class FromFifth(RollingFromRecent, unittest.TestCase):
-    release, variable = FIFTH, "VERDICT_RELEASED_BINARY_95593EB"
+    release, variable = FIFTH, "VERDICT_RELEASED_BINARY_0_1_4"
 
 
 if __name__ == "__main__":

@@ -57,7 +57,7 @@ class Tables(unittest.TestCase):
 
     def test_branch_tables(self):
         for release, database, sdk in product(select_for_run(RELEASES), self.databases, SERVICES):
-            with self.subTest(release=release.commit, database=database.kind, sdk=sdk), Machine() as machine:
+            with self.subTest(release=release.version, database=database.kind, sdk=sdk), Machine() as machine:
                 self.restore(database, release.read("branches")[database.kind])
                 command = [*SERVICES[sdk], machine.address("wallet"), database.url]
                 service = machine.serve("wallet", *command, env={"VERDICT_NODES": machine.address("nothing")})
@@ -104,7 +104,7 @@ class Tables(unittest.TestCase):
 
     def test_outboxes_and_inboxes(self):
         for release, database in product(select_for_run(LATER_RELEASES), self.databases):
-            with self.subTest(release=release.commit, database=database.kind), Machine() as machine:
+            with self.subTest(release=release.version, database=database.kind), Machine() as machine:
                 database = Sqlite(machine) if database.kind == "sqlite" else database
                 recorded = release.read("outboxes")[database.kind]
                 self.restore(database, recorded["sql"])

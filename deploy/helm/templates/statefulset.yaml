@@ -69,7 +69,7 @@ spec:
         - name: verdict
           {{- include "verdict.container" . | nindent 10 }}
           {{- if not .Values.tlsSecret }}
-          # An image of release 74d4b98 refuses the variable. The trial has no configuration, so it starts no node.
+          # An image of release 0.1.2 refuses the variable. The trial has no configuration, so it starts no node.
           command:
             - sh
             - -c

@@ -15,7 +15,7 @@ from rust_api import Api
 ROOT = Path(__file__).resolve().parents[3]
 FIXTURES = ROOT / "tests/releases/fixtures"
 COMPAT = ROOT / "client/compat"
-FIRST = "3d1344c"
+FIRST = "0.1.0"
 BROKEN = "This breaks released Rust programs: see docs/upgrading-rust.md."
 # Not offered to users, so any release may change them.
 SERVER_PARTS = ["admin", "cli", "demo", "engine", "node", "relay", "support", "telemetry", "web"]
@@ -44,9 +44,9 @@ def kept_of_first(released: set[str]) -> set[str]:
     return {line for line in public_api(ROOT) if line.split()[0] in names or line.startswith("verdict_proto::")}
 
 
-def published_edits(commit: str) -> list[tuple[str, str]]:
+def published_edits(version: str) -> list[tuple[str, str]]:
     page = (ROOT / "docs/upgrading-rust.md").read_text("utf-8")
-    return re.findall(r"^-(.*)\n\+(.*)$", page, re.M) if commit == FIRST else []
+    return re.findall(r"^-(.*)\n\+(.*)$", page, re.M) if version == FIRST else []
 
 
 def read(file: Path) -> Any:
@@ -57,13 +57,13 @@ def write(file: Path, value: object) -> None:
     file.write_bytes(lzma.compress(json.dumps(value, indent=1).encode()))
 
 
-def record(commit: str, sources: Path) -> None:
-    folder = FIXTURES / commit / "rust"
-    if not re.fullmatch("[0-9a-f]{7}", commit):
-        sys.exit("write the commit as seven hexadecimal digits")
+def record(version: str, sources: Path) -> None:
+    folder = FIXTURES / version / "rust"
+    if not re.fullmatch(r"\d+\.\d+\.\d+", version):
+        sys.exit("write the version as three numbers, such as 0.1.4")
     if folder.exists():
         sys.exit(f"{folder} exists: move it away to record the release again")
-    api = kept_of_first(public_api(sources)) if commit == FIRST else public_api(sources)
+    api = kept_of_first(public_api(sources)) if version == FIRST else public_api(sources)
     examples = {}
     for file in sorted(file for it in sources.glob("examples/*/Cargo.toml") for file in it.parent.rglob("*")):
         name = file.relative_to(sources)
@@ -76,14 +76,15 @@ def record(commit: str, sources: Path) -> None:
 
 def releases() -> list[str]:
     found = {path.parents[1].name for path in FIXTURES.glob("*/rust/recorded.json.xz")}
-    return sorted({FIRST, "487a5e0", "74d4b98", "dc71d81", "95593eb", *found})
+    versions = {FIRST, "0.1.1", "0.1.2", "0.1.3", "0.1.4", *found}
+    return sorted(versions, key=lambda version: [int(part) for part in version.split(".")])
 
 
 def find_lost(today: set[str]) -> list[str]:
     return [
-        f"{commit}: no longer true: {line}"
-        for commit in releases()
-        for line in read(FIXTURES / commit / "rust/recorded.json.xz")["api"]
+        f"{version}: no longer true: {line}"
+        for version in releases()
+        for line in read(FIXTURES / version / "rust/recorded.json.xz")["api"]
         if line not in today and not any(re.sub(old, new, line) in today for old, new in RESPELLED)
     ]
 
@@ -94,15 +95,17 @@ def check() -> None:
     print(f"the Rust API of {', '.join(releases())} is kept")
 
 
-def adapt(name: str, text: str, commit: str) -> str:
+def adapt(name: str, text: str, version: str) -> str:
     """Makes the edits that the manual asks of users, and gives each package and program a name of its own."""
     if not name.endswith("Cargo.toml"):
-        for old, new in published_edits(commit):
+        for old, new in published_edits(version):
             text = text.replace(old, new)
         return text
-    text = re.sub(r'(?m)^name = "(.*)"', rf'name = "\1-{commit}"', text)
-    text = re.sub(r"(?m)^(verdict-example-\S+) = \{", rf'\1 = {{ package = "\1-{commit}",', text)
-    if commit == FIRST:
+    # The name of a package cannot have dots.
+    suffix = version.replace(".", "-")
+    text = re.sub(r'(?m)^name = "(.*)"', rf'name = "\1-{suffix}"', text)
+    text = re.sub(r"(?m)^(verdict-example-\S+) = \{", rf'\1 = {{ package = "\1-{suffix}",', text)
+    if version == FIRST:
         facade = f'verdict-client = {{ package = "verdict-compat", path = {json.dumps(str(COMPAT))}'
         text = text.replace("verdict-client = { workspace = true", facade)
     return text.replace("[lints]\nworkspace = true", '[lints]\nrust.warnings = "allow"')
@@ -118,12 +121,12 @@ def without_test_settings(name: str, text: str) -> str:
 def select_packages(examples: dict[str, dict[str, str]]) -> list[str]:
     """Takes the files by release, and returns one folder for each distinct package. Cargo adds their dependencies."""
     folders: dict[object, str] = {}
-    for commit, files in examples.items():
+    for version, files in examples.items():
         for package in sorted({name.split("/")[1] for name in files}):
             names = [name for name in files if name.startswith(f"examples/{package}/")]
             own = frozenset((name, without_test_settings(name, files[name])) for name in names)
             # The first release compiles with another crate.
-            folders.setdefault((commit == FIRST, own), f"{commit}/examples/{package}")
+            folders.setdefault((version == FIRST, own), f"{version}/examples/{package}")
     return list(folders.values())
 
 
@@ -131,11 +134,11 @@ def compile_examples() -> None:
     """They form a workspace of their own, with today's crates and lock file."""
     workspace = ROOT / "target/released-examples"
     shutil.rmtree(workspace, ignore_errors=True)
-    examples = {commit: read(FIXTURES / commit / "rust/examples.json.xz") for commit in releases()}
-    for commit, files in examples.items():
+    examples = {version: read(FIXTURES / version / "rust/examples.json.xz") for version in releases()}
+    for version, files in examples.items():
         for name, text in files.items():
-            (workspace / commit / name).parent.mkdir(parents=True, exist_ok=True)
-            (workspace / commit / name).write_text(adapt(name, text, commit), "utf-8")
+            (workspace / version / name).parent.mkdir(parents=True, exist_ok=True)
+            (workspace / version / name).write_text(adapt(name, text, version), "utf-8")
     manifest = (ROOT / "Cargo.toml").read_text("utf-8").replace('{ path = "', '{ path = "../../')
     # verdict-server exports all of this crate, which compiles without the binary's dependencies.
     manifest = manifest.replace('path = "../../server",', 'package = "verdict-engine", path = "../../server/engine",')
@@ -154,11 +157,11 @@ def main() -> None:
     commands.add_parser("check", help="compares the names and signatures")
     commands.add_parser("compile", help="compiles the examples")
     recording = commands.add_parser("record")
-    recording.add_argument("commit", help="the first seven digits of the release's commit")
-    recording.add_argument("sources", type=Path, help="a checkout of that commit")
+    recording.add_argument("version", help="such as 0.1.4")
+    recording.add_argument("sources", type=Path, help="a checkout of that release")
     arguments = parser.parse_args()
     if arguments.command == "record":
-        record(arguments.commit, arguments.sources)
+        record(arguments.version, arguments.sources)
     elif arguments.command == "compile":
         compile_examples()
     else:

@@ -99,29 +99,34 @@ class Guard(unittest.TestCase):
         internal = core.exports(core.lookup(core.crates["verdict_protocol"], "internal"))
         self.assertIn("ResourceKind", internal)
         pattern = re.compile(rf" .*\b({'|'.join(internal)})\b")
-        released = guard.read(guard.FIXTURES / "74d4b98/rust/recorded.json.xz")["api"]
+        released = guard.read(guard.FIXTURES / "0.1.2/rust/recorded.json.xz")["api"]
         new = [line for line in guard.public_api(guard.ROOT) - set(released) if line.startswith("verdict_protocol::")]
         self.assertEqual([line for line in new if pattern.search(line)], [])
 
     def test_identical_examples_are_compiled_once(self):
         old = {"examples/a/Cargo.toml": "", "examples/ab/Cargo.toml": "", "examples/ab/src/main.rs": "old"}
         examples = {guard.FIRST: old, "second": old, "third": {**old, "examples/ab/src/main.rs": "new"}}
-        expected = [f"{commit}/examples/{name}" for commit in (guard.FIRST, "second") for name in ("a", "ab")]
+        expected = [f"{version}/examples/{name}" for version in (guard.FIRST, "second") for name in ("a", "ab")]
         self.assertEqual(guard.select_packages(examples), [*expected, "third/examples/ab"])
 
     def test_settings_of_tests_make_no_other_example(self):
         manifests = {"old": "[[bin]]\n", "new": "[lib]\ndoctest = false\n\n[[bin]]\ntest = false\n", "other": ""}
-        examples = {commit: {"examples/a/Cargo.toml": text} for commit, text in manifests.items()}
+        examples = {version: {"examples/a/Cargo.toml": text} for version, text in manifests.items()}
         self.assertEqual(guard.select_packages(examples), ["old/examples/a", "other/examples/a"])
 
+    def test_the_packages_of_a_release_get_names_that_cargo_accepts(self):
+        manifest = 'name = "shop"\nverdict-example-cluster = { path = "../cluster" }'
+        dependency = 'verdict-example-cluster = { package = "verdict-example-cluster-0-1-2", path = "../cluster" }'
+        self.assertEqual(guard.adapt("Cargo.toml", manifest, "0.1.2"), f'name = "shop-0-1-2"\n{dependency}')
+
     def test_the_crate_with_a_workspace_of_its_own_is_guarded(self):
-        self.assertIn("95593eb: no longer true: verdict_sqlx::PgResource struct", guard.find_lost(set()))
+        self.assertIn("0.1.4: no longer true: verdict_sqlx::PgResource struct", guard.find_lost(set()))
 
     def test_the_modules_that_drivers_share_are_not_guarded(self):
         self.assertEqual([line for line in guard.find_lost(set()) if re.search("::(driver|statements)::", line)], [])
 
     def test_a_lost_name_is_reported(self):
-        self.assertIn("487a5e0: no longer true: verdict_client::Verdict struct", guard.find_lost(set()))
+        self.assertIn("0.1.1: no longer true: verdict_client::Verdict struct", guard.find_lost(set()))
 
 
 if __name__ == "__main__":

@@ -154,7 +154,7 @@ async fn unusual_rows_and_old_tables_in_mysql() {
 async fn check_rows_and_migration(server: MariaDb) {
     let database = mysql::Database::from(Connector::new(server.url("root", "bank")).unwrap());
     let root = &mut server.root("bank").await;
-    root.query_drop(include_str!("mysql-487a5e0.sql")).await.unwrap();
+    root.query_drop(include_str!("mysql-0.1.1.sql")).await.unwrap();
     root.query_drop("INSERT INTO verdict_relay (lane, n) VALUES (0, 0)").await.unwrap();
     let (outbox, inbox) = (mysql::Outbox::open(root).await.unwrap(), Inbox::new("wallet", WINDOW));
     assert!(inbox.newer(&mut *root, "é", 5).await.unwrap());

@@ -1,4 +1,4 @@
-//! What release 3d1344c has left in databases. `tests/3d1344c` has its schemas.
+//! What release 0.1.0 has left in databases. `tests/0.1.0` has its schemas.
 
 #![cfg(all(feature = "mysql", feature = "postgres", feature = "sqlite"))]
 
@@ -108,7 +108,7 @@ async fn assert_whole(table: &dyn ResourceManager, database: &mut dyn Session) {
 #[tokio::test]
 async fn format_1_is_migrated_in_sqlite() {
     use sqlite::{BranchTable, Steps, TableOptions};
-    let old = OldTable { schema: include_str!("../3d1344c/sqlite.sql"), literal: "X'", bytes_type: "BLOB" };
+    let old = OldTable { schema: include_str!("../0.1.0/sqlite.sql"), literal: "X'", bytes_type: "BLOB" };
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("wallets.db");
     let mut database = rusqlite::Connection::open(&path).unwrap();
@@ -125,7 +125,7 @@ async fn format_1_is_migrated_in_sqlite() {
 #[ignore = "needs PostgreSQL"]
 async fn format_1_is_migrated_in_postgres() {
     use postgres::table::{BranchTable, Steps, TableOptions};
-    let old = OldTable { schema: include_str!("../3d1344c/postgres.sql"), literal: "'\\x", bytes_type: "bytea" };
+    let old = OldTable { schema: include_str!("../0.1.0/postgres.sql"), literal: "'\\x", bytes_type: "bytea" };
     let server = start_server().await;
     server.create_schema("first").await;
     let mut owner = server.connect("first").await;
@@ -146,7 +146,7 @@ async fn format_1_is_migrated_in_postgres() {
 #[ignore = "needs MariaDB"]
 async fn format_1_is_migrated_in_mariadb() {
     use mysql::table::{BranchTable, Steps, TableOptions};
-    let old = OldTable { schema: include_str!("../3d1344c/mysql.sql"), literal: "X'", bytes_type: "BLOB" };
+    let old = OldTable { schema: include_str!("../0.1.0/mysql.sql"), literal: "X'", bytes_type: "BLOB" };
     let server = MariaDb::start().await;
     server.create_schema("shop").await;
     let mut owner = server.connect("shop").await;

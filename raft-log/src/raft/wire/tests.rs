@@ -57,7 +57,7 @@ fn messages_have_the_bytes_of_the_release() {
         line("hello", Hello { members: [(NodeId(1), "n1:1".to_owned())].into(), last: at(18) }),
         line("hello-reply", HelloReply { vote: Some(vote), last: at(19), acknowledged: at(18) }),
     ];
-    assert_eq!(lines.join("\n"), include_str!("487a5e0.txt").trim_end());
+    assert_eq!(lines.join("\n"), include_str!("0.1.1.txt").trim_end());
     let kinds = [
         Kind::Append,
         Kind::Vote,

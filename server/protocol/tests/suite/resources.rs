@@ -14,7 +14,7 @@ fn address() -> impl Strategy<Value = String> {
     (select(names.to_vec()), rest).prop_map(|(name, rest)| format!("{name}{}", rest.concat()))
 }
 
-/// The rules of release 74d4b98.
+/// The rules of release 0.1.2.
 fn released_name(address: &str) -> &str {
     match address {
         "stream" | "xa" | "database" | "web" | "signal" | "timer" => address,

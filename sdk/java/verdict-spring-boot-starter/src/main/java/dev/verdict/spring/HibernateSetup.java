@@ -86,7 +86,7 @@ final class HibernateSetup implements BeanPostProcessor {
         }
     }
 
-    /** A program of release 74d4b98 has none of these properties. Its manager cannot be made before its factory. */
+    /** A program of release 0.1.2 has none of these properties. Its manager cannot be made before its factory. */
     private boolean mayHaveLocalManager(VerdictProperties properties) {
         return !properties.localTransactionManagers().isEmpty()
                 || properties.compatibility() == null && properties.nonTransactionalDataSources().isEmpty()

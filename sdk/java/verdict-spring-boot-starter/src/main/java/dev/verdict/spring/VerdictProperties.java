@@ -117,7 +117,7 @@ public record VerdictProperties(
         return Boolean.TRUE.equals(routeEachStatement);
     }
 
-    /** For a configuration that would not do what it seems to. Release 74d4b98 had only JTA, and started with it. */
+    /** For a configuration that would not do what it seems to. Release 0.1.2 had only JTA, and started with it. */
     void stopOrWarn(String problem) {
         if (isPlain()) {
             throw new IllegalStateException(problem);

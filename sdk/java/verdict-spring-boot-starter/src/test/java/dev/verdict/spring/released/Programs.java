@@ -17,7 +17,7 @@ import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
 import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
 import org.springframework.transaction.PlatformTransactionManager;
 
-/** Configurations that work with release 74d4b98. They must stay as they are. */
+/** Configurations that work with release 0.1.2. They must stay as they are. */
 final class Programs {
     private Programs() {
     }

@@ -22,7 +22,7 @@ import org.springframework.orm.jpa.SharedEntityManagerCreator;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.support.TransactionTemplate;
 
-/** What the plain starter refuses is a warning with the starter of release 74d4b98. */
+/** What the plain starter refuses is a warning with the starter of release 0.1.2. */
 @Timeout(120)
 class ReleasedProgramsTest {
     private static DatabaseServer bank;
