@@ -1,6 +1,6 @@
 """Checks that the links in all Markdown files lead to a file of the repository, and to a heading in it.
 
-Links to other hosts are not followed.
+Links to other hosts are not followed. It also runs the check of versions.
 """
 
 import os
@@ -10,6 +10,7 @@ from functools import cache
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
+import versions
 from files import ROOT, linted, listed
 from markdown_it import MarkdownIt
 
@@ -62,4 +63,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(max(main(), versions.main()))
