@@ -20,7 +20,6 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 BINARY = testkit.BINARY
 FULL = os.environ.get("VERDICT_TEST_FULL") == "1"
-TURN = int(os.environ.get("VERDICT_TEST_TURN", "0"))
 PATIENCE_SECONDS = 90
 Value = TypeVar("Value")
 

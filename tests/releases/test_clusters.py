@@ -4,11 +4,12 @@ import hashlib
 import random
 import time
 import unittest
+from itertools import product
 
 import surface
 from backups import restored_answers
 from cluster import ADVICE_TO_DISCARD, CURRENT_VERSION, FREQUENT_SNAPSHOTS, NODES
-from machine import BINARY, FULL, PATIENCE_SECONDS, ROOT, TURN, Machine, kill, wait_for
+from machine import BINARY, FULL, PATIENCE_SECONDS, ROOT, Machine, kill, wait_for
 from recorded_cluster import RecordedCluster
 from release import FIRST, LATER_RELEASES, OPENED_AT, RECENT_RELEASES, RELEASES, RELEASES_FROM_VERSION_6, select_for_run
 
@@ -82,7 +83,7 @@ class Clusters(unittest.TestCase):
 
     def test_a_killed_upgrade_can_be_repeated(self):
         releases = [release for release in RELEASES if release.cluster_version < CURRENT_VERSION]
-        for release, seed in [(release, TURN + n) for release in releases for n in range(12 if FULL else 1)]:
+        for release, seed in product(releases, range(12 if FULL else 1)):
             with self.subTest(release=release.version, seed=seed), Machine(OPENED_AT) as machine:
                 cluster, chance = RecordedCluster(machine, release, BINARY), random.Random(seed)
                 cluster.variables["VERDICT_LOG__SNAPSHOT_EVERY"] = chance.choice(["1", "3", "20000"])
@@ -103,7 +104,7 @@ class Clusters(unittest.TestCase):
         """Node 3 has the shortest log, so the other running node leads. Only node 1 has the last entry."""
         tails = [(1, "UNKNOWN"), (2, "ENDED ABORTED")]
         for number, release in enumerate(select_for_run(RELEASES)):
-            for absent, tail in tails if FULL else [tails[(TURN // (len(RELEASES) - 1) + number) % 2]]:
+            for absent, tail in tails if FULL else [tails[number % 2]]:
                 with self.subTest(release=release.version, absent=absent), Machine(OPENED_AT) as machine:
                     cluster = RecordedCluster(machine, release, BINARY)
                     cluster.variables |= FREQUENT_SNAPSHOTS
