@@ -1,4 +1,4 @@
-"""Checks that a node's processor time and memory grow linearly with the bytes of a request: see docs/performance.md.
+"""Checks that a node's processor time and memory grow linearly with the bytes of a request: see benches/README.md.
 
 Usage: request_costs.py BINARY [PATTERN]. PATTERN is a regular expression that selects routes.
 """
