@@ -1,6 +1,6 @@
 //! The async runtime that openraft uses: tokio in production, madsim in simulation, with one watch channel for both.
 //!
-//! This is the only file of the product that distinguishes the two.
+//! Apart from tests, no other file of this crate distinguishes the two. For other crates, see `docs/architecture.md`.
 
 pub(crate) mod watch;
 

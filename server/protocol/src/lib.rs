@@ -9,8 +9,15 @@
 //!                          └── changes ◀── Ledger::apply(index, entry) ◀────────────────────┘
 //! ```
 //!
-//! Nothing here awaits, reads a clock, draws a random number or does I/O, and there are no floating-point numbers and
-//! no hash maps. Two ledgers that applied the same entries are equal to the byte.
+//! Nothing here awaits, reads a clock or uses floating-point numbers, and no result depends on a random number. Two
+//! ledgers that applied the same entries are equal to the byte.
+//!
+//! - **A lookup can block on the disk.** Old outcomes and keys lie in tables, which the ledger reads through a `Source`
+//!   that the caller supplies. A `Prefetch` reads their blocks ahead of time. There is no other I/O.
+//! - **A failed read looks like "not found".** The ledger keeps the error until `finish_reads` returns it. If a source
+//!   can fail, call that function after each apply, event or lookup, before you use the result.
+//! - **There is one hash map**, in `ledger/xid_table.rs`, and its seed is random. It only finds entries: all iteration
+//!   follows an ordered set beside it.
 
 mod branch_map;
 mod command;
