@@ -34,7 +34,8 @@ use crate::group::Group;
 
 const SOURCE_CODE: &str = "DEADLOCK";
 const PAUSE: Duration = Duration::from_millis(250);
-/// Java takes a transaction that is younger than 20 ms for no victim.
+/// The least time between the reading that shows a cycle and the one that confirms it. It must stay above 20 ms,
+/// `YOUNGEST_VICTIM_NANOS` in the Java SDK: that SDK does not ask whether a younger transaction has lost a deadlock.
 const QUICK_PAUSE: Duration = Duration::from_millis(25);
 const IDLE_PAUSE: Duration = Duration::from_secs(1);
 const HOT_FOR: Duration = Duration::from_secs(2);
@@ -58,6 +59,15 @@ struct Named {
     ended: BTreeSet<Xid>,
     /// Aborted in an earlier round.
     victims: BTreeSet<Xid>,
+}
+
+/// What one round has read.
+struct Round {
+    named: Named,
+    edges: BTreeSet<Edge>,
+    /// The edges that the last round had too, without those of a reading that may be stale.
+    lasting: BTreeSet<Edge>,
+    reading_time: Duration,
 }
 
 /// Never returns.
@@ -87,13 +97,22 @@ pub(super) async fn run(agents: Agents, group: Arc<Group>, results: Arc<SweepRes
 impl Search {
     /// Returns the pause until the next one.
     async fn round(&mut self, cluster: ClusterId) -> Duration {
-        let (results, began) = (Arc::clone(&self.results), Instant::now());
-        results.locks.judge(self.suspects.iter().copied());
+        let Some(mut round) = self.read(cluster).await else { return PAUSE };
+        self.confirm(&mut round).await;
+        self.end(cluster, &round.named).await;
+        self.schedule(round)
+    }
+
+    /// Reads the waits in the databases, and their transactions in the ledger. `None` if the ledger cannot be read.
+    async fn read(&mut self, cluster: ClusterId) -> Option<Round> {
+        let began = Instant::now();
+        self.results.locks.judge(self.suspects.iter().copied());
         self.read_all(cluster).await;
         let reading_time = began.elapsed();
-        let Some(mut named) = self.look_up().await else { return PAUSE };
+        let named = self.look_up().await?;
 
-        let (mut edges, mut lasting) = (BTreeSet::new(), BTreeSet::new());
+        let mut edges = BTreeSet::new();
+        let mut lasting = BTreeSet::new();
         for Watched { database, reading, .. } in &self.databases {
             let found = graph::edges(&database.name, &reading.sessions);
             if !reading.may_be_stale {
@@ -101,7 +120,14 @@ impl Search {
             }
             edges.extend(found);
         }
-        let confirmed = self.find(&lasting, &named.ended, &(&named.undecided & &self.suspects));
+        Some(Round { named, edges, lasting, reading_time })
+    }
+
+    /// Aborts each suspect whose cycle has lasted. It counts as ended once its abort is recorded.
+    async fn confirm(&mut self, round: &mut Round) {
+        let Round { named, lasting, .. } = round;
+        let may_lose = &named.undecided & &self.suspects;
+        let confirmed = self.find(lasting, &named.ended, &may_lose);
         let aborts: Vec<_> = confirmed.iter().map(|deadlock| self.abort(deadlock)).collect();
         let are_aborted = join_all(aborts).await;
         for (deadlock, _) in confirmed.iter().zip(are_aborted).filter(|(_, is_aborted)| *is_aborted) {
@@ -112,16 +138,25 @@ impl Search {
                 }
             }
         }
+    }
 
-        results.locks.judge(named.ended.iter().copied());
-        let ends: Vec<_> =
-            self.databases.iter_mut().map(|it| it.end_sessions(cluster, &named, &results.locks)).collect();
+    /// Cancels or disconnects the sessions of the ended transactions.
+    async fn end(&mut self, cluster: ClusterId, named: &Named) {
+        let locks = &self.results.locks;
+        locks.judge(named.ended.iter().copied());
+        let ends: Vec<_> = self.databases.iter_mut().map(|it| it.end_sessions(cluster, named, locks)).collect();
         join_all(ends).await;
+    }
 
+    /// Keeps the edges and the suspects for the next round, and returns the pause until then.
+    fn schedule(&mut self, round: Round) -> Duration {
+        let Round { named, edges, reading_time, .. } = round;
         let suspects: BTreeSet<_> =
             self.find(&edges, &named.ended, &named.undecided).iter().map(|it| it.victim).collect();
-        let is_urgent = !suspects.is_subset(&self.suspects) || self.databases.iter().any(Watched::is_hot);
-        (self.edges, self.suspects) = (edges, suspects);
+        let has_new_suspect = !suspects.is_subset(&self.suspects);
+        let is_urgent = has_new_suspect || self.databases.iter().any(Watched::is_hot);
+        self.edges = edges;
+        self.suspects = suspects;
         // Long queues for one row make a reading costly.
         let pause = if is_urgent { reading_time.max(QUICK_PAUSE) } else { (reading_time * 4).clamp(PAUSE, IDLE_PAUSE) };
         self.databases.iter().map(|it| it.reading.pause).fold(pause, Duration::max)
