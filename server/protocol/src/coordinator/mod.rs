@@ -232,9 +232,11 @@ impl Coordinator {
                 self.submit(now, (token, reply_when), (xid, notes), (plan, tenant, keep_aborted), ledger, effects);
             }
             Request::Await { xid, reply_when } => self.await_saga(token, xid, reply_when, ledger, effects),
-            Request::Rollback { xid, ref reason } if self.cancel_pivot(now, (token, reason), xid, ledger, effects) => {}
             Request::Rollback { xid, reason } => {
-                self.propose(Pending::Change { token, xid }, vec![Command::Abort { xid, reason }], effects);
+                let is_handled = self.cancel_pivot(now, (token, &reason), xid, ledger, effects);
+                if !is_handled {
+                    self.propose(Pending::Change { token, xid }, vec![Command::Abort { xid, reason }], effects);
+                }
             }
             Request::Vote { branch, vote, reason, output } => {
                 let command = Command::Vote { branch, vote, reason, output };
