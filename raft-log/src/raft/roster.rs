@@ -55,6 +55,7 @@ impl Roster {
 
     /// During a change, the voters before it and after it.
     pub fn voters(&self) -> BTreeSet<NodeId> {
+        // `voter_ids` builds a set of its own, and `collect` a sorted vector first. This way allocates only the result.
         let mut voters = BTreeSet::new();
         voters.extend(self.0.lock().current().get_joint_config().iter().flatten().copied().map(NodeId));
         voters

@@ -105,6 +105,8 @@ impl Status {
     ) -> bool {
         let new = status_of(metrics, applied);
         let mut is_changed = members.is_some();
+        // This runs for each entry, so the members are changed in place instead of being listed again. `update` compares
+        // and replaces the whole status, and `new` has no members: they stay outside of `self` until it is done.
         let mut members = members.unwrap_or_else(|| mem::take(&mut self.members));
         self.members.clear();
         if new.stopped.is_some() || new.term >= self.term {

@@ -39,7 +39,10 @@ impl<T> Shared<T> {
             // The usual case keeps the list's memory.
             let only = waiting.wakers.pop();
             drop(waiting);
-            return only.into_iter().for_each(|(_, waker)| waker.wake());
+            if let Some((_, waker)) = only {
+                waker.wake();
+            }
+            return;
         }
         let wakers = std::mem::take(&mut waiting.wakers);
         drop(waiting);
