@@ -23,11 +23,13 @@ impl Parameters {
     /// Parses `key=value key='a value'`.
     #[cfg(feature = "postgres")]
     pub(crate) fn from_pairs(mut text: &str) -> Option<Self> {
-        let (mut all, mut is_unsure) = (Self::default(), false);
+        let mut all = Self::default();
+        let mut is_unsure = false;
         while !text.trim().is_empty() {
             let (name, rest) = text.split_once('=')?;
             let quoted = rest.trim_start().strip_prefix('\'');
-            let (mut chars, mut value) = (quoted.unwrap_or(rest.trim_start()).chars(), String::new());
+            let mut chars = quoted.unwrap_or(rest.trim_start()).chars();
+            let mut value = String::new();
             loop {
                 match (chars.next(), quoted) {
                     (None, Some(_)) => return None,

@@ -48,7 +48,8 @@ impl Tls {
     pub fn load(&self) -> Result<ClientConfig, TlsError> {
         #[allow(deprecated, reason = "the drivers are built with ring too")]
         let provider = Arc::new(ring::default_provider());
-        let (trusted, mut roots) = (self.trusted()?, RootCertStore::empty());
+        let trusted = self.trusted()?;
+        let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
         let verifier =
             Verifier { verify: self.verify, roots, trusted, algorithms: provider.signature_verification_algorithms };
@@ -160,7 +161,8 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         if self.verify != Verify::Nothing {
-            let (parsed, is_trusted) = (ParsedCertificate::try_from(leaf)?, self.trusted.iter().any(|it| it == leaf));
+            let parsed = ParsedCertificate::try_from(leaf)?;
+            let is_trusted = self.trusted.iter().any(|it| it == leaf);
             match verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, chain, now, self.algorithms.all) {
                 // OpenSSL marks a self-signed certificate as a CA. webpki refuses that, after it has checked the dates.
                 Err(rustls::Error::InvalidCertificate(CertificateError::Other(_))) if is_trusted => {}

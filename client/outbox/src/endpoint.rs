@@ -60,7 +60,8 @@ pub(crate) async fn connect_to_first<T, C, F: Future<Output = Result<C, Error>>>
 ) -> Result<C, Error> {
     let mut failures = Vec::new();
     for server in servers {
-        let (address, limit) = (format!("{}:{}", server.host, server.port), server.timeout);
+        let address = format!("{}:{}", server.host, server.port);
+        let limit = server.timeout;
         match timeout(limit, connect(server)).await {
             Ok(Ok(connection)) => return Ok(connection),
             Ok(Err(error)) => failures.push(format!("{address}: {error}")),

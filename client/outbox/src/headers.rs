@@ -63,7 +63,8 @@ pub(crate) fn from_headers<'a>(
         xid: xid.map_err(|_| InvalidMessage::Invalid(XID))?,
     };
     let written_at = from_micros(parse(TIME, text(TIME)?)?);
-    let (source, position) = (parse(SOURCE, text(SOURCE)?)?, parse(POSITION, text(POSITION)?)?);
+    let source = parse(SOURCE, text(SOURCE)?)?;
+    let position = parse(POSITION, text(POSITION)?)?;
     Ok(Message { event, written_at, source, position })
 }
 

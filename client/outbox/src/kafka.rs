@@ -115,8 +115,10 @@ impl Broker for KafkaBroker {
 
     async fn publish(&mut self, messages: &[Message]) -> Result<(), PublishError> {
         let Some(first) = messages.first() else { return Ok(()) };
-        let (settings, source) = (self.settings.clone(), first.source);
-        let (producer, messages) = (self.producer.take(), messages.to_vec());
+        let settings = self.settings.clone();
+        let source = first.source;
+        let producer = self.producer.take();
+        let messages = messages.to_vec();
         let publishing = spawn_blocking(move || {
             match producer.map_or_else(|| Producer::take_over(settings.client_config()?, source), Ok) {
                 Ok(producer) => producer.publish(&settings.name, &messages),

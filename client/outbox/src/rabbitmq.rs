@@ -242,7 +242,8 @@ impl RabbitMq {
             properties = properties.with_content_type(content_type.into());
         }
         let options = BasicPublishOptions { mandatory: !self.drop_unroutable, ..BasicPublishOptions::default() };
-        let (exchange, topic) = (self.exchange.as_str().into(), topic.as_str().into());
+        let exchange = self.exchange.as_str().into();
+        let topic = topic.as_str().into();
         match channel.basic_publish(exchange, topic, options, payload, properties).await?.await? {
             Confirmation::Ack(None) => Ok(()),
             Confirmation::Ack(Some(_)) => {

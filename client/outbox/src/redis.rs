@@ -64,7 +64,8 @@ impl Connect for Redis {
     type Connection = RedisBroker;
 
     async fn connect(&self, lane: u16) -> Result<RedisBroker, Error> {
-        let (settings, prefix) = (self.clone(), format!("{}:{lane}", self.name));
+        let settings = self.clone();
+        let prefix = format!("{}:{lane}", self.name);
         let mut broker =
             RedisBroker { settings, max_value: MAX_VALUE, connection: None, prefix, last: BTreeMap::new() };
         broker.refresh_limits().await?;

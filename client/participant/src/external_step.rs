@@ -250,8 +250,8 @@ impl<T: ResourceManager, H: ExternalHandler> ExternalStep<T, H> {
             let (number, value) = value.map_or_else(|why| (REFUSED, why.to_wire().encode_to_vec()), |it| (DONE, it));
             StepResult { number, resource: resource.clone(), value }
         });
-        let (step, payload) =
-            (Some(StepContext { results: results.into_iter().collect(), ..StepContext::default() }), Bytes::new());
+        let step = Some(StepContext { results: results.into_iter().collect(), ..StepContext::default() });
+        let payload = Bytes::new();
         if asked.is_last && record == ANSWER {
             let request = OnePhase { stamp, branch, resource, payload, fence: false, step };
             return Ok(match self.table.commit_one_phase(request).await? {

@@ -62,7 +62,8 @@ pub(super) struct InquiryTasks {
 impl InquiryTasks {
     pub(super) fn start(dispatcher: &Arc<Dispatcher>, verdict: Verdict) -> Self {
         let verdict = verdict.with_deadline(dispatcher.options.inquiry.deadline);
-        let (options, limit) = (dispatcher.options.inquiry, dispatcher.options.recover_limit);
+        let options = dispatcher.options.inquiry;
+        let limit = dispatcher.options.recover_limit;
         let sweep = |(resource, manager): (&ResourceName, &Arc<dyn ResourceManager>)| {
             let sweep = Sweep::new(resource.clone(), Arc::clone(manager), options, limit);
             tokio::spawn(run_sweeps(sweep, Arc::downgrade(dispatcher), verdict.clone(), options.sweep_every))

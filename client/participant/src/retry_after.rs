@@ -40,7 +40,8 @@ impl RetryAfter {
     pub fn record(&self, request: &str, status: StatusCode, headers: &HeaderMap) {
         let text = headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok());
         let Some(pause) = text.and_then(|text| parse(text, SystemTime::now())) else { return };
-        let (now, mut pauses) = (Instant::now(), self.0.lock());
+        let now = Instant::now();
+        let mut pauses = self.0.lock();
         if pauses.len().is_multiple_of(CLEAN_EVERY) {
             pauses.retain(|_, until| *until > now);
         }

@@ -221,7 +221,8 @@ impl Sweep {
         let sweep = &*self;
         let settle = async |(branch, held)| (branch, sweep.settle_one(inquirer, branch, held).await);
         let mut results = stream::iter(due).map(settle).buffer_unordered(self.options.max_concurrent.max(1));
-        let (mut inquired, mut reached) = (Vec::new(), true);
+        let mut inquired = Vec::new();
+        let mut reached = true;
         while let Some((branch, result)) = results.next().await {
             // Asking about the others would fail as well: leave them for the next sweep.
             if matches!(result, InquiryResult::Unreachable) {

@@ -59,7 +59,8 @@ fn convert(error: &dyn DatabaseError) -> Option<ServerError> {
     }
     #[cfg(feature = "mysql")]
     if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
-        let (state, message) = (error.code().unwrap_or("HY000").to_owned(), error.message().to_owned());
+        let state = error.code().unwrap_or("HY000").to_owned();
+        let message = error.message().to_owned();
         return Some(driver::ServerError { code: error.number(), state, message });
     }
     None

@@ -74,8 +74,10 @@ impl Caller {
         message: M,
         send: impl Fn(Channel, Request<M>) -> F,
     ) -> Result<R, CallError> {
+        let message = &message;
+        let send = &send;
         // How many replies in a row have come from followers behind a balancer, and the last one's addresses.
-        let (message, send, misses) = (&message, &send, &Mutex::new((0_u32, String::new(), String::new())));
+        let misses = &Mutex::new((0_u32, String::new(), String::new()));
         let attempt = |node: &str, mut channel: Channel, max_wait| {
             let node = node.to_owned();
             async move {

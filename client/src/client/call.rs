@@ -102,7 +102,8 @@ impl Caller {
 
     /// The same caller with another token.
     pub(super) fn with_token(&self, token: &str) -> Result<Self, OptionsError> {
-        let (authorization, state) = (Some(authorization(token)?), Arc::clone(&self.state));
+        let authorization = Some(authorization(token)?);
+        let state = Arc::clone(&self.state);
         Ok(Self {
             attempt_timeout: self.attempt_timeout,
             backoff: self.backoff,
@@ -116,7 +117,8 @@ impl Caller {
 
     /// The same caller for calls that take at least this long.
     pub(super) fn with_attempt_timeout(&self, at_least: Duration) -> Self {
-        let (authorization, state) = (self.authorization.clone(), Arc::clone(&self.state));
+        let authorization = self.authorization.clone();
+        let state = Arc::clone(&self.state);
         Self {
             attempt_timeout: self.attempt_timeout.max(at_least),
             backoff: self.backoff,

@@ -38,7 +38,9 @@ impl Verdict {
                 reply => reply,
             }
         };
-        let (resource, database, server) = (resource.to_string(), database.to_owned(), server.to_owned());
+        let resource = resource.to_string();
+        let database = database.to_owned();
+        let server = server.to_owned();
         let request = v1::CheckDatabaseRequest { resource, database, server, allow_participant: true };
         let reply = self.caller.call(self.deadline, request, send, Ok).await?;
         Ok(match reply {

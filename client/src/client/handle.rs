@@ -152,7 +152,8 @@ impl Verdict {
         key: Option<Key>,
         session: Option<&SessionRef>,
     ) -> Result<Option<TransactionStatus>, CallError> {
-        let (xid, has_key) = (transaction.id(), key.is_some());
+        let xid = transaction.id();
+        let has_key = key.is_some();
         let request = v1::BeginRequest {
             xid: xid.to_wire(),
             timeout_ms: millis(timeout),

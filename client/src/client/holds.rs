@@ -187,7 +187,8 @@ async fn send_holds(caller: Arc<Caller>) {
         pause = HOLD_EVERY;
         let mut channels = caller.holds.channels.lock();
         caller.state().routes.connect_to_all(&mut channels);
-        let (mut pauses, now) = (caller.holds.pauses.lock(), Instant::now());
+        let mut pauses = caller.holds.pauses.lock();
+        let now = Instant::now();
         pauses.retain(|_, end| *end > now);
         // All members get it: a silent leader would swallow it, and the next one would abort the transactions.
         for (node, channel) in channels.iter().filter(|(node, _)| !pauses.contains_key(*node)) {
@@ -213,7 +214,8 @@ async fn redial(caller: Arc<Caller>, node: String, xids: Vec<Bytes>) {
 
 /// Returns whether it got the first reply of a balancer since the last hold.
 async fn send_hold(caller: Arc<Caller>, node: String, channel: Channel, xids: Vec<Bytes>) -> bool {
-    let (request, sent_at) = (caller.timed_request(HoldRequest { xids }, CALL_TIMEOUT), Instant::now());
+    let request = caller.timed_request(HoldRequest { xids }, CALL_TIMEOUT);
+    let sent_at = Instant::now();
     let pause_ms = match timeout(CALL_TIMEOUT, HoldsClient::new(channel).hold(request)).await {
         Ok(Ok(reply)) => reply.get_ref().pause_ms,
         Ok(Err(status)) if wire::detail(&status).is_some() => 0,
@@ -236,7 +238,8 @@ fn spawn_apart(task: impl Future<Output = ()> + Send + 'static) {
 
         static RUNTIME: LazyLock<io::Result<Handle>> = LazyLock::new(|| {
             let runtime = Builder::new_current_thread().enable_all().build()?;
-            let (handle, runtime) = (runtime.handle().clone(), Box::leak(Box::new(runtime)));
+            let handle = runtime.handle().clone();
+            let runtime = Box::leak(Box::new(runtime));
             thread::Builder::new()
                 .name("verdict-holds".to_owned())
                 .spawn(|| runtime.block_on(std::future::pending::<()>()))?;

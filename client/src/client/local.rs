@@ -331,7 +331,8 @@ impl Transaction {
     fn disclose(&self, mut decision: Decision) -> Result<Decision, CallError> {
         for (number, driven) in &self.driven {
             if let Some(damage) = &driven.progress.lock().damage {
-                let (xid, outcome) = (self.id(), decision.outcome);
+                let xid = self.id();
+                let outcome = decision.outcome;
                 return Err(CallError::heuristic(&format!(
                     "transaction {xid} is {outcome}, but branch {number} did not end so: {damage}. Check the data"
                 )));
@@ -388,7 +389,8 @@ impl Transaction {
         };
         let settled: Vec<_> = settled.into_iter().filter_map(credential).collect();
         if !settled.is_empty() {
-            let (verdict, xid) = (self.verdict.clone(), self.id());
+            let verdict = self.verdict.clone();
+            let xid = self.id();
             drop(tokio::spawn(async move {
                 if let Err(error) = verdict.report_settled(xid, settled).await {
                     tracing::debug!(%xid, %error, "could not report settled branches, the cluster will ask their participants");

@@ -119,7 +119,8 @@ impl Multiplexer {
             return None;
         }
         state.last_id += 1;
-        let (id, (sender, reply)) = (state.last_id, oneshot::channel());
+        let id = state.last_id;
+        let (sender, reply) = oneshot::channel();
         state.waiting.insert(id, sender);
         state.unsent.calls.push(MultiplexedCall { id, method: M::METHOD.into(), request: request.into() });
         state.wake_sender();

@@ -78,9 +78,12 @@ impl Caller {
         if let Some(probe) = latest.as_ref().filter(|probe| probe.sent_at.elapsed() < PROBE_EVERY / 2) {
             return probe.clone();
         }
-        let ((sender, result), sent_at) = (oneshot::channel(), Instant::now());
-        let (request, within) = (self.request(ClusterStatusRequest {}), PROBE_TIMEOUT.max(self.attempt_timeout()));
-        let (shared, node) = (Arc::clone(&self.state), node.to_owned());
+        let (sender, result) = oneshot::channel();
+        let sent_at = Instant::now();
+        let request = self.request(ClusterStatusRequest {});
+        let within = PROBE_TIMEOUT.max(self.attempt_timeout());
+        let shared = Arc::clone(&self.state);
+        let node = node.to_owned();
         drop(tokio::spawn(async move {
             let health = match timeout(within, OperatorClient::new(channel).cluster_status(request)).await {
                 Ok(Ok(reply)) if reply.get_ref().not_serving.is_empty() => Health::Serving,

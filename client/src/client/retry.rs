@@ -38,8 +38,10 @@ impl Caller {
         let mut redirected = false;
         // An attempt without an answer may have been logged, even if later attempts are refused as overloaded.
         let mut only_overloaded = true;
-        let (mut health, mut failed_probes) = (Health::Serving, 0);
-        let (mut last_error, mut only_refused) = (None, true);
+        let mut health = Health::Serving;
+        let mut failed_probes = 0;
+        let mut last_error = None;
+        let mut only_refused = true;
         loop {
             let now = Instant::now();
             let (node, channel) = self.pick(now);

@@ -48,7 +48,8 @@ pub(super) struct Routes {
 impl Routes {
     /// `start` is a random number. It spreads clients over the nodes until they know the leader.
     pub(super) fn new(options: &Options, start: u64) -> Result<Self, OptionsError> {
-        let (connect_timeout, connector) = (options.connect_timeout, options.connector.clone());
+        let connect_timeout = options.connect_timeout;
+        let connector = options.connector.clone();
         let mut routes =
             Self { nodes: Vec::new(), configured: 0, members: String::new(), preferred: 0, connect_timeout, connector };
         for address in &options.nodes {

@@ -378,7 +378,8 @@ impl Saga {
             let send = |channel, request| async move {
                 WebStepsClient::new(channel).run_saga(request).await.map_err(explain_web_steps)
             };
-            let (keep_aborted, references) = (self.keep_aborted, self.references.clone());
+            let keep_aborted = self.keep_aborted;
+            let references = self.references.clone();
             let request = v1::WebSagaRequest { saga: Some(request), keep_aborted, references };
             return Box::pin(self.verdict.caller.call_about(unsent, deadline, request, send, read)).await;
         }

@@ -48,7 +48,8 @@ impl Session {
     /// # Errors
     /// Those of [`Verdict::begin_once`].
     pub async fn begin_once(&self, key: impl Into<String>, timeout: Duration) -> Result<BeginOnce, CallError> {
-        let (mut transaction, key) = (self.transaction(), super::handle::parse_key(key.into())?);
+        let mut transaction = self.transaction();
+        let key = super::handle::parse_key(key.into())?;
         let existing = self.verdict.register(&mut transaction, timeout, Some(key), Some(&self.reference)).await?;
         Ok(existing.map_or(BeginOnce::Started(transaction), BeginOnce::Existing))
     }

@@ -47,7 +47,8 @@ impl StreamRouter {
     /// The node to open a stream to: its address and the connection.
     #[must_use]
     pub fn next_node(&self) -> (String, Channel) {
-        let (picked, search) = (self.caller.pick(Instant::now()), self.search.lock());
+        let picked = self.caller.pick(Instant::now());
+        let search = self.search.lock();
         let balancer = search.address.as_ref().filter(|address| search.is_dialing || **address == picked.0);
         balancer
             .and_then(|address| Some((address.clone(), self.caller.state().routes.dial(address)?)))

@@ -67,7 +67,8 @@ impl Transaction {
 
     fn hold(&self) -> &Hold {
         self.hold.get_or_init(|| {
-            let (verdict, xid) = (&self.verdict, self.proposed_xid);
+            let verdict = &self.verdict;
+            let xid = self.proposed_xid;
             let is_frozen = verdict.caller.state().xid_date.is_some_and(|date| date.freezes(xid));
             let xid = if is_frozen && !self.is_sent.load(Relaxed) { verdict.transaction().proposed_xid } else { xid };
             Hold::new(Arc::clone(&verdict.caller), xid, verdict.holds && xid.is_marked())
@@ -275,7 +276,8 @@ impl Transaction {
     pub(super) async fn send_commit(&self) -> Result<Decision, CallError> {
         let branches = self.branches.values().map(|branch| {
             let driven = self.driven.get(&branch.number);
-            let (voted, payload) = (driven.and_then(DrivenBranch::voted), driven.and_then(DrivenBranch::payload));
+            let voted = driven.and_then(DrivenBranch::voted);
+            let payload = driven.and_then(DrivenBranch::payload);
             let branch = Branch {
                 vote: voted.or_else(|| branch.vote.clone()),
                 payload: payload.unwrap_or_else(|| branch.payload.clone()),

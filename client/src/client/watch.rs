@@ -231,7 +231,8 @@ impl Watch {
             if let ErrorClass::Overloaded { .. } = classify(&status) {
                 return Err(CallError::Refused { code: RefusalCode::Overloaded, text: status.message().to_owned() });
             }
-            let (attempts, last) = (self.failures, Box::new(status));
+            let attempts = self.failures;
+            let last = Box::new(status);
             return Err(CallError::Unknown { waited, attempts, node, last });
         }
         tracing::debug!(node, ?pause, %status, "watch interrupted, will continue at another node");

@@ -101,7 +101,8 @@ impl Window {
 
     /// Returns the number of the slot, or the time until one is free at the latest.
     fn take(&self) -> Result<u64, Duration> {
-        let (state, now) = (&mut *self.state.lock(), Instant::now());
+        let state = &mut *self.state.lock();
+        let now = Instant::now();
         while state.taken.len() >= state.size / GROWTH
             && let Some(oldest) = state.taken.first_entry()
         {

@@ -45,7 +45,9 @@ impl Identity {
 
     fn parse(uri: &str) -> Option<Self> {
         let mut parts = uri.strip_prefix("spiffe://")?.splitn(3, '/');
-        let (cluster, role, name) = (parts.next()?, Role::from_name(parts.next()?)?, parts.next()?);
+        let cluster = parts.next()?;
+        let role = Role::from_name(parts.next()?)?;
+        let name = parts.next()?;
         let is_valid = !cluster.is_empty() && !name.is_empty();
         is_valid.then(|| Self { cluster: cluster.to_owned(), caller: Caller { role, name: name.to_owned() } })
     }

@@ -237,9 +237,11 @@ fn connect(
     cluster: &str,
     config: impl Fn() -> Arc<ClientConfig> + Clone + Send + Sync + 'static,
 ) -> Channel {
-    let (name, is_participant) = (identity::host_name(cluster, server), matches!(server, Server::Participant(_)));
+    let name = identity::host_name(cluster, server);
+    let is_participant = matches!(server, Server::Participant(_));
     endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
-        let (config, name) = (config(), name.clone());
+        let config = config();
+        let name = name.clone();
         async move { connect_tls(&uri, is_participant, name, config).await.map(TokioIo::new) }
     }))
 }
@@ -258,7 +260,8 @@ async fn connect_tls(
 
 impl Files {
     fn load(&self) -> Result<Loaded, TlsError> {
-        let (provider, roots) = (provider(), read_roots(&self.authorities)?);
+        let provider = provider();
+        let roots = read_roots(&self.authorities)?;
         let chain = read_certificates(&self.certificate)?;
         let key = PrivateKeyDer::from_pem_slice(&read_pem(&self.key)?).map_err(|error| file_error(&self.key, error))?;
         let certificate = chain.first().ok_or_else(|| file_error(&self.certificate, "it has no certificate"))?.clone();

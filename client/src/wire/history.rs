@@ -128,7 +128,8 @@ impl ToWire for AuditRecord {
 impl FromWire<v1::AuditRecord> for AuditRecord {
     fn from_wire(wire: v1::AuditRecord) -> Result<Self, WireError> {
         let v1::OperatorNote { who, why, at_ms } = wire.note.unwrap_or_default();
-        let (at, note) = (LogTime::from_millis(at_ms), OperatorNote { who, why });
+        let at = LogTime::from_millis(at_ms);
+        let note = OperatorNote { who, why };
         Ok(Self { index: wire.index, at, note, action: wire.action })
     }
 }

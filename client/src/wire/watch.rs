@@ -25,7 +25,8 @@ impl FromWire<(u64, u32, v1::Transition)> for Transition {
             Ok(Wire::Unspecified) => return Err(WireError::Missing { field: "step" }),
             Err(_) => return Err(WireError::Invalid { field: "step", value: wire.step }),
         };
-        let (xid, at) = (Xid::from_wire(wire.xid)?, LogTime::from_millis(wire.at_ms));
+        let xid = Xid::from_wire(wire.xid)?;
+        let at = LogTime::from_millis(wire.at_ms);
         Ok(Self { index, number, at, xid, term: wire.term, is_saga: wire.saga, resources, step })
     }
 }

@@ -137,7 +137,8 @@ impl Log {
             let numbers: Vec<u64> = found.chain.keys().copied().collect();
             found.discard_log(damage, &numbers, purged, &*disk, options.id)?;
         }
-        let (torn, last) = (found.torn.take(), found.last.take());
+        let torn = found.torn.take();
+        let last = found.last.take();
         let void = std::mem::take(&mut found.void);
         let mut log = Self::from_recovered(disk, options, marks, found);
         if log.damage.is_none() {

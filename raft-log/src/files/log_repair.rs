@@ -140,7 +140,8 @@ impl Repair<'_> {
         if let Some(damage) = self.log.damage()
             && self.next_index <= *damage.lost.end()
         {
-            let (next, end) = (self.next_index, damage.lost.end());
+            let next = self.next_index;
+            let end = damage.lost.end();
             let why = format!("the repair ends before record {next}, but records up to {end} may be missing");
             return Err(StorageError::Misuse(why));
         }

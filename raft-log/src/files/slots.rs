@@ -110,7 +110,8 @@ impl SlotFile {
             return Err(first.again());
         }
         check_size(&value)?;
-        let (slot, generation) = (1 - self.slot, self.highest + 1);
+        let slot = 1 - self.slot;
+        let generation = self.highest + 1;
         let image = slot_image(value.len().div_ceil(PART).max(1), generation, &value);
         let wrote = self
             .file
@@ -192,7 +193,8 @@ fn read_slot(name: &str, image: &[u8], slot: usize) -> Result<Slot, StorageError
     }
     let generation = |bytes: &[u8]| u64_at(bytes, 8);
     let newest = sectors.iter().map(|bytes| generation(bytes)).max().unwrap_or(0);
-    let (first, parts) = (sectors[0], usize::from(sectors[0][7]).min(PARTS));
+    let first = sectors[0];
+    let parts = usize::from(sectors[0][7]).min(PARTS);
     // A shorter value leaves older sectors after it, so only newer ones indicate an incomplete write.
     if generation(first) < newest || sectors[..parts].iter().any(|bytes| generation(bytes) != newest) {
         return Ok(Slot::Torn(newest));

@@ -230,7 +230,8 @@ impl SnapshotStore {
             return Err(StorageError::Newer { file: name, offset: 0, found: version, supported: VERSION });
         }
         let body = bytes.slice(SECTION_HEADER..);
-        let (len, crc) = (u64_at(&bytes, 8), u32_at(&bytes, 16));
+        let len = u64_at(&bytes, 8);
+        let crc = u32_at(&bytes, 16);
         if (len, crc) != (section.len, section.crc) || StoredSection::of(section.id.clone(), &body) != *section {
             return Err(Damage::whole(&name, SECTION_HEADER as u64, "its checksum is wrong").into());
         }
@@ -307,7 +308,8 @@ fn decode_manifest(bytes: &Bytes) -> Result<Manifest, StorageError> {
     if version > VERSION {
         return Err(StorageError::Newer { file: MANIFEST.into(), offset: 0, found: version, supported: VERSION });
     }
-    let (meta, count) = (u32_at(content, 8) as usize, u32_at(content, 12));
+    let meta = u32_at(content, 8) as usize;
+    let count = u32_at(content, 12);
     let rest = bytes.slice(16..content.len());
     let parse = || -> Option<Manifest> {
         let mut rest = rest;

@@ -34,7 +34,8 @@ impl Times {
 
 impl Stopwatch {
     pub(crate) fn restart(&self) {
-        let (mut times, now) = (self.0.lock(), Instant::now());
+        let mut times = self.0.lock();
+        let now = Instant::now();
         times.stop(now);
         times.running_since = Some(now);
     }

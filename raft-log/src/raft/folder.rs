@@ -124,14 +124,17 @@ pub fn open_folder(
     }
 
     let mut found = FolderContents { identity: record.identity, ..FolderContents::default() };
-    let (mut members, section_files, mut on_disk) = (Members::default(), SectionFiles::default(), Vec::new());
+    let mut members = Members::default();
+    let section_files = SectionFiles::default();
+    let mut on_disk = Vec::new();
     section_files.open(disk, stays_on_disk);
     if let Some(manifest) = snapshots.current().cloned() {
         let meta: SnapshotMeta = postcard::from_bytes(&manifest.meta).map_err(io::Error::other)?;
         found.snapshot = meta.last_log_id.as_ref().map(position);
         members = meta.last_membership.membership().clone();
         for section in &manifest.sections {
-            let (id, body) = (section.id.as_str(), snapshots.read(section)?);
+            let id = section.id.as_str();
+            let body = snapshots.read(section)?;
             if retired::is_section(id) {
                 found.retired = retired::decode(&body);
             } else if stays_on_disk(id) {
@@ -144,7 +147,8 @@ pub fn open_folder(
     found.applied = found.snapshot;
     found.members.extend(addresses(&members));
 
-    let (first, records) = (found.snapshot.map_or(0, |at| at.index + 1), files.log.records());
+    let first = found.snapshot.map_or(0, |at| at.index + 1);
+    let records = files.log.records();
     if records.start > first {
         return Err(io::Error::other(format!("the entries {first} to {} are missing", records.start - 1)));
     }
@@ -153,7 +157,8 @@ pub fn open_folder(
     // Only the recorded entry itself proves that those before it are committed.
     let committed = entries.iter().position(|entry| Some(entry.log_id) == record.applied).map_or(0, |at| at + 1);
     for (number, entry) in entries.into_iter().enumerate() {
-        let (at, is_committed) = (position(&entry.log_id), number < committed);
+        let at = position(&entry.log_id);
+        let is_committed = number < committed;
         if is_committed {
             found.applied = Some(at);
         }

@@ -161,7 +161,8 @@ impl IdentityFile {
     }
 
     fn save(&self, file: &mut Option<SlotFile>, record: &FolderRecord) -> io::Result<()> {
-        let (file, bytes) = (file.as_mut().ok_or(StorageError::Closed)?, encode(record)?);
+        let file = file.as_mut().ok_or(StorageError::Closed)?;
+        let bytes = encode(record)?;
         self.saving.restart();
         let saved = file.save(bytes);
         self.saving.stop();

@@ -171,7 +171,8 @@ fn check_majority(parts: &StartParts, replies: &Replies) -> Result<(), String> {
 /// After a restart of all nodes, none may know that a removal is committed. If a majority of the new members has it in
 /// the log, the removed node is not needed: each election and commit since then has involved such a majority.
 fn needed_members(parts: &StartParts, replies: &Replies) -> BTreeSet<NodeId> {
-    let (own, view) = (parts.options.node, parts.roster.view(false));
+    let own = parts.options.node;
+    let view = parts.roster.view(false);
     let others = replies.iter().filter_map(|(peer, reply)| Some((*peer, &reply.as_ref().ok()?.view.logged)));
     let all: Vec<_> = others.chain([(own, &view.logged)]).collect();
     let newest = all.iter().map(|(_, logged)| *logged).max_by_key(|logged| *logged.log_id()).unwrap_or(&view.logged);
@@ -323,7 +324,8 @@ async fn write_first_entry(options: &Options, store: &mut LogStorage) -> io::Res
 /// Copies the leader's whole log, and stores the highest vote that any of the other nodes knows.
 async fn catch_up(parts: &StartParts, replies: &Replies, reporter: &mut JoinReporter) -> Result<(), FetchError> {
     let StartParts { options, roster, folder, snapshots, .. } = parts;
-    let (store, link) = (&mut parts.store.clone(), &*parts.link);
+    let store = &mut parts.store.clone();
+    let link = &*parts.link;
     // No majority depends on a learner, so it needs only the leader.
     let needed = || if roster.may_vote(options.node) { roster.other_members(options.node) } else { BTreeSet::new() };
     let mut extents = fetch_extents(options, roster, link).await;

@@ -51,7 +51,8 @@ impl LogStorage {
     pub(crate) fn start(files: LogFiles, spawn: Spawn) -> io::Result<Self> {
         let vote = files.vote().filter(|vote| !vote.is_empty()).map(decode).transpose()?;
         let purged = files.log.purged().map(|purged| decode(&purged.mark)).transpose()?;
-        let (records, appended_bytes) = (files.log.records(), files.log.bytes());
+        let records = files.log.records();
+        let appended_bytes = files.log.bytes();
         let last = match records.end.checked_sub(1).filter(|last| records.contains(last)) {
             None => purged,
             Some(last) => {
@@ -245,7 +246,8 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
     {
         let mut buffer = BytesMut::new();
         let mut records = Vec::new();
-        let (mut bytes, mut total) = (0, 0);
+        let mut bytes = 0;
+        let mut total = 0;
         let mut last = None;
         for entry in entries {
             let size = entry_codec::size(&entry);

@@ -107,7 +107,8 @@ pub(crate) async fn change<M: StateMachine>(
     replica: &Running<M>,
     members: BTreeMap<NodeId, String>,
 ) -> Result<(), MembersError> {
-    let (known, started) = (replica.roster.members(), Instant::now());
+    let known = replica.roster.members();
+    let started = Instant::now();
     let change = MemberChange {
         remove: replica.roster.voters().into_iter().filter(|node| !members.contains_key(node)).collect(),
         add: members.into_iter().map(|(node, address)| (node, known.get(&node).cloned().unwrap_or(address))).collect(),

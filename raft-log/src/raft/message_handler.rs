@@ -44,7 +44,9 @@ pub(crate) async fn handle<M: StateMachine>(
         (MessageKind::Fetch, None) if matches!(wire::decode(&body), Ok(Fetch::Extent)) => {
             replica.peer_logs.record_lost(from);
             let store = &replica.store;
-            let (vote, purged, last) = (store.vote(), store.purged(), store.last().map(|last| last.index));
+            let vote = store.vote();
+            let purged = store.purged();
+            let last = store.last().map(|last| last.index);
             wire::encode(&FetchReply::Extent(Box::new(Extent { vote, committed: None, purged, last, snapshot: None })))
         }
         (MessageKind::Fetch, None) if let Ok(Fetch::Section { section, offset }) = wire::decode(&body) => {

@@ -146,7 +146,9 @@ impl Roster {
 
     pub(crate) fn view(&self, is_copy: bool) -> MemberView {
         let state = self.0.lock();
-        let (logged, committed, retired) = (state.logged.clone(), state.committed.clone(), state.retired.clone());
+        let logged = state.logged.clone();
+        let committed = state.committed.clone();
+        let retired = state.retired.clone();
         MemberView { identity: state.identity, is_copy, logged, committed, retired }
     }
 
@@ -178,7 +180,8 @@ impl Roster {
         applied: Option<LogId>,
     ) -> io::Result<()> {
         let (meta, sections) = snapshots.current().unwrap_or_default();
-        let (mut logged, mut gone) = (meta.last_membership, retired::load(snapshots, &sections).await?);
+        let mut logged = meta.last_membership;
+        let mut gone = retired::load(snapshots, &sections).await?;
         self.record_committed(&logged, &gone);
         let mut next = meta.last_log_id.map_or(0, |last| last.index + 1);
         while store.last().is_some_and(|last| last.index >= next) {

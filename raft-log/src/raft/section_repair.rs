@@ -36,7 +36,8 @@ pub(crate) async fn run<M: StateMachine>(running: &Running<M>) {
 }
 
 async fn check<M: StateMachine>(running: &Running<M>) -> Infallible {
-    let (files, mut checked) = (&running.snapshots.files, String::new());
+    let files = &running.snapshots.files;
+    let mut checked = String::new();
     loop {
         sleep(CHECK_EVERY).await;
         if let Some(file) = files.after(&checked) {
@@ -77,7 +78,9 @@ async fn repair<M: StateMachine>(running: &Running<M>) -> io::Result<Infallible>
 
 async fn ask<M: StateMachine>(running: &Running<M>, peer: NodeId) -> io::Result<Infallible> {
     let Running { options, link, snapshots, .. } = running;
-    let (files, mut within, mut pause) = (&snapshots.files, FIRST_TIMEOUT, options.heartbeat);
+    let files = &snapshots.files;
+    let mut within = FIRST_TIMEOUT;
+    let mut pause = options.heartbeat;
     loop {
         for section in files.damaged().iter().filter(|section| files.is_damaged(section)) {
             let id = section.id.as_str();

@@ -96,7 +96,8 @@ impl<M: StateMachine> SnapshotReceiver<M> {
     /// If acknowledgements were lost, this log may reach beyond the snapshot. Installing it would set openraft's record of
     /// written entries back. It installs nothing once it knows that the entries are committed.
     async fn commit_own_entries(&self, offer: &SnapshotOffer) -> Result<(), ReceiveError> {
-        let (last, own) = (offer.meta.last_log_id, self.raft.metrics().borrow_watched().last_log_index);
+        let last = offer.meta.last_log_id;
+        let own = self.raft.metrics().borrow_watched().last_log_index;
         if own > last.map(|last| last.index) {
             let append =
                 AppendEntriesRequest { vote: offer.vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };

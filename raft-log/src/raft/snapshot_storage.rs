@@ -150,7 +150,8 @@ impl SnapshotStorage {
     /// current snapshot any more.
     pub(crate) async fn verify<M: StateMachine>(&self) -> io::Result<Option<Damage>> {
         let sections = stored_sections(&self.current().map(|(_, sections)| sections).unwrap_or_default())?;
-        let (files, state) = (self.files.clone(), Arc::clone(&self.state));
+        let files = self.files.clone();
+        let state = Arc::clone(&self.state);
         self.with_store(move |store| {
             let mut found = None;
             for section in &sections {
@@ -169,7 +170,8 @@ impl SnapshotStorage {
 
     /// Reads and decodes a snapshot whose sections are all stored.
     pub(crate) async fn load<M: StateMachine>(&self, sections: &[SectionInfo]) -> io::Result<M::Decoded> {
-        let (mut bodies, mut files) = (Vec::new(), Vec::new());
+        let mut bodies = Vec::new();
+        let mut files = Vec::new();
         for section in sections.iter().filter(|section| !super::retired::is_section(&section.id)) {
             if M::stays_on_disk(&section.id) {
                 files.push(self.files.keep(&stored_section(section)?));
@@ -223,7 +225,8 @@ impl SnapshotStorage {
     pub(crate) async fn set_current(&self, meta: SnapshotMeta, sections: Vec<SectionInfo>) -> io::Result<()> {
         let encoded: Bytes = postcard::to_allocvec(&meta).map_err(io::Error::other)?.into();
         let manifest = Manifest { meta: encoded, sections: stored_sections(&sections)? };
-        let (state, files) = (Arc::clone(&self.state), self.files.clone());
+        let state = Arc::clone(&self.state);
+        let files = self.files.clone();
         self.with_store(move |store| {
             // Checked under the store's lock, so that no other call replaces the snapshot between the check and the
             // commit.

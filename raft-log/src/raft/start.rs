@@ -78,7 +78,9 @@ pub(crate) async fn start<M: StateMachine>(
     roster.load(&store, &opened.snapshots, folder.record().applied).await.map_err(storage)?;
     let (status_sender, status) = StatusSender::new(first_status(&options, &store));
     let leadership = status_sender.follow_leadership();
-    let (running, vote_guard, give_up) = (Arc::new(OnceLock::new()), VoteGuard::default(), Arc::new(Notify::new()));
+    let running = Arc::new(OnceLock::new());
+    let vote_guard = VoteGuard::default();
+    let give_up = Arc::new(Notify::new());
     let parts = StartParts {
         options: options.clone(),
         store: store.clone(),
@@ -223,7 +225,8 @@ async fn start_raft<M: StateMachine>(
 ) -> Result<Running<M>, StartError> {
     let StartParts { options, store, snapshots, peer_logs, link, status, status_sender, roster, folder, .. } = parts;
     let storage = |source: io::Error| StartError::Storage { node: options.node, source };
-    let (mut restored, mut gone) = (None, BTreeSet::new());
+    let mut restored = None;
+    let mut gone = BTreeSet::new();
     if let Some((meta, sections)) = snapshots.current() {
         let decoded = snapshots.load::<M>(&sections).await.map_err(|e| match e.downcast::<DecodeError>() {
             Ok(undecodable) => StartError::Snapshot(undecodable),
@@ -326,7 +329,8 @@ async fn open(options: &Options, disk: Arc<dyn Disk>, sections: SectionFiles) ->
 
 /// Damage if the snapshot ends before the log begins.
 pub(super) fn snapshot_gap(files: &LogFiles, snapshots: &SnapshotStorage) -> Option<Damage> {
-    let (purged, (meta, _)) = (files.log.purged()?, snapshots.current()?);
+    let purged = files.log.purged()?;
+    let (meta, _) = snapshots.current()?;
     let end = meta.last_log_id.map_or(0, |last| last.index);
     let what = format!("it ends at record {end}, but the log was purged up to record {}", purged.index);
     (end < purged.index).then(|| Damage::whole("snapshot.manifest", 0, what))

@@ -84,7 +84,8 @@ impl Target {
         if self.connector.is_none() && self.token.is_some() && !nodes.iter().all(|node| is_on_this_machine(node)) {
             return Err(ClientError::PlainToken);
         }
-        let (connector, token) = (self.connector.clone().unwrap_or_default(), self.token.clone());
+        let connector = self.connector.clone().unwrap_or_default();
+        let token = self.token.clone();
         // Callers of the HTTP API send no holds.
         Ok(Verdict::new(adjust(Options { deadline: self.timeout, connector, token, ..Options::new(nodes) }))?
             .without_holds())

@@ -19,7 +19,8 @@ pub(super) fn findings(resource: &ResourceView) -> impl Iterator<Item = Finding>
 }
 
 fn find_problem(resource: &ResourceView) -> Option<Finding> {
-    let (name, error) = (&resource.resource, resource.error.as_deref()?);
+    let name = &resource.resource;
+    let error = resource.error.as_deref()?;
     let problem = DatabaseProblem::parse(error)?;
     let waits_for_admin = resource.prepared.iter().any(|it| it.outcome.is_none() && it.held_ms >= PREPARED_LONG_MS);
     let is_urgent = waits_for_admin || !matches!(problem, DatabaseProblem::Unconfirmed(_));

@@ -114,7 +114,8 @@ pub fn preview(status: &TransactionStatus, resolution: Resolution) -> PreviewVie
         let (after, may_differ) = after.unwrap_or_else(|| (now.clone(), false));
         BranchPreview { number: branch.number, resource: branch.resource.to_string(), now, after, may_differ }
     });
-    let (xid, state) = (status.xid.to_string(), fingerprint(status));
+    let xid = status.xid.to_string();
+    let state = fingerprint(status);
     PreviewView { xid, state, needs_force: needs_force && is_possible, branches: branches.collect(), refused }
 }
 
@@ -205,7 +206,8 @@ pub async fn settle_all(
 ) -> Result<SettledAllView, CallError> {
     let branches = unsettled_at(resource, last, &waiting_for(cluster, resource).await?);
     let settle = |(xid, number)| {
-        let (note, resolution) = (note.clone(), Resolution::Settle { number, settlement });
+        let note = note.clone();
+        let resolution = Resolution::Settle { number, settlement };
         async move { cluster.resolve(xid, resolution, note, force).await }
     };
     run_all(branches.into_iter().map(settle)).await
@@ -228,7 +230,8 @@ async fn run_all<T>(
 ) -> Result<SettledAllView, CallError> {
     let mut results = pin!(stream::iter(calls).buffer_unordered(PARALLEL));
     let mut view = SettledAllView { settled: 0, failed: BTreeMap::new() };
-    let (mut last_error, mut is_all_forbidden) = (None, true);
+    let mut last_error = None;
+    let mut is_all_forbidden = true;
     while let Some(result) = results.next().await {
         is_all_forbidden &= result.as_ref().is_err_and(|error| error.code() == Some(RefusalCode::Forbidden));
         match result {

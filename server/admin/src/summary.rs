@@ -129,7 +129,8 @@ impl Summary {
 
     /// The most urgent first.
     pub fn findings(&self) -> Vec<Finding> {
-        let (status, mut findings) = (&self.status, Vec::new());
+        let status = &self.status;
+        let mut findings = Vec::new();
         findings.extend(self.restore.as_ref().and_then(RestoreView::finding));
         let mut add = |is_urgent, page: &str, what: String, advice: &str| {
             findings.push(Finding { is_urgent, what, advice: advice.to_owned(), page: page.to_owned() });
@@ -179,7 +180,8 @@ impl Summary {
             it.oldest_ms == 0 && self.step_problems.iter().any(|its| its.resource == it.resource && its.parked > 0)
         };
         for resource in self.blocked().filter(|it| !only_parks(it)) {
-            let (name, error) = (&resource.resource, resource.error.as_deref().unwrap_or("no answer yet"));
+            let name = &resource.resource;
+            let error = resource.error.as_deref().unwrap_or("no answer yet");
             let age = format_duration(Duration::from_millis(resource.oldest_ms));
             let what = format!("{name}: transactions wait, the oldest for {age}: {error}");
             add(false, &format!("/in-doubt/{name}"), what, &advise_on_failing_calls(name, error));

@@ -44,7 +44,8 @@ impl ClientArgs {
     }
 
     fn target_of(&self, access: Access) -> Result<Target, ClientError> {
-        let (connector, token) = (access.connector()?, access.token);
+        let connector = access.connector()?;
+        let token = access.token;
         let nodes = if access.nodes.is_empty() { vec![DEFAULT_NODE.to_owned()] } else { access.nodes };
         Ok(Target { nodes, connector, token, timeout: self.timeout })
     }

@@ -49,7 +49,9 @@ pub(super) fn list(metrics: &[Metric]) -> String {
             Kind::Gauge => ("gauge", ""),
             Kind::Histogram => ("histogram", ""),
         };
-        let (name, labels, help) = (metric.name, metric.labels.join(", "), metric.help);
+        let name = metric.name;
+        let labels = metric.labels.join(", ");
+        let help = metric.help;
         // Writing to a string does not fail.
         let _ = writeln!(text, "| `verdict_{name}{ending}` | {kind} | {labels} | {help} |");
     }
@@ -60,7 +62,8 @@ pub(super) fn list(metrics: &[Metric]) -> String {
 pub(super) fn alerts() -> String {
     let mut text = "groups:\n  - name: verdict\n    rules:\n".to_owned();
     for alert in ALERTS.iter().chain(events::ALERTS) {
-        let (expression, summary) = (json!(alert.expression), json!(alert.summary));
+        let expression = json!(alert.expression);
+        let summary = json!(alert.summary);
         let _ = write!(
             text,
             "      - alert: {}\n        expr: {expression}\n        for: {}\n        annotations:\n          summary: {summary}\n",

@@ -147,7 +147,8 @@ fn refused(text: &str) -> CallError {
 }
 
 async fn list(cluster: &Verdict, resource: String) -> Result<Vec<StepView>, ClientError> {
-    let (mut request, mut views) = (ListParkedRequest { resource, after: None }, Vec::new());
+    let mut request = ListParkedRequest { resource, after: None };
+    let mut views = Vec::new();
     loop {
         let page = cluster.list_parked(request.clone()).await?.steps;
         let Some(last) = page.last() else { return Ok(views) };

@@ -76,7 +76,8 @@ async fn read_versions(
     versions: RangeInclusive<u64>,
     limit: usize,
 ) -> Result<Vec<VersionView>, ClientError> {
-    let (mut views, mut before) = (Vec::new(), versions.end().checked_add(1));
+    let mut views = Vec::new();
+    let mut before = versions.end().checked_add(1);
     loop {
         let page = cluster.audit(PAGE, before).await?;
         before = page.records.last().map(|record| record.index);

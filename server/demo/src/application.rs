@@ -69,7 +69,8 @@ impl Application {
             let dsn = fs::read_to_string(self.dir.join(format!("{}.dsn", inventory.kind().name())))?;
             clients.databases.push(DbClient::connect(product.dbms(), inventory, &clients.verdict, &dsn, 2).await?);
         }
-        let (mut booking, order) = (clients.verdict.transaction(), serde_json::from_str(&self.order)?);
+        let mut booking = clients.verdict.transaction();
+        let order = serde_json::from_str(&self.order)?;
         add_branches(&clients, &mut booking, &order).await.map_err(|error| error.text().to_owned())?;
         if !clients.databases.is_empty() {
             booking.drive_locally(booking.next_number() - 1, Arc::new(EndlessPrepare))?;
@@ -132,8 +133,8 @@ impl ApplicationFaults<'_> {
     }
 
     async fn kill_while_voting(&mut self, line: &Line) -> Result<(ApplicationFault, BookingResult), AnyError> {
-        let (what, tickets) =
-            ("kill -9 an application whose commit waits for a frozen participant", Role::Participant(Kind::Tickets));
+        let what = "kill -9 an application whose commit waits for a frozen participant";
+        let tickets = Role::Participant(Kind::Tickets);
         self.processes.pause(tickets)?;
         self.stats.record_start();
         let (mut child, xid) = self.start(&line.order).await?;

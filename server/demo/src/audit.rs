@@ -143,7 +143,8 @@ fn run_checks(
 
     let booked = results.iter().filter(|result| matches!(result.outcome, BookingOutcome::Committed)).count();
     let others = format_number((lines - booked.min(lines)) as u64);
-    let (lines_text, booked) = (format_number(lines as u64), format_number(booked as u64));
+    let lines_text = format_number(lines as u64);
+    let booked = format_number(booked as u64);
     let summary = format!("{lines_text} lines, {booked} booked, {others} not, each with its reason");
     checks.push(check("every line of the file is accounted for", compare_results(tickets, results, lines), summary));
 
@@ -216,7 +217,8 @@ fn compare_results(tickets: &Contents, results: &[BookingResult], lines: usize) 
     }
     let mut booked = BTreeMap::new();
     for BookingResult { line, xid, outcome, .. } in results {
-        let (number, order) = (line.number, &line.order);
+        let number = line.number;
+        let order = &line.order;
         let xid = xid.to_string();
         let records = tickets.records.get(&order.order_id);
         let ticket = records.and_then(|records| records.iter().find(|record| record.xid == xid));

@@ -175,7 +175,8 @@ async fn press(key: char, processes: &mut Processes, nodes: &mut [NodeState; 3])
         (None, Some(place)) => (place, NodeState::Paused),
         (None, None) => return Ok(()),
     };
-    let (number, state) = (place as u64 + 1, &mut nodes[place]);
+    let number = place as u64 + 1;
+    let state = &mut nodes[place];
     let node = Role::Node(number);
     let (now, what) = match (*state, wanted) {
         (NodeState::Killed, _) => {

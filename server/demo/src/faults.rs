@@ -185,7 +185,8 @@ impl FaultInjector<'_> {
 
     /// Waits until another booking is committed, or until all bookings of the stage are done.
     async fn wait_for_commit(&self, faults: &mut [Fault], since: Instant, stage: usize) -> Result<(), FaultError> {
-        let (committed, stage_end) = (self.stats.counts().committed, self.stage_begin(stage + 1));
+        let committed = self.stats.counts().committed;
+        let stage_end = self.stage_begin(stage + 1);
         let progress = self.stats.wait_until(|counts| counts.committed > committed || counts.done >= stage_end);
         self.with_timeout("a booking is committed", progress).await?;
         if let Some(fault) = faults.last_mut().filter(|_| self.stats.counts().committed > committed) {

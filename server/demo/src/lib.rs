@@ -252,7 +252,8 @@ impl Demo {
         for server in processes.servers() {
             clients.databases.push(server.connect(&clients.verdict).await?);
         }
-        let (stats, pace) = (Arc::new(Stats::new()), Pace::default());
+        let stats = Arc::new(Stats::new());
+        let pace = Pace::default();
         let sqlite_files = processes.sqlite_files().to_vec();
         let application =
             ApplicationFaults { dir, processes, verdict: &clients.verdict, stats: &stats, progress: &progress };

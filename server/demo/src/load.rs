@@ -124,7 +124,8 @@ pub(super) async fn book_all(
     for (index, line) in lines.into_iter().enumerate() {
         pace.wait(index).await;
         let permit = Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
-        let (clients, stats) = (clients.clone(), Arc::clone(stats));
+        let clients = clients.clone();
+        let stats = Arc::clone(stats);
         bookings.spawn(async move {
             let result = book(&clients, line, &stats).await;
             drop(permit);

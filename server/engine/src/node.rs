@@ -144,8 +144,10 @@ impl Node {
             Replica::start_with(log, start, disk, log_driver, machine, link).await.inspect_err(|_| tasks.stop())?;
         tasks.spawn(joining::record_identity(Arc::clone(&group), replica.clone()));
 
-        let (cluster, secret) = (ClusterId(random.random()), Secret(random.random()));
-        let (settings, limits) = (options.initial_settings(), options.configured_limits.clone());
+        let cluster = ClusterId(random.random());
+        let secret = Secret(random.random());
+        let settings = options.initial_settings();
+        let limits = options.configured_limits.clone();
         tasks.spawn(leadership::follow_raft(Arc::clone(&group), streams.clone(), replica.clone(), settings.clone()));
         tasks.spawn(log_time::run_timer(Arc::clone(&group)));
         tasks.stop_after_panic(replica.clone());
@@ -171,7 +173,8 @@ impl Node {
             (Arc::clone(&group.digests), Arc::clone(&peers)),
             |(digests, peers)| digests::compare_ledgers(digests, peers),
         );
-        let (founders, highest) = (Arc::clone(&peers), compatibility.initial_version);
+        let founders = Arc::clone(&peers);
+        let highest = compatibility.initial_version;
         let version = move || founders.common_version().min(highest);
         tasks.spawn(init::init_cluster(Arc::clone(&group), cluster, secret, settings.clone(), version));
         tasks.spawn(init::compare_settings(Arc::clone(&group), replica.clone(), settings, limits));

@@ -198,7 +198,9 @@ impl Options {
             return invalid("retention.longest_lifetime", problem);
         }
         // The replicated log has the same rules, but does not know the keys.
-        let (heartbeat, min, max) = (self.log.heartbeat, self.log.election_min, self.log.election_max);
+        let heartbeat = self.log.heartbeat;
+        let min = self.log.election_min;
+        let max = self.log.election_max;
         if heartbeat * 2 > min {
             return invalid("log.heartbeat", format!("must be at most half of log.election_min, which is {min:?}"));
         }

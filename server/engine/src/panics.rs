@@ -42,7 +42,8 @@ pub fn start_counting() {
 }
 
 fn record(place: String) {
-    let (mut panics, now) = (PANICS.lock(), Instant::now());
+    let mut panics = PANICS.lock();
+    let now = Instant::now();
     let (count, since) = panics.take().map_or((0, now), |earlier| (earlier.count, earlier.unready_since));
     let unready_since = if now - since < UNREADY_AT_MOST_EVERY { since } else { now };
     *panics = Some(Panics { count: count + 1, last: now, place, unready_since });

@@ -45,10 +45,12 @@ pub(crate) fn for_history(record: &SagaRecord) -> Vec<u8> {
 fn step(record: &SagaRecord, number: BranchNumber, branch: &Branch) -> StepDetails {
     let saga = record.transaction.saga.as_ref();
     let kind = saga.map_or(StepKind::Step, |saga| saga.kind(number));
-    let (mut run, (result, result_bytes)) = (record.call(number, false), record.result(number));
+    let mut run = record.call(number, false);
+    let (result, result_bytes) = record.result(number);
     let length = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
     let has_refused = branch.vote == Some(Vote::Refused);
-    let (notes, mut settle) = (StepNotes::of(record, number), record.call(number, true));
+    let notes = StepNotes::of(record, number);
+    let mut settle = record.call(number, true);
     let started_at = record.transaction.began_at;
     if let Some(skip) = notes.skip {
         let call = settle.get_or_insert(StepCall { started_at, ..StepCall::default() });

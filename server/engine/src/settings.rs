@@ -135,7 +135,8 @@ fn read_times<const N: usize>(
 /// Writes all settings as a TOML document.
 #[must_use]
 pub fn to_toml(settings: &Settings) -> String {
-    let (mut rules, mut times) = (settings.rules, settings.timeouts);
+    let mut rules = settings.rules;
+    let mut times = settings.timeouts;
     let tenant = |tenant: &Tenant| {
         let quota = |limit| tenant.quotas.get(&limit).copied();
         TenantTable {

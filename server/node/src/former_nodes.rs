@@ -33,7 +33,8 @@ pub(super) async fn keep_stopped(services: Services, data: PathBuf) {
 }
 
 async fn tell(services: &Services, data: PathBuf) -> io::Result<Infallible> {
-    let (pending, file) = (data.join(PENDING), data.join(FILE));
+    let pending = data.join(PENDING);
+    let file = data.join(FILE);
     if pending.try_exists()? {
         while !has_restore_finish_run(services) {
             sleep(TELL_EVERY).await;

@@ -35,7 +35,8 @@ pub(crate) async fn follow_files(
         Err(error) => return tracing::warn!(%error, "cannot receive SIGHUP, and reads no files again"),
     };
     let first = read(&config).unwrap_or_default();
-    let (mut problem, mut warn_at) = (None, Instant::now());
+    let mut problem = None;
+    let mut warn_at = Instant::now();
     loop {
         if let Some(tls) = &tls {
             problem = reload(tls, problem);

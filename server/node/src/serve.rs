@@ -166,7 +166,8 @@ impl Serve {
             Some(port) => Some(listener::bind(&port.address).await?),
             None => None,
         };
-        let (number, nodes) = (options.node, options.nodes.values().cloned().collect());
+        let number = options.node;
+        let nodes = options.nodes.values().cloned().collect();
         let mut environment = Environment::production(&data).map_err(unusable)?;
         environment.databases = databases;
         let traces = Traces::from_environment(number.0).map_err(ServeError::Traces)?;
@@ -193,7 +194,8 @@ impl Serve {
 
         let (health, health_service) = tonic_health::server::health_reporter();
         let reflection = || Reflection::configure().register_encoded_file_descriptor_set(verdict_proto::DESCRIPTORS);
-        let (services, calls) = (node.services(), Calls::new(metrics.clone()));
+        let services = node.services();
+        let calls = Calls::new(metrics.clone());
         if let Some(limit) = open_bytes {
             services.set_max_open_bytes(limit.get());
         }
@@ -251,7 +253,8 @@ impl Serve {
             }));
         }
 
-        let (mut status, mut health) = (node.status(), Health::new(health).await);
+        let mut status = node.status();
+        let mut health = Health::new(health).await;
         let mut leader = None;
         let cause = loop {
             verdict_proto::bounded::allow_entries(services.settings().rules.max_branches);

@@ -134,7 +134,8 @@ impl Acceptor {
     fn log_refused(&mut self, client: SocketAddr) {
         self.refused += 1;
         if self.logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
-            let (connections, open_files) = (self.limits.connections(), self.limits.open_files);
+            let connections = self.limits.connections();
+            let open_files = self.limits.open_files;
             tracing::warn!(
                 refused = self.refused, last = %client, connections, open_files,
                 "refused connections because of the limit of open files; raise it (ulimit -n, LimitNOFILE)"

@@ -48,7 +48,9 @@ fn remove_nulls(value: &mut Value) {
 
 /// Counts the commas and opening brackets outside of strings: each value but the first follows one.
 fn count_values(bytes: &[u8]) -> usize {
-    let (mut in_string, mut is_escaped, mut count) = (false, false, 0);
+    let mut in_string = false;
+    let mut is_escaped = false;
+    let mut count = 0;
     for byte in bytes {
         match byte {
             _ if std::mem::take(&mut is_escaped) => {}

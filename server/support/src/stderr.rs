@@ -99,7 +99,8 @@ pub fn start_queue() -> io::Result<()> {
 
 /// Writes text that ends with a line feed. Unlike `eprint!`, it does not panic if that fails.
 pub fn write(line: impl Into<Vec<u8>>) {
-    let (line, mut queue) = (line.into(), queue());
+    let line = line.into();
+    let mut queue = queue();
     if !queue.has_writer {
         drop(queue);
         drop(io::stderr().write_all(&line));
@@ -127,7 +128,8 @@ fn wait_until_written(limit: Duration) {
 }
 
 fn keep_writing() {
-    let (mut reported, mut is_cut) = (0, false);
+    let mut reported = 0;
+    let mut is_cut = false;
     loop {
         let mut line = take_line();
         if is_cut {

@@ -75,7 +75,9 @@ pub struct Origin {
 
 impl Turns {
     pub fn start(report_wait: impl Fn(Duration) + Send + Sync + 'static) -> Arc<Self> {
-        let (left, wanted, report_wait) = (Semaphore::new(0), Notify::new(), Box::new(report_wait));
+        let left = Semaphore::new(0);
+        let wanted = Notify::new();
+        let report_wait = Box::new(report_wait);
         let turns = Arc::new(Self { round: 1.into(), left, wanted, report_wait });
         tokio::spawn(keep_running("reading connections in turns", Arc::clone(&turns), Self::hand_out));
         turns
@@ -160,7 +162,8 @@ impl<C: AsyncRead + Unpin> AsyncRead for TakingTurns<C> {
             ready!(waiting.get_or_insert_with(|| Arc::clone(turns).take().boxed()).poll_unpin(cx));
             (*turn, *waiting) = (Turn::begin(turns.round.load(Relaxed)), None);
         }
-        let (before, limit) = (buffer.filled().len(), turn.bytes.max(TURN_BYTES));
+        let before = buffer.filled().len();
+        let limit = turn.bytes.max(TURN_BYTES);
         let read = pin!(connection.take(limit as u64)).poll_read(cx, buffer);
         turn.bytes += buffer.filled().len() - before;
         read

@@ -59,7 +59,9 @@ async fn accept_connections(listener: TcpListener, tls: Option<Tls>, mut site: S
     let limits = ConnectionLimits::for_browsers(connections::raise_open_files());
     let mut connections = pin!(connections::accept(listener, limits));
     while let Some(Ok(connection)) = connections.next().await {
-        let (turns, tls, pages) = (Arc::clone(&turns), tls.clone(), pages.clone());
+        let turns = Arc::clone(&turns);
+        let tls = tls.clone();
+        let pages = pages.clone();
         tokio::spawn(async move {
             match tls {
                 None => answer(turns.wrap(connection), pages).await,

@@ -74,7 +74,8 @@ impl Plan {
                 return Err(ConnectError::parameter(alias, format!("repeats {name}")));
             }
         }
-        let (mut names, socket) = (all.list("host"), all.take("socket"));
+        let mut names = all.list("host");
+        let socket = all.take("socket");
         if names.is_empty() && socket.is_some() {
             names.push("localhost".to_owned());
         }
@@ -151,7 +152,8 @@ fn take_mode(all: &mut Parameters) -> Result<Option<Mode>, ConnectError> {
 fn take_tls(all: &mut Parameters) -> Result<(Option<Mode>, Option<SslOpts>), ConnectError> {
     let [ca, certificate, key] = ["ssl-ca", "ssl-cert", "ssl-key"].map(|name| all.take(name).map(PathBuf::from));
     let implied = ca.as_ref().map(|_| Mode::VerifyCa).or(certificate.as_ref().map(|_| Mode::Required));
-    let (mode, has_system_roots) = (take_mode(all)?.or(implied), all.choice("built_in_roots", FLAG)? != Some(false));
+    let mode = take_mode(all)?.or(implied);
+    let has_system_roots = all.choice("built_in_roots", FLAG)? != Some(false);
     let verify = match mode {
         Some(Mode::Disabled) => return Ok((mode, None)),
         Some(Mode::VerifyIdentity) if ca.is_some() || has_system_roots => Verify::Full,

@@ -46,7 +46,8 @@ impl Pool {
     /// Opens no connection yet.
     #[must_use]
     pub fn new(connector: Connector, connections: NonZeroUsize) -> Self {
-        let (current, searched) = (Mutex::default(), Instant::now().into());
+        let current = Mutex::default();
+        let searched = Instant::now().into();
         Self(Kind::Following(Arc::new(Following { connector, connections, current, searched })))
     }
 

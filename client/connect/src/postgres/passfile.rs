@@ -25,7 +25,8 @@ pub(super) fn find(text: &str, wanted: [&str; 4]) -> Option<String> {
 }
 
 fn take_field(line: &mut &str) -> String {
-    let (mut chars, mut field) = (line.chars(), String::new());
+    let mut chars = line.chars();
+    let mut field = String::new();
     while let Some(char) = chars.next().filter(|char| *char != ':') {
         field.push(if char == '\\' { chars.next().unwrap_or(char) } else { char });
     }

@@ -97,7 +97,8 @@ impl Plan {
         let hosts = take_hosts(&mut all)?;
         let (mode, tls) = take_tls(&mut all)?;
         let target = all.choice("target_session_attrs", TARGETS)?.unwrap_or(Target::Any);
-        let (timeout, passfile) = (all.timeout("connect_timeout")?, all.take("passfile").map(PathBuf::from));
+        let timeout = all.timeout("connect_timeout")?;
+        let passfile = all.take("passfile").map(PathBuf::from);
         let config = driver_config(all)?;
         if config.get_ssl_negotiation() == SslNegotiation::Direct && mode < Mode::Require {
             return Err(ConnectError::parameter("sslnegotiation", "needs sslmode=require or stronger"));
@@ -155,8 +156,9 @@ impl Plan {
             config.hostaddr(address);
         }
         if let (None, Some(path)) = (config.get_password(), &self.passfile) {
-            let (text, port, user) =
-                (passfile::read(path)?, host.port.to_string(), config.get_user().unwrap_or_default());
+            let text = passfile::read(path)?;
+            let port = host.port.to_string();
+            let user = config.get_user().unwrap_or_default();
             let find = |name| passfile::find(&text, [name, &port, config.get_dbname().unwrap_or(user), user]);
             if let Some(password) =
                 find(&host.name).or_else(|| find("localhost").filter(|_| host.name.starts_with('/')))
@@ -211,8 +213,10 @@ fn driver_config(mut all: Parameters) -> Result<Config, ConnectError> {
         all.choice(name, &values.iter().map(|value| (*value, ())).collect::<Vec<_>>())?;
     }
     let application = all.take("application_name").or(all.take("fallback_application_name"));
-    let (retries, user_timeout) = (all.number("keepalives_count")?, all.number::<i64>("tcp_user_timeout")?);
-    let (mut text, mut config) = (String::new(), Config::new());
+    let retries = all.number("keepalives_count")?;
+    let user_timeout = all.number::<i64>("tcp_user_timeout")?;
+    let mut text = String::new();
+    let mut config = Config::new();
     for (name, value) in all.0.iter().filter(|(_, value)| !value.is_empty()) {
         text += &format!("{name}='{}' ", value.replace('\\', r"\\").replace('\'', r"\'"));
         config = text.parse().map_err(|_| all.unsupported(name))?;

@@ -218,7 +218,9 @@ impl Inbox {
         mut last: i64,
         handler: &mut impl AsyncFnMut(&mut D, &Message) -> Result<(), NotApplied<D::Error>>,
     ) -> Result<u64, D::Error> {
-        let (mut applied, mut cursor, mut is_held_back) = (0, FIRST, false);
+        let mut applied = 0;
+        let mut cursor = FIRST;
+        let mut is_held_back = false;
         while let Some(parked) = self.next_parked(database, key, &cursor).await? {
             let place = parked.place;
             let id = parked.id;

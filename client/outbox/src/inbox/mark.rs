@@ -45,7 +45,8 @@ impl Inbox {
         message: &Message,
         mark: Mark,
     ) -> Result<bool, D::Error> {
-        let (id, key) = (message.event.id.to_string().into(), message.event.key.as_str().into());
+        let id = message.event.id.to_string().into();
+        let key = message.event.key.as_str().into();
         let (update, values) = match mark {
             Mark::Id => {
                 let insert = "INSERT INTO verdict_inbox (consumer, id, written_at, finished) VALUES (?, ?, ?, ?)";

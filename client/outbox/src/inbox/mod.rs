@@ -167,7 +167,8 @@ impl Inbox {
         finished: bool,
     ) -> Result<bool, D::Error> {
         let insert = "INSERT INTO verdict_inbox (consumer, id, written_at, finished) VALUES (?, ?, ?, ?)";
-        let (id, written_at) = (message.event.id.to_string(), micros(message.written_at));
+        let id = message.event.id.to_string();
+        let written_at = micros(message.written_at);
         database.insert(insert, vec![self.consumer(), id.into(), written_at.into(), i64::from(finished).into()]).await
     }
 }

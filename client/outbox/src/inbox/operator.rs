@@ -159,7 +159,8 @@ pub async fn count_rows<D: Database>(mut database: D) -> Result<BTreeMap<String,
     let mut counts = BTreeMap::new();
     let mut found = database.query(first, Vec::new()).await?;
     while let Some(consumer) = found.into_iter().flatten().next() {
-        let (mut rows, mut after) = (0, super::Value::from(""));
+        let mut rows = 0;
+        let mut after = super::Value::from("");
         while let Some(row) = database.query(page, vec![consumer.clone(), after, PAGE.into()]).await?.pop() {
             rows += row[0].integer();
             if row[0].integer() < PAGE {

@@ -39,7 +39,8 @@ impl Context {
 
 impl ClientContext for Context {
     fn error(&self, error: KafkaError, reason: &str) {
-        let (mut problems, code) = (self.lock(), error.rdkafka_error_code());
+        let mut problems = self.lock();
+        let code = error.rdkafka_error_code();
         if !problems.is_denied && code != Some(Code::AllBrokersDown) {
             problems.connection = Some(reason.to_owned());
             problems.is_denied = matches!(code, Some(Code::Authentication | Code::SSL));
@@ -129,7 +130,8 @@ impl Producer {
             let headers = to_headers(message).iter().fold(OwnedHeaders::new(), |headers, (key, value)| {
                 headers.insert(Header { key, value: Some(value.as_bytes()) })
             });
-            let (topic, event) = (super::topic(name, &message.event), &message.event);
+            let topic = super::topic(name, &message.event);
+            let event = &message.event;
             let record = BaseRecord::to(&topic).key(event.key.as_bytes()).payload(event.payload.as_ref());
             if let Err((error, _)) = self.0.send(record.headers(headers)) {
                 // The report of an earlier message may have the cause.

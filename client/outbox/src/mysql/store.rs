@@ -88,7 +88,8 @@ impl MysqlStore {
 
     async fn read_except(&mut self, recorded: &[i64], limit: usize) -> Result<Vec<Row>, Error> {
         self.find_open().await?;
-        let (lane, head) = (self.lane, self.head);
+        let lane = self.lane;
+        let head = self.head;
         let numbers = |numbers: &[i64]| numbers.iter().map(i64::to_string).collect::<Vec<_>>().join(", ");
         let mut wanted = format!("lane = {lane} AND (seq > {head}");
         if !self.open.is_empty() {
@@ -109,7 +110,8 @@ impl MysqlStore {
         if events.is_empty() {
             return Ok(Vec::new());
         }
-        let (list, lane) = (list_of(events), self.lane);
+        let list = list_of(events);
+        let lane = self.lane;
         let join = format!("STRAIGHT_JOIN verdict_outbox o FORCE INDEX (PRIMARY) ON o.lane = {lane} AND {IS_LISTED}");
         Ok(self.connection.query(format!("SELECT o.seq FROM ({list}) l {join}")).await?)
     }
@@ -122,7 +124,9 @@ impl Store for MysqlStore {
         let row: Option<(i64, String, i64, String, String, i64)> =
             self.connection.exec_first(state, (self.lane,)).await?;
         let Some((n, source, position, batch, holder, now)) = row else { return Ok(None) };
-        let (source, batch, now) = (source.parse()?, parse_batch(&batch)?, from_micros(now));
+        let source = source.parse()?;
+        let batch = parse_batch(&batch)?;
+        let now = from_micros(now);
         Ok(Some(LaneState { n, source, position, batch, holder, now }))
     }
 
@@ -130,7 +134,9 @@ impl Store for MysqlStore {
     /// something only if the lane's number was `n`.
     async fn advance(&mut self, n: i64, change: &Advance<'_>) -> Result<bool, Error> {
         let lane = self.lane;
-        let (position, batch, holder) = (change.position, format_batch(change.batch), quote(change.holder));
+        let position = change.position;
+        let batch = format_batch(change.batch);
+        let holder = quote(change.holder);
         let mut sql = format!(
             "START TRANSACTION; \
              UPDATE verdict_relay SET n = n + 1, position = {position}, batch = '{batch}', holder = {holder}, \
@@ -253,7 +259,9 @@ pub(super) fn lossy(text: &[u8]) -> String {
 }
 
 fn stored_event(mut row: Row) -> Result<StoredEvent, Error> {
-    let (seq, id, key) = (take(&mut row, "seq")?, take::<Vec<u8>>(&mut row, "id")?, take::<Vec<u8>>(&mut row, "key")?);
+    let seq = take(&mut row, "seq")?;
+    let id = take::<Vec<u8>>(&mut row, "id")?;
+    let key = take::<Vec<u8>>(&mut row, "key")?;
     let mut read = || {
         let event = Event {
             id: uuid::Uuid::try_parse_ascii(&id).map_err(|_| "the id is no UUID")?,

@@ -91,7 +91,8 @@ impl Outbox {
     pub async fn add(&self, transaction: &impl GenericClient, event: &Event) -> Result<(), tokio_postgres::Error> {
         let may_read = transaction.query_typed(sql::MAY_READ_LANES, &[]).await?.first().is_some_and(|row| row.get(0));
         let (insert, hash) = sql::insert_event(event, may_read, self.lanes);
-        let (headers, payload) = (event.headers_as_json(), event.payload.as_ref());
+        let headers = event.headers_as_json();
+        let payload = event.payload.as_ref();
         let xid = event.xid.as_ref().map(|xid| xid.as_bytes().as_slice());
         let values: [(&(dyn ToSql + Sync), Type); 8] = [
             (&hash, Type::INT8),

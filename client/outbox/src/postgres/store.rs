@@ -123,13 +123,17 @@ impl Cursor {
 impl PostgresStore {
     pub(super) async fn open(client: Client, lane: u16) -> Result<Self, Error> {
         check_visibility(&client).await?;
-        let (columns, events) = (event_columns(), NEXT_EVENTS.replace("{NOT_RECORDED}", NOT_RECORDED));
+        let columns = event_columns();
+        let events = NEXT_EVENTS.replace("{NOT_RECORDED}", NOT_RECORDED);
         let read = format!(
             "SELECT pg_current_snapshot()::text, row_security_active('verdict_outbox'::regclass), {columns} FROM {events}"
         );
-        let (state, advance, read) =
-            (client.prepare(STATE).await?, client.prepare(ADVANCE).await?, client.prepare(&read).await?);
-        let (lane, cursor, ids) = (lane.cast_signed(), Cursor::start(), ReadIds::new());
+        let state = client.prepare(STATE).await?;
+        let advance = client.prepare(ADVANCE).await?;
+        let read = client.prepare(&read).await?;
+        let lane = lane.cast_signed();
+        let cursor = Cursor::start();
+        let ids = ReadIds::new();
         Ok(Self { client, lane, state, advance, read, cursor, ids, has_policies: false })
     }
 
@@ -195,12 +199,14 @@ impl Store for PostgresStore {
 
     async fn read(&mut self, recorded: &[i64], limit: usize) -> Result<Vec<StoredEvent>, Error> {
         let Cursor { head, in_progress, next } = &self.cursor;
-        let (limit, bytes) = (i64::try_from(limit)?, i64::try_from(MAX_BATCH_BYTES)?);
+        let limit = i64::try_from(limit)?;
+        let bytes = i64::try_from(MAX_BATCH_BYTES)?;
         let (recorded, ids): (Vec<i64>, Vec<Option<Uuid>>) = self.ids.recorded(recorded).into_iter().unzip();
         let values: [&(dyn ToSql + Sync); 8] = [&self.lane, in_progress, next, head, &limit, &recorded, &bytes, &ids];
         let rows = self.query(&self.read, &values).await?;
         let first = rows.first().ok_or("PostgreSQL returned no snapshot")?;
-        let (snapshot, has_policies): (&str, bool) = (first.get(0), first.get(1));
+        let snapshot: &str = first.get(0);
+        let has_policies: bool = first.get(1);
         // The cursor must not pass rows that are hidden. Changed policies are noticed with the parked keys.
         if has_policies && !self.has_policies {
             check_visibility(&self.client).await?;

@@ -55,7 +55,8 @@ impl RabbitMq {
 async fn connect(server: Server<AMQPUri>) -> Result<Connection, Error> {
     // The driver's own TLS would trust the system's CAs beside the given one.
     let tls = server.tls.map(|tls| tls.load()).transpose()?.map(RustlsConnector::from);
-    let (handle, limit) = (tokio::runtime::Handle::current(), server.timeout);
+    let handle = tokio::runtime::Handle::current();
+    let limit = server.timeout;
     let connecting = Connection::connector(
         server.login,
         lapin::runtime::default_runtime()?,

@@ -361,7 +361,8 @@ impl<S: Store, B: Broker> Lane<'_, S, B> {
     /// Gives the recorded batch positions above `last`, with the same gaps.
     async fn move_behind(&mut self, last: i64, messages: &mut [Message]) -> Result<(), End> {
         warn!(last, "the broker has later positions: the batch goes behind them");
-        let (first, batch) = (last.max(self.next_position) + 1, self.lease.batch());
+        let first = last.max(self.next_position) + 1;
+        let batch = self.lease.batch();
         self.next_position = first + offset(batch.numbers.len());
         messages.iter_mut().for_each(|message| message.position += first - batch.position);
         self.lease.move_batch(first).await

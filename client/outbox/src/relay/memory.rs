@@ -37,7 +37,8 @@ pub struct ParkedEvent {
 impl Default for MemoryOutbox {
     fn default() -> Self {
         let now = SystemTime::now();
-        let (batch, holder) = (Vec::new(), String::new());
+        let batch = Vec::new();
+        let holder = String::new();
         let lane = LaneState { n: 0, source: Uuid::new_v4(), position: 0, batch, holder, now };
         Self(Arc::new(Mutex::new(Tables { lane, last_seq: 0, events: BTreeMap::new(), parked: BTreeMap::new() })))
     }

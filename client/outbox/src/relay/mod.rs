@@ -177,7 +177,8 @@ impl Relay {
         let servers = Arc::new((database, broker));
         let mut tasks = JoinSet::new();
         for lane in lanes {
-            let (servers, shared) = (Arc::clone(&servers), Arc::clone(&shared));
+            let servers = Arc::clone(&servers);
+            let shared = Arc::clone(&shared);
             let work = async move { run_lane(lane, &servers.0, &*servers.1, &shared).await };
             tasks.spawn(work.instrument(info_span!("relay", lane)));
         }
@@ -210,7 +211,8 @@ async fn run_lane(
     shared: &Arc<Shared>,
 ) {
     let portion = portion::Portion::unlimited();
-    let (mut problem, mut seen) = (None, None);
+    let mut problem = None;
+    let mut seen = None;
     loop {
         let work = async {
             let connect = async {

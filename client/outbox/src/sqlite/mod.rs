@@ -123,7 +123,8 @@ pub fn open_file(path: &Path) -> rusqlite::Result<Connection> {
 
 /// SQLite would create a file with such a name. A file that exists is opened whatever its name.
 fn is_connection_string(path: &Path) -> bool {
-    let (text, name) = (path.to_string_lossy(), path.file_name().unwrap_or_default().to_string_lossy());
+    let text = path.to_string_lossy();
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
     let has_keyword = name.split(' ').any(|word| word.starts_with("host=") || word.starts_with("dbname="));
     (has_keyword || text.contains("://")) && !text.starts_with("file:") && !path.exists()
 }

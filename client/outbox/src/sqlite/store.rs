@@ -66,7 +66,9 @@ fn read_events(
         "SELECT {COLUMNS}, CAST(id AS BLOB) AS stored_id FROM verdict_outbox WHERE lane = ?1 AND {condition} \
          ORDER BY seq LIMIT ?2"
     );
-    let (mut events, mut ids, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut events = Vec::new();
+    let mut ids = Vec::new();
+    let mut bytes = 0;
     let mut statement = database.prepare_cached(&read)?;
     let mut rows = statement.query(params![lane, i64::try_from(limit)?])?;
     while bytes < max_bytes
@@ -102,16 +104,21 @@ impl Store for SqliteStore {
             let Some((n, source, position, batch, holder)) = database.query_row(state, [lane], row).optional()? else {
                 return Ok(None);
             };
-            let (source, batch, now) = (source.parse()?, parse_batch(&batch)?, SystemTime::now());
+            let source = source.parse()?;
+            let batch = parse_batch(&batch)?;
+            let now = SystemTime::now();
             Ok(Some(LaneState { n, source, position, batch, holder, now }))
         })
         .await
     }
 
     async fn advance(&mut self, n: i64, change: &Advance<'_>) -> Result<bool, Error> {
-        let (lane, position, batch, holder) =
-            (self.lane, change.position, format_batch(change.batch), change.holder.to_owned());
-        let (published, redrive) = (self.ids.recorded(change.published), change.redrive.to_vec());
+        let lane = self.lane;
+        let position = change.position;
+        let batch = format_batch(change.batch);
+        let holder = change.holder.to_owned();
+        let published = self.ids.recorded(change.published);
+        let redrive = change.redrive.to_vec();
         let park: Vec<_> = change.park.iter().map(|(seq, reason)| (self.ids.to_park(*seq), reason.clone())).collect();
         self.ids.note_change(change);
         self.run(move |database| {
@@ -141,7 +148,8 @@ impl Store for SqliteStore {
     }
 
     async fn read(&mut self, recorded: &[i64], limit: usize) -> Result<Vec<StoredEvent>, Error> {
-        let (lane, recorded) = (self.lane, self.ids.recorded(recorded));
+        let lane = self.lane;
+        let recorded = self.ids.recorded(recorded);
         let read = self.run(move |database| {
             let snapshot = database.transaction()?;
             // All events of the lane up to the last recorded one are recorded, or were parked.
@@ -155,7 +163,8 @@ impl Store for SqliteStore {
 
     async fn read_batch(&mut self, numbers: &[i64]) -> Result<Vec<StoredEvent>, Error> {
         let list = numbers.iter().map(i64::to_string).collect::<Vec<_>>().join(", ");
-        let (lane, count) = (self.lane, numbers.len());
+        let lane = self.lane;
+        let count = numbers.len();
         let read =
             self.run(move |database| read_events(database, lane, &format!("seq IN ({list})"), count, usize::MAX));
         let (events, ids) = read.await?;

@@ -104,7 +104,9 @@ struct AttachmentTask {
 impl AttachmentTask {
     async fn run(self) {
         let router = self.verdict.stream_router();
-        let (mut failures, mut timeouts, mut redirected) = (0, 0, false);
+        let mut failures = 0;
+        let mut timeouts = 0;
+        let mut redirected = false;
         loop {
             let started = Instant::now();
             let mut silent_since = started;

@@ -5,7 +5,10 @@ use verdict_types::{ClusterId, Settlement, Vote};
 use super::driver::{CheckResult, Driver, START};
 
 pub(super) async fn unknown_behind_horizon(driver: &mut Driver<'_>) -> CheckResult {
-    let (unknown, finished, rolled_back, fresh) = (driver.branch(), driver.branch(), driver.branch(), driver.branch());
+    let unknown = driver.branch();
+    let finished = driver.branch();
+    let rolled_back = driver.branch();
+    let fresh = driver.branch();
     driver.prepare(finished, Vote::Prepared).await?;
     driver.commit(finished, Settlement::Done).await?;
     driver.rollback(rolled_back, Settlement::Done).await?;
@@ -44,7 +47,8 @@ pub(super) async fn records_kept_until_horizon(driver: &mut Driver<'_>) -> Check
 }
 
 pub(super) async fn records_are_deleted(driver: &mut Driver<'_>) -> CheckResult {
-    let (held, others) = (driver.branch(), [driver.branch(), driver.branch()]);
+    let held = driver.branch();
+    let others = [driver.branch(), driver.branch()];
     driver.prepare(held, Vote::Prepared).await?;
     for _ in 0..8 {
         let (committed, rolled_back) = (driver.branch(), driver.branch());

@@ -46,7 +46,8 @@ pub(super) async fn list(
     request: OnePhase,
     wanted: Query,
 ) -> Result<Conclusion, NotAnswered> {
-    let (mut steps, mut query) = (BTreeMap::new(), wanted);
+    let mut steps = BTreeMap::new();
+    let mut query = wanted;
     loop {
         let reply = table.commit_one_phase(OnePhase { payload: query.encode(), ..request.clone() }).await?;
         let Some(page) = Page::decode(&reply, query) else { return Ok(reply) };

@@ -86,7 +86,8 @@ impl Connection for Conn {
 
     async fn rows(&mut self, statements: &str) -> Result<Vec<Row>, Error> {
         let text = |value| if let Value::Bytes(bytes) = value { Some(bytes) } else { None };
-        let (mut results, mut rows) = (self.query_iter(statements).await?, Vec::new());
+        let mut results = self.query_iter(statements).await?;
+        let mut rows = Vec::new();
         while !results.is_empty() {
             rows.extend(results.collect::<mysql_async::Row>().await?);
         }

@@ -260,7 +260,8 @@ impl XaDatabase for Database {
             let recover = self.recover(&mut connection, ClusterId([0; 16])).await.err();
             findings.push(finding_for("XA RECOVER", recover));
             let evidence = table.create_unless_empty(&mut connection).await;
-            let (exists, evidence) = (matches!(evidence, Ok(true)), evidence.err());
+            let exists = matches!(evidence, Ok(true));
+            let evidence = evidence.err();
             findings.push(finding_for("verdict_branches", evidence.map(|error| unavailable("is missing", error))));
             if exists && let Err(error) = table.check_delete(&mut connection).await {
                 if error_code(&error) == Some(LOCK_WAIT_TIMEOUT) {

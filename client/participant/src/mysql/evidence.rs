@@ -20,7 +20,8 @@ impl EvidenceTable {
     }
 
     pub(super) async fn incarnation(&self, connection: &mut Conn, cluster: ClusterId) -> Result<u64> {
-        let (Self(table), gtrid) = (self, incarnation_key(cluster));
+        let Self(table) = self;
+        let gtrid = incarnation_key(cluster);
         let read = format!("SELECT COALESCE(MAX(connection_id), 0) FROM {table} WHERE gtrid = X'{gtrid}'");
         Ok(or_missing(connection.query_first(read).await)?.unwrap_or(0))
     }
@@ -31,7 +32,8 @@ impl EvidenceTable {
         cluster: ClusterId,
         number: u64,
     ) -> Result<()> {
-        let (Self(table), gtrid) = (self, incarnation_key(cluster));
+        let Self(table) = self;
+        let gtrid = incarnation_key(cluster);
         // The agent repeats this, and an empty database has no branches to protect.
         if !self.create_unless_empty(connection).await? {
             return Ok(());
@@ -60,7 +62,9 @@ impl EvidenceTable {
     /// Deletes up to [`SWEEP_BATCH`] old rows, oldest first, and returns how many. It does not see the rows of prepared
     /// branches, so it waits for no lock.
     pub(super) async fn sweep(&self, connection: &mut Conn, cluster: ClusterId) -> Result<usize> {
-        let (Self(table), cluster, keep) = (self, hex(cluster.0), millis(KEEP_FOR));
+        let Self(table) = self;
+        let cluster = hex(cluster.0);
+        let keep = millis(KEEP_FOR);
         // A gtrid begins with the cluster and the transaction's birth in milliseconds.
         let query = format!(
             "SELECT gtrid, bqual FROM {table} WHERE gtrid >= X'{cluster}' AND gtrid < UNHEX(CONCAT('{cluster}', \

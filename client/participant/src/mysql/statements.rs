@@ -11,7 +11,8 @@ use crate::driver::mysql::{evidence::uptime, location::locate};
 /// Runs the statements in one packet, and returns all their rows. Leaves no transaction or isolation level behind.
 pub(super) async fn all_rows<T: FromRow>(connection: &mut Conn, statements: String) -> Result<Vec<T>, Error> {
     let read = async {
-        let (mut results, mut rows) = (connection.query_iter(statements).await?, Vec::new());
+        let mut results = connection.query_iter(statements).await?;
+        let mut rows = Vec::new();
         while !results.is_empty() {
             rows.extend(results.collect::<Row>().await?);
         }

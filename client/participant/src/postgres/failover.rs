@@ -35,7 +35,9 @@ impl LogPositions {
 
     /// A query that returns `committed` only if that is shown.
     pub(super) fn status_query(&self, evidence: Evidence) -> Option<String> {
-        let (xid8, system, timeline) = (evidence.xid8, evidence.system?, evidence.timeline);
+        let xid8 = evidence.xid8;
+        let system = evidence.system?;
+        let timeline = evidence.timeline;
         let seen = self.0.iter().find(|(seen, _)| is_later(*seen, evidence));
         let position = seen.map_or_else(|| "NULL".to_owned(), |(_, position)| position.to_string());
         // The checkpoint shows that the last replay followed that timeline, and was no recovery from a later crash.

@@ -101,7 +101,8 @@ impl Worker {
     }
 
     pub(super) async fn commit_one_phase(&self, request: OnePhase) -> Result<Conclusion, NotAnswered> {
-        let (query, conclusion) = (Query::of(&request)?, self.run(request, None).await?);
+        let query = Query::of(&request)?;
+        let conclusion = self.run(request, None).await?;
         let Some(query) = query else { return Ok(conclusion) };
         let page =
             self.send(move |transaction, fence, _| store::records(transaction, query, fence).map_err(unavailable));

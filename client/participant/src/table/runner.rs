@@ -108,7 +108,8 @@ impl<S: Store> CallRunner<S> {
         vote_deadline: Option<Instant>,
         limit: &TimeLimit,
     ) -> Result<(C::Answer, Fence), NotAnswered> {
-        let (mut reservation, mut retries) = (None, 0);
+        let mut reservation = None;
+        let mut retries = 0;
         loop {
             let seen = self.memory.lock().seen;
             // A message that is known to be stale doesn't reach the database.

@@ -131,7 +131,8 @@ pub(crate) async fn run_call<C: Call>(
     call: &C,
     attempt: Attempt,
 ) -> Result<(TxnResult<C::Answer>, Fence), TxnError> {
-    let (branch, limit) = (call.branch(), &attempt.limit);
+    let branch = call.branch();
+    let limit = &attempt.limit;
     let (mut fence, known) = txn.lock(branch).await.map_err(TxnError::rejected_as_unavailable)?;
     fence.recall(&attempt.seen);
     if fence.admit(call.stamp(), C::PURPOSE)? {

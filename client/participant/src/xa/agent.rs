@@ -173,7 +173,8 @@ impl<D: XaDatabase + ?Sized> Agent<D> {
 
     /// A cluster from before a restore knows nothing of the new one's branches, and would roll them back.
     async fn check_incarnation(&self, stamp: &Stamp) -> Result<(), NotAnswered> {
-        let (message, seen) = (stamp.incarnation, self.database.incarnation(stamp.cluster).await?);
+        let message = stamp.incarnation;
+        let seen = self.database.incarnation(stamp.cluster).await?;
         if message < seen { Err(NotAnswered::StaleIncarnation { message, seen }) } else { Ok(()) }
     }
 
@@ -184,7 +185,8 @@ impl<D: XaDatabase + ?Sized> Agent<D> {
         outcome: Outcome,
         evidence: &Bytes,
     ) -> Result<Finished, NotAnswered> {
-        let (database, evidence) = (Arc::clone(&self.database), evidence.clone());
+        let database = Arc::clone(&self.database);
+        let evidence = evidence.clone();
         self.endings.run(turn, Box::pin(async move { database.finish(name, outcome, &evidence).await })).await
     }
 
@@ -299,7 +301,8 @@ impl<D: XaDatabase + ?Sized> ResourceManager for Agent<D> {
         };
         let (prepared, found) = self.database.scan(cluster, limit).await?;
         self.record_identity(found).await?;
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         state.prepared = Arc::new(prepared.iter().map(|listed| (listed.branch, listed.evidence.clone())).collect());
         let AgentState { prepared: listed, attempted, .. } = &mut *state;
         attempted.retain(|branch, (_, seen_at)| {

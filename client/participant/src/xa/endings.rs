@@ -75,7 +75,9 @@ impl Endings {
         turn: &Arc<Turn>,
         statement: BoxFuture<'static, Result<Finished, NotAnswered>>,
     ) -> Result<Finished, NotAnswered> {
-        let (turn, mut owner, (reply, replied)) = (Arc::clone(turn), self.owner.subscribe(), oneshot::channel());
+        let turn = Arc::clone(turn);
+        let mut owner = self.owner.subscribe();
+        let (reply, replied) = oneshot::channel();
         drop(tokio::spawn(async move {
             tokio::select! {
                 biased;

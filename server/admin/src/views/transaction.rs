@@ -96,7 +96,8 @@ pub struct ReasonView {
 pub async fn complete_view(cluster: &Verdict, status: TransactionStatus) -> Result<TransactionView, CallError> {
     let lacks_results = status.state == State::Ended && status.results.is_empty();
     let results_dropped = lacks_results && cluster.results(status.xid).await?.are_dropped();
-    let (xid, has_ended) = (status.xid, status.state == State::Ended);
+    let xid = status.xid;
+    let has_ended = status.state == State::Ended;
     let mut view = TransactionView { results_dropped, ..view(status) };
     // It fails for other transactions, and once the history has dropped the saga.
     if let Some(reason) = view.reason.as_mut().filter(|_| has_ended)

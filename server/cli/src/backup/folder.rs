@@ -131,8 +131,8 @@ impl Folder {
     /// Deletes the tables that the snapshot does not name, and the log files before this one.
     /// Returns the files of the snapshot.
     pub(super) fn clean(&self, first_log: u64) -> io::Result<BTreeSet<String>> {
-        let (lock, mut needed) =
-            (File::open(&self.path)?, table_names(&source(File::open(self.path.join(SNAPSHOT))?)?)?);
+        let lock = File::open(&self.path)?;
+        let mut needed = table_names(&source(File::open(self.path.join(SNAPSHOT))?)?)?;
         if !matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)) {
             self.remove(|name| {
                 is_table(name) && !needed.contains(name) || log_number(name).is_some_and(|it| it < first_log)

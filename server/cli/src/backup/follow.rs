@@ -73,7 +73,8 @@ pub(super) async fn run(path: &Path, target: &Target, metrics: Option<&str>) -> 
     }
     let mut has_failed = false;
     loop {
-        let (asked_at, request) = (Instant::now(), ReadLogRequest { after_index: follower.last.last_index });
+        let asked_at = Instant::now();
+        let request = ReadLogRequest { after_index: follower.last.last_index };
         let reply = tokio::select! {
             _ = stop.received() => return Ok(ExitCode::SUCCESS),
             reply = follower.cluster.read_log(request) => reply,
@@ -185,7 +186,8 @@ impl Follower {
     fn start_snapshot(&mut self) -> io::Result<()> {
         let (first_log, log) = block_in_place(|| self.folder.new_log())?;
         (self.log, self.log_limit) = (Some(log), LOG_BYTES);
-        let (cluster, folder) = (self.cluster.with_deadline(SNAPSHOT_TIMEOUT), Arc::clone(&self.folder));
+        let cluster = self.cluster.with_deadline(SNAPSHOT_TIMEOUT);
+        let folder = Arc::clone(&self.folder);
         let checks = self.checked_at.is_none_or(|at| at.elapsed() > CHECK_EVERY);
         self.checked_at = if checks { Some(Instant::now()) } else { self.checked_at };
         self.snapshot = Some(tokio::spawn(async move {
@@ -220,7 +222,8 @@ async fn fetch_snapshot(cluster: &Verdict, folder: &Folder, checks: bool) -> io:
     block_in_place(|| known.retain(|name| !checks || is_whole(name, &folder.path.join(name))));
     let request = ReadSnapshotRequest { known_tables: known.join(" ") };
     let mut chunks = cluster.read_snapshot(request).await.map_err(io::Error::other)?;
-    let (mut file, mut name) = (folder.new_file()?, None);
+    let mut file = folder.new_file()?;
+    let mut name = None;
     while let Some(chunk) = timeout(SNAPSHOT_TIMEOUT, chunks.message()).await?.map_err(io::Error::other)? {
         block_in_place(|| {
             if let Some(table) = name.replace(chunk.table.clone()).filter(|last| *last != chunk.table) {
@@ -243,7 +246,8 @@ async fn fetch_snapshot(cluster: &Verdict, folder: &Folder, checks: bool) -> io:
 async fn serve_lag(address: &str, current_at: Arc<Mutex<Instant>>) -> Result<(), BackupFailure> {
     let (listener, _) = listener::bind(address).await.map_err(|error| BackupFailure::Refused(with_causes(&error)))?;
     let page = move || async move {
-        let (Metric { name, help, .. }, lag) = (BACKUP_LAG, current_at.lock().elapsed().as_secs_f64());
+        let Metric { name, help, .. } = BACKUP_LAG;
+        let lag = current_at.lock().elapsed().as_secs_f64();
         format!("# HELP verdict_{name} {help}\n# TYPE verdict_{name} gauge\nverdict_{name} {lag:.3}\n")
     };
     tokio::spawn(axum::serve(listener, Router::new().route("/metrics", get(page))).into_future());

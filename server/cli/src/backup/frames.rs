@@ -17,7 +17,8 @@ pub(super) fn encode(batch: &LogBatch) -> Vec<u8> {
 
 /// Leaves out a last frame that is not whole. If an earlier one is damaged, the error is the length of those before it.
 pub(super) fn decode(mut file: &[u8]) -> Result<Vec<LogBatch>, usize> {
-    let (mut batches, length) = (Vec::new(), file.len());
+    let mut batches = Vec::new();
+    let length = file.len();
     while let Some((batch, rest)) = first_frame(file) {
         batches.push(batch);
         file = rest;

@@ -50,7 +50,8 @@ pub(super) struct Run {
 
 impl Run {
     pub(super) fn new(workload: Workload, keys: Option<Keys>, length: Length, recorder: Recorder) -> Arc<Self> {
-        let (start, recorder) = (recorder.start(), Mutex::new(recorder));
+        let start = recorder.start();
+        let recorder = Mutex::new(recorder);
         let keys = keys.map(Mutex::new);
         Arc::new(Self { workload, keys, length, start, begun: AtomicU64::new(0), waiting: AtomicU64::new(0), recorder })
     }

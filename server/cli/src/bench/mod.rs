@@ -92,7 +92,8 @@ impl Bench {
             print(self.client.output, &view, |_| format!("resources removed: {removed}"))?;
             return Ok(ExitCode::SUCCESS);
         }
-        let (mut signals, mut hangup) = (StopSignals::listen()?, signal(SignalKind::hangup())?);
+        let mut signals = StopSignals::listen()?;
+        let mut hangup = signal(SignalKind::hangup())?;
         let branches = self.branches.unwrap_or(if self.work == Work::Sagas { 3 } else { 2 });
         let shape = Shape { work: self.work, branches, payload: self.payload, keys: self.keys };
         let retention = if self.keys { Some(key_retention(&verdict).await?) } else { None };

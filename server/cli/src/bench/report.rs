@@ -175,7 +175,9 @@ impl Recorder {
     /// `waiting` is the number of transactions without an outcome.
     pub(super) fn end_second(&mut self, waiting: u64) {
         let Second { committed, failed, p99_ms } = self.take_second();
-        let (second, committed, waiting) = (self.seconds.len(), format_number(committed), format_number(waiting));
+        let second = self.seconds.len();
+        let committed = format_number(committed);
+        let waiting = format_number(waiting);
         let p99 = p99_ms.map_or_else(|| "-".to_owned(), |time| format!("{time:.1} ms"));
         let is_over = self.end.is_some_and(|end| self.start + Duration::from_secs(second as u64) > end);
         let note = if is_over { ", which began before the end" } else { "" };
@@ -205,7 +207,8 @@ impl Recorder {
             self.take_second();
         }
         let end = self.end.map_or(self.last_end, |end| end.min(Instant::now()));
-        let (seconds, committed) = (end.saturating_duration_since(self.start).as_secs_f64(), self.committed.len());
+        let seconds = end.saturating_duration_since(self.start).as_secs_f64();
+        let committed = self.committed.len();
         let buckets = self.committed.iter_log(128, 2.0).map(|bucket| Bucket {
             below_ms: millis(bucket.value_iterated_to() + 1),
             count: bucket.count_since_last_iteration(),
@@ -261,7 +264,8 @@ pub(super) fn text(report: &Report) -> String {
 }
 
 fn headline(report: &Report) -> String {
-    let (rate, seconds) = (report.rate, report.seconds);
+    let rate = report.rate;
+    let seconds = report.seconds;
     let load = match (report.offered_rate, report.clients) {
         (Some(offered), _) => format!("{} offered a second", format_number(offered.into())),
         (None, clients) => format!("{} at a time", format_number(clients.unwrap_or_default().into())),

@@ -63,7 +63,8 @@ pub(super) struct Shape {
 
 impl fmt::Display for Shape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (work, parts) = (format!("{:?}", self.work), if self.work == Work::Sagas { "steps" } else { "branches" });
+        let work = format!("{:?}", self.work);
+        let parts = if self.work == Work::Sagas { "steps" } else { "branches" };
         let keys = if self.keys { " with keys" } else { "" };
         write!(f, "{work}{keys}; {parts}: {}; payload: {} bytes", self.branches, self.payload)
     }
@@ -165,7 +166,8 @@ impl Workload {
                 transaction.drive_locally(branch.number, Arc::new(NoWork))?;
             }
         }
-        let (xid, decision) = (transaction.xid(), transaction.commit().await?);
+        let xid = transaction.xid();
+        let decision = transaction.commit().await?;
         if decision.outcome == Outcome::Committed { Ok(xid) } else { Err(Failure::aborted(decision.reason)) }
     }
 
@@ -206,7 +208,8 @@ impl Services {
     ) -> Result<Self, ClientError> {
         let managers = resources.iter().map(|name| (name.clone(), Arc::new(NoWork) as Arc<dyn ResourceManager>));
         let mut participants = Participants::start(managers, verdict.clone(), ParticipantOptions::default());
-        let (mut server, mut address) = (JoinSet::new(), ResourceKind::Stream.name().to_owned());
+        let mut server = JoinSet::new();
+        let mut address = ResourceKind::Stream.name().to_owned();
         if let Some(listen) = listen {
             let listening = listener::listen(listen, None).await;
             let (incoming, local) = listening.map_err(|error| ClientError::Settings(format!("--listen: {error}")))?;

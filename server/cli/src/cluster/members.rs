@@ -111,8 +111,10 @@ fn with_pairs(
 
 impl ChangeArgs {
     async fn complete(self, change: &MemberChange) -> Result<(), ClientError> {
-        let (verdict, note) = (self.client.connect()?, OperatorNote::from(self.note));
-        let (started, mut shown) = (Instant::now(), String::new());
+        let verdict = self.client.connect()?;
+        let note = OperatorNote::from(self.note);
+        let started = Instant::now();
+        let mut shown = String::new();
         loop {
             let progress = verdict.change_members(change, note.clone()).await?;
             let Some(waiting) = progress.waiting else {

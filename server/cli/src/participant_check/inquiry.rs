@@ -183,10 +183,13 @@ pub(super) async fn check(
     node: &MockNode,
     timeout: Duration,
 ) -> Result<(), String> {
-    let (resource, payload) = (subject.resource(), subject.payload(Vote::Prepared).unwrap_or_default());
+    let resource = subject.resource();
+    let payload = subject.payload(Vote::Prepared).unwrap_or_default();
     let [committed, aborted] = [1, 2].map(|random| BranchId { xid: Xid::new(SystemClock.now(), 0, random), number: 1 });
     for branch in [committed, aborted] {
-        let (resource, payload, vote_timeout) = (resource.clone(), payload.clone(), TIMEOUT);
+        let resource = resource.clone();
+        let payload = payload.clone();
+        let vote_timeout = TIMEOUT;
         let request = Prepare { stamp: STAMP, branch, resource, payload, vote_timeout, credential: None, step: None };
         if !recorder.prepare(request).await.is_ok_and(|voted| voted.vote == Vote::Prepared) {
             return Err("prepare: expected PREPARED".to_owned());

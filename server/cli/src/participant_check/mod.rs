@@ -141,9 +141,11 @@ impl ParticipantCheck {
         }
         let node = if self.inquire { Some(MockNode::start().await?) } else { None };
         let mut views = Vec::new();
-        let (mut is_blocked, mut has_one_phase) = (false, None);
+        let mut is_blocked = false;
+        let mut has_one_phase = None;
         for &case in Case::ALL {
-            let (name, rule) = (case.to_string(), case.rule());
+            let name = case.to_string();
+            let rule = case.rule();
             if is_blocked {
                 views.push(CaseView::skipped(&name, rule, FIRST_CASE));
                 continue;

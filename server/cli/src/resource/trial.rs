@@ -79,7 +79,8 @@ impl Try {
         let (name, endpoint) = services.iter().find(|(name, _)| name.as_str() == self.name).ok_or_else(missing)?;
         let result = |(number, value): (_, String)| StepResult { number, resource: name.clone(), value: value.into() };
         let results: Vec<_> = (1..).zip(self.result).map(result).collect();
-        let (payload, earlier) = (self.payload.into(), results.iter().map(|result| result.number).collect());
+        let payload = self.payload.into();
+        let earlier = results.iter().map(|result| result.number).collect();
         let checked = endpoint.rules().check(&payload, None, &earlier);
         checked.map_err(|problem| ResourceError::Invalid(format!("{name}: {problem}")))?;
 
@@ -157,7 +158,8 @@ impl Trial<'_> {
     }
 
     async fn until_final(&self, undoes: Option<&Done>) -> Reply {
-        let (start, rules) = (Instant::now(), self.endpoint.rules());
+        let start = Instant::now();
+        let rules = self.endpoint.rules();
         loop {
             let attempt = Attempt { form: Some(&rules.form), ..Attempt::alone(self.step.clone(), undoes.cloned()) };
             match rules.attempt(self, attempt).await {

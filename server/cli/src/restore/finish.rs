@@ -76,7 +76,8 @@ struct FinishView {
 impl Finish {
     pub(super) async fn run(self, cluster: &Verdict, output: Format) -> Result<ExitCode, ClientError> {
         let named = self.named(cluster).await?;
-        let (stage, backup_end) = (self.resume(cluster).await?, read_backup_end(cluster).await?);
+        let stage = self.resume(cluster).await?;
+        let backup_end = read_backup_end(cluster).await?;
         let (mut listed, mut findings) = (Findings::new(backup_end), Findings::new(backup_end));
         if !named.is_empty() || self.abort_begun_after.is_some() {
             let cautious = Self { accept_loss: false, complete: Vec::new(), ..self.clone() };
@@ -88,7 +89,8 @@ impl Finish {
         self.look(cluster, stage, &mut findings).await?;
         let is_clear = findings.undecided.is_empty() && findings.patterns.is_empty() && findings.unread.is_empty();
         let status = if is_clear && stage == Stage::Released {
-            let (complete, write_off) = (self.complete.clone(), self.write_off.clone());
+            let complete = self.complete.clone();
+            let write_off = self.write_off.clone();
             cluster.close_restore(CloseRestoreRequest { complete, write_off, note: self.note() }).await?
         } else {
             cluster.restore_status().await?
@@ -190,13 +192,16 @@ impl Finish {
 
     async fn decide(&self, cluster: &Verdict, decisions: &BTreeMap<Xid, Decision>) -> Result<(), ClientError> {
         let refusal = |code, xid: Xid, why: String| CallError::Refused { code, text: format!("{xid}: {why}") };
-        let (mut continued, mut refused) = (Vec::new(), Findings::default());
+        let mut continued = Vec::new();
+        let mut refused = Findings::default();
         for (xid, decision) in decisions {
             let Decision::Thaw(outcome) = decision else {
                 continued.push(xid.to_wire());
                 continue;
             };
-            let (outcome, write_off, note) = (outcome.to_wire().into(), self.write_off.clone(), self.note());
+            let outcome = outcome.to_wire().into();
+            let write_off = self.write_off.clone();
+            let note = self.note();
             let thaw = ThawRequest { xid: xid.to_wire(), outcome, force: true, write_off, note, ..Default::default() };
             cluster.thaw(thaw).await.map_err(|error| match error {
                 CallError::Refused { code, text } => refusal(code, *xid, text),

@@ -104,7 +104,8 @@ fn text(page: &PageView, now: LogTime) -> String {
     }
     for gap in &page.gaps {
         let from = if gap.first_ms == 0 { String::new() } else { format!("between {} and ", ago(gap.first_ms)) };
-        let (node, to) = (page.node, ago(gap.last_ms));
+        let node = page.node;
+        let to = ago(gap.last_ms);
         let or_earlier = if gap.first_ms == 0 { " or earlier" } else { "" };
         lines
             .push(format!("node {node} may lack transactions that ended {from}{to} ago{or_earlier}: ask another node"));

@@ -61,7 +61,8 @@ async fn find_by_key(cluster: &Verdict, key: &str) -> Result<Option<Xid>, Client
 
 /// Empty if the caller may not list sagas.
 async fn list_open(cluster: &Verdict, key: &str) -> Result<Vec<(Xid, ListedSaga)>, ClientError> {
-    let (mut request, mut open) = (ListSagasRequest { text: key.to_owned(), ..Default::default() }, Vec::new());
+    let mut request = ListSagasRequest { text: key.to_owned(), ..Default::default() };
+    let mut open = Vec::new();
     loop {
         let page = match cluster.list_sagas(request.clone()).await {
             Err(CallError::Refused { code, .. }) if code != RefusalCode::Overloaded => return Ok(open),

@@ -241,7 +241,8 @@ impl Tx {
                     (_, Some(number), Some(ended)) => Resolution::Settle { number, settlement: ended.into() },
                     (outcome, ..) => Resolution::Decide(outcome.map_or(Outcome::Aborted, Outcome::from)),
                 };
-                let (force, note) = (operator.force, operator.into());
+                let force = operator.force;
+                let note = operator.into();
                 let (cluster, xid) = connect_and_find(&client, &xid).await?;
                 if dry_run {
                     let view = preview(&cluster.get(xid).await?, resolution);
@@ -258,7 +259,8 @@ impl Tx {
                 Ok(ExitCode::SUCCESS)
             }
             Self::Forget { xid, operator, client } => {
-                let (force, note) = (operator.force, operator.into());
+                let force = operator.force;
+                let note = operator.into();
                 let (cluster, xid) = connect_and_find(&client, &xid).await?;
                 let status = cluster.forget(xid, note, force).await?;
                 print(client.output, &view(status), show_text)?;
@@ -306,7 +308,8 @@ async fn holds_locks(verdict: &Verdict, xid: Xid) -> bool {
 
 /// Prints a transaction, or that it is unknown.
 async fn show(client: &ClientArgs, status: TransactionStatus) -> Result<ExitCode, ClientError> {
-    let (xid, state) = (status.xid, status.state);
+    let xid = status.xid;
+    let state = status.state;
     match state {
         State::Unknown if client.output != Format::Json => eprintln!(
             "verdict: {xid}: the cluster does not know this transaction; its first call may not have arrived yet, \

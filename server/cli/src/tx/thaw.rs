@@ -79,7 +79,8 @@ impl Thaw {
         let cluster = self.client.target()?.connect_patiently()?;
         let xid = super::find_optional_xid(&cluster, self.xid.as_deref()).await?;
         let Some((xid, outcome)) = xid.zip(self.outcome.map(Outcome::from)) else {
-            let (list, status) = (list(&cluster, xid).await?, RestoreView::from(cluster.restore_status().await?));
+            let list = list(&cluster, xid).await?;
+            let status = RestoreView::from(cluster.restore_status().await?);
             print(self.client.output, &list, |list| text(list, &status))?;
             return Ok(if list.unread.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         };

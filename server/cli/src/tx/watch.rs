@@ -48,7 +48,8 @@ pub(crate) struct Watch {
 impl Watch {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
         let resource = self.resource.map(ResourceName::try_from).transpose()?;
-        let (cluster, name) = (self.client.connect()?, self.xid.as_deref().or(self.xid_filter.as_deref()));
+        let cluster = self.client.connect()?;
+        let name = self.xid.as_deref().or(self.xid_filter.as_deref());
         let filter = match super::find_optional_xid(&cluster, name).await {
             // Unlike the look-up, watching an xid needs no leader.
             Err(error @ ClientError::Call(_)) => Some(name.and_then(|name| Xid::parse(name).ok()).ok_or(error)?),

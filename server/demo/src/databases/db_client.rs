@@ -68,7 +68,8 @@ impl DbClient {
         order: &Order,
     ) -> Result<Result<(), Reason>, AnyError> {
         let Tables { select_left, take, insert_record, .. } = self.inventory.tables();
-        let (xid, key) = (booking.xid().to_string(), self.inventory.key(order));
+        let xid = booking.xid().to_string();
+        let key = self.inventory.key(order);
         let session = database.enlist(booking).await?;
         let client = session.connection().await?;
         let left: i64 = client.query_one(&number_parameters(select_left), &[&key]).await?.try_get(0)?;
@@ -88,7 +89,8 @@ impl DbClient {
         order: &Order,
     ) -> Result<Result<(), Reason>, AnyError> {
         let Tables { select_left, take, insert_record, .. } = self.inventory.tables();
-        let (xid, key) = (booking.xid().to_string(), self.inventory.key(order));
+        let xid = booking.xid().to_string();
+        let key = self.inventory.key(order);
         let session = database.enlist(booking).await?;
         let mut connection = session.connection().await?;
         let left: Option<i64> = connection.exec_first(*select_left, (key,)).await?;

@@ -106,7 +106,8 @@ impl Server {
 
     /// Opens the database for bookings. The cluster must have a leader.
     pub(super) async fn connect(&self, verdict: &Verdict) -> Result<DbClient, OpenError> {
-        let (dsn, connections) = (self.url(), usize::from(self.in_flight));
+        let dsn = self.url();
+        let connections = usize::from(self.in_flight);
         let client = DbClient::connect(self.dbms, self.inventory, verdict, &dsn, connections).await;
         client.map_err(|source| OpenError { dbms: self.product, kind: self.inventory.kind(), source })
     }

@@ -47,7 +47,8 @@ impl Order {
             return (!text.is_empty()).then(|| Self { trip: text.to_owned(), ..order });
         }
         let (customer, rest) = text.split_once(',')?;
-        let (customer, rest) = (customer.trim().to_owned(), rest.trim());
+        let customer = customer.trim().to_owned();
+        let rest = rest.trim();
         if customer.is_empty() || rest.is_empty() {
             return None;
         }

@@ -23,7 +23,8 @@ pub(super) struct Wallet {
 }
 
 pub(crate) fn balance_too_low(order: &Order, balance: i64) -> Reason {
-    let (has, price) = (format_money(balance.unsigned_abs()), format_money(order.price_cents.into()));
+    let has = format_money(balance.unsigned_abs());
+    let price = format_money(order.price_cents.into());
     Reason::refused(format!("{} has {has}, the price is {price}", order.customer), "BALANCE_TOO_LOW", false)
 }
 

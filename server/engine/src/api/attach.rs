@@ -179,7 +179,8 @@ async fn exchange_frames(
     down: &mpsc::Sender<Result<Down, Status>>,
 ) -> StreamEnd {
     let mut received_at = Instant::now();
-    let (mut heartbeat_at, mut is_quiet) = (received_at + HEARTBEAT, false);
+    let mut heartbeat_at = received_at + HEARTBEAT;
+    let mut is_quiet = false;
     loop {
         let is_due = match stream.next_step() {
             NextStep::End => return StreamEnd::LostLeadership,

@@ -38,7 +38,9 @@ impl BackupLog for Service {
         request: Request<ReadSnapshotRequest>,
     ) -> Result<Response<Self::ReadSnapshotStream>, Status> {
         const METHOD: &str = "BackupLog/ReadSnapshot";
-        let (api, credentials, known) = (&self.0, Credentials::of(&request), request.into_inner().known_tables);
+        let api = &self.0;
+        let credentials = Credentials::of(&request);
+        let known = request.into_inner().known_tables;
         let write = move |backup| {
             write_split_backup(backup, known.split(' ').filter(|name| is_table(name)).map(str::to_owned).collect())
         };

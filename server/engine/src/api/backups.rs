@@ -110,7 +110,8 @@ pub(super) async fn advance(
             return Err(ApiError::Invalid("stage: choose RESUMED, RELEASED or CLOSED".to_owned()));
         }
     };
-    let (note, settings) = (api.note(request.note)?, api.settings());
+    let note = api.note(request.note)?;
+    let settings = api.settings();
     if let Some(name) = request.write_off.iter().find(|name| !settings.resources.contains_key(name.as_str())) {
         return Err(ApiError::Invalid(format!("write_off: there is no resource {name:?}")));
     }

@@ -164,7 +164,8 @@ impl ApiContext {
              `verdict cluster status` name the reason"
                 .to_owned()
         } else if leader == self.options.node {
-            let (up, nodes) = (self.clocks.heard_within(CONTACT_TIMEOUT).len() + 1, self.clocks.voter_count());
+            let up = self.clocks.heard_within(CONTACT_TIMEOUT).len() + 1;
+            let nodes = self.clocks.voter_count();
             format!(
                 "this node was the leader and has lost the majority: {up} of {nodes} nodes are up, start the others"
             )

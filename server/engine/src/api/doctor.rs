@@ -32,7 +32,8 @@ pub(crate) struct DroppedLines {
 impl DroppedLines {
     /// Their number, if it has grown lately.
     fn recent(&self) -> Option<u64> {
-        let (count, mut noticed) = (self.count.get()?(), self.noticed.lock());
+        let count = self.count.get()?();
+        let mut noticed = self.noticed.lock();
         noticed.take_if(|(known, _)| *known != count);
         (noticed.get_or_insert((count, Instant::now())).1.elapsed() < REPORTED_FOR && count > 0).then_some(count)
     }
@@ -82,7 +83,8 @@ impl Doctor for Service {
 
 impl ApiContext {
     pub(super) async fn own_findings(&self) -> ListFindingsResponse {
-        let (node, mut findings) = (self.options.node, Vec::new());
+        let node = self.options.node;
+        let mut findings = Vec::new();
         for (name, checked) in self.agents.check_all(&self.group).await {
             findings.extend(self.database_findings(&name, checked));
         }
@@ -113,7 +115,9 @@ impl ApiContext {
 
     /// All nodes report their own logins. Only the leader reports the settings, and the branches that it cannot end.
     fn database_findings(&self, name: &ResourceName, checked: Checked) -> Vec<NodeFinding> {
-        let (node, sweep, mut findings) = (self.options.node, self.sweep_results.get(name), Vec::new());
+        let node = self.options.node;
+        let sweep = self.sweep_results.get(name);
+        let mut findings = Vec::new();
         if checked.is_outdated && checked.error.is_none() && self.group.leads() {
             let problem = format!("{name}: the check of the database is still running");
             findings.push(finding(

@@ -32,10 +32,14 @@ impl Services {
 
     /// Never returns.
     pub(crate) async fn follow_capacity<F: Future<Output = Option<DiskSpace>>>(self, measure: impl Fn() -> F) {
-        let (api, own) = (&self.0, self.0.options.node);
-        let (mut forecaster, mut is_full, mut may_leave_at) = (Forecaster::default(), BTreeMap::new(), Instant::now());
+        let api = &self.0;
+        let own = self.0.options.node;
+        let mut forecaster = Forecaster::default();
+        let mut is_full = BTreeMap::new();
+        let mut may_leave_at = Instant::now();
         loop {
-            let (disk, leads) = (measure().await, api.group.leads());
+            let disk = measure().await;
+            let leads = api.group.leads();
             let forecast = forecaster.update(api.clocks.own_ms(), disk, self.limits_in_use(), &api.settings().rules);
             if !leads {
                 is_full.clear();
@@ -64,7 +68,8 @@ impl Services {
 
 impl ApiContext {
     fn publish(&self, forecast: Forecast) {
-        let (is_full, free_bytes) = (forecast.is_disk_full(), forecast.free_bytes);
+        let is_full = forecast.is_disk_full();
+        let free_bytes = forecast.free_bytes;
         let before = std::mem::replace(&mut *self.forecast.lock(), forecast);
         match (before.is_disk_full(), is_full) {
             (false, true) => warn!(free_bytes, "the disk of the data folder is full, except for a reserve: make room"),

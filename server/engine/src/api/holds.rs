@@ -48,7 +48,8 @@ impl Service {
         let xids = request.into_inner().xids;
         let held: Vec<_> =
             xids.iter().map(|xid| wire::xid(xid)).collect::<Result<_, _>>().map_err(ApiError::Invalid)?;
-        let (caller, waiting) = (caller.as_ref(), self.waiting.try_acquire());
+        let caller = caller.as_ref();
+        let waiting = self.waiting.try_acquire();
         let holders = Holders::of(caller, &self.api.settings());
         match self.api.group.holds.take_turn(&holders, Instant::now(), waiting.is_err()) {
             // The client must learn of its pause even if no leader replies.

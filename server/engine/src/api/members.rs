@@ -107,7 +107,8 @@ impl ApiContext {
 
     /// Asks the nodes, and returns what the change has to wait for. A wrong address is thus never recorded.
     async fn find_obstacle(&self, change: &MemberChange) -> Result<Option<String>, ApiError> {
-        let (members, voters) = (self.peers.roster.members(), self.peers.roster.voters());
+        let members = self.peers.roster.members();
+        let voters = self.peers.roster.voters();
         let changes_voters = !change.add.is_empty() || !change.remove.is_empty();
         let mut asked: BTreeMap<NodeId, Option<String>> = BTreeMap::new();
         for node in self.peers.nodes() {

@@ -29,7 +29,8 @@ impl Services {
     /// # Errors
     /// The error for the caller, if it may not.
     pub async fn admit_multiplexed(&self, request: Request<()>) -> Result<MultiplexedCaller, Status> {
-        let (api, credentials) = (Arc::clone(&self.0), Arc::new(Credentials::of(&request)));
+        let api = Arc::clone(&self.0);
+        let credentials = Arc::new(Credentials::of(&request));
         api.respond(api.admit_caller(&credentials, "Multiplexer/Exchange").await)?;
         Ok(MultiplexedCaller { api, credentials })
     }

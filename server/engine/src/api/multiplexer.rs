@@ -106,7 +106,8 @@ impl Future for RunningCall {
 
 impl Exchange {
     fn start(&mut self, call: MultiplexedCall) -> Result<(), Status> {
-        let (id, is_full) = (call.id, self.open.len() >= MAX_CALLS);
+        let id = call.id;
+        let is_full = self.open.len() >= MAX_CALLS;
         let Entry::Vacant(entry) = self.open.entry(id) else {
             return Err(Status::invalid_argument(format!("two open calls of the stream have the id {id}")));
         };

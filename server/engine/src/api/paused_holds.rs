@@ -35,7 +35,8 @@ struct Paused {
 impl PausedHolds {
     /// Returns false if there is no room. The client must then get no pause.
     pub(super) fn add(&self, api: &Arc<ApiContext>, caller: Option<&Caller>, xids: &[Xid], pause: Duration) -> bool {
-        let (holders, until) = (Holders::of(caller, &api.settings()), Instant::now() + pause);
+        let holders = Holders::of(caller, &api.settings());
+        let until = Instant::now() + pause;
         let mut all = self.0.lock();
         let paused = all.entry(holders).or_insert_with_key(|holders| {
             let parts = (self.clone(), Arc::downgrade(api), holders.clone());

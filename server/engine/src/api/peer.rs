@@ -116,7 +116,8 @@ impl Peer for Service {
         });
         let answers = frames
             .map(move |frame| {
-                let (link, node) = (Arc::clone(&link), node.clone());
+                let link = Arc::clone(&link);
+                let node = node.clone();
                 async move {
                     let Frame { id, body } = frame?;
                     let answer = match body {
@@ -255,7 +256,8 @@ impl ApiContext {
 
     /// Replies to a message of the replicated log. If a starting node is refused, both nodes log the reason.
     async fn answer_message(&self, message: Message, node: &NodeCheck) -> Result<Message, String> {
-        let (from, starts) = (message.from, message.kind == u32::from(MessageKind::Hello));
+        let from = message.from;
+        let starts = message.kind == u32::from(MessageKind::Hello);
         let reply = self.handle_message(message, node).await;
         if let Err(why) = &reply
             && starts
@@ -278,7 +280,8 @@ impl ApiContext {
     /// Refuses messages from other clusters, those for another node, and those with the number of another node.
     fn check_sender(&self, message: &Message, node: &NodeCheck) -> Result<(), String> {
         node.check(message.from)?;
-        let (own, node) = (&self.options.cluster, self.options.node);
+        let own = &self.options.cluster;
+        let node = self.options.node;
         if message.cluster != own.as_bytes() {
             let other = String::from_utf8_lossy(&message.cluster);
             return Err(format!("node {node} is of cluster {own:?}, the message came from {other:?}: check [nodes]"));

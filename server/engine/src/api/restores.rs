@@ -72,7 +72,8 @@ impl LeaderCall for ReviewRequest {
     type Reply = ReviewResponse;
 
     async fn serve(self, api: &Call<'_>) -> Result<ReviewResponse, ApiError> {
-        let (note, after) = (api.note(self.note)?, optional_xid(&self.after_xid)?);
+        let note = api.note(self.note)?;
+        let after = optional_xid(&self.after_xid)?;
         let mut xids =
             self.xids.iter().map(|xid| wire::xid(xid)).collect::<Result<Vec<_>, _>>().map_err(ApiError::Invalid)?;
         let (mut survey, stamp) = api.survey().await?;
@@ -85,7 +86,10 @@ impl LeaderCall for ReviewRequest {
         xids.sort_unstable();
         let is_short = api.group.read(|ledger, _| BackupEnd::of(ledger)).is_some_and(|end| end.is_recent);
         let loss = Loss { is_accepted: self.accept_loss, is_short };
-        let (began, mut transactions, mut continued, mut more) = (Instant::now(), Vec::new(), Vec::new(), false);
+        let began = Instant::now();
+        let mut transactions = Vec::new();
+        let mut continued = Vec::new();
+        let mut more = false;
         for xid in xids.into_iter().filter(|xid| Some(*xid) > after) {
             if began.elapsed() > TIME_PER_PAGE || transactions.len() == LISTED_XIDS {
                 more = true;
@@ -216,7 +220,9 @@ impl ApiContext {
     /// Closing lets evidence expire. Returns what the audit adds.
     pub(super) async fn check_close(&self, written_off: &[String], complete: &[String]) -> Result<String, ApiError> {
         let refuse = |what: String| ApiError::Invalid(format!("{what}: run `verdict restore finish`"));
-        let ((survey, groups), mut summary, mut accepted) = (self.scan().await?, String::new(), 0);
+        let (survey, groups) = self.scan().await?;
+        let mut summary = String::new();
+        let mut accepted = 0;
         if let Some(xid) = survey.frozen.keys().next() {
             return Err(RestoreError::StillFrozen(*xid).into());
         }

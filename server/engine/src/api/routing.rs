@@ -156,7 +156,8 @@ impl ApiContext {
             return Err(Refusal::NotInitialized.into());
         }
         let api = Call::admit(self, caller, method)?;
-        let (xid, key) = (Xid::from_slice(xid).ok(), api.key(key.to_owned()).ok().flatten());
+        let xid = Xid::from_slice(xid).ok();
+        let key = api.key(key.to_owned()).ok().flatten();
         let blocks = self.group.prefetch(|prefetch, ledger| prefetch.add(ledger, xid, key.as_ref())).await;
         Ok((api, blocks.map_err(ApiError::Unreadable)?))
     }
@@ -165,7 +166,8 @@ impl ApiContext {
         if FREQUENT.contains(&C::METHOD) && call.encoded_len() <= heavy_work::LIGHT_BYTES {
             return self.handle(call, caller).await;
         }
-        let (api, caller) = (Arc::clone(self), caller.cloned());
+        let api = Arc::clone(self);
+        let caller = caller.cloned();
         heavy_work::run(async move { api.handle(call, caller.as_ref()).await }.boxed()).await
     }
 

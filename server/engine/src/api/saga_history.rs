@@ -58,7 +58,8 @@ impl Call<'_> {
         key: Option<Key>,
     ) -> Result<Option<(EndedTransaction, KeptSaga)>, ApiError> {
         let tenant = self.is_client().then(|| self.tenant.as_ref().map(ToString::to_string).unwrap_or_default());
-        let (name, key) = (key.as_ref().map_or("", Key::as_str), key.as_ref().map(Key::to_string));
+        let name = key.as_ref().map_or("", Key::as_str);
+        let key = key.as_ref().map(Key::to_string);
         let wanted = move |ended: &EndedTransaction, kept: &[u8]| {
             let has_key = || ended.is_saga && ended.key.as_ref().map(Key::to_string) == key;
             let is_of =
@@ -78,7 +79,8 @@ impl Call<'_> {
 
     /// The text with the step's name, as the history has it, and the participant's own, which its clients get.
     fn refusal_of_participant<'a>(&self, step: &'a v1::StepDetails) -> Option<(String, &'a str)> {
-        let (own, resource) = (step.refusal.as_ref()?.text.as_str(), ResourceName::try_from(&*step.resource).ok()?);
+        let own = step.refusal.as_ref()?.text.as_str();
+        let resource = ResourceName::try_from(&*step.resource).ok()?;
         let named = name_refusal(step.number, &resource, Reason::refused(own, "", false), ClusterVersion::V7);
         (ResourceKind::of(&resource, &self.settings()) != Some(ResourceKind::Web)).then_some((named.text, own))
     }

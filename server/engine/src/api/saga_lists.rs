@@ -54,7 +54,9 @@ impl LeaderCall for ListSagasRequest {
         let mut after = after.map_err(|error| ApiError::Invalid(format!("after_xid: {error}")))?;
         let stage = Stage::try_from(self.stage).map_err(|error| ApiError::Invalid(format!("stage: {error}")))?;
         api.read_barrier().await?;
-        let (text, now, mut page) = (self.text.to_lowercase(), api.group.now(), ListSagasResponse::default());
+        let text = self.text.to_lowercase();
+        let now = api.group.now();
+        let mut page = ListSagasResponse::default();
         let is_named = |xid: Xid, open: &OpenTransaction| {
             let in_key = || open.key.as_ref().is_some_and(|key| key.to_string().to_lowercase().contains(&text));
             (text.is_empty() || in_key() || xid.to_string() == text)
@@ -91,7 +93,9 @@ impl LeaderCall for ListSagasRequest {
 fn describe(ledger: &Ledger, coordinator: &Coordinator, now: LogTime, xid: Xid) -> Option<ListedSaga> {
     let open = ledger.transaction(xid).filter(|open| open.saga.is_some())?;
     let due = matches!(open.phase, Phase::Decided { .. }).then(|| open.due_branches(&Default::default()));
-    let (mut current, mut error, mut only_waits) = (Vec::new(), None, true);
+    let mut current = Vec::new();
+    let mut error = None;
+    let mut only_waits = true;
     for (&number, step) in &open.branches {
         let id = BranchId { xid, number };
         let is_running = || step.vote.is_none() && coordinator.awaits_vote(id);

@@ -51,7 +51,9 @@ impl Services {
     #[must_use]
     pub fn stats(&self) -> NodeStats {
         let group = &self.0.group;
-        let (now, leads, has_leader) = (group.now(), group.leads(), group.leader().is_some());
+        let now = group.now();
+        let leads = group.leads();
+        let has_leader = group.leader().is_some();
         let limits = self.limits_in_use();
         group.read(|ledger, _| {
             let in_doubt = ledger.in_doubt_count();

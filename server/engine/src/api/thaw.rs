@@ -20,7 +20,8 @@ impl LeaderCall for ListFrozenRequest {
     type Reply = ListFrozenResponse;
 
     async fn serve(self, api: &Call<'_>) -> Result<ListFrozenResponse, ApiError> {
-        let (only, after) = (optional_xid(&self.xid)?, optional_xid(&self.after_xid)?);
+        let only = optional_xid(&self.xid)?;
+        let after = optional_xid(&self.after_xid)?;
         let (mut survey, stamp) = api.survey().await?;
         let xids: Vec<Xid> = match only {
             Some(xid) if survey.frozen.contains_key(&xid) || api.group.read(|ledger, _| ledger.is_frozen(xid)) => {
@@ -29,7 +30,8 @@ impl LeaderCall for ListFrozenRequest {
             Some(_) => return Err(RestoreError::NotFrozen.into()),
             None => survey.frozen.keys().copied().filter(|xid| Some(*xid) > after).collect(),
         };
-        let (more, mut transactions) = (xids.len() > PAGE, Vec::new());
+        let more = xids.len() > PAGE;
+        let mut transactions = Vec::new();
         for xid in xids.into_iter().take(PAGE) {
             let found = survey.inspect(&api.group, &api.agents, stamp, xid).await;
             transactions.push(api.group.read(|ledger, _| describe(ledger, xid, &found)));
@@ -150,6 +152,7 @@ fn describe(ledger: &Ledger, xid: Xid, held: &Holdings) -> FrozenTransaction {
         };
         FrozenBranch { number, resource: resource.into(), evidence: evidence.into() }
     });
-    let (saga, has_list) = (ledger.is_saga(xid), ledger.has_branch_list(xid));
+    let saga = ledger.is_saga(xid);
+    let has_list = ledger.has_branch_list(xid);
     FrozenTransaction { xid: xid.to_wire(), saga, has_list, branches: branches.collect(), proven }
 }

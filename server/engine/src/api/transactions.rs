@@ -150,7 +150,8 @@ impl LeaderCall for CommitRequest {
                 "vote_timeout_ms: {vote_timeout_ms} is above the {max} allowed: see timeouts.max_vote"
             )));
         }
-        let (delegate, tenant) = (self.delegate, api.tenant.clone());
+        let delegate = self.delegate;
+        let tenant = api.tenant.clone();
         if let Err(refusal) = api.check_length(xid, branches.len())
             && !api.group.read(|ledger, _| ledger.has_closed(xid, &branches, delegate))
         {
@@ -230,7 +231,7 @@ impl LeaderCall for ListRequest {
     type Reply = ListResponse;
 
     async fn serve(self, api: &Call<'_>) -> Result<ListResponse, ApiError> {
-        let after = match self.after_xid.as_ref() {
+        let mut after = match self.after_xid.as_ref() {
             [] => None,
             bytes => Some(wire::xid(bytes).map_err(|error| ApiError::Invalid(format!("after_xid: {error}")))?),
         };
@@ -238,7 +239,7 @@ impl LeaderCall for ListRequest {
         let waits_for = (!self.waits_for.is_empty()).then(|| ResourceName::try_from(self.waits_for)).transpose();
         let waits_for = waits_for.map_err(|error| ApiError::Invalid(format!("waits_for: {error}")))?;
         api.read_barrier().await?;
-        let (now, mut after) = (api.group.now(), after);
+        let now = api.group.now();
         let matches = |ledger: &Ledger, xid: Xid, open: &OpenTransaction| {
             (!api.is_client() || open.tenant == api.tenant)
                 && (!self.in_doubt || open.is_in_doubt())
@@ -247,7 +248,8 @@ impl LeaderCall for ListRequest {
                 && (!self.stuck || open.is_stuck(now))
                 && (!self.heuristic || ledger.needs_operator(xid))
         };
-        let (mut page, mut bytes) = (ListResponse::default(), 0);
+        let mut page = ListResponse::default();
+        let mut bytes = 0;
         loop {
             let last = api.group.read(|ledger, coordinator| {
                 let open: Box<dyn Iterator<Item = (Xid, &OpenTransaction)>> = match &waits_for {

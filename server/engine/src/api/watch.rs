@@ -163,7 +163,8 @@ impl Watcher {
     }
 
     fn add_pending(&mut self, entry: &EntryEvents) {
-        let (filter, tenant) = (&self.filter, &self.tenant);
+        let filter = &self.filter;
+        let tenant = &self.tenant;
         let is_visible = |transition: &Transition| tenant.as_ref().is_none_or(|tenant| *tenant == transition.tenant);
         let numbered = (1..).zip(entry.transitions.iter());
         let matching = numbered.filter(|(_, transition)| filter.matches(transition) && is_visible(transition));

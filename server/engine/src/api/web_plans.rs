@@ -38,13 +38,16 @@ pub(super) fn notes(
     mut references: References,
     is_repeat: bool,
 ) -> Result<Vec<(BranchNumber, StepNote)>, ApiError> {
-    let (settings, has_notes, mut notes) = (api.settings(), api.group.version() >= ClusterVersion::V6, Vec::new());
+    let settings = api.settings();
+    let has_notes = api.group.version() >= ClusterVersion::V6;
+    let mut notes = Vec::new();
     for step in &plan.steps {
         let NewBranch { number, resource, payload } = &step.branch;
         let about = |problem: &str| format!("step {number} ({resource}): {problem}");
         let is_web = ResourceKind::of(resource, &settings).is_some_and(ResourceKind::calls_web_service);
         let service = is_web.then(|| api.group.dispatcher.directory.web_service(resource)).flatten();
-        let (rules, references) = (service.as_ref().map_or(Ok(None), |it| it.rules()), references.remove(number));
+        let rules = service.as_ref().map_or(Ok(None), |it| it.rules());
+        let references = references.remove(number);
         if matches!(rules, Ok(None)) && references.as_ref().is_some_and(|values| !values.is_empty()) {
             return Err(ApiError::Invalid(about(
                 "only a web service takes references: others get all earlier results",
@@ -78,7 +81,8 @@ pub(super) fn notes(
 fn steps_with_results(plan: &SagaPlan, PlannedStep { branch, order }: &PlannedStep) -> BTreeSet<BranchNumber> {
     let mut lower: Vec<_> = plan.steps.iter().filter(|step| step.branch.number < branch.number).collect();
     lower.sort_by_key(|step| step.branch.number);
-    let (mut followed, mut earlier) = (order.after.iter().collect::<BTreeSet<_>>(), BTreeSet::new());
+    let mut followed = order.after.iter().collect::<BTreeSet<_>>();
+    let mut earlier = BTreeSet::new();
     for step in lower.into_iter().rev().filter(|step| step.order.kind != StepKind::Retriable) {
         if order.kind != StepKind::Step || followed.contains(&step.branch.number) {
             followed.extend(&step.order.after);

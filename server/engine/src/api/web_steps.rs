@@ -62,7 +62,9 @@ impl LeaderCall for ListParkedRequest {
         let after = self.after.map(BranchId::from_wire).transpose();
         let after = after.map_err(|error| ApiError::Invalid(format!("after: {error}")))?;
         api.read_barrier().await?;
-        let (settings, now, mut steps) = (api.settings(), api.group.now(), Vec::new());
+        let settings = api.settings();
+        let now = api.group.now();
+        let mut steps = Vec::new();
         let wanted = settings.resources.keys().filter(|name| ["", name.as_str()].contains(&&*self.resource));
         let mut resources: BTreeMap<_, _> = wanted.map(|name| (name.clone(), warnings(api, name))).collect();
         if resources.is_empty() && !self.resource.is_empty() {

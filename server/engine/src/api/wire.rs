@@ -48,7 +48,8 @@ pub(super) fn new_branches(api: &Call<'_>, xid: Xid, wire: Vec<v1::Branch>) -> R
 pub(super) fn listed_branches(api: &Call<'_>, xid: Xid, wire: Vec<v1::Branch>) -> Result<Vec<ListedBranch>, Invalid> {
     wire.into_iter()
         .map(|branch| {
-            let (number, credential) = (branch.number, branch.credential.clone());
+            let number = branch.number;
+            let credential = branch.credential.clone();
             let may_be_prepared = branch.may_be_prepared;
             let branch =
                 verdict_client::Branch::from_wire(branch).map_err(|error| format!("branch {number}: {error}"))?;

@@ -72,7 +72,8 @@ impl LeaderCall for ReportDoubtRequest {
         };
         if may_be_presumed && !api.group.read(|ledger, _| late_doubts::is_recorded(ledger, branch)) {
             error!(%branch, resource = %self.resource, ?error, "a branch that was presumed done is a hazard");
-            let (note, action) = (late_doubts::note(branch), late_doubts::action(branch, &self.resource, &error));
+            let note = late_doubts::note(branch);
+            let action = late_doubts::action(branch, &self.resource, &error);
             api.request(internal::Request::Audit { note, action }).await?;
         }
         Ok(ReportDoubtResponse { not_presumed: !may_be_presumed })

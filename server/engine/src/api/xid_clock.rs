@@ -21,7 +21,8 @@ impl Clock for XidClock {
         let (logged, max_skew_ms) = self.0.group.read(|ledger, _| {
             (ledger.at().as_millis().saturating_add_signed(ledger.clock_offset_ms()), ledger.rules().max_skew_ms)
         });
-        let (own, mut readings) = (self.0.clocks.own_ms(), self.0.clocks.readings());
+        let own = self.0.clocks.own_ms();
+        let mut readings = self.0.clocks.readings();
         readings.sort_unstable();
         // A follower may know only the leader's clock. The log shows if that is the wrong one.
         let common = readings[(readings.len() - 1) / 2].max(logged);

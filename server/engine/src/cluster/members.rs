@@ -64,7 +64,8 @@ impl GrpcPeers {
 
     /// Refuses a node with the data of another cluster or incarnation, and a removed node.
     pub(crate) fn admit_sender(&self, message: &Message) -> Result<(), String> {
-        let (node, from) = (self.own, NodeId(message.from));
+        let node = self.own;
+        let from = NodeId(message.from);
         let sent = <[u8; 16]>::try_from(&message.cluster_id[..]).ok().map(|id| Identity::new(id, message.incarnation));
         let only_asks = [MessageKind::Hello.into(), MessageKind::Fetch.into(), MEMBER_STATE].contains(&message.kind);
         match (self.roster.identity(), sent) {

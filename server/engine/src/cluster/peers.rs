@@ -150,7 +150,9 @@ impl GrpcPeers {
         let connection = || {
             let client =
                 PeerClient::new(self.transport.connect(node, &endpoint)).max_decoding_message_size(MAX_MESSAGE_BYTES);
-            let (stream, last_id, clocks) = (Mutex::default(), AtomicU64::new(0), Arc::clone(&self.clocks));
+            let stream = Mutex::default();
+            let last_id = AtomicU64::new(0);
+            let clocks = Arc::clone(&self.clocks);
             Arc::new(Connection { node, client, stream, last_id, clocks, versions: Arc::clone(&self.versions) })
         };
         let connections = Connections {
@@ -164,7 +166,8 @@ impl GrpcPeers {
     }
 
     pub(crate) fn message(&self, to: NodeId, kind: u32, body: Bytes) -> Message {
-        let (cluster, wall_ms) = (self.cluster.clone(), self.clocks.own_ms());
+        let cluster = self.cluster.clone();
+        let wall_ms = self.clocks.own_ms();
         let highest_version = ClusterVersion::HIGHEST.number();
         let identity = self.roster.identity();
         Message {
@@ -273,7 +276,8 @@ impl Connection {
         let (frames, receiver) = mpsc::channel(MAX_QUEUED_FRAMES);
         let stream = Stream { frames, waiting: Arc::new(Mutex::new(Some(WaitingCalls::new()))) };
         *open = Some(stream.clone());
-        let (connection, opened) = (Arc::clone(self), stream.clone());
+        let connection = Arc::clone(self);
+        let opened = stream.clone();
         tasks.spawn(async move {
             let error = match connection.client.clone().link(ReceiverStream::new(receiver)).await {
                 Ok(replies) => connection.read_replies(replies.into_inner(), &opened).await,

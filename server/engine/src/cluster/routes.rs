@@ -68,12 +68,14 @@ impl PeerRoutes {
     }
 
     pub(super) fn candidates(&self, node: NodeId) -> Vec<String> {
-        let (recorded, discovered) = (self.roster.address(node), self.discovered.lock());
+        let recorded = self.roster.address(node);
+        let discovered = self.discovered.lock();
         distinct([recorded.as_ref(), self.configured.get(&node), discovered.get(&node)]).cloned().collect()
     }
 
     fn with_route<T>(&self, node: NodeId, act: impl FnOnce(&mut Route) -> T) -> Option<T> {
-        let (recorded, discovered) = (self.roster.address(node), self.discovered.lock());
+        let recorded = self.roster.address(node);
+        let discovered = self.discovered.lock();
         let candidates = distinct([recorded.as_ref(), self.configured.get(&node), discovered.get(&node)]);
         candidates.clone().next()?;
         let mut routes = self.routes.lock();

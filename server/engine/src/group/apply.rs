@@ -37,8 +37,10 @@ impl Group {
             self.stop_leading();
             state = self.lock();
         }
-        let (was_initialized, version) = (state.ledger.cluster().is_some(), state.ledger.settings_version());
-        let (cluster_version, period) = (state.ledger.version(), digests::period(&state.ledger));
+        let was_initialized = state.ledger.cluster().is_some();
+        let version = state.ledger.settings_version();
+        let cluster_version = state.ledger.version();
+        let period = digests::period(&state.ledger);
         let mut applied = apply_versioned(&mut state.ledger, position.index, entry);
         let late_reads = self.check_reads(&mut state).inspect_err(|error| self.break_down(&mut state, error))?;
         // With real threads, a bucket can leave memory after the prefetch.
@@ -52,7 +54,8 @@ impl Group {
         if digests::period(&state.ledger) != period {
             self.digests.request(&state.ledger);
         }
-        let (at, is_initialized) = (state.ledger.at(), state.ledger.cluster().is_some());
+        let at = state.ledger.at();
+        let is_initialized = state.ledger.cluster().is_some();
         if state.ledger.settings_version() != version {
             // Before the coordinator's next call to a participant.
             self.dispatcher.directory.update(&state.ledger.settings().resources);
@@ -62,7 +65,8 @@ impl Group {
         {
             self.settings_changed.notify_one();
         }
-        let (changes, sagas) = (mem::take(&mut applied.changes), state.ledger.take_ended_sagas());
+        let changes = mem::take(&mut applied.changes);
+        let sagas = state.ledger.take_ended_sagas();
         sagas.iter().for_each(|(xid, _)| state.web_requests.forget(*xid));
         self.handle_events(state, [Event::Applied { changes }]);
         if is_initialized != was_initialized {

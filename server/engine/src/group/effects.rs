@@ -39,7 +39,8 @@ impl Group {
             if state.is_broken && event == Event::BecameLeader {
                 continue;
             }
-            let (now, event) = (state.now(), state.defer_long_result(event));
+            let now = state.now();
+            let event = state.defer_long_result(event);
             state.remarks.record_event(&event, now);
             let GroupState { coordinator, ledger, .. } = &mut *state;
             let is_read_ahead = cfg!(madsim) && matches!(event, Event::Applied { .. });
@@ -101,8 +102,8 @@ impl Group {
             }
             Effect::SendOutcome { branch, resource, payload, outcome } => {
                 let Some(stamp) = state.stamp(Some(&resource)) else { return };
-                let (request, is_step) =
-                    (Settle { stamp, branch, resource, payload }, state.ledger.is_saga(branch.xid));
+                let request = Settle { stamp, branch, resource, payload };
+                let is_step = state.ledger.is_saga(branch.xid);
                 self.send(state, Message::Settle { request, outcome, is_step });
             }
             Effect::Reply { token, reply } => {

@@ -94,7 +94,8 @@ impl Group {
         let mut state = self.lock();
         if state.coordinator.leads() && state.ledger.cluster().is_none() {
             state.start_clock(&mut self.clocks.readings());
-            let (version, mut settings) = (*state.initial_version.get_or_insert(version), settings.clone());
+            let version = *state.initial_version.get_or_insert(version);
+            let mut settings = settings.clone();
             // Earlier versions have all keys in memory.
             if version < ClusterVersion::V6 && settings.rules.max_keys == *Limit::RANGE.end() {
                 settings.rules.max_keys = verdict_protocol::Rules::default().max_keys;

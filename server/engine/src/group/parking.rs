@@ -69,7 +69,8 @@ impl Group {
     pub(crate) async fn park(self: &Arc<Self>, step: BranchId, (term, after_decision): (u64, bool), park: Park) {
         let parking = {
             let state = &mut *self.lock();
-            let (at, ledger) = (state.now(), &state.ledger);
+            let at = state.now();
+            let ledger = &state.ledger;
             let Some(saga) = ledger.saga_record(step.xid) else { return };
             let last = StepNotes::of(&saga, step.number).parking.cloned().unwrap_or_default();
             let is_aborted = ledger.outcome(step.xid).is_some_and(|outcome| outcome.value() == Outcome::Aborted);
@@ -115,7 +116,9 @@ impl Group {
     /// The notes with which the parked steps of a saga are called again.
     pub(crate) fn notes_to_retry(&self, xid: Xid, force: bool) -> Result<Vec<(BranchNumber, StepNote)>, Refusal> {
         let state = &mut *self.lock();
-        let (at, ledger, mut notes) = (state.now(), &state.ledger, Vec::new());
+        let at = state.now();
+        let ledger = &state.ledger;
+        let mut notes = Vec::new();
         for &number in ledger.transaction(xid).into_iter().flat_map(|open| open.branches.keys()) {
             let Some(parking) = Parking::of(ledger, BranchId { xid, number }) else { continue };
             if parking.has_expired(at) && !force {

@@ -144,7 +144,8 @@ pub(super) async fn append(
     term: Option<u64>,
     entry: Bytes,
 ) -> Option<Result<Applied, ProposeError>> {
-    let (mut proposed, began) = (pin!(replica.propose_in(term, entry)), Instant::now());
+    let mut proposed = pin!(replica.propose_in(term, entry));
+    let began = Instant::now();
     loop {
         if let Ok(applied) = timeout(PROPOSE_TIMEOUT, &mut proposed).await {
             return Some(applied);
@@ -170,7 +171,8 @@ async fn propose(group: Arc<Group>, replica: Replica, batch: Batch) {
     if !settlements.is_empty() {
         commands.push(Command::Settled { items: settlements });
     }
-    let (count, began) = (commands.len(), Instant::now());
+    let count = commands.len();
+    let began = Instant::now();
     commands.extend(remarks.into_iter().map(|(xid, remark)| Command::Remark { xid, remark }));
     let entry = VersionedEntry::new(version, Entry { at, commands }).encode();
     let applied = append(&replica, term, entry).await;

@@ -20,7 +20,8 @@ impl Group {
         if highest >= ClusterVersion::HIGHEST.number() {
             return Ok(());
         }
-        let (highest, purged) = (ClusterVersion::new(highest).unwrap_or_default(), replica.status().purged);
+        let highest = ClusterVersion::new(highest).unwrap_or_default();
+        let purged = replica.status().purged;
         let state = self.lock();
         let version = state.ledger.version();
         if highest < version && purged.is_some_and(|purged| purged.index >= state.version_since) {

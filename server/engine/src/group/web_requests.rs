@@ -77,7 +77,8 @@ pub(crate) fn unwanted() -> NotAnswered {
 
 impl GroupState {
     fn sent(&mut self, step: BranchId, term: u64) -> Result<&mut Sent, NotAnswered> {
-        let (ledger, WebRequests { inherited_until, steps, .. }) = (&self.ledger, &mut self.web_requests);
+        let ledger = &self.ledger;
+        let WebRequests { inherited_until, steps, .. } = &mut self.web_requests;
         let leads = self.term == term && self.coordinator.leads();
         let saga = ledger.saga_record(step.xid).filter(|_| leads).ok_or_else(unwanted)?;
         Ok(steps.entry(step.xid).or_default().entry(step.number).or_insert_with(|| {
@@ -102,7 +103,8 @@ impl Sending {
     pub(crate) fn keep(&self, answer: Answer) -> Result<(), NotAnswered> {
         let call = self.group.saga_record(self.step.xid).and_then(|saga| saga.call(self.step.number, false));
         let mut state = self.group.lock();
-        let (now, kept) = (state.now(), answer.clone());
+        let now = state.now();
+        let kept = answer.clone();
         state.sent(self.step, self.term)?.answer = Some(kept);
         if let Answer::Done(done) = answer {
             state.remarks.record_late_result(self.step, call, &done.body.unwrap_or_default(), now);
@@ -130,7 +132,8 @@ impl Gate for Sending {
     }
 
     fn enter(&self) -> Result<(), NotAnswered> {
-        let (mut state, BranchId { xid, number }) = (self.group.lock(), self.step);
+        let mut state = self.group.lock();
+        let BranchId { xid, number } = self.step;
         let open = state.ledger.transaction(xid).ok_or_else(unwanted)?;
         let is_outdated = matches!(open.phase, Phase::Decided { .. }) != self.after_decision;
         let is_by_hand = open.saga.as_ref().is_some_and(|saga| saga.is_by_hand(number));

@@ -87,7 +87,8 @@ impl Call {
             if let Some(event) = fence_without_request(&group, &message) {
                 return group.report(stamp.term, |leads| leads.map(|_| event));
             }
-            let (group, began) = (Arc::clone(&group), Instant::now());
+            let group = Arc::clone(&group);
+            let began = Instant::now();
             participant.contact.begin_call(message.is_step());
             let call = Self {
                 group,
@@ -154,7 +155,8 @@ impl Call {
         let is_web = self.participant.kind().calls_web_service();
         self.deadline = self.message.time_left().filter(|_| !is_web).map(|left| start + *left);
         let end = self.deadline.map_or(start + ATTEMPT, |deadline| deadline.min(start + ATTEMPT));
-        let (mut wake, mut error) = (start, None);
+        let mut wake = start;
+        let mut error = None;
         while wake < end {
             // The scheduler has a budget for attempts. Further copies would make a busy participant slower.
             if self.next_copy <= wake && self.may_send() && (wake == start || !self.participant.contact.is_busy()) {
@@ -197,7 +199,8 @@ impl Call {
     }
 
     fn send(&mut self, manager: Arc<dyn ResourceManager>, at: Instant) {
-        let (mut message, queued_at) = (self.message.clone(), Instant::now());
+        let mut message = self.message.clone();
+        let queued_at = Instant::now();
         if let Some((left, deadline)) = message.time_left().zip(self.deadline) {
             *left = deadline - at;
         }
@@ -221,7 +224,8 @@ impl Call {
     }
 
     fn parking_if_asked(&self, reply: PendingReply) -> PendingReply {
-        let (group, (step, _, stamp)) = (Arc::clone(&self.group), self.message.head());
+        let group = Arc::clone(&self.group);
+        let (step, _, stamp) = self.message.head();
         let when = (stamp.term, self.message.follows_decision());
         Box::pin(async move {
             let reply = reply.await;

@@ -106,8 +106,8 @@ impl Directory {
         participants.retain(|name, participant| resources.get(name) == Some(&participant.address));
         for (name, address) in resources {
             participants.entry(name.clone()).or_insert_with(|| {
-                let (contact, manager) =
-                    (Contact::new(name.clone()), Mutex::new((self.connect(name, address), Instant::now())));
+                let contact = Contact::new(name.clone());
+                let manager = Mutex::new((self.connect(name, address), Instant::now()));
                 let uses_http1 = ResourceKind::parse(address).calls_web_service()
                     || matches!(Endpoint::parse(address), Endpoint::Json { .. });
                 let slots = uses_http1.then(|| Arc::new(RequestSlots::new()));

@@ -82,7 +82,8 @@ impl Dispatcher {
         if !participant.contact.begin_probe() {
             return;
         }
-        let (group, participant) = (Arc::clone(group), Arc::clone(participant));
+        let group = Arc::clone(group);
+        let participant = Arc::clone(participant);
         self.tasks.spawn(async move {
             if group.dispatcher.probe(&participant).await {
                 group.report(term, |coordinator| {

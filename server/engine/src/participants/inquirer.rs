@@ -50,7 +50,8 @@ impl LocalInquirer {
         random: StdRng,
         database: Option<Arc<dyn XaDatabase>>,
     ) -> Self {
-        let (group, replica) = (Arc::clone(group), replica.clone());
+        let group = Arc::clone(group);
+        let replica = replica.clone();
         Self {
             resource,
             group,
@@ -188,7 +189,8 @@ impl Inquirer for LocalInquirer {
     ) -> Result<Settled, String> {
         let BranchId { xid, number } = request.branch;
         let settled = settle(&**manager, request, outcome).await.map_err(|error| {
-            let (why, mut refusals) = (with_causes(&error), self.refusals.lock());
+            let why = with_causes(&error);
+            let mut refusals = self.refusals.lock();
             let refusal = refusals.entry(BranchId { xid, number }).or_default();
             *refusal = (refusal.0.saturating_add(1), why.clone());
             why

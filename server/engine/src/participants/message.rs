@@ -86,7 +86,8 @@ impl Message {
     }
 
     pub(super) fn failure(&self, failure: Failure) -> Event {
-        let (branch, follows_decision) = (self.head().0, self.follows_decision());
+        let branch = self.head().0;
+        let follows_decision = self.follows_decision();
         match failure {
             Failure::StillRunning(error) => Event::StillRunning { branch, follows_decision, error },
             Failure::Unreached(error) | Failure::Replied(error) if follows_decision => {

@@ -125,7 +125,8 @@ impl WebParticipant {
 /// The step of an open saga, and its answer if that is in the log.
 fn find_step(group: &Group, branch: BranchId) -> Option<(WebStep, Option<Answer>)> {
     let saga = group.read(|ledger, _| ledger.saga_record(branch.xid))?;
-    let (open, headers) = (&saga.transaction, StepNotes::of(&saga, branch.number).headers.cloned().unwrap_or_default());
+    let open = &saga.transaction;
+    let headers = StepNotes::of(&saga, branch.number).headers.cloned().unwrap_or_default();
     let done = |output: &StepOutput| Done { body: Some(output.result.clone()), headers, undo_problem: None };
     let answer = open.saga.as_ref()?.output(branch.number).map(done).map(Answer::Done);
     let payload = open.branches.get(&branch.number)?.payload.clone();
@@ -225,7 +226,8 @@ impl ResourceManager for WebParticipant {
     }
 
     async fn rollback(&self, request: Settle) -> Result<Settled, NotAnswered> {
-        let (sending, rules) = (self.sending(request.branch, request.stamp.term, true)?, self.service.rules()?);
+        let sending = self.sending(request.branch, request.stamp.term, true)?;
+        let rules = self.service.rules()?;
         let Some((step, recorded)) = find_step(&sending.group, request.branch) else { return Ok(Settled::DONE) };
         let answer = match (recorded.or(sending.with_sent(|sent| sent.answer.clone())?), rules) {
             // The configuration has just changed.

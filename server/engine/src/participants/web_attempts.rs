@@ -28,13 +28,15 @@ pub(super) async fn attempt_within_bounds(
     step: WebStep,
     done: Option<Done>,
 ) -> Result<Answer, NotAnswered> {
-    let (rules, number) = (service.rules()?, step.branch.number);
+    let rules = service.rules()?;
+    let number = step.branch.number;
     let saga = with_logged_form(sending, rules.as_ref()).await?;
     let notes = StepNotes::of(&saga, number);
     let parking = notes.parking.cloned().unwrap_or_default();
     let can_park = sending.group.version() >= ClusterVersion::V6;
     let bounds = rules.as_ref().filter(|_| can_park).map_or(Bounds::NONE, |rules| rules.bounds);
-    let (since, lifetime) = (callable_since(&saga, number, sending.is_undo), millis(bounds.key_lifetime));
+    let since = callable_since(&saga, number, sending.is_undo);
+    let lifetime = millis(bounds.key_lifetime);
     let key_expires_at = since.map(|since| since.max(parking.renewed_at).plus(lifetime));
     let kind = saga.transaction.saga.as_ref().map_or(StepKind::Step, |saga| saga.kind(number));
     let at_abort = if bounds.undo_earlier { AtAbort::UndoEarlier } else { AtAbort::Wait };
@@ -108,7 +110,8 @@ pub(super) fn reason_to_give_up(
     error: &NotAnswered,
 ) -> Option<Reason> {
     let most = service.rules().ok()??.abort_after_attempts?;
-    let (failures, number) = (sending.with_sent(|sent| sent.failures).ok()?, sending.step.number);
+    let failures = sending.with_sent(|sent| sent.failures).ok()?;
+    let number = sending.step.number;
     (failures >= most.get() && !sending.after_decision && Park::in_error(error).is_none()).then(|| {
         let text = format!("gave up step {number} ({resource}) after attempt {failures}: {}", with_causes(error));
         Reason::new(ReasonCode::Deadline, text)

@@ -86,7 +86,10 @@ impl XaSweeps {
         streams: &Streams,
         results: &Arc<SweepResults>,
     ) {
-        let (name, group, results, sweeps) = (name.clone(), Arc::clone(group), Arc::clone(results), self.clone());
+        let name = name.clone();
+        let group = Arc::clone(group);
+        let results = Arc::clone(results);
+        let sweeps = self.clone();
         if !has_kind_xa(&group, &name) || !self.0.lock().insert(name.clone()) {
             return;
         }

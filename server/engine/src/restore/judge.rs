@@ -170,7 +170,8 @@ impl Case<'_> {
     }
 
     fn without_list(&self) -> Judgement {
-        let (held, thawed) = (self.held, self.ledger.outcome(self.xid).map(|outcome| outcome.value()));
+        let held = self.held;
+        let thawed = self.ledger.outcome(self.xid).map(|outcome| outcome.value());
         let has_failed = held.has(Refused) || held.has(Undone) || thawed == Some(Outcome::Aborted);
         // No saga has a database as a step.
         let is_two_phase = held.0.keys().any(|(_, resource)| {

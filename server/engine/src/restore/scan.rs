@@ -50,7 +50,8 @@ impl Scan {
             held.retain(|(xid, it)| {
                 xid.begun_at() >= horizon && (it.has(Holding::Committed) || it.standing().count() > 0)
             });
-            let (thawed, mut lacking) = (group.read(|ledger, _| thawed_transactions(ledger)), Vec::new());
+            let thawed = group.read(|ledger, _| thawed_transactions(ledger));
+            let mut lacking = Vec::new();
             for part in held.chunks(LOOKUPS) {
                 let _blocks = group
                     .prefetch(|it, ledger| part.iter().for_each(|(xid, _)| it.add(ledger, Some(*xid), None)))
@@ -69,7 +70,8 @@ impl Scan {
 
     /// What nobody has settled and the survey does not list, the rarest first.
     pub(crate) fn groups(&self, group: &Group, survey: &Survey) -> Vec<(Holdings, Vec<Xid>)> {
-        let (thawed, mut groups) = (group.read(|ledger, _| thawed_transactions(ledger)), BTreeMap::<_, Vec<_>>::new());
+        let thawed = group.read(|ledger, _| thawed_transactions(ledger));
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
         for (held, xids) in &self.found {
             let mut untouched = Vec::new();
             for xid in xids.iter().filter(|xid| !survey.frozen.contains_key(xid)) {

@@ -47,7 +47,8 @@ impl Survey {
         // Built-in resources can neither be fenced nor read.
         let participants = group.dispatcher.directory.all().into_iter().filter(|(_, it)| !it.kind().is_built_in());
         let calls = participants.map(|(resource, participant)| async move {
-            let (mut table, mut gap) = (None, None);
+            let mut table = None;
+            let mut gap = None;
             let listed = within_time(async {
                 let manager = group.dispatcher.directory.manager(&participant).map_err(NotAnswered::unavailable)?;
                 if let Some(agent) = agents.get(&resource) {
@@ -59,7 +60,8 @@ impl Survey {
                     manager.rollback(fence).await?;
                 }
                 if matches!(participant.kind(), ResourceKind::Endpoint | ResourceKind::Stream) {
-                    let (resource, manager) = (resource.clone(), Arc::clone(&manager));
+                    let resource = resource.clone();
+                    let manager = Arc::clone(&manager);
                     table = Some(Table { resource, manager, stamp, calls: Arc::clone(numbers) });
                 }
                 manager.recover(MAX_BRANCHES).await
@@ -101,7 +103,8 @@ impl Survey {
 
     /// The branches of one transaction: those in the backup, and those of which a resource has a trace.
     pub(crate) async fn inspect(&mut self, group: &Group, agents: &Agents, stamp: Stamp, xid: Xid) -> Holdings {
-        let (mut found, pages) = (self.frozen.get(&xid).cloned().unwrap_or_default(), self.read_tables(xid).await);
+        let mut found = self.frozen.get(&xid).cloned().unwrap_or_default();
+        let pages = self.read_tables(xid).await;
         for (resource, page) in &pages {
             found.0.extend(page.records.iter().map(|(it, record)| ((it.number, resource.clone()), (*record).into())));
         }

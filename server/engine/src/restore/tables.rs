@@ -41,7 +41,8 @@ impl Table {
     pub(super) async fn read(&self, query: Query) -> Result<Page, Unread> {
         let term = u32::from(self.stamp.term.to_le_bytes()[0]);
         let number = (term << 22) + self.calls.fetch_add(1, Relaxed) % (1 << 22) + 1;
-        let (branch, resource) = (BranchId { xid: reserved_xid(), number }, self.resource.clone());
+        let branch = BranchId { xid: reserved_xid(), number };
+        let resource = self.resource.clone();
         let request =
             OnePhase { stamp: self.stamp, branch, resource, payload: query.encode(), fence: true, step: None };
         let call = async { Ok(self.manager.commit_one_phase(request).await) };
@@ -52,8 +53,8 @@ impl Table {
     }
 
     pub(super) async fn read_transaction(&self, xid: Xid) -> Result<Page, Unread> {
-        let (mut all, mut next) =
-            (Page::default(), Some(Query { after: BranchId { xid, number: 0 }, limit: BRANCHES }));
+        let mut all = Page::default();
+        let mut next = Some(Query { after: BranchId { xid, number: 0 }, limit: BRANCHES });
         while let Some(query) = next.filter(|query| query.after.xid == xid) {
             let page = self.read(query).await?;
             (all.horizon, next) = (page.horizon, page.next(query));

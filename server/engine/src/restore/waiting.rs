@@ -11,7 +11,8 @@ use super::{Holding, Holdings};
 /// since the backup, or if a participant that might show this is unread.
 pub(super) fn waits_until(ledger: &Ledger, xid: Xid, held: &Holdings) -> Option<LogTime> {
     let record = ledger.saga_record(xid)?;
-    let (open, mut ends) = (&record.transaction, Vec::new());
+    let open = &record.transaction;
+    let mut ends = Vec::new();
     let (Some(saga), Phase::Voting { deadline, .. }) = (&open.saga, &open.phase) else { return None };
     for (number, step) in &open.branches {
         let kind = ResourceKind::of(&step.resource, ledger.settings())?;

@@ -127,7 +127,8 @@ impl Answers {
     }
 
     pub(super) fn read(&self, WebResponse { status, headers, body }: &WebResponse) -> Reading {
-        let (select, mut found) = (selector(body.as_deref().unwrap_or_default()), None);
+        let select = selector(body.as_deref().unwrap_or_default());
+        let mut found = None;
         for rule in self.rules_for(*status).filter(|_| self.may_be_final(*status)) {
             let mut text = rule.header.as_ref().and_then(|name| Some(headers.get(name)?.to_str().ok()?.to_owned()));
             if let Some(path) = &rule.at {

@@ -88,7 +88,8 @@ impl dyn Gate + '_ {
         request: impl Future<Output = T>,
         is_connected: impl Fn() -> bool,
     ) -> Result<T, NotAnswered> {
-        let (mut request, mut renewals) = (pin!(request), 0);
+        let mut request = pin!(request);
+        let mut renewals = 0;
         loop {
             let passing = poll_fn(|context| {
                 if !is_connected() {

@@ -142,7 +142,8 @@ async fn build(
     inputs: &Arc<(WebStep, RequestForm)>,
     undoes: Option<Done>,
 ) -> Result<Result<Filled, String>, NotAnswered> {
-    let (shape, inputs) = (Arc::clone(shape), Arc::clone(inputs));
+    let shape = Arc::clone(shape);
+    let inputs = Arc::clone(inputs);
     let bytes = size_of_inputs(&inputs.0) + undoes.as_ref().and_then(|done| done.body.as_ref()).map_or(0, Vec::len);
     let reads_json = shape.reads_json() || inputs.1.key_field.is_some();
     run(client, if reads_json { bytes } else { 0 }, move || shape.build(&inputs.0, &inputs.1, undoes)).await
@@ -150,8 +151,11 @@ async fn build(
 
 /// After status 303, the result is fetched from the same server.
 async fn exchange(client: &impl WebClient, request: WebRequest<'_>) -> Result<WebResponse, NotAnswered> {
-    let (name, target, key, answers, uri) =
-        (request.name, request.target, request.key, request.answers, request.uri.clone());
+    let name = request.name;
+    let target = request.target;
+    let key = request.key;
+    let answers = request.answers;
+    let uri = request.uri.clone();
     let first = client.send(request).await?;
     if first.status != StatusCode::SEE_OTHER || answers.has_rule(first.status) {
         return Ok(first);
@@ -160,7 +164,9 @@ async fn exchange(client: &impl WebClient, request: WebRequest<'_>) -> Result<We
     let is_same_server = |other: &Uri| (other.scheme(), other.authority()) == (uri.scheme(), uri.authority());
     let uri = location(&uri, &first.headers).filter(is_same_server);
     let uri = uri.ok_or_else(|| failed("which names no result at the same server: add a rule for 303"))?;
-    let (method, headers, body) = (Method::GET, HeaderMap::new(), Bytes::new());
+    let method = Method::GET;
+    let headers = HeaderMap::new();
+    let body = Bytes::new();
     let request = WebRequest { name, target, method, uri, key, headers, content_type: None, body, answers, gate: &() };
     let mut result = client.send(request).await?;
     // Anything else may be a login page.
@@ -198,7 +204,8 @@ impl WebRules {
     pub async fn attempt(&self, client: &impl WebClient, attempt: Attempt<'_>) -> Result<Heard, NotAnswered> {
         let Attempt { step, kind, form, references, undoes, gate } = attempt;
         let form = form.cloned().unwrap_or_else(|| released_form(&self.form.key_header, self.form.digest));
-        let (is_undo, has_changed) = (undoes.is_some(), form.digest != self.form.digest);
+        let is_undo = undoes.is_some();
+        let has_changed = form.digest != self.form.digest;
         let (name, shape) = if is_undo { ("undo", &self.undo) } else { ("action", &self.action) };
         let inputs = match resolved(client, step, &form, references.cloned()).await? {
             Ok(step) => Arc::new((step, form)),
@@ -210,18 +217,23 @@ impl WebRules {
                 return Ok(Heard::Final(Answer::Refused(Reason::refused(problem, "INVALID_REFERENCE", false))));
             }
         };
-        let (undo, mut done) = (self.undo.as_ref().filter(|_| !is_undo && kind == StepKind::Step), Done::default());
-        done.body = Some(Vec::new());
+        let undo = self.undo.as_ref().filter(|_| !is_undo && kind == StepKind::Step);
+        let mut done = Done { body: Some(Vec::new()), ..Done::default() };
         if let Some(shape) = shape {
             let Filled { uri, key, headers, body } = match build(client, shape, &inputs, undoes).await? {
                 Ok(filled) => filled,
                 // Not a refusal: an earlier attempt may have been sent with another configuration.
                 Err(problem) => return Ok(Heard::Hopeless(unsendable(name, &problem))),
             };
-            let (target, answers, content_type, key) = (&shape.target, &shape.answers, shape.content_type(), &key);
-            let (method, asked) = (target.method.clone(), uri.clone());
+            let target = &shape.target;
+            let answers = &shape.answers;
+            let content_type = shape.content_type();
+            let key = &key;
+            let method = target.method.clone();
+            let asked = uri.clone();
             let request = WebRequest { name, target, method, uri, key, headers, content_type, body, answers, gate };
-            let (reply, shared) = (exchange(client, request).await?, Arc::clone(shape));
+            let reply = exchange(client, request).await?;
+            let shared = Arc::clone(shape);
             let bytes = reply.body.as_ref().filter(|_| answers.reads_body(reply.status)).map_or(0, Bytes::len);
             let (reading, reply) = run(client, bytes, move || (shared.answers.read(&reply), reply)).await?;
             if reading.meaning != Meaning::Done {
@@ -274,7 +286,8 @@ fn not_done(
     reading: &Reading,
     reply: &WebResponse,
 ) -> Result<Heard, NotAnswered> {
-    let (status, Reading { meaning, is_by_default, found }) = (reply.status, reading);
+    let status = reply.status;
+    let Reading { meaning, is_by_default, found } = reading;
     let text = || format!("{head}{}", found.clone().unwrap_or_else(|| excerpt(reply)));
     match meaning {
         Meaning::Park => Ok(Heard::Hopeless(text())),

@@ -49,7 +49,8 @@ pub(super) fn with_values(text: &[u8], values: &[(&str, String)]) -> Result<Byte
     if edits.windows(2).any(|pair| pair[1].0 < pair[0].1 || (pair[0].0, pair[0].2) == (pair[1].0, pair[1].2)) {
         return Err("two values have the same place".to_owned());
     }
-    let (mut edited, mut copied) = (String::new(), 0);
+    let mut edited = String::new();
+    let mut copied = 0;
     for (start, end, name, value) in edits {
         edited.push_str(&whole[copied..start]);
         let comma = if edited.trim_end().ends_with('{') { "" } else { "," };
@@ -65,7 +66,8 @@ impl<'a> JsonIndex<'a> {
     pub(super) fn parse(text: &'a str) -> Option<Self> {
         // From here on the text is known to be valid.
         let text = serde_json::from_str::<&RawValue>(text).ok()?.get();
-        let (mut index, mut end) = (Self(Vec::new()), 0);
+        let mut index = Self(Vec::new());
+        let mut end = 0;
         // Where each open bracket is, and what has followed it.
         let mut open: Vec<(usize, Vec<usize>)> = Vec::new();
         while let Some(&byte) = text.as_bytes().get(end) {

@@ -77,7 +77,9 @@ impl WebRules {
 
     #[must_use]
     pub fn new(action: Option<Shape>, undo: Option<Shape>) -> Self {
-        let (action, undo, form) = (action.map(Arc::new), undo.map(Arc::new), released_form("idempotency-key", 0));
+        let action = action.map(Arc::new);
+        let undo = undo.map(Arc::new);
+        let form = released_form("idempotency-key", 0);
         Self {
             action,
             undo,

@@ -81,7 +81,8 @@ pub(crate) fn check_declared(payload: &Bytes, declared: &NamedTexts, earlier: &B
 }
 
 fn insert(payload: &Bytes, declared: &NamedTexts, results: LookUp<'_>) -> Result<Bytes, String> {
-    let (mut values, mut bytes) = (Vec::new(), payload.len());
+    let mut values = Vec::new();
+    let mut bytes = payload.len();
     for (to, source) in declared {
         let (step, path) = source.split_once('/').unwrap_or((source, ""));
         let value = results(step.parse().map_err(|_| "write the source of a reference as \"1/id\"")?, path)?;

@@ -45,7 +45,8 @@ impl Target {
         if authority.as_str().contains('@') {
             return Err("must not have a login: send it with header_files".to_owned());
         }
-        let (is_https, has_port) = (scheme == "https", authority.as_str() != authority.host());
+        let is_https = scheme == "https";
+        let has_port = authority.as_str() != authority.host();
         let port = if has_port {
             authority.port_u16().ok_or_else(invalid)?
         } else if is_https {
@@ -74,7 +75,9 @@ impl Target {
 /// Where the header `Location` of a reply to `asked` points. None if that is `/`, or has `..` after its start.
 pub(super) fn location(asked: &Uri, headers: &HeaderMap) -> Option<Uri> {
     let mut text = headers.get(header::LOCATION)?.to_str().ok()?.split('#').next()?.trim_start_matches("./");
-    let (scheme, server, (mut folder, _)) = (asked.scheme_str()?, asked.authority()?, asked.path().rsplit_once('/')?);
+    let scheme = asked.scheme_str()?;
+    let server = asked.authority()?;
+    let (mut folder, _) = asked.path().rsplit_once('/')?;
     while let Some(rest) = text.strip_prefix("../") {
         (text, folder) = (rest, folder.rsplit_once('/')?.0);
     }

@@ -78,7 +78,8 @@ impl Template {
     /// # Errors
     /// A hint for people.
     pub fn parse(mut rest: &str) -> Result<Self, String> {
-        let (mut parts, mut text) = (Vec::new(), String::new());
+        let mut parts = Vec::new();
+        let mut text = String::new();
         while let Some(at) = rest.find(['{', '}']) {
             let (brace, after) = rest[at..].split_at(1);
             text.push_str(&rest[..at]);

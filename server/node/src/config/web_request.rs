@@ -112,7 +112,8 @@ impl RequestKeys {
 
     fn read_headers(&self, mut taken: Vec<HeaderName>) -> Result<Vec<(HeaderName, Template)>, String> {
         let read = |(name, text): (&String, &String)| {
-            let (name, template) = (parse_header(name)?, self.check_template(Template::parse(text.trim())?)?);
+            let name = parse_header(name)?;
+            let template = self.check_template(Template::parse(text.trim())?)?;
             if name == header::HOST || taken.contains(&name) {
                 return Err(format!("{name} is set twice, or cannot differ between requests"));
             }

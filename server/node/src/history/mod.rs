@@ -151,7 +151,8 @@ impl Shared {
         self: &Arc<Self>,
         read: impl FnOnce(&Rows) -> Result<T, sled::Error> + Send + 'static,
     ) -> Result<T, String> {
-        let (shared, recorded) = (Arc::clone(self), self.queue.recorded());
+        let shared = Arc::clone(self);
+        let recorded = self.queue.recorded();
         let permit = Arc::clone(&self.search).acquire_owned().await;
         let rows = match self.state().clone() {
             State::Open(rows) => rows,

@@ -79,7 +79,8 @@ impl Packs {
     /// Adds rows, at most `pack_rows` in a pack. Returns the size of those that are new.
     pub(super) fn insert(&self, mut rows: Vec<Row>, pack_rows: usize) -> Result<Size, Error> {
         rows.sort_unstable_by_key(|(key, _)| *key);
-        let (mut rows, mut added) = (&rows[..], Size::default());
+        let mut rows = &rows[..];
+        let mut added = Size::default();
         while let Some((first, _)) = rows.first() {
             // A row belongs into a stored pack if it is repeated after a restart, or ended in the same millisecond.
             let stored = self.0.range(&first[..]..).next().transpose()?;

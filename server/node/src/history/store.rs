@@ -137,7 +137,8 @@ impl Store {
         }
         let row = |ended: EndedTransaction| {
             let more = MoreFields { saga: sagas.remove(&ended.xid).unwrap_or_default() };
-            let (key, mut row) = (key(ended.ended_at, Some(ended.xid)), ended.to_wire().encode_to_vec());
+            let key = key(ended.ended_at, Some(ended.xid));
+            let mut row = ended.to_wire().encode_to_vec();
             row.extend(more.encode_to_vec());
             (key, row.into())
         };

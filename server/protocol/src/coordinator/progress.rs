@@ -157,7 +157,9 @@ impl TxnProgress {
         }
         let Some(call) = self.prepare_calls.get_mut(&branch.number) else { return };
         if call.start(now, branch, resource, timers) {
-            let (resource, payload, results) = (resource.clone(), payload.clone(), call.results.clone());
+            let resource = resource.clone();
+            let payload = payload.clone();
+            let results = call.results.clone();
             effects.push(Effect::Prepare { branch, resource, payload, within_ms, results });
         }
     }

@@ -64,7 +64,8 @@ impl Coordinator {
     pub fn blocker(&self, branch: BranchId) -> Option<Blocker<'_>> {
         let progress = self.progress.get(&branch.xid)?;
         let call = progress.outcome_calls.get(&branch.number).or_else(|| progress.prepare_calls.get(&branch.number))?;
-        let (scheduler, place) = (&self.timers.scheduler, call.waits_for.as_ref());
+        let scheduler = &self.timers.scheduler;
+        let place = call.waits_for.as_ref();
         let participant_error = place.and_then(|place| scheduler.last_error(&place.resource));
         let probe_at = place.and_then(|place| scheduler.earliest_start(place));
         let error = call.last_error.as_deref().or(participant_error)?;

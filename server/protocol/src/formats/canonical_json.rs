@@ -64,8 +64,9 @@ impl Rewriter<'_> {
     }
 
     fn copy_object(&mut self, depth: usize) -> Option<()> {
+        let first = self.text.len() + 1;
         // Where each member starts, where its key ends, and where its value ends.
-        let (first, mut members) = (self.text.len() + 1, Vec::new());
+        let mut members = Vec::new();
         self.copy_list(["{", "}"], |this| {
             let start = this.text.len();
             this.copy_string()?;

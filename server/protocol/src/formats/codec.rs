@@ -38,8 +38,11 @@ impl VersionedEntry {
 
     pub(crate) fn split(self) -> layout::VersionedEntry {
         let Self { format, entry } = self;
-        let (count, remarks) = (entry.commands.len(), entry.remarks().map(|(xid, it)| (xid, it.clone())).collect());
-        let (mut commands, mut set_version, mut operation) = (Vec::with_capacity(count), None, None);
+        let count = entry.commands.len();
+        let remarks = entry.remarks().map(|(xid, it)| (xid, it.clone())).collect();
+        let mut commands = Vec::with_capacity(count);
+        let mut set_version = None;
+        let mut operation = None;
         for command in entry.commands {
             let needed = command.properties().first_version;
             assert!(format >= needed, "this command needs cluster version {}", needed.number());

@@ -112,7 +112,8 @@ impl Ledger {
 
     /// Rebuilds the indexes that are derived from the open transactions.
     pub(super) fn index_open(&mut self) {
-        let (keys, sessions) = (&mut self.keys.open, &mut self.sessions);
+        let keys = &mut self.keys.open;
+        let sessions = &mut self.sessions;
         for (xid, open) in self.open.iter() {
             let tenant = open.tenant.as_ref();
             self.usage.add_bytes(*xid, tenant, open.data_bytes());
@@ -168,7 +169,9 @@ impl LedgerSnapshot {
         } else {
             cluster_version
         };
-        let (at, index, bucket_ms) = (ledger.at, ledger.index, ledger.settings.rules.bucket_ms);
+        let at = ledger.at;
+        let index = ledger.index;
+        let bucket_ms = ledger.settings.rules.bucket_ms;
         let mut sections: Vec<(String, SectionBody)> = Vec::new();
         let name = |prefix: &str, number: u64, width_ms: u64| {
             let sealed = number.saturating_add(1).saturating_mul(width_ms) <= at.as_millis();
@@ -185,7 +188,8 @@ impl LedgerSnapshot {
         for (number, bucket) in ledger.keys.committed {
             sections.push((name(KEYS, number, width_ms), Box::new(move || bucket.encode(format))));
         }
-        let (settings, version) = (ledger.settings, ledger.settings_version);
+        let settings = ledger.settings;
+        let version = ledger.settings_version;
         sections.push((
             format!("{SETTINGS}{version}"),
             Box::new(move || codec::encode(format, &(version, settings.as_ref()))),
@@ -213,8 +217,11 @@ impl LedgerSnapshot {
         if let Some(last) = audit.back() {
             sections.push((format!("{AUDIT}{}", last.index), Box::new(move || codec::encode(format, audit.as_ref()))));
         }
-        let (cluster, secret, sessions) = (ledger.cluster, ledger.secret, ledger.sessions);
-        let (open, clocks) = (ledger.open, ledger.clocks);
+        let cluster = ledger.cluster;
+        let secret = ledger.secret;
+        let sessions = ledger.sessions;
+        let open = ledger.open;
+        let clocks = ledger.clocks;
         let body = move || {
             let open = open.iter().map(|(xid, transaction)| (*xid, &**transaction)).collect();
             codec::encode(format, &OpenSection { at, index, cluster, secret, open, sessions, clocks })

@@ -76,7 +76,8 @@ impl Ledger {
     /// then has been decided and forgotten. Later it stands still until the clocks reach it again. From version 5 it never
     /// passes an xid that was [reported as expired](Self::record_expiry).
     pub(super) fn record_clock_offset(&mut self, offset_ms: i64) {
-        let (horizon, has_forgotten_outcomes) = (self.horizon(), self.has_forgotten_outcomes());
+        let horizon = self.horizon();
+        let has_forgotten_outcomes = self.has_forgotten_outcomes();
         self.clocks.offset_ms = offset_ms;
         if has_forgotten_outcomes {
             self.clocks.horizon = horizon;

@@ -30,7 +30,8 @@ impl Ledger {
         let deadline = self.at.plus(vote_timeout_ms.min(self.settings.rules.max_lifetime_ms));
         let open = self.open.get_mut(&xid).expect("the list of an open transaction is closed");
         let transaction = Arc::make_mut(open);
-        let (mut broken_promises, mut unanswered) = (Vec::new(), None);
+        let mut broken_promises = Vec::new();
+        let mut unanswered = None;
         let was_in_doubt = transaction.is_in_doubt();
         transaction.phase = Phase::Voting { deadline, list, delegate };
         self.active.remove(&xid);
@@ -255,7 +256,8 @@ impl Ledger {
 
     /// Fixes the outcome.
     pub(crate) fn decide(&mut self, xid: Xid, outcome: Outcome, reason: Option<Reason>, changes: &mut Vec<Change>) {
-        let (at, index) = (self.at, self.index);
+        let at = self.at;
+        let index = self.index;
         let reason = reason.map(|reason| self.reason_for_clients(xid, reason));
         if outcome == Outcome::Aborted {
             self.record_refusals(xid);

@@ -8,7 +8,9 @@ use crate::{EndedTransaction, Xid};
 impl Ledger {
     /// Records that a decided transaction ends with the entry that is being applied.
     pub(super) fn record_end(&mut self, xid: Xid) {
-        let (ended_at, resources, is_saga) = (self.at, self.resources_of(xid), self.is_saga(xid));
+        let ended_at = self.at;
+        let resources = self.resources_of(xid);
+        let is_saga = self.is_saga(xid);
         self.push_transition(xid, Arc::clone(&resources), Step::Ended);
         self.ended_sagas.extend(self.saga_record(xid).map(|record| (xid, record)));
         let ended = match self.transaction(xid) {

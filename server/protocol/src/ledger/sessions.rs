@@ -33,7 +33,9 @@ pub(crate) type Sessions = BTreeMap<SessionName, Session>;
 
 impl Ledger {
     pub(super) fn open_session(&mut self, name: &SessionName, instance: Instance, changes: &mut Vec<Change>) -> Answer {
-        let (at, horizon, limit) = (self.at, self.horizon(), self.settings.rules.max_sessions);
+        let at = self.at;
+        let horizon = self.horizon();
+        let limit = self.settings.rules.max_sessions;
         if !self.sessions.contains_key(name) && self.sessions.len() as u64 >= limit {
             // Drops unused sessions. A client that comes back to one of them is fenced, and opens it again.
             self.sessions.retain(|_, session| session.touched >= horizon || !session.undecided.is_empty());

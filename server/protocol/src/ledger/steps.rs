@@ -79,7 +79,8 @@ impl Ledger {
     }
 
     pub(super) fn push_transition(&mut self, xid: Xid, resources: Arc<[ResourceName]>, step: Step) {
-        let (saga, tenant) = (self.is_saga(xid), self.tenant(xid).cloned());
+        let saga = self.is_saga(xid);
+        let tenant = self.tenant(xid).cloned();
         self.transitions.push(Transition { xid, saga, resources, tenant, step });
     }
 }

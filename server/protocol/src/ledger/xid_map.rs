@@ -116,7 +116,8 @@ impl<V: ?Sized + Serialize + Send + Sync + 'static> XidMap<V> {
         self.parts.retain(|(its_hour, part)| {
             let stays = *its_hour == hour(at) || part.entries.len() < MIN_SECTION_ENTRIES;
             if !stays {
-                let (part, mut encoded) = (Arc::clone(part), None);
+                let part = Arc::clone(part);
+                let mut encoded = None;
                 // Without the format's byte, because the hash outlasts a change of the version.
                 let hash = *part.hash.get_or_init(|| hash(&encoded.insert(codec::encode(format, &*part))[1..]));
                 self.len -= part.entries.len();

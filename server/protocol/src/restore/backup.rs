@@ -96,7 +96,8 @@ pub fn write_split_backup(
     known: BTreeSet<String>,
 ) -> impl Iterator<Item = io::Result<(String, Bytes)>> + Send {
     let snapshot = backup.ledger.snapshot();
-    let (tables, mut sections) = (snapshot.tables(), snapshot.without_tables());
+    let tables = snapshot.tables();
+    let mut sections = snapshot.without_tables();
     sections.extend(tables.iter().map(|(name, _)| (name.clone(), Box::new(Bytes::new) as _)));
     let file = write_file(sections.into_iter().map(|(name, body)| Ok((name, body()))), backup);
     let tables = tables.into_iter().filter(move |(name, _)| !known.contains(name));
@@ -111,7 +112,8 @@ fn write_file(
     let head = Head { group: 0, nodes: backup.nodes, retired: backup.retired, sections: sections.len() };
     let head = postcard::to_extend(&head, [MAGIC, &[FORMAT]].concat()).expect("it has only plain values");
     let sections = sections.map(|section| Ok(postcard::to_allocvec(&section?).expect("sections are plain bytes")));
-    let (mut pieces, mut checksum) = (iter::once(Ok(head)).chain(sections), Some(Sha256::new()));
+    let mut pieces = iter::once(Ok(head)).chain(sections);
+    let mut checksum = Some(Sha256::new());
     iter::from_fn(move || match pieces.next() {
         Some(piece) => Some(piece.inspect(|piece| checksum.iter_mut().for_each(|checksum| checksum.update(piece)))),
         None => Some(Ok(checksum.take()?.finalize().to_vec())),
@@ -208,7 +210,8 @@ fn checked_contents(file: &Arc<dyn Source>) -> io::Result<Range> {
         return Err(io::Error::other(BackupError::NoBackup));
     }
     let contents = rest.split(rest.length.saturating_sub(CHECKSUM_BYTES as u64))?;
-    let (mut unread, mut checksum) = (contents.clone(), Sha256::new());
+    let mut unread = contents.clone();
+    let mut checksum = Sha256::new();
     while unread.length > 0 {
         let piece = unread.peek(PIECE_BYTES)?;
         unread.split(piece.len() as u64)?;

@@ -111,7 +111,8 @@ impl Ledger {
     /// # Errors
     /// A [`RestoreError`] if the times do not fit the backup.
     pub fn into_restored(mut self, plan: &RestorePlan) -> Result<Self, RestoreError> {
-        let (incarnation, now) = (plan.now_us, LogTime::from_millis(plan.now_us / 1_000));
+        let incarnation = plan.now_us;
+        let now = LogTime::from_millis(plan.now_us / 1_000);
         // Epochs and earlier incarnations are never above the index. Log time may be ahead of correct clocks.
         let taken_at = self.at.min(self.majority_time());
         if incarnation <= self.index || now < taken_at {

@@ -187,8 +187,11 @@ impl Ledger {
         if !self.check_thaw(thaw).map_err(|_| Refusal::Closed)? {
             return Ok(());
         }
-        let (xid, outcome, at) = (thaw.xid, thaw.outcome, self.at);
-        let (decided, has_list) = (self.outcome(xid), self.has_branch_list(xid));
+        let xid = thaw.xid;
+        let outcome = thaw.outcome;
+        let at = self.at;
+        let decided = self.outcome(xid);
+        let has_list = self.has_branch_list(xid);
         let index = decided.map_or(self.index, |decided| decided.index());
         let is_known = decided.is_some() || self.open.contains_key(&xid);
         let tenant = if is_known { self.tenant(xid).cloned() } else { thaw.tenant.clone() };

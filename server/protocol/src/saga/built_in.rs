@@ -101,7 +101,8 @@ pub(super) fn settlement_without_call(
     open: &OpenTransaction,
     ledger: &Ledger,
 ) -> Option<Settlement> {
-    let (saga, number) = (open.saga.as_ref()?, step.number);
+    let saga = open.saga.as_ref()?;
+    let number = step.number;
     match ResourceKind::of(&open.branches.get(&number)?.resource, ledger.settings())? {
         ResourceKind::Web if !saga.is_by_hand(number) => {}
         ResourceKind::Web | ResourceKind::Signal | ResourceKind::Timer => return Some(Settlement::Done),

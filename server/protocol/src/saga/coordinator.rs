@@ -65,7 +65,8 @@ impl Coordinator {
             saga.runnable(StepKind::Step, |number| is_recorded(number) || progress.votes.contains_key(&number))
         {
             let Some(branch) = open.branches.get(&number) else { continue };
-            let (id, kind) = (BranchId { xid, number }, ResourceKind::of(&branch.resource, ledger.settings()));
+            let id = BranchId { xid, number };
+            let kind = ResourceKind::of(&branch.resource, ledger.settings());
             let since = match kind {
                 Some(kind) if kind.is_built_in() => saga.recorded_since(number, open.began_at),
                 Some(_) | None => saga.recorded_since(number, open.began_at).or(Some(now)),
@@ -124,7 +125,8 @@ impl Coordinator {
 
     /// The running step whose own time ends first, and when.
     pub(crate) fn next_to_give_up(&self, xid: Xid, open: &OpenTransaction) -> Option<(LogTime, BranchNumber)> {
-        let (saga, progress) = (open.saga.as_ref()?, self.progress.get(&xid)?);
+        let saga = open.saga.as_ref()?;
+        let progress = self.progress.get(&xid)?;
         let is_running = |number: &BranchNumber| {
             !progress.votes.contains_key(number)
                 && open.branches.get(number).is_some_and(|branch| branch.vote.is_none())

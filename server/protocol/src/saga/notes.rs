@@ -187,7 +187,8 @@ impl<'a> StepNotes<'a> {
 /// When the step, or after an abort its undo, could be called first. None unless the log has the steps before it.
 #[must_use]
 pub fn callable_since(record: &SagaRecord, step: BranchNumber, is_undo: bool) -> Option<LogTime> {
-    let (open, saga) = (&record.transaction, record.transaction.saga.as_ref()?);
+    let open = &record.transaction;
+    let saga = record.transaction.saga.as_ref()?;
     if !is_undo && saga.kind(step) != StepKind::Retriable {
         return saga.recorded_since(step, open.began_at);
     }

@@ -185,7 +185,8 @@ impl Saga {
 
     /// The steps of this kind that can run now: all steps before them, direct or not, are done, and they are not.
     pub(crate) fn runnable(&self, kind: StepKind, is_done: impl Fn(BranchNumber) -> bool) -> Vec<BranchNumber> {
-        let (mut complete, mut runnable) = (BTreeSet::new(), Vec::new());
+        let mut complete = BTreeSet::new();
+        let mut runnable = Vec::new();
         for (number, step) in self.order.iter() {
             if !step.after.iter().all(|before| complete.contains(before)) {
                 continue;
@@ -201,9 +202,11 @@ impl Saga {
 
     /// The steps that can be undone now: all steps behind them, direct or not, are undone or never took effect.
     pub(crate) fn undoable(&self, is_undone: impl Fn(BranchNumber) -> bool) -> Vec<BranchNumber> {
-        let (mut held, mut undoable) = (BTreeSet::new(), Vec::new());
+        let mut held = BTreeSet::new();
+        let mut undoable = Vec::new();
         for (number, step) in self.order.iter().rev() {
-            let (is_held, is_undone) = (held.contains(number), is_undone(*number));
+            let is_held = held.contains(number);
+            let is_undone = is_undone(*number);
             if !is_held && !is_undone {
                 undoable.push(*number);
             }

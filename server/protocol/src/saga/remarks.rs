@@ -116,7 +116,8 @@ impl SagaRecord {
     }
 
     fn wait(&self, step: BranchNumber) -> Option<StepCall> {
-        let (open, saga) = (&self.transaction, self.transaction.saga.as_ref()?);
+        let open = &self.transaction;
+        let saga = self.transaction.saga.as_ref()?;
         ResourceKind::of(&open.branches.get(&step)?.resource, &self.settings).filter(|kind| kind.only_waits())?;
         let done_at = saga.outputs.get(&step).map(|(at, _)| *at);
         // A signal may arrive before its turn.

@@ -52,7 +52,8 @@ impl Run {
         }
         let mut low = vec![[0; 3]; total as usize];
         entries.for_each(|entry| {
-            let (start, [a, b, c, ..]) = (&mut starts[(entry >> LOW_BITS) as usize], entry.to_le_bytes());
+            let start = &mut starts[(entry >> LOW_BITS) as usize];
+            let [a, b, c, ..] = entry.to_le_bytes();
             *start -= 1;
             low[*start as usize] = [a, b, c];
         });
@@ -75,7 +76,8 @@ impl Run {
     }
 
     fn find(&self, prefix: u64) -> impl Iterator<Item = TableId> {
-        let (group, tables) = (self.group_of(prefix), &self.tables[..]);
+        let group = self.group_of(prefix);
+        let tables = &self.tables[..];
         let first = (prefix << tables.len().ilog2()) % (1 << LOW_BITS);
         self.low_bits(group).filter_map(move |low| tables.get(usize::try_from(u64::from(low) ^ first).ok()?).copied())
     }
@@ -115,7 +117,8 @@ impl Index {
     }
 
     fn mergeable_from(&self, first: usize) -> Option<RangeInclusive<usize>> {
-        let (mut tables, mut longest) = (self.runs[first].tables.len(), None);
+        let mut tables = self.runs[first].tables.len();
+        let mut longest = None;
         for (last, run) in self.runs.iter().enumerate().skip(first + 1) {
             tables += run.tables.len();
             if tables.is_power_of_two() && tables <= FULL_RUN_TABLES {

@@ -130,17 +130,22 @@ impl Metrics {
     pub fn new(traces: Option<Traces>) -> Self {
         let mut registry = Registry::with_prefix("verdict");
         let all = &mut registry;
-        let (transactions, calls) = (Family::default(), Family::default());
-        let (calls_rejected, leader_changes) = (Family::default(), Counter::default());
+        let transactions = Family::default();
+        let calls = Family::default();
+        let calls_rejected = Family::default();
+        let leader_changes = Counter::default();
         register(all, "transactions", &transactions);
         register(all, "calls", &calls);
         register(all, "calls_rejected", &calls_rejected);
         register(all, "leader_changes", &leader_changes);
-        let (commit_seconds, write_seconds, sync_seconds) = (new_histogram(), new_histogram(), new_histogram());
+        let commit_seconds = new_histogram();
+        let write_seconds = new_histogram();
+        let sync_seconds = new_histogram();
         register(all, "commit_seconds", &commit_seconds);
         register(all, "write_seconds", &write_seconds);
         register(all, "sync_seconds", &sync_seconds);
-        let (append_seconds, snapshot_seconds) = (new_histogram(), new_histogram());
+        let append_seconds = new_histogram();
+        let snapshot_seconds = new_histogram();
         let batch_commands = Histogram::new(exponential_buckets(1.0, 2.0, 13));
         register(all, "append_seconds", &append_seconds);
         register(all, "batch_commands", &batch_commands);
@@ -248,7 +253,8 @@ impl Metrics {
 
     #[allow(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
     fn update(&self, services: &Services, tls: Option<&Tls>) {
-        let (stats, gauges) = (services.stats(), &self.0.gauges);
+        let stats = services.stats();
+        let gauges = &self.0.gauges;
         gauges.databases.update(services);
         gauges.open.set(stats.open as f64);
         gauges.in_doubt.set(stats.in_doubt as f64);

@@ -135,7 +135,8 @@ impl MeasuredTransport {
     fn wrap(&self, resource: &ResourceName, inner: Arc<dyn ResourceManager>) -> Arc<dyn ResourceManager> {
         let label = [("resource", resource.to_string())];
         let prepare_seconds = self.metrics.0.prepare_seconds.get_or_create_owned(&label);
-        let (resource, traces) = (resource.clone(), self.metrics.0.traces.clone());
+        let resource = resource.clone();
+        let traces = self.metrics.0.traces.clone();
         Arc::new(MeasuredParticipant { inner, prepare_seconds, resource, traces })
     }
 }

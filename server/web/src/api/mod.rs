@@ -89,9 +89,11 @@ async fn list(request: Request, query: input::List) -> Reply<ListView> {
 }
 
 async fn begin(request: Request, input: input::Begin) -> Reply<TransactionView> {
-    let (cluster, timeout) = (&request.visitor.cluster, input.timeout.0);
+    let cluster = &request.visitor.cluster;
+    let timeout = input.timeout.0;
     let branches = (1..).zip(input.branches).map(|(place, input)| branch(input, Some(place)));
-    let (branches, has_key) = (branches.collect::<Reply<Vec<_>>>()?, request.key.is_some());
+    let branches = branches.collect::<Reply<Vec<_>>>()?;
+    let has_key = request.key.is_some();
     let mut transaction = match request.key {
         Some(key) => match cluster.begin_once(key, timeout).await? {
             BeginOnce::Started(transaction) => transaction,
@@ -150,7 +152,8 @@ async fn show(request: Request, _: input::Nothing) -> Reply<TransactionView> {
 }
 
 async fn add_branch(request: Request, input: input::NewBranch) -> Reply<TransactionView> {
-    let (cluster, xid) = (&request.visitor.cluster, request.xid()?);
+    let cluster = &request.visitor.cluster;
+    let xid = request.xid()?;
     let Branch { number, resource, payload, .. } = branch(input, None)?;
     cluster.resume(xid).enlist_as(number, resource, payload).await?;
     Ok(view(cluster.get(xid).await?))
@@ -197,7 +200,8 @@ async fn forget(request: Request, input: input::Forget) -> Reply<TransactionView
 }
 
 async fn retry(request: Request, input: input::Retry) -> Reply<TransactionView> {
-    let (cluster, xid) = (&request.visitor.cluster, request.xid()?);
+    let cluster = &request.visitor.cluster;
+    let xid = request.xid()?;
     Ok(view(if input.force { cluster.force_retry(xid).await } else { cluster.retry(xid).await }?))
 }
 
@@ -236,7 +240,8 @@ async fn backlog(request: Request, input: input::Backlog) -> Reply<BacklogView> 
 
 async fn settle_all(request: Request, input: input::SettleAll) -> Reply<SettledAllView> {
     let resource = parse_resource(input.resource)?;
-    let (settlement, note) = (input.ended.into(), input.note.into());
+    let settlement = input.ended.into();
+    let note = input.note.into();
     Ok(verdict_admin::preview::settle_all(
         &request.visitor.cluster,
         &resource,

@@ -76,7 +76,9 @@ impl Route {
             let input = || query.map(|Query(input)| input).map_err(|error| Problem::invalid(error.body_text()));
             answer(&site, &uri, &headers, input, run).await
         };
-        let (input, output, handler) = (I::json_schema, schema_of::<O> as _, get(handler));
+        let input = I::json_schema;
+        let output = schema_of::<O> as _;
+        let handler = get(handler);
         Self { method: "get", path, summary, input, output, has_key: false, is_stream: false, handler }
     }
 
@@ -114,7 +116,9 @@ impl Route {
         let handler = move |State(site): State<Site>, uri: Uri, headers: HeaderMap, body: Bytes| async move {
             answer(&site, &uri, &headers, || parse(&body).map_err(Problem::invalid), run).await
         };
-        let (input, output, handler) = (schema_of::<I> as _, schema_of::<O> as _, post(handler));
+        let input = schema_of::<I> as _;
+        let output = schema_of::<O> as _;
+        let handler = post(handler);
         Self { method: "post", path, summary, input, output, has_key: false, is_stream: false, handler }
     }
 

@@ -45,7 +45,9 @@ impl Site {
     /// A site whose visitors have the rights of `target`.
     pub fn new(name: &str, target: Target, metrics: Option<Metrics>) -> Result<Self, ClientError> {
         let cluster = target.connect()?;
-        let (needs_token, is_encrypted, summaries) = (false, false, Arc::default());
+        let needs_token = false;
+        let is_encrypted = false;
+        let summaries = Arc::default();
         let outboxes = Arc::default();
         Ok(Self {
             name: name.into(),

@@ -48,7 +48,8 @@ pub(super) fn summarize(error: &str) -> String {
         return error.to_owned();
     };
     let start = [": ", ", but "].into_iter().filter_map(|end| Some(error[..at].rfind(end)? + end.len())).max();
-    let (context, rest) = (&error[..start.unwrap_or(0)], &error[at + phrase.len()..]);
+    let context = &error[..start.unwrap_or(0)];
+    let rest = &error[at + phrase.len()..];
     match phrase {
         QUOTES => error.to_owned(),
         REPLIED if rest.len() <= SHORT_BODY => format!("{context}status {rest}"),

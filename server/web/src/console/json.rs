@@ -10,9 +10,12 @@ pub(super) fn indent(text: &str) -> Option<String> {
     if !text.trim_start().starts_with(['{', '[']) || serde_json::from_str::<IgnoredAny>(text).is_err() {
         return None;
     }
-    let (mut indented, mut depth, mut characters) = (String::new(), 0, text.chars());
+    let mut indented = String::new();
+    let mut depth = 0;
+    let mut characters = text.chars();
     while let Some(character) = characters.find(|it| !it.is_ascii_whitespace()) {
-        let (follows_opening, closes) = (indented.ends_with(['{', '[']), matches!(character, '}' | ']'));
+        let follows_opening = indented.ends_with(['{', '[']);
+        let closes = matches!(character, '}' | ']');
         let begins_line = depth <= LEVELS && (follows_opening != closes || indented.ends_with(','));
         depth -= usize::from(closes);
         if begins_line {

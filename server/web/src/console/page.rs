@@ -38,7 +38,8 @@ impl FromRequestParts<Site> for Page {
         let summary = site.summaries.get(&visitor.target, &visitor.cluster).await;
         let summary = summary.map_err(|error| reject(error.into()))?;
         let has_login = visitor.target.token.is_some();
-        let (metrics, outboxes) = (site.metrics.clone(), Arc::clone(&site.outboxes));
+        let metrics = site.metrics.clone();
+        let outboxes = Arc::clone(&site.outboxes);
         Ok(Self { visitor, summary, metrics, outboxes, has_login })
     }
 }

@@ -79,7 +79,8 @@ pub(super) async fn cancel(
     Form(form): Form<ReasonForm>,
 ) -> Result<Redirect, Failure> {
     check_role(&page)?;
-    let (xid, reason) = (parse_xid(&xid)?, form.reason.trim());
+    let xid = parse_xid(&xid)?;
+    let reason = form.reason.trim();
     check_reason(reason)?;
     cancel_saga(&page.visitor.cluster, xid, reason).await?;
     Ok(Redirect::to(&format!("/transactions/{xid}?cancel=true")))

@@ -72,7 +72,9 @@ impl Action {
 
 pub(super) async fn apply(page: Page, RawQuery(filter): RawQuery, Form(selection): Form<Selection>) -> Html {
     check_role(&page)?;
-    let (action, text, cluster) = (selection.r#do, selection.text.trim(), &page.visitor.cluster);
+    let action = selection.r#do;
+    let text = selection.text.trim();
+    let cluster = &page.visitor.cluster;
     if !(1..=ROWS).contains(&selection.sagas.len()) {
         return Err(Problem::invalid(format!("select 1 to {ROWS} sagas")).into());
     }

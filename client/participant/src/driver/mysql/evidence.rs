@@ -58,7 +58,8 @@ impl EvidenceTable {
 
     /// Must run in the branch, in the session that prepares it.
     pub(crate) fn insert(&self, XaName { gtrid, bqual }: &XaName, is_early: bool) -> String {
-        let (Self(table), flag) = (self, if is_early { EARLY } else { 0 });
+        let Self(table) = self;
+        let flag = if is_early { EARLY } else { 0 };
         format!(
             "INSERT INTO {table} (gtrid, bqual, connection_id) VALUES (X'{gtrid}', X'{bqual}', CONNECTION_ID() + {flag})"
         )

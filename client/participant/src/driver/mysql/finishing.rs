@@ -86,7 +86,8 @@ impl<D: Driver> Finisher<'_, D> {
             if self.recover(&mut connection, name.cluster).await?.contains(&name.branch) {
                 return Ok(XaOutcome::Open);
             }
-            let (xa_name, birth) = (XaName::new(self.resource, name), name.branch.xid.created_at().as_millis());
+            let xa_name = XaName::new(self.resource, name);
+            let birth = name.branch.xid.created_at().as_millis();
             let unreadable = |error| unavailable("can't read how the branch ended", error);
             Ok(match table.row_status(&mut connection, &xa_name, birth).await.map_err(unreadable)? {
                 RowStatus::Committed => XaOutcome::Committed,

@@ -74,7 +74,9 @@ fn findings(row: &Row) -> Vec<CheckResult> {
             format!("a crash {harm}: set it to on, or verdict.durable_storage if the storage is safe without it");
         error(is(column, "off") && !is(18, "t"), &advice)
     };
-    let (prepares, connections, others) = (number(3), number(4), text(8));
+    let prepares = number(3);
+    let connections = number(4);
+    let others = text(8);
     let has_standby = number(16) > 0 || !is(15, "");
     vec![
         finding("version", text(0), error(number(1) < u64::from(OLDEST), "13 or newer is needed")),

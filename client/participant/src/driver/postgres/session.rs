@@ -399,7 +399,8 @@ impl<D: Driver> LocalBranch for SessionBranch<D> {
             return Ok(Settled::DONE);
         }
         let state = &mut *self.state.lock().await;
-        let (own, mut is_broken) = (&mut state.connection, false);
+        let own = &mut state.connection;
+        let mut is_broken = false;
         if own.is_reusable() {
             let finished = roles::finish(own, self.gid, outcome, &self.database.has_roles).await;
             let settled = self.settlement(own, finished, outcome, &mut is_broken).await;

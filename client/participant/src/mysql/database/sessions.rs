@@ -71,10 +71,12 @@ impl Known {
             select = format!("START TRANSACTION WITH CONSISTENT SNAPSHOT; {select}; COMMIT");
         }
         let rows: Vec<Row> = all_rows(connection, select).await?;
-        let (earlier, mut is_fresh) = (std::mem::take(&mut self.transactions), false);
+        let earlier = std::mem::take(&mut self.transactions);
+        let mut is_fresh = false;
         for (id, session, written_rows, lock, since, seconds, is_own, is_of_round) in rows {
             is_fresh |= is_of_round == Some(true);
-            let (earlier, awaited_lock) = (earlier.get(&id), lock.unwrap_or_default());
+            let earlier = earlier.get(&id);
+            let awaited_lock = lock.unwrap_or_default();
             let lasted = Duration::from_secs(seconds.and_then(|it| it.try_into().ok()).unwrap_or(0));
             let transaction = Transaction {
                 wait: since.map(|since| Wait {

@@ -56,7 +56,9 @@ impl EvidenceTable {
         sessions: &[u64],
         depth: usize,
     ) -> Result<BTreeMap<u64, Name>> {
-        let (Self(table), cluster, is_meant) = (self, hex(cluster.0), is_early_row_of(sessions));
+        let Self(table) = self;
+        let cluster = hex(cluster.0);
+        let is_meant = is_early_row_of(sessions);
         let from = |first: &str| format!("FROM {table} WHERE gtrid >= X'{first}' AND gtrid < X'{cluster}FF'");
         let oldest = format!("{UNCOMMITTED}; SELECT gtrid {} ORDER BY gtrid DESC LIMIT {depth}, 1", from(&cluster));
         let oldest: Vec<Vec<u8>> = or_missing(all_rows(connection, oldest).await)?;
@@ -67,7 +69,8 @@ impl EvidenceTable {
             from(&oldest.first().map_or_else(|| cluster.clone(), hex))
         );
         let rows: Vec<(u64, u64, String)> = or_missing(all_rows(connection, last_rows).await)?;
-        let (mut names, mut keys) = (BTreeMap::new(), Vec::new());
+        let mut names = BTreeMap::new();
+        let mut keys = Vec::new();
         for (session, now_ms, row) in &rows {
             let Some(((gtrid, bqual), name)) = parse_row(row, *now_ms) else { continue };
             keys.push(format!("gtrid = X'{gtrid}' AND bqual = X'{bqual}'"));

@@ -92,7 +92,9 @@ impl Tables {
         transaction: &mut Transaction<'_>,
         branch: BranchId,
     ) -> Result<std::result::Result<Locked, Damaged>> {
-        let (Self(database), key, number) = (self, key(branch), branch.number);
+        let Self(database) = self;
+        let key = key(branch);
+        let number = branch.number;
         let statements = format!(
             "SELECT cluster, incarnation FROM {database}.verdict_stamp WHERE id = 1 LOCK IN SHARE MODE; \
              INSERT INTO {database}.verdict_branch (xid, number, state, payload, keep_until_ms) \
@@ -121,7 +123,9 @@ impl Tables {
         row: &Row,
         keep_until: LogTime,
     ) -> Result<bool> {
-        let (Self(database), key, Row { record, payload, reason, .. }) = (self, key(branch), row);
+        let Self(database) = self;
+        let key = key(branch);
+        let Row { record, payload, reason, .. } = row;
         let result = row.stored_result().map_or_else(|| "NULL".to_owned(), |result| format!("X'{}'", hex(result)));
         let text = |text: fn(&Reason) -> &str| match reason {
             Some(reason) => format!("CONVERT(X'{}' USING utf8mb4)", hex(text(reason))),
@@ -170,7 +174,8 @@ impl Tables {
 
     /// Fails at once if another transaction holds the lock.
     pub(super) async fn raise_horizon(&self, transaction: &mut Transaction<'_>, horizon: LogTime) -> Result<()> {
-        let (Self(database), horizon) = (self, signed(horizon.as_millis()));
+        let Self(database) = self;
+        let horizon = signed(horizon.as_millis());
         let raise = format!(
             "SELECT 1 FROM {database}.verdict_horizon WHERE id = 1 FOR UPDATE NOWAIT; \
              UPDATE {database}.verdict_horizon SET horizon_ms = {horizon} WHERE id = 1 AND horizon_ms < {horizon}"
@@ -181,7 +186,8 @@ impl Tables {
     /// Deletes finished branches behind the horizon, and returns how many. It deletes by key, so that no gap is locked.
     pub(super) async fn purge(&self, transaction: &mut Transaction<'_>, horizon: LogTime) -> Result<usize> {
         let Self(database) = self;
-        let (born, horizon) = (hex(&horizon.as_millis().to_be_bytes()[2..]), signed(horizon.as_millis()));
+        let born = hex(&horizon.as_millis().to_be_bytes()[2..]);
+        let horizon = signed(horizon.as_millis());
         let finished = format!("state <> 0 AND keep_until_ms < {horizon}");
         let look = format!(
             "SELECT xid, number FROM {database}.verdict_branch WHERE xid < X'{born}' AND {finished} \
@@ -214,7 +220,8 @@ impl Tables {
     }
 
     pub(super) async fn records(&self, transaction: &mut Transaction<'_>, query: Query) -> Result<Option<Page>> {
-        let (Self(database), Query { after: BranchId { xid, number }, limit }) = (self, query);
+        let Self(database) = self;
+        let Query { after: BranchId { xid, number }, limit } = query;
         let xid = hex(xid.as_bytes());
         // MariaDB uses no index for a comparison of rows.
         let look = format!(
@@ -245,7 +252,8 @@ fn read(stamp: &[SqlRow], row: &[SqlRow], horizon: &[SqlRow]) -> Option<Locked> 
     let retryable: Option<bool> = get(row, 4)?;
     let reason = text.map(|text| Reason::refused(text, source_code.unwrap_or_default(), retryable.unwrap_or_default()));
     let result: Option<Vec<u8>> = get(row, 5)?;
-    let (is_step, result) = (result.is_some(), result.unwrap_or_default());
+    let is_step = result.is_some();
+    let result = result.unwrap_or_default();
     let row = Row {
         record: record_of_state(state.into())?,
         payload: get::<Vec<u8>>(row, 1)?.into(),

@@ -229,7 +229,8 @@ impl Store for PostgresStore {
                 prepared.insert_row_first(&lease, call.branch()).await.map_err(setup_error)?;
             }
             let database = lease.begin(self.isolation).await.map_err(setup_error)?;
-            let (handler, share_stamp) = (&*self.handler, &*self.sql.share_stamp);
+            let handler = &*self.handler;
+            let share_stamp = &*self.sql.share_stamp;
             let mut txn = PostgresTxn { database, handler, share_stamp, prepared, inserts, txn_id: String::new() };
             let result = run_call(&mut txn, call, attempt).await;
             let ended = if result.as_ref().is_err_and(|error| is_lasting(call, error)) && txn.has_ended().await {
@@ -276,7 +277,9 @@ impl Store for PostgresStore {
 
     async fn records(&self, Query { after, limit }: Query) -> Result<Page, TxnError> {
         let lease = self.take().await?;
-        let (xid, number, limit) = (&after.xid.as_bytes()[..], i64::from(after.number), i64::from(limit));
+        let xid = &after.xid.as_bytes()[..];
+        let number = i64::from(after.number);
+        let limit = i64::from(limit);
         let rows = lease.query(&self.sql.records, &[&xid, &number, &limit]).await;
         let rows = lease.record_result(rows).map_err(txn_error)?;
         let horizon = lease.query_one(&self.sql.horizon, &[]).await;
@@ -404,8 +407,10 @@ impl TableTxn for PostgresTxn<'_> {
         let text = row.reason.as_ref().map(|reason| without_nul(&reason.text));
         let source_code = row.reason.as_ref().map(|reason| without_nul(&reason.source_code));
         let retryable = row.reason.as_ref().map(|reason| reason.retryable);
-        let (state, keep_until) = (state_code(row.record), signed(keep_until.as_millis()));
-        let (payload, result) = (&*row.payload, row.stored_result());
+        let state = state_code(row.record);
+        let keep_until = signed(keep_until.as_millis());
+        let payload = &*row.payload;
+        let result = row.stored_result();
         let values: [&(dyn ToSql + Sync); 10] =
             [&xid, &number, &state, &payload, &text, &source_code, &retryable, &keep_until, &self.txn_id, &result];
         let saved = self.database.execute(&self.prepared.save, &values).await;

@@ -60,7 +60,9 @@ impl Checks {
 
 /// Never returns.
 pub(super) async fn run(database: Arc<Database>, inquirer: Arc<LocalInquirer>, turns: Arc<Semaphore>) {
-    let (Database { name, checks, .. }, group, mut is_asked) = (&*database, &inquirer.group, false);
+    let Database { name, checks, .. } = &*database;
+    let group = &inquirer.group;
+    let mut is_asked = false;
     loop {
         let mut checked = checks.last.lock().clone();
         let reads_settings = checked.settings.is_none() || is_asked && group.leads();
@@ -103,7 +105,9 @@ async fn check(
 /// Stops this node if the cluster was restored without it. Also marks a database that the restore did not reach.
 pub(super) async fn compare_incarnations(name: &ResourceName, agent: &Agent<dyn XaDatabase>, inquirer: &LocalInquirer) {
     let Some(own) = inquirer.replica.roster().identity() else { return };
-    let (group, database, cluster) = (&inquirer.group, agent.database(), ClusterId(own.cluster));
+    let group = &inquirer.group;
+    let database = agent.database();
+    let cluster = ClusterId(own.cluster);
     let Ok(found) = database.incarnation(cluster).await else { return };
     if found > own.incarnation {
         group.stop_for_good(format!(

@@ -44,7 +44,8 @@ impl<'a> Trust<'a> {
     }
 
     pub(super) fn tell_agent(&self) {
-        let (agent, (known, confirmation)) = (&self.database.agent, self.read());
+        let agent = &self.database.agent;
+        let (known, confirmation) = self.read();
         let Some(known) = known else {
             agent.set_doubted(false);
             return agent.set_confirmed_identity(confirmation.map(|it| identity_in(&it).to_owned()));
@@ -58,7 +59,8 @@ impl<'a> Trust<'a> {
 
     /// Call it after a sweep of the leader. The next sweep repeats a proposal that got lost.
     pub(super) async fn record_identity(&mut self) {
-        let (Database { name, agent, .. }, LocalInquirer { group, replica, .. }) = (self.database, self.inquirer);
+        let Database { name, agent, .. } = self.database;
+        let LocalInquirer { group, replica, .. } = self.inquirer;
         if group.version() < ClusterVersion::V7 || !self.database.is_in_use(group) {
             return;
         }

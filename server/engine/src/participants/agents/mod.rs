@@ -99,7 +99,9 @@ impl Agents {
                 Some(identity) => agent.with_expected_identity(identity),
                 None => agent,
             };
-            let (agent, options, checks) = (Arc::new(agent), options.clone(), checks::Checks::default());
+            let agent = Arc::new(agent);
+            let options = options.clone();
+            let checks = checks::Checks::default();
             agents.insert(name.clone(), Arc::new(Database { name: name.clone(), agent, options, checks }));
         }
         Ok(Self(agents))
@@ -140,7 +142,8 @@ impl Agents {
         random: &mut StdRng,
         tasks: &Tasks,
     ) -> Arc<SweepResults> {
-        let (results, turns) = (Arc::new(SweepResults::default()), Arc::new(Semaphore::new(PROBED_AT_ONCE)));
+        let results = Arc::new(SweepResults::default());
+        let turns = Arc::new(Semaphore::new(PROBED_AT_ONCE));
         if self.0.values().any(|database| database.agent.database().sessions().is_some()) {
             let parts = (self.clone(), Arc::clone(group), Arc::clone(&results));
             tasks.keep_running("the search for deadlocks", parts, |(agents, group, results)| {
@@ -149,7 +152,8 @@ impl Agents {
         }
         for (name, database) in self.0 {
             results.remove(&name);
-            let (random, driver) = (StdRng::from_rng(random), Arc::clone(database.agent.database()));
+            let random = StdRng::from_rng(random);
+            let driver = Arc::clone(database.agent.database());
             let inquirer = Arc::new(LocalInquirer::new(name, (group, replica), random, Some(driver)));
             let parts = (Arc::clone(&database), Arc::clone(&inquirer), Arc::clone(&results));
             tasks.keep_running("the agent of a database", parts, |(database, inquirer, results)| {

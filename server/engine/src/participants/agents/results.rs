@@ -71,7 +71,8 @@ impl SweepResults {
         let prepared_at = |(branch, seen_at): (BranchId, Instant)| {
             (branch, inquirer.unseen(branch).and_then(|unseen| seen_at.checked_sub(unseen)).unwrap_or(seen_at))
         };
-        let (error, held) = (sweep.error().map(str::to_owned), sweep.held().map(prepared_at));
+        let error = sweep.error().map(str::to_owned);
+        let held = sweep.held().map(prepared_at);
         let mut results = self.results.lock();
         let result = results.entry(resource.clone()).or_default().get_or_insert_default();
         if !std::mem::take(&mut result.is_newer_than_sweep) {

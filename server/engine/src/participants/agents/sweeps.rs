@@ -35,10 +35,13 @@ pub(in crate::participants) fn new_sweep(
 
 /// Never returns.
 pub(super) async fn run(database: Arc<Database>, inquirer: Arc<LocalInquirer>, results: Arc<SweepResults>) {
-    let (Database { name, agent, options, .. }, group) = (&*database, &inquirer.group);
+    let Database { name, agent, options, .. } = &*database;
+    let group = &inquirer.group;
     let mut sweep = new_sweep(name.clone(), Arc::clone(agent) as _, options);
-    let (mut trust, mut may_hold_branches) = (Trust::new(&database, &inquirer), false);
-    let (mut busy_at, mut compare_at) = (Instant::now(), Instant::now());
+    let mut trust = Trust::new(&database, &inquirer);
+    let mut may_hold_branches = false;
+    let mut busy_at = Instant::now();
+    let mut compare_at = Instant::now();
     loop {
         trust.tell_agent();
         let is_in_use = database.is_in_use(group);

@@ -106,7 +106,8 @@ impl Filter {
 
     pub(super) fn search(&self) -> Result<Search, Problem> {
         let state = self.state.as_str();
-        let (is_open, is_ended) = (open_states().any(|it| it == state), ENDED_STATES.contains(&state));
+        let is_open = open_states().any(|it| it == state);
+        let is_ended = ENDED_STATES.contains(&state);
         if !(is_open || is_ended || state.is_empty()) {
             return Err(Problem::invalid(format!("state: there is no state {state:?}")));
         }

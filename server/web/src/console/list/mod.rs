@@ -19,7 +19,9 @@ use super::{
 
 pub(super) async fn show(page: Page, uri: Uri, Query(filter): Query<Filter>) -> Html {
     let (filter, query) = filter.complete(&uri);
-    let (search, cluster, may_operate) = (filter.search()?, &page.visitor.cluster, page.summary.may_operate());
+    let search = filter.search()?;
+    let cluster = &page.visitor.cluster;
+    let may_operate = page.summary.may_operate();
     let open = match &search.open {
         None => OpenPage::default(),
         Some(wanted) => match open::find(cluster, wanted).await {

@@ -80,7 +80,8 @@ pub(super) async fn find(cluster: &Verdict, wanted: &Wanted) -> Result<OpenPage,
         Some(_) if wanted.matches_only_sagas() => Found::default(),
         sagas => find_statuses(cluster, wanted, sagas.as_ref()).await?,
     };
-    let (Found { mut rows, next }, limit) = (sagas.unwrap_or_default(), wanted.list.limit as usize);
+    let Found { mut rows, next } = sagas.unwrap_or_default();
+    let limit = wanted.list.limit as usize;
     let mut next = next.into_iter().chain(others.next).min();
     rows.extend(others.rows);
     rows.retain(|(xid, _)| next.is_none_or(|next| *xid <= next));
@@ -94,7 +95,9 @@ pub(super) async fn find(cluster: &Verdict, wanted: &Wanted) -> Result<OpenPage,
 }
 
 async fn find_sagas(cluster: &Verdict, wanted: &Wanted) -> Result<Found, CallError> {
-    let (mut rows, mut after, mut searched) = (Vec::new(), wanted.list.after, 0);
+    let mut rows = Vec::new();
+    let mut after = wanted.list.after;
+    let mut searched = 0;
     loop {
         let request = ListSagasRequest {
             text: wanted.text.clone(),
@@ -119,7 +122,10 @@ async fn find_sagas(cluster: &Verdict, wanted: &Wanted) -> Result<Found, CallErr
 
 /// With `sagas`, it skips all sagas, and reads no further than their page goes.
 async fn find_statuses(cluster: &Verdict, wanted: &Wanted, sagas: Option<&Found>) -> Result<Found, CallError> {
-    let (mut query, mut rows, mut searched, mut listed) = (wanted.list.clone(), Vec::new(), 0, Vec::new());
+    let mut query = wanted.list.clone();
+    let mut rows = Vec::new();
+    let mut searched = 0;
+    let mut listed = Vec::new();
     let only = Xid::parse(&wanted.text).ok();
     query.after = query.after.max(only.and_then(previous_xid));
     let is_candidate = |status: &TransactionStatus| {
@@ -135,7 +141,8 @@ async fn find_statuses(cluster: &Verdict, wanted: &Wanted, sagas: Option<&Found>
             if !is_candidate(&status) {
                 continue;
             }
-            let (xid, transaction) = (status.xid, view(status));
+            let xid = status.xid;
+            let transaction = view(status);
             if transaction.saga && lists_sagas && find_listed(&listed, xid).is_none() {
                 let after_xid = previous_xid(xid).map(Xid::to_wire).unwrap_or_default();
                 let reply = cluster.list_sagas(ListSagasRequest { after_xid, ..ListSagasRequest::default() }).await;

@@ -111,7 +111,8 @@ impl<N: Copy + Ord, L: Copy> Graph<N, L> {
 
     /// The labels on a shortest way from a node to itself.
     fn cycle(&self, start: N) -> Option<Vec<L>> {
-        let (mut reached, mut queue) = (BTreeMap::new(), VecDeque::from([start]));
+        let mut reached = BTreeMap::new();
+        let mut queue = VecDeque::from([start]);
         while !reached.contains_key(&start) {
             let from = queue.pop_front()?;
             for &(to, label) in self.0.get(&from).into_iter().flatten() {

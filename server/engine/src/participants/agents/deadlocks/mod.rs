@@ -164,11 +164,14 @@ impl Search {
 
     /// All at the same moment, because several databases may share the views of one server.
     async fn read_all(&mut self, cluster: ClusterId) {
-        let (round, includes_idle) = (self.group.now().as_millis(), Instant::now() >= self.read_all_at);
+        let round = self.group.now().as_millis();
+        let includes_idle = Instant::now() >= self.read_all_at;
         if includes_idle {
             self.read_all_at = Instant::now() + IDLE_PAUSE;
         }
-        let (mut reads, working, locks) = (Vec::new(), self.results.working(), &self.results.locks);
+        let mut reads = Vec::new();
+        let working = self.results.working();
+        let locks = &self.results.locks;
         for watched in &mut self.databases {
             if working.contains(&watched.database.name) {
                 reads.push(watched.read(cluster, round, includes_idle, locks));
@@ -186,7 +189,8 @@ impl Search {
             self.databases.iter().flat_map(|it| &it.reading.sessions).filter_map(|it| it.xid).collect();
         let blocks =
             self.group.prefetch(|prefetch, ledger| xids.iter().for_each(|xid| prefetch.add(ledger, Some(*xid), None)));
-        let (_blocks, mut named) = (blocks.await.ok()?, Named::default());
+        let _blocks = blocks.await.ok()?;
+        let mut named = Named::default();
         self.group.read(|ledger, _| {
             for Watched { database, reading, .. } in &mut self.databases {
                 for session in &mut reading.sessions {
@@ -221,7 +225,8 @@ impl Search {
                 |tenant| resources.iter().copied().filter(|it| ledger.settings().may_use(tenant, it)).collect();
             ledger.settings().tenants.keys().map(Some).chain([None]).map(usable).collect()
         });
-        let (mut ended, mut deadlocks) = (ended.clone(), Vec::new());
+        let mut ended = ended.clone();
+        let mut deadlocks = Vec::new();
         for group in groups {
             let merged = edges.iter().filter(|edge| group.contains(&edge.resource));
             deadlocks.extend(graph::find(merged, &ended, |xid| may_lose.contains(&xid)));
@@ -232,7 +237,8 @@ impl Search {
 
     /// Returns whether the abort is recorded. It is not if this node has been deposed.
     async fn abort(&self, deadlock: &Deadlock<'_>) -> bool {
-        let (xid, text) = (deadlock.victim, deadlock.describe());
+        let xid = deadlock.victim;
+        let text = deadlock.describe();
         drop(self.group.request(Request::Rollback { xid, reason: Reason::refused(&text, SOURCE_CODE, true) }).await);
         let is_recorded = self.group.read(|ledger, _| is_aborted(ledger, xid));
         if is_recorded {

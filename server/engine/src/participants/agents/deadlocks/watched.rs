@@ -41,7 +41,8 @@ impl Watched {
 
     /// An idle database that gives no hints is read only if `includes_idle` is set.
     pub(super) async fn read(&mut self, cluster: ClusterId, round: u64, includes_idle: bool, results: &LockWaits) {
-        let (name, was_idle) = (&self.database.name, std::mem::take(&mut self.reading).sessions.is_empty());
+        let name = &self.database.name;
+        let was_idle = std::mem::take(&mut self.reading).sessions.is_empty();
         let Some(sessions) = self.database.agent.database().sessions() else { return };
         results.readings.lock().entry(name.clone()).or_insert(Ok(Vec::new()));
         let is_due = sessions.take_hint().unwrap_or(includes_idle) || !was_idle || self.is_hot();
@@ -67,7 +68,8 @@ impl Watched {
 
     /// Cancels the waiting statements of ended transactions at once, and disconnects the sessions that stay.
     pub(super) async fn end_sessions(&mut self, cluster: ClusterId, named: &Named, results: &LockWaits) {
-        let (earlier, mut due) = (std::mem::take(&mut self.doomed), Vec::new());
+        let earlier = std::mem::take(&mut self.doomed);
+        let mut due = Vec::new();
         for session in self.reading.sessions.iter().filter(|session| session.id != 0) {
             let Some(xid) = session.xid.filter(|xid| named.ended.contains(xid)) else { continue };
             let since = earlier.get(&(session.id, xid)).copied().unwrap_or_else(Instant::now);
