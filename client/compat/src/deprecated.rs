@@ -1,4 +1,4 @@
-//! The modules of release 3d1344c that are now in `verdict-participant`.
+//! The modules of release 0.1.0 that are now in `verdict-participant`.
 
 #[doc(hidden)]
 pub use verdict_participant::conformance;

@@ -1,4 +1,4 @@
-//! `verdict-client` with the modules `resource`, `participant` and `conformance` of release 3d1344c.
+//! `verdict-client` with the modules `resource`, `participant` and `conformance` of release 0.1.0.
 //!
 //! ```no_run
 //! // In Cargo.toml: verdict-client = { package = "verdict-compat", path = "…" }

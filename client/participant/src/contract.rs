@@ -139,7 +139,7 @@ pub trait ResourceManager: Send + Sync + fmt::Debug + 'static {
     /// Whether a prepared branch may be rolled back if its transaction is unknown to the cluster (presumed abort).
     /// False for a database that may have lost data it had acknowledged: there, only a recorded outcome ends a branch.
     fn allows_presumed_abort(&self) -> bool {
-        #[allow(deprecated, reason = "a manager written for 3d1344c overrides the old name")]
+        #[allow(deprecated, reason = "a manager written for 0.1.0 overrides the old name")]
         self.presumes()
     }
 

@@ -1,4 +1,4 @@
-//! The names of release 3d1344c.
+//! The names of release 0.1.0.
 
 use crate::{LogTime, Xid};
 

@@ -208,7 +208,7 @@ pub(crate) struct HelloReply {
     pub(crate) acknowledged: Option<LogId>,
 }
 
-/// Follows a [`HelloReply`] in the same body. Release 487a5e0 does not send it, and ignores it.
+/// Follows a [`HelloReply`] in the same body. Release 0.1.1 does not send it, and ignores it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct MemberView {
     pub(crate) identity: Option<Identity>,
@@ -219,7 +219,7 @@ pub(crate) struct MemberView {
     pub(crate) retired: BTreeSet<NodeId>,
 }
 
-/// Follows the [`MemberView`]. Release 74d4b98 does not send it, and ignores it.
+/// Follows the [`MemberView`]. Release 0.1.2 does not send it, and ignores it.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct HelloDetails {
     /// The leader under which [`HelloReply::acknowledged`] was durable.

@@ -42,7 +42,7 @@ pub struct Options {
 pub struct Compatibility {
     /// The highest version of a cluster that this node initializes. The versions of the other founders may lower it.
     pub initial_version: ClusterVersion,
-    /// Sends the details of errors as release 3d1344c did. Clients of release 487a5e0 cannot read them.
+    /// Sends the details of errors as release 0.1.0 did. Clients of release 0.1.1 cannot read them.
     pub bare_error_details: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Configuration keys and commands as release 3d1344c spelled them. They are translated before anything else reads them, so
+//! Configuration keys and commands as release 0.1.0 spelled them. They are translated before anything else reads them, so
 //! no help text or error message offers them.
 
 use std::ffi::OsString;

@@ -312,7 +312,7 @@ impl<D: XaDatabase + ?Sized> ResourceManager for Agent<D> {
         Ok(prepared.into_iter().map(|listed| listed.branch).collect())
     }
 
-    // A wrapper written for 3d1344c forwards the old name, whose default would allow the rollback.
+    // A wrapper written for 0.1.0 forwards the old name, whose default would allow the rollback.
     fn presumes(&self) -> bool {
         self.allows_presumed_abort()
     }

@@ -219,7 +219,7 @@ pub trait XaDatabase: fmt::Debug + Send + Sync + 'static {
         Ok((prepared, self.probe().await?))
     }
 
-    /// The `system` of its identity as dc71d81 and earlier releases read it, if that differs.
+    /// The `system` of its identity as 0.1.3 and earlier releases read it, if that differs.
     #[doc(hidden)]
     async fn released_system(&self) -> Result<Option<String>, NotAnswered> {
         Ok(None)

@@ -15,7 +15,7 @@ impl Group {
     }
 
     /// Refuses a node whose program is too old, once the entry at which it would stop is purged. It would get snapshots
-    /// instead, and release 487a5e0 goes on serving with its old ledger if it cannot read them.
+    /// instead, and release 0.1.1 goes on serving with its old ledger if it cannot read them.
     pub(crate) fn check_program(&self, replica: &Replica, node: u64, highest: u32) -> Result<(), String> {
         if highest >= ClusterVersion::HIGHEST.number() {
             return Ok(());

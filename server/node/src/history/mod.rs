@@ -107,7 +107,7 @@ impl SledHistory {
         Ok(Self { shared, writer: Mutex::new(Some(writer)) })
     }
 
-    /// Rows are packed only when the node cannot go back to release 487a5e0, which would miss most of them.
+    /// Rows are packed only when the node cannot go back to release 0.1.1, which would miss most of them.
     pub(crate) fn follow_version(&self, cluster_version: u32) {
         self.shared.may_pack.store(cluster_version >= ClusterVersion::V5.number(), Relaxed);
     }

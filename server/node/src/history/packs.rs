@@ -1,7 +1,7 @@
 //! Ended transactions in a tree of sled, several in one record: sled takes about as long for 64 as for one.
 //!
 //! A record is a *pack* of rows in the order of their keys, and has the key of its last row. Packs do not overlap. A pack
-//! of one row is that row's protobuf message, as release 487a5e0 has it. Each earlier row is appended as a further field.
+//! of one row is that row's protobuf message, as release 0.1.1 has it. Each earlier row is appended as a further field.
 
 use std::{
     iter,

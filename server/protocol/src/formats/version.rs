@@ -9,9 +9,9 @@ use std::fmt;
 pub struct ClusterVersion(u8);
 
 impl ClusterVersion {
-    /// Release 3d1344c. Its log is replayed, and upgraded before the cluster serves.
+    /// Release 0.1.0. Its log is replayed, and upgraded before the cluster serves.
     pub const V1: Self = Self(1);
-    /// Release 487a5e0.
+    /// Release 0.1.1.
     pub const V4: Self = Self(4);
     /// The outcome of a saga records that its results were dropped, an expiry holds if the clocks are set back, and a
     /// saga may take `retention.longest_lifetime`.

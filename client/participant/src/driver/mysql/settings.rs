@@ -39,7 +39,7 @@ impl Settings {
         ["read_only", "innodb_read_only"].iter().any(|name| self.get(name) != "OFF" && !self.get(name).is_empty())
     }
 
-    /// How dc71d81 and earlier releases identify the server.
+    /// How 0.1.3 and earlier releases identify the server.
     pub(crate) fn server(&self) -> String {
         let own = [self.get("server_uuid"), self.get("server_uid")].into_iter().find(|name| !name.is_empty());
         own.map_or_else(|| format!("{}:{}", self.get("hostname"), self.get("port")), ToOwned::to_owned)

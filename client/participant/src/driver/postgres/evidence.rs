@@ -9,7 +9,7 @@ use bytes::Bytes;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Evidence {
     pub(crate) xid8: u64,
-    /// `system_identifier` of `pg_control_system()`. Release 3d1344c wrote none: `734@1`.
+    /// `system_identifier` of `pg_control_system()`. Release 0.1.0 wrote none: `734@1`.
     pub(crate) system: Option<i64>,
     pub(crate) timeline: u32,
 }

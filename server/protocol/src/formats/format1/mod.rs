@@ -1,4 +1,4 @@
-//! Cluster version 1: reads the entries and snapshots of release 3d1344c.
+//! Cluster version 1: reads the entries and snapshots of release 0.1.0.
 //!
 //! They are translated into today's types and applied by today's ledger. Where the rules have changed since, the ledger
 //! asks [`rules`] for those of its version, because another rule could commit what that release has aborted. A cluster
