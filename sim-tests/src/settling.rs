@@ -32,6 +32,14 @@ pub(crate) async fn settle_everything(world: &Arc<World>) -> Result<Duration, Ve
     Ok(took)
 }
 
+/// A deposed leader that stays cut off from its peers may prepare a branch at any time, also during the last checks.
+pub(crate) async fn settle_late_branches(world: &Arc<World>) -> Result<(), Vec<String>> {
+    while world.shared.branches_in_doubt() > 0 {
+        settle(world).await?;
+    }
+    Ok(())
+}
+
 /// Some branches may wait for a participant that is away, for example if it decides. I7 knows which, and judges the others.
 async fn settle_at_present_participants(world: &World) {
     let (shared, until) = (&world.shared, now() + SETTLES_WITHIN);
