@@ -50,6 +50,13 @@
           <include>mysql/table/verdict_branch.sql</include>
         </includes>
       </resource>
+      <resource>
+        <directory>${checkout}</directory>
+        <targetPath>META-INF</targetPath>
+        <includes>
+          <include>LICENSE</include>
+        </includes>
+      </resource>
     </resources>
     <plugins>
       <plugin>
