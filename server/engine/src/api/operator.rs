@@ -57,10 +57,6 @@ impl Operator for Service {
         &self,
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderResponse>, Status> {
-        let mut request = request;
-        if request.get_ref().from == 0 {
-            request.get_mut().from = self.0.group.leader().map_or(0, |leader| leader.0);
-        }
         self.0.route(request).await
     }
 
@@ -119,6 +115,13 @@ impl LeaderCall for TransferLeaderRequest {
     const KIND: u32 = 9;
     const METHOD: &'static str = "Operator/TransferLeader";
     type Reply = TransferLeaderResponse;
+
+    /// The call replaces the first leader that this node learns of. It may know none yet when the call arrives.
+    fn before_attempt(&mut self, api: &ApiContext) {
+        if self.from == 0 {
+            self.from = api.group.leader().map_or(0, |leader| leader.0);
+        }
+    }
 
     async fn serve(self, api: &Call<'_>) -> Result<TransferLeaderResponse, ApiError> {
         let to = (self.to != 0).then_some(NodeId(self.to));

@@ -53,6 +53,9 @@ pub(super) trait LeaderCall: Message + Clone + Default + 'static {
         (&[], "")
     }
 
+    /// Lets the node that was called complete the request, so that a repeat at the next leader does no harm.
+    fn before_attempt(&mut self, _api: &ApiContext) {}
+
     fn serve(self, api: &Call<'_>) -> impl Future<Output = Result<Self::Reply, ApiError>> + Send;
 }
 
@@ -103,12 +106,13 @@ impl ApiContext {
     /// So the client waits only for the election, and not for its own next attempt.
     pub(super) async fn answer<C: LeaderCall>(
         self: &Arc<Self>,
-        call: C,
+        mut call: C,
         caller: Option<&Caller>,
     ) -> Result<C::Reply, ApiError> {
         let give_up_at = Instant::now() + LEADER_TIMEOUT;
         loop {
             let leadership_changed = self.group.leadership_changed.notified();
+            call.before_attempt(self);
             match self.answer_once(call.clone(), caller).await {
                 Err(error) if error.needs_new_leader() && Instant::now() < give_up_at => {
                     // If only the connection was lost, the leader stays the same and nothing is notified.
