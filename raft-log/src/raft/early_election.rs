@@ -30,7 +30,9 @@ pub(crate) async fn run<M: StateMachine>(running: &Running<M>, mut disconnects: 
         // The leader's last messages may still be processed, here and at the other followers.
         let silent_from = at + options.heartbeat / 5;
         sleep_until(silent_from + options.election_max).await;
-        for _ in roster.voters().into_iter().filter(|voter| *voter != peer && *voter < options.node) {
+        // A node that has handed over had a reason, which probably still holds.
+        let stands_last = peer_logs.has_handed_over_to(before.1);
+        for _ in roster.voters().into_iter().filter(|voter| stands_last || *voter != peer && *voter < options.node) {
             sleep(options.heartbeat / 2).await;
         }
         if leadership() == before && !peer_logs.active_since(silent_from).contains(&peer) {

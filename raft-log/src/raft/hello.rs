@@ -41,6 +41,8 @@ pub(crate) struct PeerLogs {
     slow_at: Arc<Mutex<Option<Instant>>>,
     /// The leadership of this node that must send them nothing now; see [`super::check_quorum`].
     silenced: Arc<Mutex<Option<Vote>>>,
+    /// The last term in which this node asked one of them to take over.
+    handed_over_in: Arc<Mutex<Option<u64>>>,
 }
 
 #[derive(Debug)]
@@ -75,6 +77,15 @@ impl PeerLogs {
 
     pub(crate) fn is_silenced(&self, leadership: Vote) -> bool {
         *self.silenced.lock() == Some(leadership)
+    }
+
+    pub(crate) fn record_handover(&self, term: u64) {
+        *self.handed_over_in.lock() = Some(term);
+    }
+
+    /// Whether the leader of this term got the leadership from this node.
+    pub(crate) fn has_handed_over_to(&self, term: u64) -> bool {
+        self.handed_over_in.lock().is_some_and(|own| own + 1 == term)
     }
 
     pub(crate) fn record_slow(&self, are_slow: bool) {

@@ -186,6 +186,7 @@ impl<M: StateMachine> Running<M> {
             return Err(TransferError::NotLeader { leader: before.leader });
         }
         let to = self.choose_successor(to)?;
+        self.peer_logs.record_handover(before.term);
         if let Err(fatal) = self.raft.trigger().transfer_leader(to.0).await {
             return Err(TransferError::Stopped { reason: self.stop_reason(&fatal) });
         }
