@@ -91,6 +91,8 @@ pub(crate) async fn put_back(world: &World, random: &mut StdRng) {
     }
     sleep(draw_pause(random, 2_000)).await;
     world.kill(Host::Node(node), false);
+    // If the node had just started, its catching up has counted as its repair.
+    *shared.damaged_node.lock() = Some(node);
     replace(world, node, copy);
     world.record_fault(Host::Node(node), "is started with an older copy of its data folder");
     world.restart(Host::Node(node));
