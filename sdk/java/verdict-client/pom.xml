@@ -50,13 +50,6 @@
           <include>mysql/table/verdict_branch.sql</include>
         </includes>
       </resource>
-      <resource>
-        <directory>${checkout}</directory>
-        <targetPath>META-INF</targetPath>
-        <includes>
-          <include>LICENSE</include>
-        </includes>
-      </resource>
     </resources>
     <plugins>
       <plugin>
