@@ -7,13 +7,13 @@ use verdict_client::{Clock, LogTime, Verdict, wire::millis};
 use verdict_proto::{
     peer::v1::peer_server::PeerServer,
     v1::{
-        backups_server::BackupsServer, branches_server::BranchesServer, holds_server::HoldsServer,
-        operator_server::OperatorServer, restores_server::RestoresServer, sagas_server::SagasServer,
-        transactions_server::TransactionsServer, web_steps_server::WebStepsServer,
+        backups_server::BackupsServer, branches_server::BranchesServer, cluster_server::ClusterServer,
+        holds_server::HoldsServer, operator_server::OperatorServer, restores_server::RestoresServer,
+        sagas_server::SagasServer, transactions_server::TransactionsServer, web_steps_server::WebStepsServer,
     },
 };
 use verdict_raft_log::files::{Spawn, testing::SimDisk};
-use verdict_server::{Databases, Environment, Node, Options, Transport};
+use verdict_server::{Compatibility, Databases, Environment, Membership, Node, Options, Transport};
 
 use crate::history::now;
 
@@ -28,7 +28,7 @@ impl Clock for AheadClock {
 }
 
 pub(crate) fn node_address(node: u64) -> SocketAddr {
-    ([10, 3, 0, u8::try_from(node).expect("there are four")], 7100).into()
+    ([10, 3, 0, u8::try_from(node).expect("there are few")], 7100).into()
 }
 
 pub(crate) fn connect(nodes: impl Iterator<Item = u64>, seed: u64, ahead_ms: u64) -> Verdict {
@@ -40,11 +40,12 @@ pub(crate) fn connect(nodes: impl Iterator<Item = u64>, seed: u64, ahead_ms: u64
 
 pub(crate) async fn serve_node(options: Options, disk: SimDisk, transport: Arc<dyn Transport>) {
     let log_driver = Spawn::Task { write: Duration::ZERO, sync: Duration::from_millis(2) };
-    serve_node_with(options, (disk, log_driver), transport, Databases::new()).await;
+    serve_node_with(options, Compatibility::default(), (disk, log_driver), transport, Databases::new()).await;
 }
 
 pub(crate) async fn serve_node_with(
     mut options: Options,
+    compatibility: Compatibility,
     (disk, log_driver): (SimDisk, Spawn),
     transport: Arc<dyn Transport>,
     databases: Databases,
@@ -60,7 +61,8 @@ pub(crate) async fn serve_node_with(
         databases,
         history: None,
     };
-    let started = Node::start(options, environment).await.expect("nothing is wrong with its disk");
+    let started = Node::start_member(options, compatibility, Membership::default(), environment).await;
+    let started = started.expect("nothing is wrong with its disk");
     let services = started.services();
     let served = Server::builder()
         .add_service(TransactionsServer::new(services.transactions()))
@@ -69,6 +71,7 @@ pub(crate) async fn serve_node_with(
         .add_service(BranchesServer::new(services.branches()))
         .add_service(HoldsServer::new(services.holds()))
         .add_service(OperatorServer::new(services.operator()))
+        .add_service(ClusterServer::new(services.cluster()))
         .add_service(BackupsServer::new(services.backups()))
         .add_service(RestoresServer::new(services.restores()))
         .add_service(PeerServer::new(services.peer()))

@@ -12,12 +12,13 @@ use rand::rngs::StdRng;
 use crate::{
     bad_day,
     history::{Event, History, now},
-    members,
+    members, minority,
     randomness::stream,
     report::Report,
     restore, waiting, web,
 };
 
+#[derive(Clone, Copy)]
 pub(crate) struct Script {
     /// The name of its counter.
     pub name: &'static str,
@@ -29,7 +30,7 @@ pub(crate) struct Script {
 /// The seeds take them in turn.
 fn all() -> Vec<Script> {
     let others = [restore::SCRIPT, members::SCRIPT];
-    bad_day::SCRIPTS.into_iter().chain(waiting::SCRIPTS).chain(web::SCRIPTS).chain(others).collect()
+    [bad_day::SCRIPTS.as_slice(), &minority::SCRIPTS, &waiting::SCRIPTS, &web::SCRIPTS, &others].concat()
 }
 
 pub(crate) fn names() -> Vec<&'static str> {

@@ -23,19 +23,19 @@ pub(crate) async fn run<M: StateMachine>(running: &Running<M>, mut disconnects: 
         (status.leader, status.term)
     };
     while let Some((peer, at)) = disconnects.recv().await {
-        let before = leadership();
-        if before.0 != Some(peer) {
+        let (leader, term) = leadership();
+        if leader != Some(peer) {
             continue;
         }
         // The leader's last messages may still be processed, here and at the other followers.
         let silent_from = at + options.heartbeat / 5;
         sleep_until(silent_from + options.election_max).await;
         // A node that has handed over had a reason, which probably still holds.
-        let stands_last = peer_logs.has_handed_over_to(before.1);
+        let stands_last = peer_logs.handed_over_before(term);
         for _ in roster.voters().into_iter().filter(|voter| stands_last || *voter != peer && *voter < options.node) {
             sleep(options.heartbeat / 2).await;
         }
-        if leadership() == before && !peer_logs.active_since(silent_from).contains(&peer) {
+        if leadership() == (leader, term) && !peer_logs.active_since(silent_from).contains(&peer) {
             // Fails only if the replica has stopped; its status shows why.
             raft.trigger().elect(true).await.ok();
         }

@@ -83,8 +83,8 @@ impl PeerLogs {
         *self.handed_over_in.lock() = Some(term);
     }
 
-    /// Whether the leader of this term got the leadership from this node.
-    pub(crate) fn has_handed_over_to(&self, term: u64) -> bool {
+    /// Whether this node asked another one to take over, in the term before this one.
+    pub(crate) fn handed_over_before(&self, term: u64) -> bool {
         self.handed_over_in.lock().is_some_and(|own| own + 1 == term)
     }
 

@@ -12,11 +12,12 @@ use madsim::runtime::{Handle, NodeHandle};
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
 use verdict_client::{BranchId, Outcome, ResourceName, Verdict, Xid};
+use verdict_protocol::ClusterVersion;
 use verdict_raft_log::{
     NodeId,
     files::{Pace, Spawn, testing::SimDisk},
 };
-use verdict_server::{DatabaseOptions, GrpcTransport, Options, ParticipantAddress};
+use verdict_server::{Compatibility, DatabaseOptions, GrpcTransport, Options, ParticipantAddress};
 
 use self::database::{Pool, Server};
 use crate::{
@@ -28,9 +29,10 @@ const STATUS: &str = "I12 a status never goes back";
 const SESSIONS: &str = "I35 a database gets a bounded number of sessions and statements";
 const HANDOVERS: &str = "I36 the leadership moves only if that can help";
 const FAILOVER: &str = "I37 after a failover only recorded outcomes end branches";
+const HOLDS: &str = "holds are required only where an application can send them";
 const DEADLOCKS: &str = "I38 a deadlock ends soon, and harms only its victim";
 
-pub(crate) const SCRIPTS: [Script; 7] = [
+pub(crate) const SCRIPTS: [Script; 8] = [
     Script {
         name: "! transactions deadlocked across databases",
         invariant: DEADLOCKS,
@@ -66,6 +68,11 @@ pub(crate) const SCRIPTS: [Script; 7] = [
         invariant: HANDOVERS,
         play: |random, _| Box::pin(scenarios::the_nodes_are_far_apart(random)),
     },
+    Script {
+        name: "! an application died before the cluster had holds",
+        invariant: HOLDS,
+        play: |random, _| Box::pin(scenarios::holds_come_with_an_upgrade(random)),
+    },
 ];
 
 /// Three nodes with default timeouts, and the databases `bank` and `shop`.
@@ -84,6 +91,10 @@ fn name(resource: &str) -> ResourceName {
 
 impl World {
     async fn start(random: &mut StdRng) -> Self {
+        Self::start_at(ClusterVersion::HIGHEST, random).await
+    }
+
+    async fn start_at(version: ClusterVersion, random: &mut StdRng) -> Self {
         let databases = BTreeMap::from(["bank", "shop"].map(|name| (name, Server::default())));
         let (connections, pace) = (random.random_range(2..=8), Pace::default());
         let nodes = [1, 2, 3].map(|node| {
@@ -91,6 +102,8 @@ impl World {
             let mut options = Options::new("bad-day", NodeId(node), members);
             let address = || ParticipantAddress::Database(DatabaseOptions::default());
             options.resources = databases.keys().map(|it| (name(it), address())).collect();
+            let mut compatibility = Compatibility::default();
+            compatibility.initial_version = version;
             let disk = SimDisk::new();
             let (own_disk, databases, pace) = (disk.clone(), databases.clone(), pace.clone());
             let serve = move || {
@@ -98,7 +111,13 @@ impl World {
                     .iter()
                     .map(|(it, server)| (name(it), Arc::new(Pool::new(node, server, connections)) as _));
                 let log = (own_disk.clone(), Spawn::PacedTask(pace.clone()));
-                serve_node_with(options.clone(), log, Arc::new(GrpcTransport::default()), pools.collect())
+                serve_node_with(
+                    options.clone(),
+                    compatibility.clone(),
+                    log,
+                    Arc::new(GrpcTransport::default()),
+                    pools.collect(),
+                )
             };
             (Handle::current().create_node().ip(node_address(node).ip()).init(serve).build(), disk)
         });

@@ -4,7 +4,6 @@
 
 mod horizons;
 mod interventions;
-mod services;
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,9 +15,9 @@ use verdict_participant::{TransactionHandler, TransactionStep};
 use verdict_raft_log::{NodeId, files::testing::SimDisk};
 use verdict_server::{Options, ParticipantAddress};
 
-use self::services::{Service, Services};
 use crate::{
     script_nodes::{connect, node_address, serve_node},
+    script_services::{Service, Services},
     scripts::Script,
 };
 

@@ -26,6 +26,8 @@ const UNLISTED: u32 = 99;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The deadline of clients that repeat Commit early.
 const SHORT_DEADLINE: Duration = Duration::from_millis(100);
+/// After this many attempts they take the usual deadline. The links of a slow leader may never meet the short one.
+const SHORT_ATTEMPTS: u32 = 30;
 
 impl Worker {
     /// Registers the branches. Leaves some of those that were registered out of Commit's list, which is allowed.
@@ -53,6 +55,7 @@ impl Worker {
         let votes_early = self.with_probability(0.3);
         let impatient = self.with_probability(0.4).then(|| self.verdict.with_deadline(SHORT_DEADLINE));
         let mut transaction = impatient.as_ref().unwrap_or(&self.verdict).resume(xid);
+        let mut patient = self.verdict.resume(xid);
         let mut prepared = Vec::new();
         for mut branch in branches {
             let voted = self.prepare(xid, &branch).await;
@@ -69,6 +72,7 @@ impl Worker {
             } else {
                 branch.vote = voted;
             }
+            patient.add_branch(branch.clone()).expect("the numbers differ");
             transaction.add_branch(branch).expect("the numbers differ");
         }
         if self.with_probability(0.15) {
@@ -92,9 +96,9 @@ impl Worker {
             }
         };
         self.pause(pause).await;
-        loop {
+        for attempt in 0.. {
             let call = self.record_request(xid, Request::Commit);
-            let done = transaction.commit().await;
+            let done = if attempt < SHORT_ATTEMPTS { &transaction } else { &patient }.commit().await;
             let unknown = matches!(done, Err(CallError::Unknown { .. }));
             if self.record_decision(call, xid, Request::Commit, done) {
                 return;

@@ -197,6 +197,18 @@ mod tests {
     }
 
     #[test]
+    fn a_late_or_repeated_announcement_changes_nothing() {
+        let (all, now) = (Handovers::default(), Instant::now());
+        let hand_over = |term: u64, at: Instant| all.record(Handover { term, from: term, ..Handover::default() }, at);
+        hand_over(1, now);
+        hand_over(2, now);
+        hand_over(1, now + TRIAL);
+        hand_over(2, now + TRIAL);
+        assert!(all.has_handed_back(2, 1, 3, now + TRIAL));
+        assert!(!all.has_handed_back(2, 1, 3, now + TRIAL * 2));
+    }
+
+    #[test]
     fn there_is_no_pause_after_a_handover_that_helped_or_for_another_resource() {
         assert_eq!(handovers([(0, "shop"), (11, "shop"), (12, "shop"), (13, "bank")]), [0, 11, 13]);
     }

@@ -52,11 +52,12 @@ pub(crate) async fn transfer(
 ) {
     // There may have been a handover meanwhile, to another node or for another reason. This is no sign that it did not help.
     let Some(before) = Some(replica.status()).filter(Status::leads) else { return };
-    let (handovers, term, now) = (&peers.handovers, before.term, Instant::now());
+    let handovers = &peers.handovers;
+    let now = Instant::now();
     let Some(levels) = handovers.admit(is_in_series(peers, &before), missed, reason, now) else { return };
     let has_failed = |to: NodeId| {
         handovers.has_missed(to.0, missed, now)
-            || !missed.is_empty() && handovers.has_handed_back(to.0, before.node.0, term, now)
+            || !missed.is_empty() && handovers.has_handed_back(to.0, before.node.0, before.term, now)
     };
     if to.is_some_and(has_failed) {
         return;
@@ -68,8 +69,8 @@ pub(crate) async fn transfer(
     }
     let status = replica.status();
     if !status.leads() {
-        let handover = Handover { term, from: status.node.0, reason: reason.to_owned(), levels };
-        peers.handovers.record(handover.clone(), Instant::now());
+        let handover = Handover { term: before.term, from: status.node.0, reason: reason.to_owned(), levels };
+        handovers.record(handover.clone(), Instant::now());
         peers.announce_handover(&handover).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Participants with branch tables, which the leader calls directly. A scenario can take one down or hold its calls back.
+//! Participants with branch tables, which the leader calls directly. A script can take one down or hold its calls back.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use verdict_server::{Participants, Transport};
 
 /// How often the work with each payload was done and undone. The payload `work` only reserves until it is confirmed.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Books(pub(super) BTreeMap<String, (u32, u32)>);
+pub(crate) struct Books(pub(crate) BTreeMap<String, (u32, u32)>);
 
 impl Books {
     fn line(&mut self, payload: &[u8]) -> &mut (u32, u32) {
@@ -51,8 +51,8 @@ impl MemoryService for Books {
 
 /// A call that is held back arrives when it is released, even if its sender has given up.
 #[derive(Clone)]
-pub(super) struct Service {
-    pub(super) memory: Memory<Books>,
+pub(crate) struct Service {
+    pub(crate) memory: Memory<Books>,
     manager: Arc<dyn ResourceManager>,
     machine: NodeHandle,
     /// Of `prepare`, `rollback` and `one phase`.
@@ -61,30 +61,35 @@ pub(super) struct Service {
 }
 
 impl Service {
-    pub(super) fn new(machine: NodeHandle) -> Self {
+    pub(crate) fn new(machine: NodeHandle) -> Self {
         let memory = Memory::new(Books::default());
         Self { manager: Arc::new(memory.open()), memory, machine, held: Arc::default(), is_down: Arc::default() }
     }
 
-    pub(super) fn with_manager(self, manager: Arc<dyn ResourceManager>) -> Self {
+    pub(crate) fn with_manager(self, manager: Arc<dyn ResourceManager>) -> Self {
         Self { manager, ..self }
     }
 
+    /// The same participant, for a caller that can lose it alone.
+    pub(crate) fn with_own_link(&self) -> Self {
+        Self { is_down: Arc::default(), ..self.clone() }
+    }
+
     /// How often the work with this payload was done and undone.
-    pub(super) fn runs(&self, payload: &str) -> (u32, u32) {
+    pub(crate) fn runs(&self, payload: &str) -> (u32, u32) {
         self.memory.service().0.get(payload).copied().unwrap_or_default()
     }
 
-    pub(super) fn hold(&self, call: &'static str) {
+    pub(crate) fn hold(&self, call: &'static str) {
         self.held.lock().insert(call);
     }
 
-    pub(super) fn release(&self, call: &'static str) {
+    pub(crate) fn release(&self, call: &'static str) {
         self.held.lock().remove(call);
     }
 
     /// While it is down, new calls fail.
-    pub(super) fn set_down(&self, is_down: bool) {
+    pub(crate) fn set_down(&self, is_down: bool) {
         *self.is_down.lock() = is_down;
     }
 
@@ -139,7 +144,7 @@ impl std::fmt::Debug for Service {
 
 /// By the name of their resource.
 #[derive(Clone, Debug)]
-pub(super) struct Services(pub(super) BTreeMap<&'static str, Service>);
+pub(crate) struct Services(pub(crate) BTreeMap<&'static str, Service>);
 
 impl Transport for Services {
     fn participants(&self, resources: &BTreeMap<ResourceName, String>) -> Result<Participants, String> {
