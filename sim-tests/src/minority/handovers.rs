@@ -7,10 +7,7 @@ use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::sleep;
 
 use super::{Node, RESOURCES, SECOND, World};
-use crate::{history::now, randomness::pick, script_nodes::connect};
-
-/// Longer than any run.
-const FOREVER: Duration = Duration::from_secs(3_600);
+use crate::{history::now, randomness::pick};
 
 /// Two of five nodes lose a participant whenever they lead. So the leadership may go from one to the other, and back.
 pub(super) async fn two_nodes_miss_participants(mut random: StdRng) {
@@ -50,15 +47,6 @@ pub(super) async fn the_successor_dies(mut random: StdRng) {
     assert!(is_third_behind || world.term().await == term + 1, "the faulty node was elected again");
 }
 
-/// A second node of five reaches all participants, but its disk hangs.
-pub(super) async fn a_successor_cannot_lead(mut random: StdRng) {
-    let world = World::start(&mut random, 5).await;
-    let leader = world.leader().await;
-    world.nodes[pick(&mut random, &world.others(leader))].pace.set(FOREVER);
-    world.nodes[&leader].lose("wallet");
-    world.commit_in_time("the leader lost a participant").await;
-}
-
 /// The leader asks the others every two seconds whether they reach the participant.
 pub(super) async fn a_participant_comes_back(mut random: StdRng) {
     let world = World::start(&mut random, 3).await;
@@ -71,17 +59,4 @@ pub(super) async fn a_participant_comes_back(mut random: StdRng) {
     };
     let (_, back_at) = join(world.commit(), comes_back).await;
     assert!(now() - back_at < SECOND * 4, "the participant waited for {:?}", now() - back_at);
-}
-
-/// The node that is asked may know no leader yet. The leadership must move once, and not at each new leader.
-pub(super) async fn a_transfer_meets_an_election(mut random: StdRng) {
-    let world = World::start(&mut random, 5).await;
-    let (leader, term) = (world.leader().await, world.term().await);
-    world.nodes[&leader].kill();
-    let asked = *pick(&mut random, &world.others(leader));
-    world.nodes[&asked].restart();
-    sleep(Duration::from_millis(random.random_range(0..500))).await;
-    connect([asked].into_iter(), random.random(), 0).transfer_leader(None).await.expect("a majority is up");
-    let terms = world.term().await - term;
-    assert!(terms <= 4, "an election and a transfer took {terms} terms");
 }

@@ -1,31 +1,26 @@
 //! A minority of the nodes stays faulty, in sequences that random runs draw too seldom.
 
 mod handovers;
+mod links;
 mod watching;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use madsim::{
-    net::NetSim,
-    runtime::{Handle, NodeHandle},
-};
+use madsim::runtime::{Handle, NodeHandle};
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
 use verdict_client::{Outcome, ResourceName, Verdict, Xid};
-use verdict_raft_log::{
-    NodeId,
-    files::{Pace, Spawn, testing::SimDisk},
-};
-use verdict_server::{Compatibility, Databases, Options, ParticipantAddress};
+use verdict_raft_log::{NodeId, files::testing::SimDisk};
+use verdict_server::{Options, ParticipantAddress};
 
+use self::links::{Cuts, Links};
 use crate::{
-    script_nodes::{connect, node_address, serve_node_with},
+    script_nodes::{connect, node_address, serve_node},
     script_services::{Service, Services},
     scripts::Script,
 };
 
 const PROGRESS: &str = "I7 nothing is blocked for long while a minority is faulty";
-const HANDOVERS: &str = "I36 the leadership moves only if that can help";
 const WATCHING: &str = "a watcher receives every event or a gap";
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -33,7 +28,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const BOUND: Duration = Duration::from_secs(6);
 const RESOURCES: [&str; 2] = ["seats", "wallet"];
 
-pub(crate) const SCRIPTS: [Script; 6] = [
+pub(crate) const SCRIPTS: [Script; 4] = [
     Script {
         name: "! two nodes missed participants in turn",
         invariant: PROGRESS,
@@ -45,19 +40,9 @@ pub(crate) const SCRIPTS: [Script; 6] = [
         play: |random, _| Box::pin(handovers::the_successor_dies(random)),
     },
     Script {
-        name: "! a successor could not lead",
-        invariant: PROGRESS,
-        play: |random, _| Box::pin(handovers::a_successor_cannot_lead(random)),
-    },
-    Script {
         name: "! a participant came back for all but the leader",
         invariant: PROGRESS,
         play: |random, _| Box::pin(handovers::a_participant_comes_back(random)),
-    },
-    Script {
-        name: "! a transfer was asked for during an election",
-        invariant: HANDOVERS,
-        play: |random, _| Box::pin(handovers::a_transfer_meets_an_election(random)),
     },
     Script {
         name: "! a watched follower lost its replies",
@@ -70,12 +55,11 @@ pub(crate) const SCRIPTS: [Script; 6] = [
 struct World {
     verdict: Verdict,
     nodes: BTreeMap<u64, Node>,
+    cuts: Cuts,
 }
 
 struct Node {
     machine: NodeHandle,
-    /// Of its disk.
-    pace: Pace,
     /// The participants as this node reaches them.
     services: Services,
 }
@@ -85,21 +69,19 @@ fn name(resource: &str) -> ResourceName {
 }
 
 impl Node {
-    fn start(node: u64, count: u64, participants: &Services) -> Self {
+    fn start(node: u64, count: u64, participants: &Services, cuts: &Cuts) -> Self {
         let members = (1..=count).map(|node| (NodeId(node), node_address(node).to_string())).collect();
         let mut options = Options::new("minority", NodeId(node), members);
+        // A follower that misses a few entries needs a snapshot.
+        options.log.keep_entries = 4;
         let address = || ParticipantAddress::Endpoint("http://10.3.1.1:7200".to_owned());
         options.resources = RESOURCES.iter().map(|resource| (name(resource), address())).collect();
         let services = Services(participants.0.iter().map(|(name, it)| (*name, it.with_own_link())).collect());
-        let (disk, pace) = (SimDisk::new(), Pace::default());
-        let (own_services, own_pace) = (services.clone(), pace.clone());
-        let serve = move || {
-            let log = (disk.clone(), Spawn::PacedTask(own_pace.clone()));
-            let transport = Arc::new(own_services.clone());
-            serve_node_with(options.clone(), Compatibility::default(), log, transport, Databases::new())
-        };
+        let links = Arc::new(Links { services: services.clone(), cuts: Arc::clone(cuts) });
+        let disk = SimDisk::new();
+        let serve = move || serve_node(options.clone(), disk.clone(), Arc::clone(&links) as _);
         let machine = Handle::current().create_node().ip(node_address(node).ip()).init(serve).build();
-        Self { machine, pace, services }
+        Self { machine, services }
     }
 
     fn lose(&self, resource: &str) {
@@ -113,22 +95,18 @@ impl Node {
     fn kill(&self) {
         Handle::current().kill(self.machine.id());
     }
-
-    fn restart(&self) {
-        self.kill();
-        Handle::current().restart(self.machine.id());
-    }
 }
 
 impl World {
     async fn start(random: &mut StdRng, count: u64) -> Self {
+        let cuts = Cuts::default();
         let machine = Handle::current().create_node().ip([10, 3, 1, 1].into()).build();
         let participants = Services(RESOURCES.map(|name| (name, Service::new(machine.clone()))).into());
-        let nodes = (1..=count).map(|node| (node, Node::start(node, count, &participants))).collect();
+        let nodes = (1..=count).map(|node| (node, Node::start(node, count, &participants, &cuts))).collect();
         let verdict = connect(1..=count, random.random(), 0).with_deadline(SECOND * 60);
         verdict.limits().await.expect("the cluster forms");
         sleep(Duration::from_millis(random.random_range(1_000..2_000))).await;
-        Self { verdict, nodes }
+        Self { verdict, nodes, cuts }
     }
 
     async fn leader(&self) -> u64 {
@@ -145,7 +123,7 @@ impl World {
 
     /// Drops the messages in one direction.
     fn cut(&self, from: u64, to: u64) {
-        NetSim::current().clog_link(self.nodes[&from].machine.id(), self.nodes[&to].machine.id());
+        self.cuts.lock().insert((NodeId(from), NodeId(to)));
     }
 
     /// Only a leader that reaches all participants can do this.

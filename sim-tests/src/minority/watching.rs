@@ -8,7 +8,7 @@ use verdict_client::{WatchEvent, WatchQuery};
 use super::{BOUND, World};
 use crate::randomness::pick;
 
-/// The follower still gets heartbeats, but no further entries. Each watcher begins at a random node.
+/// The follower still gets heartbeats, but no entries once it needs a snapshot. Each watcher begins at a random node.
 pub(super) async fn the_replies_of_a_follower_are_lost(mut random: StdRng) {
     let world = World::start(&mut random, 3).await;
     let mut watches: Vec<_> = (0..6).map(|_| world.verdict.watch(WatchQuery::default())).collect();
@@ -17,7 +17,7 @@ pub(super) async fn the_replies_of_a_follower_are_lost(mut random: StdRng) {
     }
     let leader = world.leader().await;
     world.cut(*pick(&mut random, &world.others(leader)), leader);
-    for _ in 0..random.random_range(1..4) {
+    for _ in 0..random.random_range(30..60) {
         world.commit_in_time("a follower was cut off").await;
     }
     let last = world.commit_in_time("a follower was cut off").await;
