@@ -1,6 +1,7 @@
 package dev.verdict.jta;
 
 import dev.verdict.jta.internal.Proxies;
+import dev.verdict.jta.internal.jms.JmsPool;
 import dev.verdict.jta.internal.xa.BranchXid;
 import jakarta.jms.ConnectionFactory;
 import jakarta.jms.JMSException;
@@ -17,11 +18,11 @@ import java.util.concurrent.atomic.AtomicReference;
 import javax.transaction.xa.XAException;
 import javax.transaction.xa.XAResource;
 import javax.transaction.xa.Xid;
-import org.messaginghub.pooled.jms.JmsPoolXAConnectionFactory;
 
 /**
- * Builds a pool of JMS connections. A session that is created during a transaction takes part in it. Needs
- * {@code org.messaginghub:pooled-jms}. The transaction manager closes the pool, after the last commit.
+ * Builds a pool of JMS connections. A session that is created during a transaction takes part in it, whatever its
+ * mode. Any other is an ordinary session. Needs {@code org.messaginghub:pooled-jms}. The transaction manager closes the
+ * pool, after the last commit.
  */
 public final class VerdictConnectionFactory {
     private static final Logger LOG = System.getLogger(VerdictConnectionFactory.class.getName());
@@ -69,7 +70,7 @@ public final class VerdictConnectionFactory {
     /** @throws IllegalStateException if the cluster refuses the name */
     public ConnectionFactory build() {
         XaRecovery recovery = manager.startRecovery(resource, identity, this::openForRecovery);
-        JmsPoolXAConnectionFactory pool = new JmsPoolXAConnectionFactory();
+        JmsPool pool = new JmsPool();
         pool.setTransactionManager(manager);
         pool.setMaxConnections(maxConnections);
         pool.setMaxSessionsPerConnection(maxSessions);

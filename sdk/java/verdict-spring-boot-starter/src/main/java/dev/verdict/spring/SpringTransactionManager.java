@@ -36,6 +36,7 @@ class SpringTransactionManager extends JtaTransactionManager {
     /** Spring makes one for each call of a {@code @Transactional} method. */
     private static final class MethodCall extends JtaTransactionObject {
         private final EntityManagersInListeners entityManagers = new EntityManagersInListeners();
+        private final ListenerSessions listenerSessions = new ListenerSessions();
         private Transaction begun;
         /** Null in an inner method, and where listeners and errors are as under other JTA managers. */
         private JpaScope jpa;
@@ -127,6 +128,7 @@ class SpringTransactionManager extends JtaTransactionManager {
         MethodCall call = (MethodCall) transaction;
         call.begun = manager.getTransaction();
         call.entityManagers.begin(definition);
+        call.listenerSessions.hide();
         if (!isPlain && Libraries.HAS_HIBERNATE) {
             call.tenants = JtaTenants.enterTransaction();
         }
@@ -314,6 +316,7 @@ class SpringTransactionManager extends JtaTransactionManager {
             }
         } finally {
             super.doCleanupAfterCompletion(transaction);
+            call.listenerSessions.restore();
             call.entityManagers.afterListeners();
             if (call.jpa != null) {
                 call.jpa.unbindTenant();

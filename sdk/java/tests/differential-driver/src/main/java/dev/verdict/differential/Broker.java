@@ -14,6 +14,7 @@ import org.apache.activemq.artemis.core.server.embedded.EmbeddedActiveMQ;
 import org.apache.activemq.artemis.core.settings.impl.AddressSettings;
 import org.apache.activemq.artemis.jms.client.ActiveMQConnectionFactory;
 import org.apache.activemq.artemis.jms.client.ActiveMQXAConnectionFactory;
+import org.springframework.jms.core.JmsTemplate;
 
 /** Artemis in this process, with one queue. */
 final class Broker {
@@ -21,6 +22,7 @@ final class Broker {
     private static final String QUEUE = "items";
 
     private final VerdictTransactionManager manager;
+    private ConnectionFactory ordinary;
     private ConnectionFactory enlisting;
     private JMSContext plain;
 
@@ -37,7 +39,8 @@ final class Broker {
                 .setJMXManagementEnabled(false).setPersistenceEnabled(false).addAcceptorConfiguration("vm", URL)
                 .addAddressSetting("#", new AddressSettings().setAutoDeleteQueues(false).setAutoDeleteAddresses(false)))
                 .start();
-        plain = new ActiveMQConnectionFactory(URL).createContext();
+        ordinary = new ActiveMQConnectionFactory(URL);
+        plain = ordinary.createContext();
         enlisting = VerdictConnectionFactory.builder(manager, resource, new ActiveMQXAConnectionFactory(URL)).build();
     }
 
@@ -47,6 +50,13 @@ final class Broker {
 
     JMSContext openEnlisted() {
         return enlisting.createContext();
+    }
+
+    JmsTemplate transactedTemplate(boolean isBranch) {
+        JmsTemplate template = new JmsTemplate(isBranch ? enlisting : ordinary);
+        template.setSessionTransacted(true);
+        template.setDefaultDestinationName(QUEUE);
+        return template;
     }
 
     static void send(JMSContext context, int number) {

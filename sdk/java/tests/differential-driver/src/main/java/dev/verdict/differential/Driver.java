@@ -62,7 +62,8 @@ public final class Driver {
     private Map<String, ?> answer(JsonObject line) throws Exception {
         if (line.get("do").getAsString().equals("stacks")) {
             return Map.of("jdbc", JdbcRun.ABILITIES, "hibernate", HibernateRun.ABILITIES,
-                    "spring", SpringRun.ABILITIES, "spring-service", SpringRun.ABILITIES, "jms", JmsRun.ABILITIES);
+                    "spring", SpringRun.ABILITIES, "spring-service", SpringRun.ABILITIES, "jms", JmsRun.ABILITIES,
+                    "spring-jms", SpringJmsRun.ABILITIES);
         }
         Request request = JSON.fromJson(line, Request.class);
         Run run = switch (request.stack()) {
@@ -71,6 +72,7 @@ public final class Driver {
             case "spring" -> new SpringRun(request, pools, spring);
             case "spring-service" -> new ServiceRun(request, pools, spring, service.start());
             case "jms" -> new JmsRun(request, pools, broker);
+            case "spring-jms" -> new SpringJmsRun(request, pools, spring, broker);
             default -> throw new IllegalArgumentException("the Java driver has no stack " + request.stack());
         };
         return run.execute();
