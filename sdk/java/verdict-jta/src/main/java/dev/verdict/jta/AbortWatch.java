@@ -1,5 +1,6 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.StatusLookUp.Suspicion;
 import dev.verdict.jta.internal.xa.SqlErrors;
 import dev.verdict.v1.Outcome;
 import dev.verdict.v1.Reason;
@@ -15,6 +16,10 @@ final class AbortWatch {
     private volatile Reason logged;
     /** The error of the last cancelled statement, or null. MariaDB and MySQL would commit the other statements. */
     private volatile SQLException cancel;
+    /** Whether a statement took long enough to be seen in a cycle. It may have succeeded before its cancel came. */
+    private volatile boolean hasWaited;
+    private volatile boolean hasConflictInStatement;
+    private volatile boolean hasConflictInService;
     private volatile boolean hasRetryableRefusal;
     private volatile boolean hasDoubtfulEnd;
 
@@ -32,15 +37,29 @@ final class AbortWatch {
         hasRetryableRefusal = reason.getRetryable();
     }
 
+    /** Takes the duration of each call to a driver. */
+    void noticeDuration(long nanos) {
+        if (nanos >= BranchNames.YOUNGEST_VICTIM_NANOS && transaction.names.isActive()) {
+            hasWaited = true;
+        }
+    }
+
+    void noticeConflictInService() {
+        hasConflictInService = true;
+    }
+
     /** Returns whether the cluster has replied. */
-    private boolean lookUp(boolean followsCancel) {
-        Optional<TransactionStatus> status = transaction.manager.statuses.find(transaction.xid, followsCancel);
+    private boolean lookUp(Suspicion suspicion) {
+        Optional<TransactionStatus> status = transaction.manager.statuses.find(transaction.xid, suspicion);
         status.ifPresent(this::noticeStatus);
         return status.isPresent();
     }
 
     /** Returns the abort if that has caused the driver's error, and otherwise the error. */
     SQLException explainStatement(SQLException error) {
+        if (SqlErrors.isConflict(error)) {
+            hasConflictInStatement = true;
+        }
         if (!transaction.names.isActive() || !transaction.isRunning() || error instanceof ClusterAbortException) {
             return error;
         }
@@ -50,7 +69,7 @@ final class AbortWatch {
         } else if (!SqlErrors.isLostSession(error)) {
             return error;
         }
-        lookUp(isCancel);
+        lookUp(isCancel ? Suspicion.CANCELLED : Suspicion.NONE);
         if (logged == null) {
             return error;
         }
@@ -71,15 +90,17 @@ final class AbortWatch {
         if (cancel == null && !transaction.names.mayBeVictim()) {
             return Optional.empty();
         }
-        boolean hasReply = lookUp(cancel != null);
+        Suspicion suspicion = hasWaited ? Suspicion.HAS_WAITED : Suspicion.NONE;
+        boolean hasReply = lookUp(cancel != null ? Suspicion.CANCELLED : suspicion);
         if (logged != null) {
             return Optional.of(describeAbort(cancel));
         }
-        if (hasReply || cancel == null) {
+        if (hasReply || cancel == null && !hasWaited) {
             return Optional.empty();
         }
+        String sign = cancel == null ? "has waited" : "was cancelled";
         return Optional.of(Commit.Result.rolledBack(transaction.xid,
-                "a statement was cancelled, perhaps because of a deadlock, and the cluster did not reply", cancel));
+                "a statement " + sign + ", perhaps because of a deadlock, and the cluster did not reply", cancel));
     }
 
     /**
@@ -88,7 +109,7 @@ final class AbortWatch {
      */
     void awaitCancels() {
         if (transaction.names.mayBeVictim() || logged != null && transaction.names.isActive()) {
-            lookUp(false);
+            lookUp(Suspicion.NONE);
         }
     }
 
@@ -123,6 +144,16 @@ final class AbortWatch {
 
     /** For a transaction that has rolled back, and whose work or commit has thrown this error. */
     boolean isRetryable(Throwable error) {
-        return logged != null ? logged.getRetryable() : hasRetryableRefusal || SqlErrors.isConflict(error);
+        if (logged != null) {
+            return logged.getRetryable();
+        }
+        // The manager closes the connections itself at the timeout.
+        boolean hasLostConnection = SqlErrors.isLostConnection(error) && transaction.millisLeft() > 0;
+        return hasRetryableRefusal || hasConflictInService || SqlErrors.isConflict(error) || hasLostConnection;
+    }
+
+    /** For a called service that has rolled back with this error. Its handlers may have hidden the driver's. */
+    boolean hasLostConflict(Throwable error) {
+        return isRetryable(error) || logged == null && hasConflictInStatement;
     }
 }

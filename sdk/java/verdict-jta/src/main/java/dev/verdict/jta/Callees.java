@@ -43,6 +43,8 @@ final class Callees {
     private final List<String> damage = new ArrayList<>();
     /** A resource for each service that has written. */
     private final Map<String, String> written = new HashMap<>();
+    /** Why a call could not connect, for each service that has not replied since. */
+    private final Map<String, String> unsent = new HashMap<>();
     private boolean isEmpty = true;
 
     Callees(UUID xid, Cluster cluster, Executor workers) {
@@ -61,6 +63,7 @@ final class Callees {
 
     void end(Call call, Votes votes) {
         if (running.remove(call)) {
+            unsent.remove(call.target);
             for (Branch branch : votes.prepared()) {
                 written.put(call.target, branch.getResource());
                 if (prepared.stream().anyMatch(each -> each.getResource().equals(branch.getResource()))) {
@@ -73,6 +76,16 @@ final class Callees {
                 damage.add(call.target + " replied \"" + votes.refusal() + "\"");
             }
         }
+    }
+
+    void endUnsent(Call call, String why) {
+        if (running.remove(call)) {
+            unsent.put(call.target, why);
+        }
+    }
+
+    Optional<String> findUnsent() {
+        return unsent.values().stream().findFirst();
     }
 
     private void warn(Call call, String resource) {

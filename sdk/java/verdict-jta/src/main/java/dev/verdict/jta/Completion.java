@@ -112,7 +112,8 @@ final class Completion {
         } finally {
             transaction.complete();
         }
-        return new Votes(List.of(), List.of(), refusal.error().getMessage(),
+        String kind = transaction.aborts.hasLostConflict(refusal.error()) ? Votes.CONFLICT : "";
+        return new Votes(List.of(), List.of(), kind + refusal.error().getMessage(),
                 refusal.status() == Status.STATUS_UNKNOWN);
     }
 

@@ -144,12 +144,15 @@ final class EnlistedConnection {
 
     /** After a timeout, the pool would only say that the connection is closed. An abort looks like a cancel. */
     private Object explainEnd(Proxies.Call call) throws Throwable {
+        long start = System.nanoTime();
         try {
             return call.proceed();
         } catch (SQLException error) {
             throw error.getSQLState() == null && !isClosed && !transaction.isRunning()
                     ? new SQLException(resource.name + ": " + transaction.describeState(), error)
                     : transaction.aborts.explainStatement(error);
+        } finally {
+            transaction.aborts.noticeDuration(System.nanoTime() - start);
         }
     }
 

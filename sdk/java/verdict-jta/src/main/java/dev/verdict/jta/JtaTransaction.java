@@ -138,6 +138,16 @@ final class JtaTransaction implements Transaction {
         }
     }
 
+    /** After its end: whether running its work again could have a second effect. */
+    synchronized boolean hasLeftEffects() {
+        if (status == Status.STATUS_ROLLEDBACK) {
+            return aborts.hasDoubtfulEnd();
+        }
+        boolean hasOnlyRead = settings.isReadOnly() && callees.isEmpty()
+                && branches.stream().allMatch(each -> each.resource.isDatabase());
+        return !hasOnlyRead;
+    }
+
     boolean mayHaveWritten() {
         return mayHaveWritten || !callees.isEmpty();
     }
@@ -322,10 +332,20 @@ final class JtaTransaction implements Transaction {
         if (isRunning()) {
             callees.end(call, votes);
         }
+        if (votes.isConflict()) {
+            aborts.noticeConflictInService();
+        }
         if (votes.refusal() != null) {
             doom("the call to " + call.target() + " failed: " + votes.refusal(), cause);
         }
         return status == Status.STATUS_ACTIVE ? Optional.empty() : Optional.of(describeState());
+    }
+
+    /** See {@link OutgoingCall#fail}. */
+    synchronized void endUnsentCall(Callees.Call call, String why) {
+        if (isRunning()) {
+            callees.endUnsent(call, why);
+        }
     }
 
     private synchronized XaBranch findOpen(XAResource resource) {
@@ -382,6 +402,7 @@ final class JtaTransaction implements Transaction {
 
     synchronized boolean startPreparing() {
         callees.findRunning().ifPresent(call -> doom("the call to " + call.target() + " was still running", null));
+        callees.findUnsent().ifPresent(why -> doom(why, null));
         if (status != Status.STATUS_ACTIVE) {
             return false;
         }

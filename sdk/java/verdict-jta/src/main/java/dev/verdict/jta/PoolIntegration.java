@@ -23,6 +23,10 @@ final class PoolIntegration implements TransactionIntegration {
         this.manager = manager;
     }
 
+    boolean isInTransaction() {
+        return manager.current() != null;
+    }
+
     @Override
     public TransactionAware getTransactionAware() throws SQLException {
         JtaTransaction transaction = manager.current();

@@ -5,7 +5,6 @@ import dev.verdict.jta.internal.db.Effects;
 import dev.verdict.jta.internal.db.PostgresText;
 import dev.verdict.jta.internal.xa.BranchXid;
 import dev.verdict.jta.internal.xa.XaErrors;
-import java.lang.System.Logger;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
@@ -14,7 +13,6 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
-import java.util.Optional;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicBoolean;
 import javax.transaction.xa.XAException;
@@ -26,7 +24,6 @@ import javax.transaction.xa.Xid;
  * and it reports success when PostgreSQL has rolled back because of an error that the application ignored.
  */
 final class PostgresResource extends DatabaseResource {
-    private static final Logger LOG = System.getLogger(PostgresResource.class.getName());
     /**
      * Only the role that prepares a transaction can end it, so this is the role that logged in. Deferred constraints
      * are checked before that, as the role that did the work. With the numbers the cluster can find out later whether
@@ -62,7 +59,6 @@ final class PostgresResource extends DatabaseResource {
     private static final long FRESH_REPLY_NANOS = 1_000_000;
     /** System and timeline, by resource and the start of its server. Neither changes while a server takes writes. */
     private static final Map<String, List<String>> IDENTITIES = new ConcurrentHashMap<>();
-    private static final AtomicBoolean HAS_WARNED_OF_NAME = new AtomicBoolean();
 
     private final boolean isGuarded;
     private final String searchPath;
@@ -169,14 +165,8 @@ final class PostgresResource extends DatabaseResource {
         noticeUnseenEnd();
         // The server reports each change to the driver, so this sends nothing.
         String own = Objects.requireNonNullElse(session.connection.getClientInfo("ApplicationName"), "");
-        Optional<String> text = xid.sessionName(own, secondsAtStart);
-        if (text.isPresent()) {
-            String escaped = text.get().replace("\\", "\\\\").replace("'", "''");
-            session.execute("SET LOCAL application_name = E'" + escaped + "'");
-        } else if (!HAS_WARNED_OF_NAME.getAndSet(true)) {
-            LOG.log(Logger.Level.WARNING, "left a branch at " + name + " unnamed, so the cluster cannot end its "
-                    + "deadlocks: shorten the application_name \"" + own + "\" to 28 bytes");
-        }
+        String escaped = xid.sessionName(own, secondsAtStart).replace("\\", "\\\\").replace("'", "''");
+        session.execute("SET LOCAL application_name = E'" + escaped + "'");
     }
 
     @Override

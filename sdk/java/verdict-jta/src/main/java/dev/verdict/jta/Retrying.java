@@ -1,53 +1,87 @@
 package dev.verdict.jta;
 
 import jakarta.transaction.Status;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Optional;
 import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.TimeUnit;
 
 /**
  * See {@link VerdictTransactionManager#retrying}. It watches the transactions that the work begins. If it began one
  * itself, Spring would ignore a method's settings, and call its listeners before the commit.
  */
 final class Retrying {
+    /** Hibernate runs its id generators in transactions of their own, through this class. */
+    private static final String ISOLATED_WORK = ".JtaIsolationDelegate";
+
+    /** One run of the work. {@code endsAt} is the {@link System#nanoTime} of the limit of all attempts, or null. */
+    private record Attempt(List<JtaTransaction> begun, Long endsAt) {
+        Optional<Duration> timeLeft() {
+            return Optional.ofNullable(endsAt).map(end -> Duration.ofNanos(Math.max(0, end - System.nanoTime())));
+        }
+    }
+
     private final VerdictTransactionManager manager;
-    /** The transactions of the thread's attempt. */
-    private final ThreadLocal<List<JtaTransaction>> begun = new ThreadLocal<>();
+    private final ThreadLocal<Attempt> current = new ThreadLocal<>();
 
     Retrying(VerdictTransactionManager manager) {
         this.manager = manager;
     }
 
+    /** Shortens the timeout of a new transaction to the time that the thread's attempts have left. */
+    Duration limit(Duration timeout) {
+        return Optional.ofNullable(current.get()).flatMap(Attempt::timeLeft)
+                .filter(left -> left.compareTo(timeout) < 0).orElse(timeout);
+    }
+
     void noticeBegin(JtaTransaction transaction) {
-        List<JtaTransaction> transactions = begun.get();
-        if (transactions != null) {
-            transactions.add(transaction);
+        Attempt attempt = current.get();
+        if (attempt != null && !isIdGenerator(attempt)) {
+            attempt.begun.add(transaction);
         }
     }
 
-    <T, E extends Exception> T run(int attempts, VerdictTransactionManager.Work<T, E> work) throws E {
+    /** A second run only leaves a gap in the ids. The stack is read only while another transaction is suspended. */
+    private static boolean isIdGenerator(Attempt attempt) {
+        return attempt.begun.stream().anyMatch(JtaTransaction::isRunning) && StackWalker.getInstance()
+                .walk(frames -> frames.anyMatch(frame -> frame.getClassName().endsWith(ISOLATED_WORK)));
+    }
+
+    /** {@code totalTimeout} may be null. */
+    <T, E extends Exception> T run(int attempts, Duration totalTimeout, VerdictTransactionManager.Work<T, E> work)
+            throws E {
         if (attempts < 1) {
             throw new IllegalArgumentException("attempts must be at least 1, but is " + attempts);
         }
         if (manager.current() != null) {
             return work.run();
         }
-        for (int attempt = 1;; attempt++) {
-            List<JtaTransaction> transactions = new ArrayList<>();
+        Long endsAt = findEnd(totalTimeout);
+        for (int number = 1;; number++) {
+            Attempt attempt = new Attempt(new ArrayList<>(), endsAt);
             try {
-                return runOnce(work, transactions);
+                return runOnce(work, attempt);
             } catch (Exception error) {
-                if (attempt == attempts || !mayRepeat(transactions, error) || !pause(attempt)) {
+                if (!mayRepeat(attempt, error) || number == attempts || !pause(attempt, number)) {
                     throw error;
                 }
             }
         }
     }
 
-    private <T, E extends Exception> T runOnce(
-            VerdictTransactionManager.Work<T, E> work, List<JtaTransaction> transactions) throws E {
-        List<JtaTransaction> outer = begun.get();
-        begun.set(transactions);
+    /** Within another attempt, that one's limit holds too. */
+    private Long findEnd(Duration totalTimeout) {
+        if (totalTimeout == null) {
+            return current.get() == null ? null : current.get().endsAt;
+        }
+        return System.nanoTime() + TimeUnit.NANOSECONDS.convert(limit(totalTimeout));
+    }
+
+    private <T, E extends Exception> T runOnce(VerdictTransactionManager.Work<T, E> work, Attempt attempt) throws E {
+        Attempt outer = current.get();
+        current.set(attempt);
         try {
             T value = work.run();
             if (manager.current() != null) {
@@ -59,8 +93,10 @@ final class Retrying {
             rollBackAfter(error);
             throw error;
         } finally {
-            begun.set(outer);
-            transactions.forEach(this::noticeBegin);
+            current.set(outer);
+            if (outer != null) {
+                outer.begun.addAll(attempt.begun);
+            }
         }
     }
 
@@ -75,16 +111,27 @@ final class Retrying {
         }
     }
 
-    private static boolean mayRepeat(List<JtaTransaction> transactions, Exception error) {
-        return transactions.stream()
-                .allMatch(each -> each.getStatus() == Status.STATUS_ROLLEDBACK && !each.aborts.hasDoubtfulEnd())
-                && transactions.stream().anyMatch(each -> each.aborts.isRetryable(error));
+    /** Adds the reason to the error if the work has lost a conflict, and still must not run again. */
+    private static boolean mayRepeat(Attempt attempt, Exception error) {
+        if (attempt.begun.stream()
+                .noneMatch(each -> each.getStatus() == Status.STATUS_ROLLEDBACK && each.aborts.isRetryable(error))) {
+            return false;
+        }
+        Optional<JtaTransaction> obstacle = attempt.begun.stream().filter(JtaTransaction::hasLeftEffects).findFirst();
+        obstacle.ifPresent(committed -> error.addSuppressed(new IllegalStateException("the work was not repeated, "
+                + "because its " + committed + " has committed, or may have. Move that one out of the work, or mark it "
+                + "as read-only if it only reads")));
+        return obstacle.isEmpty();
     }
 
-    /** Returns false if the thread is interrupted. */
-    private static boolean pause(int attempt) {
+    /** Returns false if the thread is interrupted, or the time would be over. */
+    private static boolean pause(Attempt attempt, int number) {
+        long millis = ThreadLocalRandom.current().nextLong(Math.min(1000, 10 << Math.min(number, 7)) + 1);
+        if (attempt.timeLeft().filter(left -> left.toMillis() <= millis).isPresent()) {
+            return false;
+        }
         try {
-            Thread.sleep(ThreadLocalRandom.current().nextLong(Math.min(1000, 10 << Math.min(attempt, 7)) + 1));
+            Thread.sleep(millis);
             return true;
         } catch (InterruptedException interrupt) {
             Thread.currentThread().interrupt();

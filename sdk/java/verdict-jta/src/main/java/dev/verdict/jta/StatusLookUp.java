@@ -10,8 +10,19 @@ import java.util.concurrent.TimeUnit;
 
 /** Calls Get for transactions that can also end without the cluster. An outage delays only the first of them. */
 final class StatusLookUp {
-    private static final long LIMIT_MS = 1000;
-    private static final long LIMIT_AFTER_CANCEL_MS = 2000;
+    /** How likely the cluster has aborted the transaction, and so how long its reply is worth waiting for. */
+    enum Suspicion {
+        NONE(1000),
+        CANCELLED(2000),
+        /** The commit depends on the reply, so the wait outlasts an election. */
+        HAS_WAITED(10_000);
+
+        private final long limitMs;
+
+        Suspicion(long limitMs) {
+            this.limitMs = limitMs;
+        }
+    }
 
     private final Cluster cluster;
     private final Executor workers;
@@ -22,13 +33,13 @@ final class StatusLookUp {
         this.workers = workers;
     }
 
-    /** Empty without a reply in time. After a cancelled statement an abort is likely, so the call is always made. */
-    Optional<TransactionStatus> find(UUID xid, boolean followsCancel) {
+    /** Empty without a reply in time. With a suspicion, the call is also made during an outage. */
+    Optional<TransactionStatus> find(UUID xid, Suspicion suspicion) {
         TransactionStatus status = null;
-        if (followsCancel || !isInOutage) {
+        if (suspicion != Suspicion.NONE || !isInOutage) {
             status = CompletableFuture.completedFuture(xid).thenApplyAsync(cluster::get, workers)
                     .exceptionally(error -> null)
-                    .completeOnTimeout(null, followsCancel ? LIMIT_AFTER_CANCEL_MS : LIMIT_MS, TimeUnit.MILLISECONDS)
+                    .completeOnTimeout(null, suspicion.limitMs, TimeUnit.MILLISECONDS)
                     .join();
             isInOutage = status == null;
         }

@@ -1,5 +1,6 @@
 package dev.verdict.jta;
 
+import dev.verdict.jta.internal.OtherManagers;
 import dev.verdict.jta.internal.db.BranchesTable;
 import dev.verdict.jta.internal.db.DatabaseChecks;
 import dev.verdict.jta.internal.db.Login;
@@ -259,6 +260,10 @@ public final class VerdictDataSource implements DataSource {
 
     @Override
     public Connection getConnection() throws SQLException {
+        Optional<String> refusal = integration.isInTransaction() ? Optional.empty() : OtherManagers.findRefusal();
+        if (refusal.isPresent()) {
+            throw new SQLException(resource + ": " + refusal.get(), "25000");
+        }
         if (integration.isForLocalTransaction()) {
             return integration.takeLocal(this);
         }

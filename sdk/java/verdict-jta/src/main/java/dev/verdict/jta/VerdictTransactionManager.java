@@ -273,7 +273,8 @@ public final class VerdictTransactionManager implements TransactionManager, User
         XaRecovery recovery = new XaRecovery(BranchXid.checkResource(name), Objects.requireNonNull(identity),
                 Objects.requireNonNull(factory), cluster, missingBranch);
         if (recoveries.putIfAbsent(name, recovery) != null) {
-            throw new IllegalArgumentException("the resource " + name + " is already registered");
+            throw new IllegalArgumentException("the resource " + name + " is already registered: use the "
+                    + "pool or the factory that has this name. Spring Boot makes one for verdict.jms.resource");
         }
         try {
             cluster.checkResource(name, "xa");
@@ -307,7 +308,7 @@ public final class VerdictTransactionManager implements TransactionManager, User
     @Override
     public void begin() throws NotSupportedException, SystemException {
         checkBegin();
-        Duration timeout = Objects.requireNonNullElse(threadTimeout.get(), defaultTimeout);
+        Duration timeout = retrying.limit(Objects.requireNonNullElse(threadTimeout.get(), defaultTimeout));
         boolean isLong = timeout.compareTo(lifetime) >= 0;
         Hold hold = isLong ? registerLong(timeout) : cluster.newHold();
         start(new JtaTransaction(this, hold, timeout, isLong), timeout);
@@ -320,6 +321,21 @@ public final class VerdictTransactionManager implements TransactionManager, User
         T run() throws E;
     }
 
+    /** {@link Work} without a result. */
+    @FunctionalInterface
+    public interface Action<E extends Exception> {
+        /** Makes one attempt. */
+        void run() throws E;
+    }
+
+    /** Like {@link #retrying(Work)}, for a method that returns nothing. */
+    public <E extends Exception> void retryingWithoutResult(Action<E> work) throws E {
+        retrying(() -> {
+            work.run();
+            return null;
+        });
+    }
+
     /** Like {@link #retrying(int, Work)}, with ten attempts. */
     public <T, E extends Exception> T retrying(Work<T, E> work) throws E {
         return retrying(10, work);
@@ -330,13 +346,27 @@ public final class VerdictTransactionManager implements TransactionManager, User
      * failure, a lock timeout or another retryable abort, it pauses and runs the work again. It rolls back a
      * transaction that the work leaves open, and throws the last attempt's error.
      *
-     * <p>It never repeats work of which any transaction has committed, or may have. If the thread is in a transaction
-     * already, as in a called service, the work runs once: only the code that began that transaction can repeat it.
+     * <p>It never repeats work of which a transaction has committed, or may have, unless that one was read-only or ran
+     * Hibernate's id generator. If the thread is in a transaction already, as in a called service, the work runs once:
+     * only the code that began that transaction can repeat it.
      *
      * @throws IllegalArgumentException if {@code attempts} is below 1
      */
     public <T, E extends Exception> T retrying(int attempts, Work<T, E> work) throws E {
-        return retrying.run(attempts, work);
+        return retrying.run(attempts, null, work);
+    }
+
+    /**
+     * Like {@link #retrying(int, Work)}, with a limit for all attempts together. Each transaction of the work times out
+     * then at the latest, and no attempt begins later.
+     *
+     * @throws IllegalArgumentException if {@code attempts} is below 1, or {@code totalTimeout} is not positive
+     */
+    public <T, E extends Exception> T retrying(int attempts, Duration totalTimeout, Work<T, E> work) throws E {
+        if (totalTimeout.isNegative() || totalTimeout.isZero()) {
+            throw new IllegalArgumentException("totalTimeout must be positive, but is " + totalTimeout);
+        }
+        return retrying.run(attempts, totalTimeout, work);
     }
 
     JtaTransaction join(CallContext context, Duration timeout) throws NotSupportedException, SystemException {

@@ -17,7 +17,8 @@ import java.util.stream.Stream;
  * <pre>
  *   prepared PATH BASE64 RECEIPT...    a CommitRequest with the xid and the prepared branches
  *   refused TEXT                       its work is rolled back
- *   mixed TEXT                         the same, but a part may be committed
+ *   refused conflict: TEXT             the same, and the whole transaction may be repeated
+ *   mixed TEXT                         it had to roll back, but a part may be committed
  * </pre>
  *
  * @param receipts a new xid for each request without a prepared branch. The first caller commits these as empty
@@ -28,10 +29,15 @@ import java.util.stream.Stream;
 record Votes(List<Branch> prepared, List<UUID> receipts, String refusal, boolean isMixed) {
     static final String HEADER = "verdict-votes";
     static final String UNJOINED = "If the service has not joined the transaction, its work may be committed";
+    static final String CONFLICT = "conflict: ";
     private static final int MAX_TEXT = 1000;
 
     static Votes refused(String why) {
         return new Votes(List.of(), List.of(), why, false);
+    }
+
+    boolean isConflict() {
+        return refusal != null && !isMixed && refusal.startsWith(CONFLICT);
     }
 
     String format(CallContext call) {

@@ -25,6 +25,7 @@ import java.sql.SQLException;
 import java.sql.SQLTransactionRollbackException;
 import java.sql.Savepoint;
 import java.sql.Statement;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
@@ -387,6 +388,76 @@ class DeadlocksTest extends ServersBase {
         }));
     }
 
+    @Test
+    void readsBeforeAConflictAreRepeatedAndWritesAreNamed() {
+        for (boolean isReadOnly : List.of(true, false)) {
+            AtomicInteger attempts = new AtomicInteger();
+            SQLException error = assertThrows(SQLException.class, () -> manager.retrying(3, () -> {
+                attempts.incrementAndGet();
+                begin();
+                manager.configureConnections(Connection.TRANSACTION_NONE, isReadOnly);
+                sql("bank", isReadOnly ? "SELECT 1" : addition(1));
+                manager.commit();
+                begin();
+                throw new SQLException("a conflict", "40001");
+            }));
+            assertEquals(isReadOnly ? 3 : 1, attempts.get());
+            assertEquals(!isReadOnly, List.of(error.getSuppressed()).toString().contains("was not repeated"));
+        }
+    }
+
+    /** The server reports 25P03 and closes the connection. */
+    @ParameterizedTest
+    @ValueSource(booleans = {false, true})
+    void idleTimeoutOfPostgresIsRepeated(boolean endsAtCommit) throws Exception {
+        AtomicInteger attempts = new AtomicInteger();
+        manager.retryingWithoutResult(() -> {
+            begin();
+            add("bank", -1);
+            add("maria", 1);
+            if (attempts.incrementAndGet() == 1) {
+                sql("bank", "SET LOCAL idle_in_transaction_session_timeout = 50");
+                Await.until("the session has ended", () -> SERVERS.get("bank").isUnlocked(account));
+            }
+            if (!endsAtCommit) {
+                add("bank", 0);
+            }
+            manager.commit();
+        });
+        assertEquals(2, attempts.get());
+        assertBalance(99, "bank");
+        assertBalance(101, "maria");
+    }
+
+    @Test
+    void totalTimeoutEndsAWaitAndTheAttempts() throws Exception {
+        AtomicInteger attempts = new AtomicInteger();
+        try (Connection blocker = block("bank")) {
+            for (String ending : List.of("", " NOWAIT")) {
+                long start = System.nanoTime();
+                assertThrows(SQLException.class, () -> manager.retrying(1_000_000, Duration.ofSeconds(1), () -> {
+                    attempts.incrementAndGet();
+                    begin();
+                    return sql("bank", lock() + ending);
+                }));
+                assertTrue(System.nanoTime() - start < Duration.ofSeconds(30).toNanos());
+            }
+            blocker.rollback();
+        }
+        assertTrue(attempts.get() > 2);
+        assertThrows(IllegalArgumentException.class, () -> manager.retrying(1, Duration.ZERO, () -> null));
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"payments-7d9f8b6c5d-x2x4z-with-a-long-name-of-a-pod", "%C3%A4%C3%B6%C3%BC-payments"})
+    void cycleEndsWithAnyApplicationName(String name) throws Exception {
+        withManager(true, postgres(SERVERS.get("bank").jdbcUrl() + "&ApplicationName=" + name), () -> {
+            String own = sql("bank", NAME);
+            youngerTransactionOfACycleLoses("bank", "maria");
+            assertEquals(own, sql("bank", NAME));
+        });
+    }
+
     @ParameterizedTest
     @ValueSource(strings = {"maria", "mysql"})
     void namesComeWithTheSecondBranchAndOutlastASavepoint(String shop) throws Exception {
@@ -464,10 +535,15 @@ class DeadlocksTest extends ServersBase {
 
     @Test
     @Order(Integer.MAX_VALUE)
-    void onlyWriterCommitsDuringAnOutageUnlessAStatementWasCancelled() throws Exception {
+    void onlyWriterCommitsDuringAnOutageUnlessItMayBeAVictim() throws Exception {
         for (int node = 1; node <= 3; node++) {
             cluster.kill(node);
         }
+        begin();
+        sql("bank", "SELECT 1");
+        add("maria", 10);
+        sql("maria", "SELECT SLEEP(0.05)");
+        assertHas("has waited", assertThrows(RollbackException.class, manager::commit).getMessage());
         for (int round = 1; round <= 3; round++) {
             begin();
             sql("bank", "SELECT 1");

@@ -52,9 +52,8 @@ class VectorsTest {
     void sessionNames() throws IOException {
         for (JsonObject vector : vectors("session_names")) {
             vector.addProperty("branch", 1);
-            JsonElement expected = vector.get("name");
-            assertEquals(expected.isJsonNull() ? null : expected.getAsString(), name(vector, "bank")
-                    .sessionName(vector.get("own").getAsString(), vector.get("seconds").getAsLong()).orElse(null));
+            assertEquals(vector.get("name").getAsString(), name(vector, "bank")
+                    .sessionName(vector.get("own").getAsString(), vector.get("seconds").getAsLong()));
         }
     }
 

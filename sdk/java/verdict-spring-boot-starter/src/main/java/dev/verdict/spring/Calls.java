@@ -14,6 +14,7 @@ import java.util.Optional;
 import java.util.function.BooleanSupplier;
 import java.util.function.Function;
 import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.dao.CannotAcquireLockException;
 import org.springframework.transaction.IllegalTransactionStateException;
 import org.springframework.transaction.UnexpectedRollbackException;
 import org.springframework.transaction.jta.JtaTransactionManager;
@@ -77,6 +78,10 @@ final class Calls {
     /** Closes the response and throws, unless the application may see it. */
     static void endHttp(OutgoingCall call, int status, String votes, Closeable response) throws IOException {
         Optional<String> problem = call.end(votes);
+        if (call.isConflict()) {
+            response.close();
+            throw new CannotAcquireLockException(problem.orElseThrow());
+        }
         // Without votes, a plain error status would hide that the service may have committed.
         if (problem.isPresent() && (votes == null || status < 400)) {
             response.close();

@@ -13,6 +13,8 @@ import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import jakarta.transaction.RollbackException;
+import java.util.Optional;
+import org.springframework.dao.CannotAcquireLockException;
 
 /** Sends the context with a gRPC call, and takes the votes from its trailers. */
 final class GrpcCaller implements ClientInterceptor {
@@ -56,6 +58,11 @@ final class GrpcCaller implements ClientInterceptor {
         if (votes == null && !status.isOk()) {
             return status.augmentDescription(call.fail(status.asException()));
         }
-        return call.end(votes).filter(problem -> status.isOk()).map(Status.ABORTED::withDescription).orElse(status);
+        Optional<String> problem = call.end(votes);
+        if (call.isConflict()) {
+            String why = problem.orElseThrow();
+            return Status.ABORTED.withDescription(why).withCause(new CannotAcquireLockException(why));
+        }
+        return problem.filter(why -> status.isOk()).map(Status.ABORTED::withDescription).orElse(status);
     }
 }

@@ -50,7 +50,8 @@ public final class VerdictFeign implements Capability {
             // A fallback hides the exception.
             System.getLogger(VerdictFeign.class.getName()).log(System.Logger.Level.WARNING, "refused a call to "
                     + service.getHost() + " in a thread without a transaction. With a circuit breaker, set "
-                    + "spring.cloud.circuitbreaker.resilience4j.disable-thread-pool=true");
+                    + "spring.cloud.circuitbreaker.resilience4j.disable-thread-pool=true, and with a bulkhead also "
+                    + "spring.cloud.circuitbreaker.resilience4j.enableSemaphoreDefaultBulkhead=true");
         }
         OutgoingCall call = Calls.beginHttp(manager, service, isMandatory);
         if (call == null) {

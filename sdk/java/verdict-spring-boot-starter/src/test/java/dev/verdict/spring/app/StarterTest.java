@@ -21,6 +21,8 @@ import jakarta.transaction.TransactionSynchronizationRegistry;
 import jakarta.transaction.UserTransaction;
 import java.io.InputStream;
 import java.nio.charset.StandardCharsets;
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.sql.Connection;
 import java.sql.DriverManager;
 import java.sql.SQLException;
@@ -30,10 +32,12 @@ import java.util.Collections;
 import java.util.List;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Supplier;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
+import java.util.stream.Stream;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
@@ -179,6 +183,39 @@ class StarterTest {
         String text = assertInstanceOf(PessimisticLockingFailureException.class, errors.get(0)).getMessage();
         assertTrue(text.contains("deadlock: it waited in bank"), text);
         assertTransferred(account, 5);
+    }
+
+    @Test
+    void idGeneratorDoesNotPreventARetry() throws Exception {
+        bank.sql("CREATE TABLE receipt (id bigint PRIMARY KEY); CREATE TABLE ids (name text PRIMARY KEY, last bigint)");
+        AtomicInteger attempts = new AtomicInteger();
+        context.getBean(VerdictTransactionManager.class).retryingWithoutResult(() -> transfers.transfer(66, 5, () -> {
+            context.getBean(EntityManager.class).persist(new Receipt());
+            if (attempts.incrementAndGet() == 1) {
+                new JdbcTemplate(context.getBean(DataSource.class))
+                        .execute("DO $$ BEGIN RAISE serialization_failure; END $$");
+            }
+        }));
+        assertEquals(List.of("1"), bank.sql("SELECT count(*) FROM receipt"));
+        assertTransferred(66, 5);
+    }
+
+    /** Each of two keys comes three times at once. */
+    @Test
+    void paymentOfTheReadmeHappensOncePerKey() throws Exception {
+        Path module = Path.of(System.getProperty("verdict.binary")).resolve("../../../sdk/java").normalize();
+        String source = Files.readString(
+                module.resolve("verdict-spring-boot-starter/src/test/java/dev/verdict/spring/app/Payments.java"));
+        String method = source.substring(source.indexOf("    @Transactional"), source.lastIndexOf("\n}"));
+        assertTrue(Files.readString(module.resolve("README.md")).contains(method.stripIndent()));
+
+        bank.sql("CREATE TABLE payment (key text PRIMARY KEY)");
+        VerdictTransactionManager manager = context.getBean(VerdictTransactionManager.class);
+        Payments payments = context.getBean(Payments.class);
+        Stream.of("a", "b", "a", "b", "a", "b").map(key -> CompletableFuture.runAsync(
+                () -> manager.retryingWithoutResult(() -> payments.pay(key, 67, 5)), work -> new Thread(work).start()))
+                .toList().forEach(CompletableFuture::join);
+        assertEquals(List.of(90L, 110L), List.of(bank.balance(67), shop.balance(67)));
     }
 
     @Test

@@ -2,13 +2,18 @@ package dev.verdict.clinic.services;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import dev.verdict.spring.VerdictFeign;
+import dev.verdict.testing.TestCluster;
 import feign.Capability;
+import feign.Client;
 import feign.Feign;
 import feign.FeignException;
 import feign.Param;
+import feign.Request;
 import feign.RequestLine;
+import java.util.concurrent.atomic.AtomicInteger;
 import org.junit.jupiter.api.Test;
 import org.springframework.transaction.IllegalTransactionStateException;
 import org.springframework.transaction.UnexpectedRollbackException;
@@ -40,6 +45,33 @@ class FeignTest extends ServicesBase {
         }));
         assertMoved(0);
         bank.methods.run(transfer);
+        assertMoved(5);
+    }
+
+    /** The first attempts go to a port without a server. */
+    private static Shop connectAfterRefusals(int refusals) {
+        String closed = "http://127.0.0.1:" + TestCluster.freePort();
+        AtomicInteger attempts = new AtomicInteger();
+        Client plain = new Client.Default(null, null);
+        Client client = (request, options) -> plain.execute(attempts.incrementAndGet() > refusals ? request
+                : Request.create(request.httpMethod(), closed, request.headers(), request.body(), request.charset(),
+                        request.requestTemplate()), options);
+        return Feign.builder().client(client).addCapability(VerdictFeign.capability(bank.manager))
+                .target(Shop.class, shop.url());
+    }
+
+    @Test
+    void aRefusedConnectionPreventsTheCommitOnlyUntilARetryGetsThrough() throws Exception {
+        Exception error = assertThrows(UnexpectedRollbackException.class, () -> bank.methods.run(() -> {
+            bank.methods.add(account, -5);
+            assertThrows(FeignException.class, () -> connectAfterRefusals(Integer.MAX_VALUE).credit(account));
+        }));
+        String text = error.getCause().getMessage();
+        assertTrue(text.contains("could not connect") && !text.contains("may be committed"), text);
+        bank.methods.run(() -> {
+            bank.methods.add(account, -5);
+            connectAfterRefusals(2).credit(account);
+        });
         assertMoved(5);
     }
 

@@ -1,5 +1,6 @@
 package dev.verdict.jta.internal.jms;
 
+import dev.verdict.jta.internal.OtherManagers;
 import jakarta.jms.Connection;
 import jakarta.jms.JMSException;
 import jakarta.jms.JMSRuntimeException;
@@ -9,6 +10,7 @@ import jakarta.jms.TemporaryTopic;
 import jakarta.transaction.Status;
 import jakarta.transaction.SystemException;
 import jakarta.transaction.TransactionManager;
+import java.util.Optional;
 import org.messaginghub.pooled.jms.JmsPoolSession;
 import org.messaginghub.pooled.jms.JmsPoolSessionEventListener;
 import org.messaginghub.pooled.jms.pool.PooledSessionKey;
@@ -56,6 +58,10 @@ final class SessionPool extends PooledXAConnection {
     public Session createSession(boolean isTransacted, int acknowledgeMode) throws JMSException {
         if (isInTransaction()) {
             return super.createSession(isTransacted, acknowledgeMode);
+        }
+        Optional<String> refusal = OtherManagers.findRefusal();
+        if (refusal.isPresent()) {
+            throw new JMSException(refusal.get());
         }
         int mode = modeOf(isTransacted, acknowledgeMode);
         JmsPoolSession session = (JmsPoolSession) super.createSession(false, ~mode);

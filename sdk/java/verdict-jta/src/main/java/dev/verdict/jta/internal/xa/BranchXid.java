@@ -24,6 +24,8 @@ public record BranchXid(String cluster, UUID xid, int number, String resource) i
     /** "VRDT". */
     static final int FORMAT = 0x5652_4454;
     private static final Pattern RESOURCE = Pattern.compile("[a-z0-9._-]{1,60}");
+    /** PostgreSQL cuts a longer application_name. */
+    private static final int MAX_NAME_BYTES = 63;
     private static final Pattern SESSION_SUFFIX = Pattern.compile("(^| )v:[\\w-]{24}(:\\d+)?$");
 
     public static String checkResource(String resource) {
@@ -74,15 +76,29 @@ public record BranchXid(String cluster, UUID xid, int number, String resource) i
         return "verdict:" + cluster + ":" + xid + ":" + Integer.toUnsignedString(number);
     }
 
-    /** The application_name of the open branch. Empty if PostgreSQL would cut it. 0 seconds are no timeout. */
-    public Optional<String> sessionName(String own, long seconds) {
+    /** The application_name of the open branch. Shortens the own name to make room. 0 seconds are no timeout. */
+    public String sessionName(String own, long seconds) {
         byte[] gtrid = getGlobalTransactionId();
         byte[] token = ByteBuffer.allocate(18).put(gtrid, 0, 2).put(gtrid, 16, 16).array();
+        String suffix = "v:" + Base64.getUrlEncoder().encodeToString(token) + (seconds == 0 ? "" : ":" + seconds);
         // The application may have saved the name in an earlier branch, and set it again.
-        String prefix = SESSION_SUFFIX.matcher(own).replaceFirst("");
-        String name = (prefix.isEmpty() ? "v:" : prefix + " v:") + Base64.getUrlEncoder().encodeToString(token)
-                + (seconds == 0 ? "" : ":" + seconds);
-        return Optional.of(name).filter(each -> each.getBytes(StandardCharsets.UTF_8).length <= 63);
+        String prefix = shorten(SESSION_SUFFIX.matcher(own).replaceFirst(""), MAX_NAME_BYTES - suffix.length() - 1);
+        return prefix.isEmpty() ? suffix : prefix + " " + suffix;
+    }
+
+    /** PostgreSQL stores each byte that is not printable ASCII as up to four. */
+    private static String shorten(String text, int room) {
+        StringBuilder kept = new StringBuilder();
+        int bytes = 0;
+        for (int each : text.codePoints().toArray()) {
+            String character = Character.toString(each);
+            bytes += each >= ' ' && each <= '~' ? 1 : 4 * character.getBytes(StandardCharsets.UTF_8).length;
+            if (bytes > room) {
+                break;
+            }
+            kept.append(character);
+        }
+        return kept.toString();
     }
 
     @Override

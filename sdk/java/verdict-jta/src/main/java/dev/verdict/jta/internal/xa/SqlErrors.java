@@ -26,7 +26,13 @@ public final class SqlErrors {
     }
 
     public static boolean isLostSession(Throwable error) {
-        return hasCause(error, each -> hasState(each, "08...|57P01|70100") || each.getErrorCode() == 3169);
+        return hasCause(error, each -> hasState(each, "70100") || each.getErrorCode() == 3169)
+                || isLostConnection(error);
+    }
+
+    /** Without the errors that MariaDB and MySQL also report for a cancelled statement. */
+    public static boolean isLostConnection(Throwable error) {
+        return hasCause(error, each -> hasState(each, "08...|57P01|25P03"));
     }
 
     private static boolean hasState(SQLException error, String pattern) {

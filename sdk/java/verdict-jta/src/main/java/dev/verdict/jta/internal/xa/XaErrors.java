@@ -77,7 +77,7 @@ public final class XaErrors {
     public static Reason refusal(String resource, Exception error) {
         String state = error.getCause() instanceof SQLException sql ? sql.getSQLState() : null;
         // Lost connections, deadlocks, lack of resources and shutdowns.
-        boolean isRetryable = state != null && state.matches("(08|40|53|55P03|57).*") || switch (code(error)) {
+        boolean isRetryable = state != null && state.matches("(08|25P03|40|53|55P03|57).*") || switch (code(error)) {
             case XAException.XA_RBCOMMFAIL, XAException.XA_RBDEADLOCK, XAException.XA_RBTIMEOUT,
                     XAException.XA_RBTRANSIENT, XAException.XAER_RMFAIL -> true;
             default -> false;
