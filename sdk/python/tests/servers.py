@@ -78,13 +78,13 @@ def start_with_tls(test, folder, more_config=""):
     return addresses
 
 
-def start_pgbouncer(stack, url):
+def start_pgbouncer(stack, url, *settings):
     """Each transaction gets a session without any state. Returns its URL."""
     (port,), server = free_ports(1), urlsplit(url)
     config = Path(stack.enter_context(tempfile.TemporaryDirectory()), "pgbouncer.ini")
     lines = ["[databases]", f"* = host=127.0.0.1 port={server.port} user={server.username}", "[pgbouncer]"]
     lines += ["listen_addr = 127.0.0.1", f"listen_port = {port}", "unix_socket_dir =", "auth_type = any"]
-    lines += ["pool_mode = transaction", "server_reset_query_always = 1"]
+    lines += ["pool_mode = transaction", "server_reset_query_always = 1", *settings]
     config.write_text("\n".join([*lines, "ignore_startup_parameters = extra_float_digits\n"]))
     command = ["/usr/sbin/pgbouncer", "-q", *["-u", "nobody"] * (os.geteuid() == 0), config]
     stack.callback(stack.enter_context(subprocess.Popen(command)).kill)

@@ -463,17 +463,45 @@ class Deadlocks(unittest.TestCase):
                 close_cycle()
                 send(db, credit(account))
 
-    def test_the_name_keeps_the_applications_own(self):
-        with self.assertLogs("verdict", "WARNING") as logs:
-            for own in ("o'brien \\x %s ?", "a" * 36, "a" * 37, "b" * 37):
-                with psycopg.connect(self.postgres.url, application_name=own) as db:
+    def test_the_name_keeps_what_fits_of_the_applications_own(self):
+        # A pooler reports the name with its bytes, which the SDK escapes.
+        pooled = start_pgbouncer(self.enterContext(contextlib.ExitStack()), self.postgres.url)
+        cases = [(own, own[:36]) for own in ("o'brien \\x %s ?", "a" * 36, "a" * 37, "b" * 63)]
+        for own, kept in [*cases, ("c" * 35 + "é", "c" * 35)]:
+            for url in (self.postgres.url, pooled):
+                with self.subTest(own), self.assertNoLogs("verdict"), psycopg.connect(url, application_name=own) as db:
+                    before = send(db, "SHOW application_name")
                     with self.client.atomic() as order:
                         order.enlist_database("bank", db)
-                        send(db, credit(next(accounts)))
+                        send(db, credit(1))
                         (name,) = send(db, "SHOW application_name")
-                    self.assertRegex(name.removeprefix(own), r"^ v:[\w-]{24}$" if len(own) < 37 else "^$")
-                    self.assertEqual(send(db, "SHOW application_name"), (own,))
-        self.assertEqual(sum("shorten application_name" in line for line in logs.output), 1)
+                    # Before version 16, PostgreSQL replaces each such byte with a question mark.
+                    self.assertRegex(name.removeprefix(kept), r"^\?? v:[\w-]{24}$")
+                    self.assertEqual(send(db, "SHOW application_name"), before)
+
+    def test_a_timeout_ends_the_wait_of_a_session_with_a_long_name(self):
+        def scenario(library, client, account):
+            def work(order):
+                yield order.enlist_database("bank", library.db)
+                yield library.execute(credit(account))
+
+            def rename():
+                yield library.execute(f"SET application_name = '{'p' * 50}'")
+
+            if "PgBouncer" in library.name:
+                yield from library.close()
+                library.db = psycopg.connect(pooled, application_name="p" * 30)
+            elif library.server is self.postgres:
+                yield from library.locally(rename())
+            else:
+                return
+            with self.locked(self.postgres, account), self.assertRaises(verdict.Aborted) as aborted:
+                yield from with_block(client.atomic(timeout=1), work)
+            self.assertEqual(aborted.exception.decision.code, "TIMEOUT")
+
+        stack = self.enterContext(contextlib.ExitStack())
+        pooled = start_pgbouncer(stack, self.postgres.url, "application_name_add_host = 1")
+        self.with_each_library(scenario)
 
     def row(self, db, order):
         return send(db, f"SELECT connection_id FROM verdict_branches WHERE RIGHT(gtrid, 16) = X'{order.xid.hex}'")

@@ -19,7 +19,7 @@ from .._rpc._calls import Steps
 from ..contract import Refusal
 from ._database_check import POSTGRES_SERVER
 from ._databases import MAY_BE_COMMITTED, DatabaseBranch, evidence, name_of
-from ._names import naming_statements
+from ._names import naming_statement
 
 # The setting has the second value in the branch's transaction. It gets the first if the application commits that.
 _MARKS = ("SET verdict.branch = '{} has ended'", "SET LOCAL verdict.branch = '{}'")
@@ -66,7 +66,7 @@ class PostgresBranch(DatabaseBranch):
     def _begin(self, cluster: bytes, xid: uuid.UUID) -> Steps[None]:
         self._name = name_of(cluster, xid, self.message.number)
         is_named = self._calls.names_branches
-        self._naming = naming_statements(self._driver.application_name(), cluster, xid) if is_named else []
+        self._naming = [naming_statement(self._driver.application_name(), cluster, xid)] if is_named else []
         had_no_transaction = self._driver.has_no_transaction()
         try:
             yield from self._start()
