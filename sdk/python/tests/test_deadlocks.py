@@ -23,96 +23,13 @@ from django.db.transaction import atomic, mark_for_rollback_on_error
 from libraries import Library, all_libraries, engine_for
 from psycopg_pool import ConnectionPool
 from servers import BINARY, ROOT, start_pgbouncer, wait_for
+from shared_rows import CONFLICT, LIMIT, MYSQL_CONFLICT, SharedRowsTest, accounts, balance, credit, is_free, retry, send
 from sqlalchemy import orm
 from verdict._rpc._calls import run, run_async, with_block
 from verdict.testing import Node
 
-# In seconds. Only a failing test waits this long.
-LIMIT = 45
-CONFLICT = "DO 'BEGIN RAISE serialization_failure; END'"
-MYSQL_CONFLICT = "SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1205"
-accounts = itertools.count(100)
 
-
-def credit(account):
-    return f"UPDATE account SET balance = balance + 1 WHERE id = {account}"
-
-
-def send(db, sql):
-    (cursor := db.cursor()).execute(sql)
-    return cursor.fetchone() if cursor.description else None
-
-
-def balance(server, account):
-    return server.value(f"SELECT balance FROM account WHERE id = {account}")
-
-
-def is_free(server, account):
-    return server.sql(f"SELECT 1 FROM account WHERE id = {account} FOR UPDATE SKIP LOCKED")
-
-
-def retry(client, library, work, **options):
-    return client.retrying(lambda order: (run_async if library.is_async else run)(work(order)), **options)
-
-
-class Deadlocks(unittest.TestCase):
-    @classmethod
-    def setUpClass(cls):
-        stack = cls.enterClassContext(contextlib.ExitStack())
-        cls.threads = stack.enter_context(ThreadPoolExecutor(64))
-        cls.servers = []
-        for start in (
-            Postgres,
-            lambda: MariaDb(product="mariadb"),
-            lambda: MariaDb("performance-schema=ON", product="mysql"),
-        ):
-            cls.servers.append(server := start())
-            stack.callback(server.stop)
-            server.use_default_lock_timeout()
-        cls.postgres, cls.mariadb, cls.mysql = cls.servers
-        cls.mysql.resource = "store"
-        rows = "INSERT INTO account VALUES " + ", ".join(f"({number}, 0)" for number in range(100, 400))
-        for server in cls.servers:
-            server.sql(rows)
-        stack.callback((vault := Postgres()).stop)
-        vault.use_default_lock_timeout()
-        vault.sql(rows)
-        cls.vault, vault.resource = vault, "vault"
-        cls.node = stack.enter_context(Node({each.resource: each.url for each in (*cls.servers, vault)}, binary=BINARY))
-        cls.client = stack.enter_context(cls.node.client(deadline=LIMIT))
-        pooled = start_pgbouncer(stack, cls.postgres.url)
-        cls.libraries = [each for each in all_libraries(cls.postgres, cls.mariadb) if "dicts" not in each.name] + [
-            Library("PyMySQL with MySQL", cls.mysql, cls.mysql.connect),
-            Library("psycopg behind PgBouncer", cls.postgres, lambda: psycopg.connect(pooled, application_name="till")),
-        ]
-
-    def side_by_side(self, scenario, cases):
-        """Each case has an account of its own."""
-        running = [(case, self.threads.submit(scenario, case, next(accounts))) for case in cases]
-        by = time.monotonic() + LIMIT
-        for case, result in running:
-            with self.subTest(getattr(case, "name", None) or case.resource):
-                result.result(by - time.monotonic())
-
-    def with_each_library(self, scenario):
-        def connected(library, account):
-            client = self.node.async_client(deadline=LIMIT) if library.is_async else contextlib.nullcontext(self.client)
-            yield from library.open()
-            try:
-                yield from with_block(client, lambda opened: scenario(library, opened, account))
-            finally:
-                yield from library.close()
-
-        self.side_by_side(lambda each, account: play(connected(each, account), each.is_async), self.libraries)
-
-    @contextlib.contextmanager
-    def locked(self, server, account):
-        with server.connect() as holder:
-            send(holder, "BEGIN")
-            send(holder, credit(account))
-            yield holder
-            holder.rollback()
-
+class Deadlocks(SharedRowsTest):
     @contextlib.contextmanager
     def rival(self, server, account, client=None):
         """An older transaction with the account in `server`. When it is called, it takes that in the vault too."""
@@ -491,17 +408,15 @@ class Deadlocks(unittest.TestCase):
             if "PgBouncer" in library.name:
                 yield from library.close()
                 library.db = psycopg.connect(pooled, application_name="p" * 30)
-            elif library.server is self.postgres:
-                yield from library.locally(rename())
             else:
-                return
+                yield from library.locally(rename())
             with self.locked(self.postgres, account), self.assertRaises(verdict.Aborted) as aborted:
                 yield from with_block(client.atomic(timeout=1), work)
             self.assertEqual(aborted.exception.decision.code, "TIMEOUT")
 
         stack = self.enterContext(contextlib.ExitStack())
         pooled = start_pgbouncer(stack, self.postgres.url, "application_name_add_host = 1")
-        self.with_each_library(scenario)
+        self.with_each_library(scenario, lambda each: each.server is self.postgres)
 
     def row(self, db, order):
         return send(db, f"SELECT connection_id FROM verdict_branches WHERE RIGHT(gtrid, 16) = X'{order.xid.hex}'")

@@ -278,6 +278,5 @@ async def _retry(
             async with _atomic(transaction, key, timeout):
                 return await work(transaction)
         except Exception as error:
-            if not retries.allow(transaction, error):
-                raise
-        await asyncio.sleep(retries.next_pause())
+            failure = error
+        await asyncio.sleep(retries.pause_after(transaction, failure))

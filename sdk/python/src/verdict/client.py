@@ -254,6 +254,5 @@ def _retry(
                     raise TypeError("the work is a coroutine, and would never run: use AsyncClient.retrying")
                 return result
         except Exception as error:
-            if not retries.allow(transaction, error):
-                raise
-        time.sleep(retries.next_pause())
+            failure = error
+        time.sleep(retries.pause_after(transaction, failure))

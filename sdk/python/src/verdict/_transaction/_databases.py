@@ -19,6 +19,7 @@ from .._rpc import _api
 from .._rpc._calls import Calls, Steps
 from ._database_check import find_mismatch
 from .._db._drivers import error_code
+from .._db._errors import is_lost_connection
 from .._db._parallel import together
 from .._db._patches import MUST_NOT_END
 from .._adapters._session import DatabaseSession
@@ -61,6 +62,10 @@ class DatabaseBranch(ABC):
         """Whether a rollback may also undo what the session did before it was enlisted."""
         self.error: Exception | None = None
         """What made the branch refuse."""
+        self.is_own_error = False
+        """Whether `error` comes from the application's flush, hook or signal, and not from a statement of the branch."""
+        self.is_lost = False
+        """Whether its connection was gone when it refused."""
         self.is_missing = self.may_be_missing = False
         """What is known of a prepared branch that its session could not end."""
         self.settlement = ""
@@ -102,7 +107,8 @@ class DatabaseBranch(ABC):
         """The application has closed the connection or returned it, so the branch can't ask what it did before."""
 
     @abstractmethod
-    def _is_retryable(self, error: Exception) -> bool: ...
+    def _is_retryable(self, error: Exception) -> bool:
+        """By the database's code."""
 
     @abstractmethod
     def _means_missing(self, error: Exception) -> bool:
@@ -157,10 +163,14 @@ class DatabaseBranch(ABC):
             return
         self._is_doomed = True
         if self._has_connection():
-            with contextlib.suppress(Exception):
+            try:
                 yield from self._driver.wait_until_free()
                 yield from self._roll_back()
                 yield from self._driver.reset()
+            except Exception:
+                # The library's own rollback would fail too, and hide the error that the application is handling.
+                if self._session.has_framework():
+                    yield from self._close()
 
     def restart(self) -> Steps[None]:
         if not self.message.vote:
@@ -179,10 +189,10 @@ class DatabaseBranch(ABC):
             self.error = error
             # SQLAlchemy wraps the driver's error.
             cause = getattr(error, "orig", None) or error
-            is_hook = step in _HOOKS and cause is error and not error_code(error)
-            retryable = not is_hook and self._is_retryable(cause)
+            self.is_own_error = step in (*_HOOKS, _flush) or not error_code(cause)
             text = f"{self.failed_work}: {describe(cause)}" if self.failed_work else describe(cause)
-            yield from self.refuse(Refusal(text, error_code(cause), retryable=retryable))
+            yield from self.refuse(Refusal(text, error_code(cause), retryable=self._is_retryable(cause)))
+            self.message.reason.retryable |= self.is_lost and is_lost_connection(error) and not self.may_be_committed
 
     def check_database(self) -> Steps[None]:
         if mismatch := (yield from find_mismatch(self._calls, self.message.resource, *self._location)):
@@ -206,6 +216,7 @@ class DatabaseBranch(ABC):
                 yield from self._close()
         else:
             self._record_release()
+        self.is_lost = not self._has_connection()
         if self.may_be_committed:
             refusal = Refusal(MAY_BE_COMMITTED, "25000")
         reason = self.message.reason
@@ -250,6 +261,10 @@ class DatabaseBranch(ABC):
         return False
 
     def _record_failed_end(self, error: Exception, committed: bool) -> Steps[None]:
+        self.is_own_error = False
+        """Whether `error` comes from the application's flush, hook or signal, and not from a statement of the branch."""
+        self.is_lost = False
+        """Whether its connection was gone when it refused."""
         self.is_missing = self._means_missing(error)
         # After a lost session, the branch may have been ended by hand.
         self.may_be_missing = True

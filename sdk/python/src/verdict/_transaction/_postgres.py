@@ -183,5 +183,4 @@ class PostgresBranch(DatabaseBranch):
         return bool((yield from self._driver.execute_alone(query)).rows)
 
     def _is_retryable(self, error: Exception) -> bool:
-        code = error_code(error)
-        return not code or code.startswith(_RETRYABLE)
+        return error_code(error).startswith(_RETRYABLE)

@@ -3,63 +3,101 @@
 from __future__ import annotations
 
 import random
+import sys
 
 from .._core._values import describe
-from .._db._errors import conflict_code, is_interruption, is_lost_connection
+from .._db._errors import hidden_error, is_interruption, is_lost_connection
 from ..types import Aborted
 from ._transaction import BaseTransaction, add_note
 
 _FIRST_PAUSE, _MAX_PAUSE = 0.01, 1.0
 _EARLIER_WORK = (
-    "the work was not repeated: {} had an open transaction, unflushed objects or commit hooks before it was enlisted. "
+    "{} had an open transaction, unflushed objects or commit hooks before it was enlisted. "
     "That is rolled back too, and another attempt might not redo it. "
     "Commit it before `retrying`, or move it into the function, after `enlist_database`. "
     "With Django's ATOMIC_REQUESTS, mark the view with `non_atomic_requests`"
 )
 _CLOSED = (
     "the next attempt could not enlist a closed connection ({}). Take a new one in each attempt, "
-    'with an ExitStack around `retrying`: see "Pools and sessions in retries" in the README'
+    "with an ExitStack around `retrying`. Django reconnects only outside of `atomic()`. "
+    'See "Pools and sessions in retries" in the README'
 )
 
 
 class Retries:
+    """The attempts of one call of `retrying`."""
+
     def __init__(self, attempts: int):
         if attempts < 1:
             raise ValueError(f"attempts is {attempts}: it includes the first run, so it must be at least 1")
         self._left, self._longest_pause = attempts, _FIRST_PAUSE
         self._last_error: Exception | None = None
+        self._outer_error = sys.exc_info()[1]
 
-    def allow(self, transaction: BaseTransaction, error: Exception) -> bool:
-        """Counts a failed attempt. Returns whether another one follows.
+    def pause_after(self, transaction: BaseTransaction, error: Exception) -> float:
+        """Returns the seconds until the next attempt. If none follows, raises the error for the caller.
 
-        Raises the error of the attempt before, if that has left a closed connection.
+        Call it outside of an `except` block, which would become the context of that error.
         """
-        adopted = ", ".join(each.message.resource for each in transaction._databases if each.has_earlier_work)
-        if self._last_error is not None and is_interruption(error):
-            is_undone = not (adopted or transaction._is_commit_sent or transaction._doubt())
-            if is_undone and transaction._has_failed_enlist and is_lost_connection(error):
-                add_note(self._last_error, _CLOSED.format(describe(error)))
-                raise self._last_error
-            add_note(error, f"the attempt before this one failed with: {describe(self._last_error)}")
+        if (own := _own_error(transaction, error)) is not None:
+            if doubt := transaction._doubt():
+                add_note(own, doubt)
+            raise own
+        self._check_connections(transaction, error)
         self._left, self._last_error = self._left - 1, error
-        if self._left < 1 or not _is_retryable(transaction, error):
-            return False
-        if adopted:
-            add_note(error, _EARLIER_WORK.format(adopted))
-            return False
+        if not _is_retryable(transaction, error):
+            raise error
+        if obstacle := self._obstacle(transaction, error):
+            add_note(error, f"the work was not repeated: {obstacle}")
+            raise error
         for database in transaction._databases:
             database.prepare_retry()
-        return True
-
-    def next_pause(self) -> float:
-        """In seconds."""
         self._longest_pause = min(2 * self._longest_pause, _MAX_PAUSE)
         return random.uniform(0, self._longest_pause)
+
+    def _check_connections(self, transaction: BaseTransaction, error: Exception) -> None:
+        """Raises the error of the attempt before, if that has left a closed connection."""
+        if self._last_error is None or not is_interruption(error):
+            return
+        is_undone = not (_adopted(transaction) or transaction._is_commit_sent or transaction._doubt())
+        if is_undone and transaction._has_failed_enlist and is_lost_connection(error):
+            add_note(self._last_error, _CLOSED.format(describe(error)))
+            raise self._last_error
+        add_note(error, f"the attempt before this one failed with: {describe(self._last_error)}")
+
+    def _obstacle(self, transaction: BaseTransaction, error: Exception) -> str:
+        """Why no attempt may follow a retryable error. Empty if one may."""
+        if transaction.decision is None:
+            return "the cluster has not confirmed the abort"
+        cause = error.__cause__ if isinstance(error, Aborted) else error
+        if cause is not None and (hidden := hidden_error(cause, self._outer_error)) is not None:
+            return f"the connection was lost during {type(hidden).__name__}: {describe(hidden)}"
+        if adopted := _adopted(transaction):
+            return _EARLIER_WORK.format(adopted)
+        return "it has used all its `attempts`" if self._left < 1 else ""
+
+
+def _own_error(transaction: BaseTransaction, error: Exception) -> Exception | None:
+    """The exception of a flush, a hook or a signal, which `atomic` has turned into an abort."""
+    if not isinstance(error, Aborted) or error.xid != transaction._hold.xid:
+        return None
+    for branch in transaction._databases:
+        if branch.error is not None and branch.is_own_error and not transaction._is_transient(branch.error):
+            refusal = ("REFUSED", branch.message.reason.source_code)
+            was_aborted_before = (error.decision.code, error.decision.source_code) != refusal
+            if not (was_aborted_before and is_interruption(branch.error)):
+                return branch.error
+    return None
+
+
+def _adopted(transaction: BaseTransaction) -> str:
+    return ", ".join(each.message.resource for each in transaction._databases if each.has_earlier_work)
 
 
 def _is_retryable(transaction: BaseTransaction, error: Exception) -> bool:
     if isinstance(error, Aborted):
         return error.xid == transaction._hold.xid and error.decision.retryable
-    # There is no decision after an unknown or a heuristic outcome.
     outcome = transaction.decision
-    return outcome is not None and not outcome and outcome.retryable and bool(conflict_code(error))
+    # There is no decision if the cluster has not answered, or after a heuristic outcome.
+    may_be_retryable = not transaction._is_commit_sent if outcome is None else not outcome and outcome.retryable
+    return may_be_retryable and transaction._is_transient(error)

@@ -19,7 +19,7 @@ from ._databases import MAY_BE_COMMITTED, UNCHECKED, DatabaseBranch, collect_vot
 from .._rpc._dating import OwnXid
 from ._doubtful_ends import check_ends, record_settlements
 from .._db._drivers import type_name
-from .._db._errors import conflict_code, is_interruption
+from .._db._errors import conflict_code, is_interruption, is_lost_connection
 from .._rpc._holds import Hold
 from .._core._logs import log
 from .._rpc._pacing import Work
@@ -351,15 +351,22 @@ class BaseTransaction:
                 self._explain_failure(error)
 
     def _explain_failure(self, error: BaseException) -> None:
-        """Raises `Aborted` if the cluster has interrupted the work. Makes the abort after a conflict retryable."""
+        """Raises `Aborted` if the cluster has interrupted the work.
+
+        Makes the abort after a conflict or a lost connection retryable.
+        """
         outcome = self._decision
         if outcome is None or outcome:
             return
         if self._was_aborted_before:
             if self._calls.names_branches and is_interruption(error):
                 raise Aborted(outcome, self._hold.xid) from error
-        elif (code := conflict_code(error)) and not self._doubt():
-            self._decision = dataclasses.replace(outcome, source_code=code, retryable=True)
+        elif self._is_transient(error) and not self._doubt():
+            self._decision = dataclasses.replace(outcome, source_code=conflict_code(error), retryable=True)
+
+    def _is_transient(self, error: BaseException) -> bool:
+        """Whether the error is a conflict, or the loss of an enlisted connection."""
+        return bool(conflict_code(error)) or (is_lost_connection(error) and any(each.is_lost for each in self._databases))
 
     def _require_commit_steps(self) -> Steps[None]:
         """The end of `atomic`. The outcome is missing if the block has caught the error of its own commit."""

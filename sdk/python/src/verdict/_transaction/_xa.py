@@ -301,4 +301,4 @@ class XaBranch(DatabaseBranch):
     def _is_retryable(self, error: Exception) -> bool:
         number = error_number(error)
         had_deadlock = number == XAER_RMFAIL and "ROLLBACK ONLY" in str(error)
-        return had_deadlock or number in (0, *CONFLICTS, *_ROLLED_BACK)
+        return had_deadlock or number in (*CONFLICTS, *_ROLLED_BACK)
