@@ -192,8 +192,6 @@ class Deadlocks(SharedRowsTest):
                 with atomic(db.alias):
                     db.on_commit(self.fail)
                     yield from self.assert_not_repeated(library, client)
-            if "SQLAlchemy" in library.name:
-                yield from with_block(db.begin(), lambda _: self.assert_not_repeated(library, client))
             if library.name == "SQLAlchemy Core over psycopg":
                 library.execute(credit(account))
                 with mock.patch.object(library, "db", orm.Session(db, join_transaction_mode="control_fully")):

@@ -37,6 +37,12 @@ def reconnects(library):
     return type(library) is not Library
 
 
+def expect(**settings):
+    """A statement that fails if a setting has another value."""
+    checks = [f"ASSERT current_setting('{name}') = '{value}', '{name} differs';" for name, value in settings.items()]
+    return f"DO $$ BEGIN {' '.join(checks)} END $$"
+
+
 class Retries(SharedRowsTest):
     def wait_until_free(self, server, account):
         wait_for("the lock is free", lambda: is_free(server, account), LIMIT, 0.2)
@@ -221,6 +227,128 @@ class Retries(SharedRowsTest):
         drivers = ("asyncpg", "psycopg_async")
         for result in [self.threads.submit(asyncio.run, scenario(each, next(accounts))) for each in drivers]:
             result.result(LIMIT)
+
+    def conflict_once(self, library, client, account, *, then=lambda: iter(()), **options):
+        """The first attempt ends with a conflict. Returns the number of attempts."""
+        runs = []
+
+        def work(order):
+            runs.append(order)
+            yield order.enlist_database(library.server.resource, library.db, **options)
+            yield from then()
+            yield library.execute(credit(account))
+            if len(runs) == 1:
+                yield library.execute(CONFLICT if library.server is self.postgres else MYSQL_CONFLICT)
+
+        yield retry(client, library, work, key=f"payment {account}")
+        self.assertEqual(balance(library.server, account), 1)
+        return len(runs)
+
+    def in_block(self, library, steps):
+        """Runs steps in the library's own block, if it has one that may stand around a branch."""
+        if "Django" in library.name:
+            return with_block(atomic(library.db.alias), lambda _: steps)
+        if "SQLAlchemy" in library.name:
+            return with_block(library.db.begin(), lambda _: steps)
+        return with_block(library.db.transaction(), lambda _: steps) if library.name == "asyncpg" else steps
+
+    def test_an_empty_block_before_does_not_prevent_a_retry(self):
+        def scenario(library, client, account):
+            yield from self.in_block(library, self.conflict_once(library, client, account))
+            yield from self.conflict_once(library, client, next(accounts))
+
+        self.with_each_library(scenario, lambda each: reconnects(each) or each.name == "asyncpg")
+
+    def test_reads_and_settings_before_do_not_prevent_a_retry(self):
+        def scenario(library, client, account):
+            def check():
+                yield library.execute(expect(lock_timeout="7s", role="pg_write_all_data", search_path="a, public"))
+                yield library.execute("SET LOCAL ROLE NONE")
+
+            def read_and_retry():
+                yield library.execute("SELECT * FROM account")
+                for setting in ("lock_timeout = '7s'", "search_path = a, public", "ROLE pg_write_all_data"):
+                    yield library.execute(f"SET LOCAL {setting}")
+                yield from self.conflict_once(library, client, account, then=check)
+
+            yield from self.in_block(library, read_and_retry())
+
+        self.with_each_library(scenario, lambda each: each.server is self.postgres)
+
+    def test_a_level_that_was_set_before_holds_in_each_attempt(self):
+        def scenario(library, client, account):
+            def check():
+                yield library.execute(expect(transaction_isolation="repeatable read"))
+
+            steps = self.conflict_once(library, client, account, then=check)
+            if is_orm(library):
+                yield library.db.connection(execution_options={"isolation_level": "REPEATABLE READ"})
+                yield from steps
+            else:
+                yield from with_block(library.db.transaction(isolation="repeatable_read"), lambda _: steps)
+
+        self.with_each_library(scenario, lambda each: each.name == "asyncpg" or is_orm(each) and each.server is self.postgres)
+
+    def test_set_transaction_can_follow_a_bare_begin(self):
+        def work(order):
+            order.enlist_database("bank", db)
+            db.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+            db.execute(credit(account))
+
+        account, db = next(accounts), self.enterContext(self.postgres.connect())
+        db.execute("BEGIN")
+        self.client.retrying(work)
+        self.assertEqual(balance(self.postgres, account), 1)
+
+    def test_the_error_says_why_the_work_is_not_repeated(self):
+        def work(order):
+            order.enlist_database("vault", db)
+            db.execute(CONFLICT)
+
+        self.addCleanup(self.vault.sql, "DROP POLICY IF EXISTS own ON account")
+        db = self.enterContext(self.vault.connect())
+        for earlier, reason in [
+            ("", "all its `attempts`"),
+            ("BEGIN; SELECT FROM account WHERE id = 1 FOR SHARE", "vault had written or taken locks"),
+            ("BEGIN; SELECT pg_advisory_xact_lock(1)", "vault had written or taken locks"),
+            ("BEGIN ISOLATION LEVEL SERIALIZABLE; SELECT FROM account", "vault had read at"),
+            ("CREATE POLICY own ON account; COMMIT; BEGIN; SET LOCAL app.tenant = 7", "row-level security"),
+        ]:
+            db.execute(earlier)
+            with self.subTest(earlier), self.assertRaises(psycopg.errors.SerializationFailure) as raised:
+                self.client.retrying(counted := mock.Mock(side_effect=work), attempts=2)
+            self.assertEqual(counted.call_count, 1 if earlier else 2)
+            self.assertRegex(raised.exception.__notes__[-1], f"not repeated: .*{reason}")
+
+    def test_a_key_and_an_isolation_level_hold_in_each_attempt(self):
+        def scenario(library, client, account):
+            def check():
+                if library.server is self.postgres:
+                    yield library.execute(expect(transaction_isolation="repeatable read"))
+                else:
+                    # At this level, a read locks its row.
+                    yield library.execute(f"SELECT balance FROM account WHERE id = {account}")
+                    self.assertFalse(is_free(library.server, account))
+
+            level = "repeatable read" if library.server is self.postgres else "serializable"
+            runs = yield from self.conflict_once(library, client, account, then=check, isolation=level)
+            self.assertEqual(runs, 2)
+            with self.assertRaises(verdict.Existing):
+                yield from self.conflict_once(library, client, account)
+            with self.assertRaisesRegex(Exception, "is not false|differs"):
+                yield from self.conflict_once(library, client, account := next(accounts), then=check)
+
+        self.with_each_library(scenario)
+
+    def test_a_level_that_cannot_be_set_is_refused(self):
+        for server in self.servers:
+            with server.connect() as db:
+                for level, reason in [("snapshot", "use one of"), ("serializable", "before its first statement")]:
+                    send(db, "BEGIN")
+                    send(db, "SELECT * FROM account")
+                    with self.assertRaisesRegex(ValueError, reason), self.client.atomic() as order:
+                        order.enlist_database(server.resource, db, isolation=level)
+                    db.rollback()
 
 
 if __name__ == "__main__":

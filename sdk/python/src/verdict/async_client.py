@@ -173,7 +173,9 @@ class AsyncTransaction(steps.BaseTransaction):
         self._pending.register(self._hold.xid)
 
     @_awaiting.returns_coroutine
-    def enlist_database(self, resource: str, session: Any, *, guard_commit: bool = False) -> Coroutine[Any, Any, None]:
+    def enlist_database(
+        self, resource: str, session: Any, *, guard_commit: bool = False, isolation: str | None = None
+    ) -> Coroutine[Any, Any, None]:
         """Like `Transaction.enlist_database`, with asyncpg, or the async classes of psycopg 3 or SQLAlchemy.
 
         If the call is not awaited, nothing takes effect on the connection, and the transaction is aborted.
@@ -191,7 +193,7 @@ class AsyncTransaction(steps.BaseTransaction):
             # Other tasks run during this call, so the connection stays blocked.
             yield from self._calls.cluster(self._own)
             call.blocked.close()
-            yield from self._enlist_steps(resource, session, guard_commit)
+            yield from self._enlist_steps(resource, session, guard_commit, isolation)
 
         return call.coroutine(enlist())
 
@@ -271,12 +273,12 @@ async def _retry(
     key: str | None,
     timeout: float,
 ) -> T:
-    retries = Retries(attempts)
-    while True:
-        transaction = make()
-        try:
-            async with _atomic(transaction, key, timeout):
-                return await work(transaction)
-        except Exception as error:
-            failure = error
-        await asyncio.sleep(retries.pause_after(transaction, failure))
+    with Retries(attempts) as retries:
+        while True:
+            retries.begin(transaction := make())
+            try:
+                async with _atomic(transaction, key, timeout):
+                    return await work(transaction)
+            except Exception as error:
+                failure = error
+            await asyncio.sleep(retries.pause_after(transaction, failure))

@@ -78,7 +78,7 @@ class Client:
 
         After a retryable abort, such as a deadlock, or a conflict in a database, it pauses and calls `work` with a new
         transaction, up to `attempts` times in all. Other errors, and the last one, are raised as `atomic` raises them.
-        `timeout` applies to each attempt. An attempt is not repeated if a session had work before it was enlisted.
+        `timeout` applies to each attempt. An attempt is not repeated if a session did more than read before it was enlisted.
         """
         return _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout)
 
@@ -188,16 +188,17 @@ class Transaction(steps.BaseTransaction):
     `commit` can be repeated after `Unknown`: it returns the outcome of the first call.
     """
 
-    def enlist_database(self, resource: str, session: Any, *, guard_commit: bool = False) -> None:
+    def enlist_database(self, resource: str, session: Any, *, guard_commit: bool = False, isolation: str | None = None) -> None:
         """Makes the open transaction of a database session a branch: all that it has done, and will do before the commit.
 
         `session` is a connection of psycopg 3 or 2, PyMySQL or Django, or a session or connection of SQLAlchemy. With MariaDB
         and MySQL, enlist it before its first statement. `commit` and `rollback` end its transaction. Do not end it yourself.
         The resource is the same database in the cluster's configuration; the commit refuses another one.
 
+        `isolation` is the branch's level: "serializable", "repeatable read", "read committed" or "read uncommitted".
         With `guard_commit`, PostgreSQL also refuses COMMIT as a statement. SET TRANSACTION can't follow then.
         """
-        run(self._enlist_steps(resource, session, guard_commit))
+        run(self._enlist_steps(resource, session, guard_commit, isolation))
 
     def commit(self) -> Decision:
         """Commits in all participants or in none. Look at the result: a refused transaction is no exception."""
@@ -243,16 +244,16 @@ def _retry(
     key: str | None,
     timeout: float,
 ) -> T:
-    retries = Retries(attempts)
-    while True:
-        transaction = make()
-        try:
-            with _atomic(transaction, key, timeout):
-                result = work(transaction)
-                if inspect.iscoroutine(result):
-                    result.close()
-                    raise TypeError("the work is a coroutine, and would never run: use AsyncClient.retrying")
-                return result
-        except Exception as error:
-            failure = error
-        time.sleep(retries.pause_after(transaction, failure))
+    with Retries(attempts) as retries:
+        while True:
+            retries.begin(transaction := make())
+            try:
+                with _atomic(transaction, key, timeout):
+                    result = work(transaction)
+                    if inspect.iscoroutine(result):
+                        result.close()
+                        raise TypeError("the work is a coroutine, and would never run: use AsyncClient.retrying")
+                    return result
+            except Exception as error:
+                failure = error
+            time.sleep(retries.pause_after(transaction, failure))

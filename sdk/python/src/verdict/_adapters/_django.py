@@ -8,7 +8,7 @@ from importlib import import_module
 from typing import Any
 
 from .._core._proxies import unwrap
-from .._db._patches import EndHandler
+from .._db._patches import EndHandler, Patches
 from .._rpc._calls import Steps, with_block
 from ._internals import Internals, missing
 from ._libraries import driver_for
@@ -41,8 +41,10 @@ class DjangoSession(DatabaseSession):
     def in_savepoint(self, work: Callable[[Any], Steps[None]]) -> Steps[None]:
         return with_block(self._atomic(), work)
 
-    def has_earlier_work(self) -> bool:
-        return bool(self._connection.run_on_commit or self._connection.needs_rollback) or super().has_earlier_work()
+    def held_work(self) -> str:
+        if self._connection.needs_rollback:
+            return "had a failed `atomic()` block"
+        return "had `on_commit` hooks" if self._connection.run_on_commit else ""
 
     def join(self, branch: EndHandler) -> None:
         if any(self._connection.savepoint_ids):
@@ -86,7 +88,7 @@ class DjangoSession(DatabaseSession):
             self._connection.set_rollback(True)
             self._block.__exit__(None, None, None)
 
-    def prepare_retry(self) -> None:
+    def prepare_retry(self, patches: Patches) -> None:
         # A failed `save` has marked the application's own block as broken.
         if self._connection.in_atomic_block and self.has_connection():
             self._connection.set_rollback(False)

@@ -111,11 +111,10 @@ class Psycopg(Driver):
         name: bytes = self.raw.pgconn.parameter_status(b"application_name") or b""
         return name.decode("ascii", "backslashreplace")
 
-    def begin_with(self, *statements: str) -> Steps[None]:
+    def begin_with(self, *statements: str) -> Steps[Result]:
         if self.has_no_transaction() and self.skips_cursor():
-            yield from self.control(self._begin_statement(), *statements)
-        else:
-            yield from super().begin_with(*statements)
+            return self.control(self._begin_statement(), *statements)
+        return super().begin_with(*statements)
 
     def commits_at_once(self) -> bool:
         return bool(self.raw.autocommit and self.raw.pgconn.transaction_status == LIBPQ_IDLE)

@@ -43,11 +43,16 @@ class DatabaseSession:
         """Commits if work in a savepoint has asked for it."""
         yield from ()
 
-    def has_earlier_work(self) -> bool:
-        """Whether a branch that begins now may take over work. It takes no round trip.
+    def held_work(self) -> str:
+        """What the framework holds that a rollback would drop, such as "had commit hooks". Otherwise empty."""
+        return ""
 
-        A transaction without writes counts too: it may have locks, settings or notifications.
-        """
+    def isolation(self) -> str:
+        """A level that the framework has set, and may forget after a rollback. Otherwise empty."""
+        return ""
+
+    def has_transaction(self) -> bool:
+        """Whether a branch that begins now may take over statements. It takes no round trip."""
         # XA START refuses an open transaction.
         return self.driver.dialect == "postgres" and not self.driver.is_idle()
 
@@ -94,8 +99,8 @@ class DatabaseSession:
         self.cancel_join()
         yield from ()
 
-    def prepare_retry(self) -> None:
-        """The branch had no earlier work and is rolled back. Another attempt follows."""
+    def prepare_retry(self, patches: Patches) -> None:
+        """The branch had no earlier work and is rolled back. The patches last until the last attempt has ended."""
 
     def run_commit_hooks(self) -> Steps[None]:
         """The transaction has committed, and all its sessions have left it. A repeated commit calls it again."""

@@ -111,7 +111,7 @@ class SqlAlchemySession(DatabaseSession):
         getattr(_blocking(connection), "_verdict_check", lambda: None)()
         pooled = (yield connection.get_raw_connection()) if is_async else connection.connection
         driver = driver_for(pooled.driver_connection)
-        had_transaction = had_connection and DatabaseSession(driver).has_earlier_work()
+        had_transaction = had_connection and DatabaseSession(driver).has_transaction()
         # Without its own record of a transaction, SQLAlchemy's `commit` does nothing.
         if not connection.in_transaction():
             yield connection.begin()
@@ -167,14 +167,27 @@ class SqlAlchemySession(DatabaseSession):
         if self._has_deferred_commit:
             yield self._owner.commit()
 
-    def has_earlier_work(self) -> bool:
-        # After a rollback, a `begin()` block accepts no further statement.
-        if self._had_transaction or getattr(_blocking(self._owner), "_trans_context_manager", None) is not None:
-            return True
+    def held_work(self) -> str:
         if self._session is None:
-            return False
+            return ""
         _SESSION.require(self._session)
-        return self.needs_flush() or bool(self._other_connections())
+        if self.needs_flush():
+            return "had unflushed objects"
+        if others := self._other_connections():
+            return f"had used {_describe_engines(each.engine for each in others)}"
+        return "" if self._session.autobegin else "had a `begin()` that `autobegin=False` does not let the SDK repeat"
+
+    def isolation(self) -> str:
+        level = str(self._connection.get_execution_options().get("isolation_level") or "").upper().replace("_", " ")
+        return "" if self._session is None or level == "AUTOCOMMIT" else level
+
+    def has_transaction(self) -> bool:
+        return self._had_transaction
+
+    def prepare_retry(self, patches: Patches) -> None:
+        # After a rollback, a `begin()` block accepts no further statement.
+        if getattr(owner := _blocking(self._owner), "_trans_context_manager", None) is not None:
+            patches.replace(owner, "_trans_context_manager", None)
 
     def join(self, branch: EndHandler) -> None:
         session = _blocking(self._owner)

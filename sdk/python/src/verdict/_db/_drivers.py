@@ -97,9 +97,9 @@ class Driver:
         """The value that PostgreSQL has last reported. It takes no round trip."""
         return ""
 
-    def begin_with(self, *statements: str) -> Steps[None]:
+    def begin_with(self, *statements: str) -> Steps[Result]:
         yield from self.begin()
-        yield from self.execute_all(*statements)
+        return (yield from self.execute_all(*statements))
 
     def _cursor(self) -> Any:
         return self.raw.cursor()

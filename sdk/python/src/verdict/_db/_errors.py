@@ -11,6 +11,8 @@ _DRIVERS = {"psycopg", "psycopg2", "asyncpg", "pymysql", "MySQLdb", "mysql"}
 _LIBRARIES = {*_DRIVERS, "_mysql_connector", "sqlalchemy", "django", "verdict"}
 # Serialization failures, deadlocks within one database, lock timeouts and NOWAIT.
 CONFLICTS = ("40001", "40P01", "55P03", 1213, 1205, 1020, 3572)
+# SET TRANSACTION after a query.
+TOO_LATE_FOR_ISOLATION = "25001"
 # A cancelled statement, and the statements after it.
 _CANCELS = ("57014", "25P02", 1317)
 # With 25P03 and 4031, the server ends a session that was idle for too long.
@@ -38,6 +40,10 @@ def is_interruption(error: BaseException) -> bool:
 def is_lost_connection(error: BaseException) -> bool:
     """Some drivers raise the same classes for other faults, so also look at the connection."""
     return any(_is_loss(each) for each in _database_errors(error))
+
+
+def is_late_isolation(error: BaseException) -> bool:
+    return any(_code(each) == TOO_LATE_FOR_ISOLATION for each in _causes(error))
 
 
 def hidden_error(error: BaseException, outer: BaseException | None) -> BaseException | None:

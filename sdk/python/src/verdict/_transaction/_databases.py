@@ -18,10 +18,11 @@ from typing import Any, TypeVar
 from .._rpc import _api
 from .._rpc._calls import Calls, Steps
 from ._database_check import find_mismatch
+from ._earlier_work import Setup
 from .._db._drivers import error_code
 from .._db._errors import is_lost_connection
 from .._db._parallel import together
-from .._db._patches import MUST_NOT_END
+from .._db._patches import MUST_NOT_END, Patches
 from .._adapters._session import DatabaseSession
 from .._core._values import describe
 from ..contract import Refusal
@@ -58,8 +59,11 @@ class DatabaseBranch(ABC):
         self.message = _api.message("Branch")(number=number, resource=resource)
         self.may_be_committed = False
         """Whether the application has ended the transaction in a way that could not be stopped."""
-        self.has_earlier_work = session.has_earlier_work()
-        """Whether a rollback may also undo what the session did before it was enlisted."""
+        self.earlier_work = session.held_work()
+        """What the session did before it was enlisted, if a rollback undoes that too and no retry may follow."""
+        self.setup = Setup()
+        self.inspects_transaction = False
+        """Whether `enlist` looks at the open transaction. It then sets `earlier_work`, and `setup` for later attempts."""
         self.error: Exception | None = None
         """What made the branch refuse."""
         self.is_own_error = False
@@ -296,8 +300,10 @@ class DatabaseBranch(ABC):
         except Exception as error:
             _log.warning("could not end the session of branch %s: %s", self._name, error)
 
-    def prepare_retry(self) -> None:
-        self._session.prepare_retry()
+    def prepare_retry(self, patches: Patches) -> Setup:
+        """Returns how the branch begins in the next attempt."""
+        self._session.prepare_retry(patches)
+        return self.setup._replace(isolation=self.setup.isolation or self._session.isolation())
 
     def run_commit_hooks(self) -> Steps[None]:
         if not self._has_voted("REFUSED"):

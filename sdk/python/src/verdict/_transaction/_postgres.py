@@ -14,11 +14,13 @@ import uuid
 
 from .._core._values import as_text
 from .._db._drivers import error_code
+from .._db._errors import TOO_LATE_FOR_ISOLATION
 from .._db._patches import MUST_NOT_END
 from .._rpc._calls import Steps
 from ..contract import Refusal
 from ._database_check import POSTGRES_SERVER
 from ._databases import MAY_BE_COMMITTED, DatabaseBranch, evidence, name_of
+from ._earlier_work import INSPECT, read_inspection
 from ._names import naming_statement
 
 # The setting has the second value in the branch's transaction. It gets the first if the application commits that.
@@ -69,22 +71,33 @@ class PostgresBranch(DatabaseBranch):
         self._naming = [naming_statement(self._driver.application_name(), cluster, xid)] if is_named else []
         had_no_transaction = self._driver.has_no_transaction()
         try:
-            yield from self._start()
-        except BaseException:
+            yield from self._start(inspects=self.inspects_transaction)
+        except BaseException as error:
             # With autocommit, the application's later statements would join a transaction that nobody commits.
             if had_no_transaction:
                 try:
                     yield from self._driver.undo_begin()
                 except BaseException:
                     yield from self._close()
+            if self.setup.isolation and error_code(error) == TOO_LATE_FOR_ISOLATION:
+                raise ValueError(
+                    f"{self.message.resource}: the open transaction has run a query, so its isolation level is fixed: "
+                    "enlist the connection before its first statement, or commit first"
+                ) from error
             raise
 
-    def _start(self) -> Steps[None]:
-        # None of these takes a snapshot, so SET TRANSACTION can follow.
+    def _start(self, *, inspects: bool = False) -> Steps[None]:
         self._has_first_mark = self._driver.is_idle()
         marks = [*_FIRST_MARK * self._has_first_mark, *(mark.format(self._name) for mark in _MARKS)]
-        yield from self._driver.begin_with(*marks, *self._naming, _LOCK, *[_GUARD] * self.has_guard)
+        isolation, statements = self.setup
+        setup = filter(None, [isolation and f"SET TRANSACTION ISOLATION LEVEL {isolation}", statements])
+        # SET TRANSACTION can follow, unless one of these queries takes a snapshot.
+        queries = [*[_GUARD] * self.has_guard, *[INSPECT] * inspects]
+        result = yield from self._driver.begin_with(*marks, *self._naming, _LOCK, *setup, *queries)
         self._is_open, self._is_mark_read = True, False
+        if inspects:
+            obstacle, self.setup = read_inspection(result.rows[0])
+            self.earlier_work = self.earlier_work or obstacle
 
     def _restore(self, mark: object) -> Steps[str]:
         """The mark as it would be without a RESET ALL."""

@@ -6,14 +6,15 @@ import random
 import sys
 
 from .._core._values import describe
-from .._db._errors import hidden_error, is_interruption, is_lost_connection
+from .._db._errors import hidden_error, is_interruption, is_late_isolation, is_lost_connection
+from .._db._patches import Patches
 from ..types import Aborted
+from ._earlier_work import Setup
 from ._transaction import BaseTransaction, add_note
 
 _FIRST_PAUSE, _MAX_PAUSE = 0.01, 1.0
 _EARLIER_WORK = (
-    "{} had an open transaction, unflushed objects or commit hooks before it was enlisted. "
-    "That is rolled back too, and another attempt might not redo it. "
+    "{} before it was enlisted. That is rolled back too, and another attempt might not redo it. "
     "Commit it before `retrying`, or move it into the function, after `enlist_database`. "
     "With Django's ATOMIC_REQUESTS, mark the view with `non_atomic_requests`"
 )
@@ -33,6 +34,17 @@ class Retries:
         self._left, self._longest_pause = attempts, _FIRST_PAUSE
         self._last_error: Exception | None = None
         self._outer_error = sys.exc_info()[1]
+        self._setups: dict[tuple[int, str], Setup] = {}
+        self._patches = Patches()
+
+    def __enter__(self) -> Retries:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._patches.close()
+
+    def begin(self, transaction: BaseTransaction) -> None:
+        transaction._setups = self._setups
 
     def pause_after(self, transaction: BaseTransaction, error: Exception) -> float:
         """Returns the seconds until the next attempt. If none follows, raises the error for the caller.
@@ -51,7 +63,7 @@ class Retries:
             add_note(error, f"the work was not repeated: {obstacle}")
             raise error
         for database in transaction._databases:
-            database.prepare_retry()
+            self._setups[database.message.number, database.message.resource] = database.prepare_retry(self._patches)
         self._longest_pause = min(2 * self._longest_pause, _MAX_PAUSE)
         return random.uniform(0, self._longest_pause)
 
@@ -91,12 +103,15 @@ def _own_error(transaction: BaseTransaction, error: Exception) -> Exception | No
 
 
 def _adopted(transaction: BaseTransaction) -> str:
-    return ", ".join(each.message.resource for each in transaction._databases if each.has_earlier_work)
+    return " and ".join(f"{each.message.resource} {each.earlier_work}" for each in transaction._databases if each.earlier_work)
 
 
 def _is_retryable(transaction: BaseTransaction, error: Exception) -> bool:
     if isinstance(error, Aborted):
         return error.xid == transaction._hold.xid and error.decision.retryable
+    if is_late_isolation(error) and not transaction._is_commit_sent and not transaction._doubt():
+        # The inspection has taken a snapshot. The next attempt has none.
+        return any(each.inspects_transaction for each in transaction._databases)
     outcome = transaction.decision
     # There is no decision if the cluster has not answered, or after a heuristic outcome.
     may_be_retryable = not transaction._is_commit_sent if outcome is None else not outcome and outcome.retryable

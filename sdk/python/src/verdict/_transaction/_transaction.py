@@ -18,6 +18,7 @@ from .._rpc._calls import Calls, Steps, millis, run
 from ._databases import MAY_BE_COMMITTED, UNCHECKED, DatabaseBranch, collect_votes, in_parallel
 from .._rpc._dating import OwnXid
 from ._doubtful_ends import check_ends, record_settlements
+from ._earlier_work import Setup, isolation_level
 from .._db._drivers import type_name
 from .._db._errors import conflict_code, is_interruption, is_lost_connection
 from .._rpc._holds import Hold
@@ -54,6 +55,8 @@ class BaseTransaction:
         self._was_aborted_before = False
         """Whether the reply to Rollback has shown an earlier abort."""
         self._has_failed_enlist = False
+        self._setups: dict[tuple[int, str], Setup] | None = None
+        """In `retrying`: what earlier attempts have left for each branch, by its number and resource."""
         self._blocks: list[OutgoingCalls] = []
 
     def _make_xid(self) -> None:
@@ -144,15 +147,16 @@ class BaseTransaction:
         if self._is_commit_sent or self._decision is not None:
             raise ValueError("commit or rollback was requested: enlist the database in a new transaction")
 
-    def _enlist_steps(self, resource: str, session: Any, guard_commit: bool) -> Steps[None]:
+    def _enlist_steps(self, resource: str, session: Any, guard_commit: bool, isolation: str | None) -> Steps[None]:
         try:
-            yield from self._add_database(resource, session, guard_commit)
+            yield from self._add_database(resource, session, guard_commit, isolation)
         except Exception:
             self._has_failed_enlist = True
             raise
 
-    def _add_database(self, resource: str, session: Any, guard_commit: bool) -> Steps[None]:
+    def _add_database(self, resource: str, session: Any, guard_commit: bool, isolation: str | None) -> Steps[None]:
         self._require_open()
+        level = "" if isolation is None else isolation_level(isolation)
         opened = yield from _sessions.open_session(session, is_async=self._calls.channels._is_async, user="Client")
         if not opened.driver.can_prepare:
             raise TypeError(
@@ -169,6 +173,11 @@ class BaseTransaction:
         branch = kind(self._next_number(), resource, opened, self._calls)
         if isinstance(branch, PostgresBranch):
             branch.has_guard = guard_commit
+        setup = (self._setups or {}).get((branch.message.number, resource))
+        # What came before `retrying` was rolled back with the first attempt.
+        branch.inspects_transaction = self._setups is not None and setup is None and opened.has_transaction()
+        setup = setup or Setup()
+        branch.setup = setup._replace(isolation=level or setup.isolation)
         yield from branch.enlist(cluster, self)
         self._databases.append(branch)
         self._expect_branches()

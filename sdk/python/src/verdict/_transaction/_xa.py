@@ -34,7 +34,7 @@ from ._databases import DatabaseBranch
 _FORMAT = 0x5652_4454
 _MAX_RESOURCE = 60
 _XAER_NOTA, _XAER_OUTSIDE = 1397, 1400
-_READ_ONLY_TRANSACTION = 1792
+_READ_ONLY_TRANSACTION, _TRANSACTION_IN_PROGRESS = 1792, 1568
 # XA_RBROLLBACK, XA_RBTIMEOUT, XA_RBDEADLOCK.
 _ROLLED_BACK = (1402, 1613, 1614)
 # This bit of `connection_id` marks a row that was written at the start of its branch.
@@ -125,12 +125,14 @@ class XaBranch(DatabaseBranch):
         self._has_row = self._is_read_only = False
         self._wants_name = self._calls.names_branches
         try:
+            if self.setup.isolation:
+                yield from driver.control(f"SET TRANSACTION ISOLATION LEVEL {self.setup.isolation}")
             if self._wants_name and driver.raw in _checked and self._takes_compound():
                 yield from self._start_with_name()
             else:
                 yield from driver.control(f"XA START {self._name}")
         except Exception as error:
-            if error_number(error) not in (_XAER_OUTSIDE, XAER_RMFAIL):
+            if error_number(error) not in (_XAER_OUTSIDE, XAER_RMFAIL, _TRANSACTION_IN_PROGRESS):
                 raise
             raise ValueError(
                 f"{self.message.resource}: the connection has an open transaction, which MariaDB and MySQL can't make "
