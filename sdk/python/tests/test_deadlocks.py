@@ -139,6 +139,8 @@ class Deadlocks(SharedRowsTest):
                 yield from with_block(client.atomic(timeout=2), work)
             decision, logged = aborted.exception.decision, self.client.get(aborted.exception.xid).decision
             self.assertEqual((decision.code, decision.retryable), ("TIMEOUT", logged.retryable))
+            self.assertEqual(decision.reason, logged.reason)
+            self.assertFalse(hasattr(aborted.exception.__cause__, "__notes__"))
             self.assertEqual(balance(library.server, account), 0)
 
         self.with_each_library(scenario)

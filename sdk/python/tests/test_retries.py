@@ -174,7 +174,7 @@ class Retries(SharedRowsTest):
             db, runs = django.db.connections[alias], []
             with self.assertRaises(verdict.Aborted) as raised, atomic(alias):
                 self.client.retrying(work, timeout=1)
-            self.assertEqual(raised.exception.decision.code, "TIMEOUT")
+            self.assertEqual(raised.exception.decision, self.client.get(runs[0].xid).decision)
             self.assertIn("outside of `atomic()`", raised.exception.__notes__[-1])
             runs.clear()
             self.client.retrying(work, timeout=2)
@@ -349,6 +349,24 @@ class Retries(SharedRowsTest):
                     with self.assertRaisesRegex(ValueError, reason), self.client.atomic() as order:
                         order.enlist_database(server.resource, db, isolation=level)
                     db.rollback()
+
+    def test_a_total_timeout_limits_all_attempts(self):
+        def scenario(library, client, account):
+            def work(order):
+                runs.append(order)
+                yield order.enlist_database(library.server.resource, library.db)
+                yield library.execute(credit(account))
+
+            for timeout in (0, LIMIT, 0.5):
+                runs = []
+                with self.locked(library.server, account), self.assertRaises(verdict.Aborted) as raised:
+                    yield retry(client, library, work, timeout=timeout, total_timeout=3, attempts=1000)
+                self.assertEqual(raised.exception.decision.code, "TIMEOUT")
+                self.assertIn("`total_timeout`", raised.exception.__notes__[-1])
+                self.assertEqual(len(runs) > 1, timeout == 0.5)
+
+        self.with_each_library(scenario, lambda each: each.name.endswith(("ORM over asyncpg", "ORM over pymysql")))
+        self.assertRaisesRegex(ValueError, "total_timeout", self.client.retrying, print, total_timeout=-1)
 
 
 if __name__ == "__main__":

@@ -64,10 +64,11 @@ class AsyncClient:
         attempts: int = 10,
         key: str | None = None,
         timeout: float = 0,
+        total_timeout: float = 0,
         vote_timeout: float = 0,
     ) -> T:
         """Like `Client.retrying`, for a coroutine function."""
-        return await _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout)
+        return await _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout, total_timeout)
 
     def transaction(self, *, vote_timeout: float = 0) -> AsyncTransaction:
         """Makes a transaction. As an async context manager, it commits at the end of the block, and rolls back after an
@@ -141,10 +142,11 @@ class AsyncSession:
         attempts: int = 10,
         key: str | None = None,
         timeout: float = 0,
+        total_timeout: float = 0,
         vote_timeout: float = 0,
     ) -> T:
         """Like `AsyncClient.retrying`, in this session."""
-        return await _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout)
+        return await _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout, total_timeout)
 
     def transaction(self, *, vote_timeout: float = 0) -> AsyncTransaction:
         """Like `AsyncClient.transaction`, in this session."""
@@ -272,12 +274,13 @@ async def _retry(
     attempts: int,
     key: str | None,
     timeout: float,
+    total_timeout: float,
 ) -> T:
-    with Retries(attempts) as retries:
+    with Retries(attempts, timeout, total_timeout) as retries:
         while True:
-            retries.begin(transaction := make())
+            limit = retries.begin(transaction := make())
             try:
-                async with _atomic(transaction, key, timeout):
+                async with _atomic(transaction, key, limit):
                     return await work(transaction)
             except Exception as error:
                 failure = error

@@ -72,15 +72,19 @@ class Client:
         attempts: int = 10,
         key: str | None = None,
         timeout: float = 0,
+        total_timeout: float = 0,
         vote_timeout: float = 0,
     ) -> T:
         """Calls `work(transaction)` in an `atomic` block, and returns its value once that has committed.
 
         After a retryable abort, such as a deadlock, or a conflict in a database, it pauses and calls `work` with a new
-        transaction, up to `attempts` times in all. Other errors, and the last one, are raised as `atomic` raises them.
-        `timeout` applies to each attempt. An attempt is not repeated if a session did more than read before it was enlisted.
+        transaction, up to `attempts` times in all. The last such error is raised as `atomic` raises it. Any other
+        exception, also from a flush or a hook, is passed on unchanged. An attempt is not repeated if a session did more
+        than read before it was enlisted.
+
+        `timeout` applies to each attempt, and `total_timeout` to all of them together. Both are in seconds.
         """
-        return _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout)
+        return _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout, total_timeout)
 
     def transaction(self, *, vote_timeout: float = 0) -> Transaction:
         """Makes a transaction. As a context manager, it commits at the end of the block, and rolls back after an error."""
@@ -166,10 +170,11 @@ class Session:
         attempts: int = 10,
         key: str | None = None,
         timeout: float = 0,
+        total_timeout: float = 0,
         vote_timeout: float = 0,
     ) -> T:
         """Like `Client.retrying`, in this session."""
-        return _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout)
+        return _retry(lambda: self.transaction(vote_timeout=vote_timeout), work, attempts, key, timeout, total_timeout)
 
     def transaction(self, *, vote_timeout: float = 0) -> Transaction:
         """Like `Client.transaction`, in this session."""
@@ -243,12 +248,13 @@ def _retry(
     attempts: int,
     key: str | None,
     timeout: float,
+    total_timeout: float,
 ) -> T:
-    with Retries(attempts) as retries:
+    with Retries(attempts, timeout, total_timeout) as retries:
         while True:
-            retries.begin(transaction := make())
+            limit = retries.begin(transaction := make())
             try:
-                with _atomic(transaction, key, timeout):
+                with _atomic(transaction, key, limit):
                     result = work(transaction)
                     if inspect.iscoroutine(result):
                         result.close()

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import math
 import random
 import sys
+import time
 
 from .._core._values import describe
 from .._db._errors import hidden_error, is_interruption, is_late_isolation, is_lost_connection
 from .._db._patches import Patches
+from .._rpc._calls import millis
 from ..types import Aborted
 from ._earlier_work import Setup
 from ._transaction import BaseTransaction, add_note
 
 _FIRST_PAUSE, _MAX_PAUSE = 0.01, 1.0
+# A shorter one would be sent as 0, which means none.
+_MIN_TIMEOUT = 0.001
+_NOT_REPEATED = "the work was not repeated: {}"
+_NO_TIME = "its `total_timeout` leaves no time for another attempt"
 _EARLIER_WORK = (
     "{} before it was enlisted. That is rolled back too, and another attempt might not redo it. "
     "Commit it before `retrying`, or move it into the function, after `enlist_database`. "
@@ -28,9 +35,12 @@ _CLOSED = (
 class Retries:
     """The attempts of one call of `retrying`."""
 
-    def __init__(self, attempts: int):
+    def __init__(self, attempts: int, timeout: float, total_timeout: float):
         if attempts < 1:
             raise ValueError(f"attempts is {attempts}: it includes the first run, so it must be at least 1")
+        if millis(total_timeout) < 0:
+            raise ValueError(f"total_timeout is {total_timeout}: give seconds, or 0 for no limit")
+        self._timeout, self._deadline = timeout, time.monotonic() + (total_timeout or math.inf)
         self._left, self._longest_pause = attempts, _FIRST_PAUSE
         self._last_error: Exception | None = None
         self._outer_error = sys.exc_info()[1]
@@ -43,8 +53,14 @@ class Retries:
     def __exit__(self, *_: object) -> None:
         self._patches.close()
 
-    def begin(self, transaction: BaseTransaction) -> None:
+    def begin(self, transaction: BaseTransaction) -> float:
+        """Returns the timeout of the next attempt. Raises the last error if the pause has taken all the time."""
         transaction._setups = self._setups
+        left = self._deadline - time.monotonic()
+        if left <= 0 and self._last_error is not None:
+            add_note(self._last_error, _NOT_REPEATED.format(_NO_TIME))
+            raise self._last_error
+        return self._timeout if left == math.inf else max(min(self._timeout or left, left), _MIN_TIMEOUT)
 
     def pause_after(self, transaction: BaseTransaction, error: Exception) -> float:
         """Returns the seconds until the next attempt. If none follows, raises the error for the caller.
@@ -60,12 +76,12 @@ class Retries:
         if not _is_retryable(transaction, error):
             raise error
         if obstacle := self._obstacle(transaction, error):
-            add_note(error, f"the work was not repeated: {obstacle}")
+            add_note(error, _NOT_REPEATED.format(obstacle))
             raise error
         for database in transaction._databases:
             self._setups[database.message.number, database.message.resource] = database.prepare_retry(self._patches)
         self._longest_pause = min(2 * self._longest_pause, _MAX_PAUSE)
-        return random.uniform(0, self._longest_pause)
+        return min(random.uniform(0, self._longest_pause), max(self._deadline - time.monotonic(), 0))
 
     def _check_connections(self, transaction: BaseTransaction, error: Exception) -> None:
         """Raises the error of the attempt before, if that has left a closed connection."""
@@ -93,12 +109,9 @@ def _own_error(transaction: BaseTransaction, error: Exception) -> Exception | No
     """The exception of a flush, a hook or a signal, which `atomic` has turned into an abort."""
     if not isinstance(error, Aborted) or error.xid != transaction._hold.xid:
         return None
-    for branch in transaction._databases:
-        if branch.error is not None and branch.is_own_error and not transaction._is_transient(branch.error):
-            refusal = ("REFUSED", branch.message.reason.source_code)
-            was_aborted_before = (error.decision.code, error.decision.source_code) != refusal
-            if not (was_aborted_before and is_interruption(branch.error)):
-                return branch.error
+    for own in [each.error for each in transaction._databases if each.error is not None and each.is_own_error]:
+        if not transaction._is_transient(own) and not (transaction._was_aborted_before and is_interruption(own)):
+            return own
     return None
 
 

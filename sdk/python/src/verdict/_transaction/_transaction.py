@@ -53,7 +53,7 @@ class BaseTransaction:
         self._is_commit_sent = False
         self._rollback_reason: str | None = None
         self._was_aborted_before = False
-        """Whether the reply to Rollback has shown an earlier abort."""
+        """Whether the reply to Rollback or Commit has shown an abort that this client has not caused."""
         self._has_failed_enlist = False
         self._setups: dict[tuple[int, str], Setup] | None = None
         """In `retrying`: what earlier attempts have left for each branch, by its number and resource."""
@@ -247,7 +247,10 @@ class BaseTransaction:
             self._report_doubt(refused)
             raise
         self._hold.end()
-        self._decision = self._with_doubt(decision(reply))
+        outcome = decision(reply)
+        refusals = [(each.message.reason.code, each.message.reason.source_code) for each in self._databases]
+        self._was_aborted_before = not outcome and (outcome.code, outcome.source_code) not in refusals
+        self._decision = self._with_doubt(outcome)
         yield from self._settle({each.number: each.credential for each in reply.credentials})
         record_settlements(self._databases, reply)
         return (yield from self._confirm(self._decision))
@@ -278,6 +281,9 @@ class BaseTransaction:
         return resources and f"{resources}: {MAY_BE_COMMITTED}"
 
     def _unchecked(self) -> str:
+        if self._was_aborted_before:
+            # The cluster has ended the sessions, so nothing points to a COMMIT of the application's.
+            return ""
         resources = ", ".join(each.message.resource for each in self._databases if each.is_unchecked)
         return resources and f"{resources}: {UNCHECKED}"
 
