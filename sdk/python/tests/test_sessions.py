@@ -5,6 +5,7 @@ Usage: python test_sessions.py PATH_OF_THE_VERDICT_BINARY
 
 import asyncio
 import contextlib
+import itertools
 import unittest
 import warnings
 
@@ -17,6 +18,7 @@ from libraries import SqlAlchemy, engine_for, for_each
 from servers import wait_for
 from sqlalchemy import event, orm, text
 from sqlalchemy.exc import IntegrityError
+from sqlalchemy.ext.asyncio import AsyncSession
 from verdict._rpc._calls import with_block
 
 PREPARED = "SELECT statement FROM pg_prepared_statements"
@@ -92,6 +94,49 @@ class Sessions(BranchTest):
         self.assertEqual(self.state(), (95, 0))
         self.pay(db, Entry(id=1))
         self.assertEqual(self.state(), (90, 1))
+
+    def test_a_session_that_reads_from_a_replica_enlists_the_writer(self):
+        def scenario(library):
+            replicas = [engine_for(library.server, library.driver) for _ in range(2)]
+            writer, *readers = [getattr(each, "sync_engine", each) for each in (library.engine, *replicas)]
+            turns = itertools.cycle(readers)
+
+            class Routing(orm.Session):
+                def get_bind(self, mapper=None, clause=None):
+                    return writer if self._flushing or isinstance(clause, sqlalchemy.Update) else next(turns)
+
+            def work(order, commits):
+                yield order.enlist_database(library.server.resource, db)
+                (yield db.get(Account, 1)).balance -= 5
+                yield db.flush()
+                yield db.execute(text(PAY))
+                self.assertEqual((yield db.scalar(sqlalchemy.select(Account.balance).filter_by(id=1))), 90)
+                self.assertEqual(bool((yield order.commit() if commits else order.rollback())), commits)
+
+            db = AsyncSession(sync_session_class=Routing) if library.is_async else Routing()
+            client = self.node.async_client() if library.is_async else self.node.client()
+            for commits, left in [(False, 100), (True, 90)]:
+                yield from work(client.transaction(), commits)
+                self.assertEqual(library.server.state()[0], left)
+            self.assertIn(getattr(db, "sync_session", db).get_bind(), readers)
+            for each in (db.close, client.close, *[replica.dispose for replica in replicas]):
+                yield each()
+
+        warnings.filterwarnings("error", "the session has several engines")
+        drivers = [(self.postgres, name) for name in ("psycopg", "psycopg2", "psycopg_async", "asyncpg")]
+        for_each(self, [SqlAlchemy("ORM", *each) for each in [*drivers, (self.mariadb, "pymysql")]], scenario)
+
+    def test_a_write_that_leaves_the_enlisted_reader_is_refused(self):
+        reader, writer = [self.engine(self.postgres, "psycopg") for _ in range(2)]
+
+        class Routing(orm.Session):
+            def get_bind(self, mapper=None, **_):
+                return writer if mapper is not None and self._flushing else reader
+
+        with Routing() as db, self.assert_aborted("bound to the engine for writes"), self.client.atomic() as order:
+            order.enlist_database("bank", db)
+            db.get(Account, 1).balance -= 5
+        self.assertEqual(self.balances(), (100, 100))
 
     def test_a_session_in_an_outer_transaction_is_refused(self):
         engine = self.engine(self.postgres, "psycopg")

@@ -23,6 +23,7 @@ from ._asyncpg import Asyncpg
 from ._internals import Internals, missing
 from ._libraries import driver_for
 from ._psycopg2 import Psycopg2
+from ._routing import find_writer, route_to_branch
 from ._session import HANDLER_ENDED, DatabaseSession
 
 _ROLLED_BACK = f"the session's branch was rolled back, so leave the transaction's block first: {MUST_NOT_END}"
@@ -73,6 +74,12 @@ def _holds_connection(session: Any) -> bool:
     return hasattr(session.bind, "in_transaction") or bool(getattr(session.get_transaction(), "_connections", None))
 
 
+def _take_connection(owner: Any) -> Any:
+    """Yield this. It is the session's connection for writes."""
+    writer = find_writer(_blocking(owner))
+    return owner.connection() if writer is None else owner.connection(bind_arguments={"bind": writer})
+
+
 def _describe_engines(engines: Iterable[Any]) -> str:
     """A whole URL may contain a password."""
     names = sorted({f"{engine.name} {engine.url.database or ''}".strip() for engine in engines})
@@ -106,7 +113,7 @@ class SqlAlchemySession(DatabaseSession):
         is_session = hasattr(owner, "get_bind")
         # What listeners send when a transaction begins is no earlier work: they send it in each attempt.
         had_connection = not is_session or _holds_connection(_blocking(owner))
-        connection = (yield owner.connection()) if is_session else owner
+        connection = (yield _take_connection(owner)) if is_session else owner
         # The outbox and the inbox send their statements past SQLAlchemy's events.
         getattr(_blocking(connection), "_verdict_check", lambda: None)()
         pooled = (yield connection.get_raw_connection()) if is_async else connection.connection
@@ -140,7 +147,7 @@ class SqlAlchemySession(DatabaseSession):
         def begin_and_work(nested: Any) -> Steps[None]:
             # A session sends SAVEPOINT only when it needs its connection, and the inbox's statements go past it.
             if self._session is not None:
-                yield self._owner.connection()
+                yield _take_connection(self._owner)
             yield from work(nested)
 
         def require_transaction() -> None:
@@ -203,6 +210,7 @@ class SqlAlchemySession(DatabaseSession):
         # A session may choose an engine for each statement, as that of Flask-SQLAlchemy does.
         if self._session is not None:
             self._require_own_transaction(session)
+            route_to_branch(session, self._connection.engine, self._patches)
             _listen(
                 self._patches, session, "after_begin", lambda _session, _transaction, bind: self._check_engine(bind)
             )
