@@ -8,7 +8,6 @@ import contextlib
 import itertools
 import time
 import unittest
-from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import asyncpg
@@ -17,16 +16,14 @@ import pymysql
 import sqlalchemy
 import verdict
 from branches import Account, lose_reply_to_commit
-from databases import MariaDb, Postgres, play
 from django.db import connections
 from django.db.transaction import atomic, mark_for_rollback_on_error
-from libraries import Library, all_libraries, engine_for
+from libraries import Library, engine_for
 from psycopg_pool import ConnectionPool
-from servers import BINARY, ROOT, start_pgbouncer, wait_for
+from servers import ROOT, start_pgbouncer, wait_for
 from shared_rows import CONFLICT, LIMIT, MYSQL_CONFLICT, SharedRowsTest, accounts, balance, credit, is_free, retry, send
 from sqlalchemy import orm
-from verdict._rpc._calls import run, run_async, with_block
-from verdict.testing import Node
+from verdict._rpc._calls import with_block
 
 
 class Deadlocks(SharedRowsTest):

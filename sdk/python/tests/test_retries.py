@@ -7,17 +7,17 @@ import asyncio
 import contextlib
 import signal
 import threading
-import time
 import unittest
 from unittest import mock
 
 import django.db
+import fastapi
 import psycopg
 import sqlalchemy
 import verdict
 from branches import Account
-from databases import play
 from django.db.transaction import atomic
+from fastapi.testclient import TestClient
 from libraries import Library, SqlAlchemy, engine_for
 from servers import ROOT, wait_for
 from shared_rows import CONFLICT, LIMIT, MYSQL_CONFLICT, SharedRowsTest, accounts, balance, credit, is_free, retry, send
@@ -287,7 +287,9 @@ class Retries(SharedRowsTest):
             else:
                 yield from with_block(library.db.transaction(isolation="repeatable_read"), lambda _: steps)
 
-        self.with_each_library(scenario, lambda each: each.name == "asyncpg" or is_orm(each) and each.server is self.postgres)
+        self.with_each_library(
+            scenario, lambda each: each.name == "asyncpg" or is_orm(each) and each.server is self.postgres
+        )
 
     def test_set_transaction_can_follow_a_bare_begin(self):
         def work(order):
@@ -367,6 +369,28 @@ class Retries(SharedRowsTest):
 
         self.with_each_library(scenario, lambda each: each.name.endswith(("ORM over asyncpg", "ORM over pymysql")))
         self.assertRaisesRegex(ValueError, "total_timeout", self.client.retrying, print, total_timeout=-1)
+
+    def test_the_payment_endpoint_of_the_readme(self):
+        def conflict_once(connection):
+            levels.append(connection.scalar(text("SHOW transaction_isolation")))
+            if len(levels) == 1:
+                connection.execute(text(CONFLICT))
+
+        section = (ROOT / "sdk/python/README.md").read_text().split("# A payment endpoint")[1]
+        engines, levels = [engine_for(self.postgres, "psycopg"), engine_for(self.mariadb, "pymysql")], []
+        for engine in engines:
+            self.addCleanup(engine.dispose)
+        event.listen(engines[0], "commit", conflict_once)
+        names = {"verdict": verdict, "client": self.client, "Account": Account, "Session": orm.Session}
+        names.update(vars(fastapi), app=fastapi.FastAPI(), bank_engine=engines[0], shop_engine=engines[1])
+        exec(section.split("```")[1].removeprefix("python"), names)
+        self.postgres.sql(f"UPDATE account SET balance = 50 WHERE id = {(account := next(accounts))}")
+        with TestClient(names["app"]) as http:
+            for _ in range(2):
+                reply = http.post(f"/payments?account={account}&cents=30", headers={"Idempotency-Key": "readme"})
+                self.assertEqual((reply.status_code, reply.json()), (200, {"paid": True}))
+        self.assertEqual([balance(each, account) for each in (self.postgres, self.mariadb)], [20, 30])
+        self.assertEqual(levels, ["serializable"] * 2)
 
 
 if __name__ == "__main__":

@@ -116,7 +116,9 @@ def _own_error(transaction: BaseTransaction, error: Exception) -> Exception | No
 
 
 def _adopted(transaction: BaseTransaction) -> str:
-    return " and ".join(f"{each.message.resource} {each.earlier_work}" for each in transaction._databases if each.earlier_work)
+    return " and ".join(
+        f"{each.message.resource} {each.earlier_work}" for each in transaction._databases if each.earlier_work
+    )
 
 
 def _is_retryable(transaction: BaseTransaction, error: Exception) -> bool:
