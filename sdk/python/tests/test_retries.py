@@ -59,7 +59,7 @@ class Retries(SharedRowsTest):
                 library.db.add(Account(id=-account, balance=value))
 
             session, rejection = getattr(library.db, "sync_session", library.db), ValueError("rejected")
-            for value, hook in [({}, None), (-1, None), (0, "before_flush"), (0, "before_commit")]:
+            for value, hook in [({}, None), (-1, None), (0, "before_flush"), (0, "before_commit")]:  # noqa: B007
                 runs = []
                 if hook:
                     event.listen(session, hook, reject)
@@ -220,7 +220,7 @@ class Retries(SharedRowsTest):
                 await client.retrying(work, timeout=2)
                 self.assertEqual(runs[0].decision.code, "TIMEOUT")
                 runs, steps[1] = [], mock.AsyncMock(side_effect=KeyError)
-                with self.assertRaises(ExceptionGroup):
+                with self.assertRaisesRegex(Exception, "in a TaskGroup"):
                     await client.retrying(work, timeout=2)
             self.assertEqual((len(runs), balance(self.vault, account)), (1, 1))
 

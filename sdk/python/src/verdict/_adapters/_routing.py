@@ -45,9 +45,8 @@ def route_to_branch(session: Any, engine: Any, patches: Patches) -> None:
 
 
 def _has_router(session: Any) -> bool:
-    return (
-        hasattr(session, "_flushing") and type(session).get_bind is not import_module("sqlalchemy.orm").Session.get_bind
-    )
+    plain = import_module("sqlalchemy.orm").Session.get_bind
+    return hasattr(session, "_flushing") and type(session).get_bind is not plain
 
 
 def _ask(session: Any, get_bind: Callable[..., Any], mapper: Any, *, writes: bool) -> Any:

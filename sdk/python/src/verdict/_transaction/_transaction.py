@@ -175,7 +175,7 @@ class BaseTransaction:
             branch.has_guard = guard_commit
         setup = (self._setups or {}).get((branch.message.number, resource))
         # What came before `retrying` was rolled back with the first attempt.
-        branch.inspects_transaction = self._setups is not None and setup is None and opened.has_transaction()
+        branch.inspects_transaction = opened.has_transaction() and self._setups is not None and setup is None
         setup = setup or Setup()
         branch.setup = setup._replace(isolation=level or setup.isolation)
         yield from branch.enlist(cluster, self)
@@ -396,8 +396,8 @@ class BaseTransaction:
 def _is_earlier_abort(outcome: Decision, reason: str) -> bool:
     """Whether the reply to a Rollback with this reason has another cause."""
     if outcome.code == "ROLLBACK":
-        # The cluster cuts a long reason.
-        return outcome.reason[:_COMPARED_CHARACTERS] != reason[:_COMPARED_CHARACTERS]
+        # The cluster cuts a long reason, and replaces an empty one.
+        return bool(reason) and outcome.reason[:_COMPARED_CHARACTERS] != reason[:_COMPARED_CHARACTERS]
     return not outcome and outcome.code not in ("FROZEN", "SKEWED", "LIMIT")
 
 
