@@ -29,8 +29,7 @@ type Client struct {
 	// Until when the cluster's answer about a database holds.
 	checked sync.Map
 
-	allowsNames     bool
-	longNameWarning sync.Once
+	allowsNames bool
 
 	mu sync.Mutex
 	// Open transactions and reports.

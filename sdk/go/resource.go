@@ -81,12 +81,6 @@ func (r *Resource[T]) Enlist(ctx context.Context, tx *Tx, options *sql.TxOptions
 	if err != nil {
 		return branch, fmt.Errorf("cannot enlist %s: %w", r.name, err)
 	}
-	if b.HasNoRoomForName() {
-		tx.client.longNameWarning.Do(func() {
-			tx.client.log().Warn("verdict: application_name has more than 36 bytes, so the cluster cannot end its deadlocks: shorten it",
-				"resource", r.name)
-		})
-	}
 	return b.Tx.(T), nil
 }
 

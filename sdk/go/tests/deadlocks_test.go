@@ -5,7 +5,6 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
-	"log/slog"
 	"net"
 	"net/url"
 	"os"
@@ -24,6 +23,9 @@ import (
 	"verdict/verdicttest"
 )
 
+// It leaves no room for the name of a branch.
+const pod = "checkout-service-7d9f8b6c5d-x2k4q-eu1"
+
 // A sender runs a statement in a transaction's branch.
 type sender func(ctx context.Context, tx *verdict.Tx, statement string) error
 
@@ -39,8 +41,8 @@ func sendThroughSQL(t *testing.T, name, address string, pool *sql.DB) sender {
 	}
 }
 
-func sendThroughPgx(t *testing.T, name, address string) sender {
-	pool := support.OpenPgx(address)
+func sendThroughPgx(t *testing.T, name, address string, parameters ...string) sender {
+	pool := support.OpenPgx(address, parameters...)
 	t.Cleanup(pool.Close)
 	resource := verdict.Pgx(name, pool)
 	return func(ctx context.Context, tx *verdict.Tx, statement string) error {
@@ -56,7 +58,8 @@ func startPgBouncer(t *testing.T, server string) string {
 	address, free, folder := must(url.Parse(server)), listen(), t.TempDir()
 	free.Close()
 	write(folder, "pgbouncer.ini", fmt.Sprintf("[databases]\n* = host=127.0.0.1 port=%s user=postgres\n[pgbouncer]\n"+
-		"listen_addr = 127.0.0.1\nlisten_port = %d\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\n",
+		"listen_addr = 127.0.0.1\nlisten_port = %d\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\n"+
+		"application_name_add_host = 1\n",
 		address.Port(), free.Addr().(*net.TCPAddr).Port))
 	command := exec.Command("/usr/sbin/pgbouncer", "-q", filepath.Join(folder, "pgbouncer.ini"))
 	if os.Geteuid() == 0 {
@@ -126,9 +129,9 @@ func TestSharedRows(t *testing.T) {
 			var here sender
 			switch name {
 			case "pgbouncer":
-				here = sendThroughPgx(t, name, startPgBouncer(t, b.url))
+				here = sendThroughPgx(t, name, startPgBouncer(t, b.url), "application_name="+pod[:21])
 			case "wrapped":
-				here = sendThroughSQL(t, name, b.url, must(otelsql.Open("pgx", support.DSN(b.url))))
+				here = sendThroughSQL(t, name, b.url, must(otelsql.Open("pgx", support.DSN(b.url, "application_name="+pod))))
 			default:
 				here = sendThroughSQL(t, name, b.url, support.OpenSQL(b.url))
 			}
@@ -139,7 +142,7 @@ func TestSharedRows(t *testing.T) {
 			}
 		})
 	}
-	t.Run("application_name", func(t *testing.T) { testSessionNames(t, node, "wrapped", books["wrapped"][0]) })
+	t.Run("application_name", func(t *testing.T) { testSessionNames(t, node.Client, "wrapped", books["wrapped"][0]) })
 	t.Run("no retry", func(t *testing.T) { testNoRetry(t, node.Client, sendThroughPgx(t, "wrapped", resources["wrapped"])) })
 }
 
@@ -261,12 +264,9 @@ func testRowAtStart(t *testing.T, client *verdict.Client, name string, b book) {
 	}))
 }
 
-func testSessionNames(t *testing.T, node *verdicttest.Node, name string, b book) {
-	var log strings.Builder
-	client := must(verdict.NewClient(verdict.Config{Nodes: []string{node.Address}, Logger: slog.New(slog.NewTextHandler(&log, nil))}))
-	defer client.Close()
+func testSessionNames(t *testing.T, client *verdict.Client, name string, b book) {
 	for _, pool := range []*sql.DB{support.OpenSQL(b.url), must(otelsql.Open("pgx", support.DSN(b.url)))} {
-		for own, added := range map[string]int{"": 26, `o'brien \x`: 27, strings.Repeat("a", 37): 0} {
+		for own, start := range map[string]string{"": "v:", `o'brien \x`: `o'brien \x v:`, pod: pod[:36] + " v:"} {
 			must(pool.Exec("SELECT set_config('application_name', $1, false)", own))
 			var during, after string
 			check(client.Run(ctx, func(ctx context.Context, tx *verdict.Tx) error {
@@ -276,11 +276,24 @@ func testSessionNames(t *testing.T, node *verdicttest.Node, name string, b book)
 				return branch.QueryRow("SHOW application_name").Scan(&during)
 			}))
 			check(pool.QueryRow("SHOW application_name").Scan(&after))
-			equal(t, []any{strings.HasPrefix(during, own), len(during), after}, []any{true, len(own) + added, own})
+			equal(t, []any{strings.HasPrefix(during, start), len(during), after}, []any{true, len(start) + 24, own})
 		}
 		pool.Close()
 	}
-	equal(t, strings.Count(log.String(), "application_name"), 1)
+}
+
+// PgBouncer reports the name as the client has sent it. From version 16, PostgreSQL stores four bytes for each that is not ASCII.
+func TestASessionNameThatIsNotASCII(t *testing.T) {
+	t.Parallel()
+	server, stop := startServer("newest-postgres")
+	t.Cleanup(stop)
+	b := newBookAt(t, "postgres", server)
+	send := sendThroughPgx(t, "bank", startPgBouncer(t, b.url), "application_name="+url.QueryEscape("платежи-7d9f8b6c5d"))
+	check(verdicttest.Start(t, map[string]string{"bank": b.url}).Client.Run(ctx, func(ctx context.Context, tx *verdict.Tx) error {
+		err := send(ctx, tx, move(1))
+		equal(t, b.value(`SELECT count(*) FROM pg_stat_activity WHERE application_name ~ ' v:[\w-]{24}$'`), 1)
+		return err
+	}))
 }
 
 func testNoRetry(t *testing.T, client *verdict.Client, here sender) {

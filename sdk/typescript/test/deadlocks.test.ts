@@ -26,6 +26,8 @@ type Open = (name: string, url: string) => Promise<Enlist>;
 
 const LIMIT = { timeout: 180_000 };
 const CONFLICTS = { postgres: "55P03", mariadb: "1205 (HY000)", mysql: "3572 (HY000)" };
+/** With PgBouncer's addition, or by itself, it leaves no room for the name of a branch. */
+const POD = "checkout-service-7d9f8b6c5d-x2k4q-eu1";
 const servers = new Servers();
 const closing: (() => unknown)[] = [];
 const isPostgres = (url: string) => url.startsWith("postgres");
@@ -54,7 +56,7 @@ async function openDriver(name: string, url: string, own = client): Promise<Enli
 
 const LIBRARIES: Record<string, Open> = {
   driver: openDriver,
-  pgbouncer: async (name, url) => openDriver(name, await servers.startPgBouncer(url)),
+  pgbouncer: async (name, url) => openDriver(name, (await servers.startPgBouncer(url)).replace(POD, POD.slice(0, 21))),
   async drizzle(name, url) {
     const resource = new PostgresResource(client, name, postgresPool(url));
     return sending(resource, ({ connection }, sql) => drizzle(connection).transaction((tx) => tx.execute(sql)));
@@ -151,7 +153,8 @@ describe("shared rows", { ...LIMIT, concurrency: true }, () => {
     for (const name of STACKS[product].map((library) => `${library}_${product}`)) {
       test(name, async (context) => {
         const [url, peer] = [urls[name]!, product === "postgres" ? "peer_mariadb" : "peer_postgres"];
-        const [here, inPeer] = [await LIBRARIES[name.split("_")[0]!]!(name, url), await openDriver(peer, urls[peer]!)];
+        const here = await LIBRARIES[name.split("_")[0]!]!(name, product === "postgres" ? `${url}?application_name=${POD}` : url);
+        const inPeer = await openDriver(peer, urls[peer]!);
         await execute(urls[peer]!, `CREATE TABLE ${name} AS SELECT * FROM account`);
         const there = sending({ enlist: inPeer }, (send, sql) => send(sql.replace("account", name)));
         const hasMoved = async (amount: number) => {
@@ -221,11 +224,10 @@ describe("shared rows", { ...LIMIT, concurrency: true }, () => {
 });
 
 test("application_name keeps the own name, from a client's first transaction", LIMIT, async (context) => {
-  const warnings = context.mock.method(process, "emitWarning", () => undefined);
   const [fresh, pool] = [new Client({ nodes: [node.address] }), postgresPool(urls.peer_postgres!)];
   context.after(() => fresh.close());
   const resource = new PostgresResource(fresh, "peer_postgres", pool);
-  for (const own of ["o'brien \\x", "a".repeat(37), "a".repeat(37), "", "shop"]) {
+  for (const own of ["o'brien \\x", POD, POD, "'".repeat(63), "", "shop"]) {
     await pool.query("SELECT set_config('application_name', $1, false)", [own]);
     await fresh.atomic(async (transaction) => {
       const session = await resource.enlist(transaction);
@@ -233,13 +235,12 @@ test("application_name keeps the own name, from a client's first transaction", L
       for (const end of ["ROLLBACK", "COMMIT"]) {
         await session.query("BEGIN ISOLATION LEVEL SERIALIZABLE");
         const { rows } = await session.query(`${move(0)} RETURNING current_setting('application_name') AS name`);
-        assert.equal(rows[0].name.replace(/v:[\w-]{24}$/, "v:"), own.length > 36 ? own : `${own} v:`.trim());
+        assert.equal(rows[0].name.replace(/v:[\w-]{24}$/, "v:"), `${own.slice(0, 36)} v:`.trim());
         await session.query(end);
       }
     });
     assert.equal((await pool.query("SHOW application_name")).rows[0].application_name, own);
   }
-  assert.equal(warnings.mock.callCount(), 1);
 });
 
 for (const name of ["driver_mariadb", "driver_mysql"]) {

@@ -122,7 +122,7 @@ export class Servers {
     const [pooled, port, config] = [new URL(url), await freePort(), join(this.folder, "pgbouncer.ini")];
     writeFileSync(config, [
       "[databases]", `* = host=127.0.0.1 port=${pooled.port} user=${pooled.username}`, "[pgbouncer]", "listen_addr = 127.0.0.1",
-      `listen_port = ${port}`, "unix_socket_dir =", "auth_type = any", "pool_mode = transaction", "",
+      `listen_port = ${port}`, "unix_socket_dir =", "auth_type = any", "pool_mode = transaction", "application_name_add_host = 1", "",
     ].join("\n"));
     this.#children.push(spawn("/usr/sbin/pgbouncer", ["-q", ...(process.getuid?.() === 0 ? ["-u", "nobody"] : []), config]));
     pooled.port = String(port);

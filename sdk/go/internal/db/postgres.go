@@ -34,10 +34,9 @@ func (n Name) gid() string {
 
 type postgresBranch struct {
 	Session
-	pool             *Pool
-	gid              string
-	name             Name
-	hasNoRoomForName bool
+	pool *Pool
+	gid  string
+	name Name
 	// PostgreSQL's number of the transaction, if it has written, and the server's system and timeline.
 	number, identity string
 }
@@ -53,10 +52,8 @@ func (b *postgresBranch) begin(ctx context.Context, modes string) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	name := b.name.forSession(own)
-	if b.hasNoRoomForName = name == ""; name != "" {
-		statements = append(statements, "SET LOCAL application_name = E'"+escapes.Replace(name)+"'")
-	}
+	name := b.name.forSession(strings.Map(toPrintableASCII, own))
+	statements = append(statements, "SET LOCAL application_name = E'"+escapes.Replace(name)+"'")
 	// As one text, they take one round trip with a wrapped driver too.
 	return b.Begin(ctx, strings.Join(statements, "; "))
 }

@@ -11,21 +11,28 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// PostgreSQL cuts a longer application_name.
-const maxNameBytes = 63
+// PostgreSQL keeps 63 bytes of an application_name, of which the suffix takes 27.
+const maxOwnBytes = 36
 
 var escapes = strings.NewReplacer(`'`, `''`, `\`, `\\`)
 
-// forSession returns the application_name of an open branch, or nothing if the application's own leaves no room.
+// forSession returns the application_name of an open branch.
 func (n Name) forSession(own string) string {
 	name := "v:" + base64.RawURLEncoding.EncodeToString(slices.Concat(n.Cluster[:2], n.XID[:]))
-	if own != "" {
-		name = own + " " + name
+	if own == "" {
+		return name
 	}
-	if len(name) > maxNameBytes {
-		return ""
+	// The cut may leave a part of a character.
+	return strings.ToValidUTF8(own[:min(len(own), maxOwnBytes)], "") + " " + name
+}
+
+// toPrintableASCII is for the name that a pooler reports, which is the client's own text. PostgreSQL would replace each other
+// byte with an escape of four, and then cut the suffix.
+func toPrintableASCII(r rune) rune {
+	if r < ' ' || r > '~' {
+		return '?'
 	}
-	return name
+	return r
 }
 
 // A connFinder is an argument of a statement. It passes through wrappers of the driver, and pgx shows it the connection.
@@ -62,10 +69,4 @@ func (p *Pool) readOwnName(ctx context.Context, s Session) (string, error) {
 	}
 	rows, err := s.Run(ctx, "SHOW application_name")
 	return rows.Text(0, 0), err
-}
-
-// HasNoRoomForName reports whether the application's own application_name is too long.
-func (b *Branch) HasNoRoomForName() bool {
-	postgres, ok := b.protocol.(*postgresBranch)
-	return ok && postgres.hasNoRoomForName
 }
