@@ -105,7 +105,7 @@ func (t *Tx) abandon(ctx context.Context, cause error) {
 		if b.WasEndedByApplication(ctx) {
 			b.settlement = pb.Settlement_HEURISTIC_HAZARD
 		}
-		b.Settle(ctx, false)
+		b.isLost = b.Settle(ctx, false) == db.Unreached
 	})
 	reason := fmt.Sprint(cause)
 	t.isFinal, t.result = true, &AbortedError{XID: t.XID(), Code: "ROLLBACK", Reason: reason, cause: cause}
@@ -122,7 +122,7 @@ func (t *Tx) abandon(ctx context.Context, cause error) {
 	if !t.own.WasSent() && !isNamed {
 		return
 	}
-	if !t.own.WasSent() && !db.IsInterruption(cause) {
+	if !t.own.WasSent() && db.Find(cause, db.IsInterruption) == nil {
 		ctx, cancel = context.WithTimeout(ctx, handshakeTimeout)
 		defer cancel()
 	}

@@ -3,6 +3,7 @@ package verdict
 import (
 	"context"
 	"errors"
+	"fmt"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -18,10 +19,12 @@ func WithAttempts(attempts int) TxOption {
 	return func(o *txOptions) { o.attempts = &attempts }
 }
 
-// Retrying is like [Client.Run], but after a deadlock, a conflict in a database or another retryable abort, it calls work again
-// in a new transaction. It never repeats a transaction that may have committed. Other effects of work must be safe to repeat.
+// Retrying is like [Client.Run], but after a deadlock, a conflict in a database, a lost connection of a branch or another
+// retryable abort, it calls work again in a new transaction. It never repeats a transaction that may have committed. Other effects
+// of work must be safe to repeat.
 //
-// It returns the error of the last attempt, also if ctx ends during a pause.
+// [WithTimeout] limits each attempt, and the deadline of ctx all together. Retrying returns the error of the last attempt, also
+// if ctx ends during a pause.
 func (c *Client) Retrying(ctx context.Context, work func(context.Context, *Tx) error, options ...TxOption) error {
 	all, attempts := readOptions(options), defaultAttempts
 	if all.attempts != nil {
@@ -36,11 +39,10 @@ func (c *Client) Retrying(ctx context.Context, work func(context.Context, *Tx) e
 		tx, err := c.beginWith(ctx, all)
 		mayRepeat := isRetryableAbort(err)
 		if err == nil {
-			err = tx.run(ctx, work)
-			mayRepeat = tx.mayRepeatAfter(err)
+			mayRepeat, err = tx.mayRepeatAfter(tx.run(ctx, work))
 		}
 		longestPause := min(10*time.Millisecond<<min(attempt, 7), time.Second)
-		if !mayRepeat || attempt == attempts || !rpc.Sleep(ctx, rand.N(longestPause)) {
+		if !mayRepeat || attempt == attempts || !rpc.Sleep(ctx, rand.N(longestPause)) || ctx.Err() != nil {
 			return err
 		}
 	}
@@ -66,23 +68,48 @@ func (t *Tx) explain(cause error) error {
 	}
 	aborted := *before
 	aborted.cause = cause
-	if t.wasAbortedBefore && db.IsInterruption(cause) {
+	if t.wasAbortedBefore && db.Find(cause, db.IsInterruption) != nil {
 		t.result = &aborted
 		return t.result
 	}
-	if !t.wasAbortedBefore && db.IsContention(cause) {
-		aborted.SourceCode, aborted.Retryable = db.Reason(cause).SourceCode, true
+	if transient := t.findTransient(cause); !t.wasAbortedBefore && transient != nil {
+		aborted.SourceCode, aborted.Retryable = db.Reason(transient).SourceCode, true
 		t.result = &aborted
 	}
 	return cause
 }
 
-func (t *Tx) mayRepeatAfter(err error) bool {
+// findTransient returns the driver's error within err that a new transaction may not meet, or nil.
+func (t *Tx) findTransient(err error) error {
+	if conflict := db.Find(err, db.IsContention); conflict != nil {
+		return conflict
+	}
+	// A call to a service fails with the same errors as a lost branch, and the drivers close a connection when a context ends.
+	hasLostBranch := slices.ContainsFunc(t.local, func(b *localBranch) bool { return b.isLost })
+	if !hasLostBranch || errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
+		return nil
+	}
+	return db.Find(err, db.IsInterruption)
+}
+
+// mayRepeatAfter returns the error of an attempt. It adds the reason to one that looks retryable and is not.
+func (t *Tx) mayRepeatAfter(err error) (bool, error) {
 	t.end.Lock()
 	defer t.end.Unlock()
-	wasEnded := func(b *localBranch) bool { return errors.Is(b.Cause, db.ErrEnded) }
-	if !isRetryableAbort(t.result) || mayHaveCommitted(err) || slices.ContainsFunc(t.local, wasEnded) {
-		return false
+	looksRetryable := isRetryableAbort(t.result) && errors.Is(err, t.result) || t.findTransient(err) != nil
+	if !looksRetryable || mayHaveCommitted(err) {
+		return false, err
 	}
-	return errors.Is(err, t.result) || db.IsContention(err)
+	ended := slices.IndexFunc(t.local, func(b *localBranch) bool { return errors.Is(b.Cause, db.ErrEnded) })
+	switch {
+	case ended >= 0:
+		return false, fmt.Errorf("%w (not retried: %w)", err, t.local[ended].Cause)
+	case isRetryableAbort(t.result):
+		return true, err
+	case t.result == nil:
+		return false, fmt.Errorf("%w (not retried: the function has called Commit)", err)
+	case errors.Is(err, t.result):
+		return false, err
+	}
+	return false, fmt.Errorf("%w (not retried: %w)", err, t.result)
 }

@@ -89,6 +89,8 @@ type localBranch struct {
 	err        error
 	ending     db.Ending
 	settlement pb.Settlement
+	// The rollback after an error has found its connection closed.
+	isLost bool
 }
 
 // Run calls work in a new transaction, and returns nil only if that commits. After an error or a panic of work it rolls

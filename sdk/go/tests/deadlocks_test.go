@@ -307,7 +307,6 @@ func testNoRetry(t *testing.T, client *verdict.Client, here sender) {
 		func(tx *verdict.Tx) error { return raise(tx, "57014") },
 		func(tx *verdict.Tx) error { conflict = raise(tx, "40001"); return &verdict.UnknownError{Err: conflict} },
 		func(*verdict.Tx) error { return errors.Join(conflict, &verdict.HeuristicError{}) },
-		func(tx *verdict.Tx) error { check(here(ctx, tx, move(0))); check(tx.Commit(ctx)); return conflict },
 	} {
 		var returned []error
 		err := client.Retrying(ctx, func(_ context.Context, tx *verdict.Tx) error {

@@ -20,8 +20,9 @@ import { PrismaClient as MysqlPrisma } from "./prisma/generated/mysql/client.js"
 import { PrismaClient } from "./prisma/generated/postgresql/client.js";
 import { Servers, VERDICT, execute } from "./servers.js";
 
+type Send = (sql: string) => PromiseLike<unknown>;
 /** Begins a branch, and returns the function that runs its statements. */
-type Enlist = (transaction: Transaction) => Promise<(sql: string) => PromiseLike<unknown>>;
+type Enlist = (transaction: Transaction) => Promise<Send>;
 type Open = (name: string, url: string) => Promise<Enlist>;
 
 const LIMIT = { timeout: 180_000 };
@@ -198,6 +199,11 @@ describe("shared rows", { ...LIMIT, concurrency: true }, () => {
         await context.test("an operator's cancel", () => assert.rejects(client.retrying(async (transaction) => {
           await Promise.all([(await here(transaction))(move(1)), client.rollback(transaction.xid, "by hand")]);
         }), isAbort("ROLLBACK", "by hand", false)));
+        await context.test("an abort within an AggregateError", () => assert.rejects(client.retrying(async (transaction) => {
+          const send = await here(transaction);
+          await client.rollback(transaction.xid, "by hand");
+          await Promise.any([Promise.reject(new Error("not in the cache")), send(move(1))]);
+        }), isAbort("ROLLBACK", "by hand", false)));
         await context.test("a conflict has its code", async () => {
           const attempts: Transaction[] = [];
           await assert.rejects(client.retrying(async (transaction) => {
@@ -207,6 +213,27 @@ describe("shared rows", { ...LIMIT, concurrency: true }, () => {
           const seen = attempts.map(({ decision }) => [decision?.sourceCode, decision?.retryable]);
           assert.deepEqual(seen, Array(2).fill([CONFLICTS[product], true]));
         });
+        await rival.rollback();
+
+        const commitsSecondAttempt = async (disturb: (send: Send) => PromiseLike<unknown>) => {
+          const [before, attempt] = [await balance(url), context.mock.fn(here)];
+          await client.retrying(async (transaction) => {
+            const send = await attempt(transaction);
+            await send(move(1));
+            if (attempt.mock.callCount() === 1) await disturb(send);
+          });
+          assert.deepEqual([attempt.mock.callCount(), await balance(url)], [2, before + 1]);
+        };
+        await context.test("a lost connection is retried", () => commitsSecondAttempt((send) => {
+          return send(product === "postgres" ? "SELECT pg_terminate_backend(pg_backend_pid())" : "KILL CONNECTION_ID()");
+        }));
+        for (const next of product === "postgres" ? ["a statement", "the commit"] : []) {
+          await context.test(`PostgreSQL's idle timeout, then ${next}, is retried`, () => commitsSecondAttempt(async (send) => {
+            await send("SET LOCAL idle_in_transaction_session_timeout = 200");
+            await balance(url);
+            if (next === "a statement") await send(move(1));
+          }));
+        }
       });
     }
   }
@@ -290,7 +317,8 @@ test("other errors are thrown as they are, and not retried", LIMIT, async () => 
   const cause = await raise("40001");
   const errors = [
     null, { code: "40001" }, await raise("23505"), await raise("57014"), new Unknown("", { cause }), new HeuristicOutcome("", { cause }),
-    { code: "VERDICT_HOOK_FAILED", cause }, cause,
+    { code: "VERDICT_HOOK_FAILED", cause }, cause, AbortSignal.abort().reason as unknown,
+    Object.assign(new Error("socket hang up"), { code: "ECONNRESET" }), new AggregateError([cause, new Unknown("")]),
     new Aborted("another", { committed: false, outcome: "ABORTED", reason: "", code: "TIMEOUT", retryable: true }),
   ];
   for (const error of errors) {

@@ -49,9 +49,13 @@ type lostError struct{ error }
 
 func (e lostError) Unwrap() error { return e.error }
 
+// isFatal reports an error with which the server ends the session.
+func isFatal(err error) bool {
+	return hasState(err, "57P", "08", "25P03") || HasNumber(err, serverShutdown, connectionKilled, idleTimeout)
+}
+
 func markLost(err error) error {
-	isFatal := hasState(err, "57P", "08") || HasNumber(err, serverShutdown, connectionKilled, idleTimeout)
-	if err != nil && (isFatal || sqlState(err) == "") {
+	if err != nil && (isFatal(err) || sqlState(err) == "") {
 		return lostError{err}
 	}
 	return err
@@ -83,6 +87,21 @@ func hasState(err error, prefixes ...string) bool {
 	return slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(state, prefix) })
 }
 
+// Find returns the first error in the tree of err that matches, or nil. Of several joined errors of a driver, errors.As sees only one.
+func Find(err error, matches func(error) bool) error {
+	if err == nil || matches(err) {
+		return err
+	}
+	if joined, ok := err.(interface{ Unwrap() []error }); ok {
+		for _, part := range joined.Unwrap() {
+			if found := Find(part, matches); found != nil {
+				return found
+			}
+		}
+	}
+	return Find(errors.Unwrap(err), matches)
+}
+
 // IsConflict reports whether the database has aborted the transaction because of another one.
 func IsConflict(err error) bool {
 	return hasState(err, "40001", "40P01") || HasNumber(err, changedAfterSnapshot)
@@ -102,7 +121,7 @@ func IsInterruption(err error) bool {
 		return false
 	}
 	var network *net.OpError
-	return hasState(err, "57014", "57P", "08") || HasNumber(err, queryKilled, serverShutdown, connectionKilled, idleTimeout) ||
+	return isFatal(err) || hasState(err, "57014") || HasNumber(err, queryKilled) ||
 		is(driver.ErrBadConn, mysql.ErrInvalidConn, pgconn.ErrConnClosed, io.ErrUnexpectedEOF) ||
 		errors.As(err, &network) && network.Op != "dial"
 }

@@ -118,6 +118,7 @@ export async function beginTypeOrm<Manager>(
       if (runner.transactionDepth > 1) return guard.veto("a nested transaction is still open: await its end");
       await runner.broadcaster.broadcast("BeforeTransactionCommit").catch((error: unknown) => {
         guard.veto(`beforeTransactionCommit has failed: ${messageOf(error)}`, error);
+        throw error;
       });
     },
     beforeRollback: () => runner.broadcaster.broadcast("BeforeTransactionRollback"),

@@ -35,6 +35,8 @@ export interface AtomicOptions extends TransactionOptions {
 export interface RetryOptions extends AtomicOptions {
   /** How often the function runs at most. Default: 10. */
   attempts?: number;
+  /** Limits all attempts together. Each gets the smaller of `timeoutMs` and the time that is left, and none begins afterwards. */
+  totalTimeoutMs?: number;
 }
 
 const DEFAULT_ATTEMPTS = 10;
@@ -89,8 +91,9 @@ export class Client {
   }
 
   /**
-   * Like `atomic`, but after a deadlock, a conflict in a database or another retryable abort, it runs the function again in a new
-   * transaction. It never repeats a transaction that may have committed. The function's other effects must be safe to repeat.
+   * Like `atomic`, but after a deadlock, a conflict in a database, a lost connection of a branch or another retryable abort, it runs
+   * the function again in a new transaction. It never repeats a transaction that may have committed. The function's other effects must
+   * be safe to repeat.
    */
   async retrying<T>(work: (transaction: Transaction) => T | PromiseLike<T>, options: RetryOptions = {}): Promise<T> {
     const { attempts = DEFAULT_ATTEMPTS } = options;
@@ -100,7 +103,12 @@ export class Client {
     for (let attempt = 1; ; attempt++) {
       let begun: Transaction | undefined;
       try {
-        return await this.atomic((transaction) => work((begun = transaction)), options);
+        return await this.atomic(async (transaction) => {
+          const value = await work((begun = transaction));
+          // Within the commit, the error of a hook would become an abort.
+          await transaction.runHooksBeforeCommit();
+          return value;
+        }, options);
       } catch (error) {
         const mayRepeat = begun ? begun.mayRepeatAfter(error) : error instanceof Aborted && error.decision.retryable;
         if (!mayRepeat || attempt >= attempts) throw error;

@@ -12,7 +12,7 @@ import { failPgStream } from "../adapters/drivers/pg.js";
 import { type Awaitable, NeededCalls } from "../core/awaited.js";
 import { messageOf } from "../core/report.js";
 import { hasMethod } from "../core/shapes.js";
-import { explainImplicitCommit } from "../db/mysql-server.js";
+import { DEADLOCK, explainImplicitCommit, hasErrno } from "../db/mysql-server.js";
 import { type Dialect, type Reading, readSql, sqlOf } from "./statements.js";
 
 export type DriverConnection = Record<string, unknown> & { query(...values: unknown[]): unknown };
@@ -254,7 +254,12 @@ export class Guard<Connection extends object> {
     this.#isEmpty = false;
     for (const sql of nested.isFirst && isPostgres ? [POSTGRES_NO_OP] : statements) {
       this.#checkOpen();
-      result = await this.#raw.query!(sql);
+      try {
+        result = await this.#raw.query!(sql);
+      } catch (error) {
+        // A deadlock has removed the savepoint. Drizzle throws the error of its rollback in place of the statement's.
+        throw hasErrno(this.lastError, DEADLOCK) ? this.lastError : error;
+      }
     }
     this.#nested = undefined;
     return result;

@@ -10,12 +10,13 @@ type Fields = Record<string, unknown>;
 
 /** Where JavaScript, TypeORM, Sequelize and Prisma keep the error that they wrap. */
 const WRAPPED = ["cause", "driverError", "original", "meta", "driverAdapterError"];
-const MAX_CAUSES = 32;
+/** A getter could make a new cause each time. */
+const MAX_CAUSES = 10_000;
 const POSTGRES_CONFLICTS = ["40001", "40P01", "55P03"];
 /** With their SQLSTATEs, which Prisma drops. */
 const MYSQL_CONFLICTS = new Map([["1213", "40001"], ["1205", "HY000"], ["1020", "HY000"], ["3572", "HY000"]]);
 const CANCELLED = ["57014", "1317"];
-const LOST_CODE = /^(57P0[12]|08...|ECONNRESET|EPIPE|PROTOCOL_CONNECTION_LOST|ConnectionClosed)$/;
+const LOST_CODE = /^(57P0[12]|25P03|08...|ECONNRESET|EPIPE|PROTOCOL_CONNECTION_LOST|ConnectionClosed)$/;
 /** These errors of `pg` and `mysql2` have no code. */
 const LOST_TEXT = /Connection terminated|is not queryable$|in closed state$/;
 /** With tenants, the cluster may hide the reason of a rollback. */
@@ -29,6 +30,8 @@ function causesOf(error: unknown): Fields[] {
   for (const cause of causes) {
     if (cause.code === HOOK_FAILED || cause instanceof Unknown || cause instanceof HeuristicOutcome) return [];
     for (const field of WRAPPED) add(cause[field]);
+    // An `AggregateError` of JavaScript or Sequelize.
+    if (Array.isArray(cause.errors)) cause.errors.forEach(add);
   }
   return [...causes];
 }
@@ -56,6 +59,14 @@ export function isInterruption(error: unknown): boolean {
     return CANCELLED.includes(code) || MYSQL_CLOSED.includes(Number(code)) || matches(LOST_TEXT, cause.message)
       || matches(LOST_CODE, code, cause.code, cause.sqlState, cause.state, cause.kind);
   });
+}
+
+/** Changes only the text, because the caller may compare the error or read the driver's fields. */
+export function explainNoRetry(error: unknown, reason: string): void {
+  if (!(error instanceof Error)) return;
+  const message = `${error.message} (not retried: ${reason})`;
+  Reflect.set(error, "stack", error.stack?.replace(error.message, () => message));
+  Reflect.set(error, "message", message);
 }
 
 /** An operator's cancel has the same code, and another text. The cluster keeps only the start of a long one. */

@@ -4,7 +4,7 @@ import { messageOf, warn } from "../core/report.js";
 import type { Outcome } from "../rpc/api.js";
 
 export interface BranchHooks {
-  /** Runs before any branch is prepared. It does not throw, but makes its branch refuse. */
+  /** Runs before any branch is prepared. If it throws, its branch refuses. */
   beforeCommit?(): Promise<void>;
   beforeRollback?(): Promise<void>;
   /** Runs when all connections are back in their pools. */
@@ -30,7 +30,7 @@ export class Hooks {
     this.#branches.push(hooks);
   }
 
-  /** Includes the branches that a hook enlists. */
+  /** Includes the branches that a hook enlists. Throws the error of the first hook that fails. */
   beforeCommit(): Promise<void> {
     return (this.#beforeCommit ??= (async () => {
       for (const hooks of this.#branches) await hooks.beforeCommit?.();

@@ -14,7 +14,7 @@ import type { Work } from "../rpc/pacing.js";
 import { MAX_STEP, TransactionContext, type TransactionScope, ownedBy, runInScope } from "../services/context.js";
 import { Aborted, warnIfUnread } from "./aborted.js";
 import { type Doubt, type EndingBranch, HeuristicOutcome, checkEnds, recordSettlements } from "./doubtful-ends.js";
-import { findConflict, isInterruption, isOwnRollback } from "./failures.js";
+import { explainNoRetry, findConflict, isInterruption, isOwnRollback } from "./failures.js";
 import { Hooks } from "./hooks.js";
 import { KeptConnections } from "./kept-connections.js";
 
@@ -108,6 +108,8 @@ export class Transaction implements TransactionScope {
   #lastResource?: number;
   #isEnding = false;
   #mayBePartlyCommitted = false;
+  /** The rollback has found the connection of a database's branch closed. */
+  #hasLostBranch = false;
   #rollbackReason?: string;
   /** For the hooks. Reading it from `decision` would silence the warning about an unread abort. */
   #outcome?: Outcome;
@@ -256,10 +258,16 @@ export class Transaction implements TransactionScope {
    */
   async commit(): Promise<Decision> {
     if (this.#hooks.isEmpty) return this.#checkAndCommit();
-    if (!this.#isEnding) await runInScope(this, () => this.#hooks.beforeCommit());
+    // The branch of a failed hook refuses.
+    await this.runHooksBeforeCommit().catch(() => undefined);
     const decision = await this.#checkAndCommit();
     await this.#hooks.afterEnd(this.id, this.#outcome);
     return decision;
+  }
+
+  /** @internal */
+  async runHooksBeforeCommit(): Promise<void> {
+    if (!this.#isEnding && !this.#hooks.isEmpty) await runInScope(this, () => this.#hooks.beforeCommit());
   }
 
   async #checkAndCommit(): Promise<Decision> {
@@ -363,7 +371,9 @@ export class Transaction implements TransactionScope {
     const abandoned = untouched.map(async (branch) => {
       branch.vote = Promise.resolve({ vote: "REFUSED", reason: { text: "the application rolled back" } });
       if (announced) await announced;
-      if (branch.local) await within(this.#voteTimeoutMs, branch.local.settle("ABORTED"), () => undefined);
+      if (!branch.local) return;
+      const settlement = await within<Settlement | "late" | undefined>(this.#voteTimeoutMs, branch.local.settle("ABORTED"), () => "late");
+      if (!settlement && "doubt" in branch.local) this.#hasLostBranch = true;
     });
     await Promise.all(abandoned);
   }
@@ -377,20 +387,35 @@ export class Transaction implements TransactionScope {
     if (!this.decision) await this.rollback(this.#rollbackReason ?? diagnostic(error)).catch(() => undefined);
     const { decision } = this;
     if (!decision || this.#outcome !== "ABORTED" || this.#rollbackReason === undefined) return error;
-    const sourceCode = findConflict(error);
-    if (!sourceCode && !(this.#kept.isUsed && isInterruption(error))) return error;
+    const [sourceCode, isTransient] = [findConflict(error), this.#isTransient(error)];
+    if (!isTransient && !(this.#kept.isUsed && isInterruption(error))) return error;
     const isOwn = isOwnRollback(decision, diagnostic(this.#rollbackReason));
-    if (isOwn && sourceCode) this.decision = { ...decision, sourceCode, retryable: true };
+    if (isOwn && isTransient) this.decision = { ...decision, ...(sourceCode && { sourceCode }), retryable: true };
     return isOwn || sourceCode ? error : new Aborted(this.id, decision, { cause: error });
   }
 
+  /** A call to a service fails with the same codes as a lost branch, so the error alone does not show that. */
+  #isTransient(error: unknown): boolean {
+    return findConflict(error) !== undefined || (this.#hasLostBranch && isInterruption(error));
+  }
+
   /**
-   * Whether the work may run again after `atomic` has thrown this.
+   * Whether the work may run again after `atomic` has thrown this. Adds the reason to an error that looks retryable and is not.
    * @internal
    */
   mayRepeatAfter(error: unknown): boolean {
-    if (this.#outcome !== "ABORTED" || this.#mayBePartlyCommitted || !this.decision?.retryable) return false;
-    return error instanceof Aborted ? error.xid === this.id : findConflict(error) !== undefined;
+    const looksRetryable = error instanceof Aborted ? error.xid === this.id && error.decision.retryable : this.#isTransient(error);
+    if (!looksRetryable) return false;
+    const obstacle = this.#findObstacleToRetry();
+    if (obstacle) explainNoRetry(error, obstacle);
+    return !obstacle;
+  }
+
+  #findObstacleToRetry(): string | undefined {
+    if (this.#outcome === "COMMITTED") return "the function has committed the transaction itself";
+    if (!this.#outcome || !this.decision) return "the cluster has not confirmed an abort";
+    if (this.#mayBePartlyCommitted) return "the application ended a branch itself, so its work may be committed";
+    return this.decision.retryable ? undefined : `the transaction was aborted for another reason: ${this.decision.reason}`;
   }
 
   /** @internal */

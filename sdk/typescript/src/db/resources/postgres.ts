@@ -201,10 +201,11 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
   }
 
   async #refuse(error: unknown, sourceCode = isServerError(error) ? error.code : ""): Promise<LocalVote> {
-    await this.#end("ROLLBACK");
+    const isLost = !(await this.#end("ROLLBACK"));
     const text = `${this.resource}: ${messageOf(error)}`;
     // Deadlocks, lack of resources, and shutdowns: the same work may succeed in another transaction.
-    return { vote: "REFUSED", reason: { text, sourceCode, retryable: /^(|08...|40...|53...|55P03|57...)$/.test(sourceCode) } };
+    const isTemporary = /^(08...|40...|53...|55P03|57...)$/.test(sourceCode || String((error as ServerError | undefined)?.code));
+    return { vote: "REFUSED", reason: { text, sourceCode, retryable: isTemporary || (!sourceCode && isLost) } };
   }
 
   /** Runs the last statement, and returns the connection to its pool, or closes it after an error. */
