@@ -96,11 +96,14 @@ export class Client {
    * be safe to repeat.
    */
   async retrying<T>(work: (transaction: Transaction) => T | PromiseLike<T>, options: RetryOptions = {}): Promise<T> {
-    const { attempts = DEFAULT_ATTEMPTS } = options;
+    const { attempts = DEFAULT_ATTEMPTS, totalTimeoutMs = Infinity } = options;
     if (!(attempts >= 1) || Math.floor(attempts) !== attempts) {
       throw new RangeError(`attempts must be a whole number of at least 1, not ${attempts}`);
     }
-    for (let attempt = 1; ; attempt++) {
+    if (!(totalTimeoutMs > 0)) throw new RangeError(`totalTimeoutMs must be above 0, not ${totalTimeoutMs}`);
+    const deadline = performance.now() + totalTimeoutMs;
+    for (let attempt = 1, leftMs = totalTimeoutMs; ; attempt++) {
+      const timeoutMs = leftMs === Infinity ? options.timeoutMs : Math.min(options.timeoutMs || Infinity, Math.ceil(leftMs));
       let begun: Transaction | undefined;
       try {
         return await this.atomic(async (transaction) => {
@@ -108,12 +111,15 @@ export class Client {
           // Within the commit, the error of a hook would become an abort.
           await transaction.runHooksBeforeCommit();
           return value;
-        }, options);
+        }, { ...options, timeoutMs });
       } catch (error) {
         const mayRepeat = begun ? begun.mayRepeatAfter(error) : error instanceof Aborted && error.decision.retryable;
-        if (!mayRepeat || attempt >= attempts) throw error;
+        const pauseMs = Math.random() * Math.min(MAX_PAUSE_MS, FIRST_PAUSE_MS * 2 ** attempt);
+        if (!mayRepeat || attempt >= attempts || performance.now() + pauseMs >= deadline) throw error;
+        await sleep(pauseMs);
+        leftMs = deadline - performance.now();
+        if (leftMs <= 0) throw error;
       }
-      await sleep(Math.random() * Math.min(MAX_PAUSE_MS, FIRST_PAUSE_MS * 2 ** attempt));
     }
   }
 
