@@ -38,7 +38,7 @@ func TestSqlc(t *testing.T) {
 // It calls the functions in the manual's further examples.
 const examples = `package main
 
-import ("context"; "database/sql"; "net/http"; "net/http/httptest"; "os"; "testing"; "time"; "verdict"; "verdict/verdicttest"
+import ("context"; "database/sql"; "errors"; "net/http"; "net/http/httptest"; "os"; "sync"; "testing"; "time"; "verdict"; "verdict/verdicttest"
 	"github.com/jackc/pgx/v5"; "github.com/jackc/pgx/v5/pgxpool"; "gorm.io/gorm"; "gorm.io/driver/mysql")
 
 func check(err error) { if err != nil { panic(err) } }
@@ -55,10 +55,18 @@ func TestExamples(t *testing.T) {
 	check(must(client.NewServer(ctx, mailer(must(orm.DB()), send))).Attach(ctx))
 	go func() { for approve(ctx, client, "trip") != nil { time.Sleep(20 * time.Millisecond) } }()
 	must(book(ctx, client, "trip"))
+	shop := verdict.MySQL("shop", must(orm.DB()))
+	pay := func(id string, status int) {
+		reply := httptest.NewRecorder()
+		if checkout(client, orm, shop)(reply, httptest.NewRequest("POST", "/?id="+id, nil)); reply.Code != status { t.Error(id, reply) }
+	}
+	var paying sync.WaitGroup
+	for _, id := range []string{"1", "2", "3"} { paying.Go(func() { pay(id, 201) }) }
+	paying.Wait()
+	pay("1", 200)
 	for _, end := range []error{sql.ErrNoRows, nil} {
-		client.Run(ctx, func(ctx context.Context, _ *verdict.Tx) error {
-			db := must(enlistGorm(ctx, orm, verdict.MySQL("shop", must(orm.DB()))))
-			check(db.Table("account").Where("id = 1").Update("balance", gorm.Expr("balance + 10")).Error)
+		client.Run(ctx, func(ctx context.Context, tx *verdict.Tx) error {
+			must(must(shop.Enlist(ctx, tx, nil)).Exec("UPDATE account SET balance = balance + 25 WHERE id = 1"))
 			must(services.Do(must(http.NewRequestWithContext(ctx, "POST", httptest.NewServer(payments(client)).URL, nil))))
 			return end
 		})

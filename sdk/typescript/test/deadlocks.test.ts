@@ -63,7 +63,9 @@ const LIBRARIES: Record<string, Open> = {
     return sending(resource, ({ connection }, sql) => drizzle(connection).transaction((tx) => tx.execute(sql)));
   },
   async knex(name, url) {
-    const [knex, resource] = [createKnex({ client: "mysql2" }), await MysqlResource.open(client, name, mysqlPool(url))];
+    const connectionPool = mysqlPool(url);
+    const [knex, resource] = [createKnex({ client: "mysql2", connectionPool }), await MysqlResource.open(client, name, connectionPool)];
+    await knex("account").first();
     return sending(resource, ({ connection }, sql) => knex.transaction((trx) => trx.raw(sql), { connection }));
   },
   async typeorm(name, url) {

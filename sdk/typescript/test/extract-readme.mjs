@@ -7,8 +7,14 @@ function extract(page, program, before, after = "") {
   writeFileSync(`test/${program}.generated.ts`, [before, ...blocks, after, "process.exit();\n"].join("\n"));
 }
 
-extract("README.md", "readme", `import { messageOf } from "./messages.js";
-const message = messageOf("1", 1);`);
+extract("README.md", "readme", `import assert from "node:assert/strict";
+import { once } from "node:events";
+import { messageOf } from "./messages.js";
+const message = messageOf("1", 1);`, `const till = checkout.listen(0, "127.0.0.1");
+await once(till, "listening");
+const checkoutPort = (till.address() as { port: number }).port;
+const pay = async (id: number) => (await fetch(\`http://127.0.0.1:\${checkoutPort}/payments/\${id}\`, { method: "POST" })).status;
+assert.deepEqual([await Promise.all([1, 2, 3].map(pay)), await pay(1)], [[201, 201, 201], 200]);`);
 
 extract("orms.md", "orms", `import { Inject, Injectable, Module } from "@nestjs/common";
 import { NestFactory } from "@nestjs/core";
