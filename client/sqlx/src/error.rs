@@ -49,6 +49,9 @@ impl DriverError for Failure {
 
 /// Looks for the source of a `sqlx::Error`: a transparent error of the application hides the `sqlx::Error` itself.
 pub(crate) fn downcast(cause: &(dyn std::error::Error + 'static)) -> Option<ServerError> {
+    if matches!(cause.downcast_ref(), Some(sqlx::Error::Io(_))) {
+        return Some(ServerError::lost_connection());
+    }
     convert(&**cause.downcast_ref::<Box<dyn DatabaseError>>()?)
 }
 

@@ -8,13 +8,15 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
-use tokio::{runtime::Handle, time::sleep};
+use tokio::{runtime::Handle, time::timeout};
 use verdict_types::{Outcome, Reason, ReasonCode, Xid};
 
-use super::{CallError, Decision, RefusalCode, Transaction, Verdict, with_causes};
+use super::{CallError, Decision, RefusalCode, Transaction, TransactionStatus, Verdict, with_causes};
 
-type WorkError = Box<dyn Error + Send + Sync>;
+pub(super) type WorkError = Box<dyn Error + Send + Sync>;
 
+/// After an error of the application's own, the caller waits only this long for a cluster that does not reply.
+const ROLLBACK_PATIENCE: Duration = Duration::from_secs(1);
 /// A cluster with tenants replies with this in the place of a rollback's reason.
 const CONCEALED: &str = "the transaction was aborted before it had a branch";
 
@@ -39,33 +41,9 @@ pub enum AtomicError {
     /// The closure was not called for this attempt.
     #[error("the transaction could not begin")]
     Begin(#[source] CallError),
-}
-
-/// The options of [`Verdict::retrying_with`].
-#[derive(Clone, Copy, Debug)]
-pub struct Retries {
-    attempts: u32,
-    timeout: Option<Duration>,
-}
-
-impl Default for Retries {
-    fn default() -> Self {
-        Self { attempts: 10, timeout: None }
-    }
-}
-
-impl Retries {
-    /// How often the work runs at most. The default is 10.
-    #[must_use]
-    pub fn attempts(self, attempts: u32) -> Self {
-        Self { attempts, ..self }
-    }
-
-    /// The time for each attempt, as in [`Verdict::begin`]. By default there is no limit.
-    #[must_use]
-    pub fn timeout(self, timeout: Duration) -> Self {
-        Self { timeout: Some(timeout), ..self }
-    }
+    /// The key of [`Verdict::retrying_once`] has a transaction that is open or committed. This is its status.
+    #[error("the key already has transaction {}", .0.xid)]
+    Existing(Box<TransactionStatus>),
 }
 
 impl Verdict {
@@ -89,59 +67,25 @@ impl Verdict {
     ) -> Result<T, AtomicError> {
         self.transaction().run(work).await
     }
-
-    /// As [`Self::atomic`], but runs the closure again in a new transaction after a retryable abort, such as a deadlock or
-    /// a serialization failure. It never does after an unknown or a heuristic outcome. Each attempt has a clone of the
-    /// closure.
-    ///
-    /// # Errors
-    /// The [`AtomicError`] of the last attempt.
-    pub async fn retrying<T>(
-        &self,
-        work: impl AsyncFnOnce(&mut Transaction) -> Result<T, WorkError> + Clone,
-    ) -> Result<T, AtomicError> {
-        self.retrying_with(Retries::default(), work).await
-    }
-
-    /// As [`Self::retrying`], with options.
-    ///
-    /// # Errors
-    /// The [`AtomicError`] of the last attempt.
-    pub async fn retrying_with<T>(
-        &self,
-        Retries { attempts, timeout }: Retries,
-        work: impl AsyncFnOnce(&mut Transaction) -> Result<T, WorkError> + Clone,
-    ) -> Result<T, AtomicError> {
-        for attempt in 1..=attempts {
-            let transaction = match timeout {
-                Some(timeout) => self.begin(timeout).await.map_err(AtomicError::Begin)?,
-                None => self.transaction(),
-            };
-            match transaction.run(work.clone()).await {
-                Err(AtomicError::Aborted { reason, .. }) if reason.retryable && attempt < attempts => {}
-                result => return result,
-            }
-            let longest_ms = (10 << attempt.min(7)).min(1_000);
-            sleep(Duration::from_millis(self.caller.random() % longest_ms)).await;
-        }
-        let text = "attempts must be at least 1".to_owned();
-        Err(AtomicError::Begin(CallError::Refused { code: RefusalCode::Invalid, text }))
-    }
 }
 
-/// Rolls back if the future is dropped within the closure. A database does not notice a closed connection while its
-/// statement waits for a lock, so abandoned requests would take all its connections. After the abort the agent ends them.
-struct Working<'a> {
-    transaction: &'a mut Transaction,
-    has_returned: bool,
+/// Ends the transaction in a task if the future of [`Transaction::run`] is dropped, as when a request's client has gone.
+struct Running {
+    /// None once it has ended.
+    transaction: Option<Transaction>,
+    is_committing: bool,
 }
 
-impl Drop for Working<'_> {
+impl Drop for Running {
     fn drop(&mut self) {
-        if !self.has_returned
-            && let Ok(runtime) = Handle::try_current()
-        {
-            let dropped = self.transaction.verdict.without_holds().resume(self.transaction.id());
+        let (Some(transaction), Ok(runtime)) = (self.transaction.take(), Handle::try_current()) else { return };
+        if self.is_committing {
+            // Prepared branches would keep their locks until the cluster misses the holds.
+            drop(runtime.spawn(async move { transaction.commit().await }));
+        } else {
+            // A database does not notice a closed connection while its statement waits for a lock, so abandoned
+            // requests would take all its connections. After the abort the agent ends them.
+            let dropped = transaction.verdict.without_holds().resume(transaction.id());
             drop(runtime.spawn(async move { dropped.rollback("the application dropped its future").await }));
         }
     }
@@ -150,25 +94,40 @@ impl Drop for Working<'_> {
 impl Transaction {
     /// As [`Verdict::atomic`], for a transaction that was begun with a key, a timeout or a session.
     ///
+    /// If the future is dropped within the closure, the transaction rolls back. If it is dropped later, the commit goes on.
+    ///
     /// # Errors
     /// [`AtomicError`] unless the transaction has committed.
-    pub async fn run<T>(mut self, work: impl AsyncFnOnce(&mut Self) -> Result<T, WorkError>) -> Result<T, AtomicError> {
-        let result = {
-            let mut working = Working { transaction: &mut self, has_returned: false };
-            let result = AssertUnwindSafe(async { work(working.transaction).await }).catch_unwind().await;
-            working.has_returned = true;
-            result
-        };
-        let value = match result {
-            Ok(Ok(value)) => value,
-            Ok(Err(error)) => return Err(self.fail(error).await),
+    pub async fn run<T>(self, work: impl AsyncFnOnce(&mut Self) -> Result<T, WorkError>) -> Result<T, AtomicError> {
+        let mut running = Running { transaction: None, is_committing: false };
+        let transaction = running.transaction.insert(self);
+        let result = match AssertUnwindSafe(async { work(transaction).await }).catch_unwind().await {
+            Ok(Ok(value)) => {
+                running.is_committing = true;
+                transaction.finish().await.map(|()| value)
+            }
+            Ok(Err(error)) => {
+                let own = Reason::new(ReasonCode::Rollback, with_causes(&*error));
+                let patience = if transaction.may_be_victim(&*error) { Duration::MAX } else { ROLLBACK_PATIENCE };
+                // The guard sends the rollback again.
+                let Ok(reply) = timeout(patience, transaction.rollback(own.text.clone())).await else {
+                    return Err(AtomicError::Work(error));
+                };
+                Err(transaction.explain(error, own, reply))
+            }
             Err(panic) => {
-                drop(self.rollback("the application panicked").await);
+                drop(transaction.rollback("the application panicked").await);
+                running.transaction = None;
                 resume_unwind(panic)
             }
         };
+        running.transaction = None;
+        result
+    }
+
+    async fn finish(&self) -> Result<(), AtomicError> {
         match self.commit().await {
-            Ok(decision) if decision.outcome == Outcome::Committed => Ok(value),
+            Ok(decision) if decision.outcome == Outcome::Committed => Ok(()),
             Ok(Decision { reason, .. }) => {
                 Err(self.aborted(reason.unwrap_or(Reason::refused("no reason is kept", "", false)), None))
             }
@@ -176,9 +135,22 @@ impl Transaction {
         }
     }
 
-    async fn fail(&self, error: WorkError) -> AtomicError {
-        let own = Reason::new(ReasonCode::Rollback, with_causes(&*error));
-        let recorded = match self.rollback(own.text.clone()).await {
+    /// Whether the cluster's reply may change what the closure's error means.
+    fn may_be_victim(&self, error: &(dyn Error + 'static)) -> bool {
+        let is_cancel = |cause| self.driven.values().any(|it| it.branch.is_cancel(cause));
+        self.has_requested_commit()
+            || self.may_be_committed()
+            || self.conflict_code(error).is_some()
+            || causes(error).any(is_cancel)
+    }
+
+    fn conflict_code(&self, error: &(dyn Error + 'static)) -> Option<String> {
+        causes(error).flat_map(|cause| self.driven.values().filter_map(move |it| it.branch.conflict_code(cause))).next()
+    }
+
+    /// `reply` is that to the rollback with the reason `own`.
+    fn explain(&self, error: WorkError, own: Reason, reply: Result<Decision, CallError>) -> AtomicError {
+        let recorded = match reply {
             Err(source) if source.is_heuristic() => return AtomicError::Commit { xid: self.id(), source },
             Ok(decision) if decision.outcome == Outcome::Committed => {
                 let text = format!("the closure has committed it, and then failed: {}", own.text);
@@ -191,10 +163,7 @@ impl Transaction {
             // The application's error matters more than an unreachable cluster.
             Err(_) => None,
         };
-        let causes = iter::successors(Some(&*error as &(dyn Error + 'static)), |cause| (*cause).source());
-        let conflict =
-            causes.flat_map(|cause| self.driven.values().filter_map(move |it| it.branch.conflict_code(cause))).next();
-        match (recorded, conflict) {
+        match (recorded, self.conflict_code(&*error)) {
             (Some(reason), _) if reason.code != ReasonCode::Rollback || self.may_be_committed() => {
                 self.aborted(reason, Some(error))
             }
@@ -216,4 +185,8 @@ impl Transaction {
         reason.retryable &= !self.may_be_committed();
         AtomicError::Aborted { xid: self.id(), reason, source }
     }
+}
+
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    iter::successors(Some(error), |cause| (*cause).source())
 }

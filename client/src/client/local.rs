@@ -83,10 +83,16 @@ pub trait LocalBranch: fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// The database's code, if this error of its driver is a conflict with another transaction.
+    /// The database's code, if this error of its driver is a conflict with another transaction, or a lost connection.
     #[doc(hidden)]
     fn conflict_code(&self, _: &(dyn std::error::Error + 'static)) -> Option<String> {
         None
+    }
+
+    /// Whether this error of its driver is that of a cancelled statement.
+    #[doc(hidden)]
+    fn is_cancel(&self, _: &(dyn std::error::Error + 'static)) -> bool {
+        false
     }
 
     /// Commits or rolls back the branch. May be called twice. May be called without `prepare` if the client rolls back.

@@ -24,6 +24,7 @@ mod options;
 mod probe;
 mod resources;
 mod retry;
+mod retrying;
 mod routes;
 mod saga;
 mod session;
@@ -39,7 +40,7 @@ mod window;
 
 pub use self::{
     answers::{NotAnswered, Settled, Stamp, Voted, with_causes},
-    atomic::{AtomicError, Retries},
+    atomic::AtomicError,
     database_check::DatabaseCheck,
     error::{CallError, RefusalCode},
     handle::Verdict,
@@ -49,6 +50,7 @@ pub use self::{
     members::{MemberChange, MemberProgress},
     options::{Backoff, Clock, Options, OptionsError, SystemClock},
     resources::{PreparedBranch, ResourceStatus},
+    retrying::Retries,
     routes::endpoint,
     saga::{Message, ResultError, Saga, SagaOutcome, SagaResults, SagaStep},
     session::Session,

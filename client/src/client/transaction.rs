@@ -33,6 +33,7 @@ pub struct Transaction {
     proposed_xid: Xid,
     /// Whether the cluster may know the transaction.
     pub(super) is_sent: AtomicBool,
+    has_requested_commit: AtomicBool,
     branches: BTreeMap<BranchNumber, Branch>,
     /// Branches that this client prepares and settles itself.
     pub(super) driven: BTreeMap<BranchNumber, DrivenBranch>,
@@ -55,6 +56,7 @@ impl Transaction {
             verdict,
             proposed_xid: xid,
             is_sent: AtomicBool::new(is_sent),
+            has_requested_commit: AtomicBool::new(false),
             branches: BTreeMap::new(),
             driven: BTreeMap::new(),
             credentials: Mutex::default(),
@@ -266,11 +268,16 @@ impl Transaction {
     ///   this client drives.
     pub async fn commit(&self) -> Result<Decision, CallError> {
         self.check_connections_are_free()?;
+        self.has_requested_commit.store(true, Relaxed);
         if self.driven.is_empty() {
             return self.send_commit().await;
         }
         self.hold().start();
         self.commit_driven().await
+    }
+
+    pub(super) fn has_requested_commit(&self) -> bool {
+        self.has_requested_commit.load(Relaxed)
     }
 
     pub(super) async fn send_commit(&self) -> Result<Decision, CallError> {

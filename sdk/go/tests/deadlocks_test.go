@@ -105,7 +105,7 @@ func cross(ctx context.Context, run runner, here, there sender) (results [2]erro
 func isVictim(t *testing.T, err error, part string) *verdict.AbortedError {
 	t.Helper()
 	aborted := fails[*verdict.AbortedError](t, err, part)
-	equal(t, []any{aborted.SourceCode, aborted.Retryable}, []any{"DEADLOCK", true})
+	equal(t, []any{aborted.SourceCode, aborted.Retryable}, []any{"DEADLOCK", part != "its own other branch"})
 	return aborted
 }
 

@@ -46,8 +46,8 @@ class Deadlocks(SharedRowsTest):
         yield order.xid, lambda: finishing.append(self.threads.submit(finish))
         self.assertTrue(decision := finishing[0].result(LIMIT), decision)
 
-    def assert_deadlock(self, decision, *texts):
-        self.assertEqual((decision.code, decision.source_code, decision.retryable), ("REFUSED", "DEADLOCK", True))
+    def assert_deadlock(self, decision, *texts, retryable=True):
+        self.assertEqual((decision.code, decision.source_code, decision.retryable), ("REFUSED", "DEADLOCK", retryable))
         for text in texts:
             self.assertIn(str(text), decision.reason)
 
@@ -108,7 +108,7 @@ class Deadlocks(SharedRowsTest):
                     send(db, credit(account))
                     session.get(Account, account).balance = 7
                 self.assertEqual(session.get(Account, account).balance, 0)
-            self.assert_deadlock(aborted.exception.decision, "its own other branch")
+            self.assert_deadlock(aborted.exception.decision, "its own other branch", retryable=False)
             self.assertIsInstance(aborted.exception.__cause__, sqlalchemy.exc.OperationalError)
 
         self.side_by_side(scenario, self.servers)

@@ -307,6 +307,8 @@ class Retries(SharedRowsTest):
             order.enlist_database("vault", db)
             db.execute(CONFLICT)
 
+        audit = "CREATE FUNCTION who() RETURNS text LANGUAGE sql AS $$ SELECT current_setting('app.who', true) $$"
+        self.addCleanup(self.vault.sql, "DROP FUNCTION IF EXISTS who")
         self.addCleanup(self.vault.sql, "DROP POLICY IF EXISTS own ON account")
         db = self.enterContext(self.vault.connect())
         for earlier, reason in [
@@ -314,6 +316,7 @@ class Retries(SharedRowsTest):
             ("BEGIN; SELECT FROM account WHERE id = 1 FOR SHARE", "vault had written or taken locks"),
             ("BEGIN; SELECT pg_advisory_xact_lock(1)", "vault had written or taken locks"),
             ("BEGIN ISOLATION LEVEL SERIALIZABLE; SELECT FROM account", "vault had read at"),
+            (f"{audit}; COMMIT; BEGIN; SET LOCAL app.who = 7", "triggers and defaults"),
             ("CREATE POLICY own ON account; COMMIT; BEGIN; SET LOCAL app.tenant = 7", "row-level security"),
         ]:
             db.execute(earlier)

@@ -32,7 +32,7 @@ VECTORS = json.loads((Path(__file__).parents[2] / "vectors.json").read_text())
 class Vectors(unittest.TestCase):
     def test_session_names(self):
         for vector in VECTORS["session_names"]:
-            if vector["name"] and not vector["seconds"]:
+            if not vector["seconds"]:
                 name = session_name(vector["own"], bytes.fromhex(vector["cluster"]), uuid.UUID(vector["xid"]))
                 self.assertEqual(name, vector["name"])
 

@@ -182,7 +182,7 @@ describe("shared rows", { ...LIMIT, concurrency: true }, () => {
         });
         await context.test("a wait for the own other branch", () => assert.rejects(client.atomic(async (transaction) => {
           for (const amount of [1, 2]) await (await here(transaction))(move(amount));
-        }), isAbort("DEADLOCK", "its own other branch")));
+        }), isAbort("DEADLOCK", "its own other branch", false)));
         for (const next of ["a statement", "the commit"]) {
           await context.test(`a timeout while idle, then ${next}`, () => assert.rejects(client.atomic(async (transaction) => {
             const send = await here(transaction);

@@ -60,7 +60,7 @@ test("postdated xids", () => {
 
 test("names of sessions", () => {
   for (const { own, cluster, xid, seconds, name } of vectors.session_names) {
-    if (seconds === 0 && name !== null) assert.equal(sessionName(own, cluster, xid), name);
+    if (seconds === 0) assert.equal(sessionName(own, cluster, xid), name);
   }
 });
 

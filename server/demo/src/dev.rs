@@ -1,6 +1,7 @@
 //! `verdict dev`: runs the nodes and participants of the demo until it is interrupted, to try Verdict with.
 
 use std::{
+    cell::OnceCell,
     collections::BTreeSet,
     convert::Infallible,
     fs::File,
@@ -13,7 +14,7 @@ use clap::Args;
 use futures_util::future::LocalBoxFuture;
 use tokio::time::{sleep, timeout};
 use verdict_admin::settings::set_resources;
-use verdict_client::{Options, Verdict, with_causes};
+use verdict_client::{ClusterId, ClusterStatus, Options, Verdict, with_causes};
 use verdict_node::config::Config;
 use verdict_participant::xa::Severity;
 use verdict_support::{
@@ -27,6 +28,7 @@ use super::{
     console_port,
     folder::{Folder, FolderError},
     keyboard::Keyboard,
+    leftovers::databases_with_branches,
     node_config::ResourceConfig,
     processes::{self, PORT_COUNT, Processes, Role},
     services::Kind,
@@ -50,7 +52,7 @@ pub struct Dev {
     #[arg(long, default_value_t = 7401, value_parser = clap::value_parser!(u16).range(1..=MAX_FIRST_PORT))]
     port: u16,
     /// Keep the data in this folder, and continue with it at the next start. Default: a temporary folder, deleted at the
-    /// end.
+    /// end unless a database still has prepared branches.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Add a resource of your own, and repeat the flag for others. The address is that of your participant
@@ -88,17 +90,27 @@ impl Dev {
         let listener = console_port::take_port(&mut ports[CONSOLE]).await?;
         let mut processes = Processes::configure(folder.path(), ports, &[], 0, &self.resources)?;
         let forwarding = console_port::serve(listener, processes.http().to_vec());
+        let cluster = OnceCell::new();
         let result = tokio::select! {
             biased;
             _ = stop.received() => Ok(()),
             never = forwarding => match never {},
             never = warn_of_unfit_databases(folder.path()) => match never {},
-            result = run_cluster(&mut processes, folder.path(), console) => result.map(|never| match never {}),
+            result = run_cluster(&mut processes, folder.path(), console, &cluster) => result.map(|never| match never {}),
         };
         processes.kill_all().await;
         if let Err(error) = result {
             eprintln!("verdict: the logs are kept in {}", folder.keep().display());
             return Err(error);
+        }
+        if let Some(cluster) = cluster.get()
+            && let Some(name) = databases_with_branches(folder.path(), *cluster).await.first()
+        {
+            eprintln!(
+                "verdict: {name} has prepared branches, which keep their locks until this cluster runs again. \
+                 To end them, repeat this command with --data {}",
+                quote_for_shell(folder.keep().display().to_string())
+            );
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -130,7 +142,12 @@ fn lock(dir: &Path) -> Result<File, FolderError> {
 }
 
 /// Starts all processes, prints how to use them, and restarts those that end.
-async fn run_cluster(processes: &mut Processes, dir: &Path, console: u16) -> Result<Infallible, DemoError> {
+async fn run_cluster(
+    processes: &mut Processes,
+    dir: &Path,
+    console: u16,
+    cluster: &OnceCell<ClusterId>,
+) -> Result<Infallible, DemoError> {
     let started = Instant::now();
     processes.start_all()?;
     let probe = ClusterProbe::new(processes.nodes())?;
@@ -146,6 +163,9 @@ async fn run_cluster(processes: &mut Processes, dir: &Path, console: u16) -> Res
     // Participants may have other ports than at the last start with this folder.
     let verdict = Verdict::new(Options::new(processes.nodes()))?;
     set_resources(&verdict, "verdict dev", processes.addresses().to_vec()).await?;
+    if let Ok(ClusterStatus { cluster: Some(id), .. }) = verdict.cluster_status().await {
+        cluster.get_or_init(|| id);
+    }
     let mut keyboard = Keyboard::open();
     print(Format::Text, &(), |()| introduction(processes, console, keyboard.is_open()))?;
     let mut nodes = [NodeState::Running; 3];

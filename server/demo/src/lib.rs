@@ -20,6 +20,7 @@ mod dev;
 mod faults;
 mod folder;
 mod keyboard;
+mod leftovers;
 mod load;
 mod node_config;
 mod processes;

@@ -33,7 +33,10 @@ pub trait Transactions: Debug + Send + Sync {
 impl Transactions for verdict_client::Verdict {
     fn has_ended(&self, xid: Xid) -> BoxFuture<'_, Result<bool, Error>> {
         use verdict_client::State;
-        Box::pin(async move { Ok(matches!(self.get(xid).await?.state, State::Ended | State::Expired)) })
+        // The event has committed. So if the cluster does not know its transaction, that had no other writing branch.
+        Box::pin(
+            async move { Ok(matches!(self.get(xid).await?.state, State::Ended | State::Expired | State::Unknown)) },
+        )
     }
 }
 

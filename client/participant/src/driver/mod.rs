@@ -36,6 +36,14 @@ pub struct ServerError {
     pub message: String,
 }
 
+impl ServerError {
+    /// What a driver's own error for a broken connection stands for.
+    #[must_use]
+    pub fn lost_connection() -> Self {
+        Self { code: 0, state: "08006".to_owned(), message: "the connection was lost".to_owned() }
+    }
+}
+
 /// The values of a row, as the server has written them.
 #[derive(Debug)]
 pub struct Row(pub Vec<Option<Vec<u8>>>);

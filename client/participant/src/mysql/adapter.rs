@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use mysql_async::{Conn, Error, Value, prelude::Queryable as _};
+use mysql_async::{Conn, Error, IoError, Value, prelude::Queryable as _};
 use tokio::sync::MappedMutexGuard;
 
 use super::{Database, MysqlError};
@@ -76,6 +76,9 @@ impl Driver for Database {
     }
 
     fn downcast(cause: &(dyn std::error::Error + 'static)) -> Option<ServerError> {
+        if cause.is::<IoError>() || matches!(cause.downcast_ref(), Some(mysql_async::DriverError::ConnectionClosed)) {
+            return Some(ServerError::lost_connection());
+        }
         cause.downcast_ref().map(convert)
     }
 }

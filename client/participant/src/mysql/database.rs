@@ -2,7 +2,11 @@
 
 mod sessions;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use mysql_async::{Conn, Error, Pool, prelude::Queryable};
 use parking_lot::Mutex;
@@ -27,7 +31,7 @@ use super::{
     errors::{LOCK_WAIT_TIMEOUT, error_code, unavailable},
     evidence::{EvidenceTable, SWEEP_BATCH},
     identity,
-    name::XaName,
+    name::{XaName, branch_of},
     pools::{DsnError, parse, pool_with},
     settings::Settings,
     statements::{try_prepare, try_statements},
@@ -297,6 +301,19 @@ impl XaDatabase for Database {
             try_prepare(&mut connection).await.map_err(|error| unavailable("can't prepare and commit", error))
         });
         Some(finding_for("two-phase commit", tried.await.err()))
+    }
+
+    async fn find_foreign_branches(&self, own: ClusterId, age: Duration) -> Result<Vec<String>, NotAnswered> {
+        let (_, _, rows) = with_timeout(self.connect_and_query(|_| "XA RECOVER", NOT_LISTED)).await?;
+        // The server does not show when a branch was prepared, so the age is that of its transaction.
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let is_old = |xid: Xid| now.saturating_sub(Duration::from_millis(xid.created_at().as_millis())) >= age;
+        let rollback = |row: &RecoveredRow| {
+            let cluster = Some(ClusterId(*row.3.first_chunk()?)).filter(|cluster| *cluster != own)?;
+            let branch = branch_of(&self.resource, cluster, row).filter(|branch| is_old(branch.xid))?;
+            Some(XaName::new(&self.resource, BranchName { cluster, branch }).end_statement(Outcome::Aborted))
+        };
+        Ok(rows.iter().filter_map(rollback).collect())
     }
 
     async fn list_prepared(&self, cluster: ClusterId, limit: usize) -> Result<Vec<PreparedBranch>, NotAnswered> {

@@ -69,6 +69,9 @@ impl Driver for Deadpool {
     }
 
     fn downcast(cause: &(dyn std::error::Error + 'static)) -> Option<ServerError> {
+        if cause.downcast_ref().is_some_and(Error::is_closed) {
+            return Some(ServerError::lost_connection());
+        }
         cause.downcast_ref().map(convert)
     }
 }

@@ -1,6 +1,7 @@
 //! Implements [`XaDatabase`] for PostgreSQL.
 
 mod sessions;
+mod surroundings;
 
 use std::{
     fmt,
@@ -13,7 +14,7 @@ use std::{
 
 use deadpool_postgres::Pool;
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::{sync::OnceCell, time::timeout};
 use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow, error::SqlState};
 use verdict_types::{ClusterId, Outcome, ResourceName};
 
@@ -50,6 +51,7 @@ pub struct Database {
     has_notable_sessions: Arc<AtomicBool>,
     /// Some admins revoke that, and the scan must not fail because of it.
     may_list_sessions: Arc<AtomicBool>,
+    is_pooled: Arc<OnceCell<bool>>,
 }
 
 impl Database {
@@ -62,6 +64,7 @@ impl Database {
             positions: Arc::default(),
             has_notable_sessions: Arc::default(),
             may_list_sessions: Arc::default(),
+            is_pooled: Arc::default(),
         }
     }
 
@@ -182,8 +185,23 @@ impl XaDatabase for Database {
             findings.push(finding_for_waits(self.read(ClusterId([0; 16]), 0).await.err(), grant));
             let what = || "can't list its standbys".to_owned();
             findings.extend(self.ask(what, async |client| find_missing_standby(&mut client.as_client()).await).await?);
+            // These are only advice, and some services refuse their statements.
+            findings.extend(self.check_surroundings().await.unwrap_or_default());
         }
         Ok(findings)
+    }
+
+    async fn find_foreign_branches(&self, own: ClusterId, age: Duration) -> Result<Vec<String>, NotAnswered> {
+        let list = format!(
+            "SELECT 'ROLLBACK PREPARED ' || quote_literal(gid) FROM pg_prepared_xacts WHERE database = current_database() \
+             AND gid ~ '^verdict:[0-9a-f]{{32}}:[-0-9a-f:]+$' AND NOT starts_with(gid, '{}') \
+             AND prepared < now() - interval '{} ms' ORDER BY prepared",
+            prefix(own),
+            age.as_millis()
+        );
+        let what = || "can't list prepared transactions".to_owned();
+        let rows = self.ask(what, async |client| query_rows(client, &list).await).await?;
+        Ok(rows.iter().filter_map(|row| row.get(0)).map(str::to_owned).collect())
     }
 
     async fn check_prepare(&self) -> Option<CheckResult> {

@@ -198,6 +198,12 @@ pub trait XaDatabase: fmt::Debug + Send + Sync + 'static {
     /// [`NotAnswered`] if the database is unreachable.
     async fn check(&self) -> Result<Vec<CheckResult>, NotAnswered>;
 
+    /// For each branch of another cluster that is at least this old, the statement that rolls it back.
+    #[doc(hidden)]
+    async fn find_foreign_branches(&self, _own: ClusterId, _age: Duration) -> Result<Vec<String>, NotAnswered> {
+        Ok(Vec::new())
+    }
+
     /// Prepares a transaction without work, and commits it. Only for a person's check: a crash can leave it prepared.
     #[doc(hidden)]
     async fn check_prepare(&self) -> Option<CheckResult> {

@@ -17,7 +17,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use verdict_client::{
-    AtomicError, BranchId, LocalBranch, NotAnswered, Options, Outcome, Settled, Transaction, Verdict, Voted,
+    AtomicError, BranchId, LocalBranch, NotAnswered, Options, Outcome, Retries, Settled, Transaction, Verdict, Voted,
 };
 use verdict_outbox::{Applied, Event, Inbox, Message, NotApplied, Order, Uuid, Window};
 use verdict_participant::driver::async_trait;
@@ -245,6 +245,41 @@ async fn a_deadlock_across_databases_has_one_victim_which_is_retried() -> Fallib
     app.check_pool().await
 }
 
+async fn pay(verdict: &Verdict, key: &str, bank: &PgResource, shop: &Resource) -> Fallible {
+    let payment = verdict.retrying_once(key, Retries::default(), async |tx| {
+        let (in_bank, in_shop) = (bank.enlist(tx).await?, shop.enlist(tx).await?);
+        let mut db = in_bank.connection().await?;
+        db.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE").await?;
+        db.execute("UPDATE account SET balance = balance - 30 WHERE id = 1").await?;
+        in_shop.connection().await?.execute("UPDATE account SET balance = balance + 30 WHERE id = 1").await?;
+        Ok(())
+    });
+    match payment.await {
+        Ok(()) => println!("paid"),
+        Err(AtomicError::Existing(status)) => println!("an earlier request has this key, and is {:?}", status.state),
+        Err(error) => return Err(error.into()),
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_payment_of_the_readme_happens_once() -> Fallible {
+    let words = |text: &str| text.split_whitespace().collect::<String>();
+    let (_, section) = include_str!("../../README.md").split_once("## A payment").unwrap();
+    let printed = section.split("```").nth(1).unwrap().strip_prefix("rust").unwrap();
+    assert!(words(include_str!("cases.rs")).contains(&words(printed)));
+
+    let app = App::start(2).await?;
+    let pool = PgPool::connect(&variable("SECOND_URL")).await?;
+    pool.execute("UPDATE account SET balance = balance + 30 WHERE id = 1").await?;
+    let bank = PgResource::open(&app.verdict, "second".try_into()?, pool).await?;
+    let request = || pay(&app.verdict, module_path!(), &bank, &app.resource);
+    tokio::try_join!(request(), request())?;
+    request().await?;
+    assert_eq!(app.balance().await?, 130);
+    Ok(())
+}
+
 #[tokio::test]
 async fn only_a_conflict_is_retryable_and_has_its_code() -> Fallible {
     #[derive(Debug, thiserror::Error)]
@@ -275,6 +310,15 @@ async fn a_lost_session_aborts_before_its_vote_and_commits_after_it() -> Fallibl
     let app = App::start(1).await?;
     let session = number(&app.pool, SESSION).await?;
     let error = app.verdict.atomic(async |tx| app.deposit(tx).await.and(app.kill(session).await)).await.unwrap_err();
+    assert!(matches!(&error, AtomicError::Aborted { reason, .. } if reason.retryable), "{error}");
+
+    let session = number(&app.pool, SESSION).await?;
+    let work = async |tx: &mut Transaction| {
+        let branch = app.resource.enlist(tx).await?;
+        app.kill(session).await?;
+        Ok(branch.connection().await?.execute("SELECT 1").await?)
+    };
+    let error = app.verdict.atomic(work).await.unwrap_err();
     assert!(matches!(&error, AtomicError::Aborted { reason, .. } if reason.retryable), "{error}");
 
     let (session, mut tx) = (number(&app.pool, SESSION).await?, app.verdict.transaction());

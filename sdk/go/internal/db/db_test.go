@@ -34,7 +34,7 @@ func TestSessionNames(t *testing.T) {
 	}
 	for _, v := range vectors.Read[[]vector](t, "session_names") {
 		xid, _ := xids.Parse(v.XID)
-		if name := (Name{Cluster: v.Cluster, XID: xid}).forSession(v.Own); v.Seconds == 0 && v.Name != "" && name != v.Name {
+		if name := (Name{Cluster: v.Cluster, XID: xid}).forSession(v.Own); v.Seconds == 0 && name != v.Name {
 			t.Errorf("%+v: %s", v, name)
 		}
 	}

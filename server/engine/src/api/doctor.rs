@@ -17,7 +17,7 @@ use verdict_proto::v1::{
 use verdict_protocol::ResourceName;
 
 use super::{Services, access::Credentials, context::ApiContext, error::ApiError};
-use crate::participants::Checked;
+use crate::participants::{Checked, FOREIGN_BRANCHES};
 
 /// How long dropped lines of the log are reported after they were noticed.
 const REPORTED_FOR: Duration = Duration::from_secs(60);
@@ -152,6 +152,7 @@ impl ApiContext {
         {
             let severity = match severity {
                 xa::Severity::Fine => continue,
+                xa::Severity::Warning if [FOREIGN_BRANCHES, "connection"].contains(&setting) => Severity::Warning,
                 xa::Severity::Warning => Severity::Note,
                 xa::Severity::Error => Severity::Error,
             };

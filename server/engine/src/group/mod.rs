@@ -231,6 +231,10 @@ impl Group {
     }
 
     /// The stamp of a reply to a branch. Its horizon is 0, so the participant forgets nothing because of it.
+    pub(crate) fn record_lock_waits(&self, waits: BTreeMap<Xid, String>) {
+        self.lock().coordinator.record_lock_waits(waits);
+    }
+
     pub(crate) fn stamp(&self) -> Option<Stamp> {
         self.lock().stamp(None)
     }

@@ -62,12 +62,19 @@ pub struct Coordinator {
     pub(crate) frozen_inquiries: BTreeMap<BranchId, LogTime>,
     /// Includes all parked steps.
     pub(crate) parked: BTreeSet<BranchId>,
+    /// See [`Self::record_lock_waits`].
+    lock_waits: BTreeMap<Xid, String>,
 }
 
 impl Coordinator {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Replaces what is known of the transactions that wait for a lock in a database. The reason of a timeout has that text.
+    pub fn record_lock_waits(&mut self, waits: BTreeMap<Xid, String>) {
+        self.lock_waits = waits;
     }
 
     /// Handles an event and returns what to do about it. `now` is the leader's log time.

@@ -136,6 +136,9 @@ impl Coordinator {
         if !progress.votes_proposed && !std::mem::replace(&mut progress.abort_proposed, true) {
             let reason = match give_up.filter(|(at, _)| *at <= now) {
                 Some((_, number)) => give_up_reason(transaction, number, progress, &self.timers.scheduler),
+                None if matches!(transaction.phase, Phase::Active { .. }) => {
+                    work_timeout_reason(self.lock_waits.get(&xid))
+                }
                 None => timeout_reason(transaction, progress, &self.timers.scheduler),
             };
             let command = Command::Abort { xid, reason };
@@ -151,11 +154,16 @@ impl Coordinator {
     }
 }
 
+/// The reason of an abort before the commit was requested.
+fn work_timeout_reason(lock_wait: Option<&String>) -> Reason {
+    match lock_wait {
+        Some(wait) => Reason::new(ReasonCode::Timeout, format!("the transaction's timeout has passed: {wait}")),
+        None => Reason::new(ReasonCode::Timeout, "no client asked to commit the transaction within its timeout"),
+    }
+}
+
 /// The reason of an abort at the deadline: which branches have not voted, and the errors of their participants.
 fn timeout_reason(transaction: &OpenTransaction, progress: &TxnProgress, scheduler: &Scheduler) -> Reason {
-    if matches!(transaction.phase, Phase::Active { .. }) {
-        return Reason::new(ReasonCode::Timeout, "no client asked to commit the transaction within its timeout");
-    }
     let is_saga = transaction.saga.is_some();
     // Steps that were not called yet are not to blame.
     let is_late =

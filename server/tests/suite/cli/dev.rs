@@ -5,9 +5,11 @@ use std::{
     io::{BufRead as _, BufReader},
     path::Path,
     process::{Child, Command, Output, Stdio},
+    time::Duration,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
+use verdict_client::{Options, Verdict};
 use verdict_testkit::postgres::PostgresServer;
 
 use crate::{
@@ -51,6 +53,13 @@ impl Dev {
     fn interrupt(mut self) -> Option<i32> {
         kill_process(Pid::from_child(&self.process), Signal::INT).unwrap();
         self.process.wait().unwrap().code()
+    }
+}
+
+/// After a failed assertion. Its processes end with it.
+impl Drop for Dev {
+    fn drop(&mut self) {
+        drop(self.process.kill());
     }
 }
 
@@ -174,6 +183,29 @@ async fn it_warns_of_a_database_that_cannot_prepare() {
     let mut dev = Dev { process: command.stderr(Stdio::piped()).spawn().unwrap(), port, lines: Vec::new() };
     let mut warnings = BufReader::new(dev.process.stderr.take().unwrap()).lines();
     assert!(warnings.any(|line| line.unwrap().contains("bank: max_prepared_transactions is 0")));
+    assert_eq!(dev.interrupt(), Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL"]
+async fn its_data_stays_while_a_branch_is_prepared() {
+    let (server, folder) =
+        (PostgresServer::start(&["max_prepared_transactions=60"]).await, tempfile::tempdir().unwrap());
+    let resource = format!("bank=postgres://postgres@127.0.0.1:{}/postgres", server.port);
+    let dev = Dev::start(folder.path(), &["--resource", &resource]);
+    let verdict = Verdict::new(Options::new([format!("127.0.0.1:{}", dev.port)])).unwrap();
+    let cluster = hex::encode(verdict.cluster_status().await.unwrap().cluster.unwrap().0);
+    let transaction = verdict.begin(Duration::from_secs(60)).await.unwrap();
+    let prepare = format!("BEGIN; PREPARE TRANSACTION 'verdict:{cluster}:{}:1'", transaction.xid());
+    server.superuser("postgres").await.batch_execute(&prepare).await.unwrap();
+    assert_eq!(dev.interrupt(), Some(0));
+
+    let kept = fs::read_dir(folder.path()).unwrap().next().expect("the folder is kept").unwrap().path();
+    let dev = Dev::start(folder.path(), &["--resource", &resource, "--data", kept.to_str().unwrap()]);
+    let cancel = format!("'{}' tx cancel {}", env!("CARGO_BIN_EXE_verdict"), transaction.xid());
+    drop(transaction);
+    assert!(dev.run(&cancel).status.success());
+    server.wait_for_row("SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_prepared_xacts)").await;
     assert_eq!(dev.interrupt(), Some(0));
 }
 

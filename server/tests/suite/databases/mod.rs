@@ -8,5 +8,6 @@ pub(crate) mod postgres;
 mod resource_commands;
 mod shared_rows;
 mod stray_commit;
+mod surroundings;
 mod wrong_database;
 mod xa_resources;

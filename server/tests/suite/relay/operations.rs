@@ -174,18 +174,20 @@ async fn events_wait_for_a_cluster_with_tls() {
         let mut relay = RelayProcess::prepare("nats", &nats.url(), &table);
         relay.write("token", "wrong");
         relay.add(&event);
+        // Java commits a transaction with one writing branch without the cluster.
+        relay.add(&Event { xid: Some(client.new_xid()), ..Event::new("a", "k", "") });
         relay.start(&["relay"]).await;
         relay
     };
     shop.create("reader", "relay");
     let relay = start(&format!("cert = {:?}\nkey = {:?}", shop.path("relay.pem"), shop.path("relay.key"))).await;
-    relay.wait_for("the certificate is used", || relay.of_lane("published_total") == Some(1.0)).await;
+    relay.wait_for("the certificate is used", || relay.of_lane("published_total") == Some(2.0)).await;
 
     let relay = start("token_file = 'token'\nserver_name = 'nodes.shop'").await;
     relay.wait_for("it logs the failure", || relay.warnings().contains("cannot ask the cluster")).await;
     let token = stdout(&shop.as_admin(&["token", "create", "events", "--role", "reader"]));
     relay.write("token", &token);
-    relay.wait_for("the new token is used", || relay.of_lane("published_total") == Some(1.0)).await;
+    relay.wait_for("the new token is used", || relay.of_lane("published_total") == Some(2.0)).await;
     assert!(!relay.log().contains(token.trim()));
 }
 

@@ -28,6 +28,8 @@ pub(crate) const READ_ONLY_TRANSACTION: u16 = 1792;
 pub(crate) const NO_SUCH_QUERY: u16 = 1957;
 const RECORD_CHANGED: u16 = 1020;
 const LOCK_NOWAIT: u16 = 3572;
+pub(crate) const QUERY_INTERRUPTED: u16 = 1317;
+const CONNECTION_KILLED: u16 = 1927;
 /// MySQL did not get the lock for a commit, and the branch is still prepared.
 const XA_RETRY: u16 = 3197;
 
@@ -65,7 +67,9 @@ pub(crate) fn unavailable(what: impl Into<String>, error: impl DriverError) -> N
 
 /// The code of an error after which the same work may succeed in a new transaction.
 pub(crate) fn conflict_code(ServerError { code, state, .. }: &ServerError) -> Option<String> {
-    matches!(*code, DEADLOCK | LOCK_WAIT_TIMEOUT | RECORD_CHANGED | LOCK_NOWAIT).then(|| format!("{code} ({state})"))
+    let is_conflict = matches!(*code, DEADLOCK | LOCK_WAIT_TIMEOUT | RECORD_CHANGED | LOCK_NOWAIT);
+    let is_lost = *code == CONNECTION_KILLED || state.starts_with("08");
+    (is_conflict || is_lost).then(|| format!("{code} ({state})"))
 }
 
 /// A refusal with the server's own message and code.

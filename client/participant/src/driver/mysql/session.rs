@@ -22,8 +22,8 @@ use verdict_types::{BranchId, Outcome, Reason, ResourceName};
 use super::{
     Driver, MysqlConnection as _, Problem, Resource,
     errors::{
-        OUT_OF_RANGE, READ_ONLY_TRANSACTION, conflict_code, error_code, is_not_prepared, is_refused_row, refusal,
-        unavailable,
+        OUT_OF_RANGE, QUERY_INTERRUPTED, READ_ONLY_TRANSACTION, conflict_code, error_code, is_not_prepared,
+        is_refused_row, refusal, unavailable,
     },
     location::locate_after,
     name::XaName,
@@ -307,6 +307,10 @@ impl<D: Driver> LocalBranch for SessionBranch<D> {
 
     fn conflict_code(&self, error: &(dyn std::error::Error + 'static)) -> Option<String> {
         conflict_code(&D::downcast(error)?)
+    }
+
+    fn is_cancel(&self, error: &(dyn std::error::Error + 'static)) -> bool {
+        D::downcast(error).is_some_and(|error| error.code == QUERY_INTERRUPTED)
     }
 
     fn is_in_use(&self) -> bool {

@@ -7,6 +7,7 @@ use crate::{
 
 const FEATURE_NOT_SUPPORTED: &str = "0A000";
 pub(crate) const INVALID_PARAMETER_VALUE: &str = "22023";
+pub(crate) const QUERY_CANCELED: &str = "57014";
 pub(crate) const IN_FAILED_SQL_TRANSACTION: &str = "25P02";
 pub(crate) const INSUFFICIENT_PRIVILEGE: &str = "42501";
 pub(crate) const UNDEFINED_OBJECT: &str = "42704";
@@ -24,9 +25,12 @@ pub(crate) fn has_state(error: &impl DriverError, state: &str) -> bool {
 
 /// Whether the connection is broken, or the server shuts down.
 pub(crate) fn is_lost(error: &impl DriverError) -> bool {
-    error
-        .server_error()
-        .is_none_or(|error| ["08", "57P01", "57P02", "57P03"].iter().any(|it| error.state.starts_with(it)))
+    error.server_error().is_none_or(|error| ends_session(&error.state))
+}
+
+/// 25P03 is `idle_in_transaction_session_timeout`.
+pub(crate) fn ends_session(state: &str) -> bool {
+    ["08", "25P03", "57P01", "57P02", "57P03"].iter().any(|it| state.starts_with(it))
 }
 
 /// Not an answer: the coordinator retries. The text names the remedy for common errors.

@@ -22,7 +22,7 @@ use verdict_types::{BranchId, Outcome, Reason, ResourceName, Xid};
 
 use super::{
     Driver, Pooled, Problem, ProblemOf, Resource,
-    errors::{is_lost, unavailable},
+    errors::{QUERY_CANCELED, ends_session, is_lost, unavailable},
     evidence::Evidence,
     gid::Gid,
     mark::{self, MARK},
@@ -158,16 +158,12 @@ impl<D: Driver> SessionBranch<D> {
         xid: Option<Xid>,
     ) -> Result<(), D::Error> {
         let Some(xid) = xid else { return connection.run(begin).await };
-        let name = |own: &str| session_name::compose(own, database.cluster, xid);
-        let set = |own: &str| session_name::set_statement(name(own).as_deref().unwrap_or(own));
+        let set = |own: &str| session_name::set_statement(&session_name::compose(own, database.cluster, xid));
         let assumed = database.own_name.lock().clone();
         let rows = connection.rows(&format!("{begin}; SHOW application_name; {}", set(&assumed))).await?;
         let own = rows.first().and_then(|row| row.get(0)).unwrap_or_default();
         if own == assumed {
             return Ok(());
-        }
-        if name(own).is_none() {
-            tracing::warn!(resource = %database.resource, own, "deadlocks are not detected: shorten application_name to 36 bytes");
         }
         own.clone_into(&mut database.own_name.lock());
         connection.run(&set(own)).await
@@ -215,7 +211,8 @@ impl<D: Driver> SessionBranch<D> {
         let (code, text) =
             error.server_error().map_or_else(|| (String::new(), error.to_string()), |it| (it.state, it.message));
         // Deadlocks, lack of resources, and shutdowns: the same work may succeed in another transaction.
-        let retryable = code.is_empty() || ["08", "40", "53", "55P03", "57"].iter().any(|it| code.starts_with(it));
+        let retryable =
+            code.is_empty() || ["08", "25P03", "40", "53", "55P03", "57"].iter().any(|it| code.starts_with(it));
         self.refused(&text, code, retryable)
     }
 
@@ -382,7 +379,11 @@ impl<D: Driver> LocalBranch for SessionBranch<D> {
 
     fn conflict_code(&self, error: &(dyn std::error::Error + 'static)) -> Option<String> {
         let code = D::downcast(error)?.state;
-        ["40001", "40P01", "55P03"].contains(&code.as_str()).then_some(code)
+        (["40001", "40P01", "55P03"].contains(&code.as_str()) || ends_session(&code)).then_some(code)
+    }
+
+    fn is_cancel(&self, error: &(dyn std::error::Error + 'static)) -> bool {
+        D::downcast(error).is_some_and(|error| error.state == QUERY_CANCELED)
     }
 
     fn may_be_committed(&self) -> bool {

@@ -12,10 +12,11 @@ pub(crate) fn token(cluster: ClusterId, xid: Xid) -> String {
     format!("v:{}", URL_SAFE.encode([&cluster.0[..2], xid.as_bytes()].concat()))
 }
 
-/// `None` if the own name leaves no room.
-pub(crate) fn compose(own: &str, cluster: ClusterId, xid: Xid) -> Option<String> {
-    let name = format!("{own}{}{}", if own.is_empty() { "" } else { " " }, token(cluster, xid));
-    (name.len() <= MAX_BYTES).then_some(name)
+/// Shortens the own name, which is as the server shows it, to make room for the token.
+pub(crate) fn compose(own: &str, cluster: ClusterId, xid: Xid) -> String {
+    let token = token(cluster, xid);
+    let own = &own[..own.floor_char_boundary(MAX_BYTES - token.len() - 1)];
+    if own.is_empty() { token } else { format!("{own} {token}") }
 }
 
 /// It takes no snapshot, and holds until the branch is prepared.
@@ -44,9 +45,9 @@ mod tests {
             let cluster = ClusterId(hex::decode(text("cluster")).unwrap().try_into().unwrap());
             let (xid, seconds) = (Xid::parse(text("xid")).unwrap(), vector["seconds"].as_u64().filter(|it| *it > 0));
             if seconds.is_none() {
-                assert_eq!(compose(text("own"), cluster, xid).as_deref(), vector["name"].as_str());
+                assert_eq!(compose(text("own"), cluster, xid), text("name"));
             }
-            let Some(name) = vector["name"].as_str() else { continue };
+            let name = text("name");
             assert_eq!(parse(cluster, name), Some((xid, seconds)));
             assert_eq!(parse(ClusterId([1; 16]), name), None);
             for at in name.find("v:").unwrap()..name.len() {

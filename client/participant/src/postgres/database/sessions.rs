@@ -28,16 +28,23 @@ pub(super) fn hint() -> String {
     format!("EXISTS (SELECT FROM pg_stat_activity WHERE {})", is_notable())
 }
 
-/// In the order of [`Row`]. A prepared transaction blocks with the process number 0.
+/// In the order of [`Row`]. A prepared transaction blocks with the process number 0. The waits of other roles'
+/// sessions are `hidden` in `pg_stat_activity`, so they come from `pg_locks`.
 fn select_sessions() -> String {
     format!(
-        "WITH notable AS MATERIALIZED (SELECT pid, CASE WHEN wait_event_type = 'Lock' THEN pg_blocking_pids(pid) END blockers \
-            FROM pg_stat_activity WHERE {}), \
-         prepared AS MATERIALIZED (SELECT pid, gid FROM pg_locks JOIN pg_prepared_xacts ON transaction = transactionid \
-            WHERE NOT granted) \
+        "WITH awaited AS MATERIALIZED (SELECT pid, locktype, transactionid, \
+            concat_ws(' ', locktype, virtualtransaction, transactionid, relation, page, tuple, objid) AS lock \
+            FROM pg_locks WHERE NOT granted), \
+         hidden AS MATERIALIZED (SELECT pid, (SELECT min(lock) FROM awaited WHERE awaited.pid = activity.pid) AS lock \
+            FROM pg_stat_activity activity WHERE datname = current_database() AND state IS NULL), \
+         notable AS MATERIALIZED (SELECT pid, lock, \
+            CASE WHEN wait_event_type = 'Lock' OR lock IS NOT NULL THEN pg_blocking_pids(pid) END blockers \
+            FROM pg_stat_activity LEFT JOIN hidden USING (pid) WHERE lock IS NOT NULL OR {}), \
+         prepared AS MATERIALIZED (SELECT pid, gid FROM awaited JOIN pg_prepared_xacts ON transaction = transactionid) \
          SELECT pid, concat(pid, ' ', xact_start), CASE WHEN datname = current_database() THEN application_name END, \
-            (extract(epoch FROM now() - xact_start) * 1000)::int8, query_start, \
-            (extract(epoch FROM now() - query_start) * 1000)::int8, array_to_string(blockers, ' '), wait_event = 'tuple', \
+            (extract(epoch FROM now() - xact_start) * 1000)::int8, coalesce(query_start::text, lock), \
+            (extract(epoch FROM now() - query_start) * 1000)::int8, array_to_string(blockers, ' '), \
+            coalesce(wait_event, split_part(lock, ' ', 1)) = 'tuple', \
             CASE WHEN 0 = ANY (blockers) THEN (SELECT min(gid) FROM prepared WHERE prepared.pid = notable.pid) END, \
             CASE WHEN state IS NULL THEN format('GRANT %s TO %I', quote_ident(usename), current_user) END \
          FROM pg_stat_activity LEFT JOIN notable USING (pid) \

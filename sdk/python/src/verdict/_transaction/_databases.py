@@ -265,10 +265,6 @@ class DatabaseBranch(ABC):
         return False
 
     def _record_failed_end(self, error: Exception, committed: bool) -> Steps[None]:
-        self.is_own_error = False
-        """Whether `error` comes from the application's flush, hook or signal, and not from a statement of the branch."""
-        self.is_lost = False
-        """Whether its connection was gone when it refused."""
         self.is_missing = self._means_missing(error)
         # After a lost session, the branch may have been ended by hand.
         self.may_be_missing = True

@@ -15,7 +15,10 @@ _LEVELS = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABL
 INSPECT = """SELECT upper(current_setting('transaction_isolation')),
     CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL OR bool_or(mode <> 'AccessShareLock') THEN 'wrote'
         WHEN count(*) > 0 AND current_setting('transaction_isolation') !~ '^read' THEN 'snapshot'
-        WHEN EXISTS (SELECT FROM pg_catalog.pg_policy) THEN 'policy' ELSE '' END AS obstacle,
+        WHEN EXISTS (SELECT FROM pg_catalog.pg_policy) THEN 'policy'
+        WHEN EXISTS (SELECT FROM pg_catalog.pg_proc WHERE oid >= 16384 AND prosrc ~* 'current_setting')
+            OR EXISTS (SELECT FROM pg_catalog.pg_attrdef WHERE pg_get_expr(adbin, adrelid) ~ 'current_setting')
+            THEN 'trigger' ELSE '' END AS obstacle,
     concat_ws('; ', format('SET LOCAL transaction_read_only = %L', current_setting('transaction_read_only')),
         (SELECT 'SELECT ' || string_agg(format('set_config(%L, %L, true)', name, current_setting(name)), ', ')
             FROM pg_catalog.pg_settings WHERE source = 'session'
@@ -27,6 +30,7 @@ _OBSTACLES = {
     "wrote": "had written or taken locks",
     "snapshot": "had read at REPEATABLE READ or SERIALIZABLE, which protects what it has read,",
     "policy": "had an open transaction, whose settings for row-level security cannot be read,",
+    "trigger": "had an open transaction, whose settings for triggers and defaults cannot be read,",
     "": "",
 }
 

@@ -25,6 +25,11 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 const FRESH_FOR: Duration = Duration::from_secs(3);
 /// How long `doctor` waits for a new check before it takes the last one.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+/// A cluster that runs has ended its branches by then.
+const FOREIGN_BRANCH_AGE: Duration = Duration::from_secs(10);
+const MAX_NAMED: usize = 5;
+/// The name of that finding among the settings.
+pub(crate) const FOREIGN_BRANCHES: &str = "the number of old branches of other clusters";
 
 /// The result of a check.
 #[derive(Clone, Debug, Default)]
@@ -89,7 +94,12 @@ async fn check(
     settings: Option<&mut Option<Vec<CheckResult>>>,
 ) -> Result<(), NotAnswered> {
     if let Some(settings) = settings {
-        let found = agent.database().check().await?;
+        let mut found = agent.database().check().await?;
+        if let Some(own) = inquirer.group.read(|ledger, _| ledger.cluster()) {
+            let rollbacks = agent.database().find_foreign_branches(own, FOREIGN_BRANCH_AGE).await;
+            // The check above reports a database whose branches cannot be listed.
+            found.extend(describe_foreign_branches(&rollbacks.unwrap_or_default()));
+        }
         if settings.replace(found.clone()).is_none() {
             log_findings(name, found);
         }
@@ -100,6 +110,19 @@ async fn check(
         compare_incarnations(name, agent, inquirer).await;
     }
     Ok(())
+}
+
+fn describe_foreign_branches(rollbacks: &[String]) -> Option<CheckResult> {
+    let named = rollbacks.iter().take(MAX_NAMED).map(String::as_str).collect::<Vec<_>>().join("; ");
+    (!rollbacks.is_empty()).then(|| CheckResult {
+        setting: FOREIGN_BRANCHES,
+        value: rollbacks.len().to_string(),
+        severity: Severity::Warning,
+        advice: format!(
+            "they keep their locks until their own cluster runs again. If its data is lost, as after `verdict dev` \
+             without --data, end the branches of each transaction alike in all databases: {named}"
+        ),
+    })
 }
 
 /// Stops this node if the cluster was restored without it. Also marks a database that the restore did not reach.

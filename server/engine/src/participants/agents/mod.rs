@@ -30,7 +30,7 @@ use verdict_raft_log::Replica;
 
 pub(super) use self::sweeps::new_sweep;
 pub(crate) use self::{
-    checks::Checked,
+    checks::{Checked, FOREIGN_BRANCHES},
     deadlocks::waits,
     results::{SweepResult, SweepResults},
 };

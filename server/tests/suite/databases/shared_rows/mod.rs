@@ -1,5 +1,6 @@
 //! Transactions that wait for each other's rows, with the default settings of nodes and databases.
 
+mod applications;
 mod bank;
 
 use std::{
@@ -62,11 +63,14 @@ async fn a_cycle_has_one_victim(verdict: &Verdict, banks: &[(&str, &Bank)], igno
 }
 
 async fn a_wait_for_the_own_branch_fails(verdict: &Verdict, bank: &Bank) {
-    let twice = verdict.atomic(async |tx| {
+    let attempts = AtomicU32::new(0);
+    let twice = verdict.retrying(async |tx| {
+        attempts.fetch_add(1, Relaxed);
         bank.add(tx, -1).await?;
         bank.add(tx, 1).await
     });
     assert!(reason_of(in_time(twice).await).text.contains("for its own other branch"));
+    assert_eq!(attempts.into_inner(), 1);
 }
 
 async fn a_timeout_frees_the_locks_of_an_idle_application(verdict: &Verdict, bank: &Bank) {

@@ -83,15 +83,36 @@ pub(super) fn find<'a>(
     deadlocks
 }
 
+impl Party {
+    pub(super) fn describe(&self) -> String {
+        match self {
+            Self::Named(xid) => format!("transaction {xid}"),
+            Self::Unnamed { session, .. } => format!("session {session}"),
+        }
+    }
+}
+
 impl Deadlock<'_> {
+    /// A transaction that waits for its own other branch would do so again.
+    pub(super) fn is_retryable(&self) -> bool {
+        self.cycle.len() > 1
+    }
+
+    /// The reason in a cluster with tenants. The victim's may be unknown, and then each of them can read it.
+    pub(super) fn describe_without_names(&self) -> String {
+        format!(
+            "deadlock: it waited for {}",
+            if self.is_retryable() { "another transaction" } else { "its own other branch" }
+        )
+    }
+
     /// The reason of the victim's abort.
     pub(super) fn describe(&self) -> String {
         let step = |edge: &&Edge| {
             let holder = match &edge.holder {
                 _ if self.cycle.len() == 1 => "its own other branch".to_owned(),
                 Party::Named(xid) if *xid == self.victim => "it".to_owned(),
-                Party::Named(xid) => format!("transaction {xid}"),
-                Party::Unnamed { session, .. } => format!("session {session}"),
+                other => other.describe(),
             };
             format!("waited in {} for {holder}", edge.resource)
         };

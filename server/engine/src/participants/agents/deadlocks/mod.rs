@@ -26,7 +26,7 @@ use verdict_protocol::{ClusterId, Ledger, Outcome, Reason, ResourceName, State, 
 
 pub(crate) use self::{graph::waits, results::LockWaits};
 use self::{
-    graph::{Deadlock, Edge},
+    graph::{Deadlock, Edge, Party},
     watched::Watched,
 };
 use super::{Agents, SweepResults};
@@ -98,6 +98,7 @@ impl Search {
     /// Returns the pause until the next one.
     async fn round(&mut self, cluster: ClusterId) -> Duration {
         let Some(mut round) = self.read(cluster).await else { return PAUSE };
+        self.report_waits(&round.edges);
         self.confirm(&mut round).await;
         self.end(cluster, &round.named).await;
         self.schedule(round)
@@ -235,11 +236,28 @@ impl Search {
         deadlocks
     }
 
+    fn has_tenants(&self) -> bool {
+        self.group.read(|ledger, _| !ledger.settings().tenants.is_empty())
+    }
+
+    /// Tells the coordinator what each transaction waits for, so that the reason of a timeout can name it.
+    fn report_waits(&self, edges: &BTreeSet<Edge>) {
+        let has_tenants = !edges.is_empty() && self.has_tenants();
+        let describe = |edge: &Edge| {
+            let Party::Named(xid) = edge.waiter else { return None };
+            let holder = if has_tenants { "a lock".to_owned() } else { edge.holder.describe() };
+            Some((xid, format!("it waited in {} for {holder}", edge.resource)))
+        };
+        self.group.record_lock_waits(edges.iter().filter_map(describe).collect());
+    }
+
     /// Returns whether the abort is recorded. It is not if this node has been deposed.
     async fn abort(&self, deadlock: &Deadlock<'_>) -> bool {
         let xid = deadlock.victim;
         let text = deadlock.describe();
-        drop(self.group.request(Request::Rollback { xid, reason: Reason::refused(&text, SOURCE_CODE, true) }).await);
+        let recorded = if self.has_tenants() { deadlock.describe_without_names() } else { text.clone() };
+        let reason = Reason::refused(recorded, SOURCE_CODE, deadlock.is_retryable());
+        drop(self.group.request(Request::Rollback { xid, reason }).await);
         let is_recorded = self.group.read(|ledger, _| is_aborted(ledger, xid));
         if is_recorded {
             self.results.locks.victims.fetch_add(1, Relaxed);

@@ -17,6 +17,7 @@ import jakarta.jms.Session;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
+import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.stream.Stream;
 import javax.sql.DataSource;
@@ -246,6 +247,10 @@ class JmsTest {
                     put(run.queue(), "second");
                 }
                 Await.until("a second delivery", () -> deliveries.get() == 2);
+                // A shutdown would interrupt the listener.
+                CountDownLatch stopped = new CountDownLatch(1);
+                container.stop(stopped::countDown);
+                stopped.await();
             } finally {
                 container.shutdown();
             }
