@@ -133,6 +133,11 @@ public final class IncomingCall {
         return Optional.ofNullable(votes).map(Votes::refusal);
     }
 
+    /** Whether the refusal is a lost conflict. The reply then needs its {@link #VOTES}, so that the caller retries. */
+    public boolean isConflict() {
+        return votes != null && votes.isConflict();
+    }
+
     /** Whether the headers are the reason of the refusal. */
     public boolean isMalformed() {
         return isMalformed;

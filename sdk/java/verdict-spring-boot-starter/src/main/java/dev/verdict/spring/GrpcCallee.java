@@ -62,10 +62,12 @@ final class GrpcCallee implements ServerInterceptor {
                 method.run();
             }
         } catch (Exception | Error error) {
-            // gRPC, or an interceptor that maps exceptions, closes the call. Without votes the caller rolls back.
             incoming.setRollbackOnly("the call failed with " + error.getClass().getName());
             incoming.prepare();
-            throw error;
+            if (!incoming.isConflict()) {
+                // gRPC, or an interceptor that maps exceptions, closes the call. Without votes the caller rolls back.
+                throw error;
+            }
         }
         reply.send(incoming);
     }
