@@ -1,14 +1,27 @@
 //! The Rust driver of the scenarios that all SDKs run. `tests/scenarios/README.md` describes its protocol.
 
-use std::{collections::BTreeSet, env, error::Error, io, ops::RangeInclusive, sync::Arc, thread, time::Duration};
+use std::{
+    collections::BTreeSet,
+    env,
+    error::Error,
+    fmt, io,
+    ops::RangeInclusive,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+    thread,
+    time::Duration,
+};
 
 use mysql_async::prelude::Queryable;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use verdict_client::{
-    BeginOnce, BranchId, BranchNumber, CallError, Options, Outcome, Reason, ResourceName, SagaOutcome, SagaResults,
-    SagaStep, StepOutput, Transaction, Verdict, WatchEvent, WatchQuery, Xid,
+    AtomicError, BeginOnce, BranchId, BranchNumber, CallError, Options, Outcome, Reason, ResourceName, Retries,
+    SagaOutcome, SagaResults, SagaStep, StepOutput, Transaction, Verdict, WatchEvent, WatchQuery, WorkError, Xid,
+    with_causes,
 };
 use verdict_participant::{
     Done, ParticipantOptions, Participants, Reservation, ResourceManager, StepCall, StepError,
@@ -39,6 +52,17 @@ enum Request {
     Atomic { key: String, steps: Vec<Step>, rollback: Option<bool> },
     Transfer { key: Option<String>, work: Vec<Work> },
     Commit,
+    Retry(Retry),
+}
+
+#[derive(Deserialize)]
+struct Retry {
+    key: Option<String>,
+    work: Vec<Work>,
+    attempts: u32,
+    timeout_ms: u64,
+    total_timeout_ms: u64,
+    throws: bool,
 }
 
 #[derive(Deserialize)]
@@ -46,7 +70,42 @@ struct Work {
     resource: String,
     url: String,
     sql: String,
+    #[serde(default)]
+    serializable: bool,
 }
+
+impl Work {
+    async fn run(&self, verdict: &Verdict, transaction: &mut Transaction, sql: String) -> Result<(), WorkError> {
+        let resource = ResourceName::try_from(self.resource.as_str())?;
+        if self.url.starts_with("postgres") {
+            let database = Postgres::open(verdict, resource, postgres::pool(&self.url, 2)?).await?;
+            let session = database.enlist(transaction).await?;
+            let connection = session.connection().await?;
+            if self.serializable {
+                connection.batch_execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE").await?;
+            }
+            connection.batch_execute(&sql).await?;
+        } else {
+            // The server's Unix socket would bypass the proxy.
+            let pool = mysql::pool(&self.url, 2)?;
+            let database = Mysql::open(verdict, resource, pool).await?;
+            let session = database.enlist(transaction).await?;
+            session.connection().await?.query_drop(sql).await?;
+        }
+        Ok(())
+    }
+}
+
+#[derive(Debug)]
+struct OwnError;
+
+impl fmt::Display for OwnError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("returned by the scenario")
+    }
+}
+
+impl Error for OwnError {}
 
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -175,7 +234,37 @@ impl Application {
                 let decision = self.transfer.as_ref().ok_or("no transfer has begun")?.commit().await?;
                 Ok(describe_decision(decision.outcome, decision.reason))
             }
+            Request::Retry(request) => Ok(self.retry(&request).await),
         }
+    }
+
+    async fn retry(&self, request: &Retry) -> Value {
+        let mut retries = Retries::default().attempts(request.attempts);
+        if request.timeout_ms > 0 {
+            retries = retries.timeout(Duration::from_millis(request.timeout_ms));
+        }
+        if request.total_timeout_ms > 0 {
+            retries = retries.total_timeout(Duration::from_millis(request.total_timeout_ms));
+        }
+        let attempts = AtomicU32::new(0);
+        let attempt = async |transaction: &mut Transaction| {
+            let number = attempts.fetch_add(1, Relaxed) + 1;
+            for work in &request.work {
+                work.run(&self.verdict, transaction, work.sql.replace("{attempt}", &number.to_string())).await?;
+            }
+            if request.throws { Err(OwnError.into()) } else { Ok(()) }
+        };
+        let result = match &request.key {
+            Some(key) => self.verdict.retrying_once(key, retries, attempt).await,
+            None => self.verdict.retrying_with(retries, attempt).await,
+        };
+        let end = match &result {
+            Ok(()) => "committed",
+            Err(AtomicError::Work(error)) if error.is::<OwnError>() => "own error",
+            Err(AtomicError::Existing(_)) => "existing",
+            Err(_) => "failed",
+        };
+        json!({ "end": end, "attempts": attempts.into_inner(), "text": result.err().map(|error| with_causes(&error)) })
     }
 
     async fn run_saga(&mut self, key: String, steps: &[Step], waits: bool) -> Fallible<Value> {
@@ -221,19 +310,8 @@ impl Application {
         };
         let BeginOnce::Started(transfer) = begun else { return Ok(json!({ "error": "EXISTING" })) };
         let transfer = self.transfer.insert(transfer);
-        for Work { resource, url, sql } in work {
-            let resource = ResourceName::try_from(resource)?;
-            if url.starts_with("postgres") {
-                let database = Postgres::open(&self.verdict, resource, postgres::pool(&url, 2)?).await?;
-                let session = database.enlist(transfer).await?;
-                session.connection().await?.batch_execute(&sql).await?;
-            } else {
-                // The server's Unix socket would bypass the proxy.
-                let pool = mysql::pool(&url, 2)?;
-                let database = Mysql::open(&self.verdict, resource, pool).await?;
-                let session = database.enlist(transfer).await?;
-                session.connection().await?.query_drop(sql).await?;
-            }
+        for work in work {
+            work.run(&self.verdict, transfer, work.sql.clone()).await.map_err(|error| error as Box<dyn Error>)?;
         }
         Ok(json!({ "xid": transfer.xid().to_string() }))
     }

@@ -12,6 +12,41 @@ ERRORS = (verdict.Aborted, verdict.Existing, verdict.Refused, verdict.Unknown)
 _failed = set()
 
 
+class OwnError(Exception):
+    pass
+
+
+class Attempts:
+    """What the request `retry` needs in both drivers."""
+
+    def __init__(self, request):
+        self.request, self.count, self.own_error = request, 0, OwnError()
+        self.options = {"attempts": request["attempts"], "key": request.get("key")}
+        self.options |= {name: request[f"{name}_ms"] / 1000 for name in ("timeout", "total_timeout")}
+
+    def begin(self):
+        """Returns the resource, URL, isolation level and statement of each branch."""
+        self.count += 1
+        return [
+            (
+                work["resource"],
+                work["url"],
+                "serializable" if work["serializable"] else None,
+                work["sql"].replace("{attempt}", str(self.count)),
+            )
+            for work in self.request["work"]
+        ]
+
+    def end(self):
+        if self.request["throws"]:
+            raise self.own_error
+
+    def describe(self, error=None):
+        ends = {type(None): "committed", verdict.Existing: "existing"}
+        end = "own error" if error is self.own_error else ends.get(type(error), "failed")
+        return {"end": end, "attempts": self.count, "text": str(error)}
+
+
 def send(message):
     text = json.dumps(message, default=lambda value: "not JSON" if isinstance(value, bytes) else str(value))
     os.write(1, f"{text}\n".encode())

@@ -1,13 +1,14 @@
 """The driver for `verdict.AsyncClient`, with asyncpg and, in the branch table, psycopg."""
 
 import asyncio
+import contextlib
 import json
 import sys
 import uuid
 
 import asyncpg
 import verdict
-from common import ERRORS, SETTINGS, describe, make_saga, run_step, send, undo_step
+from common import ERRORS, SETTINGS, Attempts, describe, make_saga, run_step, send, undo_step
 
 client = verdict.AsyncClient(SETTINGS["nodes"])
 
@@ -67,6 +68,24 @@ class Application:
 
     async def commit(self, _):
         return await self.transaction.commit()
+
+    async def retry(self, request):
+        async def attempt(transaction):
+            await stack.aclose()
+            for resource, url, isolation, sql in attempts.begin():
+                db = await asyncpg.connect(url)
+                stack.push_async_callback(db.close)
+                await transaction.enlist_database(resource, db, isolation=isolation)
+                await db.execute(sql)
+            attempts.end()
+
+        attempts = Attempts(request)
+        try:
+            async with contextlib.AsyncExitStack() as stack:
+                await client.retrying(attempt, **attempts.options)
+        except Exception as error:
+            return attempts.describe(error)
+        return attempts.describe()
 
 
 async def main():

@@ -1,5 +1,6 @@
 """The driver for `verdict.Client`, with psycopg and PyMySQL."""
 
+import contextlib
 import json
 import sys
 import time
@@ -7,7 +8,7 @@ import uuid
 
 import psycopg
 import verdict
-from common import ERRORS, SETTINGS, connect_mysql, describe, make_saga, run_step, send, undo_step
+from common import ERRORS, SETTINGS, Attempts, connect_mysql, describe, make_saga, run_step, send, undo_step
 
 client = verdict.Client(SETTINGS["nodes"])
 
@@ -59,6 +60,24 @@ class Application:
 
     def commit(self, _):
         return self.transaction.commit()
+
+    def retry(self, request):
+        def attempt(transaction):
+            stack.close()
+            for resource, url, isolation, sql in attempts.begin():
+                db = (psycopg.connect if url.startswith("postgres") else connect_mysql)(url)
+                stack.enter_context(db)
+                transaction.enlist_database(resource, db, isolation=isolation)
+                db.cursor().execute(sql)
+            attempts.end()
+
+        attempts = Attempts(request)
+        try:
+            with contextlib.ExitStack() as stack:
+                client.retrying(attempt, **attempts.options)
+        except Exception as error:
+            return attempts.describe(error)
+        return attempts.describe()
 
 
 application = Application()

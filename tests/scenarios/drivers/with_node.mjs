@@ -47,6 +47,12 @@ function describeError(error) {
   throw error;
 }
 
+async function openDatabase(resource, url) {
+  return url.startsWith("postgres")
+    ? new verdict.PostgresResource(client, resource, postgresPool(url))
+    : verdict.MysqlResource.open(client, resource, require("mysql2/promise").createPool(url));
+}
+
 const application = {
   async serve({ database, json, bytes }) {
     const table = await verdict.BranchTable.open(postgresPool(database), steps);
@@ -82,15 +88,35 @@ const application = {
   async transfer({ key, work }) {
     this.transaction = key ? await client.beginOnce(key) : client.transaction();
     for (const { resource, url, sql } of work) {
-      const database = url.startsWith("postgres")
-        ? new verdict.PostgresResource(client, resource, postgresPool(url))
-        : await verdict.MysqlResource.open(client, resource, require("mysql2/promise").createPool(url));
+      const database = await openDatabase(resource, url);
       await (await database.enlist(this.transaction)).query(sql);
     }
     return { xid: this.transaction.xid };
   },
   async commit() {
     return describeDecision(await this.transaction.commit());
+  },
+  async retry({ work, key, attempts: limit, timeout_ms: timeoutMs, total_timeout_ms: totalTimeoutMs, throws }) {
+    const databases = await Promise.all(work.map(({ resource, url }) => openDatabase(resource, url)));
+    const ownError = new Error("thrown by the scenario");
+    let attempts = 0;
+    const attempt = async (transaction) => {
+      attempts += 1;
+      for (const [index, { sql, serializable }] of work.entries()) {
+        const session = await databases[index].enlist(transaction);
+        if (serializable) await session.query("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE");
+        await session.query(sql.replaceAll("{attempt}", attempts));
+      }
+      if (throws) throw ownError;
+    };
+    try {
+      const limits = { ...(timeoutMs && { timeoutMs }), ...(totalTimeoutMs && { totalTimeoutMs }) };
+      await client.retrying(attempt, { key, attempts: limit, ...limits });
+      return { end: "committed", attempts };
+    } catch (error) {
+      const end = error instanceof verdict.Existing ? "existing" : "failed";
+      return { end: error === ownError ? "own error" : end, attempts, text: String(error) };
+    }
   },
 };
 

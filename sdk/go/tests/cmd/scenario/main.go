@@ -33,8 +33,16 @@ type step struct {
 type request struct {
 	Do, Key, JSON, Bytes, Database string
 	Steps                          []step
-	Rollback                       bool
-	Work                           []struct{ Resource, URL, SQL string }
+	Rollback, Throws               bool
+	Work                           []work
+	Attempts                       int
+	TimeoutMs                      int `json:"timeout_ms"`
+	TotalTimeoutMs                 int `json:"total_timeout_ms"`
+}
+
+type work struct {
+	Resource, URL, SQL string
+	Serializable       bool
 }
 
 var (
@@ -69,6 +77,8 @@ func answer(client *verdict.Client, r request) any {
 		return object{"xid": transfer.XID()}
 	case "commit":
 		return describe(transfer.Commit(ctx))
+	case "retry":
+		return retry(client, r)
 	}
 	panic("unknown request " + r.Do)
 }
@@ -147,20 +157,75 @@ func beginTransfer(client *verdict.Client, r request) (err error) {
 	if transfer, err = client.Begin(ctx, key); err != nil {
 		return err
 	}
-	for i, work := range r.Work {
-		if name := fmt.Sprint(i, work.URL); support.IsPostgres(work.URL) {
-			if postgres[name] == nil {
-				postgres[name] = verdict.Pgx(work.Resource, support.OpenPgx(work.URL))
-			}
-			support.Must(support.Must(postgres[name].Enlist(ctx, transfer, nil)).Exec(ctx, work.SQL))
-		} else {
-			if mariadb[name] == nil {
-				mariadb[name] = verdict.MySQL(work.Resource, support.OpenSQL(work.URL))
-			}
-			support.Must(support.Must(mariadb[name].Enlist(ctx, transfer, nil)).Exec(work.SQL))
-		}
+	for i, w := range r.Work {
+		support.Check(w.run(ctx, transfer, i))
 	}
 	return nil
+}
+
+func (w work) run(ctx context.Context, tx *verdict.Tx, index int) error {
+	name, options := fmt.Sprint(index, w.URL), &sql.TxOptions{}
+	if w.Serializable {
+		options.Isolation = sql.LevelSerializable
+	}
+	if support.IsPostgres(w.URL) {
+		if postgres[name] == nil {
+			postgres[name] = verdict.Pgx(w.Resource, support.OpenPgx(w.URL))
+		}
+		db, err := postgres[name].Enlist(ctx, tx, options)
+		if err == nil {
+			_, err = db.Exec(ctx, w.SQL)
+		}
+		return err
+	}
+	if mariadb[name] == nil {
+		mariadb[name] = verdict.MySQL(w.Resource, support.OpenSQL(w.URL))
+	}
+	db, err := mariadb[name].Enlist(ctx, tx, options)
+	if err == nil {
+		_, err = db.ExecContext(ctx, w.SQL)
+	}
+	return err
+}
+
+func retry(client *verdict.Client, r request) object {
+	options := []verdict.TxOption{verdict.WithAttempts(r.Attempts)}
+	if r.Key != "" {
+		options = append(options, verdict.WithKey(r.Key))
+	}
+	if r.TimeoutMs != 0 {
+		options = append(options, verdict.WithTimeout(time.Duration(r.TimeoutMs)*time.Millisecond))
+	}
+	limited := ctx
+	if r.TotalTimeoutMs != 0 {
+		var cancel context.CancelFunc
+		limited, cancel = context.WithTimeout(ctx, time.Duration(r.TotalTimeoutMs)*time.Millisecond)
+		defer cancel()
+	}
+	attempts, ownError := 0, errors.New("returned by the scenario")
+	err := client.Retrying(limited, func(ctx context.Context, tx *verdict.Tx) error {
+		attempts++
+		for i, w := range r.Work {
+			w.SQL = strings.ReplaceAll(w.SQL, "{attempt}", fmt.Sprint(attempts))
+			if err := w.run(ctx, tx, i); err != nil {
+				return err
+			}
+		}
+		if r.Throws {
+			return ownError
+		}
+		return nil
+	}, options...)
+	end := "failed"
+	switch {
+	case err == nil:
+		end = "committed"
+	case err == ownError:
+		end = "own error"
+	case errors.As(err, new(*verdict.ExistingError)):
+		end = "existing"
+	}
+	return object{"end": end, "attempts": attempts, "text": fmt.Sprint(err)}
 }
 
 func describe(err error) object {

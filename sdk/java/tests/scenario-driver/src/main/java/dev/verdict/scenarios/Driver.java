@@ -58,6 +58,7 @@ public final class Driver {
                     yield Map.of("xid", transfer.xid.toString());
                 }
                 case "commit" -> transfer.commit();
+                case "retry" -> Retry.run(verdict, request);
                 case "publish" -> Events.publish(request);
                 case "consume" -> Events.consume(request);
                 default -> throw new IllegalArgumentException("the Java driver has no request " + request.get("do"));

@@ -47,7 +47,7 @@ final class Transfer {
         }
     }
 
-    private static XADataSource makeSource(URI url) throws SQLException {
+    static XADataSource makeSource(URI url) throws SQLException {
         String address = "://" + url.getHost() + ":" + url.getPort() + url.getPath() + "?user=" + url.getUserInfo();
         if (!url.getScheme().startsWith("postgres")) {
             return new MariaDbDataSource("jdbc:mariadb" + address);
