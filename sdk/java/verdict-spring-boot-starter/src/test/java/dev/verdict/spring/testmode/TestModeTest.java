@@ -71,6 +71,20 @@ class TestModeTest {
         }
     }
 
+    @Test
+    void aMissingDefaultDatabaseGetsItsRemedy() {
+        PrintStream console = System.out;
+        ByteArrayOutputStream log = new ByteArrayOutputStream();
+        System.setOut(new PrintStream(log));
+        try {
+            assertThrows(RuntimeException.class,
+                    () -> run("--verdict.test-mode=true", "--spring.datasource.embedded-database-connection=none"));
+        } finally {
+            System.setOut(console);
+        }
+        assertTrue(log.toString().contains("Move the main database to spring.datasource.url"), log::toString);
+    }
+
     @ParameterizedTest
     @ValueSource(booleans = {true, false})
     void outcomeCoversAllResources(boolean commits) {
