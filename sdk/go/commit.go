@@ -221,6 +221,9 @@ func (t *Tx) settle(ctx context.Context, reply *pb.TransactionStatus) {
 	defer cancel()
 	commits := reply.Outcome == pb.Outcome_COMMITTED
 	t.eachBranch(func(b *localBranch) {
+		if b.pool.IsPostgres && isSettled(reply, b.Vote.Number) {
+			b.NoticeSettlement()
+		}
 		b.ending = cmp.Or(b.ending, b.Settle(ctx, commits))
 		if commits && b.Vote.Vote == pb.Vote_READ_ONLY && b.ending != db.AsDecided {
 			t.client.log().Warn("verdict: a branch that wrote no rows could not commit, so its notifications may be lost",
@@ -239,6 +242,13 @@ func (t *Tx) settle(ctx context.Context, reply *pb.TransactionStatus) {
 	if report.Branches != nil {
 		t.client.report(rpc.Call{Method: pb.Branches_ReportSettled_FullMethodName, Request: report, Reply: &pb.ReportSettledResponse{}})
 	}
+}
+
+// isSettled reports whether the cluster has ended the prepared branch as decided. It does so behind a full pooler.
+func isSettled(reply *pb.TransactionStatus, number uint32) bool {
+	return slices.ContainsFunc(reply.Branches, func(each *pb.BranchStatus) bool {
+		return each.Number == number && each.Vote == pb.Vote_PREPARED && each.Settlement == pb.Settlement_DONE
+	})
 }
 
 // checkEnds finds out how the prepared branches have ended that this process could not end. The cluster reads their evidence.

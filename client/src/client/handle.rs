@@ -218,7 +218,7 @@ impl Verdict {
         &self,
         transaction: &Transaction,
         request: v1::CommitRequest,
-    ) -> Result<(Decision, Vec<(BranchNumber, Credential)>), CallError> {
+    ) -> Result<CommitReply, CallError> {
         self.caller
             .call_multiplexed(
                 transaction.commit_deadline(),
@@ -226,7 +226,11 @@ impl Verdict {
                 (Some(transaction.id()), &transaction.is_sent),
                 |reply| {
                     let credentials = credentials(&reply)?;
-                    Ok((decision(transaction.id(), reply)?, credentials))
+                    let is_settled = |it: &&v1::BranchStatus| {
+                        it.vote() == v1::Vote::Prepared && it.settlement() == v1::Settlement::Done
+                    };
+                    let settled = reply.branches.iter().filter(is_settled).map(|it| it.number).collect();
+                    Ok(CommitReply { decision: decision(transaction.id(), reply)?, credentials, settled })
                 },
             )
             .await
@@ -363,6 +367,13 @@ impl Verdict {
 pub(super) fn parse_key(text: String) -> Result<Key, CallError> {
     let invalid = |error: IdError| CallError::Refused { code: RefusalCode::Invalid, text: error.to_string() };
     Key::try_from(text).map_err(invalid)
+}
+
+pub(super) struct CommitReply {
+    pub(super) decision: Decision,
+    pub(super) credentials: Vec<(BranchNumber, Credential)>,
+    /// The prepared branches that the cluster has ended as decided.
+    pub(super) settled: Vec<BranchNumber>,
 }
 
 fn credentials(reply: &v1::TransactionStatus) -> Result<Vec<(BranchNumber, Credential)>, WireError> {

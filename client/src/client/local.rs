@@ -95,6 +95,12 @@ pub trait LocalBranch: fmt::Debug + Send + Sync + 'static {
         false
     }
 
+    /// Whether nothing is left to do in the session once the cluster has settled the prepared branch.
+    #[doc(hidden)]
+    fn frees_connection_at_prepare(&self) -> bool {
+        false
+    }
+
     /// Commits or rolls back the branch. May be called twice. May be called without `prepare` if the client rolls back.
     ///
     /// # Errors
@@ -169,6 +175,12 @@ impl DrivenBranch {
     pub(super) fn may_be_prepared(&self) -> bool {
         let progress = self.progress.lock();
         !progress.ended && progress.voted.as_ref().is_some_and(|voted| voted.vote == Vote::Refused)
+    }
+
+    /// Behind a full pooler, its own statement would wait for a connection only to find the branch missing.
+    pub(super) fn record_settled_by_cluster(&self) {
+        let mut progress = self.progress.lock();
+        progress.ended |= progress.voted == Some(Voted::PREPARED) && self.branch.frees_connection_at_prepare();
     }
 
     fn is_in_use(&self) -> bool {

@@ -15,7 +15,8 @@ use verdict_proto::v1;
 use verdict_types::{BranchId, BranchNumber, Credential, ResourceName, SessionRef, Xid};
 
 use super::{
-    Branch, CallError, Decision, Enlisted, LocalBranch, RefusalCode, Verdict, Voted, holds::Hold, local::DrivenBranch,
+    Branch, CallError, Decision, Enlisted, LocalBranch, RefusalCode, Verdict, Voted, handle::CommitReply, holds::Hold,
+    local::DrivenBranch,
 };
 use crate::{
     context::{ContextError, TransactionContext},
@@ -301,9 +302,10 @@ impl Transaction {
             delegate: self.last_resource,
             session: self.session.clone().map(ToWire::to_wire),
         };
-        let (decision, credentials) = self.verdict.commit(self, request).await?;
+        let CommitReply { decision, credentials, settled } = self.verdict.commit(self, request).await?;
         self.hold().end();
         self.credentials.lock().extend(credentials);
+        settled.iter().filter_map(|number| self.driven.get(number)).for_each(DrivenBranch::record_settled_by_cluster);
         Ok(decision)
     }
 

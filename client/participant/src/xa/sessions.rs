@@ -55,6 +55,11 @@ pub trait Sessions: Send + Sync {
     /// Whether the last scan has seen a reason to read them. `None` if only a reading can tell.
     fn take_hint(&self) -> Option<bool>;
 
+    /// Whether a prepared branch no longer needs its connection, so that a pooler gives that to another client.
+    fn frees_connection_at_prepare(&self) -> bool {
+        false
+    }
+
     /// `round` is the same for all databases that are read together, and is never used again.
     ///
     /// # Errors

@@ -62,6 +62,7 @@ type Branch struct {
 	// Until EndKeeping, Settle puts a reusable session into kept.
 	isKeeping bool
 	kept      Session
+	isSettled bool
 }
 
 // Begin starts a branch. verify decides whether the cluster could settle it at this location.
@@ -140,6 +141,9 @@ func (b *Branch) refuse(ctx context.Context, err error) (isRolledBack bool) {
 	return b.Settle(ctx, false) == AsDecided
 }
 
+// NoticeSettlement spares Settle its statement: the cluster has ended the prepared branch as decided.
+func (b *Branch) NoticeSettlement() { b.isSettled = b.Vote.GetVote() == pb.Vote_PREPARED }
+
 // Settle ends the branch, and releases its session. Closing that rolls back what is not prepared.
 func (b *Branch) Settle(ctx context.Context, commits bool) (ending Ending) {
 	if b.session == nil {
@@ -151,7 +155,9 @@ func (b *Branch) Settle(ctx context.Context, commits bool) (ending Ending) {
 		verb = "COMMIT"
 	}
 	var err error
-	if b.Vote.GetVote() == pb.Vote_PREPARED {
+	if b.isSettled {
+		ending = AsDecided
+	} else if b.Vote.GetVote() == pb.Vote_PREPARED {
 		ending, err = b.protocol.endPrepared(ctx, verb)
 	} else if err = b.protocol.endUnprepared(ctx, verb); err == nil {
 		ending = AsDecided

@@ -66,6 +66,8 @@ export interface LocalBranch {
   release?(): void;
   /** @internal */
   doubt?: Doubt;
+  /** Called before `settle` if the cluster has ended the prepared branch as decided. @internal */
+  noticeSettlement?(): void;
 }
 
 interface Branch extends EndingBranch {
@@ -313,6 +315,11 @@ export class Transaction implements TransactionScope {
       this.#hold?.end();
       this.#saveCredentials(reply);
       recordSettlements(this.#branches, readStatus(reply));
+      // The cluster settles branches behind a full pooler.
+      const settled = reply.branches.filter(({ vote, settlement }) => vote === "PREPARED" && settlement === "DONE");
+      for (const { number, local } of this.#branches) {
+        if (settled.some((each) => each.number === number)) local?.noticeSettlement?.();
+      }
       this.decision = readDecision(reply);
     } catch (error) {
       // The transaction is not aborted yet. That has to be recorded before a branch rolls back.

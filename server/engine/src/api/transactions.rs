@@ -7,7 +7,7 @@ use tonic::{Request, Response, Status};
 use verdict_client::wire::ToWire as _;
 use verdict_proto::v1::{
     BeginRequest, BranchCredential, CommitRequest, EnlistRequest, GetRequest, ListRequest, ListResponse,
-    RollbackRequest, RunSagaRequest, TransactionStatus, WatchRequest, transactions_server::Transactions,
+    RollbackRequest, RunSagaRequest, Settlement, TransactionStatus, WatchRequest, transactions_server::Transactions,
 };
 use verdict_protocol::{
     self as protocol, BranchId, BranchNumber, Key, Ledger, OpenTransaction, Reason, ReasonCode, ResourceName, Xid,
@@ -169,8 +169,16 @@ impl LeaderCall for CommitRequest {
                 return Err(error);
             }
         }
+        let stand_in = api.agents.stand_in(branches.iter().map(|listed| &listed.branch.resource));
         let commit = internal::Request::Commit { xid, branches, vote_timeout_ms, delegate, session, tenant };
-        let status = api.change(xid, commit).await?;
+        let mut status = api.change(xid, commit).await?;
+        if let Some(stand_in) = stand_in {
+            // The ledger learns of these settlements later than the client needs to.
+            let done = Box::pin(stand_in.settle(&api.group, xid)).await;
+            for branch in status.branches.iter_mut().filter(|branch| done.contains(&branch.number)) {
+                branch.set_settlement(Settlement::Done);
+            }
+        }
         Ok(api.with_credentials(status, xid, with_vote))
     }
 }
@@ -220,6 +228,10 @@ impl LeaderCall for GetRequest {
         }
         if !api.sees_results() {
             status.results.clear();
+        }
+        if status.reason.is_none() {
+            let now = api.group.now();
+            status.words.extend(api.group.read(|_, coordinator| wire::lock_wait_note(coordinator, xid, now)));
         }
         Ok(status)
     }

@@ -77,6 +77,11 @@ impl Coordinator {
         self.lock_waits = waits;
     }
 
+    #[must_use]
+    pub fn lock_wait(&self, xid: Xid) -> Option<&str> {
+        self.lock_waits.get(&xid).map(String::as_str)
+    }
+
     /// Handles an event and returns what to do about it. `now` is the leader's log time.
     ///
     /// `ledger` must contain everything that `event` reports as applied.

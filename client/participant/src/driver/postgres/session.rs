@@ -386,6 +386,10 @@ impl<D: Driver> LocalBranch for SessionBranch<D> {
         D::downcast(error).is_some_and(|error| error.state == QUERY_CANCELED)
     }
 
+    fn frees_connection_at_prepare(&self) -> bool {
+        true
+    }
+
     fn may_be_committed(&self) -> bool {
         self.is_intact.get() == Some(&false)
     }

@@ -103,6 +103,10 @@ impl Sessions for Database {
         Some(self.has_notable_sessions.swap(false, Relaxed))
     }
 
+    fn frees_connection_at_prepare(&self) -> bool {
+        true
+    }
+
     async fn read(&self, cluster: ClusterId, _: u64) -> Result<Reading, NotAnswered> {
         let what = || "can't read its lock waits".to_owned();
         let rows = self.ask(what, async |client| query_rows(client, &select_sessions()).await).await?;

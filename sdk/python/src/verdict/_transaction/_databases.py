@@ -12,7 +12,7 @@ import logging
 import uuid
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 from .._rpc import _api
@@ -37,6 +37,7 @@ _KEEP_OPEN = "Put a connection's `with` block, or an ExitStack for it, around `a
 # The limit of SQLAlchemy's own commit.
 _MAX_FLUSHES = 100
 _REFUSED = _api.value("Vote", "REFUSED")
+_SETTLED = _api.value("Vote", "PREPARED"), _api.value("Settlement", "DONE")
 
 
 def name_of(cluster: bytes, xid: uuid.UUID, number: int) -> str:
@@ -238,6 +239,11 @@ class DatabaseBranch(ABC):
         if not self.message.vote:
             self._rollback_reason = reason
             yield from self.refuse(Refusal("the application rolled it back", retryable=True))
+
+    def notice_settlement(self, branches: Iterable[Any]) -> None:
+        """Takes the branches in the reply to Commit. Behind a full pooler, the cluster has settled this one already."""
+        if any(each.number == self.message.number and (each.vote, each.settlement) == _SETTLED for each in branches):
+            self._is_prepared &= self.holds_connection
 
     def settle(self, committed: bool, *, is_presumed: bool = False) -> Steps[bool]:
         """Ends the branch as decided. Returns whether it was prepared, and the cluster need not settle it."""

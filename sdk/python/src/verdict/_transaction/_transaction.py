@@ -251,6 +251,8 @@ class BaseTransaction:
         refusals = [(each.message.reason.code, each.message.reason.source_code) for each in self._databases]
         self._was_aborted_before = not outcome and (outcome.code, outcome.source_code) not in refusals
         self._decision = self._with_doubt(outcome)
+        for database in self._databases:
+            database.notice_settlement(reply.branches)
         yield from self._settle({each.number: each.credential for each in reply.credentials})
         record_settlements(self._databases, reply)
         return (yield from self._confirm(self._decision))

@@ -177,6 +177,11 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
     }
   }
 
+  /** @internal */
+  noticeSettlement(): void {
+    if (this.#state === "prepared") this.#release(false);
+  }
+
   /** Called by `Transaction.commit` and `Transaction.rollback`. */
   async settle(outcome: Outcome): Promise<Settlement | undefined> {
     this.#guard.close();

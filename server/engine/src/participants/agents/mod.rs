@@ -14,11 +14,13 @@ mod checks;
 mod deadlocks;
 mod identity;
 mod results;
+mod stand_in;
 mod sweeps;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::{StreamExt as _, future::join_all, stream};
+use parking_lot::Mutex;
 use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::{sync::Semaphore, time::timeout};
 use verdict_participant::{
@@ -59,6 +61,7 @@ struct Database {
     agent: Arc<Agent<dyn XaDatabase>>,
     options: DatabaseOptions,
     checks: checks::Checks,
+    lateness: Mutex<stand_in::Lateness>,
 }
 
 impl Database {
@@ -102,7 +105,8 @@ impl Agents {
             let agent = Arc::new(agent);
             let options = options.clone();
             let checks = checks::Checks::default();
-            agents.insert(name.clone(), Arc::new(Database { name: name.clone(), agent, options, checks }));
+            let database = Database { name: name.clone(), agent, options, checks, lateness: Mutex::default() };
+            agents.insert(name.clone(), Arc::new(database));
         }
         Ok(Self(agents))
     }

@@ -101,6 +101,7 @@ impl Search {
         self.report_waits(&round.edges);
         self.confirm(&mut round).await;
         self.end(cluster, &round.named).await;
+        self.settle_late_blockers().await;
         self.schedule(round)
     }
 
@@ -147,6 +148,12 @@ impl Search {
         locks.judge(named.ended.iter().copied());
         let ends: Vec<_> = self.databases.iter_mut().map(|it| it.end_sessions(cluster, named, locks)).collect();
         join_all(ends).await;
+    }
+
+    async fn settle_late_blockers(&self) {
+        let settles: Vec<_> =
+            self.databases.iter().map(|it| it.database.settle_late_blockers(&self.group, &it.reading)).collect();
+        join_all(settles).await;
     }
 
     /// Keeps the edges and the suspects for the next round, and returns the pause until then.

@@ -8,6 +8,7 @@ import dev.verdict.v1.TransactionStatus;
 import jakarta.transaction.RollbackException;
 import java.sql.SQLException;
 import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
 
 /** Finds out whether the cluster has aborted a transaction with named branches, and whether its work may run again. */
 final class AbortWatch {
@@ -18,6 +19,8 @@ final class AbortWatch {
     private volatile SQLException cancel;
     /** Whether a statement took long enough to be seen in a cycle. It may have succeeded before its cancel came. */
     private volatile boolean hasWaited;
+    /** Null unless a call to a driver is running. */
+    private volatile String calledDatabase;
     private volatile boolean hasConflictInStatement;
     private volatile boolean hasConflictInService;
     private volatile boolean hasRetryableRefusal;
@@ -37,11 +40,30 @@ final class AbortWatch {
         hasRetryableRefusal = reason.getRetryable();
     }
 
+    void noticeCall(String database) {
+        calledDatabase = database;
+    }
+
     /** Takes the duration of each call to a driver. */
-    void noticeDuration(long nanos) {
+    void noticeReturn(long nanos) {
+        calledDatabase = null;
         if (nanos >= BranchNames.YOUNGEST_VICTIM_NANOS && transaction.names.isActive()) {
             hasWaited = true;
         }
+    }
+
+    /** The end of a timeout's reason: where a statement is running, and whose lock it waits for. */
+    CompletableFuture<String> describeStatement() {
+        String database = calledDatabase;
+        if (database == null) {
+            return CompletableFuture.completedFuture("");
+        }
+        String running = ": a statement was running in " + database;
+        if (!transaction.names.isActive()) {
+            return CompletableFuture.completedFuture(running);
+        }
+        return transaction.manager.statuses.findLockWait(transaction.xid)
+                .thenApply(wait -> wait.map(text -> ": " + text).orElse(running));
     }
 
     void noticeConflictInService() {

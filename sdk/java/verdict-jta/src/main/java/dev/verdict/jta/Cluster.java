@@ -401,6 +401,11 @@ sealed class Cluster implements AutoCloseable permits NoCluster {
         return status.getBranchesList().stream().anyMatch(branch -> branch.getNumber() == number);
     }
 
+    static boolean hasSettled(TransactionStatus status, int number) {
+        return status.getBranchesList().stream().anyMatch(branch -> branch.getNumber() == number
+                && branch.getVote() == Vote.PREPARED && branch.getSettlement() == Settlement.DONE);
+    }
+
     static Settlement settlementOf(TransactionStatus status, int number) {
         return status.getBranchesList().stream().filter(branch -> branch.getNumber() == number)
                 .map(BranchStatus::getSettlement).findFirst().orElse(Settlement.SETTLEMENT_UNSPECIFIED);

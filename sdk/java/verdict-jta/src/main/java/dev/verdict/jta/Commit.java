@@ -308,6 +308,7 @@ final class Commit {
         if (!commit && refusal.isEmpty()) {
             refusal = Optional.of(Result.rolledBack(xid, reason.getText() + " (" + reason.getCode() + ")", null));
         }
+        listPrepared().forEach(branch -> branch.noticeSettlement(decided));
         Map<BranchXid, Settlement> settlements = settle(listPrepared(), decided, commit);
         if (!isJoined) {
             settlements.putAll(callees.awaitSettlements());

@@ -2,6 +2,7 @@ package dev.verdict.jta;
 
 import dev.verdict.jta.internal.Proxies;
 import dev.verdict.jta.internal.tenants.SwitchedHandle;
+import dev.verdict.jta.internal.xa.SqlErrors;
 import io.agroal.pool.ConnectionHandler;
 import jakarta.transaction.Transaction;
 import java.lang.reflect.Method;
@@ -145,14 +146,18 @@ final class EnlistedConnection {
     /** After a timeout, the pool would only say that the connection is closed. An abort looks like a cancel. */
     private Object explainEnd(Proxies.Call call) throws Throwable {
         long start = System.nanoTime();
+        transaction.aborts.noticeCall(resource.name);
         try {
             return call.proceed();
         } catch (SQLException error) {
-            throw error.getSQLState() == null && !isClosed && !transaction.isRunning()
-                    ? new SQLException(resource.name + ": " + transaction.describeState(), error)
-                    : transaction.aborts.explainStatement(error);
+            boolean isInterrupted = error.getSQLState() == null || SqlErrors.isLostConnection(error);
+            if (isInterrupted && !isClosed && !transaction.isRunning()) {
+                String text = resource.name + ": " + transaction.describeState();
+                throw new SQLException(text, error.getSQLState(), error.getErrorCode(), error);
+            }
+            throw transaction.aborts.explainStatement(error);
         } finally {
-            transaction.aborts.noticeDuration(System.nanoTime() - start);
+            transaction.aborts.noticeReturn(System.nanoTime() - start);
         }
     }
 

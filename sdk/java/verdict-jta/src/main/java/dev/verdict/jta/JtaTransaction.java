@@ -35,6 +35,7 @@ import javax.transaction.xa.XAResource;
  */
 final class JtaTransaction implements Transaction {
     private static final SecureRandom RANDOM = new SecureRandom();
+    private static final CompletableFuture<String> NO_STATEMENT = CompletableFuture.completedFuture("");
 
     /** See {@link VerdictTransactionManager#configureConnections}. */
     record ConnectionSettings(int isolation, boolean isReadOnly) {
@@ -66,6 +67,7 @@ final class JtaTransaction implements Transaction {
     private final List<XaBranch> branches = new ArrayList<>();
     private volatile int status = Status.STATUS_ACTIVE;
     private volatile String rollbackReason;
+    private volatile CompletableFuture<String> interruptedStatement = NO_STATEMENT;
     private volatile Throwable rollbackCause;
     private volatile boolean isCompleted;
     private volatile ConnectionSettings settings = new ConnectionSettings(Connection.TRANSACTION_NONE, false);
@@ -128,8 +130,16 @@ final class JtaTransaction implements Transaction {
                 .mapToLong(each -> each.isDatabase() ? each.updates.sum() : 1).sum();
     }
 
-    synchronized String describeWait() {
-        return callees.describeWait();
+    /** Rolls back at once. What the transaction has waited for is added to the reason when the cluster has told it. */
+    void timeOut(String reason) {
+        String call;
+        synchronized (this) {
+            call = callees.describeWait();
+            if (isRunning() && rollbackReason == null) {
+                interruptedStatement = aborts.describeStatement();
+            }
+        }
+        interrupt(reason + call);
     }
 
     void noticeWrite() {
@@ -176,7 +186,7 @@ final class JtaTransaction implements Transaction {
 
     /** Why no further work is accepted. */
     String describeState() {
-        return this + (rollbackReason == null ? " has ended or is committing" : " cannot commit: " + rollbackReason);
+        return this + (rollbackReason == null ? " has ended or is committing" : " cannot commit: " + rollbackReason());
     }
 
     @Override
@@ -461,7 +471,7 @@ final class JtaTransaction implements Transaction {
     }
 
     String rollbackReason() {
-        return rollbackReason;
+        return rollbackReason == null ? null : rollbackReason + interruptedStatement.join();
     }
 
     Throwable rollbackCause() {

@@ -87,6 +87,11 @@ class NamedResource implements XAResource {
         return false;
     }
 
+    /** The cluster has settled the prepared branch. Returns whether that spares the session its own statement. */
+    boolean acceptSettlement() {
+        return false;
+    }
+
     /** Whether the database shows that a branch which is no longer prepared has committed. */
     boolean wasCommitted(BranchXid xid) throws SQLException {
         return false;

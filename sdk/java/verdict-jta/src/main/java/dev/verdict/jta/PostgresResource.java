@@ -348,6 +348,16 @@ final class PostgresResource extends DatabaseResource {
     }
 
     @Override
+    boolean acceptSettlement() {
+        try {
+            session.connection.setAutoCommit(true);
+        } catch (SQLException lost) {
+            session.disconnect();
+        }
+        return true;
+    }
+
+    @Override
     boolean wasCommitted(BranchXid xid) throws SQLException {
         return queryRow("SELECT pg_xact_status('" + evidence.split("@")[0] + "')").contains("committed");
     }

@@ -1,6 +1,7 @@
 package dev.verdict.jta;
 
 import dev.verdict.VerdictException;
+import dev.verdict.v1.OperatorNote;
 import dev.verdict.v1.TransactionStatus;
 import java.util.Optional;
 import java.util.UUID;
@@ -23,6 +24,11 @@ final class StatusLookUp {
             this.limitMs = limitMs;
         }
     }
+
+    /** The author of the note with which the leader reports a wait. */
+    private static final String LOCK_WAITS = "lock waits";
+    /** It delays the error of a timeout. */
+    private static final long LOCK_WAIT_LIMIT_MS = 250;
 
     private final Cluster cluster;
     private final Executor workers;
@@ -47,6 +53,15 @@ final class StatusLookUp {
             cluster.retries.add("reach the cluster", () -> probe(xid));
         }
         return Optional.ofNullable(status);
+    }
+
+    /** For which lock the transaction waits, if the leader knows that and replies at once. */
+    CompletableFuture<Optional<String>> findLockWait(UUID xid) {
+        return CompletableFuture.completedFuture(xid).thenApplyAsync(cluster::get, workers)
+                .thenApply(status -> status.getWordsList().stream().filter(note -> note.getWho().equals(LOCK_WAITS))
+                        .map(OperatorNote::getWhy).findFirst())
+                .exceptionally(error -> Optional.empty())
+                .completeOnTimeout(Optional.empty(), LOCK_WAIT_LIMIT_MS, TimeUnit.MILLISECONDS);
     }
 
     private boolean probe(UUID xid) {

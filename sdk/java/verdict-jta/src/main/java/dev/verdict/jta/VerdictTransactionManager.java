@@ -405,8 +405,8 @@ public final class VerdictTransactionManager implements TransactionManager, User
     }
 
     Future<?> scheduleTimeout(JtaTransaction transaction, String subject, Duration timeout) {
-        return timer.schedule(() -> transaction.interrupt(subject + " timed out after " + timeout.toMillis() + " ms"
-                + transaction.describeWait()), timeout.toMillis(), TimeUnit.MILLISECONDS);
+        return timer.schedule(() -> transaction.timeOut(subject + " timed out after " + timeout.toMillis() + " ms"),
+                timeout.toMillis(), TimeUnit.MILLISECONDS);
     }
 
     private Hold registerLong(Duration timeout) throws SystemException {

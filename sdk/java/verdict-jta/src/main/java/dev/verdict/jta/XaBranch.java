@@ -5,6 +5,7 @@ import dev.verdict.jta.internal.xa.BranchXid;
 import dev.verdict.jta.internal.xa.XaErrors;
 import dev.verdict.v1.Branch;
 import dev.verdict.v1.Settlement;
+import dev.verdict.v1.TransactionStatus;
 import dev.verdict.v1.Vote;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
@@ -220,6 +221,14 @@ final class XaBranch {
             }
         }
         phase = Phase.FINISHED;
+    }
+
+    /** Behind a full pooler, the cluster settles the branch before it replies. */
+    void noticeSettlement(TransactionStatus decided) {
+        if (Cluster.hasSettled(decided, xid.number()) && resource.acceptSettlement()) {
+            settlement = Settlement.DONE;
+            phase = Phase.FINISHED;
+        }
     }
 
     /** A sweep watches a branch that was prepared long ago, and may be first to commit it. */

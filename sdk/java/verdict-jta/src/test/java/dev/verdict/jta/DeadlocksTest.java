@@ -292,6 +292,23 @@ class DeadlocksTest extends ServersBase {
         }
     }
 
+    @ParameterizedTest
+    @CsvSource({"maria, bank, it waited in bank for session", "bank, maria, it waited in maria for session",
+        "bank, mysql, it waited in mysql for session", ", bank, a statement was running in bank"})
+    void timeoutNamesTheDatabaseAndTheBlocker(String other, String blocked, String expected) throws Exception {
+        Connection blocker = block(blocked);
+        try (blocker) {
+            manager.setTransactionTimeout(4);
+            begin();
+            if (other != null) {
+                add(other, 1);
+            }
+            assertHas("timed out after 4000 ms: " + expected,
+                    assertThrows(SQLException.class, () -> add(blocked, 1)).getMessage());
+            assertHas(expected, assertThrows(RollbackException.class, manager::commit).getMessage());
+        }
+    }
+
     @Test
     void operatorsCancelEndsAnIdleTransaction() throws Exception {
         UUID xid = begin();

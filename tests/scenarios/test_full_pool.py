@@ -1,0 +1,120 @@
+"""Eight clients update one row in each of two databases, through a PgBouncer with fewer server connections.
+
+Usage: python test_full_pool.py PATH_OF_THE_VERDICT_BINARY [DRIVER...]
+"""
+
+import contextlib
+import itertools
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from urllib.parse import urlsplit
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
+import psycopg
+import verdict
+from fixtures import LIMIT, Driver
+from proxy import Proxy
+from servers import Bank, Cluster, execute, start_pgbouncer, wait_for
+from test_scenarios import DRIVERS
+
+CLIENTS, TRANSFERS = 8, 300
+# Every such transfer is refused in `shop` by PREPARE, so that a prepared branch has to roll back.
+REFUSED_EVERY = 10
+HOT = 1
+
+
+class Load:
+    def __init__(self, stack, cluster, bank, pool_size):
+        pooled = start_pgbouncer(stack, bank.bank, f"default_pool_size = {pool_size}").removesuffix("bank")
+        self.urls = {name: pooled + name for name in ("bank", "shop")}
+        self.client = stack.enter_context(cluster.client(deadline=LIMIT))
+        self.numbers, self.committed, self.stopped = itertools.count(1), [], threading.Event()
+        threads = stack.enter_context(ThreadPoolExecutor(CLIENTS))
+        stack.callback(self.stopped.set)
+        self.clients = [threads.submit(self.transfer_until_stopped) for _ in range(CLIENTS)]
+
+    def transfer_until_stopped(self):
+        with contextlib.ExitStack() as stack:
+            sessions = {
+                name: stack.enter_context(psycopg.connect(url, prepare_threshold=None))
+                for name, url in self.urls.items()
+            }
+            while not self.stopped.is_set():
+                is_refused = (number := next(self.numbers)) % REFUSED_EVERY == 0
+                with contextlib.suppress(*[verdict.Aborted] * is_refused):
+                    with self.client.atomic() as transfer:
+                        for name, db in sessions.items():
+                            transfer.enlist_database(name, db)
+                        for db in sessions.values():
+                            db.execute(f"UPDATE account SET balance = balance + 1 WHERE id = {HOT}")
+                        if is_refused:
+                            sessions["shop"].execute("CREATE TEMPORARY TABLE cannot_be_prepared ()")
+                    self.committed.append(number)
+
+    def wait_for_commits(self, count):
+        goal = len(self.committed) + count
+        wait_for(
+            f"{count} transfers commit",
+            lambda: any(each.done() and each.result() for each in self.clients) or len(self.committed) >= goal,
+            LIMIT,
+        )
+
+    def measure_rate(self):
+        since = time.monotonic()
+        self.wait_for_commits(TRANSFERS)
+        return TRANSFERS / (time.monotonic() - since)
+
+    def stop(self):
+        self.stopped.set()
+        for each in self.clients:
+            each.result(LIMIT)
+        return len(self.committed)
+
+
+def check_driver(driver, bank, account):
+    """While the load keeps the leader standing in, a commit needs no statement of the SDK's after PREPARE."""
+    proxy, requests, commits = Proxy(urlsplit(bank.bank).port), [], itertools.count(1)
+    proxy.inspect = lambda request: requests.append(request) or True
+    proxied = bank.server.replace(f":{urlsplit(bank.bank).port}/", f":{proxy.port}/").removesuffix("postgres")
+    sql = f"UPDATE account SET balance = balance + 1 WHERE id = {account}"
+
+    def is_spared_its_statement():
+        requests.clear()
+        driver.ask(do="transfer", work=[{"resource": name, "url": proxied + name, "sql": sql} for name in ("bank", "shop")])
+        assert (reply := driver.ask(do="commit"))["outcome"] == "COMMITTED", reply
+        assert bank.balances(account) == [100 + next(commits)] * 2
+        sent = b"".join(requests)
+        assert sent.count(b"PREPARE TRANSACTION") == 2
+        return sent.count(b"COMMIT PREPARED") < 2
+
+    # The leader pauses between its periods.
+    assert any(is_spared_its_statement() or time.sleep(1) for _ in range(10)), "the SDK repeats the leader's statement"
+
+
+def main(names):
+    with contextlib.ExitStack() as stack:
+        stack.callback((bank := Bank()).stop)
+        for name in ("bank", "shop"):
+            execute(bank.server, f"ALTER DATABASE {name} SET lock_timeout = 0")
+        cluster = stack.enter_context(Cluster({"bank": bank.bank, "shop": bank.shop}))
+        committed, rates = 0, {}
+        for pool_size in (CLIENTS + 2, CLIENTS // 2):
+            with contextlib.ExitStack() as own:
+                load = Load(own, cluster, bank, pool_size)
+                load.wait_for_commits(CLIENTS)
+                rates[pool_size] = load.measure_rate()
+                for account, name in enumerate(names * (pool_size < CLIENTS), HOT + 1):
+                    with contextlib.ExitStack() as process:
+                        check_driver(Driver(process, DRIVERS[name], cluster.addresses), bank, account)
+                    print("ok    ", name)
+                committed += load.stop()
+            assert (bank.balances(HOT), bank.count_prepared()) == ([100 + committed] * 2, 0)
+        print("commits a second, by the size of the pool:", {size: round(rate) for size, rate in rates.items()})
+
+
+if __name__ == "__main__":
+    # The module `servers` has taken the path of the binary.
+    main(sys.argv[1:] or list(DRIVERS))
