@@ -8,6 +8,7 @@ import itertools
 import sys
 import threading
 import time
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -23,6 +24,7 @@ from test_scenarios import DRIVERS
 CLIENTS, TRANSFERS = 8, 300
 # Every such transfer is refused in `shop` by PREPARE, so that a prepared branch has to roll back.
 REFUSED_EVERY = 10
+UNPREPARABLE = "CREATE TEMPORARY TABLE cannot_be_prepared ()"
 HOT = 1
 
 
@@ -51,7 +53,7 @@ class Load:
                         for db in sessions.values():
                             db.execute(f"UPDATE account SET balance = balance + 1 WHERE id = {HOT}")
                         if is_refused:
-                            sessions["shop"].execute("CREATE TEMPORARY TABLE cannot_be_prepared ()")
+                            sessions["shop"].execute(UNPREPARABLE)
                     self.committed.append(number)
 
     def wait_for_commits(self, count):
@@ -74,24 +76,45 @@ class Load:
         return len(self.committed)
 
 
-def check_driver(driver, bank, account):
-    """While the load keeps the leader standing in, a commit needs no statement of the SDK's after PREPARE."""
-    proxy, requests, commits = Proxy(urlsplit(bank.bank).port), [], itertools.count(1)
-    proxy.inspect = lambda request: requests.append(request) or True
-    proxied = bank.server.replace(f":{urlsplit(bank.bank).port}/", f":{proxy.port}/").removesuffix("postgres")
-    sql = f"UPDATE account SET balance = balance + 1 WHERE id = {account}"
+class DriverCheck:
+    """After PREPARE, each statement of an SDK would need a connection from the pool. A proxy shows these statements."""
 
-    def is_spared_its_statement():
-        requests.clear()
-        driver.ask(do="transfer", work=[{"resource": name, "url": proxied + name, "sql": sql} for name in ("bank", "shop")])
-        assert (reply := driver.ask(do="commit"))["outcome"] == "COMMITTED", reply
-        assert bank.balances(account) == [100 + next(commits)] * 2
-        sent = b"".join(requests)
-        assert sent.count(b"PREPARE TRANSACTION") == 2
-        return sent.count(b"COMMIT PREPARED") < 2
+    def __init__(self, driver, bank, client, account):
+        self.driver, self.bank, self.client, self.account = driver, bank, client, account
+        self.proxy = Proxy(port := urlsplit(bank.server).port)
+        self.url = bank.server.replace(f":{port}/", f":{self.proxy.port}/").removesuffix("postgres")
+        self.credit = f"UPDATE account SET balance = balance + 1 WHERE id = {account}"
 
-    # The leader pauses between its periods.
-    assert any(is_spared_its_statement() or time.sleep(1) for _ in range(10)), "the SDK repeats the leader's statement"
+    def transfer(self, in_shop, outcome):
+        """Returns the rollbacks that were sent before the decision, and all requests of the commit."""
+        parts = [("bank", self.credit), ("shop", in_shop)]
+        work = [{"resource": name, "url": self.url + name, "sql": sql} for name, sql in parts]
+        xid, early, requests = uuid.UUID(self.driver.ask(do="transfer", work=work)["xid"]), [], []
+
+        def record(request):
+            requests.append(request)
+            if b"ROLLBACK" in request and self.client.get(xid).decision is None:
+                early.append(request)
+            return True
+
+        self.proxy.inspect = record
+        reply = self.driver.ask(do="commit")
+        self.proxy.inspect = lambda _: True
+        assert reply["outcome"] == outcome, reply
+        assert b"".join(requests).count(b"PREPARE TRANSACTION") == 2
+        return early, b"".join(requests)
+
+    def is_spared_its_commit(self):
+        before, _ = self.bank.balances(self.account)
+        _, requests = self.transfer(self.credit, "COMMITTED")
+        assert self.bank.balances(self.account) == [before + 1] * 2
+        return requests.count(b"COMMIT PREPARED") < 2
+
+    def run(self):
+        # The load keeps the leader standing in, with pauses between its periods.
+        assert any(self.is_spared_its_commit() or time.sleep(1) for _ in range(10)), "it repeats the leader's statement"
+        early, _ = self.transfer(UNPREPARABLE, "ABORTED")
+        assert not early, f"after a failed PREPARE, it would wait for the pool before it votes: {early}"
 
 
 def main(names):
@@ -108,7 +131,8 @@ def main(names):
                 rates[pool_size] = load.measure_rate()
                 for account, name in enumerate(names * (pool_size < CLIENTS), HOT + 1):
                     with contextlib.ExitStack() as process:
-                        check_driver(Driver(process, DRIVERS[name], cluster.addresses), bank, account)
+                        driver = Driver(process, DRIVERS[name], cluster.addresses)
+                        DriverCheck(driver, bank, load.client, account).run()
                     print("ok    ", name)
                 committed += load.stop()
             assert (bank.balances(HOT), bank.count_prepared()) == ([100 + committed] * 2, 0)

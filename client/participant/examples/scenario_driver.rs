@@ -20,8 +20,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use verdict_client::{
     AtomicError, BeginOnce, BranchId, BranchNumber, CallError, Options, Outcome, Reason, ResourceName, Retries,
-    SagaOutcome, SagaResults, SagaStep, StepOutput, Transaction, Verdict, WatchEvent, WatchQuery, WorkError, Xid,
-    with_causes,
+    SagaOutcome, SagaResults, SagaStep, StepOutput, Transaction, Verdict, WatchEvent, WatchQuery, Xid, with_causes,
 };
 use verdict_participant::{
     Done, ParticipantOptions, Participants, Reservation, ResourceManager, StepCall, StepError,
@@ -31,6 +30,7 @@ use verdict_participant::{
 };
 
 type Fallible<T> = Result<T, Box<dyn Error>>;
+type WorkError = Box<dyn Error + Send + Sync>;
 
 const STEP_NUMBERS: RangeInclusive<BranchNumber> = 1..=64;
 

@@ -39,6 +39,7 @@ type postgresBranch struct {
 	name Name
 	// PostgreSQL's number of the transaction, if it has written, and the server's system and timeline.
 	number, identity string
+	hasRolledBack    bool
 }
 
 func (b *postgresBranch) begin(ctx context.Context, modes string) (any, error) {
@@ -91,6 +92,8 @@ func (b *postgresBranch) prepare(ctx context.Context) (pb.Vote, string, error) {
 		return pb.Vote_READ_ONLY, "", nil
 	}
 	_, err := b.Run(ctx, "PREPARE TRANSACTION "+b.gid)
+	// A further statement could wait for a pooler's connection, and keep the other branches prepared meanwhile.
+	b.hasRolledBack = hasState(err, "0A000", "40001", "53200", "55000")
 	if hasState(err, "55000") {
 		err = fmt.Errorf("%w: check max_prepared_transactions", err)
 	}
@@ -100,6 +103,9 @@ func (b *postgresBranch) prepare(ctx context.Context) (pb.Vote, string, error) {
 func (b *postgresBranch) isReusable() bool { return true }
 
 func (b *postgresBranch) endUnprepared(ctx context.Context, verb string) error {
+	if b.hasRolledBack {
+		return nil
+	}
 	_, err := b.Run(ctx, verb)
 	return err
 }

@@ -28,6 +28,12 @@ pub(crate) fn is_lost(error: &impl DriverError) -> bool {
     error.server_error().is_none_or(|error| ends_session(&error.state))
 }
 
+/// Whether PREPARE TRANSACTION has rolled back with this error. A further statement could wait for a pooler's connection,
+/// and keep the other branches prepared meanwhile.
+pub(crate) fn has_rolled_back(error: &impl DriverError) -> bool {
+    ["0A000", "40001", "53200", "55000"].iter().any(|state| has_state(error, state))
+}
+
 /// 25P03 is `idle_in_transaction_session_timeout`.
 pub(crate) fn ends_session(state: &str) -> bool {
     ["08", "25P03", "57P01", "57P02", "57P03"].iter().any(|it| state.starts_with(it))

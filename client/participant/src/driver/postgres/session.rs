@@ -22,7 +22,7 @@ use verdict_types::{BranchId, Outcome, Reason, ResourceName, Xid};
 
 use super::{
     Driver, Pooled, Problem, ProblemOf, Resource,
-    errors::{QUERY_CANCELED, ends_session, is_lost, unavailable},
+    errors::{QUERY_CANCELED, ends_session, has_rolled_back, is_lost, unavailable},
     evidence::Evidence,
     gid::Gid,
     mark::{self, MARK},
@@ -205,6 +205,10 @@ impl<D: Driver> SessionBranch<D> {
     /// The database has rejected PREPARE TRANSACTION, or a statement before it.
     async fn refuse(&self, state: &mut BranchState<D>, error: D::Error) -> Voted {
         self.roll_back(state).await;
+        self.refusal(&error)
+    }
+
+    fn refusal(&self, error: &D::Error) -> Voted {
         if self.is_intact.get() == Some(&false) {
             return self.refused(ENDED, "25000", false);
         }
@@ -335,6 +339,10 @@ impl<D: Driver> LocalBranch for SessionBranch<D> {
                 state.set_stage(BranchStage::Detached);
                 state.connection.mark_prepared();
                 Ok(Voted::PREPARED)
+            }
+            Err(error) if has_rolled_back(&error) => {
+                state.set_stage(BranchStage::Detached);
+                Ok(self.refusal(&error))
             }
             Err(error) if !is_lost(&error) => Ok(self.refuse(state, error).await),
             Err(error) => Err(unavailable(

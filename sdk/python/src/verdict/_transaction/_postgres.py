@@ -54,6 +54,9 @@ _RESTORE_ROLES = "SELECT set_config('session_authorization', ?, false) AS login,
 _IN_FAILED_TRANSACTION, _INSUFFICIENT_PRIVILEGE = "25P02", "42501"
 # The prepared transaction does not exist, or another session is ending it.
 _MISSING = ("42704", "55000")
+# PREPARE TRANSACTION has rolled back after these errors. A further statement could wait for a pooler's connection, and
+# keep the other branches prepared meanwhile.
+_ROLLED_BACK = ("0A000", "40001", "53200", "55000")
 # Deadlocks, lack of resources and shutdowns: the same work may succeed in another transaction.
 _RETRYABLE = ("08", "40", "53", "55P03", "57")
 
@@ -126,8 +129,13 @@ class PostgresBranch(DatabaseBranch):
             return False
         self.message.payload = evidence(*[str(each).encode() for each in (number, *server)])
         self.message.may_be_prepared = True
+        try:
+            result = yield from self._driver.control(f"PREPARE TRANSACTION '{self._name}'")
+        except Exception as error:
+            self._is_open = error_code(error) not in _ROLLED_BACK
+            raise
         # PostgreSQL answers ROLLBACK, and reports no error, if it could not prepare.
-        if (yield from self._driver.control(f"PREPARE TRANSACTION '{self._name}'")).status != "PREPARE TRANSACTION":
+        if result.status != "PREPARE TRANSACTION":
             raise Refusal("a statement had failed, so PostgreSQL rolled back", _IN_FAILED_TRANSACTION)
         self._is_open = False
         return True

@@ -46,6 +46,11 @@ const RESTORE_ROLE = "SELECT set_config('session_authorization', $1, false), set
 const INSUFFICIENT_PRIVILEGE = "42501";
 /** The prepared transaction does not exist, or another session is ending it. */
 const MISSING = ["42704", "55000"];
+/**
+ * PREPARE TRANSACTION has rolled back after these errors. A further statement could wait for a pooler's connection, and keep
+ * the other branches prepared meanwhile.
+ */
+const ROLLED_BACK = ["0A000", "40001", "53200", "55000"];
 
 /** By resource and the microsecond in which its server started. Neither value changes while a server takes writes. */
 const identities = new Map<string, { system: string; timeline: string }>();
@@ -172,6 +177,7 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
       }
       return await this.#refuse("a statement had failed, so PostgreSQL rolled back", "25P02");
     } catch (error) {
+      if (isServerError(error) && ROLLED_BACK.includes(error.code)) this.#release(false);
       const refused = await this.#refuse(error);
       return isServerError(error) ? refused : { ...refused, mayBePrepared: true, payload };
     }

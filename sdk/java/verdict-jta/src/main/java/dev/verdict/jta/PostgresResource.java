@@ -39,6 +39,11 @@ final class PostgresResource extends DatabaseResource {
                 CASE WHEN to_regproc('aurora_version') IS NULL
                 THEN ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8
                 WHEN NOT pg_is_in_recovery() THEN (SELECT timeline_id::int8 FROM pg_control_checkpoint()) END""";
+    /**
+     * PREPARE TRANSACTION and COMMIT have rolled back after these errors. A further statement could wait for a pooler's
+     * connection, and keep the other branches prepared meanwhile.
+     */
+    private static final List<String> ROLLED_BACK = List.of("0A000", "40001", "53200", "55000");
     private static final String MARK = "SELECT current_setting('verdict.branch', true)";
     /** With this first mark, an empty one after a rollback shows that a RESET ALL was committed. */
     private static final String OPEN_SESSION =
@@ -411,6 +416,9 @@ final class PostgresResource extends DatabaseResource {
     private boolean isRefusal(SQLException error) {
         if (error.getSQLState() == null || error.getSQLState().startsWith("08")) {
             return false;
+        }
+        if (ROLLED_BACK.contains(error.getSQLState())) {
+            return true;
         }
         try {
             session.execute("ROLLBACK");
