@@ -150,7 +150,8 @@ final class EnlistedConnection {
         try {
             return call.proceed();
         } catch (SQLException error) {
-            boolean isInterrupted = error.getSQLState() == null || SqlErrors.isLostConnection(error);
+            boolean isInterrupted =
+                    error.getSQLState() == null || SqlErrors.isLostSession(error) || SqlErrors.isCancel(error);
             if (isInterrupted && !isClosed && !transaction.isRunning()) {
                 String text = resource.name + ": " + transaction.describeState();
                 throw new SQLException(text, error.getSQLState(), error.getErrorCode(), error);
