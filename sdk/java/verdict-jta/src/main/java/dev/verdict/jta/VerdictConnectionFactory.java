@@ -2,6 +2,7 @@ package dev.verdict.jta;
 
 import dev.verdict.jta.internal.Proxies;
 import dev.verdict.jta.internal.jms.JmsPool;
+import dev.verdict.jta.internal.jms.OrdinarySessions;
 import dev.verdict.jta.internal.xa.BranchXid;
 import jakarta.jms.ConnectionFactory;
 import jakarta.jms.JMSException;
@@ -94,6 +95,9 @@ public final class VerdictConnectionFactory {
 
     private XAConnection wrap(XAConnection connection, XaRecovery recovery) {
         return Proxies.wrap(connection, (method, arguments, call) -> {
+            if (method.getName().equals("createSession") && method.getParameterCount() == 2) {
+                return OrdinarySessions.create(connection, (boolean) arguments[0], (int) arguments[1], call);
+            }
             Object result = call.proceed();
             return method.getName().equals("createXASession") ? wrap((XASession) result, recovery) : result;
         }, XAConnection.class);
