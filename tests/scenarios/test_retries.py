@@ -27,7 +27,8 @@ FUNCTIONS = {
         "CREATE TABLE late (code text)",
         """CREATE FUNCTION fail_late() RETURNS trigger LANGUAGE plpgsql
             AS 'BEGIN PERFORM fail(true, NEW.code); RETURN NULL; END'""",
-        "CREATE CONSTRAINT TRIGGER late AFTER INSERT ON late INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION fail_late()",
+        """CREATE CONSTRAINT TRIGGER late AFTER INSERT ON late INITIALLY DEFERRED
+            FOR EACH ROW EXECUTE FUNCTION fail_late()""",
         """CREATE FUNCTION fail_at_commit(fails bool, code text) RETURNS int LANGUAGE sql
             AS 'INSERT INTO late SELECT code WHERE fails; SELECT 0'""",
         """CREATE FUNCTION disconnect(fails bool) RETURNS int LANGUAGE sql
