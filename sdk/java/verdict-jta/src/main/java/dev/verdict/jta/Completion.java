@@ -50,7 +50,7 @@ final class Completion {
         }
         LOG.log(Level.WARNING, "rolled back " + transaction + ": " + reason);
         // Side by side, so that a resource that hangs does not keep the locks of the others.
-        CompletableFuture<?>[] all = branches.stream().map(branch -> CompletableFuture.runAsync(() -> {
+        CompletableFuture<?>[] all = branches.stream().map(branch -> transaction.whenExplained().thenRunAsync(() -> {
             branch.interrupt();
             branch.release();
         }, manager.workers)).toArray(CompletableFuture<?>[]::new);

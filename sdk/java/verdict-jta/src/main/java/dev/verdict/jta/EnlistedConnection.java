@@ -150,6 +150,9 @@ final class EnlistedConnection {
         try {
             return call.proceed();
         } catch (SQLException error) {
+            if (SqlErrors.isCancel(error)) {
+                transaction.timeOutIfDue();
+            }
             boolean isInterrupted =
                     error.getSQLState() == null || SqlErrors.isLostSession(error) || SqlErrors.isCancel(error);
             if (isInterrupted && !isClosed && !transaction.isRunning()) {

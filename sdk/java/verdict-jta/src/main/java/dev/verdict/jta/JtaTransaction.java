@@ -130,7 +130,19 @@ final class JtaTransaction implements Transaction {
                 .mapToLong(each -> each.isDatabase() ? each.updates.sum() : 1).sum();
     }
 
-    /** Rolls back at once. What the transaction has waited for is added to the reason when the cluster has told it. */
+    /** The cluster, or a statement's own timeout, may cancel a statement just before the manager's timer fires. */
+    void timeOutIfDue() {
+        if (millisLeft() <= 0) {
+            timeOut("it timed out after " + timeout.toMillis() + " ms");
+        }
+    }
+
+    /** Completes when the reason of a timeout is whole. A rollback would end the wait that it describes. */
+    CompletableFuture<?> whenExplained() {
+        return interruptedStatement;
+    }
+
+    /** What the transaction has waited for is added to the reason when the cluster has told it. */
     void timeOut(String reason) {
         String call;
         synchronized (this) {

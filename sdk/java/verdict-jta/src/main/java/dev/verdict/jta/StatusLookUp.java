@@ -27,8 +27,8 @@ final class StatusLookUp {
 
     /** The author of the note with which the leader reports a wait. */
     private static final String LOCK_WAITS = "lock waits";
-    /** It delays the error of a timeout. */
-    private static final long LOCK_WAIT_LIMIT_MS = 250;
+    /** It delays the rollback after a timeout. */
+    private static final long LOCK_WAIT_LIMIT_MS = 500;
 
     private final Cluster cluster;
     private final Executor workers;
