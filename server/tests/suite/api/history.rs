@@ -68,6 +68,10 @@ async fn every_node_lists_the_ended_transactions_that_match_a_filter() {
     let saga = two_steps(&client, "Order 4711");
     assert!(matches!(saga.run_to_end().await, Ok(SagaOutcome::Committed(_))));
     let saga = saga.xid();
+    // The code of the refusal is hexadecimal, so an xid may contain it too.
+    let mut with_code = vec![both, read, at_till, saga];
+    with_code.retain(|xid| xid.to_string().contains("e42"));
+    with_code.push(refused.xid);
 
     for node in cluster.nodes.keys() {
         let page = wait_for_history(&cluster, *node, &[both, read, at_till, refused.xid, saga]).await;
@@ -91,7 +95,7 @@ async fn every_node_lists_the_ended_transactions_that_match_a_filter() {
             ("--outcome", "committed", &[both, read, at_till, saga]),
             ("--since", "1h", &[both, read, at_till, refused.xid, saga]),
             ("--until", "1h", &[]),
-            ("--text", "e42", &[refused.xid]),
+            ("--text", "e42", &with_code),
             ("--text", &read.to_string(), &[read]),
             ("--text", "ORDER 4711", &[saga]),
             ("--sagas", "", &[saga]),
