@@ -94,8 +94,13 @@ class SecurityTest {
     void aNodeWithAnotherNameIsNotTrusted() {
         Tls tls = new Tls(file("ca.pem"), file("admin.pem"), file("admin.key"), "nodes.other");
         try (Verdict verdict = Support.client(cluster).tls(tls).deadline(Duration.ofSeconds(2)).build()) {
-            UnknownOutcomeException error = assertThrows(UnknownOutcomeException.class, verdict::clusterId);
-            assertTrue(error.getMessage().contains("nodes.other"), error::toString);
+            long by = System.nanoTime() + LIMIT.toNanos();
+            String error;
+            // On a busy machine, a call may give up before its handshake has ended.
+            do {
+                error = assertThrows(UnknownOutcomeException.class, verdict::clusterId).getMessage();
+            } while (!error.contains("nodes.other") && System.nanoTime() - by < 0);
+            assertTrue(error.contains("nodes.other"), error);
         }
     }
 
