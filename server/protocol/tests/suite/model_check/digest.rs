@@ -21,10 +21,9 @@ impl Hasher for Digest {
     fn write(&mut self, bytes: &[u8]) {
         let (words, rest) = bytes.as_chunks::<8>();
         words.iter().for_each(|word| self.write_u64(u64::from_le_bytes(*word)));
-        let mut last = [0; 8];
-        last[..rest.len()].copy_from_slice(rest);
+        let last = rest.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
         // The length distinguishes inputs that differ only by zeros at the end.
-        self.write_u64(u64::from_le_bytes(last) ^ ((bytes.len() as u64) << 56));
+        self.write_u64(last ^ ((bytes.len() as u64) << 56));
     }
 
     fn write_u64(&mut self, word: u64) {
