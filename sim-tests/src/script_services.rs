@@ -55,7 +55,7 @@ pub(crate) struct Service {
     pub(crate) memory: Memory<Books>,
     manager: Arc<dyn ResourceManager>,
     machine: NodeHandle,
-    /// Of `prepare`, `rollback` and `one phase`.
+    /// Of `prepare`, `rollback`, `one phase` and `recover`.
     held: Arc<Mutex<BTreeSet<&'static str>>>,
     is_down: Arc<Mutex<bool>>,
 }
@@ -70,9 +70,9 @@ impl Service {
         Self { manager, ..self }
     }
 
-    /// The same participant, for a caller that can lose it alone.
+    /// The same participant, for a caller that can lose it or be held back alone.
     pub(crate) fn with_own_link(&self) -> Self {
-        Self { is_down: Arc::default(), ..self.clone() }
+        Self { held: Arc::default(), is_down: Arc::default(), ..self.clone() }
     }
 
     /// How often the work with this payload was done and undone.

@@ -4,9 +4,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join;
 use rand::{RngExt as _, rngs::StdRng};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use super::{Node, RESOURCES, SECOND, World};
+use super::{BOUND, Node, RESOURCES, SECOND, World};
 use crate::{history::now, randomness::pick};
 
 /// Two of five nodes lose a participant whenever they lead. So the leadership may go from one to the other, and back.
@@ -23,6 +23,20 @@ pub(super) async fn two_nodes_miss_participants(mut random: StdRng) {
         world.nodes[&leader].lose(pick::<&str>(&mut random, &RESOURCES));
         world.commit_in_time("the leader lost a participant").await;
     }
+}
+
+/// A participant tries all nodes after it has lost the leader. The successor must not be the second faulty one of five.
+pub(super) async fn the_leader_loses_a_stream(mut random: StdRng) {
+    let world = World::start_with_streams(&mut random, 5, &["seats"]).await;
+    world.commit().await;
+    let leader = world.leader().await;
+    let second = *pick(&mut random, &world.others(leader));
+    for node in [leader, second] {
+        world.nodes[&node].services.0["wallet"].hold("recover");
+    }
+    world.cut_streams(leader);
+    timeout(BOUND, world.commit_at(&["seats"])).await.expect("a successor commits in time");
+    assert_ne!(world.leader().await, second, "the successor misses an endpoint that others reach");
 }
 
 /// The node that handed over stands last. If only it has the whole log, it is elected nevertheless, and hands over again.

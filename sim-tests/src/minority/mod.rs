@@ -4,12 +4,16 @@ mod handovers;
 mod links;
 mod watching;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 
-use madsim::runtime::{Handle, NodeHandle};
+use madsim::{
+    net::NetSim,
+    runtime::{Handle, NodeHandle},
+};
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
 use verdict_client::{Outcome, ResourceName, Verdict, Xid};
+use verdict_participant::{ParticipantOptions, Participants};
 use verdict_raft_log::{NodeId, files::testing::SimDisk};
 use verdict_server::{Options, ParticipantAddress};
 
@@ -28,11 +32,16 @@ const SECOND: Duration = Duration::from_secs(1);
 const BOUND: Duration = Duration::from_secs(6);
 const RESOURCES: [&str; 2] = ["seats", "wallet"];
 
-pub(crate) const SCRIPTS: [Script; 4] = [
+pub(crate) const SCRIPTS: [Script; 5] = [
     Script {
         name: "! two nodes missed participants in turn",
         invariant: PROGRESS,
         play: |random, _| Box::pin(handovers::two_nodes_miss_participants(random)),
+    },
+    Script {
+        name: "! the leader lost a stream while another node missed an endpoint",
+        invariant: PROGRESS,
+        play: |random, _| Box::pin(handovers::the_leader_loses_a_stream(random)),
     },
     Script {
         name: "! a successor died",
@@ -56,6 +65,8 @@ struct World {
     verdict: Verdict,
     nodes: BTreeMap<u64, Node>,
     cuts: Cuts,
+    /// Where the participants run.
+    machine: NodeHandle,
 }
 
 struct Node {
@@ -69,13 +80,14 @@ fn name(resource: &str) -> ResourceName {
 }
 
 impl Node {
-    fn start(node: u64, count: u64, participants: &Services, cuts: &Cuts) -> Self {
+    fn start(node: u64, count: u64, participants: &Services, attached: &[&str], cuts: &Cuts) -> Self {
         let members = (1..=count).map(|node| (NodeId(node), node_address(node).to_string())).collect();
         let mut options = Options::new("minority", NodeId(node), members);
         // A follower that misses a few entries needs a snapshot.
         options.log.keep_entries = 4;
-        let address = || ParticipantAddress::Endpoint("http://10.3.1.1:7200".to_owned());
-        options.resources = RESOURCES.iter().map(|resource| (name(resource), address())).collect();
+        let endpoint = || ParticipantAddress::Endpoint("http://10.3.1.1:7200".to_owned());
+        options.resources = RESOURCES.iter().map(|resource| (name(resource), endpoint())).collect();
+        options.resources.extend(attached.iter().map(|resource| (name(resource), ParticipantAddress::Stream)));
         let services = Services(participants.0.iter().map(|(name, it)| (*name, it.with_own_link())).collect());
         let links = Arc::new(Links { services: services.clone(), cuts: Arc::clone(cuts) });
         let disk = SimDisk::new();
@@ -99,14 +111,29 @@ impl Node {
 
 impl World {
     async fn start(random: &mut StdRng, count: u64) -> Self {
+        Self::start_with_streams(random, count, &[]).await
+    }
+
+    /// The participants of the `attached` resources open streams. The others have endpoints.
+    async fn start_with_streams(random: &mut StdRng, count: u64, attached: &[&str]) -> Self {
         let cuts = Cuts::default();
         let machine = Handle::current().create_node().ip([10, 3, 1, 1].into()).build();
         let participants = Services(RESOURCES.map(|name| (name, Service::new(machine.clone()))).into());
-        let nodes = (1..=count).map(|node| (node, Node::start(node, count, &participants, &cuts))).collect();
+        let nodes = (1..=count).map(|node| (node, Node::start(node, count, &participants, attached, &cuts))).collect();
+        for resource in attached {
+            let manager = (name(resource), Arc::new(participants.0[resource].clone()) as _);
+            let seed = random.random();
+            machine.spawn(async move {
+                let mut served =
+                    Participants::start([manager], connect(1..=count, seed, 0), ParticipantOptions::default());
+                served.attach();
+                pending::<()>().await;
+            });
+        }
         let verdict = connect(1..=count, random.random(), 0).with_deadline(SECOND * 60);
         verdict.limits().await.expect("the cluster forms");
         sleep(Duration::from_millis(random.random_range(1_000..2_000))).await;
-        Self { verdict, nodes, cuts }
+        Self { verdict, nodes, cuts, machine }
     }
 
     async fn leader(&self) -> u64 {
@@ -126,12 +153,22 @@ impl World {
         self.cuts.lock().insert((NodeId(from), NodeId(to)));
     }
 
+    fn cut_streams(&self, node: u64) {
+        let (network, node) = (NetSim::current(), self.nodes[&node].machine.id());
+        network.clog_link(self.machine.id(), node);
+        network.clog_link(node, self.machine.id());
+    }
+
     /// Only a leader that reaches all participants can do this.
     async fn commit(&self) -> Xid {
+        self.commit_at(&RESOURCES).await
+    }
+
+    async fn commit_at(&self, resources: &[&str]) -> Xid {
         let mut transaction = self.verdict.transaction();
         let xid = transaction.xid();
         transaction.set_vote_timeout(SECOND * 60);
-        for resource in RESOURCES {
+        for resource in resources {
             transaction.add(name(resource), "work".into()).expect("the branch is valid");
         }
         assert_eq!(transaction.commit().await.expect("the cluster decides").outcome, Outcome::Committed);

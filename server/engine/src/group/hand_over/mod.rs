@@ -182,10 +182,15 @@ impl Reach {
             && self.peers.leaving.lock().get(&node).is_none_or(|since| since.elapsed() > LEAVING_TIME)
     }
 
-    /// The nodes that reach all that this one reaches, each with what only it reaches. If resources are `wanted`, a node
-    /// that reaches none of them is of no interest.
+    /// The best nodes that reach all that this one reaches, each with what only it reaches. If resources are `wanted`, a
+    /// node that reaches none of them is of no interest.
     async fn successors(&self, wanted: &[String]) -> BTreeMap<NodeId, Vec<String>> {
-        let others = self.peers.reached_participants(self.responsive_peers(), wanted).await;
+        let replies = self.peers.reached_participants(self.responsive_peers(), wanted).await;
+        // A node that misses what another one reaches would have to hand over again.
+        let is_surpassed = |reached: &BTreeSet<String>| {
+            replies.iter().any(|(node, more)| self.stays(*node) && more != reached && more.is_superset(reached))
+        };
+        let others: Vec<_> = replies.iter().filter(|(_, reached)| !is_surpassed(reached)).cloned().collect();
         // Checked last, because participants that have just come back are reached by this node as well.
         let working = self.sweeps.working();
         let databases = self.agents.reached(&self.group, |name| !working.contains(name));
