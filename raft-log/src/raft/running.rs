@@ -155,16 +155,11 @@ impl<M: StateMachine> Running<M> {
     /// Chooses the next leader: of the voting nodes that replied recently, the one with the longest log.
     fn choose_successor(&self, wanted: Option<NodeId>) -> Result<NodeId, TransferError> {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let last_replies = metrics.heartbeat.unwrap_or_default();
         let matched = metrics.replication.unwrap_or_default();
         let me = self.options.node.0;
-        let able = |id: &u64| {
-            *id != me
-                && last_replies
-                    .get(id)
-                    .and_then(Option::as_ref)
-                    .is_some_and(|at| openraft::Instant::elapsed(&**at) <= self.options.election_max)
-        };
+        // Raft's metrics have the time at which the message was sent. Over slow links, that is never recent.
+        let has_replied = |at: tokio::time::Instant| at.elapsed() <= self.options.election_max;
+        let able = |id: &u64| *id != me && self.peer_logs.last_reply(NodeId(*id)).is_some_and(has_replied);
         let voters = metrics.membership_config.voter_ids();
         let best = voters
             .filter(|id| wanted.is_none_or(|wanted| wanted.0 == *id) && able(id))

@@ -12,7 +12,7 @@ use verdict_raft_log::{Replica, Roster, StartOptions, Status, TransferError};
 use crate::{
     Compatibility, Membership, Options, OptionsError, Services,
     api::{ApiContext, Readiness, RefusedNodes, TenantCalls},
-    cluster::{GrpcPeers, PeerClocks},
+    cluster::{GrpcPeers, PeerClocks, TimedLink},
     environment::Environment,
     group::{
         EventBuffer, Group, LedgerStateMachine, digests,
@@ -125,6 +125,7 @@ impl Node {
         peers.join.lock().clone_from(&membership.join);
         let peers = Arc::new(peers);
         let link = transport.peers(options.node, Arc::clone(&peers) as _);
+        let link = Arc::new(TimedLink { link, peers: Arc::clone(&peers) });
         let log = verdict_raft_log::Options {
             join_existing: !membership.join.is_empty(),
             heartbeat: options.log.heartbeat,
@@ -187,6 +188,7 @@ impl Node {
             streams: streams.clone(),
             agents: agents.clone(),
             sweeps: Arc::clone(&sweep_results),
+            election_min: options.log.election_min,
             election_max: options.log.election_max,
         };
         tasks.keep_running("probing participants", reach.clone(), Reach::watch_calls);

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use futures_util::future::join;
 use rand::{RngExt as _, rngs::StdRng};
 use tokio::time::{sleep, timeout};
+use verdict_raft_log::NodeId;
 
 use super::{BOUND, Node, RESOURCES, SECOND, World};
 use crate::{history::now, randomness::pick};
@@ -59,6 +60,23 @@ pub(super) async fn the_successor_dies(mut random: StdRng) {
     world.nodes[&successor].kill();
     world.commit_in_time("the successor died").await;
     assert!(is_third_behind || world.term().await == term + 1, "the faulty node was elected again");
+}
+
+/// The replies are just in time, so there is no election. But each entry of the log waits for them, and the work queues.
+pub(super) async fn the_leader_has_slow_links(mut random: StdRng) {
+    let count = *pick(&mut random, &[3, 5]);
+    let world = World::start(&mut random, count).await;
+    let slow = world.leader().await;
+    let lag = Duration::from_millis(random.random_range(80..220));
+    world.network.lags.lock().insert(NodeId(slow), lag);
+    let began = now();
+    while now() - began < SECOND * 3 {
+        world.commit_in_time("the leader's links became slow").await;
+    }
+    assert_ne!(world.leader().await, slow, "a leader with round trips of {lag:?} stays");
+    let term = world.term().await;
+    sleep(BOUND).await;
+    assert_eq!(world.term().await, term, "its successor has fast links, and must stay");
 }
 
 /// The leader asks the others every two seconds whether they reach the participant.

@@ -17,14 +17,20 @@ use verdict_server::{Participants, Transport};
 
 use crate::script_services::Services;
 
-/// The messages from the first node of each pair to the second are lost.
-pub(super) type Cuts = Arc<Mutex<BTreeSet<(NodeId, NodeId)>>>;
+/// What happens to the messages of the log.
+#[derive(Debug, Default)]
+pub(super) struct Network {
+    /// The messages from the first node of each pair to the second are lost.
+    pub(super) cuts: Mutex<BTreeSet<(NodeId, NodeId)>>,
+    /// How much longer each round trip from or to a node takes.
+    pub(super) lags: Mutex<BTreeMap<NodeId, Duration>>,
+}
 
 #[derive(Clone, Debug)]
 pub(super) struct Links {
     /// The participants as this node reaches them.
     pub(super) services: Services,
-    pub(super) cuts: Cuts,
+    pub(super) network: Arc<Network>,
 }
 
 impl Transport for Links {
@@ -37,14 +43,14 @@ impl Transport for Links {
     }
 
     fn peers(&self, from: NodeId, plain: Arc<dyn PeerLink>) -> Arc<dyn PeerLink> {
-        Arc::new(Peers { from, plain, cuts: Arc::clone(&self.cuts) })
+        Arc::new(Peers { from, plain, network: Arc::clone(&self.network) })
     }
 }
 
 struct Peers {
     from: NodeId,
     plain: Arc<dyn PeerLink>,
-    cuts: Cuts,
+    network: Arc<Network>,
 }
 
 impl PeerLink for Peers {
@@ -57,9 +63,14 @@ impl PeerLink for Peers {
     ) -> BoxFuture<'_, Result<Bytes, LinkError>> {
         Box::pin(async move {
             let timed_out = sleep(within);
-            if !self.cuts.lock().contains(&(self.from, to)) {
-                let reply = self.plain.call(to, kind, body, within).await;
-                if !self.cuts.lock().contains(&(to, self.from)) {
+            let Network { cuts, lags } = &*self.network;
+            let lag: Duration = [self.from, to].iter().filter_map(|node| lags.lock().get(node).copied()).sum();
+            if lag < within && !cuts.lock().contains(&(self.from, to)) {
+                if !lag.is_zero() {
+                    sleep(lag).await;
+                }
+                let reply = self.plain.call(to, kind, body, within.saturating_sub(lag)).await;
+                if !cuts.lock().contains(&(to, self.from)) {
                     return reply;
                 }
             }

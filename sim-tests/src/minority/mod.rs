@@ -17,7 +17,7 @@ use verdict_participant::{ParticipantOptions, Participants};
 use verdict_raft_log::{NodeId, files::testing::SimDisk};
 use verdict_server::{Options, ParticipantAddress};
 
-use self::links::{Cuts, Links};
+use self::links::{Links, Network};
 use crate::{
     script_nodes::{connect, node_address, serve_node},
     script_services::{Service, Services},
@@ -32,7 +32,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const BOUND: Duration = Duration::from_secs(6);
 const RESOURCES: [&str; 2] = ["seats", "wallet"];
 
-pub(crate) const SCRIPTS: [Script; 5] = [
+pub(crate) const SCRIPTS: [Script; 6] = [
     Script {
         name: "! two nodes missed participants in turn",
         invariant: PROGRESS,
@@ -54,6 +54,11 @@ pub(crate) const SCRIPTS: [Script; 5] = [
         play: |random, _| Box::pin(handovers::a_participant_comes_back(random)),
     },
     Script {
+        name: "! the leader had slow links",
+        invariant: PROGRESS,
+        play: |random, _| Box::pin(handovers::the_leader_has_slow_links(random)),
+    },
+    Script {
         name: "! a watched follower lost its replies",
         invariant: WATCHING,
         play: |random, _| Box::pin(watching::the_replies_of_a_follower_are_lost(random)),
@@ -64,7 +69,7 @@ pub(crate) const SCRIPTS: [Script; 5] = [
 struct World {
     verdict: Verdict,
     nodes: BTreeMap<u64, Node>,
-    cuts: Cuts,
+    network: Arc<Network>,
     /// Where the participants run.
     machine: NodeHandle,
 }
@@ -80,7 +85,7 @@ fn name(resource: &str) -> ResourceName {
 }
 
 impl Node {
-    fn start(node: u64, count: u64, participants: &Services, attached: &[&str], cuts: &Cuts) -> Self {
+    fn start(node: u64, count: u64, participants: &Services, attached: &[&str], network: &Arc<Network>) -> Self {
         let members = (1..=count).map(|node| (NodeId(node), node_address(node).to_string())).collect();
         let mut options = Options::new("minority", NodeId(node), members);
         // A follower that misses a few entries needs a snapshot.
@@ -89,7 +94,7 @@ impl Node {
         options.resources = RESOURCES.iter().map(|resource| (name(resource), endpoint())).collect();
         options.resources.extend(attached.iter().map(|resource| (name(resource), ParticipantAddress::Stream)));
         let services = Services(participants.0.iter().map(|(name, it)| (*name, it.with_own_link())).collect());
-        let links = Arc::new(Links { services: services.clone(), cuts: Arc::clone(cuts) });
+        let links = Arc::new(Links { services: services.clone(), network: Arc::clone(network) });
         let disk = SimDisk::new();
         let serve = move || serve_node(options.clone(), disk.clone(), Arc::clone(&links) as _);
         let machine = Handle::current().create_node().ip(node_address(node).ip()).init(serve).build();
@@ -116,10 +121,11 @@ impl World {
 
     /// The participants of the `attached` resources open streams. The others have endpoints.
     async fn start_with_streams(random: &mut StdRng, count: u64, attached: &[&str]) -> Self {
-        let cuts = Cuts::default();
+        let network = Arc::default();
         let machine = Handle::current().create_node().ip([10, 3, 1, 1].into()).build();
         let participants = Services(RESOURCES.map(|name| (name, Service::new(machine.clone()))).into());
-        let nodes = (1..=count).map(|node| (node, Node::start(node, count, &participants, attached, &cuts))).collect();
+        let nodes =
+            (1..=count).map(|node| (node, Node::start(node, count, &participants, attached, &network))).collect();
         for resource in attached {
             let manager = (name(resource), Arc::new(participants.0[resource].clone()) as _);
             let seed = random.random();
@@ -133,7 +139,7 @@ impl World {
         let verdict = connect(1..=count, random.random(), 0).with_deadline(SECOND * 60);
         verdict.limits().await.expect("the cluster forms");
         sleep(Duration::from_millis(random.random_range(1_000..2_000))).await;
-        Self { verdict, nodes, cuts, machine }
+        Self { verdict, nodes, network, machine }
     }
 
     async fn leader(&self) -> u64 {
@@ -150,7 +156,7 @@ impl World {
 
     /// Drops the messages in one direction.
     fn cut(&self, from: u64, to: u64) {
-        self.cuts.lock().insert((NodeId(from), NodeId(to)));
+        self.network.cuts.lock().insert((NodeId(from), NodeId(to)));
     }
 
     fn cut_streams(&self, node: u64) {

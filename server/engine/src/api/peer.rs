@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     pin::Pin,
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -40,13 +41,14 @@ use super::{
 use crate::{
     cluster::{
         ANY_NODE, ATTEMPTS, Attempts, DISK_FULL, DISK_LATENCY, FINDINGS, HANDED_OVER, Handover, MEMBER_STATE, REACHED,
-        VERSION,
+        ROUND_TRIP, VERSION,
     },
     millis,
 };
 
 /// The forwarded calls that nodes make for themselves, without a caller.
-const OF_NODES: [u32; 7] = [REACHED, MEMBER_STATE, ATTEMPTS, DISK_FULL, DISK_LATENCY, HANDED_OVER, FINDINGS];
+const OF_NODES: [u32; 8] =
+    [REACHED, MEMBER_STATE, ATTEMPTS, DISK_FULL, DISK_LATENCY, HANDED_OVER, FINDINGS, ROUND_TRIP];
 /// Frames of one stream that are processed at a time.
 const MAX_CONCURRENT_FRAMES: usize = 64;
 
@@ -211,6 +213,10 @@ impl Peer for Service {
             ATTEMPTS => api.reply_to_node(&Attempts { by_resource: api.streams.attempts() }),
             DISK_FULL => api.reply_to_node(&api.forecast.lock().is_disk_full()),
             DISK_LATENCY => api.reply_to_node(&millis(api.replica.disk_latency())),
+            ROUND_TRIP => {
+                let limit_ms = u64::decode(body).map_err(|error| Status::invalid_argument(error.to_string()))?;
+                api.reply_to_node(&millis(api.peers.measure_round_trip(Duration::from_millis(limit_ms)).await))
+            }
             FINDINGS => api.reply_to_node(&api.own_findings().await),
             HANDED_OVER => {
                 let handover = Handover::decode(body).map_err(|error| Status::invalid_argument(error.to_string()))?;

@@ -18,6 +18,7 @@ use verdict_proto::{
 use verdict_raft_log::NodeId;
 
 use super::{GrpcPeers, Handover, routes::CallState};
+use crate::millis;
 
 /// The kind of a forwarded call that asks a node which participants it reaches. The reply is [`Reached`].
 pub(crate) const REACHED: u32 = 100;
@@ -39,6 +40,9 @@ const HANDED_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The kind of a forwarded call that asks a node for its own findings.
 pub(crate) const FINDINGS: u32 = 116;
 const FINDINGS_TIMEOUT: Duration = Duration::from_millis(1_300);
+/// The kind of a forwarded call that asks a node how many milliseconds it needs to hear from a majority. The question
+/// has a limit, which the reply does not exceed.
+pub(crate) const ROUND_TRIP: u32 = 117;
 
 /// The reply to [`ATTEMPTS`].
 #[derive(prost::Message)]
@@ -98,6 +102,17 @@ impl GrpcPeers {
 
     pub(crate) async fn ask_disk_latencies(&self) -> Vec<(NodeId, u64)> {
         self.ask_all(DISK_LATENCY, Bytes::new(), DISK_LATENCY_TIMEOUT).await
+    }
+
+    /// The nodes that need less than `limit` to hear from a majority, each with its time.
+    pub(crate) async fn ask_round_trips(&self, limit: Duration, within: Duration) -> Vec<(NodeId, Duration)> {
+        let limit_ms = millis(limit);
+        let replies = self.ask_all::<u64>(ROUND_TRIP, limit_ms.encode_to_vec().into(), within).await;
+        replies
+            .into_iter()
+            .filter(|(_, ms)| *ms < limit_ms)
+            .map(|(node, ms)| (node, Duration::from_millis(ms)))
+            .collect()
     }
 
     pub(crate) async fn announce_handover(&self, handover: &Handover) {

@@ -5,15 +5,17 @@ mod forwarding;
 mod handovers;
 mod members;
 mod peers;
+mod round_trips;
 mod routes;
 mod versions;
 
 pub use self::peers::MAX_MESSAGE_BYTES;
 pub(crate) use self::{
     clocks::PeerClocks,
-    forwarding::{ATTEMPTS, Attempts, DISK_FULL, DISK_LATENCY, FINDINGS, HANDED_OVER, REACHED},
+    forwarding::{ATTEMPTS, Attempts, DISK_FULL, DISK_LATENCY, FINDINGS, HANDED_OVER, REACHED, ROUND_TRIP},
     handovers::{Handover, Handovers},
     members::{ANY_NODE, MEMBER_STATE, SUPERSEDED},
     peers::GrpcPeers,
+    round_trips::TimedLink,
     versions::VERSION,
 };

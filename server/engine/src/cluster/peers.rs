@@ -37,6 +37,7 @@ use verdict_raft_log::{LinkError, MessageKind, NodeId, PeerLink, Roster};
 
 use super::{
     ANY_NODE, Handovers, PeerClocks,
+    round_trips::RoundTrips,
     routes::{CallState, PeerRoutes},
     versions::PeerVersions,
 };
@@ -64,6 +65,7 @@ pub(crate) struct GrpcPeers {
     /// The nodes that the latest change of members removes, and when it was requested.
     pub(crate) leaving: Mutex<BTreeMap<NodeId, Instant>>,
     pub(crate) handovers: Handovers,
+    pub(super) round_trips: RoundTrips,
     transport: Arc<dyn Transport>,
     /// By node and address. Opened on first use.
     peers: Mutex<BTreeMap<(NodeId, String), Arc<Connections>>>,
@@ -117,6 +119,7 @@ impl GrpcPeers {
             versions: Arc::default(),
             leaving: Mutex::default(),
             handovers: Handovers::default(),
+            round_trips: RoundTrips::default(),
             routes: PeerRoutes::new(options.node, options.nodes.clone(), roster.clone()),
             roster,
             join: Mutex::default(),

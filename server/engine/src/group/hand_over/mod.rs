@@ -4,6 +4,7 @@
 //! has the leader's work, so the cluster pauses after a handover that did not help.
 
 pub(crate) mod disk;
+mod links;
 
 use std::{
     cmp::Reverse,
@@ -18,6 +19,7 @@ use tracing::warn;
 use verdict_protocol::ResourceName;
 use verdict_raft_log::{NodeId, Replica, Status, internal::since_reply};
 
+use self::links::LinkWatch;
 use super::Group;
 use crate::{
     cluster::{Attempts, GrpcPeers, Handover},
@@ -88,15 +90,19 @@ pub(crate) struct Reach {
     pub(crate) streams: Streams,
     pub(crate) agents: Agents,
     pub(crate) sweeps: Arc<SweepResults>,
+    pub(crate) election_min: Duration,
     pub(crate) election_max: Duration,
 }
 
 impl Reach {
-    /// Acts if a database cannot be read, or a participant does not reply. Never returns.
+    /// Acts if a database cannot be read, a participant does not reply, or the links to the other nodes are slow. Never returns.
     pub(crate) async fn watch_calls(self) {
         let (mut missed_before, mut ask_at, mut pause) = (None, Instant::now(), CHECK_EVERY);
+        let mut links = LinkWatch::default();
         loop {
+            let due = Instant::now() + CHECK_EVERY;
             sleep(CHECK_EVERY).await;
+            let lateness = due.elapsed();
             let missed = Some((self.replica.status().term, self.lost()));
             let missed = missed.filter(|(_, lost)| self.group.leads() && !lost.is_empty());
             if missed != missed_before {
@@ -107,6 +113,7 @@ impl Reach {
                 (ask_at, pause) = (Instant::now() + pause, ASK_PEERS_EVERY);
             }
             missed_before = missed;
+            links.check(&self, lateness).await;
         }
     }
 
