@@ -21,6 +21,11 @@ groups:
         for: 0m
         annotations:
           summary: "A database was failed over or restored. `verdict doctor` shows the command that confirms it."
+      - alert: VerdictLostCommits
+        expr: "max by (resource) (verdict_database_lost_commits) > 0"
+        for: 0m
+        annotations:
+          summary: "A database has lost {{ $value }} commits, or may have. `verdict resource losses` lists them."
       - alert: VerdictDatabaseLocks
         expr: "max by (resource) (verdict_database_prepared_oldest_seconds) > 60"
         for: 0m

@@ -224,6 +224,9 @@ func (t *Tx) settle(ctx context.Context, reply *pb.TransactionStatus) {
 		if b.pool.IsPostgres && isSettled(reply, b.Vote.Number) {
 			b.NoticeSettlement()
 		}
+		if reply.GetReason().GetSourceCode() == "FORMER_SERVER" {
+			b.DropConnection()
+		}
 		b.ending = cmp.Or(b.ending, b.Settle(ctx, commits))
 		if commits && b.Vote.Vote == pb.Vote_READ_ONLY && b.ending != db.AsDecided {
 			t.client.log().Warn("verdict: a branch that wrote no rows could not commit, so its notifications may be lost",

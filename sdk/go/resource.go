@@ -76,6 +76,7 @@ func (r *Resource[T]) Enlist(ctx context.Context, tx *Tx, options *sql.TxOptions
 		}
 		name := db.Name{Cluster: cluster, XID: tx.XID(), Number: number, Resource: r.name}
 		name.IsShown = tx.client.allowsNames && tx.client.caller.ReadsNames.Load()
+		name.SendsOrigin = tx.client.caller.ReadsOrigins.Load()
 		return r.pool.Begin(ctx, name, options, func(at db.Location) error { return tx.client.checkDatabase(ctx, r.name, at) })
 	})
 	if err != nil {

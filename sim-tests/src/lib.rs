@@ -22,6 +22,7 @@ mod bad_day;
 pub mod chart;
 pub mod classic;
 pub mod coverage;
+mod failovers;
 pub mod faults;
 pub mod flaws;
 mod folders;

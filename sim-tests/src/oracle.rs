@@ -96,7 +96,10 @@ impl Oracle {
             Command::InitCluster { .. } | Command::Forget { .. } => {}
             Command::RecordClockOffset { offset_ms } => self.time.set_offset(*offset_ms),
             // No bound that the oracle judges by.
-            Command::ChangeSettings { .. } | Command::Audit { .. } | Command::RecordIdentity { .. } => {}
+            Command::ChangeSettings { .. }
+            | Command::Audit { .. }
+            | Command::RecordIdentity { .. }
+            | Command::RecordServer(_) => {}
             Command::Settled { items } => {
                 for item in items {
                     self.settled.push((index, item.branch));

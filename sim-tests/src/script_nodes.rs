@@ -8,12 +8,13 @@ use verdict_proto::{
     peer::v1::peer_server::PeerServer,
     v1::{
         backups_server::BackupsServer, branches_server::BranchesServer, cluster_server::ClusterServer,
-        holds_server::HoldsServer, operator_server::OperatorServer, restores_server::RestoresServer,
-        sagas_server::SagasServer, transactions_server::TransactionsServer, web_steps_server::WebStepsServer,
+        doctor_server::DoctorServer, holds_server::HoldsServer, operator_server::OperatorServer,
+        restores_server::RestoresServer, sagas_server::SagasServer, transactions_server::TransactionsServer,
+        web_steps_server::WebStepsServer,
     },
 };
 use verdict_raft_log::files::{Spawn, testing::SimDisk};
-use verdict_server::{Compatibility, Databases, Environment, Membership, Node, Options, Transport};
+use verdict_server::{Compatibility, Databases, Environment, History, Membership, Node, Options, Transport};
 
 use crate::history::now;
 
@@ -40,7 +41,7 @@ pub(crate) fn connect(nodes: impl Iterator<Item = u64>, seed: u64, ahead_ms: u64
 
 pub(crate) async fn serve_node(options: Options, disk: SimDisk, transport: Arc<dyn Transport>) {
     let log_driver = Spawn::Task { write: Duration::ZERO, sync: Duration::from_millis(2) };
-    serve_node_with(options, Compatibility::default(), (disk, log_driver), transport, Databases::new()).await;
+    serve_node_with(options, Compatibility::default(), (disk, log_driver), transport, (Databases::new(), None)).await;
 }
 
 pub(crate) async fn serve_node_with(
@@ -48,7 +49,7 @@ pub(crate) async fn serve_node_with(
     compatibility: Compatibility,
     (disk, log_driver): (SimDisk, Spawn),
     transport: Arc<dyn Transport>,
-    databases: Databases,
+    (databases, history): (Databases, Option<Arc<dyn History>>),
 ) {
     let node = options.node.0;
     (options.log.snapshot_every, options.log.segment_bytes) = (50, 1 << 20);
@@ -59,7 +60,7 @@ pub(crate) async fn serve_node_with(
         seed: node,
         transport,
         databases,
-        history: None,
+        history,
     };
     let started = Node::start_member(options, compatibility, Membership::default(), environment).await;
     let started = started.expect("nothing is wrong with its disk");
@@ -74,6 +75,7 @@ pub(crate) async fn serve_node_with(
         .add_service(ClusterServer::new(services.cluster()))
         .add_service(BackupsServer::new(services.backups()))
         .add_service(RestoresServer::new(services.restores()))
+        .add_service(DoctorServer::new(services.doctor(|| 0)))
         .add_service(PeerServer::new(services.peer()))
         .serve(node_address(node))
         .await;

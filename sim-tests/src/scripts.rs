@@ -10,7 +10,7 @@ use madsim::runtime::Runtime;
 use rand::rngs::StdRng;
 
 use crate::{
-    bad_day,
+    bad_day, failovers,
     history::{Event, History, now},
     members, minority,
     randomness::stream,
@@ -30,7 +30,8 @@ pub(crate) struct Script {
 /// The seeds take them in turn.
 fn all() -> Vec<Script> {
     let others = [restore::SCRIPT, members::SCRIPT];
-    [bad_day::SCRIPTS.as_slice(), &minority::SCRIPTS, &waiting::SCRIPTS, &web::SCRIPTS, &others].concat()
+    [bad_day::SCRIPTS.as_slice(), &minority::SCRIPTS, &waiting::SCRIPTS, &web::SCRIPTS, &failovers::SCRIPTS, &others]
+        .concat()
 }
 
 pub(crate) fn names() -> Vec<&'static str> {

@@ -44,7 +44,7 @@ after(async () => {
 
 const addresses = () => [
   "/", "/in-doubt", "/in-doubt/museum", "/live", "/transactions", "/sagas", "/history", "/outbox", "/resources", "/cluster", "/settings",
-  "/audit", "/login", `/transactions/${booked.xid}`, `/transactions/${refused.xid}`, `/transactions/${inDoubt.xid}`,
+  "/audit", "/losses", "/login", `/transactions/${booked.xid}`, `/transactions/${refused.xid}`, `/transactions/${inDoubt.xid}`,
   `/transactions/${inDoubt.xid}/resolve`, `/transactions/${waiting.xid}`, `/transactions/${undone.xid}`,
   `/transactions/${inDoubt.xid}/resolve?branch=2&ended=ROLLED_BACK`,
 ];

@@ -29,6 +29,10 @@ class Proxy:
         self.port = self._listener.getsockname()[1]
         threading.Thread(target=self._accept, daemon=True).start()
 
+    def move_to(self, target):
+        """As with a name in DNS, the open connections stay where they are."""
+        self._target = target
+
     @contextlib.contextmanager
     def losing(self, pattern, what):
         fault = Fault(pattern, {"request": True, "reply": False}[what])

@@ -60,9 +60,9 @@ class BadDay(Operated):
         self.writers = [pool.submit(self.write) for _ in range(WRITERS)]
 
     def start_databases(self):
-        self.primary = self.enterContext(Server("postgres", "track_commit_timestamp=on"))
+        self.primary = self.enterContext(Server("postgres"))
         execute(self.primary.url, TABLE)
-        self.standby = Server("postgres", "track_commit_timestamp=on", f"--standby-of={self.primary.url}")
+        self.standby = Server("postgres", f"--standby-of={self.primary.url}")
         self.addCleanup(self.standby.stop)
         hosts = f"127.0.0.1:{self.primary.port},127.0.0.1:{self.standby.port}"
         self.bank, self.shop = f"postgres://postgres@{hosts}/postgres?target_session_attrs=read-write", MariaDb()
@@ -190,7 +190,7 @@ class BadDay(Operated):
         self.primary = self.standby
         self.proceed()
         self.kill_an_application()
-        self.ask(*self.doctor_says("WARNING .*failed over.*\n.*`verdict (resource confirm .*)`")[1].split())
+        wait_for("the leader confirms it", lambda: self.count_logged("confirmed the identity"), LIMIT)
 
     def kill_an_application(self):
         proxy, reached, released = self.proxy_that_delays(b"XA PREPARE")

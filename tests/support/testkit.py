@@ -5,6 +5,7 @@ Its import needs only the standard library, because some tests run without the S
 
 import contextlib
 import random
+import signal
 import socket
 import subprocess
 import sys
@@ -83,6 +84,12 @@ class Server:
             self.stop()
             raise RuntimeError(f"{program.name} {' '.join(arguments)} has failed, and has printed why")
         self.port = urlsplit(self.url).port
+
+    def crash(self) -> None:
+        """Kills a database, and waits until it runs again with the same files."""
+        assert self._process.stdout
+        self._process.send_signal(signal.SIGUSR1)
+        assert self._process.stdout.readline(), "it has not started again"
 
     def stop(self) -> None:
         # A forked child may keep the pipe open.

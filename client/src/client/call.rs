@@ -50,6 +50,7 @@ pub(super) struct CallerState {
     pub(super) routes: Routes,
     pub(super) xid_date: Option<XidDate>,
     pub(super) reads_branch_names: bool,
+    pub(super) reads_origins: bool,
     random: StdRng,
 }
 
@@ -88,7 +89,13 @@ impl Caller {
         let routes = Routes::new(options, random.next_u64())?;
         let Options { attempt_timeout, backoff, .. } = *options;
         let authorization = options.token.as_deref().map(authorization).transpose()?;
-        let state = Arc::new(Mutex::new(CallerState { routes, xid_date: None, reads_branch_names: false, random }));
+        let state = Arc::new(Mutex::new(CallerState {
+            routes,
+            xid_date: None,
+            reads_branch_names: false,
+            reads_origins: false,
+            random,
+        }));
         Ok(Self {
             attempt_timeout,
             backoff,
@@ -136,7 +143,9 @@ impl Caller {
             self.state().routes.set_members(members);
         }
         if metadata.contains_key(wire::BRANCH_NAMES) {
-            self.state().reads_branch_names = true;
+            let mut state = self.state();
+            state.reads_branch_names = true;
+            state.reads_origins |= metadata.contains_key(wire::VOTE_ORIGINS);
         }
         self.learn_date(metadata);
     }

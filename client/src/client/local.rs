@@ -29,6 +29,7 @@ use super::{
     CallError, Decision, Enlisted, Instruction, NotAnswered, RefusalCode, Settled, Transaction, Voted,
     options::DEFAULT_DEADLINE, with_causes,
 };
+use crate::wire;
 
 /// A branch that the client drives itself, in the database session that did its work. Pass it to
 /// [`Transaction::drive_locally`].
@@ -100,6 +101,10 @@ pub trait LocalBranch: fmt::Debug + Send + Sync + 'static {
     fn frees_connection_at_prepare(&self) -> bool {
         false
     }
+
+    /// Keeps the connection of an ended branch from being used again.
+    #[doc(hidden)]
+    async fn discard_connection(&self) {}
 
     /// Commits or rolls back the branch. May be called twice. May be called without `prepare` if the client rolls back.
     ///
@@ -292,6 +297,9 @@ impl Transaction {
                 let settled = self.settle_driven(|branch| self.confirm_outcome(decision.outcome, branch));
                 let (settled, ()) = join(settled, self.end_read_only(decision.outcome)).await;
                 self.report_settled(settled);
+                if decision.reason.as_ref().is_some_and(|reason| reason.source_code == wire::FORMER_SERVER) {
+                    join_all(self.driven.values().map(|driven| driven.branch.discard_connection())).await;
+                }
                 self.disclose(decision)
             }
             Err(unknown @ CallError::Unknown { .. }) => Err(unknown),

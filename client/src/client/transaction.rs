@@ -350,6 +350,13 @@ impl Transaction {
         self.verdict.names_branches && self.verdict.caller.state().reads_branch_names
     }
 
+    /// Whether the votes of its branches should say where in their databases they were prepared.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sends_origins(&self) -> bool {
+        self.verdict.caller.state().reads_origins
+    }
+
     /// The number of the next branch that [`Transaction::add`] adds.
     #[must_use]
     pub fn next_number(&self) -> BranchNumber {

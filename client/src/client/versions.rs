@@ -135,6 +135,21 @@ impl Verdict {
         self.caller.call(self.deadline, v1::ListLockWaitsRequest {}, send, |reply| Ok(reply.databases)).await
     }
 
+    /// The commits that databases have lost. Empty if the node is too old to know.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed.
+    #[doc(hidden)]
+    pub async fn list_losses(&self, request: v1::ListLossesRequest) -> Result<v1::ListLossesResponse, CallError> {
+        let send = |channel, request| async move {
+            match DoctorClient::new(channel).list_losses(request).await {
+                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(Default::default())),
+                reply => reply,
+            }
+        };
+        self.caller.call(self.deadline, request, send, Ok).await
+    }
+
     /// Nodes of versions 1 and 4 do not report them. Only those of version 4 know the call for the history.
     async fn probe_version(&self, channel: Channel) -> Result<v1::NodeVersion, Status> {
         let request = self.caller.request(v1::ListHistoryRequest { limit: 1, ..Default::default() });

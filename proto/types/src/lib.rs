@@ -16,6 +16,7 @@ mod deprecated;
 mod finite;
 mod ids;
 mod saga;
+mod server;
 mod shorten;
 mod step;
 mod transaction;
@@ -28,6 +29,8 @@ pub use ids::{
     BranchId, BranchNumber, ClusterId, IdError, Instance, Key, ResourceName, SessionName, SessionRef, TenantName, Xid,
 };
 pub use saga::{RetryPolicy, StepContext, StepKind, StepOutput, StepResult};
+#[doc(hidden)]
+pub use server::{ServerMark, Survival};
 pub use shorten::shorten;
 pub use transaction::{AuditRecord, EndedTransaction, OperatorNote, Resolution, State};
 pub use vocabulary::{Conclusion, LogTime, Outcome, Reason, ReasonCode, Settlement, Vote};

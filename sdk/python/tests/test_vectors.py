@@ -19,6 +19,7 @@ from verdict._participant import _rules
 from verdict._rpc._calls import Retry, classify
 from verdict._transaction._database_check import MYSQL_SERVER, POSTGRES_SERVER
 from verdict._transaction._databases import evidence, name_of
+from verdict._transaction._postgres import POSITION
 from verdict._transaction._names import session_name
 from verdict._rpc._holds import marked_xid
 from verdict._db._locations import locate, mysql_options
@@ -68,11 +69,12 @@ class Vectors(unittest.TestCase):
             cluster, xid = bytes.fromhex(vector["cluster"]), uuid.UUID(vector["xid"])
             self.assertEqual(name_of(cluster, xid, vector["branch"]), vector["name"])
         for vector in VECTORS["evidence"]:
-            numbers = [vector[name].encode() for name in ("transaction", "system", "timeline")]
+            numbers = [vector[name].encode() for name in ("transaction", "system", "timeline", "position") if name in vector]
             self.assertEqual(evidence(*numbers), vector["payload"].encode())
 
     def test_the_expressions_for_database_servers(self):
         self.assertEqual({"postgres": POSTGRES_SERVER, "mysql": MYSQL_SERVER}, VECTORS["database_servers"])
+        self.assertEqual(POSITION, VECTORS["postgres_position"])
 
     def test_transaction_context(self):
         written, read, refused, calls = [VECTORS["context"][name] for name in ("written", "read", "refused", "calls")]

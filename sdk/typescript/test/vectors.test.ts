@@ -11,7 +11,7 @@ import { isXid, markedXid, postdatedXid } from "#internal/rpc/api.js";
 import { classify } from "#internal/rpc/call.js";
 import { nestedBranch } from "#internal/services/context.js";
 import { SERVERS } from "#internal/db/database-check.js";
-import { evidenceOf, nameOf } from "#internal/db/resources/postgres.js";
+import { POSITION, evidenceOf, nameOf } from "#internal/db/resources/postgres.js";
 import { sessionName } from "#internal/db/resources/session-names.js";
 import { State } from "#internal/db/branch-state.js";
 import { type Request, type Row, plan } from "#internal/participant/rules.js";
@@ -31,7 +31,8 @@ interface Vectors {
   postdated_xids: { now_ms: number; time_limit_ms: number; random: string; xid: string | null }[];
   postgres: { cluster: string; xid: string; branch: number; name: string }[];
   session_names: { cluster: string; xid: string; own: string; seconds: number; name: string | null }[];
-  evidence: { transaction: string; system: string; timeline: string; payload: string }[];
+  evidence: { transaction: string; system: string; timeline: string; position?: string; payload: string }[];
+  postgres_position: string;
   database_servers: Record<string, string>;
   context: {
     written: ContextVector[];
@@ -66,13 +67,14 @@ test("names of sessions", () => {
 
 test("names and evidence in PostgreSQL", () => {
   for (const { cluster, xid, branch, name } of vectors.postgres) assert.equal(nameOf(cluster, xid, branch), name);
-  for (const { transaction, system, timeline, payload } of vectors.evidence) {
-    assert.equal(evidenceOf(transaction, system, timeline), payload);
+  for (const { transaction, system, timeline, position, payload } of vectors.evidence) {
+    assert.equal(evidenceOf(transaction, system, timeline, position), payload);
   }
 });
 
 test("the SQL that describes a database server", () => {
   assert.deepEqual(SERVERS, vectors.database_servers);
+  assert.equal(POSITION, vectors.postgres_position);
 });
 
 test("transaction context", () => {

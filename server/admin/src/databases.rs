@@ -7,18 +7,28 @@ use verdict_support::format::format_duration;
 
 use super::{
     summary::Finding,
-    views::{locks::LocksView, resource::ResourceView},
+    views::{
+        locks::LocksView,
+        losses::{DatabaseView, LossesView},
+        resource::{PreparedView, ResourceView},
+    },
 };
 
 /// A branch that has been prepared for this long is worth a look.
 const PREPARED_LONG_MS: u64 = 10_000;
 const WAITS_LONG_MS: u64 = 10_000;
 
-pub(super) fn findings(resource: &ResourceView) -> impl Iterator<Item = Finding> {
-    [find_problem(resource), find_old_branch(resource)].into_iter().flatten()
+pub(super) fn findings(resource: &ResourceView, losses: &LossesView) -> impl Iterator<Item = Finding> + use<> {
+    let losses = losses.databases.iter().find(|it| it.resource == resource.resource);
+    [losses.map(find_losses), find_problem(resource, losses.is_some()), find_old_branch(resource)].into_iter().flatten()
 }
 
-fn find_problem(resource: &ResourceView) -> Option<Finding> {
+fn find_losses(losses: &DatabaseView) -> Finding {
+    let advice = format!("`verdict resource losses {}` lists the transactions: repair their data", losses.resource);
+    Finding { is_urgent: true, what: losses.to_string(), advice, page: "/losses".to_owned() }
+}
+
+fn find_problem(resource: &ResourceView, has_losses: bool) -> Option<Finding> {
     let name = &resource.resource;
     let error = resource.error.as_deref()?;
     let problem = DatabaseProblem::parse(error)?;
@@ -29,6 +39,15 @@ fn find_problem(resource: &ResourceView) -> Option<Finding> {
             "branches of a dead application would keep their locks: add {name} to [resources] and [databases] in the \
              configuration of each node, and restart the nodes one by one"
         ),
+        DatabaseProblem::Unconfirmed(identity) if has_losses => {
+            format!("work goes on. After the repair, run `verdict resource confirm {name} {identity}`")
+        }
+        DatabaseProblem::Unconfirmed(identity) if resource.prepared.iter().any(PreparedView::awaits_confirmation) => {
+            format!(
+                "work goes on, but `verdict resource losses {name}` shows branches without an outcome, which keep their locks. \
+             Commit by hand those that have committed elsewhere. To roll back the others, run `verdict resource confirm {name} {identity}`"
+            )
+        }
         DatabaseProblem::Unconfirmed(identity) => format!(
             "work goes on, but branches of expired transactions would keep their locks. If it is the right server and has \
              lost no commits, run `verdict resource confirm {name} {identity}`"

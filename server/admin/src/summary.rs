@@ -9,8 +9,11 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync;
 use verdict_client::{Caller, Clock as _, Role, SystemClock, Verdict};
-use verdict_engine::internal::{NEEDS_ANSWER, NOT_IN_REFUSE, NOT_IN_UNDONE, is_recent_late_doubt};
-use verdict_proto::v1::{ListParkedRequest, NodeFinding, ResourceProblems, node_finding::Severity};
+use verdict_engine::{
+    DatabaseProblem,
+    internal::{NEEDS_ANSWER, NOT_IN_REFUSE, NOT_IN_UNDONE, is_recent_late_doubt},
+};
+use verdict_proto::v1::{ListLossesRequest, ListParkedRequest, NodeFinding, ResourceProblems, node_finding::Severity};
 use verdict_support::format::{format_count, format_duration};
 
 use super::{
@@ -20,6 +23,7 @@ use super::{
         cluster::{self, StatusView},
         limits::{self, LimitsView},
         locks::{self, LocksView},
+        losses::{self, LossesView},
         resource::{ResourceView, resource_view},
     },
 };
@@ -41,6 +45,8 @@ pub struct Summary {
     pub status: StatusView,
     pub resources: Vec<ResourceView>,
     pub locks: LocksView,
+    /// Without the transactions.
+    losses: LossesView,
     /// None without a leader, which alone knows more than the status.
     pub limits: Option<LimitsView>,
     /// None unless the cluster was restored from a backup.
@@ -71,6 +77,7 @@ impl Summary {
                 status,
                 resources: Vec::new(),
                 locks: LocksView::default(),
+                losses: LossesView::default(),
                 limits: None,
                 restore: None,
                 late_hazards: Vec::new(),
@@ -78,12 +85,13 @@ impl Summary {
                 of_nodes: Vec::new(),
             });
         }
-        let (resources, limits, audit, of_nodes, locks) = tokio::join!(
+        let (resources, limits, audit, of_nodes, locks, losses) = tokio::join!(
             cluster.list_resources(),
             cluster.limits(),
             cluster.audit(AUDIT_RECORDS, None),
             cluster.list_findings(),
-            cluster.list_lock_waits()
+            cluster.list_lock_waits(),
+            cluster.list_losses(ListLossesRequest::default())
         );
         let late = audit?.records.into_iter().filter(|record| is_recent_late_doubt(record, SystemClock.now()));
         let late_hazards = late.map(|record| record.action).collect();
@@ -102,6 +110,7 @@ impl Summary {
             step_problems,
             of_nodes: of_nodes?,
             locks: locks::view(locks?),
+            losses: losses::view(losses?),
         })
     }
 
@@ -112,7 +121,11 @@ impl Summary {
 
     /// Resources that transactions have waited for, longer than a commit takes.
     pub fn blocked(&self) -> impl Iterator<Item = &ResourceView> {
-        let is_blocked = |it: &&ResourceView| it.unsettled > 0 && (it.error.is_some() || it.oldest_ms > WAITS_LONG_MS);
+        // An identity that waits for its confirmation delays no transaction.
+        let is_failing = |error: &str| !matches!(DatabaseProblem::parse(error), Some(DatabaseProblem::Unconfirmed(_)));
+        let is_blocked = move |it: &&ResourceView| {
+            it.unsettled > 0 && (it.error.as_deref().is_some_and(is_failing) || it.oldest_ms > WAITS_LONG_MS)
+        };
         // A step may take minutes.
         let is_working = |it: &&ResourceView| {
             it.oldest_ms < 600_000
@@ -217,7 +230,7 @@ impl Summary {
             add(false, "/cluster", what, "restart it with the new program: see docs/upgrading.md");
         }
         findings.extend(super::capacity::findings(&status.nodes, self.limits.as_ref()));
-        findings.extend(self.resources.iter().flat_map(super::databases::findings));
+        findings.extend(self.resources.iter().flat_map(|resource| super::databases::findings(resource, &self.losses)));
         findings.extend(super::databases::find_long_wait(&self.locks));
         findings.sort_by_key(|finding| !finding.is_urgent);
         findings

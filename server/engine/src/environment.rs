@@ -157,8 +157,12 @@ pub type HistoryEntry = (EndedTransaction, Vec<u8>);
 /// Tells whether a [`HistoryEntry`] is the wanted one.
 pub type HistoryFilter = Box<dyn Fn(&EndedTransaction, &[u8]) -> bool + Send>;
 
-/// A node's history of ended transactions and of what operators and admins have done, for people to search. No decision of
-/// the node depends on it.
+/// A page of the history, and the bytes that were kept with each of its transactions.
+#[doc(hidden)]
+pub type DetailedPage = (HistoryPage, Vec<Vec<u8>>);
+
+/// A node's history of ended transactions and of what operators and admins have done, for people to search. After a failover
+/// of a database, the leader reads there which commits that database should have.
 pub trait History: fmt::Debug + Send + Sync + 'static {
     /// Records the transactions that the entry at `index` ended at log time `at`, and the actions in it. Most entries have
     /// none of both.
@@ -170,6 +174,19 @@ pub trait History: fmt::Debug + Send + Sync + 'static {
     /// Keeps these bytes with a saga that the next call of [`Self::record`] has. It must not wait either.
     fn record_saga(&self, xid: Xid, details: Vec<u8>) {
         let _ = (xid, details);
+    }
+
+    /// The same for the branches of another transaction.
+    #[doc(hidden)]
+    fn record_branches(&self, xid: Xid, details: Vec<u8>) {
+        let _ = (xid, details);
+    }
+
+    /// Like [`Self::search`]. Its gaps also have the time whose transactions were dropped to make room.
+    #[doc(hidden)]
+    fn search_with_details(&self, query: HistoryQuery) -> BoxFuture<'_, Result<DetailedPage, String>> {
+        drop(query);
+        Box::pin(async { Err("it does not keep branches".to_owned()) })
     }
 
     /// Finds the latest transaction that ended at `since` or later and is `wanted`, with the bytes kept for it.

@@ -32,6 +32,7 @@ pub use crate::{
         multiplexer::{CallMonitor, multiplexer},
         xid_clock::xid_clock,
     },
+    environment::DetailedPage,
     group::parking::{NEEDS_ANSWER, PARKED},
     late_doubts::is_recent_late_doubt,
     restore::{BackupEnd, NO_TRACE},

@@ -24,6 +24,7 @@ mod api;
 pub mod backup;
 mod capacity;
 mod cluster;
+mod commit_details;
 mod congestion;
 mod deprecated;
 mod environment;

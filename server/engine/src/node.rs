@@ -180,7 +180,7 @@ impl Node {
         tasks.spawn(init::init_cluster(Arc::clone(&group), cluster, secret, settings.clone(), version));
         tasks.spawn(init::compare_settings(Arc::clone(&group), replica.clone(), settings, limits));
         tasks.spawn(propose::run(Arc::clone(&group), replica.clone()));
-        let sweep_results = agents.clone().start_sweeps(&group, &replica, &mut random, &tasks);
+        let sweep_results = agents.clone().start_sweeps(&group, &replica, history.as_ref(), &mut random, &tasks);
         let reach = Reach {
             group: Arc::clone(&group),
             peers: Arc::clone(&peers),

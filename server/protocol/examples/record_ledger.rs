@@ -7,7 +7,10 @@ use std::{env, error::Error, fs};
 
 use sha2::{Digest as _, Sha256};
 use verdict_protocol::{
-    internal::{Command, Entry, KnownIdentity, VersionedEntry, apply_versioned, encode_response},
+    internal::{
+        Command, Entry, KnownIdentity, KnownServer, LostCommit, ServerRecord, Survival, VersionedEntry,
+        apply_versioned, encode_response,
+    },
     *,
 };
 
@@ -180,6 +183,18 @@ impl Author {
             let identity = KnownIdentity { number, found: "7/1".to_owned(), is_doubted, used_confirmation: None };
             let commands = vec![Command::RecordIdentity { resource: self.name(), identity }];
             return Entry { at: LogTime::from_millis(self.now), commands };
+        }
+        if self.below(30) == 0 {
+            let (resource, at) = (self.name(), LogTime::from_millis(self.now));
+            let server = KnownServer {
+                number: self.pick(&[1, 2]),
+                former_names: vec!["7/1".to_owned()],
+                ..KnownServer::default()
+            };
+            let branches = vec![(1, self.name(), self.pick(&[Survival::Lost, Survival::Unclear]))];
+            let commits = vec![(self.xid(0), LostCommit { key: self.rarely(Self::name), decided_at: at, branches })];
+            let record = ServerRecord { commits, ..ServerRecord::new(resource, server) };
+            return Entry { at, commands: vec![Command::RecordServer(Box::new(record))] };
         }
         let count = self.below(4);
         Entry { at: LogTime::from_millis(self.now), commands: (0..=count).map(|_| self.command()).collect() }

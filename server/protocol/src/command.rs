@@ -9,8 +9,9 @@ use thiserror::Error;
 use crate::{
     BranchId, BranchNumber, ClusterId, ClusterVersion, Conclusion, Fingerprint, Instance, Key, Limit, LogTime,
     OperatorNote, PlannedStep, Reason, Remark, Resolution, ResourceName, RestoreStage, SagaPlan, Secret, SessionName,
-    SessionRef, Settings, Settlement, StepOutput, TenantName, Thaw, Timeouts, Vote, Xid, formats::codec,
-    internal::KnownIdentity,
+    SessionRef, Settings, Settlement, StepOutput, TenantName, Thaw, Timeouts, Vote, Xid,
+    formats::codec,
+    internal::{KnownIdentity, ServerRecord},
 };
 
 /// A change of the ledger. It takes effect when it is applied, and not before. `formats/codec.rs` gives each its place in
@@ -74,6 +75,8 @@ pub enum Command {
     Thaw(Thaw),
     /// Records what the leader has found in a database. It needs cluster version 7 and an entry of its own.
     RecordIdentity { resource: ResourceName, identity: KnownIdentity },
+    /// Records the server of a database, and what a change of it has lost. It needs cluster version 8 and an entry of its own.
+    RecordServer(Box<ServerRecord>),
     /// Raises the cluster version to the format of its entry. A program that does not support the version cannot decode the
     /// entry, and stops there. A cluster of version 1 takes its resources and timeouts from `configured`.
     SetVersion { note: OperatorNote, configured: Option<(BTreeMap<ResourceName, String>, Timeouts)> },
@@ -110,6 +113,7 @@ impl Command {
             }
             Self::AbortAbandoned { .. } => Properties { first_version: ClusterVersion::V6, ..usual },
             Self::RecordIdentity { .. } => Properties { first_version: ClusterVersion::V7, ..usual },
+            Self::RecordServer(_) => Properties { first_version: ClusterVersion::V8, ..usual },
             Self::SetVersion { .. } => Properties { first_version: ClusterVersion::V5, has_answer: false, ..usual },
             Self::Remark { remark: Remark::Note { .. }, .. } => {
                 Properties { first_version: ClusterVersion::V6, has_answer: false, ..usual }
@@ -196,6 +200,7 @@ impl Command {
                 Self::RecordIdentity { resource, identity: KnownIdentity { found, used_confirmation, .. } } => {
                     resource.as_str().len() + found.len() + used_confirmation.as_ref().map_or(0, String::len)
                 }
+                Self::RecordServer(record) => codec::encode(ClusterVersion::V8, record).len(),
                 Self::Remark { remark, .. } => remark.size(),
             }
     }

@@ -1,6 +1,8 @@
 //! The types that the crates of Verdict share among themselves. They are not offered to users: any release may change
 //! or remove them. Where the crate's root has a type of the same name, that one is a frozen copy for released programs.
 
+pub use verdict_types::{ServerMark, Survival};
+
 pub use crate::{
     command::{Answer, Command, Entry, Refusal, decode_response, encode_response},
     coordinator::{Coordinator, Effect, Event, Reply, Request},
@@ -13,6 +15,10 @@ pub use crate::{
         Applied,
         aborting::needs_holds,
         apply,
+        failovers::{
+            KnownServer, Losses, LostCommit, ServerChange, ServerRecord, Sighting, Tenure, UnclearPeriod, known_server,
+            losses, take_ended_commits,
+        },
         identities::{KnownIdentity, known_identity},
         keys::longest_key_life_ms,
         refusal_of_new,

@@ -1,6 +1,15 @@
-//! Durations and numbers as text for people.
+//! Times, durations and numbers as text for people.
 
 use std::time::Duration;
+
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+
+/// Milliseconds since the epoch, in the form of RFC 3339.
+pub fn format_time(at_ms: u64) -> String {
+    let at = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(at_ms);
+    // Fails only for years that have more than four digits.
+    at.format(&Rfc3339).unwrap_or_default()
+}
 
 /// Such as `250 ms`, `4.2 s` or `3 h 5 min`.
 pub fn format_duration(duration: Duration) -> String {

@@ -116,7 +116,7 @@ impl World {
                     compatibility.clone(),
                     log,
                     Arc::new(GrpcTransport::default()),
-                    pools.collect(),
+                    (pools.collect(), None),
                 )
             };
             (Handle::current().create_node().ip(node_address(node).ip()).init(serve).build(), disk)

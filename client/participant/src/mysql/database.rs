@@ -1,5 +1,6 @@
 //! Implements [`XaDatabase`] for MariaDB and MySQL.
 
+mod failovers;
 mod sessions;
 
 use std::{
@@ -24,7 +25,7 @@ use super::{
         },
         xa::{
             BranchName, CheckResult, Finished, Identity, Location, PreparedBranch, Severity, XaDatabase, XaOutcome,
-            finding_for, sessions::Sessions, while_running,
+            failovers::Failovers, finding_for, sessions::Sessions, while_running,
         },
     },
     ConnectorPool,
@@ -44,6 +45,7 @@ pub struct Database {
     pool: ConnectorPool,
     sweeps: Arc<Mutex<SweepTimes>>,
     known: Arc<Mutex<sessions::Known>>,
+    sighting: Arc<Mutex<Option<failovers::Sighting>>>,
 }
 
 /// When old evidence was and will be deleted.
@@ -73,7 +75,7 @@ impl Database {
     /// As [`Self::new`], with a pool from [`pool_with`].
     #[must_use]
     pub fn with_pool(resource: ResourceName, pool: ConnectorPool) -> Self {
-        Self { resource, pool, sweeps: Arc::default(), known: Arc::default() }
+        Self { resource, pool, sweeps: Arc::default(), known: Arc::default(), sighting: Arc::default() }
     }
 
     /// Uses the database of a URL, with a pool of its own.
@@ -182,9 +184,24 @@ impl Database {
         let (mut connection, _, rows) = self.connect_and_query(|_| "XA RECOVER", NOT_LISTED).await?;
         let prepared = self.finisher().own_branches(cluster, &rows).into_iter().take(limit);
         let prepared = prepared.map(|branch| PreparedBranch { branch, evidence: LISTED.into() }).collect();
-        let found = self.read_identity(&mut connection).await?;
-        drop(connection);
-        Ok((prepared, if found.needs_table { self.probe().await? } else { found.identity }))
+        let mut found = self.read_identity(&mut connection).await?;
+        if found.needs_table {
+            drop(connection);
+            (connection, found) = self.create_table().await?;
+        }
+        self.record_sighting(&mut connection, cluster, found.server).await;
+        Ok((prepared, found.identity))
+    }
+
+    /// Creates `verdict_branches` if the database needs it.
+    async fn create_table(&self) -> Result<(Conn, identity::Found), NotAnswered> {
+        let (mut connection, table) = self.working_connection().await?;
+        let mut found = self.read_identity(&mut connection).await?;
+        if found.needs_table {
+            table.create(&mut connection).await.map_err(|error| unavailable("verdict_branches is missing", error))?;
+            found = self.read_identity(&mut connection).await?;
+        }
+        Ok((connection, found))
     }
 
     async fn read_identity(&self, connection: &mut Conn) -> Result<identity::Found, NotAnswered> {
@@ -211,16 +228,11 @@ impl XaDatabase for Database {
     /// Creates the table `verdict_branches` unless the database is empty. Its creation time is the timeline: a restored
     /// database has a newly created table.
     async fn probe(&self) -> Result<Identity, NotAnswered> {
-        with_timeout(async {
-            let (mut connection, table) = self.working_connection().await?;
-            let found = self.read_identity(&mut connection).await?;
-            if !found.needs_table {
-                return Ok(found.identity);
-            }
-            table.create(&mut connection).await.map_err(|error| unavailable("verdict_branches is missing", error))?;
-            Ok(self.read_identity(&mut connection).await?.identity)
-        })
-        .await
+        Ok(with_timeout(self.create_table()).await?.1.identity)
+    }
+
+    fn failovers(&self) -> Option<&dyn Failovers> {
+        Some(self)
     }
 
     async fn released_system(&self) -> Result<Option<String>, NotAnswered> {

@@ -2,6 +2,8 @@
 
 pub(super) mod open_rows;
 
+use std::collections::BTreeSet;
+
 use hex::encode_upper as hex;
 use mysql_async::{Conn, Result, prelude::Queryable};
 use verdict_client::wire::millis;
@@ -59,16 +61,50 @@ impl EvidenceTable {
         Ok(rows.iter().filter_map(|bqual| bqual.first_chunk().copied()).map(u32::from_be_bytes).collect())
     }
 
+    /// The highest `gtrid` of the cluster in hexadecimal, or an empty text.
+    pub(super) async fn newest(&self, connection: &mut Conn, cluster: ClusterId) -> Result<String> {
+        let query = format!("SELECT HEX(gtrid) {} ORDER BY gtrid DESC LIMIT 1", self.rows_of_cluster(cluster));
+        Ok(or_missing(connection.query_first(query).await)?.unwrap_or_default())
+    }
+
+    /// The keys of the committed and the prepared branches with these `gtrid`s, all in hexadecimal.
+    pub(super) async fn rows_of(&self, connection: &mut Conn, gtrids: &[String]) -> Result<BTreeSet<(String, String)>> {
+        let query =
+            format!("SELECT HEX(gtrid), HEX(bqual) FROM {} WHERE gtrid IN (X'{}')", self.0, gtrids.join("', X'"));
+        connection.query_drop("SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED").await?;
+        let read = connection.query(query).await;
+        if read.is_err() {
+            // The level would apply to the next read.
+            connection.query_drop("ROLLBACK").await?;
+        }
+        Ok(or_missing(read)?.into_iter().collect())
+    }
+
+    /// No row of a transaction that was born at this time or later has been deleted because of its age.
+    pub(super) async fn complete_since(&self, connection: &mut Conn, cluster: ClusterId) -> Result<u64> {
+        let now_ms: Option<u64> = connection.query_first(format!("SELECT {NOW_MS}")).await?;
+        let rows = self.rows_of_cluster(cluster);
+        let oldest =
+            format!("SELECT CAST(UNIX_TIMESTAMP(prepared_at) * 1000 AS UNSIGNED) {rows} ORDER BY gtrid LIMIT 1");
+        let oldest_ms: Option<u64> = or_missing(connection.query_first(oldest).await)?;
+        Ok(now_ms.unwrap_or(u64::MAX).saturating_sub(millis(KEEP_FOR)).min(oldest_ms.unwrap_or(u64::MAX)))
+    }
+
+    fn rows_of_cluster(&self, cluster: ClusterId) -> String {
+        format!("FROM {} WHERE gtrid >= X'{}' AND gtrid < X'{}'", self.0, hex(cluster.0), incarnation_key(cluster))
+    }
+
     /// Deletes up to [`SWEEP_BATCH`] old rows, oldest first, and returns how many. It does not see the rows of prepared
-    /// branches, so it waits for no lock.
+    /// branches, so it waits for no lock. The newest row stays: after a failover, it shows that an idle database is whole.
     pub(super) async fn sweep(&self, connection: &mut Conn, cluster: ClusterId) -> Result<usize> {
         let Self(table) = self;
+        let newest = self.newest(connection, cluster).await?;
         let cluster = hex(cluster.0);
         let keep = millis(KEEP_FOR);
         // A gtrid begins with the cluster and the transaction's birth in milliseconds.
         let query = format!(
             "SELECT gtrid, bqual FROM {table} WHERE gtrid >= X'{cluster}' AND gtrid < UNHEX(CONCAT('{cluster}', \
-             LPAD(HEX({NOW_MS} - {keep}), 12, '0'))) \
+             LPAD(HEX({NOW_MS} - {keep}), 12, '0'))) AND gtrid < X'{newest}' \
              AND UNIX_TIMESTAMP(prepared_at) * 1000 < {NOW_MS} - {keep} ORDER BY gtrid, bqual LIMIT {SWEEP_BATCH}"
         );
         let old: Vec<(Vec<u8>, Vec<u8>)> = or_missing(connection.query(query).await)?;

@@ -1,5 +1,6 @@
 //! Implements [`XaDatabase`] for PostgreSQL.
 
+mod failovers;
 mod sessions;
 mod surroundings;
 
@@ -15,11 +16,10 @@ use std::{
 use deadpool_postgres::Pool;
 use parking_lot::Mutex;
 use tokio::{sync::OnceCell, time::timeout};
-use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow, error::SqlState};
+use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow};
 use verdict_types::{ClusterId, Outcome, ResourceName};
 
 use super::{
-    failover::LogPositions,
     gid::{Gid, branch_of, prefix},
     incarnation,
     lease::Lease,
@@ -32,13 +32,11 @@ use crate::{
         errors::unavailable,
         evidence::{Evidence, with_epoch},
         mark,
-        statements::{
-            CALL_TIMEOUT, SYSTEM, TIMELINE, finish_failed, finish_prepared, locate, read_outcome, read_status,
-        },
+        statements::{CALL_TIMEOUT, SYSTEM, TIMELINE, finish_failed, finish_prepared, locate, read_outcome},
     },
     xa::{
         BranchName, CheckResult, Finished, Identity, Location, PreparedBranch, Severity, XaDatabase, XaOutcome,
-        finding_for, finding_for_waits, sessions::Sessions, sql_verb, while_running,
+        failovers::Failovers, finding_for, finding_for_waits, sessions::Sessions, sql_verb, while_running,
     },
 };
 
@@ -47,7 +45,7 @@ use crate::{
 pub struct Database {
     resource: ResourceName,
     pool: Pool,
-    positions: Arc<Mutex<LogPositions>>,
+    sightings: Arc<Mutex<failovers::Sightings>>,
     has_notable_sessions: Arc<AtomicBool>,
     /// Some admins revoke that, and the scan must not fail because of it.
     may_list_sessions: Arc<AtomicBool>,
@@ -61,7 +59,7 @@ impl Database {
         Self {
             resource,
             pool,
-            positions: Arc::default(),
+            sightings: Arc::default(),
             has_notable_sessions: Arc::default(),
             may_list_sessions: Arc::default(),
             is_pooled: Arc::default(),
@@ -83,7 +81,8 @@ impl Database {
         self.locate().await?;
         self.list_prepared(ClusterId([0; 16]), 1).await?;
         self.incarnation(ClusterId([0; 16])).await?;
-        let evidence = Evidence { xid8: 1, system: system.parse().ok(), timeline: timeline.parse().unwrap_or(0) };
+        let evidence =
+            Evidence { xid8: 1, system: system.parse().ok(), timeline: timeline.parse().unwrap_or(0), stage: None };
         self.ask(
             || "can't read outcomes".to_owned(),
             async |client| read_outcome(&mut client.as_client(), evidence).await,
@@ -118,14 +117,19 @@ impl Database {
         lease.record_result(result).map_err(|error| unavailable(format!("{resource}: {}", what()), error))
     }
 
+    /// Runs a query whose first row begins with the columns of [`select_identity`], and records the server's position.
+    async fn ask_with_identity(&self, what: &str, query: &str) -> Result<Vec<SimpleQueryRow>, NotAnswered> {
+        let read = async |client: &Lease| {
+            let rows = query_rows(client, query).await?;
+            self.record_position(client, rows.first()).await?;
+            Ok(rows)
+        };
+        self.ask(|| what.to_owned(), read).await
+    }
+
     /// The row begins with the columns of [`select_identity`].
     fn read_identity(&self, row: Option<&SimpleQueryRow>) -> Result<Identity, NotAnswered> {
         let text = |column| row.and_then(|row| row.get(column)).unwrap_or_default().to_owned();
-        if let (Ok(system), Ok(timeline), Ok(xid8), Ok(position)) =
-            (text(0).parse(), text(1).parse(), text(2).parse(), text(3).parse())
-        {
-            self.positions.lock().record(Evidence { xid8, system: Some(system), timeline }, position);
-        }
         if text(1).is_empty() {
             return Err(NotAnswered::unavailable(format!("{}: it is a reader: name the writer", self.resource)));
         }
@@ -142,18 +146,28 @@ impl Database {
     }
 }
 
+/// The number of columns that [`select_identity`] has.
+const IDENTITY_COLUMNS: usize = 7;
+
 fn select_identity() -> String {
     format!(
         "SELECT {SYSTEM}, {TIMELINE}, pg_snapshot_xmax(pg_current_snapshot()), \
-         CASE WHEN to_regproc('aurora_version') IS NULL THEN pg_current_wal_insert_lsn() - '0/0' END"
+         CASE WHEN to_regproc('aurora_version') IS NULL THEN pg_current_wal_insert_lsn() - '0/0' END, \
+         CASE WHEN to_regproc('aurora_version') IS NULL THEN pg_current_wal_flush_lsn() - '0/0' END, \
+         (extract(epoch FROM now()) * 1000)::int8, (extract(epoch FROM pg_postmaster_start_time()) * 1000)::int8"
     )
 }
 
 #[tonic::async_trait]
 impl XaDatabase for Database {
     async fn probe(&self) -> Result<Identity, NotAnswered> {
-        let what = || "can't read the identity of its data".to_owned();
-        self.read_identity(self.ask(what, async |client| query_rows(client, &select_identity()).await).await?.first())
+        self.read_identity(
+            self.ask_with_identity("can't read the identity of its data", &select_identity()).await?.first(),
+        )
+    }
+
+    fn failovers(&self) -> Option<&dyn Failovers> {
+        Some(self)
     }
 
     fn sessions(&self) -> Option<&dyn Sessions> {
@@ -236,16 +250,15 @@ impl XaDatabase for Database {
             select_identity(),
             prefix(cluster)
         );
-        let what = || "can't list prepared transactions".to_owned();
-        let rows = self.ask(what, async |client| query_rows(client, &list).await).await?;
-        for (flag, column) in [(&self.has_notable_sessions, 7), (&self.may_list_sessions, 8)] {
-            flag.store(rows.first().and_then(|row| row.get(column)) == Some("t"), Relaxed);
+        let rows = self.ask_with_identity("can't list prepared transactions", &list).await?;
+        for (flag, column) in [(&self.has_notable_sessions, 3), (&self.may_list_sessions, 4)] {
+            flag.store(rows.first().and_then(|row| row.get(IDENTITY_COLUMNS + column)) == Some("t"), Relaxed);
         }
         let prepared = |row: &SimpleQueryRow| {
-            let branch = branch_of(cluster, row.get(4)?)?;
-            let (low, near) = (row.get(5)?.parse().ok()?, row.get(2)?.parse().ok()?);
+            let branch = branch_of(cluster, row.get(IDENTITY_COLUMNS)?)?;
+            let (low, near) = (row.get(IDENTITY_COLUMNS + 1)?.parse().ok()?, row.get(2)?.parse().ok()?);
             let (system, timeline) = (row.get(0)?.parse().ok()?, row.get(1)?.parse().ok()?);
-            let evidence = Evidence { xid8: with_epoch(low, near), system: Some(system), timeline };
+            let evidence = Evidence { xid8: with_epoch(low, near), system: Some(system), timeline, stage: None };
             Some(PreparedBranch { branch, evidence: evidence.to_bytes() })
         };
         Ok((rows.iter().filter_map(prepared).collect(), self.read_identity(rows.first())?))
@@ -278,14 +291,8 @@ impl XaDatabase for Database {
         let Some(evidence) = Evidence::parse(evidence) else { return Ok(XaOutcome::Unknown) };
         let what = || format!("can't read how {} ended, transaction {evidence}", Gid(name));
         let ended = self.ask(what, async |client| read_outcome(&mut client.as_client(), evidence).await).await?;
-        let query = (ended == XaOutcome::Unknown).then(|| self.positions.lock().status_query(evidence));
-        let Some(query) = query.flatten() else { return Ok(ended) };
-        self.ask(what, async |client| match read_status(&mut client.as_client(), &query).await {
-            Ok(XaOutcome::Committed) => Ok(XaOutcome::Committed),
-            Err(error) if error.code() != Some(&SqlState::INSUFFICIENT_PRIVILEGE) => Err(error),
-            Ok(_) | Err(_) => Ok(XaOutcome::Unknown),
-        })
-        .await
+        let is_kept = ended == XaOutcome::Unknown && self.has_kept(name, evidence).await?;
+        Ok(if is_kept { XaOutcome::Committed } else { ended })
     }
 
     fn is_ambiguous_evidence(&self, evidence: &[u8]) -> bool {

@@ -39,7 +39,6 @@
 
 mod adapter;
 mod database;
-mod failover;
 mod incarnation;
 mod lease;
 mod pools;

@@ -56,6 +56,8 @@ struct AgentState {
     found_as_released: Option<Identity>,
     /// Whether no identity is trusted.
     is_doubted: bool,
+    /// Whether the leader finds out by itself what another identity has lost, and reports that.
+    is_reviewed: bool,
 }
 
 impl AgentState {
@@ -105,6 +107,12 @@ impl<D: XaDatabase + ?Sized> Agent<D> {
     #[doc(hidden)]
     pub fn set_doubted(&self, is_doubted: bool) {
         self.state.lock().is_doubted = is_doubted;
+    }
+
+    /// For a node that reviews the commits after a failover: another identity is then no error by itself.
+    #[doc(hidden)]
+    pub fn set_reviewed(&self, is_reviewed: bool) {
+        self.state.lock().is_reviewed = is_reviewed;
     }
 
     /// The identity that the last probe found, followed by the name that earlier releases have for it.
@@ -252,6 +260,8 @@ impl<D: XaDatabase + ?Sized> Agent<D> {
         let expected = state.confirmed.clone().unwrap_or(expected);
         if state.has_found(&expected) {
             tracing::info!(database = ?self.database, identity = %found, "connected to the expected database");
+        } else if state.is_reviewed {
+            tracing::info!(database = ?self.database, %expected, %found, "the database has another identity");
         } else {
             tracing::error!(
                 database = ?self.database, %expected, %found,

@@ -13,6 +13,8 @@ mod agent;
 #[cfg(feature = "driver")]
 mod cluster;
 mod endings;
+#[doc(hidden)]
+pub mod failovers;
 #[cfg(feature = "driver")]
 mod location;
 #[doc(hidden)]
@@ -234,6 +236,12 @@ pub trait XaDatabase: fmt::Debug + Send + Sync + 'static {
     /// Its open transactions, if it can show them.
     #[doc(hidden)]
     fn sessions(&self) -> Option<&dyn sessions::Sessions> {
+        None
+    }
+
+    /// What it has kept of a former server, if it can tell.
+    #[doc(hidden)]
+    fn failovers(&self) -> Option<&dyn failovers::Failovers> {
         None
     }
 

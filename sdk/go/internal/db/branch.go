@@ -19,6 +19,8 @@ type Name struct {
 	Resource string
 	// IsShown means that the open branch shows its transaction in the database. The cluster may then cancel its statements.
 	IsShown bool
+	// SendsOrigin means that its vote says where in the database it was prepared.
+	SendsOrigin bool
 }
 
 // An Ending is what a session has shown about the end of its prepared branch.
@@ -63,6 +65,7 @@ type Branch struct {
 	isKeeping bool
 	kept      Session
 	isSettled bool
+	isDropped bool
 }
 
 // Begin starts a branch. verify decides whether the cluster could settle it at this location.
@@ -93,6 +96,7 @@ func (p *Pool) Begin(ctx context.Context, name Name, options sql.TxOptions, veri
 		} else {
 			b.protocol = &mysqlBranch{
 				Session: s, pool: p, key: name.xaKey(), location: location, isReadOnly: options.ReadOnly, isNamed: name.IsShown,
+				sendsOrigin: name.SendsOrigin,
 			}
 		}
 		b.Tx, err = b.protocol.begin(ctx, strings.Join(modes, ", "))
@@ -144,6 +148,9 @@ func (b *Branch) refuse(ctx context.Context, err error) (isRolledBack bool) {
 // NoticeSettlement spares Settle its statement: the cluster has ended the prepared branch as decided.
 func (b *Branch) NoticeSettlement() { b.isSettled = b.Vote.GetVote() == pb.Vote_PREPARED }
 
+// DropConnection makes Settle close the connection.
+func (b *Branch) DropConnection() { b.isDropped = true }
+
 // Settle ends the branch, and releases its session. Closing that rolls back what is not prepared.
 func (b *Branch) Settle(ctx context.Context, commits bool) (ending Ending) {
 	if b.session == nil {
@@ -162,7 +169,7 @@ func (b *Branch) Settle(ctx context.Context, commits bool) (ending Ending) {
 	} else if err = b.protocol.endUnprepared(ctx, verb); err == nil {
 		ending = AsDecided
 	}
-	if isClean := err == nil && b.protocol.isReusable(); isClean && b.isKeeping {
+	if isClean := err == nil && b.protocol.isReusable() && !b.isDropped; isClean && b.isKeeping {
 		b.kept = b.session
 	} else {
 		b.session.Release(isClean)

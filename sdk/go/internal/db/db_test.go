@@ -50,9 +50,9 @@ func (s scripted) Run(_ context.Context, statements ...string) (Rows, error) {
 }
 
 func TestEvidence(t *testing.T) {
-	for _, v := range vectors.Read[[]struct{ Transaction, System, Timeline, Payload string }](t, "evidence") {
-		replies := map[string]Rows{selectState: {{"open", v.Transaction}}, selectIdentity: {{v.System, v.Timeline}}}
-		b := &postgresBranch{Session: scripted{replies: replies}, pool: &Pool{}}
+	for _, v := range vectors.Read[[]struct{ Transaction, System, Timeline, Position, Payload string }](t, "evidence") {
+		replies := map[string]Rows{selectState: {{"open", v.Transaction, "", v.Position}}, selectIdentity: {{v.System, v.Timeline}}}
+		b := &postgresBranch{Session: scripted{replies: replies}, pool: &Pool{}, name: Name{SendsOrigin: true}}
 		b.check(t.Context())
 		if _, evidence, _ := b.prepare(t.Context()); evidence != v.Payload {
 			t.Errorf("%+v: %s", v, evidence)
@@ -63,6 +63,9 @@ func TestEvidence(t *testing.T) {
 func TestSharedSQL(t *testing.T) {
 	if servers := vectors.Read[map[string]string](t, "database_servers"); servers["postgres"] != postgresServer || servers["mysql"] != mysqlServer {
 		t.Error(servers)
+	}
+	if expected := vectors.Read[string](t, "postgres_position"); expected != position {
+		t.Error(expected)
 	}
 	for _, name := range []string{"db/verdict_branches_mysql.sql", "participant/verdict_branch.sql", "participant/verdict_branch_mysql.sql"} {
 		if string(vectors.File(t, "go/internal/"+name)) != string(vectors.File(t, "typescript"+name[strings.Index(name, "/"):])) {

@@ -31,6 +31,8 @@ type mysqlBranch struct {
 	key        string
 	location   Location
 	isReadOnly bool
+	// Whether the evidence names the server.
+	sendsOrigin bool
 	// A named branch tries to write its row at the start.
 	isNamed, hasRow bool
 	// Whether XA END has succeeded. It fails after a deadlock.
@@ -123,7 +125,11 @@ func (b *mysqlBranch) prepare(ctx context.Context) (pb.Vote, string, error) {
 		// The server shows in no other way that a transaction is read-only.
 		if _, err := b.Run(ctx, statements...); !HasNumber(err, readOnlyTransaction) {
 			b.hasEnded = err == nil
-			return pb.Vote_PREPARED, b.location.connectionID, err
+			evidence := b.location.connectionID
+			if b.sendsOrigin {
+				evidence += "@" + b.location.Server
+			}
+			return pb.Vote_PREPARED, evidence, err
 		}
 	}
 	_, err := b.Run(ctx, b.xa("END"))

@@ -15,8 +15,12 @@ const (
 	selectIdentity = `SELECT (SELECT system_identifier FROM pg_control_system()), CASE WHEN to_regproc('aurora_version') IS NULL
 		THEN ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8
 		WHEN NOT pg_is_in_recovery() THEN (SELECT timeline_id::int8 FROM pg_control_checkpoint()) END`
+	// The position in the log, and the server's start. After a failover, they show whether the branch is kept.
+	position = "CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL " +
+		"AND to_regproc('aurora_version') IS NULL THEN concat(pg_current_wal_insert_lsn() - '0/0', '-', " +
+		"(extract(epoch FROM pg_postmaster_start_time()) * 1000)::int8) END"
 	selectState = `SELECT current_setting('verdict.branch', true), pg_current_xact_id_if_assigned()::text,
-		extract(epoch FROM pg_postmaster_start_time())::text`
+		extract(epoch FROM pg_postmaster_start_time())::text, ` + position
 	findLock = `SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid()
 		AND relation = 'pg_catalog.pg_settings'::regclass AND mode = 'RowShareLock'`
 	// A write to a foreign table assigns no transaction number. This assigns one, so that PREPARE gets to refuse the branch.
@@ -37,7 +41,7 @@ type postgresBranch struct {
 	pool *Pool
 	gid  string
 	name Name
-	// PostgreSQL's number of the transaction, if it has written, and the server's system and timeline.
+	// PostgreSQL's number of the transaction, if it has written, and the server's system, timeline and position.
 	number, identity string
 	hasRolledBack    bool
 }
@@ -84,6 +88,9 @@ func (b *postgresBranch) check(ctx context.Context) error {
 		rows, err := b.Run(ctx, selectIdentity)
 		return rows.Text(0, 0) + "/" + rows.Text(0, 1), err
 	})
+	if at := state.Text(0, 3); at != "" && b.name.SendsOrigin {
+		b.identity += "+" + at
+	}
 	return err
 }
 

@@ -26,6 +26,8 @@ type Caller struct {
 	Clock   Clock
 	// ReadsNames is set once a reply has shown that the cluster reads the names of open branches.
 	ReadsNames atomic.Bool
+	// ReadsOrigins is the same for the place in its database at which a branch was prepared.
+	ReadsOrigins atomic.Bool
 
 	routes  *routes
 	holds   holds
@@ -124,6 +126,9 @@ func (c *Caller) learn(headers metadata.MD) {
 	c.Clock.learn(headers)
 	if header(headers, "verdict-branch-names") == "1" {
 		c.ReadsNames.Store(true)
+	}
+	if header(headers, "verdict-vote-origins") == "1" {
+		c.ReadsOrigins.Store(true)
 	}
 	c.routes.setMembers(header(headers, "verdict-members"))
 }

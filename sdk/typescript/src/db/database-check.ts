@@ -46,9 +46,17 @@ export class DatabaseCheck {
 
   constructor(private readonly caller: Caller) {}
 
-  /** Throws if nothing may be prepared on this connection. `physical` is the object that lasts as long as the connection. */
-  async verify(resource: string, db: Driver, physical: object): Promise<void> {
+  /**
+   * Returns the connection's server, and throws if nothing may be prepared there. `physical` is the object that lasts as long as
+   * the connection.
+   */
+  async verify(resource: string, db: Driver, physical: object): Promise<string> {
     const location = await locate(db, physical);
+    await this.#check(resource, location);
+    return location.server;
+  }
+
+  #check(resource: string, location: Location): Promise<void> {
     const key = JSON.stringify([resource, location.database, location.server]);
     const known = this.#answers.get(key);
     if (known && performance.now() < known.validUntil) return known.done;

@@ -126,6 +126,8 @@ export class Caller {
   readonly xidClock = new XidClock();
   /** Whether the application allows names, and a reply has shown that the cluster reads them. */
   namesBranches = false;
+  /** Whether a reply has shown that the cluster reads where in its database a branch was prepared. */
+  sendsOrigins = false;
   readonly #allowsNames: boolean;
   readonly #credentials: grpc.ChannelCredentials;
   readonly #options: grpc.ClientOptions;
@@ -362,6 +364,7 @@ export class Caller {
   #learnOffers(headers: grpc.Metadata): void {
     this.xidClock.learn(headers);
     this.namesBranches ||= this.#allowsNames && headers.get("verdict-branch-names")[0] === "1";
+    this.sendsOrigins ||= headers.get("verdict-vote-origins")[0] === "1";
   }
 
   #setMembers(list: string): void {

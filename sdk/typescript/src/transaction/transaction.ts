@@ -66,6 +66,8 @@ export interface LocalBranch {
   release?(): void;
   /** @internal */
   doubt?: Doubt;
+  /** Set before `settle` if the connection must not be used again. @internal */
+  dropsConnection?: boolean;
   /** Called before `settle` if the cluster has ended the prepared branch as decided. @internal */
   noticeSettlement?(): void;
 }
@@ -319,6 +321,7 @@ export class Transaction implements TransactionScope {
       const settled = reply.branches.filter(({ vote, settlement }) => vote === "PREPARED" && settlement === "DONE");
       for (const { number, local } of this.#branches) {
         if (settled.some((each) => each.number === number)) local?.noticeSettlement?.();
+        if (local && "dropsConnection" in local) local.dropsConnection = reply.reason?.sourceCode === "FORMER_SERVER";
       }
       this.decision = readDecision(reply);
     } catch (error) {

@@ -6,6 +6,7 @@ pub mod event;
 pub mod history;
 pub mod limits;
 pub mod locks;
+pub mod losses;
 pub mod resource;
 pub mod saga;
 pub mod saga_calls;

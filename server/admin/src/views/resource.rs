@@ -36,6 +36,15 @@ pub struct PreparedView {
     pub waits_for: String,
 }
 
+impl PreparedView {
+    /// Whether it has no outcome, and is rolled back when an admin confirms the identity of its database.
+    #[must_use]
+    pub fn awaits_confirmation(&self) -> bool {
+        let is_forgotten = [State::Unknown, State::Expired].map(state_name).contains(&self.state);
+        is_forgotten && self.outcome.is_none() && self.presumed_aborted_in_ms.is_none()
+    }
+}
+
 pub fn resource_view(status: ResourceStatus) -> ResourceView {
     ResourceView {
         resource: status.resource.to_string(),
@@ -69,7 +78,7 @@ fn waits_for(prepared: &PreparedBranch) -> String {
             format!("the application to commit; presumed aborted in {}", format_duration(left))
         }
         (None, State::Unknown, None) => {
-            "an operator: the database has another identity than expected, see `verdict doctor`".to_owned()
+            "an operator: it may have committed on the former server, see `verdict doctor`".to_owned()
         }
         (None, State::Expired, _) => "an operator: the cluster has no outcome for it, see `verdict doctor`".to_owned(),
         (None, state, _) => format!("the decision; the transaction is {}", state_name(state)),

@@ -275,6 +275,7 @@ fn describe(command: &Command) -> Option<String> {
         | Command::RecordClockOffset { .. }
         | Command::Audit { .. }
         | Command::RecordIdentity { .. }
+        | Command::RecordServer(_)
         | Command::AdvanceRestore { .. }
         | Command::SetVersion { .. }
         | Command::Remark { .. } => return None,

@@ -2,7 +2,11 @@
 
 use clap::Args;
 use toml::{Table, Value};
-use verdict_admin::{connect::ClientError, settings::change_table};
+use verdict_admin::{
+    connect::ClientError,
+    settings::change_table,
+    views::resource::{PreparedView, ResourceView, resource_view},
+};
 use verdict_engine::{DatabaseProblem, settings::database_address};
 
 use crate::{
@@ -28,8 +32,10 @@ impl Confirm {
         let Self { name, identity, note, client } = self;
         let verdict = client.connect()?;
         let resources = verdict.list_resources().await?;
-        let status = resources.iter().find(|status| status.resource.as_str() == name);
-        let error = &status.ok_or_else(|| ClientError::Settings(format!("there is no resource {name}")))?.error;
+        let status = resources.into_iter().find(|status| status.resource.as_str() == name);
+        let status =
+            resource_view(status.ok_or_else(|| ClientError::Settings(format!("there is no resource {name}")))?);
+        let error = status.error.as_deref().unwrap_or_default();
         let address = Value::String(database_address(&identity));
         let change = |table: &mut Table| {
             let is_repeated = table.insert(name.clone(), address.clone()).as_ref() == Some(&address);
@@ -40,6 +46,18 @@ impl Confirm {
                 None => Err(ClientError::Settings(format!("{name} has no identity that waits for a confirmation"))),
             }
         };
-        print_change(&client, change_table(&verdict, "resources", note.into(), change).await?)
+        print_change(&client, change_table(&verdict, "resources", note.into(), change).await?)?;
+        print_rollbacks(&status);
+        Ok(())
+    }
+}
+
+/// To the standard error, so that the output stays one JSON document.
+fn print_rollbacks(ResourceView { resource, prepared, prepared_count, .. }: &ResourceView) {
+    for branch in prepared.iter().filter(|branch| branch.awaits_confirmation()) {
+        eprintln!("rolls back branch {} of {} in {resource}, which has no outcome", branch.branch, branch.xid);
+    }
+    if prepared.last().is_some_and(PreparedView::awaits_confirmation) && *prepared_count > prepared.len() as u64 {
+        eprintln!("and up to {} more; the leader's log names each", prepared_count - prepared.len() as u64);
     }
 }

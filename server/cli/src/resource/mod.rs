@@ -2,6 +2,7 @@
 
 mod confirm;
 mod list;
+mod losses;
 mod trial;
 
 use std::{collections::BTreeMap, path::PathBuf, process::ExitCode, sync::Arc};
@@ -62,10 +63,15 @@ pub(crate) enum Resource {
     ///
     /// The requests are real, so use a test account. Needs no cluster. Exits with 1 if the service breaks a promise.
     Try(trial::Try),
+    /// List the commits that databases have lost in a failover or restore.
+    ///
+    /// Shows each transaction with the databases that have lost its branches and those that have kept them, and the
+    /// prepared branches that a confirmation would roll back.
+    Losses(losses::Losses),
     /// Trust the new identity of a database after a failover or restore. No node needs a restart.
     ///
-    /// Its prepared branches of unknown transactions are then rolled back. If the database may have lost commits,
-    /// compare its data with the other databases first.
+    /// Repair what `verdict resource losses` lists first. The confirmation ends the alerts, and rolls back the prepared
+    /// branches that have no outcome.
     Confirm(confirm::Confirm),
 }
 
@@ -127,6 +133,10 @@ impl Resource {
             }
             Self::Remove { name, note, client } => {
                 settings::remove_resource(&client, note, name).await?;
+                return Ok(ExitCode::SUCCESS);
+            }
+            Self::Losses(losses) => {
+                losses.run().await?;
                 return Ok(ExitCode::SUCCESS);
             }
             Self::Confirm(confirm) => {

@@ -32,6 +32,7 @@ fn is_allowed(role: Role, method: &str) -> bool {
         | "Operator/ListResources"
         | "Doctor/ListFindings"
         | "Doctor/ListLockWaits"
+        | "Doctor/ListLosses"
         | "Operator/GetLimits"
         | "Operator/GetSettings"
         | "Operator/ListAudit" => &[Reader, Operator, Admin],
@@ -261,6 +262,7 @@ mod tests {
             "ListParked",
             "ListFindings",
             "ListLockWaits",
+            "ListLosses",
             "Find",
         ];
         for method in methods() {

@@ -2,9 +2,12 @@
 
 use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use verdict_protocol::{ResourceName, internal::ResourceKind};
+use verdict_protocol::{
+    ResourceName,
+    internal::{ResourceKind, losses},
+};
 
-use super::Services;
+use super::{Services, losses::summarize};
 
 /// The state of a database, as one node sees it. Only the leader knows more than `is_configured`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -14,6 +17,8 @@ pub struct DatabaseStats {
     pub is_configured: bool,
     pub is_unreachable: bool,
     pub has_unconfirmed_identity: bool,
+    /// The commits that are lost or unclear, until an admin confirms the identity. All nodes know it.
+    pub lost_commits: u64,
     /// For how long the oldest branch has been seen prepared.
     pub oldest_prepared: Duration,
     pub longest_lock_wait: Duration,
@@ -32,6 +37,9 @@ impl Services {
         let results = &self.0.sweep_results;
         let stats = |name| {
             let mut stats = DatabaseStats { is_configured: results.has_agent(name), ..DatabaseStats::default() };
+            let losses = self.0.group.read(|ledger, _| losses(ledger).get(name).cloned());
+            let summary = losses.and_then(|losses| summarize(name, &losses, Option::is_none));
+            stats.lost_commits = summary.map_or(0, |it| it.lost + it.unclear);
             if let Some(sweep) = results.get(name) {
                 stats.is_unreachable = sweep.error.is_some();
                 stats.has_unconfirmed_identity = sweep.unconfirmed.is_some();

@@ -11,10 +11,10 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use verdict_participant::xa::{self, CheckResult};
 use verdict_proto::v1::{
-    ListFindingsRequest, ListFindingsResponse, ListLockWaitsRequest, ListLockWaitsResponse, NodeFinding,
-    doctor_server::Doctor, node_finding::Severity,
+    ListFindingsRequest, ListFindingsResponse, ListLockWaitsRequest, ListLockWaitsResponse, ListLossesRequest,
+    ListLossesResponse, NodeFinding, doctor_server::Doctor, node_finding::Severity,
 };
-use verdict_protocol::ResourceName;
+use verdict_protocol::{ResourceName, internal::known_server};
 
 use super::{Services, access::Credentials, context::ApiContext, error::ApiError};
 use crate::participants::{Checked, FOREIGN_BRANCHES};
@@ -66,6 +66,15 @@ impl Doctor for Service {
         })
     }
 
+    async fn list_losses(&self, request: Request<ListLossesRequest>) -> Result<Response<ListLossesResponse>, Status> {
+        let credentials = Credentials::of(&request);
+        self.0.respond(match self.0.admit_and_answer(request.into_inner(), &credentials).await {
+            // The leader runs an older program, which knows none.
+            Err(ApiError::NeedsUpgrade(_)) => Ok(ListLossesResponse::default()),
+            answer => answer,
+        })
+    }
+
     async fn list_findings(
         &self,
         request: Request<ListFindingsRequest>,
@@ -113,6 +122,12 @@ impl ApiContext {
         ListFindingsResponse { findings }
     }
 
+    /// The server that the last sweep has found, if the database has left it before.
+    fn former_server(&self, resource: &ResourceName) -> Option<String> {
+        let found = self.agents.get(resource)?.database().failovers()?.last_mark()?.name;
+        self.group.read(|ledger, _| known_server(ledger, resource)?.former_names.contains(&found).then_some(found))
+    }
+
     /// All nodes report their own logins. Only the leader reports the settings, and the branches that it cannot end.
     fn database_findings(&self, name: &ResourceName, checked: Checked) -> Vec<NodeFinding> {
         let node = self.options.node;
@@ -133,6 +148,15 @@ impl ApiContext {
                 Severity::Warning,
                 format!("{name}: node {node} cannot use the database: {error}"),
                 &advice,
+            ));
+        }
+        if let Some(server) =
+            sweep.as_ref().filter(|it| it.unconfirmed.is_some()).and_then(|_| self.former_server(name))
+        {
+            findings.push(finding(
+                Severity::Error,
+                format!("{name}: the nodes reach a server that has been replaced ({server}), and commits there are refused"),
+                "stop that server, or correct the nodes' connection string. If it is the right one, confirm its identity",
             ));
         }
         if let Some(why) = sweep.and_then(|sweep| sweep.refusal) {

@@ -20,6 +20,7 @@ mod expectations;
 mod full_disks;
 mod holds;
 mod lock_waits;
+mod losses;
 mod members;
 mod multiplexed;
 pub(crate) mod multiplexer;

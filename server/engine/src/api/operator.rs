@@ -31,7 +31,10 @@ use super::{
     routing::LeaderCall,
     wire,
 };
-use crate::{late_doubts, millis, participants::SweepResult};
+use crate::{
+    late_doubts, millis,
+    participants::{SweepResult, must_wait},
+};
 
 /// The state of a participant whose certificate is not accepted any more.
 const BLOCKED: &str = "the settings block this participant: see `blocked` in `verdict settings show`";
@@ -354,7 +357,10 @@ impl ApiContext {
             .or(unconfirmed.as_deref().map(DatabaseProblem::Unconfirmed));
         ResourceStatus {
             prepared_count: count as u64,
-            prepared: prepared.into_iter().map(|(branch, since)| self.prepared(branch, since, is_trusted)).collect(),
+            prepared: prepared
+                .into_iter()
+                .map(|(branch, since)| self.prepared(name, branch, since, is_trusted))
+                .collect(),
             reached: error.is_none(),
             error: problem.map(DatabaseProblem::text).unwrap_or_default(),
             ..resource_status(name, None)
@@ -371,14 +377,16 @@ impl ApiContext {
     }
 
     /// A branch that a database holds prepared. `is_trusted`: whether it may end without a recorded outcome.
-    fn prepared(&self, branch: BranchId, since: Instant, is_trusted: bool) -> PreparedBranch {
+    fn prepared(&self, resource: &ResourceName, branch: BranchId, since: Instant, is_trusted: bool) -> PreparedBranch {
         let held = since.elapsed();
         let (state, order, grace_ms) = self.group.read(|ledger, _| {
             (ledger.status(branch.xid).state, ledger.instruction(branch), ledger.settings().timeouts.grace_ms)
         });
+        let found = self.agents.get(resource).and_then(|agent| agent.database().failovers()?.last_mark());
+        let waits = self.group.read(|ledger, _| must_wait(ledger, resource, found.as_ref(), branch));
         let outcome = match order {
             Instruction::Wait => Outcome::Unspecified,
-            Instruction::RollbackUnlisted if !is_trusted => Outcome::Unspecified,
+            Instruction::RollbackUnlisted if waits || !is_trusted => Outcome::Unspecified,
             Instruction::Commit(_) => Outcome::Committed,
             Instruction::Rollback(_) | Instruction::RollbackUnlisted => Outcome::Aborted,
         };
@@ -389,7 +397,7 @@ impl ApiContext {
             state: wire::state(state).into(),
             outcome: outcome.into(),
             // 0 means never.
-            presumed_in_ms: if state == State::Unknown { presumed_in_ms } else { 0 },
+            presumed_in_ms: if state == State::Unknown && !waits { presumed_in_ms } else { 0 },
         }
     }
 }

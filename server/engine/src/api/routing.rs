@@ -277,9 +277,14 @@ impl ApiContext {
         if let Some(date) = self.xid_date().and_then(|date| date.parse().ok()) {
             metadata.insert(wire::XID_DATE, date);
         }
+        let version = self.group.read(|ledger, _| ledger.version());
         // An older agent would take the start of a named branch in MariaDB for its prepare.
-        if self.group.read(|ledger, _| ledger.version() >= ClusterVersion::V7) {
+        if version >= ClusterVersion::V7 {
             metadata.insert(wire::BRANCH_NAMES, 1_u32.into());
+        }
+        // An older agent could not read such evidence of PostgreSQL.
+        if version >= ClusterVersion::V8 {
+            metadata.insert(wire::VOTE_ORIGINS, 1_u32.into());
         }
         let Some((leader, address)) = self.leader() else { return };
         metadata.insert(LEADER, leader.0.into());

@@ -62,8 +62,9 @@ impl Call<'_> {
         let key = key.as_ref().map(Key::to_string);
         let wanted = move |ended: &EndedTransaction, kept: &[u8]| {
             let has_key = || ended.is_saga && ended.key.as_ref().map(Key::to_string) == key;
-            let is_of =
-                |tenant: &String| !kept.is_empty() && KeptSaga::decode(kept).is_ok_and(|it| it.tenant == *tenant);
+            let is_of = |tenant: &String| {
+                ended.is_saga && !kept.is_empty() && KeptSaga::decode(kept).is_ok_and(|it| it.tenant == *tenant)
+            };
             xid.map_or_else(has_key, |xid| ended.xid == xid) && tenant.as_ref().is_none_or(is_of)
         };
         let found = self.search_ended(xid, name, wanted).await?;

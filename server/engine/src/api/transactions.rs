@@ -169,6 +169,14 @@ impl LeaderCall for CommitRequest {
                 return Err(error);
             }
         }
+        let is_open =
+            |ledger: &Ledger| matches!(ledger.status(xid).state, protocol::State::Unknown | protocol::State::Active);
+        let former =
+            api.group.read(|ledger, _| api.agents.refuse_former_server(ledger, &branches).filter(|_| is_open(ledger)));
+        if let Some(reason) = former {
+            // The commit below then returns this outcome.
+            Box::pin(api.change(xid, internal::Request::Rollback { xid, reason })).await?;
+        }
         let stand_in = api.agents.stand_in(branches.iter().map(|listed| &listed.branch.resource));
         let commit = internal::Request::Commit { xid, branches, vote_timeout_ms, delegate, session, tenant };
         let mut status = api.change(xid, commit).await?;

@@ -5,12 +5,15 @@ use std::{io, mem, sync::Arc};
 use bytes::Bytes;
 use verdict_protocol::{
     DecodedSnapshot, LedgerSnapshot, LogTime, SagaRecord, Xid,
-    internal::{Applied, Event, VersionedEntry, add_tables, apply_versioned, check_table, encode_response, is_table},
+    internal::{
+        Applied, Event, VersionedEntry, add_tables, apply_versioned, check_table, encode_response, is_table,
+        take_ended_commits,
+    },
 };
 use verdict_raft_log::{DecodeError, Position, Section, StateMachine, internal::SectionFile};
 
 use super::{EventBuffer, Group, digests, tables::named_source};
-use crate::{History, saga_details};
+use crate::{History, commit_details, saga_details};
 
 /// The state machine of the replicated log. Besides the group, watchers and the history learn what each entry changed.
 #[derive(Debug)]
@@ -20,16 +23,17 @@ pub(crate) struct LedgerStateMachine {
     pub(crate) history: Option<Arc<dyn History>>,
 }
 
-type EndedSagas = Vec<(Xid, SagaRecord)>;
+/// The transactions that an entry has ended, and whose details the history keeps.
+struct Ended {
+    sagas: Vec<(Xid, SagaRecord)>,
+    /// With their encoded branches.
+    commits: Vec<(Xid, Vec<u8>)>,
+}
 
 impl Group {
     /// Applies an entry to the ledger and gives its changes to the coordinator. Returns the log time of the entry,
-    /// the rest of the result, and the sagas that it ended.
-    fn apply(
-        self: &Arc<Self>,
-        position: Position,
-        entry: &VersionedEntry,
-    ) -> io::Result<(LogTime, Applied, EndedSagas)> {
+    /// the rest of the result, and the transactions that it ended.
+    fn apply(self: &Arc<Self>, position: Position, entry: &VersionedEntry) -> io::Result<(LogTime, Applied, Ended)> {
         let mut state = self.lock();
         // Otherwise the coordinator would take the steps that another leader has called for its own.
         if state.coordinator.leads() && position.term > state.term {
@@ -68,11 +72,15 @@ impl Group {
         let changes = mem::take(&mut applied.changes);
         let sagas = state.ledger.take_ended_sagas();
         sagas.iter().for_each(|(xid, _)| state.web_requests.forget(*xid));
+        let commits = take_ended_commits(&mut state.ledger).into_iter();
+        let settings = state.ledger.settings();
+        let commits =
+            commits.filter_map(|(xid, it)| Some((xid, commit_details::for_history(&it, settings)?))).collect();
         self.handle_events(state, [Event::Applied { changes }]);
         if is_initialized != was_initialized {
             self.leadership_changed.notify_waiters();
         }
-        Ok((at, applied, sagas))
+        Ok((at, applied, Ended { sagas, commits }))
     }
 }
 
@@ -88,10 +96,11 @@ impl StateMachine for LedgerStateMachine {
         let failed = |error: io::Error| DecodeError::new(format!("the entry at {position} cannot be applied: {error}"));
         let entry = VersionedEntry::decode(&entry).map_err(io::Error::other).map_err(failed)?;
         let _blocks = self.group.prefetch_entry(&entry.entry.commands).await.map_err(failed)?;
-        let (at, applied, sagas) = self.group.apply(position, &entry).map_err(failed)?;
+        let (at, applied, Ended { sagas, commits }) = self.group.apply(position, &entry).map_err(failed)?;
         self.events.push(position, at, applied.transitions);
         if let Some(history) = &self.history {
             sagas.iter().for_each(|(xid, saga)| history.record_saga(*xid, saga_details::for_history(saga)));
+            commits.into_iter().for_each(|(xid, details)| history.record_branches(xid, details));
             history.record(position.index, at, applied.ended, applied.actions);
         }
         Ok(encode_response(&applied.answers))

@@ -19,7 +19,8 @@ use verdict_protocol::{
 };
 use verdict_raft_log::Replica;
 
-use crate::{group::Group, millis};
+use super::agents::{must_wait, recall};
+use crate::{History, group::Group, millis};
 
 /// When a branch without an outcome is looked up again.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -34,6 +35,7 @@ pub(super) struct LocalInquirer {
     resource: ResourceName,
     pub(super) group: Arc<Group>,
     pub(super) replica: Replica,
+    pub(super) history: Option<Arc<dyn History>>,
     random: Mutex<StdRng>,
     /// None for an `xa` resource.
     database: Option<Arc<dyn XaDatabase>>,
@@ -41,6 +43,8 @@ pub(super) struct LocalInquirer {
     unseen: Mutex<BTreeMap<BranchId, Duration>>,
     /// Why prepared branches could not be ended, and how often in a row.
     refusals: Mutex<BTreeMap<BranchId, (u32, String)>>,
+    /// What the history has about the branches of expired transactions.
+    recalled: Mutex<BTreeMap<BranchId, Option<Outcome>>>,
 }
 
 impl LocalInquirer {
@@ -56,10 +60,12 @@ impl LocalInquirer {
             resource,
             group,
             replica,
+            history: None,
             random: Mutex::new(random),
             database,
             unseen: Mutex::default(),
             refusals: Mutex::default(),
+            recalled: Mutex::default(),
         }
     }
 
@@ -68,6 +74,7 @@ impl LocalInquirer {
         let prepared: BTreeSet<BranchId> = sweep.held().map(|(branch, _)| branch).collect();
         self.unseen.lock().retain(|branch, _| prepared.contains(branch));
         self.refusals.lock().retain(|branch, _| prepared.contains(branch));
+        self.recalled.lock().retain(|branch, _| prepared.contains(branch));
         if prepared.is_empty() && sweep.error().is_none() && self.group.leads() {
             return every;
         }
@@ -98,6 +105,27 @@ impl LocalInquirer {
             // The coordinator needs the first answer of an `xa` resource, which has no record of ended branches.
             record.awaits_settling() && (is_clients_turn || self.database.is_none())
         })
+    }
+
+    /// The outcome of a branch that a restore has brought back after its transaction had expired.
+    async fn recall(&self, branch: BranchId) -> Option<Outcome> {
+        let is_forgotten = |ledger: &protocol::Ledger, _: &_| {
+            ledger.status(branch.xid).state == State::Expired
+                && ledger.instruction(branch) == protocol::Instruction::RollbackUnlisted
+        };
+        let history = self.history.as_deref().filter(|_| self.group.read(is_forgotten))?;
+        if let Some(known) = self.recalled.lock().get(&branch) {
+            return *known;
+        }
+        // After an error, the next inquiry tries again.
+        let outcome = recall(history, &self.group, &self.resource, branch).await.ok()?;
+        self.recalled.lock().insert(branch, outcome);
+        outcome
+    }
+
+    fn must_wait(&self, branch: BranchId) -> bool {
+        let found = self.database.as_ref().and_then(|database| database.failovers()?.last_mark());
+        self.group.read(|ledger, _| must_wait(ledger, &self.resource, found.as_ref(), branch))
     }
 
     async fn prefetch(&self, xid: Xid) -> Result<protocol::internal::Prefetch, InquiryError> {
@@ -133,6 +161,13 @@ impl Inquirer for LocalInquirer {
             return Ok(Instruction::Wait { retry_after: RETRY_AFTER });
         }
         let _blocks = self.prefetch(branch.xid).await?;
+        let stamp = || self.group.stamp().ok_or_else(|| unreachable("the cluster is not initialized"));
+        match self.recall(branch).await {
+            Some(Outcome::Committed) => return Ok(Instruction::Commit(stamp()?)),
+            Some(Outcome::Aborted) => return Ok(Instruction::Rollback(stamp()?)),
+            None if self.must_wait(branch) => return Ok(Instruction::Wait { retry_after: RETRY_AFTER }),
+            None => {}
+        }
         // A node that is no longer leader must not answer "wait".
         if self.group.read(|ledger, _| ledger.instruction(branch)) == protocol::Instruction::Wait {
             self.replica.read_barrier().await.map_err(|error| InquiryError::Unreachable(error.to_string()))?;
@@ -149,7 +184,7 @@ impl Inquirer for LocalInquirer {
             Some(_) => protocol::Instruction::Wait,
             None => return Err(unreachable("this node has too many calls")),
         };
-        let stamp = self.group.stamp().ok_or_else(|| unreachable("the cluster is not initialized"))?;
+        let stamp = stamp()?;
         Ok(match order {
             // The decision may have come while this task waited.
             _ if self.is_settled_by_others(branch) => Instruction::Wait { retry_after: RETRY_AFTER },
@@ -169,7 +204,9 @@ impl Inquirer for LocalInquirer {
     /// The leader may still record a presumed abort: the ledger would know a commit of a transaction that has not expired.
     async fn inquire_recorded(&self, branch: BranchId, held: Duration) -> Result<Option<Instruction>, InquiryError> {
         let instruction = self.inquire(branch, held).await?;
-        let may_follow = matches!(instruction, Instruction::Wait { .. }) || self.is_decided(branch.xid).await?;
+        let may_follow = matches!(instruction, Instruction::Wait { .. })
+            || self.is_decided(branch.xid).await?
+            || self.recall(branch).await.is_some();
         Ok(may_follow.then_some(instruction))
     }
 

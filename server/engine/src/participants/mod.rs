@@ -24,7 +24,7 @@ mod web_attempts;
 mod xa;
 
 pub(crate) use self::{
-    agents::{Agents, Checked, FOREIGN_BRANCHES, MAX_BRANCHES, SweepResult, SweepResults, waits},
+    agents::{Agents, Checked, FOREIGN_BRANCHES, MAX_BRANCHES, SweepResult, SweepResults, must_wait, waits},
     directory::Directory,
     dispatcher::Dispatcher,
     message::Message,

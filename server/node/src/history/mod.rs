@@ -5,7 +5,7 @@
 //!                             └─ full: drops transactions and records a gap
 //! ```
 //!
-//! The node never waits for its history, and no decision depends on it. sled acknowledges a write before it is on disk,
+//! The node never waits for its history, and no outcome depends on it. sled acknowledges a write before it is on disk,
 //! so a crash can lose the last records. The replicated log then delivers them again, or the history records a gap.
 
 mod packs;
@@ -27,7 +27,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
 use verdict_client::{AuditPage, AuditRecord, EndedTransaction, HistoryPage, HistoryQuery, LogTime, Xid};
-use verdict_engine::{History, HistoryEntry, HistoryFilter};
+use verdict_engine::{History, HistoryEntry, HistoryFilter, internal::DetailedPage};
 use verdict_protocol::ClusterVersion;
 
 use self::{
@@ -183,7 +183,15 @@ impl History for SledHistory {
     }
 
     fn record_saga(&self, xid: Xid, details: Vec<u8>) {
-        self.shared.queue.record_saga(xid, details);
+        self.shared.queue.record_details(xid, details);
+    }
+
+    fn record_branches(&self, xid: Xid, details: Vec<u8>) {
+        self.shared.queue.record_details(xid, details);
+    }
+
+    fn search_with_details(&self, query: HistoryQuery) -> BoxFuture<'_, Result<DetailedPage, String>> {
+        Box::pin(self.shared.read(move |rows| rows.search_with_details(&query)))
     }
 
     fn find(&self, since: LogTime, wanted: HistoryFilter) -> BoxFuture<'_, Result<Option<HistoryEntry>, String>> {

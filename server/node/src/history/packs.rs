@@ -126,6 +126,10 @@ impl Packs {
         Ok(removed)
     }
 
+    pub(super) fn first_key(&self) -> Result<Option<RowKey>, Error> {
+        Ok(self.0.first()?.and_then(|(key, stored)| Some(unpack(&key, &stored).first()?.0)))
+    }
+
     /// The rows from `start` on that contain these bytes, the last one first.
     pub(super) fn containing(&self, start: RowKey, bytes: &[u8]) -> impl Iterator<Item = Result<Bytes, Error>> {
         let finder = Finder::new(bytes);

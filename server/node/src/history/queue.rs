@@ -24,8 +24,8 @@ pub(super) struct Batch {
     /// earlier.
     pub(super) began: Option<Progress>,
     pub(super) ended: Vec<EndedTransaction>,
-    /// The details of the sagas among them.
-    pub(super) sagas: BTreeMap<Xid, Vec<u8>>,
+    /// The steps of the sagas among them, and the branches of the commits.
+    pub(super) details: BTreeMap<Xid, Vec<u8>>,
     pub(super) actions: Vec<AuditRecord>,
     /// The first and last time at which transactions may be missing.
     pub(super) gap: Option<(LogTime, LogTime)>,
@@ -44,8 +44,8 @@ pub(super) struct Queue {
 #[derive(Debug, Default)]
 struct Waiting {
     next: Batch,
-    /// The details of sagas whose entry is recorded next.
-    sagas: BTreeMap<Xid, Vec<u8>>,
+    /// The details of transactions whose entry is recorded next.
+    details: BTreeMap<Xid, Vec<u8>>,
     bytes: usize,
     /// The progress of the last batch taken.
     taken: Progress,
@@ -67,27 +67,27 @@ impl Queue {
         }
     }
 
-    pub(super) fn record_saga(&self, xid: Xid, details: Vec<u8>) {
-        self.waiting.lock().sagas.insert(xid, details);
+    pub(super) fn record_details(&self, xid: Xid, details: Vec<u8>) {
+        self.waiting.lock().details.insert(xid, details);
     }
 
     /// Adds the transactions that a log entry has ended, and its actions. Transactions that do not fit become a gap.
     pub(super) fn record(&self, index: u64, at: LogTime, ended: Vec<EndedTransaction>, actions: Vec<AuditRecord>) {
         let mut waiting = self.waiting.lock();
-        let mut sagas = mem::take(&mut waiting.sagas);
+        let mut all_details = mem::take(&mut waiting.details);
         if waiting.closed {
             return;
         }
         let was_empty = waiting.next.is_empty();
         waiting.next.actions.extend(actions);
         for transaction in ended {
-            let details = sagas.remove_entry(&transaction.xid);
+            let details = all_details.remove_entry(&transaction.xid);
             let size = transaction.size() + details.as_ref().map_or(0, |(_, details)| details.len());
             if waiting.bytes + size > self.max_bytes {
                 waiting.next.add_gap(at, at);
             } else {
                 waiting.bytes += size;
-                waiting.next.sagas.extend(details);
+                waiting.next.details.extend(details);
                 waiting.next.ended.push(transaction);
             }
         }

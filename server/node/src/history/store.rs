@@ -7,6 +7,7 @@
 //!   gaps       first_ms · last_ms    empty
 //!   audit      log index · place     what an operator or admin has done, as a protobuf message
 //!   (default)  "progress"            log index · log time: up to there each ended transaction is recorded or in a gap
+//!   (default)  "dropped"             log time: rows up to there have been removed
 //! ```
 
 use std::{
@@ -24,7 +25,7 @@ use verdict_client::{
     AuditPage, AuditRecord, EndedTransaction, HistoryPage, HistoryQuery, Key, LogTime, Xid,
     wire::{FromWire as _, ToWire as _, millis},
 };
-use verdict_engine::{HistoryEntry, HistoryFilter};
+use verdict_engine::{HistoryEntry, HistoryFilter, internal::DetailedPage};
 use verdict_proto::v1;
 
 use super::{
@@ -39,6 +40,7 @@ const FLUSH_INTERVAL_MS: u64 = 1_000;
 /// How long to wait while another process holds the lock on the database.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const PROGRESS: &str = "progress";
+const DROPPED: &str = "dropped";
 /// How long the audit is kept. It is small.
 const KEEP_AUDIT: Duration = Duration::from_secs(400 * 24 * 3_600);
 /// Gaps that are at most this far apart are merged.
@@ -48,7 +50,7 @@ const MERGE_GAPS_MS: u64 = 60_000;
 #[derive(prost::Message)]
 struct MoreFields {
     #[prost(bytes = "vec", tag = "900")]
-    saga: Vec<u8>,
+    details: Vec<u8>,
 }
 
 #[derive(Debug)]
@@ -68,6 +70,7 @@ pub(super) struct Rows {
     ended: Packs,
     gaps: Tree,
     audit: Tree,
+    default: Tree,
 }
 
 impl Store {
@@ -104,8 +107,12 @@ impl Store {
         }
         let config = Config::new().path(folder).mode(Mode::LowSpace).cache_capacity(CACHE_BYTES);
         let db = config.flush_every_ms(Some(FLUSH_INTERVAL_MS)).open()?;
-        let rows =
-            Rows { ended: Packs(db.open_tree("rows")?), gaps: db.open_tree("gaps")?, audit: db.open_tree("audit")? };
+        let rows = Rows {
+            ended: Packs(db.open_tree("rows")?),
+            gaps: db.open_tree("gaps")?,
+            audit: db.open_tree("audit")?,
+            default: Tree::clone(&db),
+        };
         // Reading every row also detects damage.
         let size = rows.ended.measure()?;
         let (index, at) = match db.get(PROGRESS)? {
@@ -128,7 +135,7 @@ impl Store {
 
     /// Writes a batch, its progress last: if a crash loses the progress, the same transactions are written again.
     pub(super) fn write(&mut self, batch: Batch) -> Result<(), Error> {
-        let Batch { began, ended, mut sagas, actions, gap, progress } = batch;
+        let Batch { began, ended, mut details, actions, gap, progress } = batch;
         if let Some(began) = began.filter(|began| began.index > self.progress.index) {
             self.add_gap(self.progress.at, began.at)?;
         }
@@ -136,7 +143,7 @@ impl Store {
             self.add_gap(first, last)?;
         }
         let row = |ended: EndedTransaction| {
-            let more = MoreFields { saga: sagas.remove(&ended.xid).unwrap_or_default() };
+            let more = MoreFields { details: details.remove(&ended.xid).unwrap_or_default() };
             let key = key(ended.ended_at, Some(ended.xid));
             let mut row = ended.to_wire().encode_to_vec();
             row.extend(more.encode_to_vec());
@@ -181,7 +188,12 @@ impl Store {
         let mut excess = self.size - Size { rows: self.limits.rows, bytes: self.limits.bytes };
         // A release without this limit may have stored far more. That shrinks as new rows arrive, so an upgrade deletes nothing.
         excess.bytes = excess.bytes.min(2 * added.bytes);
-        self.size = self.size - self.rows.ended.remove_first(excess, &key(oldest, None))?;
+        let removed = self.rows.ended.remove_first(excess, &key(oldest, None))?;
+        self.size = self.size - removed;
+        if removed != Size::default() {
+            let first_kept = self.rows.ended.first_key()?.map_or(now.as_millis(), |key| pair(&key).0);
+            self.db.insert(DROPPED, &first_kept.to_be_bytes())?;
+        }
         while let Some((key, _)) = self.rows.gaps.first()? {
             if pair(&key).1 >= oldest.as_millis() {
                 break;
@@ -234,6 +246,21 @@ impl Rows {
     }
 
     pub(super) fn search(&self, query: &HistoryQuery) -> Result<HistoryPage, Error> {
+        self.read_page(query, |_| {})
+    }
+
+    pub(super) fn search_with_details(&self, query: &HistoryQuery) -> Result<DetailedPage, Error> {
+        let mut details = Vec::new();
+        let mut page =
+            self.read_page(query, |row| details.push(MoreFields::decode(row).unwrap_or_default().details))?;
+        // Read last, because rows may have been removed meanwhile.
+        let dropped = self.default.get(DROPPED)?.map(|value| LogTime::from_millis(pair(&value).0));
+        page.gaps.extend(dropped.filter(|_| !page.more).map(|until| (LogTime::default(), until)));
+        Ok((page, details))
+    }
+
+    /// Calls `take` with each row of the page.
+    fn read_page(&self, query: &HistoryQuery, mut take: impl FnMut(&[u8])) -> Result<HistoryPage, Error> {
         let limit = usize::try_from(query.limit).unwrap_or(usize::MAX);
         let since = query.since.unwrap_or_default();
         let until = query.until.map(|until| key(until, None));
@@ -245,11 +272,13 @@ impl Rows {
             return Ok(page);
         }
         for row in self.ended.read_back(start, end)? {
-            let Some(transaction) = decode(&row?).filter(|transaction| matches(query, transaction)) else { continue };
+            let row = row?;
+            let Some(transaction) = decode(&row).filter(|transaction| matches(query, transaction)) else { continue };
             if page.transactions.len() == limit {
                 page.more = true;
                 break;
             }
+            take(&row);
             page.transactions.push(transaction);
         }
         let oldest = page.transactions.last().filter(|_| page.more).map_or(since, |last| last.ended_at).as_millis();
@@ -272,9 +301,9 @@ impl Rows {
     ) -> Result<Option<HistoryEntry>, Error> {
         for row in self.ended.containing(key(since, None), name) {
             let row = row?;
-            let saga = MoreFields::decode(&*row).unwrap_or_default().saga;
-            if let Some(ended) = decode(&row).filter(|ended| wanted(ended, &saga)) {
-                return Ok(Some((ended, saga)));
+            let details = MoreFields::decode(&*row).unwrap_or_default().details;
+            if let Some(ended) = decode(&row).filter(|ended| wanted(ended, &details)) {
+                return Ok(Some((ended, details)));
             }
         }
         Ok(None)

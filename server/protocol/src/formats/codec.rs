@@ -130,6 +130,7 @@ fn place(command: Command) -> Place {
         Command::RecordIdentity { resource, identity } => {
             return Place::Operation(Operation::RecordIdentity(resource, identity));
         }
+        Command::RecordServer(record) => return Place::Operation(Operation::RecordServer(record)),
         Command::Thaw(thaw) => return Place::Operation(Operation::Thaw(thaw)),
         Command::SetVersion { note, configured } => return Place::SetVersion(SetVersion { note, configured }),
         Command::Remark { .. } => return Place::Remarks,
@@ -173,6 +174,7 @@ fn read_operation(operation: Operation) -> Command {
         Operation::AdvanceRestore { stage, note, summary } => Command::AdvanceRestore { stage, note, summary },
         Operation::AbortAbandoned(branch) => Command::AbortAbandoned { branch },
         Operation::RecordIdentity(resource, identity) => Command::RecordIdentity { resource, identity },
+        Operation::RecordServer(record) => Command::RecordServer(record),
         Operation::Thaw(thaw) => Command::Thaw(thaw),
     }
 }

@@ -25,7 +25,7 @@ use crate::{
     BranchId, BranchNumber, ClusterId, ClusterVersion, Conclusion, DecodeError, Fingerprint, Instance, Key,
     ListedBranch, LogTime, NewBranch, OperatorNote, Reason, Remark, Resolution, ResourceName, RestoreStage, SagaPlan,
     Secret, SessionName, SessionRef, Settings, SettledItem, StepOutput, TenantName, Thaw, Timeouts, Vote, Xid,
-    internal::KnownIdentity,
+    internal::{KnownIdentity, ServerRecord},
 };
 
 /// A change of the ledger, as cluster versions 4 and 5 store it.
@@ -135,6 +135,9 @@ pub enum Operation {
     /// Needs cluster version 7.
     #[doc(hidden)]
     RecordIdentity(ResourceName, KnownIdentity),
+    /// Needs cluster version 8.
+    #[doc(hidden)]
+    RecordServer(Box<ServerRecord>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,6 +14,7 @@
 //!   "open-part-HASH", "remarks-part-HASH"   a large part of an `XidMap`: written and sent once for each change
 //!   "restore-at-INDEX"    the frozen window and the thawed transactions, if the cluster was restored
 //!   "identities-at-INDEX"   from version 7, the identities of databases, if there are any
+//!   "servers-at-INDEX", "losses-INDEX"   from version 8, their servers, and the commits that were lost up to this index
 //! ```
 //!
 //! The store never writes a known name again, so names end with the cluster version (".v5"). Those that the releases of
@@ -32,7 +33,7 @@ use super::{
 use crate::{
     BranchId, ClusterId, ClusterVersion, Ledger, LogTime, OpenTransaction, Outcome, Phase, Remark, Secret, Settings,
     Xid,
-    ledger::{clocks::Clocks, keys, sessions::Sessions},
+    ledger::{clocks::Clocks, failovers::Failovers, keys, sessions::Sessions},
     sealed::{AnyTable, Source, is_table},
 };
 
@@ -48,6 +49,8 @@ const REMARKS: &str = "remarks-at-";
 const OPEN_PART: &str = "open-part-";
 const REMARKS_PART: &str = "remarks-part-";
 const IDENTITIES: &str = "identities-at-";
+const SERVERS: &str = "servers-at-";
+const LOSSES: &str = "losses-";
 const RESTORE: &str = "restore-at-";
 
 /// Encodes a section when its bytes are needed. A section that the store or the peer has already is never encoded.
@@ -105,6 +108,7 @@ impl Ledger {
             sessions: self.sessions.clone(),
             remarks: self.remarks.clone(),
             identities: self.identities.clone(),
+            failovers: self.failovers.clone(),
             restored: self.restored.clone(),
             ..Self::default()
         })
@@ -200,6 +204,14 @@ impl LedgerSnapshot {
         let identities = ledger.identities;
         if !identities.is_empty() {
             sections.push((format!("{IDENTITIES}{index}"), Box::new(move || codec::encode(format, &identities))));
+        }
+        let Failovers { servers, losses, losses_index } = ledger.failovers;
+        if !servers.is_empty() {
+            sections.push((format!("{SERVERS}{index}"), Box::new(move || codec::encode(format, &servers))));
+        }
+        if !losses.is_empty() {
+            let body = move || codec::encode(format, &(losses_index, losses));
+            sections.push((format!("{LOSSES}{losses_index}"), Box::new(body)));
         }
         if cluster_version > ClusterVersion::V4 {
             sections.extend(ledger.open.take_sections(OPEN_PART, at, format));
@@ -325,6 +337,10 @@ impl Ledger {
             lists.into_iter().for_each(|(xid, list)| self.remarks.insert(xid, list.into()));
         } else if name.starts_with(IDENTITIES) {
             self.identities = decode_whole(body)?;
+        } else if name.starts_with(SERVERS) {
+            self.failovers.servers = decode_whole(body)?;
+        } else if name.starts_with(LOSSES) {
+            (self.failovers.losses_index, self.failovers.losses) = decode_whole(body)?;
         } else if name.starts_with(AUDIT) {
             self.audit = Arc::new(decode_whole(body)?);
         } else if let Some(number) = number_of(name, KEYS) {

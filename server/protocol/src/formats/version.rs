@@ -23,13 +23,17 @@ impl ClusterVersion {
     /// The ledger records the identity of each database, and whether it awaits a confirmation. A saga with equal JSON is a
     /// repeat, and a refusal names its step.
     pub const V7: Self = Self(7);
+    /// The ledger records the servers of each database, and the commits that were lost between them.
+    pub const V8: Self = Self(8);
     /// The highest version that this program supports.
-    pub const HIGHEST: Self = Self::V7;
+    pub const HIGHEST: Self = Self::V8;
 
     /// The version with this number. None if this program does not support it.
     #[must_use]
     pub fn new(number: u32) -> Option<Self> {
-        [Self::V1, Self::V4, Self::V5, Self::V6, Self::V7].into_iter().find(|version| version.number() == number)
+        [Self::V1, Self::V4, Self::V5, Self::V6, Self::V7, Self::V8]
+            .into_iter()
+            .find(|version| version.number() == number)
     }
 
     #[must_use]

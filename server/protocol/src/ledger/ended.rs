@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Ledger, Phase, Step};
-use crate::{EndedTransaction, Xid};
+use crate::{ClusterVersion, EndedTransaction, Outcome, Xid};
 
 impl Ledger {
     /// Records that a decided transaction ends with the entry that is being applied.
@@ -45,6 +45,9 @@ impl Ledger {
                 }
             }
         };
+        if ended.outcome == Outcome::Committed && !is_saga && self.version >= ClusterVersion::V8 {
+            self.ended_commits.extend(self.open.get(&xid).map(|open| (xid, Arc::clone(open))));
+        }
         self.ended.push(ended);
     }
 }

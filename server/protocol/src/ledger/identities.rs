@@ -17,7 +17,7 @@ pub struct KnownIdentity {
     pub number: u64,
     /// The identity that was found last.
     pub found: String,
-    /// Whether the identity has changed since an admin last confirmed it, even if it has changed back.
+    /// Whether the identity has changed since it was last confirmed, even if it has changed back.
     pub is_doubted: bool,
     /// The last confirmation that took effect. It clears no later doubt.
     pub used_confirmation: Option<String>,
@@ -36,12 +36,18 @@ impl Ledger {
         if identity.number != self.identities.get(resource).map_or(1, |known| known.number + 1) {
             return Err(Refusal::Mismatch);
         }
-        self.identities.insert(resource.clone(), identity.clone());
+        let known = self.identities.insert(resource.clone(), identity.clone());
+        if known.is_some_and(|known| known.used_confirmation != identity.used_confirmation) {
+            self.confirm_losses(resource);
+        }
         self.forget_removed_databases();
         Ok(())
     }
 
     pub(super) fn forget_removed_databases(&mut self) {
-        self.identities.retain(|name, _| ResourceKind::of(name, &self.settings).is_some_and(ResourceKind::is_database));
+        let is_database =
+            |name: &ResourceName| ResourceKind::of(name, &self.settings).is_some_and(ResourceKind::is_database);
+        self.identities.retain(|name, _| is_database(name));
+        self.failovers.retain(self.index, is_database);
     }
 }

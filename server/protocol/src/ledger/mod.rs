@@ -11,6 +11,7 @@ pub(crate) mod bucket;
 pub(crate) mod clocks;
 mod deciding;
 mod ended;
+pub(crate) mod failovers;
 pub(crate) mod fingerprint;
 pub(crate) mod identities;
 mod key_bucket;
@@ -80,6 +81,7 @@ pub struct Ledger {
     pub(crate) sessions: Sessions,
     pub(crate) remarks: Remarks,
     pub(crate) identities: identities::Identities,
+    pub(crate) failovers: failovers::Failovers,
     /// None unless the cluster was restored from a backup.
     pub(crate) restored: Option<Arc<Restore>>,
     /// Transactions whose list of branches is not closed: any resource may still join them.
@@ -95,6 +97,8 @@ pub struct Ledger {
     pub(crate) long_results: Vec<(Xid, Vec<StepResult>)>,
     /// Sagas that the last entry ended. They are not part of the replicated state either.
     pub(crate) ended_sagas: Vec<(Xid, SagaRecord)>,
+    /// The same for other transactions that have committed, from cluster version 8.
+    pub(crate) ended_commits: Vec<(Xid, Arc<OpenTransaction>)>,
 }
 
 /// The result of applying one entry.
@@ -158,6 +162,7 @@ impl Ledger {
         self.at = self.at.max(at);
         self.long_results.clear();
         self.ended_sagas.clear();
+        self.ended_commits.clear();
     }
 
     pub(crate) fn end_entry(&mut self, mut applied: Applied) -> Applied {
@@ -262,6 +267,7 @@ impl Ledger {
             }
             Command::AdvanceRestore { stage, note, summary } => self.advance_restore(*stage, note, summary, changes),
             Command::RecordIdentity { resource, identity } => self.record_identity(resource, identity),
+            Command::RecordServer(record) => self.record_server(record),
             Command::Thaw(thaw) => self.apply_thaw(thaw, changes),
             // A repeat: the version of its entry is in force.
             Command::SetVersion { .. } => Ok(()),

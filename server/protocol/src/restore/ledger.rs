@@ -214,6 +214,7 @@ impl Ledger {
             | Command::ChangeSettings { .. }
             | Command::Audit { .. }
             | Command::RecordIdentity { .. }
+            | Command::RecordServer(_)
             | Command::AdvanceRestore { .. }
             | Command::Thaw(_)
             | Command::SetVersion { .. }

@@ -170,6 +170,7 @@ impl Prefetch {
             | Command::ChangeSettings { .. }
             | Command::Audit { .. }
             | Command::RecordIdentity { .. }
+            | Command::RecordServer(_)
             | Command::AdvanceRestore { .. }
             | Command::SetVersion { .. } => return,
         };

@@ -165,6 +165,7 @@ impl Oracle {
             | Command::ChangeSettings { .. }
             | Command::Audit { .. }
             | Command::RecordIdentity { .. }
+            | Command::RecordServer(_)
             | Command::RecordClockOffset { .. } => return,
             Command::Submit { .. } => panic!("this model has no sagas"),
             Command::AbortAbandoned { .. }
@@ -202,6 +203,7 @@ impl Oracle {
             | Command::ChangeSettings { .. }
             | Command::Audit { .. }
             | Command::RecordIdentity { .. }
+            | Command::RecordServer(_)
             | Command::RecordClockOffset { .. }
             | Command::AdvanceRestore { .. }
             | Command::Thaw(_)

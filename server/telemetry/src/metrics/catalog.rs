@@ -39,7 +39,16 @@ pub const METRICS: &[Metric] = &[
     gauge("settle_backlog", &["resource"], "Branches that have not voted or not acknowledged the outcome"),
     gauge("database_unconfigured", &["resource"], "1 if this node has no connection string for the database"),
     gauge("database_unreachable", &["resource"], "1 if this node leads and cannot read the database"),
-    gauge("database_identity_unconfirmed", &["resource"], "1 if this node leads and the database has a new identity"),
+    gauge(
+        "database_identity_unconfirmed",
+        &["resource"],
+        "1 if this node leads and the database has a new identity that waits for an admin",
+    ),
+    gauge(
+        "database_lost_commits",
+        &["resource"],
+        "Commits that are lost or unclear after a failover or restore, until an admin confirms",
+    ),
     gauge("database_prepared_oldest_seconds", &["resource"], "How long the leader has seen the oldest branch prepared"),
     gauge("database_lock_wait_seconds", &["resource"], "The longest current wait for a lock, if this node leads"),
     counter("deadlocks", &[], "Transactions that this node has aborted to end deadlocks across databases"),
@@ -118,6 +127,12 @@ pub const ALERTS: &[Alert] = &[
         expression: "max by (resource) (verdict_database_identity_unconfirmed) > 0",
         lasts: "0m",
         summary: "A database was failed over or restored. `verdict doctor` shows the command that confirms it.",
+    },
+    Alert {
+        name: "VerdictLostCommits",
+        expression: "max by (resource) (verdict_database_lost_commits) > 0",
+        lasts: "0m",
+        summary: "A database has lost {{ $value }} commits, or may have. `verdict resource losses` lists them.",
     },
     Alert {
         name: "VerdictDatabaseLocks",

@@ -15,7 +15,9 @@ use verdict_client::{
     AuditPage, AuditRecord, BranchId, Conclusion, EndedTransaction, HistoryPage, HistoryQuery, LogTime, ResourceName,
     Xid,
 };
-use verdict_engine::{Environment, History, HistoryEntry, HistoryFilter, Participants, Transport, WebService};
+use verdict_engine::{
+    Environment, History, HistoryEntry, HistoryFilter, Participants, Transport, WebService, internal::DetailedPage,
+};
 use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Voted};
 use verdict_raft_log::{
     NodeId, PeerLink,
@@ -233,6 +235,14 @@ impl History for MeasuredHistory {
 
     fn record_saga(&self, xid: Xid, details: Vec<u8>) {
         self.inner.record_saga(xid, details);
+    }
+
+    fn record_branches(&self, xid: Xid, details: Vec<u8>) {
+        self.inner.record_branches(xid, details);
+    }
+
+    fn search_with_details(&self, query: HistoryQuery) -> BoxFuture<'_, Result<DetailedPage, String>> {
+        self.inner.search_with_details(query)
     }
 
     fn find(&self, since: LogTime, wanted: HistoryFilter) -> BoxFuture<'_, Result<Option<HistoryEntry>, String>> {

@@ -381,6 +381,7 @@ async fn with_tls_each_visitor_has_the_rights_of_its_token() {
         "/resources",
         "/cluster",
         "/audit",
+        "/losses",
         &transaction,
     ] {
         assert_eq!(forms(&reader, path), 0, "{path}: a reader sees no form");

@@ -74,8 +74,8 @@ async fn assert_reported_in_time(cluster: &Cluster, identity: &str, promoted: In
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs PostgreSQL"]
-async fn after_a_failover_under_load_decided_branches_end_and_one_command_frees_the_rest() {
-    let mut primary = PostgresServer::start(&["max_prepared_transactions=60", "track_commit_timestamp=on"]).await;
+async fn after_a_failover_under_load_nobody_is_needed_until_the_former_primary_returns() {
+    let mut primary = PostgresServer::start(&["max_prepared_transactions=60"]).await;
     let standby = primary.start_standby().await;
     primary.replicate_synchronously().await;
     let dsn = format!(
@@ -99,18 +99,17 @@ async fn after_a_failover_under_load_decided_branches_end_and_one_command_frees_
             }
         }
     };
-    let (_, promoted) = tokio::join!(join_all((0..6).map(work)), async {
+    tokio::join!(join_all((0..6).map(work)), async {
         cluster.wait_for("transfers commit", |_| committed.lock().len() > 50).await;
         primary.kill();
         standby.promote().await;
-        let promoted = Instant::now();
         let before = committed.lock().len();
         cluster.wait_for("transfers commit again", |_| committed.lock().len() > before + 50).await;
         stop.store(true, Ordering::Relaxed);
-        promoted
     });
-    assert_reported_in_time(&cluster, &identity, promoted).await;
-    let orphan = prepare_orphan(&cluster, &standby).await;
+    let confirmed = format!("confirmed the identity {identity}");
+    cluster.wait_for("the leader confirms the identity", |it| it.logs().contains(&confirmed)).await;
+    prepare_orphan(&cluster, &standby).await;
     cluster
         .wait_for("all transactions end without an operator", |_| {
             let metrics = http(&cluster.http[&1], "GET /metrics", &[], "").body;
@@ -118,13 +117,6 @@ async fn after_a_failover_under_load_decided_branches_end_and_one_command_frees_
         })
         .await;
 
-    wait_for_finding(&cluster, "a branch has held its locks").await;
-    assert!(metric(&cluster, "prepared_oldest_seconds", "bank") > 0.0);
-    assert!(stderr(&cluster.run(1, &["resource", "confirm", "bank", "4711/2"])).contains(&identity));
-    assert!(!cluster.run(1, &["resource", "confirm", "wallet", &identity]).status.success());
-    assert!(standby.prepared().await.contains(&orphan));
-    let confirmed = cluster.run(1, &["resource", "confirm", "bank", &identity]);
-    assert!(confirmed.status.success(), "{}", stderr(&confirmed));
     cluster.wait_until("the orphan is rolled back", async || standby.prepared().await.is_empty()).await;
     cluster.wait_for("doctor finds nothing", |_| cluster.run(1, &["doctor"]).status.success()).await;
     let rows = texts(&client, "SELECT xid FROM moved ORDER BY xid").await;
@@ -184,7 +176,9 @@ async fn confirm_after_switchover(product: Product) {
     old.root("").await.query_drop("SET GLOBAL read_only = ON").await.unwrap();
     assert_reported_in_time(&cluster, &identity, Instant::now()).await;
     wait_for_finding(&cluster, "a branch has held its locks").await;
+    assert!(metric(&cluster, "prepared_oldest_seconds", "bank") > 0.0);
     assert!(stderr(&cluster.run(1, &["resource", "confirm", "bank", "4711/2"])).contains(&identity));
+    assert!(!cluster.run(1, &["resource", "confirm", "wallet", &identity]).status.success());
     assert_eq!(new.prepared().await, 1);
     let confirmed = cluster.run(1, &["resource", "confirm", "bank", &identity]);
     assert!(confirmed.status.success(), "{}", stderr(&confirmed));

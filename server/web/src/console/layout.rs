@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use maud::{DOCTYPE, Markup, html};
-use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+pub(super) use verdict_support::format::format_time as timestamp;
 use verdict_support::format::{format_duration, format_number};
 
 use super::page::Page;
@@ -106,13 +106,6 @@ pub(super) fn deadline(left_ms: u64) -> Markup {
 pub(super) fn ago(at_ms: u64) -> Markup {
     let passed = now_ms().saturating_sub(at_ms);
     html! { time datetime=(timestamp(at_ms)) title=(timestamp(at_ms)) { (span(passed)) " ago" } }
-}
-
-/// In the form of RFC 3339.
-pub(super) fn timestamp(at_ms: u64) -> String {
-    let at = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(at_ms);
-    // Fails only for years that have more than four digits.
-    at.format(&Rfc3339).unwrap_or_default()
 }
 
 /// A state or an outcome, in its color.

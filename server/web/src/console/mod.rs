@@ -12,6 +12,7 @@ mod layout;
 mod list;
 mod live;
 mod login;
+mod losses;
 mod outbox;
 mod overview;
 mod page;
@@ -51,6 +52,7 @@ pub(crate) fn router() -> Router<Site> {
         .route("/sagas/find", get(saga::find))
         .route("/outbox", get(outbox::show).post(outbox::redrive))
         .route("/resources", get(cluster::resources))
+        .route("/losses", get(losses::show))
         .route("/cluster", get(cluster::show))
         .route("/settings", get(cluster::settings))
         .route("/audit", get(cluster::audit))

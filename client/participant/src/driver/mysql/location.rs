@@ -5,7 +5,7 @@ use crate::{driver::Row, xa::Location};
 
 /// The `server` of a [`Location`]. All SDKs have this text. Only newer versions of MariaDB have a variable with an id, but
 /// the last part of a UUID is the same for the life of every server.
-const SERVER: &str = "CONCAT(@@hostname, ', port ', @@port, ', id ', RIGHT(UUID(), 12))";
+pub(crate) const SERVER: &str = "CONCAT(@@hostname, ', port ', @@port, ', id ', RIGHT(UUID(), 12))";
 
 pub(crate) async fn locate<C: MysqlConnection>(connection: &mut C) -> Result<Location, C::Error> {
     Ok(locate_after(connection, "").await?.0)

@@ -48,6 +48,8 @@ pub struct SessionBranch<D: Driver> {
     access: AccessMode,
     /// The connection's number on the server.
     connection: u32,
+    /// The server, if the cluster reads it in the vote.
+    server: Option<String>,
     begun: Instant,
     state: Mutex<BranchState<D>>,
 }
@@ -94,7 +96,7 @@ impl<D: Driver> SessionBranch<D> {
         };
         let is_named = access == AccessMode::ReadWrite && database.locations.name_for(transaction).is_some();
         let row = if is_named { format!("{}; ", database.table.insert(&xa_name, true)) } else { String::new() };
-        let (state, connection) = BranchState::begin(database, &begin, &row).await?;
+        let (state, connection, server) = BranchState::begin(database, &begin, &row).await?;
         // Add the branch only now: if beginning failed, the transaction can continue without it, or try again.
         transaction.add(database.resource.clone(), Bytes::new()).map_err(Problem::Enlist)?;
         let begun = Instant::now();
@@ -104,6 +106,7 @@ impl<D: Driver> SessionBranch<D> {
             xa_name,
             access,
             connection,
+            server: transaction.sends_origins().then_some(server),
             begun,
             state: Mutex::new(state),
         });
@@ -126,8 +129,12 @@ impl<D: Driver> SessionBranch<D> {
 
 impl<D: Driver> BranchState<D> {
     /// Takes a connection from the pool and runs the statements on it. The same packet reads where it leads.
-    /// Also returns the connection's number.
-    async fn begin(database: &Resource<D>, statements: &str, row: &str) -> Result<(Self, u32), Problem<D::Error>> {
+    /// Also returns the connection's number and its server.
+    async fn begin(
+        database: &Resource<D>,
+        statements: &str,
+        row: &str,
+    ) -> Result<(Self, u32, String), Problem<D::Error>> {
         let mut dead = 0;
         loop {
             let mut state =
@@ -148,7 +155,7 @@ impl<D: Driver> BranchState<D> {
                     let id = connection.session_id().or_else(|| rows.last()?.parse(0)).unwrap_or(0);
                     state.rollbacks_before = procedures::count(&rows);
                     state.stage = BranchStage::Open;
-                    return Ok((state, id));
+                    return Ok((state, id, location.server));
                 }
                 // The connection has died in the pool.
                 Err(error) if error_code(&error).is_none() && dead < MAX_DEAD_CONNECTIONS => dead += 1,
@@ -300,9 +307,14 @@ impl<D: Driver> LocalBranch for SessionBranch<D> {
         }
     }
 
-    /// The connection's number, for operators. The agent reads it from the branch's row.
+    /// The connection's number, for operators, and its server. The agent reads the number from the branch's row.
     fn payload(&self) -> Option<Bytes> {
-        (self.access == AccessMode::ReadWrite).then(|| self.connection.to_string().into())
+        let server = self.server.as_ref().map(|server| format!("@{server}")).unwrap_or_default();
+        (self.access == AccessMode::ReadWrite).then(|| format!("{}{server}", self.connection).into())
+    }
+
+    async fn discard_connection(&self) {
+        self.state.lock().await.close().await;
     }
 
     fn conflict_code(&self, error: &(dyn std::error::Error + 'static)) -> Option<String> {

@@ -5,13 +5,17 @@ use std::{fmt, str::FromStr};
 
 use bytes::Bytes;
 
-/// `734@7312345678901234567/1`: transaction 734 of timeline 1 of that system.
+use crate::xa::failovers::fork::Stage;
+
+/// `734@7312345678901234567/1`: transaction 734 of timeline 1 of that system. `+` and a [`Stage`] may follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Evidence {
     pub(crate) xid8: u64,
     /// `system_identifier` of `pg_control_system()`. Release 0.1.0 wrote none: `734@1`.
     pub(crate) system: Option<i64>,
     pub(crate) timeline: u32,
+    /// Nodes read it from cluster version 8.
+    pub(crate) stage: Option<Stage>,
 }
 
 impl Evidence {
@@ -30,7 +34,8 @@ impl fmt::Display for Evidence {
         match self.system {
             Some(system) => write!(f, "{}@{system}/{}", self.xid8, self.timeline),
             None => write!(f, "{}@{}", self.xid8, self.timeline),
-        }
+        }?;
+        self.stage.map_or(Ok(()), |stage| write!(f, "+{stage}"))
     }
 }
 
@@ -39,11 +44,13 @@ impl FromStr for Evidence {
 
     fn from_str(text: &str) -> Result<Self, ()> {
         let (xid8, of) = text.split_once('@').ok_or(())?;
+        let (of, stage) = of.split_once('+').map_or((of, None), |(of, stage)| (of, Some(stage)));
         let (system, timeline) = of.split_once('/').map_or((None, of), |(system, timeline)| (Some(system), timeline));
         Ok(Self {
             xid8: xid8.parse().map_err(drop)?,
             system: system.map(str::parse).transpose().map_err(drop)?,
             timeline: timeline.parse().map_err(drop)?,
+            stage: stage.map(str::parse).transpose()?,
         })
     }
 }
@@ -72,6 +79,7 @@ mod tests {
         transaction: String,
         system: String,
         timeline: String,
+        position: Option<String>,
         payload: String,
     }
 
@@ -79,11 +87,12 @@ mod tests {
     fn evidence_matches_the_vectors_of_all_clients() {
         let vectors: Vectors =
             serde_json::from_str(include_str!("../../../../../sdk/vectors.json")).expect("the vectors are valid");
-        for Vector { transaction, system, timeline, payload } in vectors.evidence {
+        for Vector { transaction, system, timeline, position, payload } in vectors.evidence {
             let evidence = Evidence {
                 xid8: transaction.parse().expect("the transaction is a number"),
                 system: Some(system.parse().expect("the system is a number")),
                 timeline: timeline.parse().expect("the timeline is a number"),
+                stage: position.map(|position| position.parse().expect("the position is valid")),
             };
             assert_eq!(evidence.to_bytes(), payload);
             assert_eq!(Evidence::parse(payload.as_bytes()), Some(evidence));
@@ -107,10 +116,27 @@ mod tests {
 
     #[test]
     fn only_written_evidence_is_parsed() {
-        let evidence = Evidence { xid8: 7 << 32 | 734, system: Some(7_312_345_678_901_234_567), timeline: 3 };
+        let evidence = Evidence {
+            xid8: 7 << 32 | 734,
+            system: Some(7_312_345_678_901_234_567),
+            timeline: 3,
+            stage: Some(Stage { position: 9 << 32, started_ms: 5 }),
+        };
         assert_eq!(Evidence::parse(&evidence.to_bytes()), Some(evidence));
-        assert_eq!(Evidence::parse(b"734@1"), Some(Evidence { xid8: 734, system: None, timeline: 1 }));
-        for other in ["", "734", "@", "734@", "734@/1", "-1@1/1", "734@1/1/1", "734@1/4294967296", "5.00"] {
+        assert_eq!(Evidence::parse(b"734@1"), Some(Evidence { xid8: 734, system: None, timeline: 1, stage: None }));
+        for other in [
+            "",
+            "734",
+            "@",
+            "734@",
+            "734@/1",
+            "-1@1/1",
+            "734@1/1/1",
+            "734@1/4294967296",
+            "5.00",
+            "734@1/1+",
+            "734@1/1+9",
+        ] {
             assert_eq!(Evidence::parse(other.as_bytes()), None, "{other}");
         }
     }

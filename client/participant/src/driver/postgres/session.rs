@@ -27,7 +27,7 @@ use super::{
     gid::Gid,
     mark::{self, MARK},
     roles, session_name,
-    statements::{CALL_TIMEOUT, SERVER, SYSTEM, TIMELINE, finish_failed, finish_prepared, read_outcome},
+    statements::{CALL_TIMEOUT, POSITION, SERVER, SYSTEM, TIMELINE, finish_failed, finish_prepared, read_outcome},
     turns::Turn,
 };
 use crate::{
@@ -44,6 +44,8 @@ pub struct SessionBranch<D: Driver> {
     gid: Gid,
     /// Set when the branch prepares, if it has written anything.
     evidence: OnceLock<Evidence>,
+    /// Whether the cluster reads the position in the evidence.
+    names_position: bool,
     /// Whether the application has left the transaction open. Not set until the session has shown it.
     is_intact: OnceLock<bool>,
     state: Mutex<BranchState<D>>,
@@ -118,6 +120,7 @@ impl<D: Driver> SessionBranch<D> {
             database: database.clone(),
             gid,
             evidence: OnceLock::new(),
+            names_position: transaction.sends_origins(),
             is_intact: OnceLock::new(),
             state,
         });
@@ -241,18 +244,19 @@ impl<D: Driver> SessionBranch<D> {
         server.ok_or(Obstacle::Unreadable)
     }
 
-    /// Ends the application's work. Returns the server, and the transaction's number if it has written anything.
+    /// Ends the application's work. Returns the evidence, if it has written anything.
     async fn finish_work(
         &self,
         connection: &mut D::Pooled,
         turn: Option<Turn>,
-    ) -> Result<(Server, Option<u64>), Obstacle<D::Error>> {
+    ) -> Result<Option<Evidence>, Obstacle<D::Error>> {
         if let Some(turn) = &turn {
             turn.wait().await;
         }
         let own_role = roles::before_prepare::<D::Pooled>();
-        let query =
-            format!("{own_role}; SELECT {MARK}, pg_current_xact_id_if_assigned(), {STARTED}, current_database()");
+        let query = format!(
+            "{own_role}; SELECT {MARK}, pg_current_xact_id_if_assigned(), {STARTED}, current_database(), {POSITION}"
+        );
         // Fails in a block in which a statement has failed.
         let reply = connection.rows(&query).await?;
         let column = |at| reply.first().and_then(|row| row.get(at));
@@ -270,7 +274,9 @@ impl<D: Driver> SessionBranch<D> {
             Some(number) => Some(number.parse()),
             None => connection.rows(NUMBER_OF_FOREIGN_WRITER).await?.first().and_then(|row| row.get(0)).map(str::parse),
         };
-        Ok((server, number.transpose().map_err(|_| Obstacle::Unreadable)?))
+        let number = number.transpose().map_err(|_| Obstacle::Unreadable)?;
+        let stage = column(4).filter(|_| self.names_position).and_then(|stage| stage.parse().ok());
+        Ok(number.map(|xid8| Evidence { xid8, system: Some(server.system), timeline: server.timeline, stage }))
     }
 
     async fn refuse_for(&self, state: &mut BranchState<D>, obstacle: Obstacle<D::Error>) -> Voted {
@@ -324,15 +330,15 @@ impl<D: Driver> LocalBranch for SessionBranch<D> {
         let state = &mut *self.state.lock().await;
         let turn = state.turn.take();
         state.set_stage(BranchStage::Unknown);
-        let (Server { system, timeline, .. }, xid8) = match self.finish_work(&mut state.connection, turn).await {
-            Ok((server, Some(xid8))) => (server, xid8),
-            Ok((_, None)) => {
+        let evidence = match self.finish_work(&mut state.connection, turn).await {
+            Ok(Some(evidence)) => evidence,
+            Ok(None) => {
                 state.set_stage(BranchStage::ReadOnly);
                 return Ok(Voted::READ_ONLY);
             }
             Err(obstacle) => return Ok(self.refuse_for(state, obstacle).await),
         };
-        self.evidence.get_or_init(|| Evidence { xid8, system: Some(system), timeline });
+        self.evidence.get_or_init(|| evidence);
 
         match state.connection.run(&format!("{IN_SOUND_BLOCK}; PREPARE TRANSACTION '{}'", self.gid)).await {
             Ok(()) => {
@@ -396,6 +402,12 @@ impl<D: Driver> LocalBranch for SessionBranch<D> {
 
     fn frees_connection_at_prepare(&self) -> bool {
         true
+    }
+
+    async fn discard_connection(&self) {
+        let connection = &mut self.state.lock().await.connection;
+        connection.set_reusable(false);
+        connection.give_up();
     }
 
     fn may_be_committed(&self) -> bool {

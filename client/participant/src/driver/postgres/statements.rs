@@ -19,6 +19,11 @@ pub(crate) const TIMELINE: &str = "CASE WHEN to_regproc('aurora_version') IS NUL
     THEN ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8 \
     WHEN NOT pg_is_in_recovery() THEN (SELECT timeline_id::int8 FROM pg_control_checkpoint()) END";
 
+/// The position in the log and the server's start, in a transaction that has written. Aurora has no such log.
+pub(crate) const POSITION: &str = "CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL \
+    AND to_regproc('aurora_version') IS NULL THEN concat(pg_current_wal_insert_lsn() - '0/0', '-', \
+    (extract(epoch FROM pg_postmaster_start_time()) * 1000)::int8) END";
+
 /// Identifies the data directory since `initdb`. Copies of the directory have the same identifier.
 pub(crate) const SYSTEM: &str = "(SELECT system_identifier FROM pg_control_system())";
 
@@ -48,14 +53,14 @@ pub(crate) async fn finish_prepared<C: Connection>(
 }
 
 pub(crate) async fn read_outcome<C: Connection>(client: &mut C, evidence: Evidence) -> Result<XaOutcome, C::Error> {
-    let Evidence { xid8, system, timeline } = evidence;
+    let Evidence { xid8, system, timeline, .. } = evidence;
     // Without a system in the evidence, only the agent's check of the database's identity excludes another one.
     let same_system = system.map(|system| format!(" AND {SYSTEM} = {system}")).unwrap_or_default();
     let status = format!("SELECT pg_xact_status('{xid8}'::xid8) WHERE {TIMELINE} = {timeline}{same_system}");
     read_status(client, &status).await
 }
 
-pub(crate) async fn read_status<C: Connection>(client: &mut C, query: &str) -> Result<XaOutcome, C::Error> {
+async fn read_status<C: Connection>(client: &mut C, query: &str) -> Result<XaOutcome, C::Error> {
     let rows = match client.rows(query).await {
         // The number is in the future of this database, which was restored from an older backup.
         Err(error) if has_state(&error, INVALID_PARAMETER_VALUE) => Vec::new(),
@@ -80,5 +85,6 @@ mod tests {
         let vectors: serde_json::Value =
             serde_json::from_str(include_str!("../../../../../sdk/vectors.json")).expect("the vectors are valid");
         assert_eq!(vectors["database_servers"]["postgres"], super::SERVER);
+        assert_eq!(vectors["postgres_position"], super::POSITION);
     }
 }

@@ -144,6 +144,8 @@ class Router:
         self.xid_clock = XidClock()
         self.reads_branch_names = False
         """Whether any reply has announced that the cluster looks for the names of open branches."""
+        self.reads_origins = False
+        """Whether any reply has announced that the cluster reads where in its database a branch was prepared."""
         self.refresh_at = time.monotonic() + _MEMBERS_MAX_AGE
         self._left_at: dict[str, float] = {}
         self.suspects: set[str] = set()
@@ -178,6 +180,7 @@ class Router:
         self.xid_clock.learn(metadata)
         if metadata.get("verdict-branch-names") == "1":
             self.reads_branch_names = True
+            self.reads_origins |= metadata.get("verdict-vote-origins") == "1"
         if members := metadata.get("verdict-members"):
             self.members = [address for address in members.split(",") if address]
             self.refresh_at = time.monotonic() + _MEMBERS_MAX_AGE

@@ -45,9 +45,9 @@ def name_of(cluster: bytes, xid: uuid.UUID, number: int) -> str:
     return f"verdict:{cluster.hex()}:{xid}:{number}"
 
 
-def evidence(transaction: bytes, system: bytes, timeline: bytes) -> bytes:
+def evidence(transaction: bytes, system: bytes, timeline: bytes, position: bytes = b"") -> bytes:
     """The payload of a prepared branch, from the decimal numbers that PostgreSQL returns."""
-    return b"%s@%s/%s" % (transaction, system, timeline)
+    return b"%s@%s/%s" % (transaction, system, timeline) + (position and b"+" + position)
 
 
 class DatabaseBranch(ABC):
@@ -233,6 +233,11 @@ class DatabaseBranch(ABC):
         self._is_closed = True
         with contextlib.suppress(Exception):
             yield from self._session.discard()
+
+    def drop_connection(self) -> Steps[None]:
+        """Keeps the connection of an ended branch from being used again."""
+        if self._has_connection():
+            yield from self._close()
 
     def abandon(self, reason: str = "") -> Steps[None]:
         """Rolls back work that has not voted."""

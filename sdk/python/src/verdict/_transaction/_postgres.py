@@ -37,9 +37,15 @@ _GUARD = f"DECLARE verdict_guard CURSOR WITH HOLD FOR SELECT current_setting('{M
 # Only the role that prepares a transaction can end it, so this is the role that logged in. Deferred constraints are
 # checked before that, as the role that did the work.
 _OWN_ROLE = ("SET CONSTRAINTS ALL IMMEDIATE", "SET LOCAL SESSION AUTHORIZATION DEFAULT", "SET LOCAL ROLE NONE")
+# The position in the log, and the server's start. After a failover, they show whether the branch is kept.
+POSITION = (
+    "CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL "
+    "AND to_regproc('aurora_version') IS NULL THEN concat(pg_current_wal_insert_lsn() - '0/0', '-', "
+    "(extract(epoch FROM pg_postmaster_start_time()) * 1000)::int8) END"
+)
 # With the evidence the cluster can find out later whether the branch was committed.
 _EVIDENCE = f"""{_READ_MARK}, current_database(), pg_current_xact_id_if_assigned()::text::int8 AS xact,
-    extract(epoch FROM pg_postmaster_start_time())::text AS started"""
+    extract(epoch FROM pg_postmaster_start_time())::text AS started, {POSITION} AS position"""
 # Aurora refuses pg_current_wal_lsn() unless wal_level is logical.
 _IDENTITY = f"""SELECT {POSTGRES_SERVER} AS server,
     (SELECT system_identifier FROM pg_control_system()),
@@ -108,7 +114,7 @@ class PostgresBranch(DatabaseBranch):
 
     def _end_work(self) -> Steps[None]:
         result = yield from self._driver.control(*["CLOSE verdict_guard"] * self.has_guard, *_OWN_ROLE, _EVIDENCE)
-        ((mark, database, number, started),) = result.rows
+        ((mark, database, number, started, position),) = result.rows
         mark = yield from self._restore(mark)
         self._is_mark_read = True
         if mark != self._name:
@@ -120,7 +126,8 @@ class PostgresBranch(DatabaseBranch):
                 raise Refusal("the server is a reader: name the one that takes writes", "25006")
             _identities[key] = row
         server, *identity = _identities[key]
-        self._numbers = [number, *identity]
+        sends_position = position is not None and self._calls.router.reads_origins
+        self._numbers = [number, *identity, *([as_text(position)] if sends_position else [])]
         self._location = as_text(database), as_text(server)
 
     def _prepare(self) -> Steps[bool]:

@@ -254,6 +254,9 @@ class BaseTransaction:
         for database in self._databases:
             database.notice_settlement(reply.branches)
         yield from self._settle({each.number: each.credential for each in reply.credentials})
+        if outcome.source_code == "FORMER_SERVER":
+            for database in self._databases:
+                yield from database.drop_connection()
         record_settlements(self._databases, reply)
         return (yield from self._confirm(self._decision))
 

@@ -232,7 +232,8 @@ class XaBranch(DatabaseBranch):
 
     def _prepare(self) -> Steps[bool]:
         if not self._is_read_only:
-            self.message.payload = str(self._connection_id).encode()
+            server = f"@{self._location[1]}" if self._calls.router.reads_origins else ""
+            self.message.payload = f"{self._connection_id}{server}".encode()
             try:
                 yield from self._prepare_at_once() if self._takes_compound() else self._prepare_in_steps()
             except Exception as error:

@@ -39,6 +39,8 @@ interface XaBranch {
   takesCompounds: boolean;
   /** Whether it writes its row at the start. */
   isNamed: boolean;
+  /** The end of its payload: the server, if the cluster reads that. */
+  origin: string;
 }
 
 /** The state of a branch's row. A read-only transaction needs none. */
@@ -85,7 +87,7 @@ async function startBranch(branch: XaBranch, send: (sql: string) => Promise<unkn
   });
 }
 
-function verifyDatabase(client: Client, resource: string, connection: MysqlPoolConnection): Promise<void> {
+function verifyDatabase(client: Client, resource: string, connection: MysqlPoolConnection): Promise<string> {
   return client.databases.verify(resource, mysqlDriver(connection), identityOf(connection));
 }
 
@@ -161,9 +163,10 @@ export class MysqlResource<Connection extends MysqlPoolConnection = MysqlPoolCon
   async begin(transaction: Transaction, number: number, readOnly = false): Promise<MysqlSession<Connection>> {
     const key = xaKey(this.cluster, transaction.id, number, this.resource);
     const { database, takesCompounds } = this;
-    const branch = { database, key, readOnly, takesCompounds, isNamed: this.client.caller.namesBranches && !readOnly };
+    const branch = { database, key, readOnly, takesCompounds, isNamed: this.client.caller.namesBranches && !readOnly, origin: "" };
     const [lease, evidence] = await takeLive(this.connect, async (connection) => {
-      await verifyDatabase(this.client, this.resource, connection);
+      const server = await verifyDatabase(this.client, this.resource, connection);
+      if (this.client.caller.sendsOrigins) branch.origin = `@${server}`;
       if (!this.hasTable && !readOnly) await this.#createTable(mysqlDriver(connection));
       return startBranch(branch, (sql) => runControl(connection, sql));
     });
@@ -193,6 +196,8 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
   readonly execute: Connection["execute"];
   /** @internal */
   doubt: Doubt | undefined = undefined;
+  /** @internal */
+  dropsConnection = false;
   readonly #guard: Guard<Connection>;
   readonly #procedures: ProcedureWatch<Connection>;
   /** "busy" while a statement of ours runs that ends or prepares the branch. "read-only" after that vote. */
@@ -230,7 +235,7 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
       return { vote: "REFUSED", reason: { text: `${this.resource}: ${fault}`, sourceCode, retryable } };
     }
     // The connection's number is for operators. The cluster reads it from the branch's row.
-    const payload = String((this.lease.connection as { threadId?: number }).threadId ?? "");
+    const payload = String((this.lease.connection as { threadId?: number }).threadId ?? "") + this.branch.origin;
     try {
       const callFault = this.#state === "open" && this.#procedures.hasCalls && (await this.#procedures.findFault());
       if (callFault) {
@@ -348,7 +353,7 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     this.#state = "released";
     this.#guard.close();
     this.#procedures.stop();
-    this.lease.end(isClean);
+    this.lease.end(isClean && !this.dropsConnection);
     if (!isClean) dropUnreadRows(this.lease.connection);
   }
 }

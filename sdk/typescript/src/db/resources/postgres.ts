@@ -29,13 +29,18 @@ const TIMELINE = `CASE WHEN to_regproc('aurora_version') IS NULL
 const BEGIN = "BEGIN; SET LOCAL verdict.branch = 'open'; LOCK pg_catalog.pg_settings IN ROW SHARE MODE";
 const FIND_LOCK = `SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid()
   AND relation = 'pg_catalog.pg_settings'::regclass AND mode = 'RowShareLock'`;
+/** The position in the log, and the server's start. After a failover, they show whether the branch is kept. */
+export const POSITION = "CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL "
+  + "AND to_regproc('aurora_version') IS NULL THEN concat(pg_current_wal_insert_lsn() - '0/0', '-', "
+  + "(extract(epoch FROM pg_postmaster_start_time()) * 1000)::int8) END";
 /**
  * Only the role that prepares a transaction can end it. So the session returns to its login role, which the cluster also uses.
  * Deferred constraints and triggers run before that, as the role that did the work.
  */
 const BEFORE_PREPARE = `SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE;
   SELECT current_setting('verdict.branch', true) = 'open' AS open,
-    pg_current_xact_id_if_assigned()::text AS transaction, extract(epoch FROM pg_postmaster_start_time())::text AS started`;
+    pg_current_xact_id_if_assigned()::text AS transaction, extract(epoch FROM pg_postmaster_start_time())::text AS started,
+    ${POSITION} AS position`;
 const IDENTITY = `SELECT ${SYSTEM}::text AS system, ${TIMELINE}::text AS timeline`;
 /** A write to a foreign table assigns no transaction number. This assigns one, so that PREPARE gets to refuse the branch. */
 const NUMBER_IF_FOREIGN_WRITE = `SELECT pg_current_xact_id()::text AS transaction WHERE EXISTS (SELECT FROM pg_foreign_table)
@@ -67,8 +72,8 @@ export function nameOf(cluster: string, xid: string, branch: number): string {
 }
 
 /** The payload of a prepared branch, from the decimal numbers that PostgreSQL returns. */
-export function evidenceOf(transaction: string, system: string, timeline: string): string {
-  return `${transaction}@${system}/${timeline}`;
+export function evidenceOf(transaction: string, system: string, timeline: string, position?: string | null): string {
+  return `${transaction}@${system}/${timeline}${position ? `+${position}` : ""}`;
 }
 
 /** A PostgreSQL database that the cluster has as a resource, with the same login role. */
@@ -104,7 +109,8 @@ export async function beginPostgres<Connection extends PoolConnection>(
     return undefined;
   });
   const lease = namedBegin ? transaction.kept.wrap(taken) : taken;
-  return new PostgresSession(resource, lease, nameOf(cluster, transaction.id, number), transaction.work, namedBegin);
+  const name = nameOf(cluster, transaction.id, number);
+  return new PostgresSession(resource, lease, name, transaction.work, client.caller.sendsOrigins, namedBegin);
 }
 
 /** A session in which the application works on its branch. */
@@ -113,6 +119,8 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
   readonly connection: Connection;
   /** @internal */
   doubt: Doubt | undefined = undefined;
+  /** @internal */
+  dropsConnection = false;
   readonly #guard: Guard<Connection>;
   /** "busy" while a statement of ours runs that ends or prepares the branch. "read-only" after that vote. */
   #state: "open" | "busy" | "read-only" | "prepared" | "released" = "open";
@@ -126,6 +134,7 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
     private readonly name: string,
     /** The same for all branches of a transaction. */
     private readonly siblings: object,
+    private readonly sendsPosition: boolean,
     begin = BEGIN,
   ) {
     this.#guard = new Guard(lease.connection, resource, async () => {
@@ -150,7 +159,7 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
       const results = await checked;
       const { cause } = this.#guard;
       if (typeof results === "string") return await this.#refuse(results, isServerError(cause) ? cause.code : "25000");
-      const { open, transaction, started } = results.at(-1)?.rows[0] ?? {};
+      const { open, transaction, started, position } = results.at(-1)?.rows[0] ?? {};
       if (!open && !(await this.#send(FIND_LOCK)).rows.length) {
         const refused = await this.#refuse("the application ended the transaction itself: its work may be committed", "25000");
         return { ...refused, mayBeCommitted: true };
@@ -165,7 +174,7 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
       const server = `${this.resource} ${started}`;
       const identity = identities.get(server) ?? (await this.#send(IDENTITY)).rows[0];
       identities.set(server, identity);
-      payload = evidenceOf(number, identity.system, identity.timeline);
+      payload = evidenceOf(number, identity.system, identity.timeline, this.sendsPosition ? position : undefined);
     } catch (error) {
       return this.#refuse(error);
     }
@@ -256,6 +265,6 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
     if (this.#state === "released") return;
     this.#state = "released";
     this.#guard.close();
-    this.lease.end(!destroy);
+    this.lease.end(!destroy && !this.dropsConnection);
   }
 }

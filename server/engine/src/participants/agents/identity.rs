@@ -1,11 +1,15 @@
 //! Decides whether a database is trusted, and records its identity in the log.
 //!
 //! After a failover or restore a database is in doubt: it may hold a prepared branch of a commit that the cluster has
-//! forgotten. Only a new confirmation clears the doubt. Before cluster version 7, each agent remembers by itself.
+//! forgotten. A new confirmation clears the doubt, or a [review](super::failovers) that finds all commits.
+//! Before cluster version 7, each agent remembers by itself.
 
+use std::time::Duration;
+
+use tokio::time::Instant;
 use verdict_protocol::{
-    ClusterVersion,
-    internal::{Command, KnownIdentity, ResourceKind, known_identity},
+    ClusterVersion, Ledger,
+    internal::{Command, KnownIdentity, ResourceKind, known_identity, known_server, losses},
 };
 
 use super::Database;
@@ -13,17 +17,21 @@ use crate::participants::inquirer::LocalInquirer;
 
 /// An identity that was confirmed before is confirmed again with this and a number after it, so that the settings change.
 const AGAIN: char = '@';
+/// A review has this long to end a doubt before operators hear of it.
+const REVIEW_TIME: Duration = Duration::from_secs(10);
 
 pub(super) struct Trust<'a> {
     database: &'a Database,
     inquirer: &'a LocalInquirer,
     /// The number of a record with a doubt that this node has proposed. The proposal may have been lost.
     proposed_doubt: Option<u64>,
+    /// Since when the agent has not trusted its database.
+    unconfirmed_since: Option<Instant>,
 }
 
 impl<'a> Trust<'a> {
     pub(super) fn new(database: &'a Database, inquirer: &'a LocalInquirer) -> Self {
-        Self { database, inquirer, proposed_doubt: None }
+        Self { database, inquirer, proposed_doubt: None, unconfirmed_since: None }
     }
 
     /// The ledger's record, and the confirmation in the settings.
@@ -43,8 +51,13 @@ impl<'a> Trust<'a> {
         known.is_doubted || self.proposed_doubt == Some(known.number + 1)
     }
 
+    fn is_reviewed(&self) -> bool {
+        self.inquirer.group.read(|ledger, _| known_server(ledger, &self.database.name).is_some())
+    }
+
     pub(super) fn tell_agent(&self) {
         let agent = &self.database.agent;
+        agent.set_reviewed(self.is_reviewed());
         let (known, confirmation) = self.read();
         let Some(known) = known else {
             agent.set_doubted(false);
@@ -79,8 +92,15 @@ impl<'a> Trust<'a> {
     }
 
     /// What an admin has to confirm.
-    pub(super) fn awaited_confirmation(&self) -> Option<String> {
-        let found = self.database.agent.unconfirmed_identity()?.to_string();
+    pub(super) fn awaited_confirmation(&mut self) -> Option<String> {
+        let Database { name, agent, .. } = self.database;
+        let since = self.unconfirmed_since.take().unwrap_or_else(Instant::now);
+        let found = agent.unconfirmed_identity()?.to_string();
+        self.unconfirmed_since = Some(since);
+        let has_losses = |ledger: &Ledger, _: &_| losses(ledger).get(name).is_some_and(|it| it.await_confirmation());
+        if self.is_reviewed() && since.elapsed() < REVIEW_TIME && !self.inquirer.group.read(has_losses) {
+            return None;
+        }
         let was_confirmed =
             |it: &KnownIdentity| it.is_doubted && it.used_confirmation.as_deref().map(identity_in) == Some(&found);
         Some(match self.read().0.filter(was_confirmed) {

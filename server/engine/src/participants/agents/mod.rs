@@ -12,6 +12,7 @@
 
 mod checks;
 mod deadlocks;
+mod failovers;
 mod identity;
 mod results;
 mod stand_in;
@@ -34,11 +35,12 @@ pub(super) use self::sweeps::new_sweep;
 pub(crate) use self::{
     checks::{Checked, FOREIGN_BRANCHES},
     deadlocks::waits,
+    failovers::{must_wait, recall},
     results::{SweepResult, SweepResults},
 };
 use super::{dispatcher::PROBE_TIMEOUT, inquirer::LocalInquirer};
 use crate::{
-    environment::{Databases, Participants},
+    environment::{Databases, History, Participants},
     group::Group,
     options::{DatabaseOptions, Options, ParticipantAddress},
     panics::catch_in_driver,
@@ -62,6 +64,7 @@ struct Database {
     options: DatabaseOptions,
     checks: checks::Checks,
     lateness: Mutex<stand_in::Lateness>,
+    sights: failovers::Sights,
 }
 
 impl Database {
@@ -104,8 +107,8 @@ impl Agents {
             };
             let agent = Arc::new(agent);
             let options = options.clone();
-            let checks = checks::Checks::default();
-            let database = Database { name: name.clone(), agent, options, checks, lateness: Mutex::default() };
+            let (checks, lateness, sights) = Default::default();
+            let database = Database { name: name.clone(), agent, options, checks, lateness, sights };
             agents.insert(name.clone(), Arc::new(database));
         }
         Ok(Self(agents))
@@ -143,6 +146,7 @@ impl Agents {
         self,
         group: &Arc<Group>,
         replica: &Replica,
+        history: Option<&Arc<dyn History>>,
         random: &mut StdRng,
         tasks: &Tasks,
     ) -> Arc<SweepResults> {
@@ -158,7 +162,15 @@ impl Agents {
             results.remove(&name);
             let random = StdRng::from_rng(random);
             let driver = Arc::clone(database.agent.database());
-            let inquirer = Arc::new(LocalInquirer::new(name, (group, replica), random, Some(driver)));
+            let mut inquirer = LocalInquirer::new(name, (group, replica), random, Some(driver));
+            inquirer.history = history.cloned();
+            let inquirer = Arc::new(inquirer);
+            if database.agent.database().failovers().is_some() {
+                let parts = (Arc::clone(&database), Arc::clone(&inquirer));
+                tasks.keep_running("following the servers of a database", parts, |(database, inquirer)| {
+                    failovers::run(database, inquirer)
+                });
+            }
             let parts = (Arc::clone(&database), Arc::clone(&inquirer), Arc::clone(&results));
             tasks.keep_running("the agent of a database", parts, |(database, inquirer, results)| {
                 sweeps::run(database, inquirer, results)

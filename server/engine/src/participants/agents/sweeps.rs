@@ -5,9 +5,12 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 use tracing::error;
 use verdict_participant::{InquiryOptions, ResourceManager, Sweep};
-use verdict_protocol::{ClusterId, ResourceName, internal::Event};
+use verdict_protocol::{
+    ClusterId, ResourceName,
+    internal::{Event, Sighting},
+};
 
-use super::{Database, MAX_BRANCHES, SweepResults, checks::compare_incarnations, identity::Trust};
+use super::{Database, MAX_BRANCHES, SweepResults, checks::compare_incarnations, failovers::Sight, identity::Trust};
 use crate::{options::DatabaseOptions, participants::inquirer::LocalInquirer};
 
 /// Branches of one database that are looked up and settled at a time.
@@ -54,6 +57,7 @@ pub(super) async fn run(database: Arc<Database>, inquirer: Arc<LocalInquirer>, r
             agent.database().keep_evidence(group.keeps_evidence());
             let failed_before = sweep.error().is_some();
             results.begin_reading(name);
+            let began_at = group.now();
             let sweep_and_compare = async {
                 sweep.once(&*inquirer).await;
                 if sweep.error().is_none() && Instant::now() >= compare_at {
@@ -69,6 +73,11 @@ pub(super) async fn run(database: Arc<Database>, inquirer: Arc<LocalInquirer>, r
             if sweep.error().is_none() {
                 results.record_read(name);
                 trust.record_identity().await;
+                let mark = agent.database().failovers().and_then(|failovers| failovers.last_mark());
+                if let Some((mark, identity)) = mark.zip(agent.found_identities().into_iter().next()) {
+                    let prepared = sweep.held().map(|(branch, _)| branch).collect();
+                    database.sights.add(Sight { sighting: Sighting { identity, mark, at: began_at }, prepared });
+                }
             }
             results.record(name, &sweep, &inquirer, trust.awaited_confirmation());
             if failed_before && sweep.error().is_none() {

@@ -81,10 +81,24 @@ fn old_rows_are_removed_by_age_and_by_number_and_repeated_ones_count_once() {
     assert_eq!(found(&store, HistoryQuery::default()), [15, 6, 5]);
 }
 
+#[test]
+fn a_review_gets_the_details_and_learns_of_removed_rows() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut store = Store::open(folder.path(), HistoryLimits { rows: 3, ..KEEP_ALL }).unwrap();
+    let read = |store: &Store| {
+        let query = HistoryQuery { limit: 10, ..HistoryQuery::default() };
+        store.rows().search_with_details(&query).map(|(page, details)| (page.gaps, details)).unwrap()
+    };
+    store.write(Batch { details: [(ended(2).xid, vec![7])].into(), ..batch(1..=2) }).unwrap();
+    assert_eq!(read(&store), (vec![], vec![vec![7], vec![]]));
+    store.write(batch(3..=5)).unwrap();
+    assert_eq!(read(&store).0, [(at(0), at(3))]);
+}
+
 /// Sagas with two payloads of 1 KB, and two replies of 3 KB.
 fn large_sagas(times: impl IntoIterator<Item = u64>) -> Batch {
     let batch = batch(times);
-    Batch { sagas: batch.ended.iter().map(|it| (it.xid, vec![7; 8_300])).collect(), ..batch }
+    Batch { details: batch.ended.iter().map(|it| (it.xid, vec![7; 8_300])).collect(), ..batch }
 }
 
 #[test]

@@ -259,6 +259,7 @@ pub fn describe(command: &Command) -> String {
         Command::Resolve { resolution, .. } => format!("Resolve {resolution:?}"),
         Command::AbortAbandoned { .. }
         | Command::RecordIdentity { .. }
+        | Command::RecordServer(_)
         | Command::AdvanceRestore { .. }
         | Command::Thaw(_)
         | Command::SetVersion { .. }

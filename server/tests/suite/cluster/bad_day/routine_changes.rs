@@ -37,9 +37,13 @@ async fn after_a_switchover_only_forgotten_transactions_wait_also_under_restarte
     let hosts = format!("127.0.0.1:{},127.0.0.1:{}", primary.port, standby.port);
     fs::write(&file, format!("postgres://app@{hosts}/bank?target_session_attrs=read-write")).unwrap();
     let mut cluster = start_cluster("postgres", file).await;
+    let forgotten = cluster.postgres_gid(cluster.expired_xid()).await;
+    cluster.kill_nodes();
     primary.kill();
     standby.promote().await;
-    prepare_in_postgres(&cluster, &standby, cluster.expired_xid(), 9).await;
+    standby.client("bank").await.batch_execute(&format!("BEGIN; PREPARE TRANSACTION '{forgotten}'")).await.unwrap();
+    cluster.start_nodes();
+    cluster.wait_for("the leader has found it", |it| it.logs().contains("has restarted or moved")).await;
     assert_dead_application_is_cleared(&cluster, &standby).await;
 
     cluster.kill_nodes();
@@ -64,6 +68,7 @@ async fn a_changed_dsn_file_moves_all_sessions_and_the_way_back_needs_a_new_conf
         Postgres::open(&cluster.client(), name("bank"), pool(&new.dsn(APP, "bank"), 1).unwrap()).await.unwrap();
     }
     cluster.wait_until("no node uses the old server", async || sessions_of_nodes(&old).await == 0).await;
+    wait_for_doctor(&cluster, "may have lost commits that cannot be listed").await;
     assert_dead_application_is_cleared(&cluster, &new).await;
     confirm(&cluster, &system_of(&new).await).await;
 
@@ -114,5 +119,6 @@ async fn mariadb_at_another_address_is_the_same_database_and_a_released_identity
     assert!(Command::new("chown").args(["-R", "--reference", &data, &data]).status().unwrap().success());
     server.restart().await;
     assert_cleared(&server, dead_xid(&cluster)).await;
-    confirm(&cluster, "1/").await;
+    cluster.wait_for("the leader confirms it", |it| it.logs().contains("confirmed the identity 1/")).await;
+    wait_for_doctor(&cluster, "no problems found").await;
 }

@@ -69,6 +69,11 @@ public final class ResourceCheck {
         return client.calls.router.readsBranchNames;
     }
 
+    /** The same for the place in its database at which a branch was prepared, as a part of its evidence. */
+    public static boolean readsOrigins(Verdict client) {
+        return client.calls.router.readsOrigins;
+    }
+
     /** Returns why there is no answer, or null. */
     private static String attempt(Calls calls, String list) {
         String node = calls.pick();

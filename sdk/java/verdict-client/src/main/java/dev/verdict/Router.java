@@ -21,11 +21,13 @@ final class Router {
     private static final Metadata.Key<String> MEMBERS = Channels.header("verdict-members");
     private static final Metadata.Key<String> LEADER = Channels.header("verdict-leader-address");
     private static final Metadata.Key<String> BRANCH_NAMES = Channels.header("verdict-branch-names");
+    private static final Metadata.Key<String> VOTE_ORIGINS = Channels.header("verdict-vote-origins");
     /** A node that has answered so recently is not suspected: it is the one call that takes long. */
     private static final long RECENT_MS = 400;
 
     final XidClock xidClock = new XidClock();
     volatile boolean readsBranchNames;
+    volatile boolean readsOrigins;
     private final List<String> configured;
     /** For each node, the number of the last time that it was left. */
     private final Map<String, Long> leftAt = new HashMap<>();
@@ -108,6 +110,9 @@ final class Router {
     synchronized void learn(Metadata metadata) {
         if ("1".equals(metadata.get(BRANCH_NAMES))) {
             readsBranchNames = true;
+        }
+        if ("1".equals(metadata.get(VOTE_ORIGINS))) {
+            readsOrigins = true;
         }
         xidClock.learn(metadata);
         String list = metadata.get(MEMBERS);

@@ -149,6 +149,10 @@ sealed class Cluster implements AutoCloseable permits NoCluster {
         return ResourceCheck.readsBranchNames(client);
     }
 
+    boolean readsOrigins() {
+        return ResourceCheck.readsOrigins(client);
+    }
+
     boolean hadOutage() {
         return hadOutage;
     }

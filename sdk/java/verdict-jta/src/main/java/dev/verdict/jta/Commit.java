@@ -310,6 +310,10 @@ final class Commit {
         }
         listPrepared().forEach(branch -> branch.noticeSettlement(decided));
         Map<BranchXid, Settlement> settlements = settle(listPrepared(), decided, commit);
+        if (reason.getSourceCode().equals("FORMER_SERVER")) {
+            writers.stream().map(branch -> branch.resource).filter(NamedResource::takesNames)
+                    .forEach(NamedResource::disconnect);
+        }
         if (!isJoined) {
             settlements.putAll(callees.awaitSettlements());
         }

@@ -15,7 +15,7 @@ class DatabaseResource extends NamedResource {
     /** Also after a failed attempt, which is not repeated. */
     final AtomicBoolean isNamed = new AtomicBoolean();
     /** Null for a resource of the kind xa. */
-    private final CheckDatabaseRequest location;
+    final CheckDatabaseRequest location;
 
     DatabaseResource(String name, DatabaseSession session, XAResource driver, XaRecovery recovery) {
         super(name, driver, recovery);

@@ -327,7 +327,7 @@ final class MysqlResource extends DatabaseResource {
 
     @Override
     String payload() {
-        return connectionId;
+        return session.manager.cluster.readsOrigins() ? connectionId + "@" + location.getServer() : connectionId;
     }
 
     static String key(BranchXid xid) {

@@ -24,6 +24,10 @@ import javax.transaction.xa.Xid;
  * and it reports success when PostgreSQL has rolled back because of an error that the application ignored.
  */
 final class PostgresResource extends DatabaseResource {
+    /** The position in the log, and the server's start. After a failover, they show whether the branch is kept. */
+    static final String POSITION = "CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL "
+            + "AND to_regproc('aurora_version') IS NULL THEN concat(pg_current_wal_insert_lsn() - '0/0', '-', "
+            + "(extract(epoch FROM pg_postmaster_start_time()) * 1000)::int8) END";
     /**
      * Only the role that prepares a transaction can end it, so this is the role that logged in. Deferred constraints
      * are checked before that, as the role that did the work. With the numbers the cluster can find out later whether
@@ -32,7 +36,7 @@ final class PostgresResource extends DatabaseResource {
     private static final String EVIDENCE = """
             SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE;
             SELECT current_setting('verdict.branch', true), pg_current_xact_id_if_assigned()::text::int8,
-                extract(epoch FROM pg_postmaster_start_time())::text""";
+                extract(epoch FROM pg_postmaster_start_time())::text,""" + POSITION;
     /** Aurora refuses pg_current_wal_lsn() unless wal_level is logical. */
     private static final String IDENTITY = """
             SELECT (SELECT system_identifier FROM pg_control_system()),
@@ -116,8 +120,9 @@ final class PostgresResource extends DatabaseResource {
         };
     }
 
-    static String formatEvidence(String transaction, String system, String timeline) {
-        return transaction + "@" + system + "/" + timeline;
+    /** {@code position} may be null. */
+    static String formatEvidence(String transaction, String system, String timeline, String position) {
+        return transaction + "@" + system + "/" + timeline + (position == null ? "" : "+" + position);
     }
 
     private static String gid(Xid xid) {
@@ -269,7 +274,8 @@ final class PostgresResource extends DatabaseResource {
                 IDENTITIES.put(server, queryRow(IDENTITY));
             }
             List<String> identity = IDENTITIES.get(server);
-            evidence = number == null ? "" : formatEvidence(number, identity.get(0), identity.get(1));
+            String position = session.manager.cluster.readsOrigins() ? row.get(3) : null;
+            evidence = number == null ? "" : formatEvidence(number, identity.get(0), identity.get(1), position);
         } catch (SQLException error) {
             throw XaErrors.create(XAException.XA_RBROLLBACK, error.getMessage(), error);
         }

@@ -65,7 +65,8 @@ class VectorsTest {
         for (JsonObject vector : vectors("evidence")) {
             assertEquals(vector.get("payload").getAsString(), PostgresResource.formatEvidence(
                     vector.get("transaction").getAsString(), vector.get("system").getAsString(),
-                    vector.get("timeline").getAsString()));
+                    vector.get("timeline").getAsString(),
+                    vector.has("position") ? vector.get("position").getAsString() : null));
         }
     }
 
@@ -101,8 +102,9 @@ class VectorsTest {
 
     @Test
     void databaseServers() throws IOException {
-        JsonObject servers = JsonParser.parseString(Files.readString(Path.of("../../vectors.json"))).getAsJsonObject()
-                .getAsJsonObject("database_servers");
+        JsonObject all = JsonParser.parseString(Files.readString(Path.of("../../vectors.json"))).getAsJsonObject();
+        assertEquals(all.get("postgres_position").getAsString(), PostgresResource.POSITION);
+        JsonObject servers = all.getAsJsonObject("database_servers");
         assertEquals(servers.get("postgres").getAsString(), DatabaseLocations.POSTGRES_SERVER);
         assertEquals(servers.get("mysql").getAsString(), DatabaseLocations.MYSQL_SERVER);
     }

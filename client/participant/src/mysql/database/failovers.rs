@@ -1,0 +1,114 @@
+//! Finds out from the rows of `verdict_branches` which commits of a former server are there.
+//!
+//! These servers have no position that survives a dump. Its place is taken by the key of the newest row.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use mysql_async::Conn;
+use tokio::time::Instant;
+use verdict_client::wire::millis;
+use verdict_types::ClusterId;
+
+use super::Database;
+use crate::{
+    NotAnswered,
+    driver::mysql::finishing::with_timeout,
+    mysql::{errors::unavailable, evidence::EvidenceTable, name::XaName},
+    xa::failovers::{CommittedBranch, Continuity, Failovers, ServerMark, Succession, Survival, Timing, another_server},
+};
+
+const READ_NEWEST_EVERY: Duration = Duration::from_secs(10);
+const UNREADABLE: &str = "can't read verdict_branches";
+
+/// What the last scan has found.
+#[derive(Clone, Debug)]
+pub(super) struct Sighting {
+    /// Without a position.
+    server: ServerMark,
+    at: Instant,
+    /// The `gtrid` in hexadecimal, and when it was read. It is empty if there is no row.
+    newest_row: Option<(String, Instant)>,
+}
+
+impl Database {
+    /// `server` is the one of this connection.
+    pub(super) async fn record_sighting(&self, connection: &mut Conn, cluster: ClusterId, server: ServerMark) {
+        let known = self.sighting.lock().clone().filter(|known| known.server.is_same_server(&server));
+        let (mut newest_row, at) = (known.and_then(|known| known.newest_row), Instant::now());
+        if newest_row.as_ref().is_none_or(|(_, read_at)| at - *read_at >= READ_NEWEST_EVERY)
+            && let Some(table) = EvidenceTable::of(connection)
+            // After an error, the earlier row still proves earlier commits.
+            && let Ok(newest) = table.newest(connection, cluster).await
+        {
+            newest_row = Some((newest, at));
+        }
+        *self.sighting.lock() = Some(Sighting { server, at, newest_row });
+    }
+
+    async fn connect_to(&self, server: &ServerMark) -> Result<(Conn, EvidenceTable), NotAnswered> {
+        let (mut connection, table) = self.working_connection().await?;
+        let found = self.read_identity(&mut connection).await?;
+        if found.server.is_same_server(server) { Ok((connection, table)) } else { Err(another_server()) }
+    }
+}
+
+/// The newest row of a mark, and how long before the mark it was read.
+fn newest_row(mark: &ServerMark) -> Option<(Vec<u8>, Duration)> {
+    let (key, age_ms) = mark.position.split_once('-')?;
+    Some((hex::decode(key).ok()?, Duration::from_millis(age_ms.parse().ok()?)))
+}
+
+#[tonic::async_trait]
+impl Failovers for Database {
+    fn last_mark(&self) -> Option<ServerMark> {
+        let Sighting { server, at, newest_row } = self.sighting.lock().clone()?;
+        let position = newest_row.map(|(key, read_at)| format!("{key}-{}", millis(at - read_at)));
+        Some(ServerMark { position: position.unwrap_or_default(), ..server })
+    }
+
+    fn server_of(&self, evidence: &[u8]) -> Option<String> {
+        Some(std::str::from_utf8(evidence).ok()?.split_once('@')?.1.to_owned())
+    }
+
+    fn records_names(&self) -> bool {
+        true
+    }
+
+    async fn continuity(&self, succession: &Succession) -> Result<Continuity, NotAnswered> {
+        let Some((key, age)) = newest_row(&succession.former[1]) else { return Ok(Continuity::default()) };
+        let has_row = async {
+            let (mut connection, table) = self.connect_to(&succession.present).await?;
+            let rows = table.rows_of(&mut connection, &[hex::encode(&key)]).await;
+            Ok(!rows.map_err(|error| unavailable(UNREADABLE, error))?.is_empty())
+        };
+        let is_intact = key.is_empty() || with_timeout(has_row).await?;
+        Ok(Continuity { intact_before: is_intact.then_some(age), is_restart: is_intact })
+    }
+
+    async fn examine(
+        &self,
+        succession: &Succession,
+        branches: &[CommittedBranch],
+    ) -> Result<Vec<Option<Survival>>, NotAnswered> {
+        let names: Vec<XaName> = branches.iter().map(|branch| XaName::new(&self.resource, branch.name)).collect();
+        let gtrids: Vec<String> = names.iter().map(|name| name.gtrid.clone()).collect();
+        let (rows, complete_since): (BTreeSet<(String, String)>, u64) = with_timeout(async {
+            let (mut connection, table) = self.connect_to(&succession.present).await?;
+            let rows = table.rows_of(&mut connection, &gtrids).await.map_err(|error| unavailable(UNREADABLE, error))?;
+            let since = table.complete_since(&mut connection, succession.cluster).await;
+            Ok((rows, since.map_err(|error| unavailable(UNREADABLE, error))?))
+        })
+        .await?;
+        let judge = |(branch, XaName { gtrid, bqual }): (&CommittedBranch, XaName)| {
+            // A client that sends no evidence may write no row either.
+            let is_expected =
+                !branch.evidence.is_empty() && branch.name.branch.xid.created_at().as_millis() >= complete_since;
+            match rows.contains(&(gtrid.to_uppercase(), bqual.to_uppercase())) {
+                true => Some(Survival::Kept),
+                false if is_expected => Some(Survival::Lost),
+                false => (branch.timing != Timing::After).then_some(Survival::Unclear),
+            }
+        };
+        Ok(branches.iter().zip(names).map(judge).collect())
+    }
+}

@@ -1,0 +1,263 @@
+//! Which commits a PostgreSQL server has kept of a former one. Pure.
+//!
+//! ```text
+//!   former   ── 731 ── 732 ── 733 ──┬── 734 ── 735      lost
+//!   present                    fork └── 734 ── 735      other transactions with the same numbers
+//! ```
+//!
+//! The status of a number shows a commit only if the number was in use before the fork. There are three proofs of that:
+//!
+//! - The vote has a position in the log that is not after the fork. It was read after the branch's writes and before its
+//!   PREPARE, so a later position shows that the branch is lost.
+//! - The agent has seen the former server past that number, at such a position.
+//! - Its commit time (`track_commit_timestamp`) is not after the last one that was replayed. This assumes that the present
+//!   server's clock is behind by less than the failover took.
+
+use std::{fmt, str::FromStr, time::Duration};
+
+use super::{Continuity, ServerMark, Succession, Survival, Timing};
+use crate::xa::XaOutcome;
+
+/// Commit times are taken shortly before their records are written, and the clocks of two servers differ.
+const CLOCK_SLACK_MS: u64 = 2_000;
+
+/// Where a server stands. Times are by its own clock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Position {
+    pub system: i64,
+    pub timeline: u32,
+    pub started_ms: u64,
+    pub clock_ms: u64,
+    /// No transaction with this number or a higher one has ended.
+    pub next_number: u64,
+    pub flushed: u64,
+    pub recovery: Recovery,
+}
+
+/// The replay of the log with which a server began.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Recovery {
+    /// None if the server no longer shows it.
+    pub end: Option<u64>,
+    /// The time of the last commit that it has replayed. Recovery from a crash does not set it.
+    pub last_commit_ms: Option<u64>,
+    /// Whether it is known to have started on its own log, after a crash or a shutdown.
+    pub is_plain_start: bool,
+}
+
+impl Position {
+    #[must_use]
+    pub fn to_mark(self) -> ServerMark {
+        let Self { system, timeline, started_ms, clock_ms, next_number, flushed, recovery } = self;
+        let [end, last_commit_ms] = [recovery.end, recovery.last_commit_ms].map(Option::unwrap_or_default);
+        ServerMark {
+            name: format!("{system}/{timeline}"),
+            process: started_ms.to_string(),
+            generation: timeline.into(),
+            position: format!(
+                "{clock_ms} {next_number} {flushed} {end} {last_commit_ms} {}",
+                u8::from(recovery.is_plain_start)
+            ),
+        }
+    }
+
+    fn from_mark(mark: &ServerMark) -> Option<Self> {
+        let (system, timeline) = mark.name.split_once('/')?;
+        let numbers: Option<Vec<u64>> = mark.position.split(' ').map(|number| number.parse().ok()).collect();
+        let [clock_ms, next_number, flushed, end, last_commit_ms, is_plain_start] = numbers?.try_into().ok()?;
+        let [end, last_commit_ms] = [end, last_commit_ms].map(|number| (number != 0).then_some(number));
+        Some(Self {
+            system: system.parse().ok()?,
+            timeline: timeline.parse().ok()?,
+            started_ms: mark.process.parse().ok()?,
+            clock_ms,
+            next_number,
+            flushed,
+            recovery: Recovery { end, last_commit_ms, is_plain_start: is_plain_start != 0 },
+        })
+    }
+}
+
+/// Where a server stood between the writes of a branch and its PREPARE. As text: `50331648-1700000000123`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stage {
+    pub position: u64,
+    pub started_ms: u64,
+}
+
+impl fmt::Display for Stage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.position, self.started_ms)
+    }
+}
+
+impl FromStr for Stage {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        let (position, started_ms) = text.split_once('-').ok_or(())?;
+        Ok(Self { position: position.parse().map_err(drop)?, started_ms: started_ms.parse().map_err(drop)? })
+    }
+}
+
+/// Where a branch was prepared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Origin {
+    pub system: i64,
+    pub timeline: u32,
+    pub number: u64,
+    /// From its vote. SDKs up to 0.1.4 send none.
+    pub stage: Option<Stage>,
+    /// The first position at which the agent has seen its server past that number.
+    pub passed_at: Option<u64>,
+}
+
+/// What the present server says about a branch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Trace {
+    /// By its name.
+    pub is_prepared: bool,
+    /// That of its number. A number that is not in use yet counts as aborted.
+    pub status: XaOutcome,
+    /// Whether the commit time of its number is not after the last one that was replayed.
+    pub has_replayed_time: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Restart,
+    /// A higher timeline.
+    Promotion,
+    /// An older copy of the same timeline.
+    Rewind,
+    /// Another promotion, which has taken the same number for its timeline.
+    Sibling,
+    /// A lower timeline, or another system.
+    Unrelated,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Fork {
+    /// The first and the last position of the former server.
+    since: Position,
+    former: Position,
+    present: Position,
+}
+
+impl Fork {
+    /// None if the marks are those of another kind of database.
+    #[must_use]
+    pub fn new(Succession { former: [since, former], present, .. }: &Succession) -> Option<Self> {
+        let [since, former, present] = [since, former, present].map(Position::from_mark);
+        Some(Self { since: since?, former: former?, present: present? })
+    }
+
+    /// For a branch of whose server nothing else is known.
+    #[must_use]
+    pub fn after(origin: Origin, present: Position) -> Self {
+        let former = Position { system: origin.system, timeline: origin.timeline, ..Position::default() };
+        Self { since: former, former, present }
+    }
+
+    fn kind(&self) -> Kind {
+        let Self { former, present, .. } = self;
+        let has_run_beside = present.started_ms + CLOCK_SLACK_MS < former.clock_ms;
+        // A machine may come back from a crash with a wrong clock.
+        let is_promoted = present.recovery.end.is_some() && !present.recovery.is_plain_start;
+        if present.system != former.system || present.timeline < former.timeline {
+            Kind::Unrelated
+        } else if present.timeline > former.timeline {
+            Kind::Promotion
+        } else if present.recovery.last_commit_ms.is_some() || has_run_beside && is_promoted {
+            Kind::Sibling
+        } else if present.recovery.end.unwrap_or(present.flushed) < former.flushed {
+            Kind::Rewind
+        } else {
+            Kind::Restart
+        }
+    }
+
+    /// The end of the recovery, unless the present server may have replayed later transactions than those of the former.
+    fn proven_fork(&self) -> Option<u64> {
+        let Recovery { end, last_commit_ms, is_plain_start } = self.present.recovery;
+        let is_next = self.present.timeline == self.former.timeline + 1;
+        let ends_in_former = last_commit_ms.is_some_and(|at| at <= self.former.clock_ms);
+        match self.kind() {
+            Kind::Promotion => end.filter(|_| !is_plain_start && (is_next || ends_in_former)),
+            Kind::Sibling => end.filter(|_| ends_in_former || last_commit_ms.is_none()),
+            Kind::Rewind => end,
+            Kind::Restart | Kind::Unrelated => None,
+        }
+    }
+
+    /// Whether the present server has replayed none of the former's commits. It may then come from an earlier server, whose
+    /// log has other transactions at the same positions.
+    fn may_bypass_former(&self) -> bool {
+        let has_worked = self.former.next_number > self.since.next_number;
+        self.kind() == Kind::Sibling
+            || has_worked && self.present.recovery.last_commit_ms.is_some_and(|at| at < self.since.clock_ms)
+    }
+
+    #[must_use]
+    pub fn continuity(&self) -> Continuity {
+        let is_restart = self.kind() == Kind::Restart;
+        let fork = self.proven_fork();
+        if is_restart || !self.may_bypass_former() && fork.is_some_and(|fork| fork >= self.former.flushed) {
+            return Continuity { intact_before: Some(Duration::ZERO), is_restart };
+        }
+        let replayed_until = fork.and(self.present.recovery.last_commit_ms);
+        let intact_until =
+            replayed_until.map(|at| if self.may_bypass_former() { at.min(self.since.clock_ms) } else { at });
+        let before = |until: u64| Duration::from_millis((self.former.clock_ms + CLOCK_SLACK_MS).saturating_sub(until));
+        Continuity { intact_before: intact_until.map(before), is_restart }
+    }
+
+    /// None for a branch that was prepared on the present server.
+    #[must_use]
+    pub fn judge(&self, origin: Origin, timing: Timing, trace: Trace) -> Option<Survival> {
+        let (kind, present) = (self.kind(), self.present);
+        let names_present = (origin.system, origin.timeline) == (present.system, present.timeline);
+        let is_name_new = kind == Kind::Promotion || present.system != self.former.system;
+        let is_of_process = origin.stage.is_some_and(|stage| stage.started_ms == present.started_ms);
+        if names_present && (is_name_new || is_of_process || timing == Timing::After) {
+            return None;
+        }
+        let is_in_use = matches!(trace.status, XaOutcome::Committed | XaOutcome::Open);
+        Some(if trace.is_prepared {
+            Survival::Kept
+        } else if origin.system != present.system {
+            Survival::Unclear
+        } else if trace.status == XaOutcome::Aborted {
+            Survival::Lost
+        } else if self.is_after_fork(origin) {
+            let may_be_new = names_present && timing == Timing::Between && origin.stage.is_none();
+            if may_be_new { Survival::Unclear } else { Survival::Lost }
+        } else if kind == Kind::Restart || is_in_use && self.is_before_fork(origin, trace) {
+            Survival::Kept
+        } else {
+            Survival::Unclear
+        })
+    }
+
+    fn is_after_fork(&self, origin: Origin) -> bool {
+        let (kind, present) = (self.kind(), self.present);
+        // A recovery after the promotion ends later than the fork, never earlier.
+        let end = present.recovery.end.filter(|_| kind != Kind::Unrelated);
+        origin.number >= present.next_number
+            || origin.timeline > present.timeline
+            || origin.timeline == present.timeline && kind == Kind::Sibling
+            || origin.stage.zip(end).is_some_and(|(stage, end)| stage.position > end)
+    }
+
+    fn is_before_fork(&self, origin: Origin, trace: Trace) -> bool {
+        let is_followed = origin.timeline < self.former.timeline
+            || origin.timeline == self.former.timeline && !self.may_bypass_former();
+        let is_passed = |fork: u64| {
+            origin.stage.map(|stage| stage.position).or(origin.passed_at).is_some_and(|position| position <= fork)
+        };
+        is_followed && self.proven_fork().is_some_and(|fork| is_passed(fork) || trace.has_replayed_time)
+    }
+}
+
+#[cfg(test)]
+mod tests;

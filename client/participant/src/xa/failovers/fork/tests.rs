@@ -1,0 +1,116 @@
+use Survival::{Kept, Lost, Unclear};
+use verdict_types::ClusterId;
+
+use super::*;
+
+/// From 100 s to 200 s, timeline 2 has gone from number 500 at position 5,000 to number 600 at position 6,000.
+fn fork(present: Position) -> Fork {
+    let at = |seconds: u64, next_number: u64| Position {
+        system: 7,
+        timeline: 2,
+        started_ms: 90_000,
+        clock_ms: seconds * 1_000,
+        next_number,
+        flushed: next_number * 10,
+        recovery: Recovery::default(),
+    };
+    let former = [at(100, 500), at(200, 600)].map(Position::to_mark);
+    Fork::new(&Succession { cluster: ClusterId([0; 16]), former, present: present.to_mark() }).expect("they are marks")
+}
+
+/// It has started at 210 s, and has used the numbers up to 700 by now.
+fn present(timeline: u32, end: Option<u64>, last_commit_s: Option<u64>) -> Position {
+    let recovery =
+        Recovery { end, last_commit_ms: last_commit_s.map(|seconds| seconds * 1_000), is_plain_start: false };
+    Position { system: 7, timeline, started_ms: 210_000, clock_ms: 220_000, next_number: 700, flushed: 7_000, recovery }
+}
+
+const COMMITTED: Trace = Trace { is_prepared: false, status: XaOutcome::Committed, has_replayed_time: false };
+
+fn voted(number: u64) -> Origin {
+    Origin {
+        system: 7,
+        timeline: 2,
+        number,
+        stage: Some(Stage { position: number * 10, started_ms: 90_000 }),
+        passed_at: None,
+    }
+}
+
+/// Of three commits of the former server, whose numbers the present one shows as committed.
+fn judge(present: Position) -> [Survival; 3] {
+    [510, 550, 590].map(|number| fork(present).judge(voted(number), Timing::Before, COMMITTED).expect("it is not new"))
+}
+
+#[test]
+fn the_position_in_a_vote_decides_although_its_number_is_used_again() {
+    assert_eq!(judge(present(3, Some(5_500), Some(150))), [Kept, Kept, Lost]);
+    assert_eq!(judge(present(3, Some(6_100), Some(201))), [Kept; 3]);
+    // A standby that has replayed no commit since it started.
+    assert_eq!(judge(present(3, Some(6_100), None)), [Kept; 3]);
+}
+
+#[test]
+fn a_vote_without_a_position_needs_another_proof() {
+    let fork = fork(present(3, Some(5_500), Some(150)));
+    let judge = |number, passed_at, trace| {
+        fork.judge(Origin { stage: None, passed_at, ..voted(number) }, Timing::Before, trace)
+    };
+    assert_eq!(judge(510, Some(5_400), COMMITTED), Some(Kept));
+    assert_eq!(judge(545, Some(5_600), COMMITTED), Some(Unclear));
+    assert_eq!(judge(545, None, Trace { has_replayed_time: true, ..COMMITTED }), Some(Kept));
+    assert_eq!(judge(545, None, Trace { is_prepared: true, status: XaOutcome::Open, ..COMMITTED }), Some(Kept));
+    assert_eq!(judge(545, None, Trace { status: XaOutcome::Aborted, ..COMMITTED }), Some(Lost));
+    assert_eq!(judge(700, None, COMMITTED), Some(Lost));
+}
+
+#[test]
+fn a_later_recovery_proves_no_commit() {
+    let mut crashed = present(3, Some(6_500), None);
+    crashed.recovery.is_plain_start = true;
+    // The second has started cleanly some time ago, and the third has followed timeline 3.
+    for present in [crashed, present(3, None, None), present(4, Some(6_500), Some(205))] {
+        assert_eq!((judge(present), fork(present).continuity()), ([Unclear; 3], Continuity::default()), "{present:?}");
+    }
+    // Timeline 3 was an attempt that was given up.
+    assert_eq!(judge(present(4, Some(5_500), Some(150))), [Kept, Kept, Lost]);
+}
+
+#[test]
+fn a_server_that_has_not_followed_the_former_one_proves_no_commit() {
+    assert_eq!(judge(present(2, Some(6_500), Some(80))), [Lost; 3]);
+    assert_eq!(judge(Position { started_ms: 50_000, ..present(2, Some(6_500), None) }), [Lost; 3]);
+    assert_eq!(judge(present(3, Some(6_500), Some(80))), [Unclear; 3]);
+    assert_eq!(judge(present(1, Some(100), None)), [Lost; 3]);
+    assert_eq!(judge(Position { system: 8, ..present(3, Some(6_500), Some(201)) }), [Unclear; 3]);
+}
+
+#[test]
+fn only_a_log_that_goes_on_is_a_restart() {
+    let restart = Continuity { intact_before: Some(Duration::ZERO), is_restart: true };
+    assert_eq!(fork(present(2, None, None)).continuity(), restart);
+    assert_eq!(fork(present(2, Some(6_000), None)).continuity(), restart);
+    // This copy was made after the last mark.
+    assert_eq!(fork(present(2, Some(6_000), None)).judge(voted(610), Timing::Between, COMMITTED), Some(Lost));
+    let snapshot = present(2, Some(5_500), None);
+    assert_eq!((judge(snapshot), fork(snapshot).continuity()), ([Kept, Kept, Lost], Continuity::default()));
+}
+
+#[test]
+fn the_last_replayed_commit_bounds_what_has_to_be_examined() {
+    let intact_before = |present| fork(present).continuity().intact_before.map(|before| before.as_secs());
+    assert_eq!(intact_before(present(3, Some(6_000), Some(199))), Some(0));
+    assert_eq!(intact_before(present(3, Some(5_500), Some(150))), Some(52));
+    assert_eq!(intact_before(present(2, Some(6_500), Some(150))), Some(102));
+}
+
+#[test]
+fn commits_of_the_present_server_are_told_from_those_of_one_with_the_same_timeline() {
+    let (promoted, sibling) = (fork(present(3, Some(5_500), Some(150))), fork(present(2, Some(4_000), Some(80))));
+    assert_eq!(promoted.judge(Origin { timeline: 3, ..voted(590) }, Timing::Before, COMMITTED), None);
+    let timings = [Timing::Before, Timing::Between, Timing::After];
+    let judge = |stage| timings.map(|timing| sibling.judge(Origin { stage, ..voted(590) }, timing, COMMITTED));
+    assert_eq!(judge(None), [Some(Lost), Some(Unclear), None]);
+    assert_eq!(judge(voted(590).stage), [Some(Lost), Some(Lost), None]);
+    assert_eq!(judge(Some(Stage { position: 5_900, started_ms: 210_000 })), [None; 3]);
+}

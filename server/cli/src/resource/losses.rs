@@ -1,0 +1,93 @@
+//! `verdict resource losses`: the commits that databases have lost in a failover or restore.
+
+use clap::Args;
+use serde::Serialize;
+use verdict_admin::{
+    connect::ClientError,
+    views::{
+        losses::{LossesView, resources, view},
+        resource::{PreparedView, resource_view},
+    },
+};
+use verdict_proto::v1::ListLossesRequest;
+use verdict_support::{
+    escape::one_line,
+    format::format_time,
+    output::{new_table, print},
+};
+
+use crate::client::ClientArgs;
+
+#[derive(Debug, Args)]
+pub(crate) struct Losses {
+    /// Name of the database. Without it, all databases are shown.
+    name: Option<String>,
+    /// Also show the losses that an admin has confirmed within the last seven days.
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Debug, Serialize)]
+struct Report {
+    #[serde(flatten)]
+    losses: LossesView,
+    /// The prepared branches that a confirmation rolls back.
+    waiting_branches: Vec<WaitingBranch>,
+}
+
+#[derive(Debug, Serialize)]
+struct WaitingBranch {
+    resource: String,
+    xid: String,
+    branch: u32,
+}
+
+impl Losses {
+    pub(super) async fn run(self) -> Result<(), ClientError> {
+        let Self { name, all, client } = self;
+        let cluster = client.connect()?;
+        let resource = name.clone().unwrap_or_default();
+        let mut request = ListLossesRequest { resource, with_confirmed: all, limit: 1_000, ..Default::default() };
+        let mut found = cluster.list_losses(request.clone()).await?;
+        while let Some(last) = found.transactions.last().filter(|_| found.more) {
+            request.after_xid = last.xid.clone();
+            let page = cluster.list_losses(request.clone()).await?;
+            found.transactions.extend(page.transactions);
+            (found.databases, found.more) = (page.databases, page.more);
+        }
+        let mut waiting_branches = Vec::new();
+        let databases = cluster.list_resources().await?.into_iter().map(resource_view);
+        for database in databases.filter(|it| name.as_ref().is_none_or(|name| *name == it.resource)) {
+            let waiting = database.prepared.into_iter().filter(PreparedView::awaits_confirmation);
+            let resource = &database.resource;
+            waiting_branches.extend(waiting.map(|it| WaitingBranch {
+                resource: resource.clone(),
+                xid: it.xid,
+                branch: it.branch,
+            }));
+        }
+        Ok(print(client.output, &Report { losses: view(found), waiting_branches }, text)?)
+    }
+}
+
+fn text(Report { losses, waiting_branches }: &Report) -> String {
+    let mut table = new_table(&["XID", "KEY", "COMMITTED AT", "LOST IN", "UNCLEAR IN", "KEPT IN"]);
+    for it in &losses.transactions {
+        let [lost, unclear, kept] = [&it.lost, &it.unclear, &it.kept].map(|branches| resources(branches));
+        let key = one_line(it.key.as_deref().unwrap_or_default());
+        table.add_row([it.xid.clone(), key, format_time(it.decided_ms), lost, unclear, kept]);
+    }
+    let mut lines = Vec::from_iter((!table.is_empty()).then(|| format!("{table}\n")));
+    for database in &losses.databases {
+        lines.push(database.to_string());
+        lines.extend(database.unclear_periods.iter().map(|period| format!("  {}", one_line(&period.to_string()))));
+    }
+    lines.extend(waiting_branches.iter().map(|WaitingBranch { resource, xid, branch }| {
+        format!(
+            "{resource} holds branch {branch} of {xid} prepared. It has no outcome, and a confirmation rolls it back"
+        )
+    }));
+    if lines.is_empty() { "no lost commits are known".to_owned() } else { lines.join("\n") }
+}

@@ -1,0 +1,69 @@
+//! What is not done while a database may have lost commits, and after it has left a server.
+
+use verdict_client::wire::FORMER_SERVER;
+use verdict_protocol::{
+    BranchId, Instruction, Ledger, ListedBranch, Outcome, Reason, ReasonCode, ResourceName, State,
+    internal::{ServerMark, known_identity, known_server},
+};
+
+use crate::{History, commit_details::Commit, group::Group, participants::Agents};
+
+/// Whether a branch without a recorded outcome may belong to a commit that the server has lost. `found` is the server that
+/// has listed it.
+pub(crate) fn must_wait(
+    ledger: &Ledger,
+    resource: &ResourceName,
+    found: Option<&ServerMark>,
+    branch: BranchId,
+) -> bool {
+    let Some(server) = known_server(ledger, resource) else { return false };
+    let is_unrecorded = found.is_some_and(|found| !found.is_same_server(&server.present.last.mark));
+    let is_unreviewed = server.change.as_ref().is_some_and(|change| change.reviewed_at.is_none());
+    if !is_unrecorded && !is_unreviewed && !known_identity(ledger, resource).is_some_and(|known| known.is_doubted) {
+        return false;
+    }
+    match ledger.status(branch.xid).state {
+        State::Expired => ledger.instruction(branch) == Instruction::RollbackUnlisted,
+        // Java commits a transaction's only writing branch without the cluster.
+        State::Unknown => {
+            is_unrecorded || server.change.as_ref().is_some_and(|change| change.carried.binary_search(&branch).is_ok())
+        }
+        State::Active | State::Voting | State::Delegated | State::Decided | State::Ended => false,
+    }
+}
+
+/// How a branch of an expired transaction has to end, if the history still has that transaction.
+pub(crate) async fn recall(
+    history: &dyn History,
+    group: &Group,
+    resource: &ResourceName,
+    BranchId { xid, number }: BranchId,
+) -> Result<Option<Outcome>, String> {
+    // The client's clock may have been ahead.
+    let since = xid.begun_at().minus(group.read(|ledger, _| ledger.rules().max_skew_ms));
+    let found = history.find_named(since, xid.as_bytes().to_vec(), Box::new(move |ended, _| ended.xid == xid)).await?;
+    Ok(found.map(|(ended, details)| {
+        let branches = Commit::of_ended(ended, &details).map(|commit| commit.branches).unwrap_or_default();
+        let has_promised = branches.iter().any(|(its, at, _)| at == resource && [number, 0].contains(its));
+        if has_promised { Outcome::Committed } else { Outcome::Aborted }
+    }))
+}
+
+impl Agents {
+    /// Why a commit has to abort, if one of its branches was prepared on a server that its database has left.
+    pub(crate) fn refuse_former_server(&self, ledger: &Ledger, branches: &[ListedBranch]) -> Option<Reason> {
+        branches.iter().find_map(|ListedBranch { branch, .. }| {
+            let known = known_server(ledger, &branch.resource).filter(|known| !known.former_names.is_empty())?;
+            // An application may reach the next server before the leader does, so an unknown name is no reason.
+            let name = self.get(&branch.resource)?.database().failovers()?.server_of(&branch.payload)?;
+            known.former_names.contains(&name).then(|| {
+                let text = format!(
+                    "{}: branch {} was prepared on a server that has been replaced ({name}): connect again. If that server is \
+                     the right one, see `verdict doctor`",
+                    branch.resource, branch.number
+                );
+                Reason { source_code: FORMER_SERVER.to_owned(), retryable: true, ..Reason::new(ReasonCode::Refused, text) }
+            })
+        })
+    }
+}

@@ -1,0 +1,66 @@
+//! The commits that databases have lost in a failover or restore.
+
+use maud::html;
+use serde::Deserialize;
+use verdict_admin::views::losses::{resources, view};
+use verdict_client::{Xid, wire::ToWire as _};
+use verdict_proto::v1::ListLossesRequest;
+
+use super::{
+    layout::{link, show as show_page, timestamp},
+    page::{Html, Page, Query},
+};
+use crate::common::problem::Problem;
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Cursor {
+    /// The last transaction of the previous page.
+    after: Option<String>,
+}
+
+pub(super) async fn show(page: Page, Query(Cursor { after }): Query<Cursor>) -> Html {
+    let after = after.map(|xid| Xid::parse(&xid)).transpose().map_err(|error| Problem::invalid(error.to_string()))?;
+    let after_xid = after.map(|xid| xid.to_wire()).unwrap_or_default();
+    let found =
+        page.visitor.cluster.list_losses(ListLossesRequest { after_xid, limit: 100, ..Default::default() }).await?;
+    let (has_more, losses) = (found.more, view(found));
+    let body = html! {
+        h1 { "Lost commits" }
+        @if losses.databases.is_empty() { p.notice { "No lost commits wait for an admin." } }
+        @for database in &losses.databases {
+            p.notice.bad { (database) "." }
+            @if !database.unclear_periods.is_empty() {
+                ul { @for period in &database.unclear_periods { li { (database.resource) ": " (period) } } }
+            }
+        }
+        @if !losses.transactions.is_empty() {
+            div.scroll tabindex="0" {
+                table {
+                    thead {
+                        tr { th { "Transaction" } th { "Key" } th { "Committed" } th { "Lost in" } th { "Unclear in" } th { "Kept in" } }
+                    }
+                    tbody {
+                        @for transaction in &losses.transactions {
+                            tr {
+                                th scope="row" { (link(&transaction.xid)) }
+                                td { (transaction.key.as_deref().unwrap_or_default()) }
+                                td.tight { (timestamp(transaction.decided_ms)) }
+                                td { (resources(&transaction.lost)) }
+                                td { (resources(&transaction.unclear)) }
+                                td { (resources(&transaction.kept)) }
+                            }
+                        }
+                    }
+                }
+            }
+        }
+        @if let Some(last) = losses.transactions.last().filter(|_| has_more) {
+            p { a href={ "/losses?after=" (last.xid) } { "Next page" } }
+        }
+        p {
+            code { "verdict resource losses --output json" } " prints the whole list for a repair script. After the repair, run the "
+            code { "verdict resource confirm" } " that the overview shows."
+        }
+    };
+    Ok(show_page("Lost commits", &page, &body))
+}

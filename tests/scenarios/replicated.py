@@ -1,0 +1,247 @@
+"""Databases with replicas, behind an address that follows the primary. Each has a table `moved`."""
+
+import contextlib
+import itertools
+import os
+import signal
+from pathlib import Path
+
+import psycopg
+import pymysql
+from fixtures import LIMIT
+from proxy import Proxy
+from servers import Server, wait_for
+
+TABLE = "CREATE TABLE moved (id varchar(40) PRIMARY KEY)"
+
+
+class Replicated:
+    def __init__(self, stack):
+        self.stack = stack
+        self.primary = self.start_primary()
+        self.address = Proxy(self.primary.port)
+        self.url = self.url_of(self.address)
+
+    def start(self, *arguments):
+        self.stack.callback((server := Server(*arguments)).stop)
+        return server
+
+    def sql(self, server, *statements):
+        """The rows of the last statement."""
+        with contextlib.closing(self.connect(server, is_admin=True)) as db:
+            cursor = db.cursor()
+            for statement in statements:
+                cursor.execute(statement)
+            return list(cursor.fetchall()) if cursor.description else []
+
+    def rows(self):
+        return {row[0] for row in self.sql(self.primary, "SELECT id FROM moved")}
+
+    def lead_to(self, server):
+        self.primary = server
+        self.address.move_to(server.port)
+
+
+class Postgres(Replicated):
+    def start_primary(self):
+        server = self.start("postgres")
+        self.sql(server, TABLE, "CREATE TABLE other (id int)")
+        return server
+
+    def url_of(self, server):
+        return f"postgres://postgres@127.0.0.1:{server.port}/postgres"
+
+    def connect(self, server, is_admin=False):
+        return psycopg.connect(self.url_of(server), autocommit=is_admin)
+
+    def start_replica(self):
+        replica = self.start("postgres", f"--standby-of={self.primary.url}")
+        self.catch_up(replica)
+        return replica
+
+    def catch_up(self, replica):
+        ((position,),) = self.sql(self.primary, "SELECT pg_current_wal_flush_lsn()")
+        has_replayed = f"SELECT 1 WHERE pg_last_wal_replay_lsn() >= '{position}'"
+        wait_for(
+            "the standby has caught up", lambda: self.sql(replica, has_replayed), LIMIT
+        )
+
+    def wait_for_replica(self, replica):
+        """From now on, commits wait for it."""
+        self.sql(
+            self.primary,
+            "ALTER SYSTEM SET synchronous_standby_names = '*'",
+            "SELECT pg_reload_conf()",
+        )
+        is_waited_for = "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"
+        wait_for(
+            "the standby is synchronous",
+            lambda: self.sql(self.primary, is_waited_for),
+            LIMIT,
+        )
+
+    def cut_off(self, replica):
+        self.sql(
+            replica, "ALTER SYSTEM SET primary_conninfo = ''", "SELECT pg_reload_conf()"
+        )
+        wait_for(
+            "it receives nothing",
+            lambda: not self.sql(replica, "SELECT FROM pg_stat_wal_receiver"),
+            LIMIT,
+        )
+
+    def promote(self, replica):
+        """With the checkpoint that Patroni forces. Other work uses lost numbers again before the nodes look."""
+        self.sql(
+            replica,
+            "SELECT pg_promote()",
+            "CHECKPOINT",
+            *["INSERT INTO other VALUES (1)"] * 100,
+        )
+
+    def folder_of(self, server):
+        return Path(self.sql(server, "SHOW data_directory")[0][0])
+
+    def switch_over(self, replica):
+        pid_file = self.folder_of(self.primary) / "postmaster.pid"
+        # A fast shutdown sends the standby all of the log.
+        os.kill(int(pid_file.read_text().split()[0]), signal.SIGINT)
+        wait_for("the primary has stopped", lambda: not pid_file.exists(), LIMIT)
+        self.promote(replica)
+        self.lead_to(replica)
+        return self.start_replica()
+
+    def prepared(self):
+        return self.sql(self.primary, "SELECT gid FROM pg_prepared_xacts")
+
+    def sessions_in_transactions(self, server):
+        return self.sql(
+            server,
+            "SELECT pid FROM pg_stat_activity WHERE state = 'idle in transaction'",
+        )
+
+    def sessions(self, server):
+        return self.sql(server, "SELECT pid FROM pg_stat_activity")
+
+
+class MariaDb(Replicated):
+    product, numbers = "mariadb", itertools.count(1)
+    follow = "CHANGE MASTER TO master_host = '127.0.0.1', master_port = {}, master_user = 'root', {}"
+    position, status, replica = (
+        "master_log_file = '{}', master_log_pos = {}",
+        "SHOW MASTER STATUS",
+        "SLAVE",
+    )
+    wait = "SELECT MASTER_POS_WAIT('{}', {}, 60)"
+    settings = ("log-bin=log", "log-slave-updates", "sync-binlog=1")
+
+    def start_server(self):
+        return self.start(
+            self.product, *self.settings, f"server-id={next(self.numbers)}"
+        )
+
+    def start_primary(self):
+        server = self.start_server()
+        # Unlike root, this user cannot write to a server that is read-only.
+        user = [
+            "CREATE USER app",
+            "GRANT ALL ON bank.* TO app",
+            "GRANT PROCESS ON *.* TO app",
+            *self.grants(),
+        ]
+        self.sql(server, "CREATE DATABASE bank", "USE bank", TABLE, *user)
+        return server
+
+    def grants(self):
+        return []
+
+    def url_of(self, server):
+        return f"mysql://app@127.0.0.1:{server.port}/bank"
+
+    def connect(self, server, is_admin=False):
+        login = (
+            {"user": "root", "autocommit": True}
+            if is_admin
+            else {"user": "app", "database": "bank"}
+        )
+        return pymysql.connect(
+            host="127.0.0.1", port=server.port, ssl_disabled=True, **login
+        )
+
+    def rows(self):
+        return {row[0] for row in self.sql(self.primary, "SELECT id FROM bank.moved")}
+
+    def start_replica(self):
+        """It replays the whole log, which each server has."""
+        replica = self.start_server()
+        self.replicate(replica, self.sql(self.primary, "SHOW BINARY LOGS")[0][0], 4)
+        self.catch_up(replica)
+        return replica
+
+    def replicate(self, replica, *position):
+        follow = self.follow.format(self.primary.port, self.position.format(*position))
+        self.sql(replica, "SET GLOBAL read_only = 1", follow, f"START {self.replica}")
+
+    def catch_up(self, replica):
+        ((waited,),) = self.sql(
+            replica, self.wait.format(*self.sql(self.primary, self.status)[0])
+        )
+        assert waited is not None and waited >= 0, self.sql(
+            replica, f"SHOW {self.replica} STATUS"
+        )
+
+    def cut_off(self, replica):
+        self.sql(replica, f"STOP {self.replica}")
+
+    def promote(self, replica):
+        self.sql(
+            replica,
+            f"STOP {self.replica}",
+            f"RESET {self.replica} ALL",
+            "SET GLOBAL read_only = 0",
+        )
+
+    def switch_over(self, replica):
+        """The former primary becomes the replica, so every second call is a failback."""
+        former = self.primary
+        self.sql(former, "SET GLOBAL read_only = 1")
+        for (session,) in self.sql(
+            former, "SELECT id FROM information_schema.PROCESSLIST WHERE user = 'app'"
+        ):
+            with contextlib.suppress(pymysql.OperationalError):
+                self.sql(former, f"KILL {session}")
+        self.catch_up(replica)
+        position = self.sql(replica, self.status)[0]
+        self.promote(replica)
+        self.lead_to(replica)
+        self.replicate(former, *position)
+        return former
+
+    def prepared(self):
+        return self.sql(self.primary, "XA RECOVER")
+
+    def sessions_in_transactions(self, server):
+        return self.sql(
+            server, "SELECT trx_mysql_thread_id FROM information_schema.INNODB_TRX"
+        )
+
+    def sessions(self, server):
+        return self.sql(server, "SELECT id FROM information_schema.PROCESSLIST")
+
+
+class Mysql(MariaDb):
+    product = "mysql"
+    follow = "CHANGE REPLICATION SOURCE TO source_host = '127.0.0.1', source_port = {}, source_user = 'root', {}"
+    position, status, replica = (
+        "source_log_file = '{}', source_log_pos = {}",
+        "SHOW BINARY LOG STATUS",
+        "REPLICA",
+    )
+    wait = "SELECT SOURCE_POS_WAIT('{}', {}, 60)"
+    settings = ("log-bin=log", "gtid-mode=OFF")
+
+    def grants(self):
+        return [
+            "GRANT XA_RECOVER_ADMIN ON *.* TO app",
+            "GRANT SELECT ON performance_schema.* TO app",
+        ]
