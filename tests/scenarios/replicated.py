@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import os
 import signal
+import subprocess
 from pathlib import Path
 
 import psycopg
@@ -62,9 +63,7 @@ class Postgres(Replicated):
     def catch_up(self, replica):
         ((position,),) = self.sql(self.primary, "SELECT pg_current_wal_flush_lsn()")
         has_replayed = f"SELECT 1 WHERE pg_last_wal_replay_lsn() >= '{position}'"
-        wait_for(
-            "the standby has caught up", lambda: self.sql(replica, has_replayed), LIMIT
-        )
+        wait_for("the standby has caught up", lambda: self.sql(replica, has_replayed), LIMIT)
 
     def wait_for_replica(self, replica):
         """From now on, commits wait for it."""
@@ -81,9 +80,7 @@ class Postgres(Replicated):
         )
 
     def cut_off(self, replica):
-        self.sql(
-            replica, "ALTER SYSTEM SET primary_conninfo = ''", "SELECT pg_reload_conf()"
-        )
+        self.sql(replica, "ALTER SYSTEM SET primary_conninfo = ''", "SELECT pg_reload_conf()")
         wait_for(
             "it receives nothing",
             lambda: not self.sql(replica, "SELECT FROM pg_stat_wal_receiver"),
@@ -98,6 +95,11 @@ class Postgres(Replicated):
             "CHECKPOINT",
             *["INSERT INTO other VALUES (1)"] * 100,
         )
+
+    def run(self, *program, input=None):
+        """Runs a client program of PostgreSQL on the primary, and returns its output."""
+        command = [*program, f"--dbname={self.url_of(self.primary)}"]
+        return subprocess.run(command, input=input, stdout=subprocess.PIPE, check=True).stdout
 
     def folder_of(self, server):
         return Path(self.sql(server, "SHOW data_directory")[0][0])
@@ -136,9 +138,7 @@ class MariaDb(Replicated):
     settings = ("log-bin=log", "log-slave-updates", "sync-binlog=1")
 
     def start_server(self):
-        return self.start(
-            self.product, *self.settings, f"server-id={next(self.numbers)}"
-        )
+        return self.start(self.product, *self.settings, f"server-id={next(self.numbers)}")
 
     def start_primary(self):
         server = self.start_server()
@@ -159,14 +159,8 @@ class MariaDb(Replicated):
         return f"mysql://app@127.0.0.1:{server.port}/bank"
 
     def connect(self, server, is_admin=False):
-        login = (
-            {"user": "root", "autocommit": True}
-            if is_admin
-            else {"user": "app", "database": "bank"}
-        )
-        return pymysql.connect(
-            host="127.0.0.1", port=server.port, ssl_disabled=True, **login
-        )
+        login = {"user": "root", "autocommit": True} if is_admin else {"user": "app", "database": "bank"}
+        return pymysql.connect(host="127.0.0.1", port=server.port, ssl_disabled=True, **login)
 
     def rows(self):
         return {row[0] for row in self.sql(self.primary, "SELECT id FROM bank.moved")}
@@ -183,12 +177,8 @@ class MariaDb(Replicated):
         self.sql(replica, "SET GLOBAL read_only = 1", follow, f"START {self.replica}")
 
     def catch_up(self, replica):
-        ((waited,),) = self.sql(
-            replica, self.wait.format(*self.sql(self.primary, self.status)[0])
-        )
-        assert waited is not None and waited >= 0, self.sql(
-            replica, f"SHOW {self.replica} STATUS"
-        )
+        ((waited,),) = self.sql(replica, self.wait.format(*self.sql(self.primary, self.status)[0]))
+        assert waited is not None and waited >= 0, self.sql(replica, f"SHOW {self.replica} STATUS")
 
     def cut_off(self, replica):
         self.sql(replica, f"STOP {self.replica}")
@@ -205,9 +195,7 @@ class MariaDb(Replicated):
         """The former primary becomes the replica, so every second call is a failback."""
         former = self.primary
         self.sql(former, "SET GLOBAL read_only = 1")
-        for (session,) in self.sql(
-            former, "SELECT id FROM information_schema.PROCESSLIST WHERE user = 'app'"
-        ):
+        for (session,) in self.sql(former, "SELECT id FROM information_schema.PROCESSLIST WHERE user = 'app'"):
             with contextlib.suppress(pymysql.OperationalError):
                 self.sql(former, f"KILL {session}")
         self.catch_up(replica)
@@ -221,9 +209,7 @@ class MariaDb(Replicated):
         return self.sql(self.primary, "XA RECOVER")
 
     def sessions_in_transactions(self, server):
-        return self.sql(
-            server, "SELECT trx_mysql_thread_id FROM information_schema.INNODB_TRX"
-        )
+        return self.sql(server, "SELECT trx_mysql_thread_id FROM information_schema.INNODB_TRX")
 
     def sessions(self, server):
         return self.sql(server, "SELECT id FROM information_schema.PROCESSLIST")

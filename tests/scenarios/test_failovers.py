@@ -14,6 +14,7 @@ import unittest
 import urllib.request
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
@@ -60,9 +61,7 @@ class Failovers(Operated):
 
     def configure(self, node, joins=True):
         config = super().configure(node, joins)
-        config.write_text(
-            f'{config.read_text()}\nhttp = "127.0.0.1:{self.http[node - 1]}"'
-        )
+        config.write_text(f'{config.read_text()}\nhttp = "127.0.0.1:{self.http[node - 1]}"')
         return config
 
     def wait_for_sweep(self):
@@ -76,9 +75,7 @@ class Failovers(Operated):
         """Returns its key, which is also its row in both databases."""
         with contextlib.ExitStack() as stack:
             connections = connections or self.connect_both(stack)
-            with (client or self.client).atomic(
-                key := str(uuid.uuid4())
-            ) as transaction:
+            with (client or self.client).atomic(key := str(uuid.uuid4())) as transaction:
                 for name, db in connections.items():
                     transaction.enlist_database(name, db)
                     db.cursor().execute(f"INSERT INTO moved VALUES ('{key}')")
@@ -98,10 +95,7 @@ class Failovers(Operated):
             db.close()
 
     def metric(self, name):
-        texts = [
-            urllib.request.urlopen(f"http://127.0.0.1:{self.http[node - 1]}/metrics")
-            for node in FOUNDERS
-        ]
+        texts = [urllib.request.urlopen(f"http://127.0.0.1:{self.http[node - 1]}/metrics") for node in FOUNDERS]
         pattern = rf'verdict_database_{name}\{{resource="bank"\}} (\S+)'
         return max(float(re.search(pattern, text.read().decode())[1]) for text in texts)
 
@@ -111,25 +105,16 @@ class Failovers(Operated):
     def doctor(self):
         return self.command("doctor").stdout.decode()
 
-    def listed(self):
+    def listed(self, *flags):
         """The keys of the lost and of the unclear transactions."""
-        report = self.ask("resource", "losses", "bank")
+        report = self.ask("resource", "losses", "bank", *flags)
         self.assertEqual(
-            [
-                each["unclear_periods"]
-                for each in report["databases"]
-                if each["unclear_periods"]
-            ],
+            [each["unclear_periods"] for each in report["databases"] if each["unclear_periods"]],
             [],
         )
         for each in report["transactions"]:
-            self.assertEqual(
-                [branch["resource"] for branch in each["kept"]], ["shop"], each
-            )
-        keys = [
-            {each["key"] for each in report["transactions"] if each[state]}
-            for state in ("lost", "unclear")
-        ]
+            self.assertEqual([branch["resource"] for branch in each["kept"]], ["shop"], each)
+        keys = [{each["key"] for each in report["transactions"] if each[state]} for state in ("lost", "unclear")]
         return tuple(keys)
 
     def wait_for_list(self, keys):
@@ -147,9 +132,7 @@ class Failovers(Operated):
         self.assertEqual(done.returncode, 0, done)
         wait_for(
             "the alerts end",
-            lambda: (
-                not self.metric("identity_unconfirmed") + self.metric("lost_commits")
-            ),
+            lambda: not self.metric("identity_unconfirmed") + self.metric("lost_commits"),
         )
         return done.stderr.decode()
 
@@ -159,9 +142,7 @@ class Failovers(Operated):
         yield
 
         def is_confirmed():
-            self.assertEqual(
-                self.metric("identity_unconfirmed"), 0, self.ask("resource", "losses")
-            )
+            self.assertEqual(self.metric("identity_unconfirmed"), 0, self.ask("resource", "losses"))
             return self.count_actions("which has all commits") > confirmations
 
         wait_for("the leader confirms the identity", is_confirmed)
@@ -203,9 +184,7 @@ class UnderLoad(Failovers):
                     contextlib.ExitStack() as stack,
                 ):
                     connections = self.runs.is_set() and self.connect_both(stack)
-                    while (
-                        connections and self.runs.is_set() and not self.stopped.is_set()
-                    ):
+                    while connections and self.runs.is_set() and not self.stopped.is_set():
                         self.transfer(connections, client)
                         self.commits += 1
 
@@ -214,10 +193,7 @@ class UnderLoad(Failovers):
         self.runs.set()
         wait_for(
             "transfers commit",
-            lambda: (
-                any(w.done() and w.result() for w in self.writers)
-                or self.commits > goal
-            ),
+            lambda: any(w.done() and w.result() for w in self.writers) or self.commits > goal,
         )
 
     def audit(self):
@@ -261,9 +237,7 @@ class UnderLoad(Failovers):
                 lambda halves=halves: halves <= set.union(*self.listed()),
             )
             lost, unclear = self.listed()
-            print(
-                f"{self.kind.__name__}: {len(halves)} half transfers; {len(lost)} lost, {len(unclear)} unclear"
-            )
+            print(f"{self.kind.__name__}: {len(halves)} half transfers; {len(lost)} lost, {len(unclear)} unclear")
             self.assertEqual((lost, unclear), (halves, set()))
             self.assertGreater(len(halves), 100)
             self.assertEqual(self.metric("lost_commits"), len(halves))
@@ -293,22 +267,14 @@ class FormerServer(Failovers):
         urls = {"bank": self.bank.url, "shop": self.shop.url}
         row = str(uuid.uuid4())
         work = [
-            {"resource": name, "url": url, "sql": f"INSERT INTO moved VALUES ('{row}')"}
-            for name, url in urls.items()
+            {"resource": name, "url": url, "sql": f"INSERT INTO moved VALUES ('{row}')"} for name, url in urls.items()
         ]
         return driver.ask(do="transfer", work=work)["xid"]
 
     def test_each_sdk_has_its_lost_commit_listed_and_its_next_one_refused(self):
         self.begin()
-        names = [
-            name
-            for name in DRIVERS
-            if self.kind is replicated.Postgres or name not in ONLY_POSTGRES
-        ]
-        drivers = {
-            name: Driver(self.stack, DRIVERS[name], list(self.addresses.values()))
-            for name in names
-        }
+        names = [name for name in DRIVERS if self.kind is replicated.Postgres or name not in ONLY_POSTGRES]
+        drivers = {name: Driver(self.stack, DRIVERS[name], list(self.addresses.values())) for name in names}
 
         def commit_each():
             xids = set()
@@ -320,12 +286,11 @@ class FormerServer(Failovers):
         commit_each()
         former, replica = self.bank.primary, self.take_backup()
         lost = commit_each()
-        for driver in drivers.values():
+        owners = {}
+        for name, driver in drivers.items():
             self.start_transfer(driver)
-        self.assertEqual(
-            len(sessions := set(self.bank.sessions_in_transactions(former))),
-            len(drivers),
-        )
+            (session,) = set(self.bank.sessions_in_transactions(former)) - set(owners)
+            owners[session] = name
 
         self.bank.promote(replica)
         self.bank.lead_to(replica)
@@ -342,10 +307,15 @@ class FormerServer(Failovers):
                         "retryable": True,
                     },
                 )
-        wait_for(
-            "their connections are closed",
-            lambda: not sessions & set(self.bank.sessions(former)),
-        )
+        # In Rust, a transaction has its connections until it is dropped.
+        drivers["rust"].ask(do="drop")
+
+        def still_connected():
+            return [owners[it] for it in self.bank.sessions(former) if it in owners]
+
+        with contextlib.suppress(AssertionError):
+            wait_for("their connections are closed", lambda: not still_connected())
+        self.assertEqual(still_connected(), [])
         listed = self.ask("resource", "losses")["transactions"]
         self.assertEqual({each["xid"] for each in listed if each["lost"]}, lost)
         self.assertEqual(len(listed), len(lost))
@@ -355,9 +325,7 @@ class FormerServer(Failovers):
         # Only an admin lets the cluster return to a server that lacks this commit.
         self.bank.lead_to(former)
         self.ask("cluster", "transfer-leader")
-        wait_for(
-            "doctor notices", lambda: "a server that has been replaced" in self.doctor()
-        )
+        wait_for("doctor notices", lambda: "a server that has been replaced" in self.doctor())
         self.assertRaisesRegex(verdict.Aborted, "has been replaced", self.transfer)
         self.command(
             *re.search("`verdict (resource confirm .*?)`", self.doctor())[1].split(),
@@ -388,10 +356,8 @@ class Restores(Failovers):
         self.transfer()
         self.bank.primary.crash()
         self.wait_for_sweep()
-        self.assertEqual(
-            (self.listed(), self.metric("identity_unconfirmed")), ((set(), set()), 0)
-        )
-        self.transfer()
+        self.assertEqual((self.listed(), self.metric("identity_unconfirmed")), ((set(), set()), 0))
+        kept = self.transfer()
         snapshot = self.take_backup()
         keys = [self.transfer() for _ in range(3)]
         self.wait_for_sweep()
@@ -412,16 +378,38 @@ class Restores(Failovers):
             ],
         )
         wait_for("the console listens", lambda: is_listening(f"127.0.0.1:{port}"))
-        overview, page = [
+        overview, page, lost_one, kept_one = [
             urllib.request.urlopen(f"http://127.0.0.1:{port}/{it}").read().decode()
-            for it in ("", "losses")
+            for it in ("", "losses", f"transactions/{keys[1]}", f"transactions/{kept}")
         ]
+        loss = "its commit in bank is lost"
+        self.assertEqual((loss in lost_one, loss in kept_one), (True, False))
+        shown = [self.command("tx", "show", key).stderr for key in (keys[1], kept)]
+        self.assertEqual([loss.encode() in it for it in shown], [True, False])
         self.assertIn('href="/losses"', overview)
         self.assertTrue(all(key in page for key in keys), page)
         self.confirm()
-        self.assertEqual(
-            len(self.ask("resource", "losses", "--all")["transactions"]), 9
-        )
+        self.assertEqual(len(self.ask("resource", "losses", "--all")["transactions"]), 9)
+
+    def test_the_commits_that_a_loaded_dump_replaces_are_listed(self):
+        self.begin()
+        dumped = self.transfer()
+        time.sleep(3)
+        self.transfer()
+        dumped_at = datetime.now(UTC).isoformat()
+        dump = self.bank.run("pg_dump", "--format=custom")
+        self.transfer()
+        time.sleep(3)
+        lost = {self.transfer() for _ in range(3)}
+        wait_for("they have ended", lambda: not self.ask("tx", "list")["transactions"])
+        self.bank.run("pg_restore", "--clean", input=dump)
+        times = f"--dumped-at={dumped_at}", f"--restored-at={datetime.now(UTC).isoformat()}"
+        later = self.transfer()
+
+        halves = self.shop.rows() - self.bank.rows()
+        listed, unclear = self.listed(*times)
+        self.assertTrue(lost <= listed <= halves <= listed | unclear, (listed, unclear, halves))
+        self.assertFalse({dumped, later} & (listed | unclear))
 
     @only_in_full
     def test_a_synchronous_failover_needs_nobody(self):
@@ -448,9 +436,7 @@ class Restores(Failovers):
 
         self.bank.address.inspect = take_backup_before_the_commit
         key = self.transfer()
-        (ended,) = wait_for(
-            "it has ended", lambda: self.ask("tx", "history")["transactions"]
-        )
+        (ended,) = wait_for("it has ended", lambda: self.ask("tx", "history")["transactions"])
         wait_for(
             "it has expired",
             lambda: self.client.get(uuid.UUID(ended["xid"])).state == "EXPIRED",
@@ -489,9 +475,7 @@ class MariaDbEvents(Failovers):
             "USE bank",
             "INSERT INTO verdict_branches SELECT * FROM dump",
         )
-        wait_for(
-            "only the later ones are", lambda: self.metric("lost_commits") == len(later)
-        )
+        wait_for("only the later ones are", lambda: self.metric("lost_commits") == len(later))
         self.assertEqual(
             {each["key"] for each in self.ask("resource", "losses")["transactions"]},
             set(later),

@@ -32,6 +32,9 @@ use verdict_participant::{
 type Fallible<T> = Result<T, Box<dyn Error>>;
 type WorkError = Box<dyn Error + Send + Sync>;
 
+/// Keeps the pool of a database open.
+type OpenPool = Box<dyn Send + Sync>;
+
 const STEP_NUMBERS: RangeInclusive<BranchNumber> = 1..=64;
 
 #[derive(Deserialize)]
@@ -52,6 +55,7 @@ enum Request {
     Atomic { key: String, steps: Vec<Step>, rollback: Option<bool> },
     Transfer { key: Option<String>, work: Vec<Work> },
     Commit,
+    Drop,
     Retry(Retry),
 }
 
@@ -75,7 +79,7 @@ struct Work {
 }
 
 impl Work {
-    async fn run(&self, verdict: &Verdict, transaction: &mut Transaction, sql: String) -> Result<(), WorkError> {
+    async fn run(&self, verdict: &Verdict, transaction: &mut Transaction, sql: String) -> Result<OpenPool, WorkError> {
         let resource = ResourceName::try_from(self.resource.as_str())?;
         if self.url.starts_with("postgres") {
             let database = Postgres::open(verdict, resource, postgres::pool(&self.url, 2)?).await?;
@@ -85,14 +89,15 @@ impl Work {
                 connection.batch_execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE").await?;
             }
             connection.batch_execute(&sql).await?;
+            Ok(Box::new(database))
         } else {
             // The server's Unix socket would bypass the proxy.
             let pool = mysql::pool(&self.url, 2)?;
             let database = Mysql::open(verdict, resource, pool).await?;
             let session = database.enlist(transaction).await?;
             session.connection().await?.query_drop(sql).await?;
+            Ok(Box::new(database))
         }
-        Ok(())
     }
 }
 
@@ -193,6 +198,7 @@ struct Application {
     participants: Option<Participants>,
     last_saga: Option<Xid>,
     transfer: Option<Transaction>,
+    transfer_pools: Vec<OpenPool>,
 }
 
 impl Application {
@@ -233,6 +239,10 @@ impl Application {
             Request::Commit => {
                 let decision = self.transfer.as_ref().ok_or("no transfer has begun")?.commit().await?;
                 Ok(describe_decision(decision.outcome, decision.reason))
+            }
+            Request::Drop => {
+                self.transfer = None;
+                Ok(json!({}))
             }
             Request::Retry(request) => Ok(self.retry(&request).await),
         }
@@ -310,8 +320,10 @@ impl Application {
         };
         let BeginOnce::Started(transfer) = begun else { return Ok(json!({ "error": "EXISTING" })) };
         let transfer = self.transfer.insert(transfer);
+        self.transfer_pools.clear();
         for work in work {
-            work.run(&self.verdict, transfer, work.sql.clone()).await.map_err(|error| error as Box<dyn Error>)?;
+            let pool = work.run(&self.verdict, transfer, work.sql.clone()).await;
+            self.transfer_pools.push(pool.map_err(|error| error as Box<dyn Error>)?);
         }
         Ok(json!({ "xid": transfer.xid().to_string() }))
     }
@@ -350,7 +362,8 @@ fn describe_decision(outcome: Outcome, reason: Option<Reason>) -> Value {
 async fn main() -> Fallible<()> {
     let settings: Settings = serde_json::from_str(&env::args().nth(1).ok_or("expected the settings, as JSON")?)?;
     let verdict = Verdict::new(Options::new(settings.nodes))?;
-    let mut application = Application { verdict, participants: None, last_saga: None, transfer: None };
+    let mut application =
+        Application { verdict, participants: None, last_saga: None, transfer: None, transfer_pools: Vec::new() };
     // This blocks only the main thread. The participants run on the runtime's workers.
     for line in io::stdin().lines() {
         let reply = match application.answer(serde_json::from_str(&line?)?).await {

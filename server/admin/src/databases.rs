@@ -24,7 +24,8 @@ pub(super) fn findings(resource: &ResourceView, losses: &LossesView) -> impl Ite
 }
 
 fn find_losses(losses: &DatabaseView) -> Finding {
-    let advice = format!("`verdict resource losses {}` lists the transactions: repair their data", losses.resource);
+    let task = if losses.lost == 0 { "look whether their data is there" } else { "repair their data" };
+    let advice = format!("`verdict resource losses {}` lists the transactions: {task}", losses.resource);
     Finding { is_urgent: true, what: losses.to_string(), advice, page: "/losses".to_owned() }
 }
 
@@ -54,7 +55,8 @@ fn find_problem(resource: &ResourceView, has_losses: bool) -> Option<Finding> {
         ),
         _ => format!("make it reachable: `verdict resource check {name} --config FILE` on a node tests the connection"),
     };
-    Some(Finding { is_urgent, what: format!("{name}: {error}"), advice, page: "/cluster".to_owned() })
+    let page = if has_losses { "/losses" } else { "/cluster" }.to_owned();
+    Some(Finding { is_urgent, what: format!("{name}: {error}"), advice, page })
 }
 
 fn find_old_branch(resource: &ResourceView) -> Option<Finding> {

@@ -163,8 +163,12 @@ impl Summary {
         if status.heuristic > 0 {
             let count = format_count(status.heuristic, "transaction has", "transactions have");
             let what = format!("{count} a branch that may have ended against the decision");
-            let advice =
-                "compare the data of those that `verdict tx list --heuristic` shows, then run `verdict tx forget`";
+            let advice = if self.losses.databases.is_empty() {
+                "compare the data of those that `verdict tx list --heuristic` shows, then run `verdict tx forget`"
+            } else {
+                "those that `verdict tx list --heuristic` shows may be among the lost commits: repair each once, then run \
+                 `verdict tx forget`"
+            };
             add(true, "/transactions?heuristic=true", what, advice);
         }
         for hazard in &self.late_hazards {

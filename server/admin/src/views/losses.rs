@@ -3,8 +3,10 @@
 use std::fmt;
 
 use serde::Serialize;
-use verdict_client::Xid;
-use verdict_proto::v1::{DatabaseLosses, ListLossesResponse, LostBranch, LostTransaction, lost_branch::State};
+use verdict_client::{CallError, Verdict, Xid};
+use verdict_proto::v1::{
+    DatabaseLosses, ListLossesRequest, ListLossesResponse, LostBranch, LostTransaction, lost_branch::State,
+};
 use verdict_support::format::{format_count, format_time};
 
 #[derive(Debug, Default, Serialize)]
@@ -44,7 +46,8 @@ pub struct TransactionView {
 #[derive(Debug, Serialize)]
 pub struct BranchView {
     pub resource: String,
-    pub branch: u32,
+    /// The history does not have it.
+    pub branch: Option<u32>,
 }
 
 /// Such as `bank has lost 9 commits, and may have lost 2 more`.
@@ -67,6 +70,25 @@ impl fmt::Display for PeriodView {
         let from = self.first_ms.map(|ms| format!("from {} ", format_time(ms))).unwrap_or_default();
         write!(f, "the commits {from}up to {} are unclear: {}", format_time(self.last_ms), self.why)
     }
+}
+
+/// Says which databases have lost a part of this transaction. None if none has, or if the caller may not ask.
+///
+/// # Errors
+/// If the cluster does not answer.
+pub async fn describe_loss(cluster: &Verdict, xid: Xid) -> Result<Option<String>, CallError> {
+    let after_xid = (u128::from_be_bytes(*xid.as_bytes()) - 1).to_be_bytes().to_vec().into();
+    let request = ListLossesRequest { after_xid, limit: 1, with_confirmed: true, ..Default::default() };
+    let next = match cluster.list_losses(request).await {
+        Err(CallError::Refused { .. }) => None,
+        found => view(found?).transactions.pop(),
+    };
+    Ok(next.filter(|next| next.xid == xid.to_string()).map(|TransactionView { lost, unclear, confirmed, .. }| {
+        let parts = [(lost, "is lost"), (unclear, "may be lost")].into_iter().filter(|(it, _)| !it.is_empty());
+        let parts: Vec<_> = parts.map(|(it, how)| format!("its commit in {} {how}", resources(&it))).collect();
+        let confirmation = if confirmed { "; an admin has confirmed that" } else { "" };
+        format!("after a failover or restore, {}{confirmation}", parts.join(", and "))
+    }))
 }
 
 /// The resources of these branches.
@@ -93,7 +115,7 @@ fn database(DatabaseLosses { resource, lost, unclear, periods }: DatabaseLosses)
 }
 
 fn transaction(LostTransaction { xid, key, decided_ms, branches, confirmed }: LostTransaction) -> TransactionView {
-    let view = |branch: &LostBranch| BranchView { resource: branch.resource.clone(), branch: branch.number };
+    let view = |branch: &LostBranch| BranchView { resource: branch.resource.clone(), branch: Some(branch.number) };
     let with = |state: State| branches.iter().filter(|branch| branch.state() == state).map(view).collect();
     TransactionView {
         xid: Xid::from_slice(&xid).map(|xid| xid.to_string()).unwrap_or_default(),

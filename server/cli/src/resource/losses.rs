@@ -1,5 +1,7 @@
 //! `verdict resource losses`: the commits that databases have lost in a failover or restore.
 
+mod dump;
+
 use clap::Args;
 use serde::Serialize;
 use verdict_admin::{
@@ -9,6 +11,7 @@ use verdict_admin::{
         resource::{PreparedView, resource_view},
     },
 };
+use verdict_client::{LogTime, ResourceName, Verdict};
 use verdict_proto::v1::ListLossesRequest;
 use verdict_support::{
     escape::one_line,
@@ -16,7 +19,8 @@ use verdict_support::{
     output::{new_table, print},
 };
 
-use crate::client::ClientArgs;
+use self::dump::LoadedDump;
+use crate::{client::ClientArgs, restore::parse_time};
 
 #[derive(Debug, Args)]
 pub(crate) struct Losses {
@@ -25,6 +29,13 @@ pub(crate) struct Losses {
     /// Also show the losses that an admin has confirmed within the last seven days.
     #[arg(long)]
     all: bool,
+    /// After you have loaded a dump into the same PostgreSQL server: when the dump began, such as 2026-03-01T14:30:00Z.
+    /// The commits since then are listed from the history.
+    #[arg(long, value_parser = parse_time, value_name = "TIME", requires_all = ["name", "restored_at"], conflicts_with = "all")]
+    dumped_at: Option<LogTime>,
+    /// With --dumped-at: when the dump was loaded, before the applications began again.
+    #[arg(long, value_parser = parse_time, value_name = "TIME", requires = "dumped_at")]
+    restored_at: Option<LogTime>,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -46,16 +57,14 @@ struct WaitingBranch {
 
 impl Losses {
     pub(super) async fn run(self) -> Result<(), ClientError> {
-        let Self { name, all, client } = self;
+        let Self { name, all, dumped_at, restored_at, client } = self;
         let cluster = client.connect()?;
         let resource = name.clone().unwrap_or_default();
-        let mut request = ListLossesRequest { resource, with_confirmed: all, limit: 1_000, ..Default::default() };
-        let mut found = cluster.list_losses(request.clone()).await?;
-        while let Some(last) = found.transactions.last().filter(|_| found.more) {
-            request.after_xid = last.xid.clone();
-            let page = cluster.list_losses(request.clone()).await?;
-            found.transactions.extend(page.transactions);
-            (found.databases, found.more) = (page.databases, page.more);
+        // This also refuses a name that is no database.
+        let mut losses = list_recorded(&cluster, resource.clone(), all).await?;
+        if let Some((dumped_at, restored_at)) = dumped_at.zip(restored_at) {
+            let dump = LoadedDump { resource: ResourceName::try_from(resource)?, dumped_at, restored_at };
+            losses = dump.list_losses(&cluster).await?;
         }
         let mut waiting_branches = Vec::new();
         let databases = cluster.list_resources().await?.into_iter().map(resource_view);
@@ -68,16 +77,29 @@ impl Losses {
                 branch: it.branch,
             }));
         }
-        Ok(print(client.output, &Report { losses: view(found), waiting_branches }, text)?)
+        Ok(print(client.output, &Report { losses, waiting_branches }, text)?)
     }
 }
 
+async fn list_recorded(cluster: &Verdict, resource: String, with_confirmed: bool) -> Result<LossesView, ClientError> {
+    let mut request = ListLossesRequest { resource, with_confirmed, limit: 1_000, ..Default::default() };
+    let mut found = cluster.list_losses(request.clone()).await?;
+    while let Some(last) = found.transactions.last().filter(|_| found.more) {
+        request.after_xid = last.xid.clone();
+        let page = cluster.list_losses(request.clone()).await?;
+        found.transactions.extend(page.transactions);
+        (found.databases, found.more) = (page.databases, page.more);
+    }
+    Ok(view(found))
+}
+
 fn text(Report { losses, waiting_branches }: &Report) -> String {
-    let mut table = new_table(&["XID", "KEY", "COMMITTED AT", "LOST IN", "UNCLEAR IN", "KEPT IN"]);
+    let mut table = new_table(&["XID", "KEY", "COMMITTED AT", "LOST IN", "UNCLEAR IN", "KEPT IN", "CONFIRMED"]);
     for it in &losses.transactions {
         let [lost, unclear, kept] = [&it.lost, &it.unclear, &it.kept].map(|branches| resources(branches));
         let key = one_line(it.key.as_deref().unwrap_or_default());
-        table.add_row([it.xid.clone(), key, format_time(it.decided_ms), lost, unclear, kept]);
+        let confirmed = if it.confirmed { "yes" } else { "no" }.to_owned();
+        table.add_row([it.xid.clone(), key, format_time(it.decided_ms), lost, unclear, kept, confirmed]);
     }
     let mut lines = Vec::from_iter((!table.is_empty()).then(|| format!("{table}\n")));
     for database in &losses.databases {

@@ -257,7 +257,7 @@ fn created_text(CreatedView { incarnation, clock, frozen_before, backup_end }: &
     )
 }
 
-fn parse_time(text: &str) -> Result<LogTime, String> {
+pub(crate) fn parse_time(text: &str) -> Result<LogTime, String> {
     let time = OffsetDateTime::parse(text, &Rfc3339).ok();
     let since_epoch = time.and_then(|time| u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok());
     since_epoch

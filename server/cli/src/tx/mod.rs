@@ -18,7 +18,10 @@ use verdict_admin::{
     choices::{EndedArg, OutcomeArg},
     connect::ClientError,
     preview::{decide, preview},
-    views::transaction::{complete_view, view},
+    views::{
+        losses::describe_loss,
+        transaction::{complete_view, view},
+    },
 };
 use verdict_client::{
     CallError, HistoryQuery, ListQuery, OperatorNote, Outcome, RefusalCode, Resolution, ResourceName, State,
@@ -310,6 +313,8 @@ async fn holds_locks(verdict: &Verdict, xid: Xid) -> bool {
 async fn show(client: &ClientArgs, status: TransactionStatus) -> Result<ExitCode, ClientError> {
     let xid = status.xid;
     let state = status.state;
+    let may_be_committed =
+        state == State::Expired || status.decision.as_ref().is_some_and(|it| it.outcome == Outcome::Committed);
     match state {
         State::Unknown if client.output != Format::Json => eprintln!(
             "verdict: {xid}: the cluster does not know this transaction; its first call may not have arrived yet, \
@@ -319,6 +324,9 @@ async fn show(client: &ClientArgs, status: TransactionStatus) -> Result<ExitCode
             "verdict: {xid}: the transaction has expired: it cannot commit any more, and its outcome is no longer kept"
         ),
         _ => print(client.output, &complete_view(&client.connect()?, status).await?, show_text)?,
+    }
+    if may_be_committed && let Some(loss) = describe_loss(&client.connect()?, xid).await? {
+        eprintln!("verdict: {xid}: {loss}");
     }
     let found = !matches!(state, State::Unknown | State::Expired);
     Ok(if found { ExitCode::SUCCESS } else { ExitCode::from(UNKNOWN_TRANSACTION) })

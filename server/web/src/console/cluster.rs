@@ -2,6 +2,7 @@
 
 use maud::html;
 use verdict_admin::views::audit::audit_view;
+use verdict_engine::DatabaseProblem;
 
 use super::{
     errors,
@@ -63,6 +64,9 @@ pub(super) async fn resources(page: Page) -> Html {
                                     td {
                                         @match (resource.reached, &resource.error) {
                                             (true, None) => { (badge("up")) }
+                                            (true, Some(error)) if is_unconfirmed(error) => {
+                                                a href="/losses" { (badge("unconfirmed")) }
+                                            }
                                             // It replies, but not with what is needed.
                                             (true, Some(_)) => { (badge("failing")) }
                                             (false, Some(_)) => { (badge("down")) }
@@ -89,6 +93,10 @@ pub(super) async fn resources(page: Page) -> Html {
         }
     };
     Ok(show_page("Resources", &page, &body))
+}
+
+fn is_unconfirmed(error: &str) -> bool {
+    matches!(DatabaseProblem::parse(error), Some(DatabaseProblem::Unconfirmed(_)))
 }
 
 pub(super) async fn settings(page: Page) -> Html {

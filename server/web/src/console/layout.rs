@@ -116,7 +116,7 @@ pub(super) fn badge(text: &str) -> Markup {
             "bad"
         }
         text if text.starts_with("HEURISTIC") || text.starts_with("may ") => "bad",
-        "behind" | "failing" | "no relay" | "undoing" | "to undo" | "DELEGATED" => "warn",
+        "behind" | "failing" | "no relay" | "undoing" | "to undo" | "unconfirmed" | "DELEGATED" => "warn",
         _ => "plain",
     };
     html! { span class={ "badge " (kind) } { (text) } }

@@ -6,6 +6,7 @@ use serde::Deserialize;
 use verdict_admin::views::{
     event::{EventView, TransitionView, clock_time, describe},
     history,
+    losses::describe_loss,
     saga_calls::calls,
     states::{FAILING, listed_saga, stage_name, state_words},
     transaction::{BranchView, TransactionView, reason_text, view, waiting_for},
@@ -118,6 +119,7 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
     };
     let open_saga = details.filter(|_| is_open);
     let listed = if transaction.saga { listed_saga(&page.visitor.cluster, xid).await } else { None };
+    let loss = describe_loss(&page.visitor.cluster, xid).await?;
     let is_overdue = listed.as_ref().is_some_and(|saga| saga.left_ms == Some(0));
     let body = html! {
         div data-refresh=[is_open.then_some("2")] {
@@ -125,6 +127,7 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
             (state_line(&transaction, listed.as_ref(), is_open))
             @if let Some(reason) = &transaction.reason { div.notice { (errors::show("reason", &reason_text(reason))) } }
             @if is_saga && (done.cancel || is_overdue) { (saga::explain_no_abort(&transaction)) }
+            @if let Some(loss) = &loss { p.notice.bad { a href="/losses" { "Lost commit" } ": " (loss) "." } }
             (explain(transaction.state))
             @if !is_open { (recorded(&page, xid).await) }
             @if let Some(key) = open_saga.as_ref().and_then(|saga| saga.key.as_ref()) { p { "Idempotency key: " code { (key) } } }

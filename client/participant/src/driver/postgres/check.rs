@@ -151,6 +151,6 @@ fn findings(row: &Row) -> Vec<CheckResult> {
             ),
         ),
         finding("synchronous_standby_names", text(15), warning(has_standby && is(15, ""), "the standbys are asynchronous, so a failover can lose votes: name those that may be promoted")),
-        finding("track_commit_timestamp", text(17), warning(has_standby && is(17, "off"), "commits in the last second before a failover may need an operator: set it to on, on standbys too")),
+        finding("track_commit_timestamp", text(17), warning(has_standby && is(17, "off"), "with SDKs before 0.1.5, commits in the last second before a failover may need an operator: set it to on, on standbys too")),
     ]
 }
