@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use futures_util::future::{join, join_all};
 use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng, seq::SliceRandom as _};
-use tokio::time::sleep;
-use verdict_client::{BranchId, Outcome, Xid, wire::FORMER_SERVER};
+use tokio::time::{sleep, timeout};
+use verdict_client::{BranchId, Outcome, State, Xid, wire::FORMER_SERVER};
 use verdict_proto::v1::lost_branch::State::{Lost, Unclear};
 use verdict_server::Options;
 
@@ -110,7 +110,9 @@ impl Story {
             let next = match (event, &self.former) {
                 (Event::Return, Some((former, _))) => Arc::clone(former),
                 (Event::SecondPromotion, Some((former, forked))) => {
-                    let former = former.lock();
+                    let mut former = former.lock();
+                    // Then the copy has used all numbers and positions of the server that it replaces.
+                    former.do_other_work(*pick(random, &[0, 5_000]));
                     former.copy(*pick(random, &[*forked, former.log_length()]), Some(left.timeline))
                 }
                 (Event::Snapshot, _) => left.copy(length, None),
@@ -178,7 +180,12 @@ pub(super) async fn a_restore_brings_back_branches(mut random: StdRng) {
     let bank = world.bank();
     Application::new(&world.verdict, false, &world.for_applications, &world.shop).transfer().await;
     let committed = *bank.lock().committed.first().expect("the transfer has committed");
-    sleep(SECOND * 30).await;
+    let expiry = async {
+        while !world.verdict.get(committed.xid).await.is_ok_and(|status| status.state == State::Expired) {
+            sleep(SECOND * 5).await;
+        }
+    };
+    timeout(SECOND * 300, expiry).await.expect("the transfer expires");
 
     // The log ends with the transfer's commit.
     let (length, timeline) = (bank.lock().log_length() - 1, *pick(&mut random, &[Some(2), None]));
