@@ -74,7 +74,11 @@ async fn a_changed_dsn_file_moves_all_sessions_and_the_way_back_needs_a_new_conf
 
     point_at(&old, APP);
     wait_for_doctor(&cluster, &system_of(&old).await).await;
+    let reviews = |cluster: &Cluster| cluster.logs().matches("lost or unclear commits").count();
+    let before = reviews(&cluster);
     point_at(&new, APP);
+    // A review that finds losses voids an earlier command of `doctor`.
+    cluster.wait_for("the leader has reviewed it", |it| reviews(it) > before).await;
     confirm(&cluster, &system_of(&new).await).await;
 
     // Only its owner can end a branch, so the agent must follow the application to a new role.
