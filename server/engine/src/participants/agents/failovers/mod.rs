@@ -39,7 +39,7 @@ const REVIEW_EVERY: Duration = Duration::from_secs(1);
 const PAUSE_FACTOR: u32 = 10;
 /// The history may not have had the transactions that ended just before a review.
 const OVERLAP_MS: u64 = 3_000;
-/// After so many errors in a row, the commits that could not be reviewed are unclear.
+/// The number of errors in a row after which the commits that could not be reviewed are unclear.
 const MAX_FAILURES: u32 = 5;
 const MAX_FORMER_NAMES: usize = 16;
 const COMMITS_IN_AN_ENTRY: usize = 1_000;
