@@ -5,6 +5,7 @@ import itertools
 import os
 import signal
 import subprocess
+import time
 from pathlib import Path
 
 import psycopg
@@ -209,6 +210,8 @@ class MariaDb(Replicated):
         return self.sql(self.primary, "XA RECOVER")
 
     def sessions_in_transactions(self, server):
+        # The server refreshes this table only after 100 ms without a read.
+        time.sleep(0.2)
         return self.sql(server, "SELECT trx_mysql_thread_id FROM information_schema.INNODB_TRX")
 
     def sessions(self, server):
