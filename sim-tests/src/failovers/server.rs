@@ -63,7 +63,7 @@ impl State {
         self.log.len()
     }
 
-    /// A server that has replayed so many records. Without a new `timeline` it has recovered as from a crash.
+    /// A server that has replayed `length` records. Without a new `timeline` it has recovered as from a crash.
     pub(super) fn copy(&self, length: usize, timeline: Option<u32>) -> Server {
         let mut copy = Self { timeline: timeline.unwrap_or(self.timeline), started_ms: now_ms(), ..Self::default() };
         self.log[..length].iter().for_each(|record| copy.append(*record));

@@ -64,7 +64,7 @@ pub trait Failovers: Send + Sync {
     /// [`NotAnswered`] if the present server does not answer.
     async fn continuity(&self, succession: &Succession) -> Result<Continuity, NotAnswered>;
 
-    /// Has a result for each branch. It is None for one that was prepared on the present server.
+    /// Returns one result per branch, or None if the branch was prepared on the current server.
     ///
     /// # Errors
     /// [`NotAnswered`] if the present server does not answer.

@@ -46,7 +46,7 @@ pub struct TransactionView {
 #[derive(Debug, Serialize)]
 pub struct BranchView {
     pub resource: String,
-    /// The history does not have it.
+    /// None in a list from the history, which stores no branch numbers.
     pub branch: Option<u32>,
 }
 
