@@ -33,8 +33,9 @@ type Name = keyof typeof resources;
 async function endByHand(name: Name, { payload }: LocalVote, verb?: string): Promise<void> {
   const run = (sql: string) => execute(urls[name], sql);
   if (name === "mariadb") {
-    await run(`KILL ${payload}`);
-    const find = `SELECT 1 FROM information_schema.processlist WHERE id = ${payload}`;
+    const [session] = String(payload).split("@");
+    await run(`KILL ${session}`);
+    const find = `SELECT 1 FROM information_schema.processlist WHERE id = ${session}`;
     await waitFor("the session has ended", async () => (await run(find)).length === 0);
     if (verb) await run(`XA ${verb} ${(await run("XA RECOVER FORMAT='SQL'"))[0]?.data}`);
   } else if (name === "mysql") {
