@@ -6,7 +6,8 @@ use std::{collections::BTreeSet, env, error::Error, fs, path::PathBuf};
 use prost::Message as _;
 use protox::prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
 
-const FILES: [&str; 3] = ["verdict/v1/verdict.proto", "verdict/v1/doctor.proto", "verdict/peer/v1/peer.proto"];
+const FILES: [&str; 4] =
+    ["verdict/v1/verdict.proto", "verdict/v1/doctor.proto", "verdict/v1/points.proto", "verdict/peer/v1/peer.proto"];
 const ROOT: &str = "proto";
 
 fn main() -> Result<(), Box<dyn Error>> {

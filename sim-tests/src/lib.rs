@@ -39,6 +39,7 @@ mod outage;
 pub mod overrides;
 pub mod participant;
 pub mod plan;
+mod points;
 pub mod randomness;
 pub mod report;
 pub mod report_page;

@@ -9,8 +9,8 @@ use verdict_proto::{
     v1::{
         backups_server::BackupsServer, branches_server::BranchesServer, cluster_server::ClusterServer,
         doctor_server::DoctorServer, holds_server::HoldsServer, operator_server::OperatorServer,
-        restores_server::RestoresServer, sagas_server::SagasServer, transactions_server::TransactionsServer,
-        web_steps_server::WebStepsServer,
+        points_server::PointsServer, restores_server::RestoresServer, sagas_server::SagasServer,
+        transactions_server::TransactionsServer, web_steps_server::WebStepsServer,
     },
 };
 use verdict_raft_log::files::{Spawn, testing::SimDisk};
@@ -76,6 +76,7 @@ pub(crate) async fn serve_node_with(
         .add_service(BackupsServer::new(services.backups()))
         .add_service(RestoresServer::new(services.restores()))
         .add_service(DoctorServer::new(services.doctor(|| 0)))
+        .add_service(PointsServer::new(services.points()))
         .add_service(PeerServer::new(services.peer()))
         .serve(node_address(node))
         .await;

@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 use crate::{
     bad_day, failovers,
     history::{Event, History, now},
-    members, minority,
+    members, minority, points,
     randomness::stream,
     report::Report,
     restore, waiting, web,
@@ -30,8 +30,16 @@ pub(crate) struct Script {
 /// The seeds take them in turn.
 fn all() -> Vec<Script> {
     let others = [restore::SCRIPT, members::SCRIPT];
-    [bad_day::SCRIPTS.as_slice(), &minority::SCRIPTS, &waiting::SCRIPTS, &web::SCRIPTS, &failovers::SCRIPTS, &others]
-        .concat()
+    [
+        bad_day::SCRIPTS.as_slice(),
+        &minority::SCRIPTS,
+        &waiting::SCRIPTS,
+        &web::SCRIPTS,
+        &failovers::SCRIPTS,
+        &points::SCRIPTS,
+        &others,
+    ]
+    .concat()
 }
 
 pub(crate) fn names() -> Vec<&'static str> {

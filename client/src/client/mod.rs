@@ -21,6 +21,7 @@ mod members;
 mod multiplexer;
 mod operator;
 mod options;
+mod points;
 mod probe;
 mod resources;
 mod retry;

@@ -10,7 +10,7 @@ use verdict_node::serve::ServeError;
 use verdict_relay::OutboxError;
 use verdict_support::escape::{one_line, printable};
 
-use crate::{backup::BackupFailure, certificates::CertificateError, resource::ResourceError};
+use crate::{backup::BackupFailure, certificates::CertificateError, point::PointError, resource::ResourceError};
 
 #[derive(Debug, Error)]
 pub(crate) enum Failure {
@@ -22,6 +22,8 @@ pub(crate) enum Failure {
     Client(#[from] ClientError),
     #[error(transparent)]
     Backup(#[from] BackupFailure),
+    #[error(transparent)]
+    Point(#[from] PointError),
     #[error(transparent)]
     Certificates(#[from] CertificateError),
     #[error(transparent)]
@@ -71,6 +73,7 @@ impl Failure {
         match self {
             Self::Client(error)
             | Self::Backup(BackupFailure::Client(error))
+            | Self::Point(PointError::Client(error))
             | Self::Resource(ResourceError::Client(error)) => Some(error),
             _ => None,
         }
@@ -113,6 +116,7 @@ impl Failure {
             Self::Serve(ServeError::Config(_) | ServeError::Logging(_))
             | Self::Resource(ResourceError::Config(_) | ResourceError::Unknown { .. } | ResourceError::Invalid(_))
             | Self::Outbox(OutboxError::Config(_) | OutboxError::Logging(_))
+            | Self::Point(PointError::Invalid(_))
             | Self::Certificates(CertificateError::Invalid(_)) => 2,
             #[cfg(feature = "demo")]
             Self::Participant(
@@ -126,6 +130,7 @@ impl Failure {
             | Self::Serve(_)
             | Self::Client(_)
             | Self::Backup(_)
+            | Self::Point(_)
             | Self::Certificates(_)
             | Self::Resource(_)
             | Self::Outbox(_) => 1,

@@ -16,6 +16,7 @@ mod help;
 mod metrics;
 mod parked;
 mod participant_check;
+mod point;
 mod program;
 mod resource;
 mod restore;

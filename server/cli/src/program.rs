@@ -9,6 +9,7 @@
 //!   bench         measures a cluster               verdict_client, verdict_participant
 //!   apply, settings, token, audit    show and change the settings of a cluster
 //!   backup, restore                  write a backup, create a node from one
+//!   point         backs up and restores databases  verdict_client, and the databases' own programs
 //!   resource      lists resources, checks them     verdict_client, verdict_participant
 //!   outbox, relay publish the events of a database verdict_outbox, without a cluster
 //!   inbox         messages that consumers set aside verdict_outbox, without a cluster
@@ -80,6 +81,9 @@ enum Command {
     Cluster(crate::cluster::Cluster),
     Backup(crate::backup::TakeBackup),
     Restore(crate::restore::Restore),
+    /// Back up several databases so that they agree, and restore them.
+    #[command(subcommand)]
+    Point(crate::point::Point),
     Apply(crate::settings::Apply),
     /// Show the settings of the cluster.
     #[command(subcommand)]
@@ -194,6 +198,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             Command::Cluster(cluster) => cluster.run().await.map_err(Failure::from),
             Command::Backup(backup) => backup.run().await.map_err(Failure::from),
             Command::Restore(restore) => restore.run().await.map_err(Failure::from),
+            Command::Point(point) => point.run().await.map_err(Failure::from),
             Command::Apply(apply) => apply.run().await.map_err(Failure::from),
             Command::Settings(settings) => settings.run().await.map_err(Failure::from),
             Command::Token(token) => token.run().await.map_err(Failure::from),

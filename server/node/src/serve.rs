@@ -28,9 +28,9 @@ use verdict_proto::{
         backup_log_server::BackupLogServer, backups_server::BackupsServer, branches_server::BranchesServer,
         cluster_server::ClusterServer, databases_server::DatabasesServer, doctor_server::DoctorServer,
         holds_server::HoldsServer, multiplexer_server::MultiplexerServer, operator_server::OperatorServer,
-        restores_server::RestoresServer, saga_lists_server::SagaListsServer, sagas_server::SagasServer,
-        sessions_server::SessionsServer, transactions_server::TransactionsServer, web_steps_server::WebStepsServer,
-        xa_branches_server::XaBranchesServer,
+        points_server::PointsServer, restores_server::RestoresServer, saga_lists_server::SagaListsServer,
+        sagas_server::SagasServer, sessions_server::SessionsServer, transactions_server::TransactionsServer,
+        web_steps_server::WebStepsServer, xa_branches_server::XaBranchesServer,
     },
 };
 use verdict_support::{
@@ -237,6 +237,7 @@ impl Serve {
             .add_service(calls.count(ClusterServer::new(services.cluster())))
             .add_service(calls.count(BackupsServer::new(services.backups())))
             .add_service(calls.count(BackupLogServer::new(services.backup_log())))
+            .add_service(calls.count(PointsServer::new(services.points())))
             .add_service(calls.count(RestoresServer::new(services.restores())))
             .add_service(PeerServer::new(services.peer()).max_decoding_message_size(MAX_MESSAGE_BYTES));
         let (close, closed) = oneshot::channel::<()>();

@@ -19,16 +19,16 @@ use verdict_protocol::{ClusterId, Outcome};
 use super::server::{Server, State, read_evidence};
 
 /// A name that leads to one server after the other.
-pub(super) type Address = Arc<Mutex<Server>>;
+pub(crate) type Address = Arc<Mutex<Server>>;
 
 #[derive(Debug)]
-pub(super) struct Driver {
+pub(crate) struct Driver {
     address: Address,
     last_mark: Mutex<Option<ServerMark>>,
 }
 
 impl Driver {
-    pub(super) fn new(address: &Address) -> Self {
+    pub(crate) fn new(address: &Address) -> Self {
         Self { address: Arc::clone(address), last_mark: Mutex::default() }
     }
 
@@ -38,7 +38,7 @@ impl Driver {
     }
 }
 
-pub(super) async fn send<T>(server: &Server, request: impl FnOnce(&mut State) -> T) -> Result<T, NotAnswered> {
+pub(crate) async fn send<T>(server: &Server, request: impl FnOnce(&mut State) -> T) -> Result<T, NotAnswered> {
     sleep(Duration::from_millis(2)).await;
     let reply = Some(&mut *server.lock()).filter(|state| !state.is_down).map(request);
     sleep(Duration::from_millis(2)).await;

@@ -1,10 +1,10 @@
 //! The database `bank` fails over and is restored, and loses its last commits. `shop` stays.
 
 mod application;
-mod driver;
+pub(crate) mod driver;
 mod node_history;
 mod scenarios;
-mod server;
+pub(crate) mod server;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -56,7 +56,7 @@ struct World {
     shop: Server,
 }
 
-fn name(resource: &str) -> ResourceName {
+pub(crate) fn name(resource: &str) -> ResourceName {
     resource.try_into().expect("the name is valid")
 }
 

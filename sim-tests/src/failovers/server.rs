@@ -18,7 +18,7 @@ use crate::script_nodes::AheadClock;
 
 const SYSTEM: i64 = 7;
 
-pub(super) type Server = Arc<Mutex<State>>;
+pub(crate) type Server = Arc<Mutex<State>>;
 
 #[derive(Clone, Copy, Debug)]
 enum Record {
@@ -36,16 +36,16 @@ enum Record {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct State {
-    pub(super) is_down: bool,
-    pub(super) timeline: u32,
+pub(crate) struct State {
+    pub(crate) is_down: bool,
+    pub(crate) timeline: u32,
     started_ms: u64,
     recovery: Recovery,
     log: Vec<Record>,
     /// By number, from 0. The rest follows from the log as well.
     statuses: Vec<XaOutcome>,
-    pub(super) prepared: BTreeMap<BranchId, u64>,
-    pub(super) committed: BTreeSet<BranchId>,
+    pub(crate) prepared: BTreeMap<BranchId, u64>,
+    pub(crate) committed: BTreeSet<BranchId>,
 }
 
 fn now_ms() -> u64 {
@@ -53,18 +53,18 @@ fn now_ms() -> u64 {
 }
 
 impl State {
-    pub(super) fn start() -> Server {
+    pub(crate) fn start() -> Server {
         let mut state = Self { timeline: 1, started_ms: now_ms(), ..Self::default() };
         state.do_other_work(1);
         Arc::new(Mutex::new(state))
     }
 
-    pub(super) fn log_length(&self) -> usize {
+    pub(crate) fn log_length(&self) -> usize {
         self.log.len()
     }
 
     /// A server that has replayed `length` records. Without a new `timeline` it has recovered as from a crash.
-    pub(super) fn copy(&self, length: usize, timeline: Option<u32>) -> Server {
+    pub(crate) fn copy(&self, length: usize, timeline: Option<u32>) -> Server {
         let mut copy = Self { timeline: timeline.unwrap_or(self.timeline), started_ms: now_ms(), ..Self::default() };
         self.log[..length].iter().for_each(|record| copy.append(*record));
         let ended_at = |record: &Record| if let Record::End { at_ms, .. } = record { Some(*at_ms) } else { None };
@@ -101,7 +101,7 @@ impl State {
     }
 
     /// Transactions of programs that do not use the cluster.
-    pub(super) fn do_other_work(&mut self, transactions: usize) {
+    pub(crate) fn do_other_work(&mut self, transactions: usize) {
         for _ in 0..transactions {
             let number = self.write();
             self.append(Record::End { number, outcome: Outcome::Committed, at_ms: now_ms() });
@@ -109,7 +109,7 @@ impl State {
     }
 
     /// Returns its evidence. Released SDKs send no position.
-    pub(super) fn prepare(&mut self, branch: BranchId, with_position: bool) -> Bytes {
+    pub(crate) fn prepare(&mut self, branch: BranchId, with_position: bool) -> Bytes {
         let number = self.write();
         let position = if with_position { format!(" {} {}", self.log.len(), self.started_ms) } else { String::new() };
         self.append(Record::Prepare { number, branch });
@@ -117,12 +117,12 @@ impl State {
     }
 
     /// Returns whether it was prepared.
-    pub(super) fn finish(&mut self, branch: BranchId, outcome: Outcome) -> bool {
+    pub(crate) fn finish(&mut self, branch: BranchId, outcome: Outcome) -> bool {
         let number = self.prepared.get(&branch).copied();
         number.inspect(|&number| self.append(Record::End { number, outcome, at_ms: now_ms() })).is_some()
     }
 
-    pub(super) fn position(&self) -> Position {
+    pub(crate) fn position(&self) -> Position {
         Position {
             system: SYSTEM,
             timeline: self.timeline,
@@ -134,14 +134,14 @@ impl State {
         }
     }
 
-    pub(super) fn trace(&self, branch: BranchId, number: u64) -> Trace {
+    pub(crate) fn trace(&self, branch: BranchId, number: u64) -> Trace {
         let status = usize::try_from(number).ok().and_then(|number| self.statuses.get(number));
         let status = status.copied().unwrap_or(XaOutcome::Aborted);
         Trace { is_prepared: self.prepared.contains_key(&branch), status, has_replayed_time: false }
     }
 }
 
-pub(super) fn read_evidence(evidence: &[u8]) -> Option<Origin> {
+pub(crate) fn read_evidence(evidence: &[u8]) -> Option<Origin> {
     let mut numbers = std::str::from_utf8(evidence).ok()?.split(' ').map_while(|number| number.parse::<u64>().ok());
     let (timeline, number) = (numbers.next()?.try_into().ok()?, numbers.next()?);
     let stage = numbers.next().zip(numbers.next()).map(|(position, started_ms)| Stage { position, started_ms });

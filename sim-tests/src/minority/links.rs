@@ -19,18 +19,18 @@ use crate::script_services::Services;
 
 /// What happens to the messages of the log.
 #[derive(Debug, Default)]
-pub(super) struct Network {
+pub(crate) struct Network {
     /// The messages from the first node of each pair to the second are lost.
-    pub(super) cuts: Mutex<BTreeSet<(NodeId, NodeId)>>,
+    pub(crate) cuts: Mutex<BTreeSet<(NodeId, NodeId)>>,
     /// How much longer each round trip from or to a node takes.
-    pub(super) lags: Mutex<BTreeMap<NodeId, Duration>>,
+    pub(crate) lags: Mutex<BTreeMap<NodeId, Duration>>,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Links {
+pub(crate) struct Links {
     /// The participants as this node reaches them.
-    pub(super) services: Services,
-    pub(super) network: Arc<Network>,
+    pub(crate) services: Services,
+    pub(crate) network: Arc<Network>,
 }
 
 impl Transport for Links {

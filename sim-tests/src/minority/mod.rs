@@ -1,7 +1,7 @@
 //! A minority of the nodes stays faulty, in sequences that random runs draw too seldom.
 
 mod handovers;
-mod links;
+pub(crate) mod links;
 mod watching;
 
 use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};

@@ -1,5 +1,6 @@
 //! Connects to MariaDB and MySQL.
 
+mod client_options;
 mod plan;
 mod pool;
 

@@ -26,6 +26,7 @@ pub(super) struct Plan {
     pub(super) hosts: Vec<Host>,
     /// `None` if the URL has no parameter about TLS.
     pub(super) mode: Option<Mode>,
+    pub(super) tls: Tls,
     pub(super) timeout: Duration,
 }
 
@@ -41,7 +42,7 @@ pub(super) enum Mode {
     VerifyIdentity,
 }
 
-const MODES: &[(&str, Mode)] = &[
+pub(super) const MODES: &[(&str, Mode)] = &[
     ("DISABLED", Mode::Disabled),
     ("PREFERRED", Mode::Preferred),
     ("REQUIRED", Mode::Required),
@@ -86,22 +87,22 @@ impl Plan {
         let timeout = all.timeout("connect-timeout")?.unwrap_or(default_timeout(names.len()));
         // The driver always uses utf8mb4, which includes the others.
         all.choice("charset", &[("utf8mb4", ()), ("utf8mb3", ()), ("utf8", ())])?;
-        let (mode, tls) = take_tls(&mut all)?;
+        let (mode, tls, ssl_options) = take_tls(&mut all)?;
         let options = driver_options(all)?;
         let host = |(name, port): (String, u16)| {
             let socket = socket.clone().or_else(|| name.starts_with('/').then(|| name.clone()));
             // The driver has no TLS on Unix sockets.
-            let tls = tls.clone().filter(|_| socket.is_none());
+            let tls = ssl_options.clone().filter(|_| socket.is_none());
             Host(options.clone().ip_or_hostname(name).tcp_port(port).socket(socket).ssl_opts(tls).into())
         };
-        Ok(Self { hosts: names.into_iter().zip(ports).map(host).collect(), mode, timeout })
+        Ok(Self { hosts: names.into_iter().zip(ports).map(host).collect(), mode, tls, timeout })
     }
 
     pub(super) fn of(options: Opts) -> Self {
         let mode = Some(if options.ssl_opts().is_some() { Mode::Required } else { Mode::Disabled });
         let name = options.ip_or_hostname().trim_matches(['[', ']']).to_owned();
         let host = Host(OptsBuilder::from_opts(options).ip_or_hostname(name).prefer_socket(false).into());
-        Self { hosts: vec![host], mode, timeout: default_timeout(1) }
+        Self { hosts: vec![host], mode, tls: Tls::default(), timeout: default_timeout(1) }
     }
 
     pub(super) fn requires_tls(&self) -> bool {
@@ -149,13 +150,13 @@ fn take_mode(all: &mut Parameters) -> Result<Option<Mode>, ConnectError> {
     Ok(mode)
 }
 
-fn take_tls(all: &mut Parameters) -> Result<(Option<Mode>, Option<SslOpts>), ConnectError> {
+fn take_tls(all: &mut Parameters) -> Result<(Option<Mode>, Tls, Option<SslOpts>), ConnectError> {
     let [ca, certificate, key] = ["ssl-ca", "ssl-cert", "ssl-key"].map(|name| all.take(name).map(PathBuf::from));
     let implied = ca.as_ref().map(|_| Mode::VerifyCa).or(certificate.as_ref().map(|_| Mode::Required));
     let mode = take_mode(all)?.or(implied);
     let has_system_roots = all.choice("built_in_roots", FLAG)? != Some(false);
     let verify = match mode {
-        Some(Mode::Disabled) => return Ok((mode, None)),
+        Some(Mode::Disabled) => return Ok((mode, Tls::default(), None)),
         Some(Mode::VerifyIdentity) if ca.is_some() || has_system_roots => Verify::Full,
         _ if ca.is_some() => Verify::Ca,
         Some(Mode::VerifyCa | Mode::VerifyIdentity) => {
@@ -174,7 +175,7 @@ fn take_tls(all: &mut Parameters) -> Result<(Option<Mode>, Option<SslOpts>), Con
         .with_danger_skip_domain_validation(verify == Verify::Ca)
         .with_danger_tls_hostname_override((verify == Verify::Ca).then_some(ANY_NAME))
         .with_client_identity(tls.certificate.clone().map(identity));
-    Ok((mode, Some(options)))
+    Ok((mode, tls, Some(options)))
 }
 
 /// Passes the remaining parameters to the driver.

@@ -1,6 +1,7 @@
 //! Connects to PostgreSQL with the connection strings of libpq.
 
 mod changes;
+mod libpq;
 mod passfile;
 mod plan;
 

@@ -88,12 +88,16 @@ const TARGETS: &[(&str, Target)] = &[
     ("prefer-standby", Target::PreferStandby),
 ];
 
+pub(super) fn parse_parameters(text: &str) -> Result<Parameters, ConnectError> {
+    let text = text.trim();
+    let url = text.strip_prefix("postgres://").or_else(|| text.strip_prefix("postgresql://"));
+    let all = url.map_or_else(|| Parameters::from_pairs(text), Parameters::from_url);
+    all.ok_or(ConnectError::Syntax(SYNTAX))
+}
+
 impl Plan {
     pub(super) fn parse(text: &str) -> Result<Self, ConnectError> {
-        let text = text.trim();
-        let url = text.strip_prefix("postgres://").or_else(|| text.strip_prefix("postgresql://"));
-        let all = url.map_or_else(|| Parameters::from_pairs(text), Parameters::from_url);
-        let mut all = all.ok_or(ConnectError::Syntax(SYNTAX))?;
+        let mut all = parse_parameters(text)?;
         let hosts = take_hosts(&mut all)?;
         let (mode, tls) = take_tls(&mut all)?;
         let target = all.choice("target_session_attrs", TARGETS)?.unwrap_or(Target::Any);

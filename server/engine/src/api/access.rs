@@ -43,6 +43,7 @@ fn is_allowed(role: Role, method: &str) -> bool {
         "Backups/GetRestore" | "SagaLists/List" | "WebSteps/ListParked" => &[Reader, Operator, Admin],
         "Backups/Backup" | "Backups/AdvanceRestore" | "Backups/ListFrozen" | "Backups/Thaw" => &[Admin],
         "BackupLog/ReadLog" | "BackupLog/ReadSnapshot" => &[Admin],
+        "Points/PauseCommits" | "Points/ResumeCommits" | "Points/RecordPoint" => &[Admin],
         "Restores/Review" | "Restores/ScanRecords" | "Restores/Close" => &[Admin],
         _ => &[],
     };

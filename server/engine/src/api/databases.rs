@@ -2,12 +2,13 @@
 
 use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 
+use verdict_proto::v1::record_point_request::Kind;
 use verdict_protocol::{
-    ResourceName,
+    LogTime, ResourceName,
     internal::{ResourceKind, losses},
 };
 
-use super::{Services, losses::summarize};
+use super::{Services, losses::summarize, points::last_points};
 
 /// The state of a database, as one node sees it. Only the leader knows more than `is_configured`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -22,6 +23,10 @@ pub struct DatabaseStats {
     /// For how long the oldest branch has been seen prepared.
     pub oldest_prepared: Duration,
     pub longest_lock_wait: Duration,
+    /// When `verdict point create` last succeeded for it, as far as the audit log reaches back. All nodes know it.
+    pub last_point: Option<LogTime>,
+    /// The same for `verdict point dump`.
+    pub last_dump: Option<LogTime>,
 }
 
 impl Services {
@@ -35,11 +40,15 @@ impl Services {
     #[must_use]
     pub fn database_stats(&self) -> BTreeMap<ResourceName, DatabaseStats> {
         let results = &self.0.sweep_results;
-        let stats = |name| {
+        let [points, dumps] =
+            [Kind::Logs, Kind::Dumps].map(|kind| self.0.group.read(|ledger, _| last_points(ledger, kind)));
+        let stats = |name: &ResourceName| {
             let mut stats = DatabaseStats { is_configured: results.has_agent(name), ..DatabaseStats::default() };
             let losses = self.0.group.read(|ledger, _| losses(ledger).get(name).cloned());
             let summary = losses.and_then(|losses| summarize(name, &losses, Option::is_none));
             stats.lost_commits = summary.map_or(0, |it| it.lost + it.unclear);
+            stats.last_point = points.get(name.as_str()).copied();
+            stats.last_dump = dumps.get(name.as_str()).copied();
             if let Some(sweep) = results.get(name) {
                 stats.is_unreachable = sweep.error.is_some();
                 stats.has_unconfirmed_identity = sweep.unconfirmed.is_some();

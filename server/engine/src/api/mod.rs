@@ -27,6 +27,7 @@ pub(crate) mod multiplexer;
 mod operator;
 mod paused_holds;
 mod peer;
+mod points;
 mod readiness;
 mod restores;
 mod routing;

@@ -12,7 +12,7 @@ use verdict_protocol::{
 };
 use verdict_raft_log::{DecodeError, Position, Section, StateMachine, internal::SectionFile};
 
-use super::{EventBuffer, Group, digests, tables::named_source};
+use super::{EventBuffer, Group, GroupState, digests, tables::named_source};
 use crate::{History, commit_details, saga_details};
 
 /// The state machine of the replicated log. Besides the group, watchers and the history learn what each entry changed.
@@ -70,6 +70,9 @@ impl Group {
             self.settings_changed.notify_one();
         }
         let changes = mem::take(&mut applied.changes);
+        if let GroupState { pause: Some(pause), ledger, .. } = &mut *state {
+            pause.observe(ledger, &changes, &applied.ended);
+        }
         let sagas = state.ledger.take_ended_sagas();
         sagas.iter().for_each(|(xid, _)| state.web_requests.forget(*xid));
         let commits = take_ended_commits(&mut state.ledger).into_iter();

@@ -62,7 +62,7 @@ impl Group {
         match effect {
             Effect::Propose { proposal, commands } => {
                 state.remarks.record_proposal(&commands, &state.coordinator);
-                state.propose(proposal, commands);
+                state.propose_unless_paused(proposal, commands, self.max_requests / 2);
                 self.proposals_added.notify_one();
             }
             Effect::ProposeLater { item } => {

@@ -99,7 +99,8 @@ impl Group {
         self.holds.stop_listening();
         let mut state = self.lock();
         let dropped = mem::take(&mut state.proposals).len();
-        state.congestion.remove(dropped);
+        state.record_answers(dropped);
+        state.pause = None;
         state.settlements.clear();
         state.remarks = super::Remarks::default();
         state.web_requests = WebRequests::default();

@@ -28,6 +28,7 @@ pub(crate) mod log_time;
 mod long_results;
 pub(crate) mod lost_nodes;
 pub(crate) mod parking;
+pub(crate) mod pause;
 pub(crate) mod propose;
 mod remarks;
 mod request;
@@ -117,6 +118,10 @@ struct GroupState {
     last_token: u64,
     /// To be proposed.
     proposals: Vec<Proposal>,
+    /// Since this node's start. Those that were dropped count as answered.
+    proposals_made: u64,
+    proposals_answered: u64,
+    pause: Option<pause::Pause>,
     /// Of the proposals that are not applied yet.
     congestion: Congestion,
     /// To be proposed together with other commands. By branch, so that a repeated acknowledgement takes no more room.
@@ -151,6 +156,9 @@ impl Group {
             waiting: BTreeMap::new(),
             last_token: 0,
             proposals: Vec::new(),
+            proposals_made: 0,
+            proposals_answered: 0,
+            pause: None,
             congestion: Congestion::default(),
             settlements: BTreeMap::new(),
             last_settlement: 0,

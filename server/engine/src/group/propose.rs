@@ -51,6 +51,12 @@ impl GroupState {
     pub(super) fn propose(&mut self, id: ProposalId, commands: Vec<Command>) {
         self.proposals.push(Proposal { id, commands, made_at: Instant::now() });
         self.congestion.add(1);
+        self.proposals_made += 1;
+    }
+
+    pub(super) fn record_answers(&mut self, proposals: usize) {
+        self.congestion.remove(proposals);
+        self.proposals_answered += proposals as u64;
     }
 }
 
@@ -107,6 +113,7 @@ pub(crate) async fn run(group: Arc<Group>, replica: Replica) {
     let mut flush_at: Option<Instant> = None;
     let mut gathering = Gathering::default();
     loop {
+        let pause_ends_at = group.lock().end_pause_if_due();
         let mut gather_until = None;
         while in_flight.len() < MAX_IN_FLIGHT {
             gather_until = gathering.delay_until(&group.lock().proposals, Instant::now());
@@ -126,6 +133,7 @@ pub(crate) async fn run(group: Arc<Group>, replica: Replica) {
             }
             () = group.proposals_added.notified(), if in_flight.len() < MAX_IN_FLIGHT => {}
             () = sleep_until_some(gather_until.or(flush_at)), if in_flight.len() < MAX_IN_FLIGHT => {}
+            () = sleep_until_some(pause_ends_at) => {}
         }
     }
 }
@@ -189,9 +197,9 @@ async fn propose(group: Arc<Group>, replica: Replica, batch: Batch) {
         }
     };
     if let Some(oldest) = oldest {
-        let congestion = &mut group.lock().congestion;
-        congestion.remove(answer_counts.len());
-        congestion.record(oldest, Instant::now());
+        let mut state = group.lock();
+        state.record_answers(answer_counts.len());
+        state.congestion.record(oldest, Instant::now());
     }
     match answers {
         Ok(answers) => group.handle_answers(answer_counts, answers),

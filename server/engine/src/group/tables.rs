@@ -99,6 +99,7 @@ impl Group {
         (state.is_broken, state.coordinator) = (true, Coordinator::new());
         state.waiting.clear();
         state.proposals.clear();
+        state.pause = None;
         self.broken.notify_one();
     }
 

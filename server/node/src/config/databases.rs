@@ -3,7 +3,7 @@
 //! A connection string may contain a password. So it comes from a file of its own or from the environment, and no error
 //! or log line shows it.
 
-use std::{error::Error, fs, num::NonZeroUsize, path::Path, sync::Arc};
+use std::{collections::BTreeMap, error::Error, fs, num::NonZeroUsize, path::Path, sync::Arc};
 
 use serde::Deserialize;
 use verdict_connect::Secret;
@@ -13,7 +13,7 @@ use verdict_protocol::ResourceName;
 
 use super::{
     set,
-    sources::{ConfigError, Sources},
+    sources::{self, ConfigError, Sources},
     values::Time,
 };
 
@@ -32,6 +32,14 @@ pub(super) struct Database {
     sweep: Option<Time>,
     settle_after: Option<Time>,
     identity: Option<String>,
+}
+
+/// Reads only the connection strings of a node's file, so it needs none of the node's keys.
+pub fn load_connection_strings(path: &Path) -> Result<BTreeMap<String, Secret>, ConfigError> {
+    let (settings, _) = sources::read(path, sources::environment())?;
+    let folder = path.parent().unwrap_or(Path::new(""));
+    let secret = |it: Database| it.dsn.map(Secret::Text).or(it.dsn_file.map(|file| Secret::File(folder.join(file))));
+    Ok(settings.databases.into_iter().filter_map(|(name, database)| Some((name, secret(database)?))).collect())
 }
 
 impl Database {

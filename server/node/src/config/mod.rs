@@ -31,6 +31,7 @@ use verdict_protocol::{
 };
 use verdict_raft_log::NodeId;
 
+pub use self::databases::load_connection_strings;
 pub use self::sources::ConfigError;
 pub use self::web::load_web_services;
 use self::{databases::Database, sources::Sources, values::Time, web::Web};

@@ -51,6 +51,16 @@ pub const METRICS: &[Metric] = &[
     ),
     gauge("database_prepared_oldest_seconds", &["resource"], "How long the leader has seen the oldest branch prepared"),
     gauge("database_lock_wait_seconds", &["resource"], "The longest current wait for a lock, if this node leads"),
+    gauge(
+        "database_last_point_timestamp_seconds",
+        &["resource"],
+        "When `verdict point create` last succeeded for the database, or 0",
+    ),
+    gauge(
+        "database_last_dump_timestamp_seconds",
+        &["resource"],
+        "When `verdict point dump` last succeeded for the database, or 0",
+    ),
     counter("deadlocks", &[], "Transactions that this node has aborted to end deadlocks across databases"),
     gauge("limit_used_ratio", &["limit"], "How much of a limit of the cluster is in use, from 0 to 1"),
     gauge(

@@ -12,13 +12,15 @@ use super::{Label, Number, register};
 
 type Read = fn(&DatabaseStats) -> f64;
 
-const GAUGES: [(&str, Read); 6] = [
+const GAUGES: [(&str, Read); 8] = [
     ("database_unconfigured", |stats| (!stats.is_configured).into()),
     ("database_unreachable", |stats| stats.is_unreachable.into()),
     ("database_identity_unconfirmed", |stats| stats.has_unconfirmed_identity.into()),
     ("database_lost_commits", |stats| stats.lost_commits as f64),
     ("database_prepared_oldest_seconds", |stats| stats.oldest_prepared.as_secs_f64()),
     ("database_lock_wait_seconds", |stats| stats.longest_lock_wait.as_secs_f64()),
+    ("database_last_point_timestamp_seconds", |stats| stats.last_point.unwrap_or_default().as_millis() as f64 / 1e3),
+    ("database_last_dump_timestamp_seconds", |stats| stats.last_dump.unwrap_or_default().as_millis() as f64 / 1e3),
 ];
 
 #[derive(Debug, Default)]

@@ -1,0 +1,33 @@
+//! The calls of `verdict point`. They take and return the messages of the service `Points`.
+
+use verdict_proto::v1::{self, points_client::PointsClient};
+
+use super::{CallError, Verdict, error::explain_unimplemented};
+
+fn explain(status: tonic::Status) -> tonic::Status {
+    explain_unimplemented(status, "points")
+}
+
+#[doc(hidden)]
+impl Verdict {
+    pub async fn pause_commits(&self, request: v1::PauseCommitsRequest) -> Result<v1::PauseCommitsResponse, CallError> {
+        let send =
+            |channel, request| async move { PointsClient::new(channel).pause_commits(request).await.map_err(explain) };
+        self.caller.call(self.deadline, request, send, Ok).await
+    }
+
+    pub async fn resume_commits(
+        &self,
+        request: v1::ResumeCommitsRequest,
+    ) -> Result<v1::ResumeCommitsResponse, CallError> {
+        let send =
+            |channel, request| async move { PointsClient::new(channel).resume_commits(request).await.map_err(explain) };
+        self.caller.call(self.deadline, request, send, Ok).await
+    }
+
+    pub async fn record_point(&self, request: v1::RecordPointRequest) -> Result<(), CallError> {
+        let send =
+            |channel, request| async move { PointsClient::new(channel).record_point(request).await.map_err(explain) };
+        self.caller.call(self.deadline, request, send, |_| Ok(())).await
+    }
+}
