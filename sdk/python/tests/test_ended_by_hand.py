@@ -80,7 +80,7 @@ class EndedByHand(unittest.TestCase):
                 server.sql(f"{verb} PREPARED '{server.value('SELECT gid FROM pg_prepared_xacts')}'")
                 return
             if server is self.mariadb:
-                kill(server, int(request.branches[-1].payload))
+                kill(server, int(request.branches[-1].payload.partition(b"@")[0]))
             ((format_id, length, _, data),) = server.sql("XA RECOVER" + " CONVERT XID" * (server is not self.mariadb))
             data = data if server is self.mariadb else bytes.fromhex(data[2:])
             server.sql(f"XA {verb} X'{data[:length].hex()}',X'{data[length:].hex()}',{format_id}")

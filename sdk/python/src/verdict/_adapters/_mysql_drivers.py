@@ -100,6 +100,15 @@ class Mysql(Driver):
     def commits_at_once(self) -> bool:
         return getattr(self.raw, "server_status", 0) & (_IN_TRANSACTION | _AUTOCOMMIT) == _AUTOCOMMIT
 
+    def may_have_left_transaction(self) -> bool:
+        """MySQL leaves one open without autocommit, if the end of a branch has made it start a new binary log."""
+        if hasattr(self.raw, "server_status"):
+            return bool(self.raw.server_status & _IN_TRANSACTION)
+        if hasattr(self.raw, "get_autocommit"):
+            # mysqlclient does not show the flag.
+            return not self.raw.get_autocommit() and "MariaDB" not in self.raw.get_server_info()
+        return getattr(self.raw, "in_transaction", False) is True
+
     def is_released(self) -> bool:
         return getattr(self.raw, "_closed", False) is True
 

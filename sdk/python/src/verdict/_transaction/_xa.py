@@ -293,6 +293,8 @@ class XaBranch(DatabaseBranch):
     def _finish(self, verb: str) -> Steps[None]:
         yield from self._driver.control(f"XA {verb} {self._name}")
         self._is_open = False
+        if self._driver.may_have_left_transaction():
+            yield from self._driver.control("COMMIT")
 
     def _means_missing(self, error: Exception) -> bool:
         return error_number(error) in (_XAER_NOTA, *_ROLLED_BACK)
