@@ -92,3 +92,22 @@ pub(super) async fn a_participant_comes_back(mut random: StdRng) {
     let (_, back_at) = join(world.commit(), comes_back).await;
     assert!(now() - back_at < SECOND * 4, "the participant waited for {:?}", now() - back_at);
 }
+
+/// It does not vote, and answers the probes of each node late.
+pub(super) async fn a_participant_stalls(mut random: StdRng) {
+    let world = World::start(&mut random, 3).await;
+    let term = world.term().await;
+    let links = || world.nodes.values().map(|node| &node.services.0["wallet"]);
+    links().for_each(|link| link.hold("prepare"));
+    let stalls = async {
+        for _ in 0..15 {
+            links().for_each(|link| link.hold("recover"));
+            sleep(Duration::from_millis(random.random_range(400..800))).await;
+            links().for_each(|link| link.release("recover"));
+            sleep(Duration::from_millis(25)).await;
+        }
+        links().for_each(|link| link.release("prepare"));
+    };
+    join(world.commit(), stalls).await;
+    assert_eq!(world.term().await, term, "the leader has handed over");
+}

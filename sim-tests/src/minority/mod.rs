@@ -25,6 +25,7 @@ use crate::{
 };
 
 const PROGRESS: &str = "I7 nothing is blocked for long while a minority is faulty";
+const STAYING: &str = "I36 a leader stays if no other node would do better";
 const WATCHING: &str = "a watcher receives every event or a gap";
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -32,7 +33,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const BOUND: Duration = Duration::from_secs(6);
 const RESOURCES: [&str; 2] = ["seats", "wallet"];
 
-pub(crate) const SCRIPTS: [Script; 6] = [
+pub(crate) const SCRIPTS: [Script; 7] = [
     Script {
         name: "! two nodes missed participants in turn",
         invariant: PROGRESS,
@@ -52,6 +53,11 @@ pub(crate) const SCRIPTS: [Script; 6] = [
         name: "! a participant came back for all but the leader",
         invariant: PROGRESS,
         play: |random, _| Box::pin(handovers::a_participant_comes_back(random)),
+    },
+    Script {
+        name: "! a participant stalled for all nodes",
+        invariant: STAYING,
+        play: |random, _| Box::pin(handovers::a_participant_stalls(random)),
     },
     Script {
         name: "! the leader had slow links",

@@ -9,11 +9,12 @@ mod links;
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
     sync::Arc,
     time::Duration,
 };
 
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 use verdict_protocol::ResourceName;
@@ -30,6 +31,8 @@ const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// How often the other nodes are asked to call their participants, while the leader misses the same ones. A participant
 /// that comes back, and that only they reach, waits this long. The first pause is shorter, because a probe may have been lost.
 const ASK_PEERS_EVERY: Duration = Duration::from_secs(2);
+/// When the leader probes those participants itself, after it has asked.
+const OWN_PROBES_AFTER_MS: [u64; 3] = [0, 80, 160];
 /// A participant that is redirected needs less time than this to reach the leader.
 const REDIRECT_TIME: Duration = Duration::from_millis(700);
 /// Behind a load balancer, a participant that has just tried a follower makes several further attempts in this time.
@@ -118,7 +121,12 @@ impl Reach {
     }
 
     async fn hand_over_for_calls(&self) {
-        let successors = self.successors(&self.lost()).await;
+        let lost = self.lost();
+        let successors = tokio::select! {
+            biased;
+            never = self.probe_meanwhile(&lost) => match never {},
+            successors = self.successors(&lost) => successors,
+        };
         // A participant that replies here now and then would do the same at another node.
         let lost = self.lost();
         let mut better = Vec::from_iter(successors);
@@ -129,6 +137,16 @@ impl Reach {
             let reason = format!("this node does not reach {}, and node {node} does", more.join(", "));
             transfer(&self.replica, &self.peers, Some(node), &reason, &more).await;
         }
+    }
+
+    /// Gives this node as much time as its peers have, and more tries. A participant may be slow or flaky for all of them.
+    async fn probe_meanwhile(&self, lost: &[String]) -> Infallible {
+        let probes = OWN_PROBES_AFTER_MS.map(|delay| async move {
+            sleep(Duration::from_millis(delay)).await;
+            self.group.dispatcher.reached_endpoints(|name| lost.iter().any(|it| it == name.as_str())).await
+        });
+        join_all(probes).await;
+        std::future::pending().await
     }
 
     fn lost(&self) -> Vec<String> {
