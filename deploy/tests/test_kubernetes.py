@@ -7,6 +7,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
+import yaml
 from common import ROOT, run
 from control_plane import ControlPlane
 
@@ -263,6 +264,15 @@ class Updates(unittest.TestCase):
         release.upgrade("backup.folder=second")
         kept = plane.call("GET", path)["metadata"]
         self.assertEqual((kept["uid"], kept.get("deletionTimestamp")), (claim["uid"], None))
+
+
+class Dumps(unittest.TestCase):
+    def test_the_cron_job_and_its_pod_are_accepted(self):
+        job, strictly = yaml.safe_load((ROOT / "deploy/dump-cronjob.yaml").read_text()), "?fieldValidation=Strict"
+        release = Release(CHART)
+        self.assertTrue(plane.call("POST", f"/apis/batch/v1/namespaces/{release.namespace}/cronjobs{strictly}", job))
+        pod = job["spec"]["jobTemplate"]["spec"]["template"] | {"metadata": {"name": "dump"}}
+        self.assertTrue(plane.call("POST", f"{release.api}/pods{strictly}", pod))
 
 
 if __name__ == "__main__":

@@ -214,6 +214,7 @@ impl Call<'_> {
         let began = Instant::now();
         let [mut interval, longest_interval] = LOOK_AGAIN;
         self.group.begin_pause(id, resources.clone(), limit)?;
+        info!(?resources, ?limit, "paused the commits for a point");
         loop {
             let look = async {
                 let index = self.group.decided_index(id)?;

@@ -1,0 +1,177 @@
+"""What the tests of `verdict point` share: databases of all products, servers for their copies, and a load."""
+
+import contextlib
+import itertools
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from urllib.parse import quote
+
+import servers
+from drivers.spread import connect, write
+from fixtures import LIMIT, start
+from operated import Operated
+from servers import BINARY, Server, free_ports
+from testkit import ROOT
+
+IS_FULL = bool(os.environ.get("VERDICT_TEST_FULL"))
+PRODUCTS = {"bank": "postgres", "books": "postgres", "shop": "mariadb", "depot": "mariadb", "stock": "mysql"}
+PASSWORD = 'se cret"#@$'
+TABLES = [
+    "CREATE TABLE moved (id varchar(40) PRIMARY KEY)",
+    "CREATE TABLE account (id int PRIMARY KEY, balance int)",
+    "INSERT INTO account VALUES " + ", ".join(f"({account}, 0)" for account in range(20)),
+    "CREATE TABLE note (id varchar(200) PRIMARY KEY)",
+    "CREATE TABLE counter (id int PRIMARY KEY, notes int)",
+    "INSERT INTO counter VALUES (1, 0)",
+]
+# After MariaDB's programs of the same names.
+os.environ["PATH"] += f":{ROOT}/target/servers/mysql/bin"
+
+
+def wait_for(what, condition):
+    return servers.wait_for(what, condition, LIMIT, pause=0.1)
+
+
+def sql(url, *statements):
+    """The rows of the last statement."""
+    with contextlib.closing(connect(url, autocommit=True)) as db:
+        cursor = db.cursor()
+        for statement in statements:
+            cursor.execute(statement)
+        return list(cursor.fetchall()) if cursor.description else []
+
+
+def url_of(server, name):
+    return f"{server.url.rsplit('/', 1)[0]}/{name}"
+
+
+def prepared(url):
+    return sql(url, "SELECT gid FROM pg_prepared_xacts" if url.startswith("postgres") else "XA RECOVER")
+
+
+def moved(url):
+    return {xid for (xid,) in sql(url, "SELECT id FROM moved")}
+
+
+def contents(url):
+    return [sorted(sql(url, f"SELECT * FROM {table}")) for table in ("moved", "account", "note", "counter")]
+
+
+class Points(Operated):
+    @classmethod
+    def setUpClass(cls):
+        def start_all(*settings):
+            started = {"postgres": Server("postgres")} | {it: Server(it, *settings) for it in ("mariadb", "mysql")}
+            return {product: cls.enterClassContext(server) for product, server in started.items()}
+
+        cls.servers = start_all("log-bin=log", "sync-binlog=1", "server-id=7", "max-binlog-size=200000")
+        cls.spares = start_all("log-bin=log", "sync-binlog=1", "server-id=8")
+        for product, more in (("mariadb", "BINLOG MONITOR"), ("mysql", "REPLICATION CLIENT, XA_RECOVER_ADMIN")):
+            user = [f"CREATE USER app IDENTIFIED BY '{PASSWORD}'", f"GRANT PROCESS, {more} ON *.* TO app"]
+            sql(cls.servers[product].url, *user, *(f"GRANT ALL ON {name}.* TO app" for name in PRODUCTS))
+
+    def begin(self, *names):
+        self.files = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.numbers, self.http = itertools.count(), free_ports(3)
+        self.urls = self.create_databases(self.servers, names)
+        # Otherwise a busy machine would cause elections.
+        lines = ['resources.approval = "signal"', *([] if IS_FULL else ['log.election_max = "2s"'])]
+        for name, url in self.urls.items():
+            sql(url, *TABLES)
+            self.urls[name] = url.replace("root@", f"app:{quote(PASSWORD, safe='')}@")
+            (self.files / name).write_text(self.urls[name])
+            lines += [f'resources.{name} = "{PRODUCTS[name]}"', f'databases.{name}.dsn_file = "{self.files / name}"']
+        self.found(*lines)
+        self.write()
+
+    def configure(self, node, joins=True):
+        config = super().configure(node, joins)
+        config.write_text(f'{config.read_text()}\nhttp = "127.0.0.1:{self.http[node - 1]}"')
+        return config
+
+    def create_databases(self, servers, names):
+        for name in names:
+            server, force = servers[PRODUCTS[name]], " (FORCE)" * (PRODUCTS[name] == "postgres")
+            self.assertEqual(prepared(server.url), [])
+            sql(server.url, f"DROP DATABASE IF EXISTS {name}{force}", f"CREATE DATABASE {name}")
+        return {name: url_of(servers[PRODUCTS[name]], name) for name in names}
+
+    def write(self, *names):
+        with contextlib.ExitStack() as stack:
+            databases = {name: stack.enter_context(connect(self.urls[name])) for name in names or self.urls}
+            return write(self.client, databases)
+
+    @contextlib.contextmanager
+    def load(self, cluster=None, pause=0.1):
+        """16 clients, none of which may fail. In a full run, half of them have the SDK of 0.1.4."""
+        settings = {"nodes": list(self.addresses.values())[:3], "urls": self.urls, "clients": 8, "pause": pause}
+        released = {"PYTHONPATH": str(self.files / "sdk/python/src")} if IS_FULL else {}
+        if released:
+            archive = subprocess.check_output(["git", "archive", "95593eb", "sdk/python/src"], cwd=ROOT)
+            subprocess.run(["tar", "-x"], input=archive, cwd=self.files, check=True)
+        program, writers = [sys.executable, Path(__file__).with_name("drivers") / "spread.py"], []
+        for own, variables in (({"cluster": cluster}, {}), ({"cluster": None}, released)):
+            command = [*program, json.dumps(settings | own)]
+            writers.append(start(self.stack, command, stdout=subprocess.PIPE, env=os.environ | variables))
+        try:
+            self.proceed()
+            yield
+        finally:
+            ends = [(writer.communicate(timeout=LIMIT)[0], writer.returncode) for writer in writers]
+            wait_for("nothing is prepared", lambda: not any(map(prepared, self.urls.values())))
+        self.assertEqual(ends, [("", 0)] * 2)
+
+    def proceed(self):
+        goal = len(moved(self.urls["bank"])) + 16
+        wait_for("the clients commit", lambda: len(moved(self.urls["bank"])) >= goal)
+
+    def arguments(self, verb, *names):
+        folder = self.files / "points" / str(next(self.numbers))
+        return folder, ["point", verb, *(names or self.urls), "--config=1.toml", f"--to={folder}"]
+
+    def take(self, verb, *flags):
+        """Returns the folder and the manifest."""
+        folder, arguments = self.arguments(verb)
+        manifest = self.ask(*arguments, *flags, *([] if IS_FULL else ["--attempts=30"]))
+        self.assertEqual(json.loads((folder / "manifest.json").read_text()), manifest)
+        return folder, manifest
+
+    def try_restore(self, folder, urls, *flags):
+        for name, url in urls.items():
+            (self.files / f"{name}.copy").write_text(url)
+        targets = [f"--dsn-file={name}={self.files / name}.copy" for name in urls]
+        command = [BINARY, "point", "restore", *urls, f"--from={folder}", "--output=json", *targets, *flags]
+        return subprocess.run(command, capture_output=True, text=True, timeout=600)
+
+    def restore_point(self, folder, urls, *flags):
+        done = self.try_restore(folder, urls, *flags)
+        self.assertTrue(done.returncode == 0 and "warning" not in done.stderr, done.stderr)
+        return json.loads(done.stdout)
+
+    def assert_not_restored(self, why, *arguments):
+        done = self.try_restore(*arguments)
+        self.assertTrue(done.returncode and why in done.stderr, done)
+
+    def copy_binary_logs(self, *names):
+        """Returns the flags that name the copies."""
+        for name in names:
+            server, folder = self.servers[PRODUCTS[name]], self.files / f"logs-{name}"
+            folder.mkdir(exist_ok=True)
+            data = Path(sql(server.url, "FLUSH BINARY LOGS", "SELECT @@datadir")[0][0])
+            for file, *_ in sql(server.url, "SHOW BINARY LOGS")[:-1]:
+                (folder / file).write_bytes((data / file).read_bytes())
+        return [f"--binary-logs={name}={self.files}/logs-{name}" for name in names]
+
+    def assert_agree(self, urls):
+        """Returns the transactions that all have."""
+        first = moved(next(iter(urls.values())))
+        for name, url in urls.items():
+            rows, accounts, notes, ((_, counted),) = contents(url)
+            self.assertEqual({xid for (xid,) in rows} ^ first, set(), name)
+            self.assertEqual((sum(balance for _, balance in accounts), counted), (len(first), len(notes)), name)
+            self.assertEqual(prepared(url), [], name)
+        return first

@@ -1,0 +1,286 @@
+"""`verdict point` with real servers and their own programs: dumps agree, and so do recoveries from logs.
+
+Usage: python test_points.py PATH_OF_THE_VERDICT_BINARY [TEST...]
+"""
+
+import random
+import re
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import threading
+import time
+import unittest
+import urllib.request
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
+import points
+from drivers.spread import connect
+from fixtures import LIMIT, start
+from points import IS_FULL, PASSWORD, PRODUCTS, contents, moved, prepared, sql, url_of, wait_for
+from servers import BINARY, Server
+
+only_in_full = unittest.skipUnless(IS_FULL, "only a full run has it")
+WITH_BINARY_LOGS = ("shop", "depot", "stock")
+
+
+class Points(points.Points):
+    def restart_leader(self):
+        self.nodes.kill(leader := self.ask("cluster", "status", codes=(0, 1))["leader"] or 1)
+        self.nodes.start(leader, self.folder / f"{leader}.toml")
+
+    def start_base_backup(self):
+        """A server that receives the log, and does not replay it yet."""
+        server = self.enterContext(Server("postgres", f"--standby-of={self.servers['postgres'].url}"))
+        sql(server.url, "SELECT pg_wal_replay_pause()")
+        return server
+
+    def recover(self, server, manifest):
+        sql(server.url, f"ALTER SYSTEM SET recovery_target_name = '{manifest['name']}'")
+        server.crash()
+        wait_for("it is at the point", lambda: sql(server.url, "SELECT 1 WHERE pg_is_wal_replay_paused()"))
+        return {name: url_of(server, name) for name in self.urls if PRODUCTS[name] == "postgres"}
+
+    def take_amid_commits(self):
+        """A point at which PostgreSQL has a prepared branch."""
+        for _ in range(50):
+            folder, manifest = self.take("create")
+            point = manifest["databases"]["bank"]["restore_point"]
+            if any(branch["time_us"] < point["time_us"] for branch in point["prepared"]):
+                return folder, manifest
+        self.fail("no point had a prepared branch")
+
+    def wrap(self, name, program, script):
+        """Runs shell commands before the real program, but not for the checks. Returns the flag."""
+        (folder := self.files / f"programs-{name}").mkdir(exist_ok=True)
+        cases = f'case "$*" in *--version*|*--where=0*|*--no-blobs*) ;; *) {script} ;; esac'
+        (folder / program).write_text(f'#!/bin/sh\n{cases}\nexec {shutil.which(program)} "$@"\n')
+        (folder / program).chmod(0o755)
+        return f"--programs={name}={folder}"
+
+    def test_dumps_agree_under_load_while_leaders_die(self):
+        self.begin("bank", "shop", "stock")
+        taken = []
+        with self.load():
+            for number in range(100 if IS_FULL else 3):
+                killer = threading.Timer(random.uniform(0, 0.6), self.restart_leader if number % 5 == 1 else list)
+                killer.start()
+                taken.append((moved(self.urls["bank"]), *self.take("dump")))
+                killer.join()
+                self.proceed()
+        for earlier, folder, _ in taken:
+            self.restore_point(folder, copies := self.create_databases(self.spares, self.urls))
+            self.assertLessEqual(earlier, self.assert_agree(copies))
+        pauses, attempts = ([manifest[key] for *_, manifest in taken] for key in ("paused_ms", "attempts"))
+        print(f"{len(taken)} sets in {sum(attempts)} attempts, amid {len(moved(self.urls['bank']))} transactions;")
+        print(f"pauses: median {statistics.median(pauses)} ms, longest {max(pauses)} ms")
+
+    def test_recoveries_to_a_point_agree_and_the_cluster_goes_on_with_them(self):
+        self.begin(*PRODUCTS)
+        cluster = self.take("create")[1]["cluster"]
+        for _ in range(10 if IS_FULL else 1):
+            backup = self.start_base_backup()
+            with self.load(cluster):
+                base, _ = self.take("dump")
+                self.proceed()
+                earlier = moved(self.urls["bank"])
+                folder, manifest = self.take_amid_commits()
+            self.assert_not_restored("is not at the point", folder, {"bank": url_of(backup, "bank")})
+            copies = self.recover(backup, manifest) | self.create_databases(self.spares, WITH_BINARY_LOGS)
+            result = self.restore_point(folder, copies, f"--base={base}", *self.copy_binary_logs(*WITH_BINARY_LOGS))
+            self.assertLessEqual(earlier, kept := self.assert_agree(copies), result)
+        self.assert_not_restored("is not at the point", folder, {"bank": self.urls["bank"]})
+
+        undone = moved(self.urls["bank"]) - kept
+        for name, url in copies.items():
+            (self.files / name).write_text(url)
+        self.urls = copies
+
+        def lost_everywhere():
+            listed = self.ask("resource", "losses")["transactions"]
+            return {each["xid"] for each in listed if len(each["lost"]) == len(PRODUCTS)}
+
+        wait_for("the later commits are listed", lambda: lost_everywhere() == undone)
+        for name in PRODUCTS:
+            advice = f"`verdict (resource confirm {name} .*?)`"
+            asked = wait_for("doctor asks", lambda it=advice: re.search(it, self.command("doctor").stdout.decode()))
+            self.ask(*asked[1].split())
+        self.assertEqual(kept | {self.write()}, self.assert_agree(copies))
+
+    def test_replays_of_the_binary_log_to_its_end_lose_nothing(self):
+        self.begin("bank", *WITH_BINARY_LOGS)
+        with self.load(self.take("create")[1]["cluster"]):
+            folders = [self.take("dump")[0] for _ in range(10 if IS_FULL else 1)]
+            self.proceed()
+        for name in WITH_BINARY_LOGS:
+            sql(self.urls[name], "INSERT INTO note VALUES ('é\r\nXA ROLLBACK X''61'',X'''',1\n# at 4\n')")
+        flags = self.copy_binary_logs(*WITH_BINARY_LOGS)
+        for folder in folders:
+            copies = self.create_databases(self.spares, WITH_BINARY_LOGS)
+            self.restore_point(folder, copies, "--to-end", *flags)
+            for name, url in copies.items():
+                self.assertTrue(contents(url) == contents(self.urls[name]), name)
+
+    def test_a_replay_finds_an_old_branch_and_names_what_it_lacks(self):
+        self.begin("shop")
+        admin = self.servers["mariadb"].url
+        with connect(self.urls["shop"]) as db:
+            for statement in ("XA START 'a'", "INSERT INTO note VALUES ('old')", "XA END 'a'", "XA PREPARE 'a'"):
+                db.cursor().execute(statement)
+            oldest = self.files / "logs-shop" / sql(admin, "SHOW MASTER STATUS")[0][0]
+            sql(admin, *["FLUSH BINARY LOGS"] * 3)
+            folder, _ = self.take("dump")
+            db.cursor().execute("XA COMMIT 'a'")
+        sql(admin, "UPDATE shop.counter SET notes = 1")
+        copy = self.create_databases(self.spares, ["shop"])
+        replay = [folder, copy, "--to-end", *self.copy_binary_logs("shop")]
+        oldest.unlink()
+        self.assert_not_restored("add the file before it", *replay)
+        self.copy_binary_logs("shop")
+        self.assertIn("sessions used another one: 1.", self.try_restore(*replay).stderr)
+        self.assertEqual(sql(copy["shop"], "SELECT id FROM note"), [("old",)])
+        self.assert_not_restored("name an empty one", folder, copy)
+        (folder / "shop.sql").write_text("-- cut short")
+        self.assert_not_restored("has 12 bytes", folder, copy)
+
+    @only_in_full
+    def test_servers_that_others_have_recovered(self):
+        self.begin("bank", "shop")
+        backups = [self.start_base_backup() for _ in range(2)]
+        base, first = self.take("dump")
+        with self.load():
+            folder, manifest = self.take_amid_commits()
+        spoiled, copies = (self.recover(backup, manifest) for backup in backups)
+        sql(spoiled["bank"], "SELECT pg_promote()")
+        sql(spoiled["bank"], *(f"COMMIT PREPARED '{name}'" for (name,) in prepared(spoiled["bank"])))
+        self.assert_not_restored("is half done", folder, spoiled)
+
+        sql(copies["bank"], "SELECT pg_promote()", "CHECKPOINT")
+        backups[1].crash()
+        self.restore_point(base, shop := self.create_databases(self.spares, ["shop"]))
+        self.copy_binary_logs("shop")
+        begin, end = (each["databases"]["shop"]["binary_log"] for each in (first, manifest))
+        files = sorted(it for it in (self.files / "logs-shop").iterdir() if begin["file"] <= it.name <= end["file"])
+        positions = [f"--start-position={begin['position']}", f"--stop-position={end['position']}"]
+        client = ["mariadb", "--no-defaults", "--user=root", "--host=127.0.0.1", f"-P{self.spares['mariadb'].port}"]
+        subprocess.run(client, input=subprocess.check_output(["mariadb-binlog", *positions, *files]), check=True)
+        self.restore_point(folder, copies | shop, "--replayed=shop")
+        self.assert_agree(copies | shop)
+
+    def test_a_report_reads_snapshots_that_agree(self):
+        self.begin("bank", "books")
+        query = "BEGIN ISOLATION LEVEL REPEATABLE READ; SET TRANSACTION SNAPSHOT '${}'; SELECT count(*) FROM moved"
+        reads = [f'psql -XAtq {url} -c "{query.format("SNAPSHOT_" + it.upper())}"' for it, url in self.urls.items()]
+        run = [BINARY, "point", "run", *self.urls, "--config=1.toml", f"--node={self.addresses[1]}", "--", "sh", "-c"]
+        with self.load():
+            done = subprocess.run([*run, "; sleep 1; ".join(reads) + "; exit 7"], cwd=self.folder, capture_output=True)
+        self.assertEqual(done.returncode, 7, done)
+        bank, books = map(int, done.stdout.split())
+        self.assertTrue(0 < bank == books < len(moved(self.urls["books"])), done)
+
+    def test_options_sagas_the_audit_and_the_metrics(self):
+        self.begin("bank", "books", "shop")
+        saga = self.client.saga("order 7", time_limit=3600)
+        saga.step("approval", b"")
+        xid = saga.start().xid
+        (self.files / "own").write_text(f"\ufeff{self.urls['bank'].replace('postgres@', 'postgres:hidden@')}\r\n")
+        record = f'echo "$@" >> {self.files}/lines; sleep 1.5'
+        flags = [self.wrap("bank", "pg_dump", record), self.wrap("shop", "mariadb-dump", record)]
+        flags += ["--option=bank=--jobs=2", "--option=books=--format=plain", "--option=shop=--ignore-table=shop.note"]
+        folder, arguments = self.arguments("dump")
+        done = self.command(*arguments, *flags, f"--dsn-file=bank={self.files}/own", "--reason=nightly")
+        self.assertTrue(b"written so far: bank" in done.stderr and b"lists 1 saga" in done.stdout, done)
+        self.assertNotRegex((self.files / "lines").read_text(), f"hidden|{PASSWORD[:7]}")
+        self.assertEqual(folder.stat().st_mode & 0o777, 0o700)
+        self.restore_point(folder, copies := self.create_databases(self.spares, self.urls), "--option=bank=--jobs=2")
+        self.assertEqual([len(moved(url)) for url in copies.values()], [1] * 3)
+        self.assertNotIn(("note",), sql(copies["shop"], "SHOW TABLES"))
+
+        def age(kind):
+            text = urllib.request.urlopen(f"http://127.0.0.1:{self.http[0]}/metrics").read().decode()
+            return time.time() - float(re.search(rf'last_{kind}_timestamp_seconds{{resource="shop"}} (\S+)', text)[1])
+
+        wait_for("the metric has the dump", lambda: age("dump") < 600 < age("point"))
+        self.assertRegex(str(self.ask("audit")), "nightly.*dumped bank, books, shop at|shop at the point.*nightly")
+        self.assertEqual(self.take("create")[1]["open_sagas"], [{"xid": str(xid), "key": "order 7"}])
+        wait_for("the metric has the point", lambda: age("point") < 600)
+
+    def test_mistakes_are_reported_before_any_pause(self):
+        self.begin("bank", "shop", "stock")
+        sql(self.urls["bank"], "CREATE USER weak")
+        for name in ("shop", "stock"):
+            sql(self.servers[PRODUCTS[name]].url, "CREATE USER weak", f"GRANT SELECT ON {name}.note TO weak")
+        sql(self.servers["mysql"].url, "GRANT REPLICATION CLIENT ON *.* TO weak")
+        for name, url in self.urls.items():
+            (self.files / f"weak-{name}").write_text(re.sub("//.*@", "//weak@", url))
+        (self.files / "other").write_text(self.spares["postgres"].url)
+        token = self.ask("token", "create", "anna", "--role=operator")["token"]
+        for verb, flag, why in [
+            ("dump", "bnak", 'there is no database "bnak"'),
+            ("dump", "approval", 'there is no database "approval"'),
+            ("dump", "bank", "bank is named twice"),
+            ("dump", f"--token={token}", "may not"),
+            ("dump", "--max-pause=6s", "from 1 to 5000 ms"),
+            ("dump", f"--programs=bank={self.files}", "or newer is not in"),
+            ("dump", f"--programs=stock={Path(shutil.which('mariadb-dump')).parent}", "MySQL's mysqldump is not in"),
+            ("dump", "--option=bank=--no-such-option", "no-such-option"),
+            ("dump", "--option=shop=--no-such-option", "no-such-option"),
+            ("dump", "--option=stock=--source-data=2", "leave out the option --source-data"),
+            ("dump", "--option=books=--no-owner", "not among the resources"),
+            ("dump", f"--dsn-file=bank={self.files}/other", "leads to another database"),
+            ("dump", f"--dsn-file=bank={self.files}/weak-bank", "permission denied"),
+            ("create", f"--dsn-file=bank={self.files}/weak-bank", "GRANT EXECUTE"),
+            ("dump", f"--dsn-file=shop={self.files}/weak-shop", "BINLOG MONITOR"),
+            ("dump", f"--dsn-file=stock={self.files}/weak-stock", "INSERT command denied"),
+        ]:
+            with self.subTest(flag):
+                self.assert_refused(why, *self.arguments(verb)[1], flag)
+        self.assertEqual((self.count_pauses(), list((self.files / "points").iterdir())), (0, []))
+        self.take("create")
+        wait_for("a pause would be in the log", self.count_pauses)
+
+    def count_pauses(self):
+        return sum(self.nodes.log(node).count("paused the commits") for node in self.nodes.processes)
+
+    def test_a_run_that_fails_or_dies_leaves_no_backup_and_no_pause(self):
+        self.begin("bank", "shop")
+        self.assert_refused(
+            "disk full", *self.arguments("dump")[1], self.wrap("bank", "pg_dump", "echo disk full >&2; exit 1")
+        )
+        for stop, left in ((signal.SIGTERM, "*"), (signal.SIGKILL, "[!.]*")):
+            hangs = self.wrap("shop", "mariadb-dump", f"touch {self.files}/{stop}; exec sleep 10")
+            command = [BINARY, *self.arguments("dump")[1], hangs, f"--node={self.addresses[1]}"]
+            process = start(self.stack, command, cwd=self.folder)
+            wait_for("commits are paused", (self.files / str(stop)).exists)
+            process.send_signal(stop)
+            self.assertNotEqual(process.wait(LIMIT), 0)
+            self.write()
+            self.assertEqual(list(self.files.glob(f"points/{left}")), [])
+        self.assertEqual(list(self.files.rglob("manifest.json")), [])
+
+    def test_a_transaction_that_prevents_the_point_is_named(self):
+        """Its commit waits for a synchronous standby that is not there."""
+        self.begin("bank", "shop")
+        bank, reload = self.urls["bank"], "SELECT pg_reload_conf()"
+        transaction = self.client.transaction()
+        name = f"verdict:{self.take('create')[1]['cluster']}:{transaction.xid}:1"
+        try:
+            sql(bank, "ALTER SYSTEM SET synchronous_standby_names = 'missing'", reload)
+            wait_for("the setting applies", lambda: sql(bank, "SHOW synchronous_standby_names") == [("missing",)])
+            work = ["SET synchronous_commit = local", "BEGIN", "INSERT INTO note VALUES ('')"]
+            sql(bank, *work, f"PREPARE TRANSACTION '{name}'")
+            transaction.add("bank", b"")
+            self.assertTrue(transaction.commit())
+            why = f"after attempt 2: transaction {transaction.xid} is committed, and still prepared in bank"
+            self.assert_refused(why, *self.arguments("dump")[1], "--attempts=2", "--max-pause=2s")
+            self.ask(*self.arguments("dump", "shop")[1])
+        finally:
+            sql(bank, "ALTER SYSTEM RESET synchronous_standby_names", reload)
+        self.take("dump")
+
+
+if __name__ == "__main__":
+    unittest.main()
