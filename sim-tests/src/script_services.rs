@@ -55,7 +55,7 @@ pub(crate) struct Service {
     pub(crate) memory: Memory<Books>,
     manager: Arc<dyn ResourceManager>,
     machine: NodeHandle,
-    /// Of `prepare`, `rollback`, `one phase` and `recover`.
+    /// Of `prepare`, `rollback`, `one phase` and `recover`; or `reply`, for the replies to all calls.
     held: Arc<Mutex<BTreeSet<&'static str>>>,
     is_down: Arc<Mutex<bool>>,
 }
@@ -107,7 +107,11 @@ impl Service {
             while held.lock().contains(name) {
                 sleep(Duration::from_millis(20)).await;
             }
-            call.await
+            let reply = call.await;
+            while held.lock().contains("reply") {
+                sleep(Duration::from_millis(20)).await;
+            }
+            reply
         });
         reply.await.expect("the services' machine stays up")
     }

@@ -23,7 +23,7 @@ enum Fault {
     LeaderIsCutOff,
     /// A copy of the first call arrives after another command's point.
     LateCopy,
-    /// The last resource commits just before the last snapshot.
+    /// The last resource has committed, and its reply is late.
     SlowLastResource,
     DeadApplication,
 }
@@ -57,7 +57,7 @@ async fn attempt_with(fault: Fault, world: &Arc<World>, random: &mut StdRng) {
     let leader = world.admin.cluster_status().await.ok().and_then(|status| status.leader).unwrap_or(1);
     let others = || (1..=3).filter(move |node| *node != leader);
     match fault {
-        Fault::SlowLastResource => world.mainframe.hold("one phase"),
+        Fault::SlowLastResource => world.mainframe.hold("reply"),
         Fault::DeadApplication => {
             let (world, mut random) = (Arc::clone(world), StdRng::from_rng(random));
             let verdict = connect(1..=3, random.random(), 0);
@@ -89,18 +89,11 @@ async fn attempt_with(fault: Fault, world: &Arc<World>, random: &mut StdRng) {
                 pause_for(0..200, random).await;
                 drop(world.pause(id).await);
             }
-            Fault::SlowLastResource => {
-                let before = world.mainframe.memory.len();
-                world.mainframe.release("one phase");
-                for _ in (0..30).take_while(|_| world.mainframe.memory.len() == before) {
-                    sleep(Duration::from_millis(1)).await;
-                }
-            }
-            Fault::DeadApplication => {}
+            Fault::SlowLastResource | Fault::DeadApplication => {}
         }
     };
     drop(world.take_point(id, meanwhile).await);
-    world.mainframe.release("one phase");
+    world.mainframe.release("reply");
     world.network.cuts.lock().clear();
 }
 
