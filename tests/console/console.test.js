@@ -209,7 +209,7 @@ test("an operator finds a saga by its key, sees its input, and approves or rejec
     assert.equal(saga.outcome, outcome);
     assert.match(saga.results[1] ?? saga.reason.text, /by phone/);
     await find();
-    await tab.getByRole("heading", { name: xid }).waitFor();
+    await tab.locator(".heading").getByText(xid).waitFor();
   }
   assert.deepEqual(errors, []);
   await context.close();

@@ -111,7 +111,7 @@ test("filters select the same at each address, and the form keeps them", async (
 test("an error is a few words, and its opened chain outlasts a refresh", async () => {
   for (const [place, address] of ["/transactions?text=unreached", "/resources", "/in-doubt", "/transactions/unreached", "/"].entries()) {
     await tab.goto(address);
-    const error = tab.getByText(/(^|: )connection refused$/).locator("..");
+    const error = tab.getByText(/(^|: )connection refused$/).last().locator("..");
     await error.waitFor();
     assert.doesNotMatch(await tab.locator("main").innerText(), /os error|…/, address);
     await error.locator("summary").click();
@@ -175,4 +175,13 @@ test("the JSON API takes a saga's key for its xid", async () => {
   await waitFor("it commits", async () => (await cluster.ask(path)).outcome === "COMMITTED");
   await assert.rejects(cluster.ask("/v1/sagas/nobody/cancel", {}), /"status":404/);
   await assert.rejects(cluster.ask("/v1/sagas/%FF"), /"status":400/);
+});
+
+test("a transaction in doubt has its key as the heading, and a time axis up to now", async () => {
+  const branches = [{ resource: "seats", payload: "bus 42, seat 9" }, { resource: "museum", payload: "one ticket" }];
+  const { xid } = await cluster.ask("/v1/transactions", { branches, commit: true }, { "idempotency-key": "trip 9" });
+  await tab.goto(`/transactions/${xid}`);
+  await picture("in-doubt");
+  assert.equal(await tab.locator("h1").textContent(), "Transaction trip 9");
+  await tab.locator(".timeline").getByText(/ s \(now\)$/).waitFor();
 });

@@ -150,6 +150,21 @@ impl Verdict {
         self.caller.call(self.deadline, request, send, Ok).await
     }
 
+    /// The requests that undo the web steps of an open saga. Empty if the node is too old to know.
+    ///
+    /// # Errors
+    /// [`CallError`] if the call failed.
+    #[doc(hidden)]
+    pub async fn list_undos(&self, request: v1::ListUndosRequest) -> Result<v1::ListUndosResponse, CallError> {
+        let send = |channel, request| async move {
+            match DoctorClient::new(channel).list_undos(request).await {
+                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(Default::default())),
+                reply => reply,
+            }
+        };
+        self.caller.call(self.deadline, request, send, Ok).await
+    }
+
     /// Nodes of versions 1 and 4 do not report them. Only those of version 4 know the call for the history.
     async fn probe_version(&self, channel: Channel) -> Result<v1::NodeVersion, Status> {
         let request = self.caller.request(v1::ListHistoryRequest { limit: 1, ..Default::default() });

@@ -36,7 +36,7 @@ fn is_allowed(role: Role, method: &str) -> bool {
         | "Operator/GetLimits"
         | "Operator/GetSettings"
         | "Operator/ListAudit" => &[Reader, Operator, Admin],
-        "Cluster/ResolveUnchanged" | "WebSteps/ForceRetry" => &[Operator, Admin],
+        "Cluster/ResolveUnchanged" | "WebSteps/ForceRetry" | "Doctor/ListUndos" => &[Operator, Admin],
         "Operator/Resolve" | "Operator/Forget" | "Operator/Retry" | "Operator/TransferLeader" => &[Operator, Admin],
         "Operator/ChangeSettings" | "Cluster/Upgrade" => &[Admin],
         "Cluster/ChangeMembers" => &[Admin],

@@ -12,7 +12,8 @@ use tonic::{Request, Response, Status};
 use verdict_participant::xa::{self, CheckResult};
 use verdict_proto::v1::{
     ListFindingsRequest, ListFindingsResponse, ListLockWaitsRequest, ListLockWaitsResponse, ListLossesRequest,
-    ListLossesResponse, NodeFinding, doctor_server::Doctor, node_finding::Severity,
+    ListLossesResponse, ListUndosRequest, ListUndosResponse, NodeFinding, doctor_server::Doctor,
+    node_finding::Severity,
 };
 use verdict_protocol::{ResourceName, internal::known_server};
 
@@ -64,6 +65,10 @@ impl Doctor for Service {
             Err(ApiError::NeedsUpgrade(_)) => Ok(ListLockWaitsResponse::default()),
             answer => answer,
         })
+    }
+
+    async fn list_undos(&self, request: Request<ListUndosRequest>) -> Result<Response<ListUndosResponse>, Status> {
+        self.0.route(request).await
     }
 
     async fn list_losses(&self, request: Request<ListLossesRequest>) -> Result<Response<ListLossesResponse>, Status> {

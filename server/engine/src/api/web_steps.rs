@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use tonic::{Request, Response, Status};
 use verdict_client::wire::{FromWire as _, ToWire as _};
 use verdict_proto::v1::{
-    ForceRetryRequest, ListParkedRequest, ListParkedResponse, ParkedStep, ResourceProblems, TransactionStatus,
-    WebSagaRequest, web_steps_server::WebSteps,
+    ForceRetryRequest, ListParkedRequest, ListParkedResponse, ListUndosRequest, ListUndosResponse, ParkedStep,
+    ResourceProblems, TransactionStatus, WebSagaRequest, web_steps_server::WebSteps,
 };
 use verdict_protocol::{
     BranchId, ClusterVersion, ResourceName,
@@ -107,6 +107,18 @@ fn warnings(api: &Call<'_>, name: &ResourceName) -> ResourceProblems {
         searches_payloads: can_declare && rules.is_some_and(|rules| rules.form.searches_payload),
         undo_problem: api.group.undo_problem(name).unwrap_or_default(),
         ..ResourceProblems::default()
+    }
+}
+
+impl LeaderCall for ListUndosRequest {
+    const KIND: u32 = 150;
+    const METHOD: &'static str = "Doctor/ListUndos";
+    type Reply = ListUndosResponse;
+
+    async fn serve(self, api: &Call<'_>) -> Result<ListUndosResponse, ApiError> {
+        let xid = wire::xid(&self.xid).map_err(ApiError::Invalid)?;
+        api.read_barrier().await?;
+        Ok(ListUndosResponse { undos: api.group.undo_requests(xid) })
     }
 }
 

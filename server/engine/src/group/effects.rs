@@ -40,8 +40,8 @@ impl Group {
                 continue;
             }
             let now = state.now();
-            let event = state.defer_long_result(event);
-            state.remarks.record_event(&event, now);
+            let mut event = state.defer_long_result(event);
+            state.remarks.record_event(&mut event, now);
             let GroupState { coordinator, ledger, .. } = &mut *state;
             let is_read_ahead = cfg!(madsim) && matches!(event, Event::Applied { .. });
             let effects = coordinator.handle(now, event, ledger);

@@ -23,6 +23,8 @@ const MARKERS: [(&str, AtAbort); 3] = [
 ];
 /// Begins the error of an undo that fails, or is parked, because of the step's action.
 pub const NEEDS_ANSWER: &str = "the undo needs the action's answer: ";
+/// The error of an attempt that has failed at this node, so that it shows nothing about the participant.
+pub(crate) const NOT_LOGGED: &str = "the leader could not append to its log";
 const REASON_BYTES: usize = 512;
 
 /// The cause of an error after which a step is parked.
@@ -61,7 +63,7 @@ impl Group {
         let notes = note.into_iter().map(|note| (step.number, note)).collect();
         match self.request(Request::Note { xid: step.xid, notes }).await {
             Ok(Reply::Recorded) => Ok(()),
-            _ => Err(NotAnswered::unavailable("the leader could not append to its log")),
+            _ => Err(NotAnswered::unavailable(NOT_LOGGED)),
         }
     }
 

@@ -4,11 +4,15 @@ use std::collections::BTreeMap;
 
 use verdict_protocol::{
     BranchId, BranchNumber, Change, ClusterVersion, Ledger, LogTime, Remark, SagaRecord, StepCall, Xid,
-    internal::{Command, Coordinator, Event},
+    internal::{Command, Coordinator, Event, ResourceKind},
     shorten,
 };
 
-use super::Group;
+use super::{
+    Group,
+    parking::{NEEDS_ANSWER, NOT_LOGGED},
+};
+use crate::STILL_RUNNING;
 
 /// Above this size, remarks that only inform people are dropped. They share an entry with its commands.
 const MAX_PENDING_BYTES: usize = 1 << 20;
@@ -29,7 +33,18 @@ struct Running {
     settles: bool,
     /// Whether the next message is a new attempt. A slow step gets its message again.
     has_failed: bool,
+    counting: Counting,
     call: StepCall,
+}
+
+/// What counts as a further attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Counting {
+    Messages,
+    /// A web step's first request is counted with its first message, because no attempts would mean a wait.
+    FirstRequest,
+    /// A web step's message sends nothing while a request is open, in a pause for `Retry-After`, or if the log fails.
+    Requests,
 }
 
 impl Running {
@@ -56,7 +71,9 @@ impl Remarks {
     /// A message for a branch is being sent.
     pub(super) fn record_message(&mut self, branch: BranchId, settles: bool, now: LogTime, ledger: &Ledger) {
         if let Some(running) = self.running.get_mut(&branch).filter(|running| running.settles == settles) {
-            running.call.attempts += u32::from(std::mem::take(&mut running.has_failed));
+            if running.counting == Counting::Messages {
+                running.call.attempts += u32::from(std::mem::take(&mut running.has_failed));
+            }
             return;
         }
         let Some(saga) = ledger.saga_record(branch.xid).filter(|_| ledger.version() >= ClusterVersion::V5) else {
@@ -66,12 +83,33 @@ impl Remarks {
         let started_at = saga.turn(branch.number).filter(|turn| !settles && *turn < self.leads_since).unwrap_or(now);
         let mut call = saga.call(branch.number, settles).unwrap_or(StepCall { started_at, ..StepCall::default() });
         call.attempts += 1;
-        if let Some(unanswered) = self.running.insert(branch, Running { settles, has_failed: false, call }) {
+        let step = saga.transaction.branches.get(&branch.number);
+        let kind = step.and_then(|step| ResourceKind::of(&step.resource, ledger.settings()));
+        let counting =
+            if kind.is_some_and(ResourceKind::calls_web_service) { Counting::FirstRequest } else { Counting::Messages };
+        if let Some(unanswered) = self.running.insert(branch, Running { settles, has_failed: false, counting, call }) {
             self.push(branch.xid, unanswered.remark(branch.number));
         }
     }
 
-    pub(super) fn record_event(&mut self, event: &Event, now: LogTime) {
+    /// A request to a web service begins.
+    pub(super) fn record_request(&mut self, step: BranchId) {
+        if let Some(running) = self.running.get_mut(&step) {
+            running.call.attempts += u32::from(running.counting == Counting::Requests);
+            (running.counting, running.has_failed) = (Counting::Requests, false);
+        }
+    }
+
+    /// Replaces a failure of the log by the step's own last error, which operators need to see.
+    pub(super) fn record_event(&mut self, event: &mut Event, now: LogTime) {
+        if let Event::PrepareFailed { branch, error } | Event::OutcomeNotDelivered { branch, error } = event
+            && error.trim_start_matches(NEEDS_ANSWER) == NOT_LOGGED
+        {
+            let own = self.running.get(branch).map(|it| it.call.last_error.to_string()).filter(|it| !it.is_empty());
+            *error = own.unwrap_or_else(|| format!("{STILL_RUNNING}: it waits for the cluster's log"));
+            return;
+        }
+        let event = &*event;
         let (branch, error) = match event {
             Event::Voted { branch, .. } | Event::Concluded { branch, .. } | Event::Acknowledged { branch, .. } => {
                 (*branch, None)
@@ -89,9 +127,10 @@ impl Remarks {
         match error {
             _ if is_late => return,
             Some(error) => {
+                let is_recorded = running.has_failed && running.counting != Counting::Messages;
                 (running.has_failed, running.call.last_error) = (true, shorten(error, MAX_ERROR_BYTES).into());
                 // A step may fail for days.
-                if !running.call.attempts.is_power_of_two() {
+                if is_recorded || !running.call.attempts.is_power_of_two() {
                     return;
                 }
             }

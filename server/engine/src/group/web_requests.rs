@@ -1,13 +1,22 @@
 //! What this leader has sent to web services. Each request passes a gate under the group's lock before its first byte, so the
 //! leader knows at an abort which steps were never sent.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
+use http::{Method, Uri, uri::Authority};
 use tracing::warn;
 use verdict_participant::NotAnswered;
+use verdict_proto::v1::UndoRequest;
 use verdict_protocol::{
     BranchId, BranchNumber, ClusterVersion, LogTime, Phase, Reason, ResourceName, Xid,
     internal::{Parking, Skip, StepNote, StepNotes, callable_since},
+    shorten,
 };
 
 use super::{Group, GroupState};
@@ -18,6 +27,8 @@ use crate::web_steps::{Answer, Gate, WebRules};
 const LEASE_MS: u64 = 250;
 /// For how long `doctor` shows that an undo could not be sent.
 const PROBLEM_SHOWN_MS: u64 = 3_600_000;
+/// How much is kept of the URL of an undo, and of its body.
+const SHOWN_BYTES: usize = 1_024;
 
 #[derive(Debug, Default)]
 pub(super) struct WebRequests {
@@ -46,6 +57,7 @@ pub(crate) struct Sent {
     pub(crate) given_up: Option<Reason>,
     /// The action's final answer, if its vote may miss the log.
     pub(crate) answer: Option<Answer>,
+    undo: Option<Box<UndoRequest>>,
     is_skipped: bool,
     /// The step is being parked as never sent, so an attempt that still waits for its connection must not send it.
     pub(crate) is_parked_unsent: bool,
@@ -59,6 +71,8 @@ pub(crate) struct Sending {
     pub(crate) term: u64,
     pub(crate) after_decision: bool,
     pub(crate) is_undo: bool,
+    /// A request enters the gate each time that it looks for a connection, but is one attempt.
+    pub(crate) has_entered: AtomicBool,
 }
 
 impl WebRequests {
@@ -144,7 +158,20 @@ impl Gate for Sending {
         }
         sent.has_tried = true;
         self.count(sent, 1);
+        if !self.has_entered.swap(true, Ordering::Relaxed) {
+            state.remarks.record_request(self.step);
+        }
         Ok(())
+    }
+
+    /// The query and the headers may have secrets.
+    fn record_undo(&self, method: &Method, uri: &Uri, body: &[u8]) {
+        let server = uri.authority().map_or("", Authority::as_str);
+        let query = if uri.query().is_some() { "?…" } else { "" };
+        let target = format!("{method} {}://{server}{}{query}", uri.scheme_str().unwrap_or_default(), uri.path());
+        let body = String::from_utf8_lossy(&body[..body.len().min(2 * SHOWN_BYTES)]);
+        let [target, body] = [&*target, &*body].map(|text| shorten(text, SHOWN_BYTES).into_owned());
+        drop(self.with_sent(|sent| sent.undo = Some(Box::new(UndoRequest { step: self.step.number, target, body }))));
     }
 
     fn withdraw(&self) {
@@ -153,6 +180,12 @@ impl Gate for Sending {
 }
 
 impl Group {
+    pub(crate) fn undo_requests(&self, xid: Xid) -> Vec<UndoRequest> {
+        let state = self.lock();
+        let steps = state.web_requests.steps.get(&xid).into_iter().flat_map(BTreeMap::values);
+        steps.filter_map(|sent| sent.undo.as_deref().cloned()).collect()
+    }
+
     pub(crate) fn given_up(&self, pivot: BranchId, term: u64) -> Option<Reason> {
         self.lock().sent(pivot, term).ok()?.given_up.clone()
     }

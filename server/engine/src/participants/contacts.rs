@@ -9,7 +9,7 @@ use verdict_client::{NotAnswered, with_causes};
 use verdict_participant::ErrorReply;
 use verdict_protocol::{ResourceName, shorten};
 
-use crate::congestion::Congestion;
+use crate::{congestion::Congestion, group::parking::NOT_LOGGED};
 
 /// A participant counts as lost when a call fails and none has succeeded for this long.
 const LOST_AFTER: Duration = Duration::from_secs(2);
@@ -106,6 +106,7 @@ impl Contact {
                 self.state.lock().replied_at = Some(Instant::now());
                 self.record_failure(error);
             }
+            Err(Failure::Unreached(error)) if error.ends_with(NOT_LOGGED) => {}
             Err(Failure::Unreached(error) | Failure::StillRunning(error)) => self.record_failure(error),
         }
         result

@@ -107,7 +107,7 @@ pub(super) struct WebParticipant {
 impl WebParticipant {
     fn sending(&self, step: BranchId, term: u64, after_decision: bool) -> Result<Sending, NotAnswered> {
         let group = self.group.upgrade().ok_or_else(|| NotAnswered::unavailable("this node is stopping"))?;
-        Ok(Sending { group, step, term, after_decision, is_undo: false })
+        Ok(Sending { group, step, term, after_decision, is_undo: false, has_entered: false.into() })
     }
 
     /// Keeps an answer that the undo would otherwise have to ask for again.

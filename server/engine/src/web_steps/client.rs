@@ -73,6 +73,9 @@ pub trait Gate: fmt::Debug + Sync {
 
     /// Nothing was sent since `enter`.
     fn withdraw(&self) {}
+
+    /// Keeps the request of an undo for operators.
+    fn record_undo(&self, _method: &Method, _uri: &Uri, _body: &[u8]) {}
 }
 
 /// It bars nothing.

@@ -231,6 +231,9 @@ impl WebRules {
             let key = &key;
             let method = target.method.clone();
             let asked = uri.clone();
+            if is_undo {
+                gate.record_undo(&method, &uri, &body);
+            }
             let request = WebRequest { name, target, method, uri, key, headers, content_type, body, answers, gate };
             let reply = exchange(client, request).await?;
             let shared = Arc::clone(shape);

@@ -68,11 +68,16 @@ pub(super) fn menu(title: &str, page: Option<&Page>) -> Markup {
 
 /// A page with a menu.
 pub(super) fn show(title: &str, page: &Page, body: &Markup) -> Markup {
+    show_within(title, title, page, body)
+}
+
+/// A page with a title of its own, which belongs to this entry of the menu.
+pub(super) fn show_within(entry: &str, title: &str, page: &Page, body: &Markup) -> Markup {
     let body = html! {
         @if let Some(warning) = page.summary.status.describe_insecure() { p.notice.bad { (warning) } }
         (body)
     };
-    layout(title, &menu(title, Some(page)), &body)
+    layout(title, &menu(entry, Some(page)), &body)
 }
 
 /// For a list that is empty, or unknown because the cluster does not serve.

@@ -35,7 +35,7 @@ pub(super) async fn show(page: Page, Query(Cursor { after }): Query<Cursor>) -> 
         }
         @if !losses.transactions.is_empty() {
             div.scroll tabindex="0" {
-                table {
+                table.cards {
                     thead {
                         tr { th { "Transaction" } th { "Key" } th { "Committed" } th { "Lost in" } th { "Unclear in" } th { "Kept in" } }
                     }
@@ -43,11 +43,11 @@ pub(super) async fn show(page: Page, Query(Cursor { after }): Query<Cursor>) -> 
                         @for transaction in &losses.transactions {
                             tr {
                                 th scope="row" { (link(&transaction.xid)) }
-                                td { (transaction.key.as_deref().unwrap_or_default()) }
-                                td.tight { (timestamp(transaction.decided_ms)) }
-                                td { (resources(&transaction.lost)) }
-                                td { (resources(&transaction.unclear)) }
-                                td { (resources(&transaction.kept)) }
+                                td data-label="Key" { (transaction.key.as_deref().unwrap_or_default()) }
+                                td.tight data-label="Committed" { (timestamp(transaction.decided_ms)) }
+                                td data-label="Lost in" { (resources(&transaction.lost)) }
+                                td data-label="Unclear in" { (resources(&transaction.unclear)) }
+                                td data-label="Kept in" { (resources(&transaction.kept)) }
                             }
                         }
                     }

@@ -3,31 +3,55 @@
 use std::collections::BTreeSet;
 
 use maud::{Markup, html};
-use verdict_admin::views::{event::clock_time, saga_calls::CallView};
+use verdict_admin::views::{event::clock_time, saga_calls::CallView, transaction::TransactionView};
+use verdict_proto::v1::UndoRequest;
 
 use super::{
     errors, json,
-    layout::{badge, span, timestamp},
+    layout::{badge, now_ms, span, timestamp},
 };
 
-const WIDTH: u64 = 800;
-const NAMES: u64 = 190;
+/// In pixels, as the line height of `.lanes`.
 const ROW: usize = 24;
-/// Space at the right end for calls without an end.
-const OPEN: u64 = 60;
+const TO_UNDO: &str = "to undo";
 /// A longer input or result is folded, in characters.
 const SHOWN: usize = 300;
 const SHOWN_LINES: usize = 12;
 /// The characters that a folded value shows.
 const PREVIEW: usize = 40;
 
+/// Adds the undos whose turn has not come, last step first.
+pub(super) fn add_waiting_undos(calls: &mut Vec<CallView>, saga: &TransactionView) {
+    for step in saga.branches.iter().rev().filter(|branch| branch.step == Some(TO_UNDO)) {
+        let own: Vec<_> = calls.iter().filter(|call| call.step == step.number).collect();
+        if matches!(own[..], [CallView { state: "done" | "given up", .. }]) {
+            let undo = CallView {
+                step: step.number,
+                resource: step.resource.clone(),
+                action: "undo",
+                state: TO_UNDO,
+                started_ms: None,
+                ended_ms: None,
+                attempts: 0,
+                input: None,
+                result: None,
+                error: None,
+            };
+            calls.insert(calls.iter().position(|call| call.state == "not started").unwrap_or(calls.len()), undo);
+        }
+    }
+}
+
 /// A bar for each call that has started. `is_open`: whether a call without an end may still end.
 pub(super) fn draw(calls: &[CallView], is_open: bool) -> Markup {
     let started: Vec<(&CallView, u64)> = calls.iter().filter_map(|call| Some((call, call.started_ms?))).collect();
     let Some(&(_, first)) = started.first() else { return html! {} };
-    let length =
-        started.iter().map(|(call, at)| call.ended_ms.unwrap_or(*at)).max().unwrap_or(first).saturating_sub(first);
-    let place = |at: u64| NAMES + at.saturating_sub(first) * (WIDTH - NAMES - OPEN) / length.max(1);
+    let ends = started.iter().map(|(call, at)| call.ended_ms.unwrap_or(*at));
+    let length = ends.chain(is_open.then(now_ms)).max().unwrap_or(first).saturating_sub(first);
+    let place = |at: u64| {
+        let permille = at.saturating_sub(first) * 1_000 / length.max(1);
+        format!("{}.{}%", permille / 10, permille % 10)
+    };
     let foot = ROW * started.len();
     // A call that got no reply ended when its undo began.
     let given_up = |call: &CallView| calls.iter().find(|it| it.step == call.step && it.action == "undo")?.started_ms;
@@ -36,20 +60,23 @@ pub(super) fn draw(calls: &[CallView], is_open: bool) -> Markup {
     };
     let pending: BTreeSet<_> = calls.iter().filter(|call| is_pending(call)).map(|call| call.state).collect();
     html! {
-        figure.timeline tabindex="0" {
-            svg viewBox={ "0 0 " (WIDTH) " " (foot + ROW) } role="img" aria-label="Time line of the saga" {
-                @for (after_ms, anchor) in [(0, "start"), (length, "end")].into_iter().take(if length == 0 { 1 } else { 2 }) {
-                    @let x = place(first + after_ms);
-                    line.tick x1=(x) y1="0" x2=(x) y2=(foot + 4) {}
-                    text.time x=(x) y=(foot + 18) text-anchor=(anchor) { (span(after_ms)) }
-                }
-                @for (row, (call, at)) in started.iter().enumerate() {
-                    @let y = ROW * row + ROW / 2;
-                    @let end = call.ended_ms.or_else(|| given_up(call)).unwrap_or(first + length);
-                    text x="0" y=(y + 4) { (name(call)) }
-                    line class=(if is_pending(call) { format!("waits {}", call.state) } else { format!("call {}", color(call)) })
-                        x1=(place(*at)) y1=(y) x2=(if is_pending(call) { WIDTH - 8 } else { place(end) }) y2=(y) {
-                        title { (call.state) ", started " (timestamp(*at)) }
+        figure.timeline {
+            // Without a view box, the texts keep their size on a narrow screen.
+            div.lanes {
+                div { @for (call, _) in &started { div { (name(call)) } } }
+                svg height=(foot + ROW) role="img" aria-label="Time line of the saga" {
+                    @for (after_ms, anchor) in [(0, "start"), (length, "end")].into_iter().take(if length == 0 { 1 } else { 2 }) {
+                        @let x = place(first + after_ms);
+                        line.tick x1=(x) y1="0" x2=(x) y2=(foot + 4) {}
+                        text.time x=(x) y=(foot + 18) text-anchor=(anchor) { (span(after_ms)) @if is_open && after_ms > 0 { " (now)" } }
+                    }
+                    @for (row, (call, at)) in started.iter().enumerate() {
+                        @let y = ROW * row + ROW / 2;
+                        @let end = call.ended_ms.or_else(|| given_up(call).filter(|_| !is_pending(call))).unwrap_or(first + length);
+                        line class=(if is_pending(call) { format!("waits {}", call.state) } else { format!("call {}", color(call)) })
+                            x1=(place(*at)) y1=(y) x2=(place(end)) y2=(y) {
+                            title { (call.state) ", started " (timestamp(*at)) }
+                        }
                     }
                 }
             }
@@ -74,12 +101,11 @@ fn color(call: &CallView) -> &'static str {
     }
 }
 
-pub(super) fn table(calls: &[CallView]) -> Markup {
-    let time =
-        |at: Option<u64>| html! { td.tight title=[at.map(timestamp)] { (at.map(clock_time).unwrap_or_default()) } };
+pub(super) fn table(calls: &[CallView], undos: &[UndoRequest]) -> Markup {
+    let time = |label: &str, at: Option<u64>| html! { td.tight data-label=(label) title=[at.map(timestamp)] { (at.map(clock_time).unwrap_or_default()) } };
     html! {
         div.scroll tabindex="0" {
-            table.calls {
+            table.calls.cards {
                 thead {
                     tr {
                         th { "Step" } th { "State" } th { "Started (UTC)" } th { "Ended" } th.right { "Took" }
@@ -92,10 +118,15 @@ pub(super) fn table(calls: &[CallView]) -> Markup {
                         tr {
                             th.tight scope="row" { (name(call)) }
                             td { (badge(call.state)) }
-                            (time(call.started_ms)) (time(call.ended_ms))
-                            td.right.tight { (took.unwrap_or_default()) }
-                            td.right { @if call.attempts > 0 { (call.attempts) } }
+                            (time("Started", call.started_ms)) (time("Ended", call.ended_ms))
+                            td.right.tight data-label="Took" { (took.unwrap_or_default()) }
+                            td.right data-label="Attempts" { @if call.attempts > 0 { (call.attempts) } }
                             td.values {
+                                @if call.state == TO_UNDO { div.note { "It waits for the undos of later steps." } }
+                                @if let Some(undo) = undos.iter().find(|undo| undo.step == call.step && call.action == "undo") {
+                                    (value(call, "Request", Some(&undo.target)))
+                                    (value(call, "Body", Some(undo.body.as_str()).filter(|body| !body.is_empty())))
+                                }
                                 (value(call, "Input", call.input.as_deref()))
                                 (value(call, "Result", call.result.as_deref()))
                                 @if let Some(error) = &call.error {

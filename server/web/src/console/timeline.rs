@@ -8,7 +8,7 @@ use verdict_admin::views::{
     transaction::TransactionView,
 };
 
-use super::layout::{span, timestamp};
+use super::layout::{now_ms, span, timestamp};
 
 const WIDTH: f64 = 800.0;
 const NAMES: f64 = 170.0;
@@ -18,8 +18,6 @@ const TOP: f64 = 30.0;
 const BOTTOM: f64 = 26.0;
 /// Space at the right end for a mark.
 const MARGIN: f64 = 14.0;
-/// Space for branches that still wait: the line after the last step has no scale.
-const WAITING: f64 = 90.0;
 
 #[allow(clippy::cast_precision_loss, reason = "spans are far below 2^52 ms")]
 pub(super) fn draw(transaction: &TransactionView, events: &[EventView]) -> Markup {
@@ -30,8 +28,8 @@ pub(super) fn draw(transaction: &TransactionView, events: &[EventView]) -> Marku
     let has_gap = events.iter().any(|event| matches!(event, EventView::Gap { .. })) && first.step != "BEGUN";
     let lanes = lanes(transaction, &steps);
     let waits = transaction.state != "ENDED" && lanes.iter().any(|lane| lane.settled.is_none());
-    let end = WIDTH - MARGIN - if waits { WAITING } else { 0.0 };
-    let length = last.at_ms.saturating_sub(first.at_ms);
+    let end = WIDTH - MARGIN;
+    let length = if waits { now_ms().max(last.at_ms) } else { last.at_ms }.saturating_sub(first.at_ms);
     let place = |at_ms: u64| NAMES + at_ms.saturating_sub(first.at_ms) as f64 / length.max(1) as f64 * (end - NAMES);
     let foot = TOP + ROW * lanes.len() as f64;
     let decision = steps.iter().copied().find(|step| step.step == "DECIDED");
@@ -46,7 +44,9 @@ pub(super) fn draw(transaction: &TransactionView, events: &[EventView]) -> Marku
                 @for after_ms in ticks(length) {
                     @let x = place(first.at_ms + after_ms);
                     line.tick x1=(x) y1=(TOP) x2=(x) y2=(foot + 6.0) {}
-                    text.time x=(x) y=(foot + 20.0) text-anchor=(if after_ms == 0 { "start" } else { "end" }) { (span(after_ms)) }
+                    text.time x=(x) y=(foot + 20.0) text-anchor=(if after_ms == 0 { "start" } else { "end" }) {
+                        (span(after_ms)) @if waits && after_ms == length { " (now)" }
+                    }
                 }
                 @for x in &elections {
                     line.leader x1=(x) y1=(TOP) x2=(x) y2=(foot) { title { "a leader was elected" } }
@@ -66,7 +66,7 @@ pub(super) fn draw(transaction: &TransactionView, events: &[EventView]) -> Marku
                             title { (title(step, settlement)) }
                         }
                     } @else if waits {
-                        line.waits x1=(end) y1=(y) x2=(WIDTH - MARGIN) y2=(y) { title { "not settled yet" } }
+                        line.waits x1=(place(last.at_ms)) y1=(y) x2=(end) y2=(y) { title { "not settled yet" } }
                     }
                 }
                 @if let Some(decision) = decision {

@@ -5,19 +5,19 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use verdict_admin::views::{
     event::{EventView, TransitionView, clock_time, describe},
-    history,
+    history::{self, EndedView},
     losses::describe_loss,
     saga_calls::calls,
     states::{FAILING, listed_saga, stage_name, state_words},
     transaction::{BranchView, TransactionView, reason_text, view, waiting_for},
 };
-use verdict_client::{HistoryQuery, State, WatchQuery, Xid};
-use verdict_proto::v1::ListedSaga;
+use verdict_client::{HistoryQuery, State, WatchQuery, Xid, wire::ToWire as _};
+use verdict_proto::v1::{ListUndosRequest, ListedSaga, UndoRequest};
 use verdict_support::format::format_count;
 
 use super::{
     errors,
-    layout::{TRANSACTIONS, ago, badge, deadline, nothing, number, show as show_page, span, timestamp},
+    layout::{TRANSACTIONS, ago, badge, deadline, nothing, number, show as show_page, show_within, span, timestamp},
     list,
     overview::lock_waits,
     page::{Html, Page, Query},
@@ -109,28 +109,41 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
     let steps: Vec<_> = events.events.iter().filter_map(EventView::transition).collect();
     let transaction = view(status);
     // Nodes of earlier releases lack this call.
-    let details = if transaction.saga || !is_open { page.visitor.cluster.saga_details(xid).await.ok() } else { None };
-    let calls = details.as_ref().map(calls).unwrap_or_default();
+    let details = if transaction.state == "UNKNOWN" { None } else { page.visitor.cluster.saga_details(xid).await.ok() };
+    let mut calls = details.as_ref().map(calls).unwrap_or_default();
     let is_saga = transaction.saga || !calls.is_empty() || steps.iter().any(|step| step.saga);
     // The history keeps a saga longer than the ledger does.
     let transaction = match &details {
         Some(saga) if transaction.state == "EXPIRED" => view(saga.transaction.clone()),
         _ => transaction,
     };
-    let open_saga = details.filter(|_| is_open);
+    saga_calls::add_waiting_undos(&mut calls, &transaction);
+    let is_undoing = is_open && calls.iter().any(|call| call.action == "undo");
+    let undos = if is_undoing { undo_requests(&page, xid).await } else { Vec::new() };
+    let ended = if is_open { None } else { find_ended(&page, xid).await };
+    let key = details.as_ref().and_then(|saga| saga.key.clone()).or_else(|| ended.as_ref()?.key.clone());
+    let kind = if is_saga { "Saga" } else { "Transaction" };
+    let title = format!("{kind} {}", key.as_ref().unwrap_or(&transaction.xid));
+    let open_saga = details.filter(|_| is_open && is_saga);
     let listed = if transaction.saga { listed_saga(&page.visitor.cluster, xid).await } else { None };
     let loss = describe_loss(&page.visitor.cluster, xid).await?;
     let is_overdue = listed.as_ref().is_some_and(|saga| saga.left_ms == Some(0));
     let body = html! {
         div data-refresh=[is_open.then_some("2")] {
-            h1 { (if is_saga { "Saga " } else { "Transaction " }) span.xid { (transaction.xid) } }
+            @if key.is_some() {
+                div.heading { h1 { (title) } span.xid { (transaction.xid) } }
+            } @else {
+                h1 { (kind) " " span.xid { (transaction.xid) } }
+            }
             (state_line(&transaction, listed.as_ref(), is_open))
             @if let Some(reason) = &transaction.reason { div.notice { (errors::show("reason", &reason_text(reason))) } }
+            @if let Some(saga) = listed.as_ref().filter(|saga| !saga.error.is_empty()) {
+                div.notice.bad { "A step is failing: " (errors::show("saga", &saga.error)) }
+            }
             @if is_saga && (done.cancel || is_overdue) { (saga::explain_no_abort(&transaction)) }
             @if let Some(loss) = &loss { p.notice.bad { a href="/losses" { "Lost commit" } ": " (loss) "." } }
             (explain(transaction.state))
-            @if !is_open { (recorded(&page, xid).await) }
-            @if let Some(key) = open_saga.as_ref().and_then(|saga| saga.key.as_ref()) { p { "Idempotency key: " code { (key) } } }
+            @if let Some(ended) = &ended { (recorded(ended)) }
             @if page.summary.may_operate() && is_open && transaction.state != "UNKNOWN" { (actions(&transaction)) }
             @if done.called && is_open { p.notice { "The participants that it waits for were called. The page shows their replies." } }
             @if calls.is_empty() {
@@ -138,7 +151,7 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
                 @if !transaction.branches.is_empty() { (branches(&transaction)) }
             } @else {
                 (saga_calls::draw(&calls, is_open))
-                (saga_calls::table(&calls))
+                (saga_calls::table(&calls, &undos))
                 @for branch in transaction.branches.iter().filter(|it| it.settlement.is_some_and(|how| how != "DONE")) {
                     p.notice.bad { "Step " (branch.number) " ended as " (badge(branch.settlement.unwrap_or_default())) }
                 }
@@ -152,7 +165,15 @@ pub(super) async fn show(page: Page, Path(xid): Path<String>, Query(done): Query
         }
         @if let Some(open) = &open_saga { (saga::signal_forms(&page, open).await?) }
     };
-    Ok(show_page(TRANSACTIONS, &page, &body))
+    Ok(show_within(TRANSACTIONS, &title, &page, &body))
+}
+
+/// Empty for a reader, and if the leader runs an earlier release.
+async fn undo_requests(page: &Page, xid: Xid) -> Vec<UndoRequest> {
+    if !page.summary.may_operate() {
+        return Vec::new();
+    }
+    page.visitor.cluster.list_undos(ListUndosRequest { xid: xid.to_wire() }).await.unwrap_or_default().undos
 }
 
 fn state_line(transaction: &TransactionView, listed: Option<&ListedSaga>, is_open: bool) -> Markup {
@@ -191,16 +212,17 @@ fn actions(transaction: &TransactionView) -> Markup {
 }
 
 /// What the history has about an ended transaction.
-async fn recorded(page: &Page, xid: Xid) -> Markup {
+async fn find_ended(page: &Page, xid: Xid) -> Option<EndedView> {
     let query =
         HistoryQuery { text: Some(xid.to_string()), since: Some(xid.begun_at()), limit: 1, ..HistoryQuery::default() };
     // The history is not needed for anything else on the page.
-    let found = page.visitor.cluster.history(query).await.ok().map(history::view);
-    let Some(ended) = found.and_then(|mut page| page.transactions.pop()) else { return html! {} };
+    history::view(page.visitor.cluster.history(query).await.ok()?).transactions.pop()
+}
+
+fn recorded(ended: &EndedView) -> Markup {
     html! {
         p {
             "Ended " (ago(ended.ended_ms)) ". Resources: " (ended.resources.join(", "))
-            @if let Some(key) = &ended.key { ". Idempotency key: " code { (key) } }
             @if let Some(session) = &ended.session { ". Session: " (session) }
         }
     }
@@ -211,7 +233,7 @@ fn steps_table(steps: &[&TransitionView], outcome: Option<&str>, is_open: bool) 
         details open[is_open] data-keep="steps" {
             summary { "Steps" }
             div.scroll tabindex="0" {
-                table {
+                table.cards {
                     thead { tr { th { "Time" } th { "Step" } th { "Details" } th.right { "Log index" } } }
                     tbody {
                         @for step in steps {
@@ -220,7 +242,7 @@ fn steps_table(steps: &[&TransitionView], outcome: Option<&str>, is_open: bool) 
                                 td.tight title=(timestamp(step.at_ms)) { (clock_time(step.at_ms)) }
                                 td { (badge(what)) }
                                 td { (details) }
-                                td.right { (number(step.index)) }
+                                td.right data-label="Log index" { (number(step.index)) }
                             }
                         }
                     }
@@ -245,7 +267,7 @@ fn branches(transaction: &TransactionView) -> Markup {
     let note = |branch: &BranchView| branch.reason.as_ref().map(reason_text).or_else(|| waiting_for(branch));
     html! {
         div.scroll tabindex="0" {
-            table {
+            table.cards {
                 thead {
                     tr {
                         th { "Branch" } th { "Resource" }
@@ -262,8 +284,8 @@ fn branches(transaction: &TransactionView) -> Markup {
                                 td { (badge(branch.step.unwrap_or_default())) }
                                 td { (transaction.results.get(&branch.number).map_or("", String::as_str)) }
                             } @else {
-                                td { (branch.vote.unwrap_or("–")) }
-                                td { @if let Some(settlement) = branch.settlement { (badge(settlement)) } @else { "–" } }
+                                td data-label="Vote" { (branch.vote.unwrap_or("–")) }
+                                td data-label="Settled" { @if let Some(settlement) = branch.settlement { (badge(settlement)) } @else { "–" } }
                             }
                             td { @if let Some(note) = note(branch) { (errors::show(&branch.number.to_string(), &note)) } }
                         }

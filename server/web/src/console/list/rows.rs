@@ -117,7 +117,7 @@ impl Row {
                 td.tight { (badge(self.state)) @if self.is_failing { " " (badge(FAILING)) } }
                 td.values { (self.details) }
                 td.right.tight { span.note { (if self.has_ended { "ended " } else { "begun " }) } (ago(self.at_ms)) }
-                td.right.tight { @if let Some(left_ms) = self.left_ms { (deadline(left_ms)) } @else { "–" } }
+                td.right.tight data-label="Deadline" { @if let Some(left_ms) = self.left_ms { (deadline(left_ms)) } @else { "–" } }
             }
         }
     }
@@ -127,7 +127,7 @@ pub(super) fn table(rows: &[Row], may_select: bool) -> Markup {
     let has_boxes = may_select && rows.iter().any(|row| row.signals.is_some());
     html! {
         div.scroll tabindex="0" {
-            table.dense {
+            table.dense.cards {
                 thead {
                     tr {
                         @if has_boxes { td { input type="checkbox" data-select-all="" aria-label="Select all open sagas on this page"; } }
