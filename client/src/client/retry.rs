@@ -41,6 +41,8 @@ impl Caller {
         let mut health = Health::Serving;
         let mut failed_probes = 0;
         let mut last_error = None;
+        // An error that no node has sent, such as that of a closed connection.
+        let mut last_failure = None;
         let mut only_refused = true;
         loop {
             let now = Instant::now();
@@ -132,7 +134,8 @@ impl Caller {
                 }
                 // An attempt that the deadline has cut short says less than the one before it.
                 let is_cut_short = left < self.attempt_timeout() && wire::detail(&status).is_none();
-                let (node, status) = last_error.filter(|_| is_cut_short).unwrap_or((node, status));
+                let earlier = last_error.or(last_failure.filter(|_| waited >= deadline));
+                let (node, status) = earlier.filter(|_| is_cut_short).unwrap_or((node, status));
                 let is_absent = only_refused && !self.state().routes.knows_members();
                 let status = if is_absent { explain_absence(status) } else { status };
                 return Err(CallError::Unknown { waited, attempts, node, last: Box::new(status) });
@@ -140,6 +143,8 @@ impl Caller {
             tracing::debug!(node, attempts, ?pause, %status, "call not answered, will retry");
             if wire::detail(&status).is_some() {
                 last_error = Some((node, status));
+            } else {
+                last_failure = Some((node, status));
             }
             sleep(pause).await;
         }

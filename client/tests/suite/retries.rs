@@ -364,3 +364,14 @@ async fn a_full_window_refuses_new_transactions_but_no_repeat() {
         () = probing => {}
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_that_the_deadline_cuts_short_does_not_hide_a_failed_connection() {
+    pace_clock();
+    let (unreachable, hanging) = (dead(), Node::start(|_| Answer::Hangs));
+    let mut options = options(&[unreachable, hanging.address]);
+    options.attempt_timeout = 2 * options.deadline;
+    let error = transaction(&Verdict::new(options).unwrap()).commit().await.unwrap_err();
+    assert_eq!(hanging.call_count(), 1);
+    assert!(matches!(&error, CallError::Unknown { node, .. } if *node == unreachable.to_string()), "{error}");
+}
