@@ -131,7 +131,8 @@ pub(crate) async fn join_cluster(parts: &StartParts, reporter: &mut JoinReporter
         } else if options.join_existing {
             reporter.report(format!(
                 "this node has no data, and forms no cluster because `join` is set: it must reach a member, and be added \
-                 with `verdict cluster add`. {}",
+                 with `verdict cluster add`. Only if the cluster is new, run `verdict bootstrap` for each node, and restart \
+                 them. {}",
                 silent(&replies)
             ));
             options.election_max

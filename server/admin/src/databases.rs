@@ -53,6 +53,10 @@ fn find_problem(resource: &ResourceView, has_losses: bool) -> Option<Finding> {
             "work goes on, but branches of expired transactions would keep their locks. If it is the right server and has \
              lost no commits, run `verdict resource confirm {name} {identity}`"
         ),
+        DatabaseProblem::Unreachable(cause) if cause.contains("verdict_branches") && cause.contains("1142") => {
+            "`verdict schema mariadb transactions --grant USER` prints the table and its privileges: run that SQL as the \
+             database's administrator".to_owned()
+        }
         _ => format!("make it reachable: `verdict resource check {name} --config FILE` on a node tests the connection"),
     };
     let page = if has_losses { "/losses" } else { "/cluster" }.to_owned();

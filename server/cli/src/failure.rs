@@ -80,11 +80,20 @@ impl Failure {
     }
 
     /// What to try, if the error itself does not tell.
-    pub(crate) fn hint(&self) -> Option<&'static str> {
+    pub(crate) fn hint(&self, has_certificate: bool) -> Option<&'static str> {
         let Some(ClientError::Call(CallError::Unknown { last, .. })) = self.client_error() else { return None };
         // A node with TLS closes a plain connection with a message that is no HTTP/2. Calls that wait for it are canceled.
         let last = with_causes(&**last);
         let was_closed = ["http2 error", "operation was canceled"].iter().any(|text| last.contains(text));
+        if has_certificate {
+            // In TLS 1.3 a node refuses a certificate after the client's handshake has ended, so its alert is often lost.
+            let signs = ["fatal alert", "broken pipe", "connection reset", "connection closed"];
+            return (was_closed || signs.iter().any(|text| last.to_lowercase().contains(text))).then_some(
+                "The node closed the connection, so it may not accept your certificate. The authority that signed it must be \
+                 in the nodes' ca.pem, and its name must not be blocked. `verdict certs create` makes one with the cluster's \
+                 authority. The node logs the cause of a failed TLS handshake.",
+            );
+        }
         was_closed.then_some(
             "The nodes may use TLS: add --ca, --cert and --key, or the variables in admin.env. If you use a context, \
              give them to `verdict context add`.",

@@ -7,7 +7,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Work with transactions and sagas", &["tx", "parked", "console"]),
     ("Connect databases and services", &["resource", "schema", "participant"]),
     ("Publish and consume events", &["outbox", "relay", "inbox"]),
-    ("Set up a cluster", &["init", "serve", "certs", "token", "settings", "apply"]),
+    ("Set up a cluster", &["init", "bootstrap", "serve", "certs", "token", "settings", "apply"]),
     ("Operate a cluster", &["doctor", "cluster", "node", "metrics", "audit", "backup", "restore", "point", "bench"]),
     ("Use this program", &["context", "completion", "help"]),
 ];

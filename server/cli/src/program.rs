@@ -3,6 +3,7 @@
 //! ```text
 //!   serve         runs a node                      config ─▶ verdict_engine::Node ─▶ gRPC, health, reflection, history
 //!   init, certs   make configuration files and certificates
+//!   bootstrap     lets a node with `join` form a new cluster once
 //!   tx, cluster   query and change a cluster       verdict_client
 //!   console       the same in a browser            verdict_client
 //!   node, doctor  look for problems                verdict_client
@@ -55,6 +56,7 @@ enum Command {
     /// Make certificates.
     #[command(subcommand)]
     Certs(crate::certificates::Certs),
+    Bootstrap(verdict_node::bootstrap::Bootstrap),
     /// Run a node of a cluster.
     Serve(verdict_node::serve::Serve),
     Console(crate::console::Console),
@@ -147,7 +149,7 @@ pub fn main() -> ExitCode {
                 return ExitCode::from(failure.exit_code());
             }
             stderr::write(format!("verdict: {}\n", failure.text()));
-            if let Some(hint) = failure.hint() {
+            if let Some(hint) = failure.hint(has_certificate(&arguments)) {
                 stderr::write(format!("{hint}\n"));
             }
             ExitCode::from(failure.exit_code())
@@ -159,6 +161,19 @@ pub fn main() -> ExitCode {
 fn has_json_output(arguments: &ArgMatches) -> bool {
     let output = arguments.try_get_one::<Format>("output").ok().flatten();
     output == Some(&Format::Json) || arguments.subcommand().is_some_and(|(_, inner)| has_json_output(inner))
+}
+
+/// Whether the command has a certificate, from its flags, its variables or its context.
+fn has_certificate(arguments: &ArgMatches) -> bool {
+    if let Some((_, inner)) = arguments.subcommand() {
+        return has_certificate(inner);
+    }
+    let nodes = arguments.try_get_one::<String>("nodes").ok().flatten();
+    let context = arguments.try_get_one::<String>("context").ok().flatten();
+    match crate::access::find(context.cloned()) {
+        Ok(Some(remembered)) if context.is_some() || nodes.is_none() => remembered.cert.is_some(),
+        _ => arguments.try_contains_id("cert").unwrap_or(false),
+    }
 }
 
 fn run(command: Command) -> Result<ExitCode, Failure> {
@@ -175,6 +190,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             Command::Dev(dev) => dev.run().await.map_err(Failure::from),
             Command::Init(init) => init.run().map_err(Failure::from),
             Command::Certs(certs) => certs.run().map_err(Failure::from),
+            Command::Bootstrap(bootstrap) => bootstrap.run().map_err(Failure::from),
             Command::Serve(serve) => runtime::on_worker(serve.run()).await.map_err(Failure::from),
             Command::Console(console) => console.run().await.map_err(Failure::from),
             Command::Tx(tx) => tx.run().await.map_err(Failure::from),

@@ -25,6 +25,9 @@ pub(crate) struct Schema {
     database: Database,
     /// What the application uses. Default: all.
     parts: Vec<Part>,
+    /// Also grant this account of MariaDB or MySQL the use of the tables. Repeat the flag for the nodes and each application.
+    #[arg(long, value_name = "USER[@HOST]", value_parser = quote_account)]
+    grant: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -52,8 +55,16 @@ impl Schema {
         if self.database == Database::Sqlite && self.parts.contains(&Part::Transactions) {
             return Err(ClientError::Settings("SQLite cannot prepare transactions: use branch-table".to_owned()));
         }
+        if !self.grant.is_empty() && matches!(self.database, Database::Postgres | Database::Sqlite) {
+            return Err(ClientError::Settings("--grant is only for mariadb and mysql".to_owned()));
+        }
         let parts = Part::value_variants().iter().filter(|part| self.parts.is_empty() || self.parts.contains(part));
-        let statements: Vec<_> = parts.flat_map(|part| split(&self.database.source(*part))).collect();
+        let mut statements: Vec<_> = parts.flat_map(|part| split(&self.database.source(*part))).collect();
+        let tables =
+            statements.iter().filter_map(|it| it.strip_prefix("CREATE TABLE IF NOT EXISTS ")?.split(' ').next());
+        let grants: Vec<_> =
+            tables.flat_map(|table| self.grant.iter().map(move |account| grant(table, account))).collect();
+        statements.extend(grants);
         print(Format::Text, &(), |()| statements.join("\n"))?;
         Ok(ExitCode::SUCCESS)
     }
@@ -79,6 +90,19 @@ impl Database {
             (Self::Sqlite, Part::Outbox) => with_lane(outbox::sqlite::SCHEMA, SQLITE_FIRST_LANE),
         }
     }
+}
+
+fn quote_account(text: &str) -> Result<String, &'static str> {
+    let (user, host) = text.rsplit_once('@').unwrap_or((text, "%"));
+    if user.is_empty() || host.is_empty() || text.contains(|it: char| it.is_control() || "'\"`\\;".contains(it)) {
+        return Err("write USER or USER@HOST, without quotes");
+    }
+    Ok(format!("'{user}'@'{host}'"))
+}
+
+fn grant(table: &str, account: &str) -> String {
+    let update = if table == "verdict_branches" { "" } else { " UPDATE," };
+    format!("GRANT SELECT, INSERT,{update} DELETE ON {table} TO {account};\n")
 }
 
 /// No string in these files has `--` or `;`.

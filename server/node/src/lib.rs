@@ -1,5 +1,6 @@
 //! A running node: its configuration, its ports and its history.
 
+pub mod bootstrap;
 mod calls;
 pub mod config;
 mod data_version;

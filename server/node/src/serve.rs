@@ -115,6 +115,10 @@ pub enum ServeError {
     Stopped { reason: String },
     #[error("{0}")]
     StoppedForGood(String),
+    #[error(
+        "`join` names {0}, which is not in [nodes], so this node is for an existing cluster: use `verdict cluster add`"
+    )]
+    NoFounder(String),
 }
 
 enum StopCause {
@@ -177,6 +181,10 @@ impl Serve {
         environment.transport = Arc::new(WebTransport { grpc, services: Arc::clone(&web_services) });
         membership.trust_folder = self.trust_folder;
         let (join_sender, mut join) = watch::channel(membership.join.clone());
+        let mut may_form = crate::bootstrap::is_allowed(&data).map_err(unusable)?;
+        if may_form {
+            membership.join.clear();
+        }
         let files = (self.config.clone(), tls.clone(), join_sender, web_services);
         tokio::spawn(keep_running("following files", files, |(config, tls, join, web)| {
             follow_files(config, tls, join, web)
@@ -264,6 +272,10 @@ impl Serve {
             metrics.set_leads(status.leads());
             if status.leader.is_some() && mem::replace(&mut leader, status.leader) != status.leader {
                 metrics.record_leader_change();
+            }
+            if leader.is_some() && mem::take(&mut may_form) {
+                crate::bootstrap::finish(&data);
+                services.set_join(join.borrow().clone());
             }
             health.update(services.not_serving()).await;
             blocked_sender.send_if_modified(|blocked| {

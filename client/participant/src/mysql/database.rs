@@ -214,6 +214,9 @@ impl Database {
     }
 }
 
+const MISSING_TABLE: &str = "is missing, or this user may not read it: run the SQL that `verdict schema mariadb transactions \
+    --grant USER` prints as the database's administrator";
+
 /// The evidence of a listed branch. Its row is found by name, so this only has to be non-empty.
 const LISTED: &[u8] = b"listed";
 
@@ -278,7 +281,7 @@ impl XaDatabase for Database {
             let evidence = table.create_unless_empty(&mut connection).await;
             let exists = matches!(evidence, Ok(true));
             let evidence = evidence.err();
-            findings.push(finding_for("verdict_branches", evidence.map(|error| unavailable("is missing", error))));
+            findings.push(finding_for("verdict_branches", evidence.map(|error| unavailable(MISSING_TABLE, error))));
             if exists && let Err(error) = table.check_delete(&mut connection).await {
                 if error_code(&error) == Some(LOCK_WAIT_TIMEOUT) {
                     return Err(unavailable("the database takes no writes now", error));

@@ -13,7 +13,7 @@ use rcgen::{
 use verdict_client::tls::Identity;
 use verdict_support::private_file::with_ending;
 
-use super::{CertificateError, file_error, write_private};
+use super::{CertificateError, file_error, hosts, write_private};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const AUTHORITY_VALID: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -75,9 +75,17 @@ impl Authority {
         Ok(params(&self.cluster).self_signed(self.issuer.key())?.pem())
     }
 
-    /// Makes a certificate and its key: `path.pem` and `path.key`.
-    pub(super) fn issue(&self, owner: &Identity, path: &Path, valid: Duration) -> Result<(), CertificateError> {
-        let mut params = CertificateParams::new(owner.host_names())?;
+    /// Makes a certificate and its key: `path.pem` and `path.key`. It leaves out the hosts that are not allowed.
+    pub(super) fn issue(
+        &self,
+        owner: &Identity,
+        hosts: &[String],
+        path: &Path,
+        valid: Duration,
+    ) -> Result<(), CertificateError> {
+        let mut names = owner.host_names();
+        names.extend(hosts.iter().filter(|host| hosts::is_allowed(host, &self.cluster)).cloned());
+        let mut params = CertificateParams::new(names)?;
         params.subject_alt_names.push(SanType::URI(owner.to_string().try_into()?));
         params.distinguished_name = name(&owner.caller.to_string());
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

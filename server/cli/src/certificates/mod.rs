@@ -8,6 +8,7 @@
 //! ```
 
 mod authority;
+mod hosts;
 
 use std::{
     collections::BTreeSet,
@@ -27,6 +28,7 @@ use self::authority::Authority;
 
 /// The port of a node, unless its address names one.
 const DEFAULT_PORT: u16 = 7401;
+const HTTP_PORT: u16 = 7480;
 /// How long certificates are valid.
 const VALID: Duration = Duration::from_secs(365 * 24 * 3_600);
 
@@ -41,6 +43,10 @@ pub(crate) struct Init {
     /// Folder for the files. It must not exist.
     #[arg(long, value_name = "FOLDER")]
     out: PathBuf,
+    /// Configure each node for a machine of its own: data in /var/lib/verdict, HTTPS at port 7480, and `join`, so that the
+    /// members can change. Each node then needs `verdict bootstrap` before its first start.
+    #[arg(long)]
+    production: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -62,6 +68,10 @@ pub(crate) enum Certs {
         /// How long it is valid, such as 90d.
         #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "365d")]
         valid: Duration,
+        /// Host names or IP addresses at which browsers and Prometheus reach the owner, separated by commas. Default: those
+        /// of the certificate that it replaces.
+        #[arg(long = "host", value_delimiter = ',', value_name = "HOST")]
+        hosts: Vec<String>,
     },
     /// Renew the certificate of the authority, and keep its key. Copy the new ca.pem to all machines.
     RenewAuthority {
@@ -93,7 +103,7 @@ pub(crate) fn parse_role(text: &str) -> Result<Role, String> {
 
 impl Init {
     pub(crate) fn run(self) -> Result<ExitCode, CertificateError> {
-        let Self { cluster, nodes, out } = self;
+        let Self { cluster, nodes, out, production } = self;
         let addresses =
             nodes.iter().map(|node| if node.contains(':') { node.clone() } else { format!("{node}:{DEFAULT_PORT}") });
         let addresses: Vec<_> = addresses.collect();
@@ -106,6 +116,9 @@ impl Init {
         if addresses.iter().collect::<BTreeSet<_>>().len() < addresses.len() {
             return Err(CertificateError::Invalid("--nodes: two nodes have the same address".to_owned()));
         }
+        if production && addresses.iter().map(|it| hosts::in_address(it)).collect::<BTreeSet<_>>().len() < nodes.len() {
+            return Err(CertificateError::Invalid("--production: each node needs a host of its own".to_owned()));
+        }
         if out.exists() {
             return Err(CertificateError::Invalid(format!("--out: {} exists: name another folder", out.display())));
         }
@@ -116,18 +129,32 @@ impl Init {
 
         let table: String =
             (1..).zip(&addresses).map(|(number, address)| format!("{number} = \"{address}\"\n")).collect();
-        for (number, _) in (1..).zip(&addresses) {
+        for (number, address) in (1..).zip(&addresses) {
             let folder = out.join(format!("node-{number}"));
             create_folder(&folder)?;
-            authority.issue(&owner(&cluster, Role::Node, number.to_string()), &folder.join("node"), VALID)?;
+            authority.issue(
+                &owner(&cluster, Role::Node, number.to_string()),
+                &[hosts::in_address(address)],
+                &folder.join("node"),
+                VALID,
+            )?;
             write_private(&folder.join("ca.pem"), authority.certificate())?;
+            let keys = if production {
+                let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
+                format!(
+                    "data = \"/var/lib/verdict/data\"\n# Console, HTTP API, probes and metrics.\nhttp = \"{host}:{HTTP_PORT}\"\n\
+                     # Without data, this node forms a cluster only after `verdict bootstrap`.\njoin = {addresses:?}"
+                )
+            } else {
+                "data = \"data\"\n# Console, HTTP API, probes and metrics.\n# http = \"127.0.0.1:7480\"".to_owned()
+            };
             let config = format!(
-                "cluster = \"{cluster}\"\nnode = {number}\ndata = \"data\"\n# Console, HTTP API, probes and metrics.\n# http = \"127.0.0.1:7480\"\n\n[tls]\nca = \"ca.pem\"\ncert = \"node.pem\"\nkey = \
+                "cluster = \"{cluster}\"\nnode = {number}\n{keys}\n\n[tls]\nca = \"ca.pem\"\ncert = \"node.pem\"\nkey = \
                  \"node.key\"\n\n[nodes]\n{table}\n"
             );
             write_private(&folder.join("node.toml"), &config)?;
         }
-        authority.issue(&owner(&cluster, Role::Admin, "admin".to_owned()), &out.join("admin"), VALID)?;
+        authority.issue(&owner(&cluster, Role::Admin, "admin".to_owned()), &[], &out.join("admin"), VALID)?;
         let folder = fs::canonicalize(&out).map_err(|source| file_error(&out, source))?;
         let folder = folder.display();
         let variables = format!(
@@ -140,20 +167,28 @@ impl Init {
 
         let out = out.display();
         println!("Copy {out}/node-1 to the first machine, node-2 to the second, and so on. Start each node there:");
+        if production {
+            println!("  verdict bootstrap --config node.toml    # only before the first start");
+        }
         println!("  verdict serve --config node.toml");
         println!(
             "On this machine: source {out}/admin.env && verdict context add {cluster}, then verdict cluster status"
         );
         println!("Add each participant that connects to the cluster: verdict resource add NAME stream");
         println!("Keep {out}/ca.key secret: it can make a certificate for anybody.");
+        if !production {
+            println!(
+                "For a cluster whose members can change without edits to these files, use `verdict init --production`."
+            );
+        }
         Ok(ExitCode::SUCCESS)
     }
 }
 
 impl Certs {
     pub(crate) fn run(self) -> Result<ExitCode, CertificateError> {
-        let (role, name, folder, out, valid) = match self {
-            Self::Create { role, name, folder, out, valid } => (role, name, folder, out, valid),
+        let (role, name, folder, out, valid, hosts) = match self {
+            Self::Create { role, name, folder, out, valid, hosts } => (role, name, folder, out, valid, hosts),
             Self::RenewAuthority { folder } => {
                 let path = folder.join("ca.pem");
                 write_private(&path, &Authority::load(&folder)?.renew()?)?;
@@ -194,7 +229,14 @@ impl Certs {
             let problem = format!("{} belongs to somebody else: name another file with --out", existing.display());
             return Err(CertificateError::Invalid(problem));
         }
-        authority.issue(&owner, &path, valid)?;
+        if let Some(host) = hosts.iter().find(|host| !hosts::is_allowed(host, authority.cluster())) {
+            return Err(CertificateError::Invalid(format!(
+                "--host: {host:?} must be a host name or an IP address, without a port, and outside nodes.{0} and participants.{0}",
+                authority.cluster()
+            )));
+        }
+        let hosts = if hosts.is_empty() { hosts::in_certificate(&existing).unwrap_or_default() } else { hosts };
+        authority.issue(&owner, &hosts, &path, valid)?;
         println!("{owner}: {0}.pem and {0}.key", path.display());
         Ok(ExitCode::SUCCESS)
     }

@@ -10,6 +10,7 @@ use crate::{
 pub(crate) const NO_SUCH_THREAD: u16 = 1094;
 const NOT_OWNER_OF_THREAD: u16 = 1095;
 pub(crate) const NO_SUCH_TABLE: u16 = 1146;
+pub(crate) const TABLE_ACCESS_DENIED: u16 = 1142;
 pub(crate) const LOCK_WAIT_TIMEOUT: u16 = 1205;
 pub(crate) const DEADLOCK: u16 = 1213;
 const NEEDS_PRIVILEGE: u16 = 1227;
@@ -42,7 +43,6 @@ pub(crate) fn error_code(error: &impl DriverError) -> Option<u16> {
 
 /// Whether the error is that of the INSERT after XA START, which has left the branch open.
 pub(crate) fn is_refused_row(error: &impl DriverError) -> bool {
-    const TABLE_ACCESS_DENIED: u16 = 1142;
     const READ_ONLY_SERVER: u16 = 1290;
     matches!(error_code(error), Some(READ_ONLY_TRANSACTION | NO_SUCH_TABLE | TABLE_ACCESS_DENIED | READ_ONLY_SERVER))
 }

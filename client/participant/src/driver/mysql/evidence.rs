@@ -6,7 +6,7 @@ use verdict_client::wire::millis;
 
 use super::{
     MysqlConnection,
-    errors::{NO_SUCH_TABLE, error_code},
+    errors::{NO_SUCH_TABLE, TABLE_ACCESS_DENIED, error_code},
     name::XaName,
 };
 use crate::driver::{DriverError, Row};
@@ -68,10 +68,13 @@ impl EvidenceTable {
     /// Creates the table if it is missing, so that a user without the right to create tables can use an existing one.
     pub(crate) async fn create<C: MysqlConnection>(&self, connection: &mut C) -> Result<(), C::Error> {
         let Self(table) = self;
+        let named = || SCHEMA.replacen("verdict_branches (", &format!("{table} ("), 1);
         match connection.run(&format!("SELECT 1 FROM {table} LIMIT 0")).await {
-            Err(error) if error_code(&error) == Some(NO_SUCH_TABLE) => {
-                let named = SCHEMA.replacen("verdict_branches (", &format!("{table} ("), 1);
-                connection.run(&named).await
+            Err(error) if error_code(&error) == Some(NO_SUCH_TABLE) => connection.run(&named()).await,
+            // The table may be missing too, and SELECT cannot be granted on it until it exists.
+            Err(error) if error_code(&error) == Some(TABLE_ACCESS_DENIED) => {
+                drop(connection.run(&named()).await);
+                Err(error)
             }
             result => result,
         }
