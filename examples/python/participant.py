@@ -1,134 +1,186 @@
 """A participant that reserves rooms, with an SQLite file: participant.py HOST:PORT FILE
 
-The payload of a branch is the name of a room. Each room can be booked once.
+The payload of a branch is the number of a room, which can be booked once, or "waiting list", which takes everybody.
+docs/any-language.md has the rules that this program follows.
 """
 
+import contextlib
 import sqlite3
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from concurrent import futures
+from typing import Any
 
 import grpc
 from verdict_api import connect, pb, services
 
-# A row for each branch that this participant has prepared or rolled back. The index reserves the room.
+# The classes of messages are made at run time.
+Message = Any
+
 SCHEMA = """
-CREATE TABLE IF NOT EXISTS branch (xid BLOB, number INTEGER, room TEXT, state TEXT, PRIMARY KEY (xid, number));
-CREATE UNIQUE INDEX IF NOT EXISTS booked ON branch (room) WHERE state IN ('prepared', 'committed');
-CREATE TABLE IF NOT EXISTS stamp (cluster BLOB, incarnation INTEGER, term INTEGER);
+BEGIN;
+CREATE TABLE IF NOT EXISTS booking (branch TEXT PRIMARY KEY, room TEXT UNIQUE, is_confirmed INTEGER);
+CREATE TABLE IF NOT EXISTS branch (id TEXT PRIMARY KEY, state TEXT, reason TEXT, keep_until_ms INTEGER);
+CREATE INDEX IF NOT EXISTS expiry ON branch (keep_until_ms);
+CREATE TABLE IF NOT EXISTS stamp (cluster BLOB PRIMARY KEY, incarnation INTEGER, term INTEGER, horizon_ms INTEGER);
+COMMIT;
 """
+HOUR_MS = 3_600_000
 
 
-class Rooms(services.ParticipantServicer):
-    def __init__(self, file):
+def reserve(database: sqlite3.Connection, branch: str, payload: bytes) -> str | None:
+    """Returns the reason if it refuses. Replace this function and the next two with your own work."""
+    room = None if payload == b"waiting list" else payload.decode(errors="replace")
+    if room is not None and not room.isdigit():
+        return f"there is no room {room}"
+    added = database.execute("INSERT OR IGNORE INTO booking VALUES (?, ?, 0)", (branch, room))
+    return None if added.rowcount else f"{room} is taken"
+
+
+def confirm(database: sqlite3.Connection, branch: str) -> None:
+    database.execute("UPDATE booking SET is_confirmed = 1 WHERE branch = ?", (branch,))
+
+
+def release(database: sqlite3.Connection, branch: str) -> None:
+    database.execute("DELETE FROM booking WHERE branch = ?", (branch,))
+
+
+class Branch:
+    """The record of a branch, within one local transaction. Its state is None if there is no record."""
+
+    def __init__(self, database: sqlite3.Connection, branch: Message, horizon_ms: int) -> None:
+        self.database, self.id = database, f"{branch.xid.hex()}{branch.number:08x}"
+        began_ms = int.from_bytes(branch.xid[:6], "big")
+        self.is_expired = began_ms < horizon_ms
+        self.keep_until_ms = horizon_ms + HOUR_MS if self.is_expired else began_ms
+        row = database.execute("SELECT state, reason FROM branch WHERE id = ?", (self.id,)).fetchone()
+        self.state: str | None = row[0] if row else None
+        self.reason: str = row[1] if row else "the branch is unknown, or its transaction is too old"
+
+    def store(self, state: str, reason: str | None = None) -> None:
+        self.state, self.reason = state, reason or f"the branch was {state}"
+        keep_until_ms = None if state == "prepared" else self.keep_until_ms
+        self.database.execute("REPLACE INTO branch VALUES (?, ?, ?, ?)", (self.id, state, self.reason, keep_until_ms))
+
+    def prepare(self, payload: bytes) -> None:
+        if self.state is None and not self.is_expired:
+            refusal = reserve(self.database, self.id, payload)
+            self.store("rolled back" if refusal else "prepared", refusal)
+
+    def commit(self) -> None:
+        if self.state == "prepared":
+            confirm(self.database, self.id)
+            self.store("committed")
+
+    def roll_back(self) -> None:
+        if self.state == "prepared":
+            release(self.database, self.id)
+            self.store("rolled back")
+        elif self.state is None and not self.is_expired:
+            self.store("rolled back")  # A Prepare that arrives later is refused.
+
+
+class WrongSenderError(Exception):
+    pass
+
+
+class Rooms:
+    def __init__(self, file: str) -> None:
         self.database = sqlite3.connect(file, check_same_thread=False)
         self.database.executescript(SCHEMA)
+        # One lock is enough for quick work. Slow work needs a lock for each branch.
         self.lock = threading.Lock()
 
-    def state(self, branch):
-        query = "SELECT state FROM branch WHERE xid = ? AND number = ?"
-        row = self.database.execute(query, (branch.xid, branch.number)).fetchone()
-        return row[0] if row else None
+    def check_stamp(self, stamp: Message, is_prepare: bool) -> int:
+        """Returns the horizon."""
+        known = self.database.execute("SELECT * FROM stamp").fetchone()
+        cluster, incarnation, term, horizon_ms = known or (stamp.cluster, 0, 0, 0)
+        if stamp.incarnation > incarnation:
+            incarnation, term = stamp.incarnation, 0
+        if stamp.cluster != cluster or stamp.incarnation < incarnation or (is_prepare and stamp.term < term):
+            raise WrongSenderError("the sender is outdated, or belongs to another cluster")
+        horizon_ms = max(horizon_ms, stamp.horizon_ms)
+        row = (cluster, incarnation, stamp.term if is_prepare else term, horizon_ms)
+        self.database.execute("REPLACE INTO stamp VALUES (?, ?, ?, ?)", row)
+        self.database.execute("DELETE FROM branch WHERE keep_until_ms < ?", (horizon_ms,))
+        return int(horizon_ms)
 
-    def set_state(self, branch, state, room=None):
-        self.database.execute(
-            "INSERT INTO branch VALUES (?, ?, ?, ?) ON CONFLICT (xid, number) DO UPDATE SET state = excluded.state",
-            (branch.xid, branch.number, room, state),
-        )
+    @contextlib.contextmanager
+    def open(self, request: Message, context: grpc.ServicerContext, is_prepare: bool = False) -> Iterator[Branch]:
+        """Each call is one local transaction, which is on disk before the reply is sent."""
+        try:
+            with self.lock, self.database:
+                yield Branch(self.database, request.branch, self.check_stamp(request.stamp, is_prepare))
+        except WrongSenderError as error:
+            context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
 
-    def check(self, stamp, context, is_prepare=False):
-        """Does not answer another cluster, an older one that was restored since, or a Prepare of an earlier leader."""
-        known = self.database.execute("SELECT cluster, incarnation, term FROM stamp").fetchone()
-        latest = known[1:] if known else (0, 0)
-        current = (stamp.incarnation, stamp.term)
-        if known and known[0] != stamp.cluster or current[0] < latest[0] or is_prepare and current < latest:
-            context.abort(grpc.StatusCode.FAILED_PRECONDITION, "the sender is outdated, or belongs to another cluster")
-        if current > latest:
-            self.database.execute("DELETE FROM stamp")
-            self.database.execute("INSERT INTO stamp VALUES (?, ?, ?)", (stamp.cluster, *current))
-
-    # Each call is one local transaction, which is on disk before the reply is sent.
-
-    def Prepare(self, request, context):
-        with self.lock, self.database:
-            self.check(request.stamp, context, is_prepare=True)
-            state = self.state(request.branch)
-            if state == "rolled back":
-                return pb.PrepareResponse(vote=pb.REFUSED)
-            if state is None:
-                room = request.payload.decode()
-                try:
-                    self.set_state(request.branch, "prepared", room)
-                except sqlite3.IntegrityError:
-                    return pb.PrepareResponse(vote=pb.REFUSED, reason=pb.Reason(text=f"{room} is taken"))
+    def Prepare(self, request: Message, context: grpc.ServicerContext) -> Message:
+        with self.open(request, context, is_prepare=True) as branch:
+            branch.prepare(request.payload)
+        if branch.state in ("prepared", "committed"):
             return pb.PrepareResponse(vote=pb.PREPARED)
+        return pb.PrepareResponse(vote=pb.REFUSED, reason=pb.Reason(text=branch.reason))
 
-    def Commit(self, request, context):
-        with self.lock, self.database:
-            self.check(request.stamp, context)
-            state = self.state(request.branch)
-            if state == "prepared":
-                self.set_state(request.branch, "committed")
-            wrong = {None: pb.HEURISTIC_HAZARD, "rolled back": pb.HEURISTIC_ROLLBACK}
-            return pb.SettleResponse(settlement=wrong.get(state, pb.DONE))
-
-    def Rollback(self, request, context):
-        with self.lock, self.database:
-            self.check(request.stamp, context)
-            if self.state(request.branch) == "committed":
-                return pb.SettleResponse(settlement=pb.HEURISTIC_COMMIT)
-            # Also for an unknown branch, so that a Prepare that arrives later is refused.
-            self.set_state(request.branch, "rolled back")
+    def Commit(self, request: Message, context: grpc.ServicerContext) -> Message:
+        with self.open(request, context) as branch:
+            branch.commit()
+        if branch.state == "committed":
             return pb.SettleResponse(settlement=pb.DONE)
+        settlement = pb.HEURISTIC_ROLLBACK if branch.state else pb.HEURISTIC_HAZARD
+        return pb.SettleResponse(settlement=settlement, reason=pb.Reason(text=branch.reason))
 
-    def CommitOnePhase(self, request, context):
+    def Rollback(self, request: Message, context: grpc.ServicerContext) -> Message:
+        with self.open(request, context) as branch:
+            branch.roll_back()
+        if branch.state == "committed":
+            return pb.SettleResponse(settlement=pb.HEURISTIC_COMMIT, reason=pb.Reason(text=branch.reason))
+        return pb.SettleResponse(settlement=pb.DONE)
+
+    def CommitOnePhase(self, request: Message, context: grpc.ServicerContext) -> Message:
         """A last resource, or the pivot or a retriable step of a saga: books for good, or never."""
-        with self.lock, self.database:
-            self.check(request.stamp, context)
-            state, reason = self.state(request.branch), None
-            if state in (None, "prepared"):
-                room = request.payload.decode()
-                try:
-                    self.set_state(request.branch, "rolled back" if request.fence else "committed", room)
-                except sqlite3.IntegrityError:
-                    reason = pb.Reason(text=f"{room} is taken")
-                    if request.step.retriable:  # It cannot refuse. After an error it is called again.
-                        context.abort(grpc.StatusCode.UNAVAILABLE, reason.text)
-                    self.set_state(request.branch, "rolled back")
-            committed = self.state(request.branch) == "committed"
-            conclusion = pb.OnePhaseResponse.COMMITTED if committed else pb.OnePhaseResponse.FENCED
-            return pb.OnePhaseResponse(conclusion=conclusion, reason=reason)
+        with self.open(request, context) as branch:
+            if request.fence:
+                branch.roll_back()
+            else:
+                branch.prepare(request.payload)
+                branch.commit()
+                if request.step.retriable and branch.state != "committed":
+                    # It cannot refuse. The error discards the record, and the step is called again.
+                    context.abort(grpc.StatusCode.UNAVAILABLE, branch.reason)
+        if branch.state == "committed":
+            return pb.OnePhaseResponse(conclusion=pb.OnePhaseResponse.COMMITTED)
+        return pb.OnePhaseResponse(conclusion=pb.OnePhaseResponse.FENCED, reason=pb.Reason(text=branch.reason))
 
-    def prepared(self):
+    def prepared(self) -> dict[str, Message]:
         with self.lock:
-            rows = self.database.execute("SELECT xid, number FROM branch WHERE state = 'prepared'").fetchall()
-        return [pb.BranchId(xid=xid, number=number) for xid, number in rows]
+            rows = self.database.execute("SELECT id FROM branch WHERE keep_until_ms IS NULL ORDER BY id").fetchall()
+        return {key: pb.BranchId(xid=bytes.fromhex(key[:32]), number=int(key[32:], 16)) for (key,) in rows}
 
-    def Recover(self, request, context):
-        return pb.RecoverResponse(prepared=self.prepared())
+    def Recover(self, request: Message, context: grpc.ServicerContext) -> Message:
+        return pb.RecoverResponse(prepared=self.prepared().values())
 
-    def inquire(self, cluster):
+    def inquire(self, cluster: Any) -> None:
         """Asks for the outcome of each branch that stays prepared. Never returns."""
-        since, due = {}, {}
+        since: dict[str, float] = {}
+        due: dict[str, float] = {}
         while True:
             time.sleep(1)
-            prepared = {(branch.xid, branch.number): branch for branch in self.prepared()}
+            prepared = self.prepared()
             since = {key: since.get(key, time.monotonic()) for key in prepared}
             due = {key: due.get(key, since[key] + 2) for key in prepared}
             for key, branch in prepared.items():
-                held_ms = int((time.monotonic() - since[key]) * 1000)
                 if time.monotonic() < due[key]:
                     continue
-                try:
+                held_ms = int((time.monotonic() - since[key]) * 1000)
+                # After an error the branch is still in doubt, and the next round asks again.
+                with contextlib.suppress(grpc.RpcError, WrongSenderError):
                     reply = cluster.Inquire(pb.InquireRequest(branch=branch, held_ms=held_ms), timeout=5)
-                except grpc.RpcError:
-                    continue  # Still in doubt: ask again.
-                due[key] = time.monotonic() + reply.retry_after_ms / 1000
-                with self.lock, self.database:
-                    # The outcome may have arrived meanwhile.
-                    if self.state(branch) == "prepared" and reply.instruction != reply.WAIT:
-                        self.set_state(branch, "committed" if reply.instruction == reply.COMMIT else "rolled back")
+                    due[key] = time.monotonic() + reply.retry_after_ms / 1000
+                    if end := {reply.COMMIT: Branch.commit, reply.ROLLBACK: Branch.roll_back}.get(reply.instruction):
+                        with self.lock, self.database:
+                            end(Branch(self.database, branch, self.check_stamp(reply.stamp, is_prepare=False)))
 
 
 if __name__ == "__main__":

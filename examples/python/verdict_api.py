@@ -25,7 +25,7 @@ RETRIES = {
 }
 
 
-def connect():
+def connect() -> grpc.Channel:
     """Returns a channel to the nodes in VERDICT_NODES, HOST:PORT,HOST:PORT,..., with IP addresses as hosts."""
     nodes = os.environ.get("VERDICT_NODES", "127.0.0.1:7401")
     config = json.dumps({"methodConfig": [{"name": [{}], "retryPolicy": RETRIES}]})
@@ -38,7 +38,7 @@ def connect():
     return grpc.secure_channel(f"ipv4:{nodes}", grpc.ssl_channel_credentials(*files), options=options)
 
 
-def new_xid():
+def new_xid() -> bytes:
     """A UUIDv7: the time in milliseconds, version, variant, and random bits."""
     xid = bytearray(int(time.time() * 1000).to_bytes(6, "big") + os.urandom(10))
     xid[6] = xid[6] & 0x0F | 0x70
