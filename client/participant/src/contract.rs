@@ -3,6 +3,7 @@
 use std::{fmt, time::Duration};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use verdict_client::{NotAnswered, Settled, Stamp, Voted};
 use verdict_types::{BranchId, Conclusion, Credential, ResourceName, StepContext};
 
@@ -141,6 +142,12 @@ pub trait ResourceManager: Send + Sync + fmt::Debug + 'static {
     fn allows_presumed_abort(&self) -> bool {
         #[allow(deprecated, reason = "a manager written for 0.1.0 overrides the old name")]
         self.presumes()
+    }
+
+    /// For a client whose calls share one connection: finds out whether that connection answers.
+    #[doc(hidden)]
+    fn ping(&self) -> Option<BoxFuture<'_, bool>> {
+        None
     }
 
     #[doc(hidden)]

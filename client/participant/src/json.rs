@@ -32,6 +32,7 @@ use hyper_util::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 use tonic::codegen::Service;
+use verdict_client::wire::CallerTrace;
 use verdict_client::{
     Connector, Socket,
     wire::{FromWire, WireError, millis},
@@ -225,7 +226,7 @@ impl JsonParticipant {
         let body = serde_json::to_vec(&request).map_err(|source| error("cannot be called", source.into()))?;
         let trace = request.transaction.and_then(|xid| self.traces.header(xid));
         let request = Request::post(format!("{}/{name}", self.url)).header(header::CONTENT_TYPE, "application/json");
-        let request = trace.into_iter().fold(request, |request, trace| request.header(TraceSampling::HEADER, trace));
+        let request = CallerTrace::headers(trace).fold(request, |request, (name, value)| request.header(name, value));
         let request = request.body(Full::from(body)).map_err(|source| error("cannot be called", source.into()))?;
         let reply = async {
             let reply = self.client.request(request).await.map_err(|source| error("did not answer", source.into()))?;

@@ -2,10 +2,11 @@
 
 use std::{error::Error as _, future::Future, time::Duration};
 
+use futures_util::future::BoxFuture;
 use tokio::time::timeout;
-use tonic::{Request, Response, Status, transport::Channel};
-use verdict_client::wire::{FromWire, ToWire};
-use verdict_proto::v1::{self, participant_client::ParticipantClient};
+use tonic::{Code, Request, Response, Status, transport::Channel};
+use verdict_client::wire::{CallerTrace, FromWire, ToWire, code_name};
+use verdict_proto::v1::{self, cluster_client::ClusterClient, participant_client::ParticipantClient};
 use verdict_types::{BranchId, Conclusion, ResourceName, Xid};
 
 use super::{ErrorReply, NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, TraceSampling, Voted};
@@ -49,20 +50,32 @@ impl RemoteParticipant {
         };
         let mut request = Request::new(message);
         request.set_timeout(self.timeout);
-        let trace = xid.and_then(|xid| self.traces.header(xid)?.parse().ok());
-        if let Some(trace) = trace {
-            request.metadata_mut().insert(TraceSampling::HEADER, trace);
-        }
-        let reply = timeout(self.timeout, send(ParticipantClient::new(self.channel.clone()), request)).await;
+        CallerTrace::write(request.metadata_mut(), xid.and_then(|xid| self.traces.header(xid)));
+        let client = ParticipantClient::new(self.channel.clone());
+        #[cfg(feature = "gzip")]
+        let client = client.accept_compressed(tonic::codec::CompressionEncoding::Gzip);
+        let reply = timeout(self.timeout, send(client, request)).await;
         let reply = reply.map_err(|late| unavailable("did not answer in time", late.into()))?;
         let reply = reply.map_err(|status| match status.source() {
+            None if is_from_decoder(&status) => {
+                unavailable(&format!("sent a reply to {name} that cannot be read"), status.into())
+            }
             // The participant has sent this status itself.
-            None => unavailable(&format!("answered {name} with an error"), status.into()),
+            None => {
+                unavailable(&format!("answered {name} with an error ({})", code_name(status.code())), status.into())
+            }
             Some(_) => unavailable("did not answer", status.into()),
         })?;
         T::from_wire(reply.into_inner())
             .map_err(|error| ErrorReply::wrap(format!("{} sent an invalid reply", self.address), error))
     }
+}
+
+/// Only the text tells tonic's own refusal of a reply from a status that the participant has sent.
+fn is_from_decoder(status: &Status) -> bool {
+    ["Error decompressing", "Error, decoded message length too large", "Content is compressed with"]
+        .iter()
+        .any(|start| status.message().starts_with(start))
 }
 
 #[tonic::async_trait]
@@ -105,5 +118,17 @@ impl ResourceManager for RemoteParticipant {
             .await?;
         prepared.truncate(limit);
         Ok(prepared)
+    }
+
+    /// Calls a method that participants do not have. A gRPC library refuses it even while all threads for handlers are
+    /// busy. It would close the connection after frequent HTTP/2 pings.
+    fn ping(&self) -> Option<BoxFuture<'_, bool>> {
+        Some(Box::pin(async {
+            let reply = ClusterClient::new(self.channel.clone()).get_version(v1::GetVersionRequest::default()).await;
+            // Other codes may come from the network, or from a proxy that has lost the participant.
+            reply.err().is_none_or(|status| {
+                matches!(status.code(), Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied)
+            })
+        }))
     }
 }

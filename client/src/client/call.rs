@@ -30,7 +30,7 @@ use super::{
     routes::Routes,
     window::Windows,
 };
-use crate::wire::{self, WireError};
+use crate::wire::{self, CallerTrace, WireError};
 
 /// Sends the calls of one [`Verdict`](super::Verdict) handle and of its clones.
 #[derive(Debug)]
@@ -256,7 +256,10 @@ impl Caller {
             None => None,
         };
         let unsent = if is_sent.swap(true, Relaxed) { None } else { xid };
-        let attempt = |node: &str, channel: Channel, max_wait| match self.multiplexer.start(node, &message) {
+        // A call in a stream has no headers.
+        let multiplexer = CallerTrace::current().is_none().then_some(&self.multiplexer);
+        let attempt = |node: &str, channel: Channel, max_wait| match multiplexer.and_then(|it| it.start(node, &message))
+        {
             Some(call) => call.reply().left_future(),
             None => {
                 self.send_single(node.to_owned(), channel, self.timed_request(message.clone(), max_wait)).right_future()
@@ -297,6 +300,7 @@ impl Caller {
     pub(super) fn timed_request<M>(&self, message: M, max_wait: Duration) -> Request<M> {
         let mut request = self.request(message);
         request.set_timeout(max_wait);
+        CallerTrace::write(request.metadata_mut(), None);
         request
     }
 

@@ -6,6 +6,7 @@ mod history;
 mod participant;
 mod reports;
 mod resources;
+mod trace;
 mod watch;
 
 use std::time::Duration;
@@ -20,6 +21,8 @@ use verdict_types::{
     Settlement, State, StepKind, StepOutput, Vote, Xid,
 };
 
+#[doc(hidden)]
+pub use self::trace::CallerTrace;
 use crate::{Branch, Instruction, NotAnswered, Stamp, Voted, with_causes};
 
 /// Reply metadata key of the leader's node id, in decimal.
@@ -105,6 +108,20 @@ struct Any {
 const DETAIL_TYPE: &str = "type.googleapis.com/verdict.v1.ErrorDetail";
 /// The text of an error travels in headers, once percent-encoded and once in Base64. Clients accept 8 KiB of headers.
 const MAX_ERROR_BYTES: usize = 1_500;
+
+/// The name in the gRPC specification, such as FAILED_PRECONDITION.
+#[doc(hidden)]
+#[must_use]
+pub fn code_name(code: Code) -> String {
+    let mut name = String::new();
+    for letter in format!("{code:?}").chars() {
+        if letter.is_ascii_uppercase() && !name.is_empty() {
+            name.push('_');
+        }
+        name.push(letter.to_ascii_uppercase());
+    }
+    name
+}
 
 /// Makes a gRPC error with a detail.
 #[must_use]

@@ -12,10 +12,12 @@ pub async fn run<T: Send + 'static>(work: BoxFuture<'static, T>) -> T {
 
     use futures_util::FutureExt as _;
     use tokio::runtime::{Handle, RuntimeFlavor};
+    use verdict_client::wire::CallerTrace;
 
     if Handle::current().runtime_flavor() != RuntimeFlavor::MultiThread {
         return work.await;
     }
+    let work = CallerTrace::scope(CallerTrace::current(), work);
     let (mut sender, result) = tokio::sync::oneshot::channel();
     spawn(Box::pin(async move {
         tokio::select! {

@@ -1,11 +1,13 @@
 //! A running node: its configuration, its ports and its history.
 
 pub mod bootstrap;
+mod caller_trace;
 mod calls;
 pub mod config;
 mod data_version;
 pub mod disk_space;
 pub mod former_nodes;
+mod gzip;
 mod history;
 mod reload;
 pub mod serve;

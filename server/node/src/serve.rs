@@ -12,7 +12,7 @@ use tokio::{
 };
 use tonic_health::{ServingStatus, server::HealthReporter};
 use tonic_reflection::server::Builder as Reflection;
-use tower::util::MapRequestLayer;
+use tower::{layer::layer_fn, util::MapRequestLayer};
 use verdict_admin::{
     connect::{ClientError, Target},
     views::cluster::INSECURE,
@@ -47,10 +47,11 @@ use verdict_telemetry::{
 use verdict_web::{NodePages, Site};
 
 use super::{
+    caller_trace::InCallerTrace,
     calls::Calls,
     config::{Config, ConfigError, HttpPort},
     data_version::DataVersion,
-    disk_space, former_nodes,
+    disk_space, former_nodes, gzip,
     history::SledHistory,
     reload::follow_files,
     superseded,
@@ -221,7 +222,10 @@ impl Serve {
         }
         let turns = Turns::start(verdict_engine::internal::read_delay_recorder(services));
         let incoming = incoming.map_ok(move |connection| turns.wrap(connection));
-        let mut builder = listener::server().layer(MapRequestLayer::new(recognize));
+        let mut builder = listener::server()
+            .layer(MapRequestLayer::new(recognize))
+            .layer(MapRequestLayer::new(gzip::expand))
+            .layer(layer_fn(InCallerTrace));
         if let Some(age) = max_connection_age {
             // Without a grace period, a connection would last as long as its streams.
             builder = builder.max_connection_age(age).max_connection_age_grace(Duration::ZERO);

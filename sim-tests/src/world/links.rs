@@ -238,6 +238,19 @@ fn mark_network_error(error: NotAnswered) -> NotAnswered {
 
 #[tonic::async_trait]
 impl ResourceManager for FaultyParticipant {
+    fn ping(&self) -> Option<BoxFuture<'_, bool>> {
+        let ping = self.inner.ping()?;
+        Some(Box::pin(async move {
+            let (network, from) = (&self.links.network, Host::Node(self.links.node));
+            let delivery = network.draw_delivery(from, self.to);
+            sleep(delivery.delay).await;
+            if delivery.lost || delivery.reply_lost || network.is_cut(self.to, from) {
+                return std::future::pending().await;
+            }
+            ping.await
+        }))
+    }
+
     async fn prepare(&self, request: Prepare) -> Result<Voted, NotAnswered> {
         if self.links.flaw == Some(Flaw::VoteInvented) && request.branch.number == 2 {
             return Ok(Voted::PREPARED);

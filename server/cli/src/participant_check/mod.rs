@@ -30,7 +30,7 @@ use verdict_participant::{
     conformance::{self, Case, Effects, Subject},
 };
 use verdict_support::{
-    output::{Format, print},
+    output::{Format, OutputError, print},
     shutdown::{INTERRUPTED, StopSignals},
 };
 
@@ -126,31 +126,52 @@ impl ParticipantCheck {
             return Err(ClientError::Settings(text));
         }
         let mut stop = StopSignals::listen()?;
-        let views = tokio::select! {
-            views = self.check_all(|| Arc::clone(&manager)) => views?,
-            _ = stop.received() => return Ok(ExitCode::from(INTERRUPTED)),
+        let mut views = Vec::new();
+        let record = |view| {
+            views.push(view);
+            match report::last_case(&views).filter(|_| self.output != Format::Json) {
+                Some(text) => print(self.output, &text, String::clone),
+                None => Ok(()),
+            }
         };
-        print(self.output, &views, |views| report::text(views))?;
+        tokio::select! {
+            checked = self.check_all(|| Arc::clone(&manager), record) => checked?,
+            _ = stop.received() => return Ok(ExitCode::from(INTERRUPTED)),
+        }
+        print(self.output, &views, |views| report::summary(views))?;
         Ok(if views.iter().all(|view| view.problem.is_none()) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    /// `connect` returns the client for a participant that is about to start with empty data.
-    async fn check_all(&self, connect: impl Fn() -> Arc<dyn ResourceManager>) -> Result<Vec<CaseView>, ClientError> {
+    /// `connect` returns the client for a participant that is about to start with empty data. `record` gets each case
+    /// when it ends.
+    async fn check_all(
+        &self,
+        connect: impl Fn() -> Arc<dyn ResourceManager>,
+        mut record: impl FnMut(CaseView) -> Result<(), OutputError>,
+    ) -> Result<(), ClientError> {
         if let Some(cluster) = self.cluster {
-            return self.check_xa(connect(), cluster).await;
+            return Ok(self.check_xa(connect(), cluster).await?.into_iter().try_for_each(record)?);
         }
         let node = if self.inquire { Some(MockNode::start().await?) } else { None };
-        let mut views = Vec::new();
         let mut is_blocked = false;
         let mut has_one_phase = None;
         for &case in Case::ALL {
             let name = case.to_string();
             let rule = case.rule();
             if is_blocked {
-                views.push(CaseView::skipped(&name, rule, FIRST_CASE));
+                record(CaseView::skipped(&name, rule, FIRST_CASE))?;
                 continue;
             }
-            let mut subject = self.start_participant(Recorder::new(connect(), has_one_phase), node.as_ref()).await?;
+            let mut subject = match self.start_participant(Recorder::new(connect(), has_one_phase), node.as_ref()).await
+            {
+                Ok(subject) => subject,
+                // A command that has never worked is a mistake in the flags.
+                Err(error) if case == Case::CommitAndRollback => return Err(error),
+                Err(error) => {
+                    record(CaseView::not_started(&name, rule, &error))?;
+                    continue;
+                }
+            };
             let problem = conformance::check(case, &mut subject).await.err().map(|failure| failure.what);
             subject.kill().await;
             is_blocked = case == Case::CommitAndRollback && problem.is_some();
@@ -160,17 +181,20 @@ impl ParticipantCheck {
             } else {
                 subject.missing.get().copied().filter(|_| problem.is_none())
             };
-            views.push(match missing {
+            record(match missing {
                 Some(missing) => CaseView::skipped(&name, rule, missing),
                 None => CaseView::checked(&name, rule, problem, subject.recorder.take_calls()),
-            });
+            })?;
         }
-        views.push(match &node {
+        record(match &node {
             _ if is_blocked => CaseView::skipped(inquiry::CASE, inquiry::RULE, FIRST_CASE),
             None => CaseView::skipped(inquiry::CASE, inquiry::RULE, "--inquire"),
-            Some(node) => self.check_inquiry(connect(), node, inquiry::TIMEOUT).await?,
-        });
-        Ok(views)
+            Some(node) => self
+                .check_inquiry(connect(), node, inquiry::TIMEOUT)
+                .await
+                .unwrap_or_else(|error| CaseView::not_started(inquiry::CASE, inquiry::RULE, &error)),
+        })?;
+        Ok(())
     }
 
     async fn check_inquiry(

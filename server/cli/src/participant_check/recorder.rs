@@ -5,7 +5,7 @@ use std::{error::Error as _, sync::Arc};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tonic::{Code, Status};
-use verdict_client::{BranchId, Conclusion, Reason, wire::ToWire as _, with_causes};
+use verdict_client::{BranchId, Conclusion, Reason, wire::ToWire as _, wire::code_name, with_causes};
 use verdict_participant::{NotAnswered, OnePhase, Prepare, ResourceManager, Settle, Settled, Stamp, Voted};
 
 /// A call and its reply, as text.
@@ -137,16 +137,4 @@ pub(super) fn describe_error(error: &NotAnswered) -> String {
         Some(status) => format!("gRPC status {}, message {:?}", code_name(status.code()), status.message()),
         None => with_causes(error),
     }
-}
-
-/// The name in the gRPC specification, such as FAILED_PRECONDITION.
-fn code_name(code: Code) -> String {
-    let mut name = String::new();
-    for letter in format!("{code:?}").chars() {
-        if letter.is_ascii_uppercase() && !name.is_empty() {
-            name.push('_');
-        }
-        name.push(letter.to_ascii_uppercase());
-    }
-    name
 }

@@ -1,6 +1,8 @@
 //! The result of each case, and the text that the check prints.
 
 use serde::Serialize;
+use verdict_admin::connect::ClientError;
+use verdict_client::with_causes;
 use verdict_support::escape::one_line;
 
 use super::recorder::Exchange;
@@ -31,28 +33,36 @@ impl CaseView {
         Self { case: case.to_owned(), rule, passed: false, problem: None, skipped: Some(missing), calls: Vec::new() }
     }
 
+    pub(super) fn not_started(case: &str, rule: &'static str, error: &ClientError) -> Self {
+        Self::checked(case, rule, Some(with_causes(error)), Vec::new())
+    }
+
     fn last_reply(&self) -> Option<&str> {
         self.calls.last().map(|call| call.reply.as_str())
     }
 }
 
-pub(super) fn text(views: &[CaseView]) -> String {
-    let mut lines = Vec::new();
-    for (index, view) in views.iter().enumerate() {
-        match (&view.problem, view.skipped) {
-            (None, None) => lines.push(format!("ok       {}", view.case)),
-            (None, Some(FIRST_CASE)) => {}
-            (None, Some(missing)) => lines.push(format!("skipped  {}: it needs {missing}", view.case)),
-            (Some(problem), _) => lines.extend(describe_failure(view, problem, &views[..index])),
-        }
+/// The text for the case that has ended last. None if only the summary counts it.
+pub(super) fn last_case(views: &[CaseView]) -> Option<String> {
+    let (view, earlier) = views.split_last()?;
+    match (&view.problem, view.skipped) {
+        (None, None) => Some(format!("ok       {}", view.case)),
+        (None, Some(FIRST_CASE)) => None,
+        (None, Some(missing)) => Some(format!("skipped  {}: it needs {missing}", view.case)),
+        (Some(problem), _) => Some(describe_failure(view, problem, earlier).join("\n")),
     }
+}
+
+pub(super) fn summary(views: &[CaseView]) -> String {
     let blocked = views.iter().filter(|view| view.skipped == Some(FIRST_CASE)).count();
-    if blocked > 0 {
-        lines.push(format!("skipped  the other {blocked} cases: they need {FIRST_CASE}"));
-    }
+    let others = if blocked > 0 {
+        format!("skipped  the other {blocked} cases: they need {FIRST_CASE}\n")
+    } else {
+        String::new()
+    };
     let failed = views.iter().filter(|view| view.problem.is_some()).count();
     let skipped = views.iter().filter(|view| view.skipped.is_some()).count();
-    format!("{}\n\n{} cases, {failed} failed, {skipped} skipped", lines.join("\n"), views.len())
+    format!("{others}\n{} cases, {failed} failed, {skipped} skipped", views.len())
 }
 
 fn describe_failure(view: &CaseView, problem: &str, earlier: &[CaseView]) -> Vec<String> {

@@ -92,7 +92,14 @@ fn command() -> ParticipantCheck {
 }
 
 async fn printed(fault: impl Fn() -> Fault) -> String {
-    report::text(&command().check_all(|| participant(fault())).await.unwrap())
+    let (mut views, mut lines) = (Vec::new(), Vec::new());
+    let record = |view| {
+        views.push(view);
+        lines.extend(report::last_case(&views));
+        Ok(())
+    };
+    command().check_all(|| participant(fault()), record).await.unwrap();
+    format!("{}\n{}", lines.join("\n"), report::summary(&views))
 }
 
 #[track_caller]
@@ -163,5 +170,5 @@ async fn a_participant_that_inquires_passes() {
 async fn a_participant_that_never_inquires_fails() {
     let node = MockNode::start().await.unwrap();
     let view = command().check_inquiry(participant(Fault::None), &node, Duration::ZERO).await.unwrap();
-    assert_contains(&report::text(&[view]), &["FAILED   Inquire", "no Inquire arrived"]);
+    assert_contains(&report::last_case(&[view]).unwrap(), &["FAILED   Inquire", "no Inquire arrived"]);
 }

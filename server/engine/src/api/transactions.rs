@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::task::yield_now;
 use tonic::{Request, Response, Status};
-use verdict_client::wire::ToWire as _;
+use verdict_client::wire::{CallerTrace, ToWire as _};
 use verdict_proto::v1::{
     BeginRequest, BranchCredential, CommitRequest, EnlistRequest, GetRequest, ListRequest, ListResponse,
     RollbackRequest, RunSagaRequest, Settlement, TransactionStatus, WatchRequest, transactions_server::Transactions,
@@ -307,6 +307,13 @@ impl LeaderCall for ListRequest {
 impl Call<'_> {
     /// Requests a change and returns the transaction's status after it.
     pub(super) async fn change(&self, xid: Xid, request: internal::Request) -> Result<TransactionStatus, ApiError> {
+        if let internal::Request::Begin { .. } | internal::Request::Commit { .. } | internal::Request::Submit { .. } =
+            request
+            && let Some(trace) = CallerTrace::current()
+        {
+            let traces = &self.group.dispatcher.traces;
+            self.group.read(|ledger, _| traces.lock().insert(xid, trace, |old| ledger.transaction(old).is_some()));
+        }
         let enlists = matches!(request, internal::Request::Enlist { .. });
         match self.request(request).await {
             // The ledger takes an aborted transaction without a tenant for that of another one.

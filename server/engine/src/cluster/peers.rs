@@ -232,7 +232,9 @@ impl PeerLink for GrpcPeers {
 impl Connection {
     /// Forwards a client's call.
     pub(super) async fn forward(&self, message: Message) -> Result<ForwardReply, Status> {
-        let reply = self.client.clone().forward(message).await?.into_inner();
+        let mut request = tonic::Request::new(message);
+        verdict_client::wire::CallerTrace::write(request.metadata_mut(), None);
+        let reply = self.client.clone().forward(request).await?.into_inner();
         self.clocks.record(self.node, reply.wall_ms);
         Ok(reply)
     }

@@ -6,6 +6,9 @@
 //!
 //! A message may be lost, so attempts also send copies. The pause between them grows while the participant is alive and
 //! only this step is slow. Only the first message and the latest copies stay open.
+//!
+//! A gRPC connection that answers has lost nothing, and each copy would take a thread of the participant. So a message
+//! on such a connection gets only late copies, in case a proxy has passed it to a server that hangs.
 
 use std::{collections::BTreeMap, sync::Arc, task::Poll, time::Duration};
 
@@ -15,13 +18,15 @@ use tokio::{
     sync::mpsc,
     time::{Instant, sleep_until},
 };
-use verdict_participant::{NotAnswered, ResourceManager};
+use verdict_client::wire::CallerTrace;
+use verdict_participant::NotAnswered;
 use verdict_protocol::{
     BranchId,
     internal::{Coordinator, Event},
 };
 
 use super::{
+    connection::Connection,
     contacts::Failure,
     directory::Participant,
     message::Message,
@@ -38,6 +43,10 @@ pub const STILL_RUNNING: &str = "still running";
 const ATTEMPT: Duration = Duration::from_secs(2);
 /// The pause before the first copy: what a lost message costs.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
+/// The pause before the first copy on a connection that answers. A branch holds locks meanwhile.
+const LATE_PAUSE: Duration = Duration::from_secs(10);
+/// The same for a step or an undo.
+const LATE_STEP_PAUSE: Duration = Duration::from_secs(300);
 const MAX_OPEN_MESSAGES: usize = 3;
 
 /// The calls that wait for their next attempt, which reaches them through a channel. Removing one ends it. It is changed
@@ -55,6 +64,14 @@ impl IdleCalls {
 
 type PendingReply = BoxFuture<'static, Result<Event, NotAnswered>>;
 
+struct OpenMessage {
+    reply: PendingReply,
+    connection: Arc<Connection>,
+    is_fence: bool,
+    /// When it gets a copy although its connection answers.
+    late_copy: Instant,
+}
+
 pub(super) struct Call {
     group: Arc<Group>,
     participant: Arc<Participant>,
@@ -62,7 +79,7 @@ pub(super) struct Call {
     began: Instant,
     /// No message is sent after it.
     deadline: Option<Instant>,
-    open: Vec<PendingReply>,
+    open: Vec<OpenMessage>,
     pause: Duration,
     next_copy: Instant,
 }
@@ -159,9 +176,9 @@ impl Call {
         let mut error = None;
         while wake < end {
             // The scheduler has a budget for attempts. Further copies would make a busy participant slower.
-            if self.next_copy <= wake && self.may_send() && (wake == start || !self.participant.contact.is_busy()) {
+            if self.next_copy <= wake && self.may_send(wake) && (wake == start || !self.participant.contact.is_busy()) {
                 self.send(
-                    self.group.dispatcher.directory.manager(&self.participant).map_err(Failure::Unreached)?,
+                    self.group.dispatcher.directory.connection(&self.participant).map_err(Failure::Unreached)?,
                     wake,
                 );
             }
@@ -176,6 +193,7 @@ impl Call {
                     () = sleep_until(wake) => break,
                 }
             }
+            self.open.iter().for_each(|open| open.connection.ping_if_due(&self.group.dispatcher.tasks));
             if self.message.is_step() {
                 self.group.dispatcher.probe_if_quiet(&self.group, &self.participant, self.message.head().2.term);
             }
@@ -194,11 +212,17 @@ impl Call {
     }
 
     /// A web service gets no copy of an open request. The request has a timeout of its own.
-    fn may_send(&self) -> bool {
-        self.open.is_empty() || !self.participant.kind().is_built_in()
+    fn may_send(&self, at: Instant) -> bool {
+        let needs_copy = |open: &OpenMessage| {
+            open.is_fence != self.message.is_fence()
+                || open.late_copy <= at
+                || open.connection.may_have_lost(self.began)
+        };
+        self.open.is_empty() || !self.participant.kind().is_built_in() && self.open.iter().all(needs_copy)
     }
 
-    fn send(&mut self, manager: Arc<dyn ResourceManager>, at: Instant) {
+    fn send(&mut self, connection: Arc<Connection>, at: Instant) {
+        let manager = Arc::clone(&connection.manager);
         let mut message = self.message.clone();
         let queued_at = Instant::now();
         if let Some((left, deadline)) = message.time_left().zip(self.deadline) {
@@ -218,7 +242,12 @@ impl Call {
                 catch_in_driver(message.send(manager, group)).await
             }),
         };
-        self.open.push(if self.message.is_step() { self.parking_if_asked(reply) } else { reply });
+        let trace = self.group.dispatcher.traces.lock().get(self.message.head().0.xid);
+        let reply = if trace.is_some() { CallerTrace::scope(trace, reply).boxed() } else { reply };
+        let (reply, late_pause) =
+            if self.message.is_step() { (self.parking_if_asked(reply), LATE_STEP_PAUSE) } else { (reply, LATE_PAUSE) };
+        let late_copy = at + late_pause.max(at - self.began);
+        self.open.push(OpenMessage { reply, connection, is_fence: self.message.is_fence(), late_copy });
         self.next_copy = at + self.pause;
         self.pause = self.pause.saturating_mul(if self.pause < ATTEMPT { 2 } else { 4 });
     }
@@ -239,7 +268,7 @@ impl Call {
     async fn next_reply(&mut self) -> Result<Event, Failure> {
         let reply = std::future::poll_fn(|context| {
             for place in 0..self.open.len() {
-                if let Poll::Ready(reply) = self.open[place].poll_unpin(context) {
+                if let Poll::Ready(reply) = self.open[place].reply.poll_unpin(context) {
                     drop(self.open.remove(place));
                     return Poll::Ready(reply);
                 }

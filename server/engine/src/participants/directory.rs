@@ -15,6 +15,7 @@ use verdict_protocol::{
 };
 
 use super::{
+    connection::Connection,
     contacts::Contact,
     request_slots::RequestSlots,
     streams::Streams,
@@ -53,7 +54,7 @@ pub(crate) struct Participant {
     /// None if its calls share a connection.
     pub(super) slots: Option<Arc<RequestSlots>>,
     /// With the time at which it was made.
-    manager: Mutex<(Manager, Instant)>,
+    connection: Mutex<(Result<Arc<Connection>, String>, Instant)>,
 }
 
 impl Participant {
@@ -107,24 +108,29 @@ impl Directory {
         for (name, address) in resources {
             participants.entry(name.clone()).or_insert_with(|| {
                 let contact = Contact::new(name.clone());
-                let manager = Mutex::new((self.connect(name, address), Instant::now()));
+                let connection = Mutex::new((self.connect(name, address).map(Connection::new), Instant::now()));
                 let uses_http1 = ResourceKind::parse(address).calls_web_service()
                     || matches!(Endpoint::parse(address), Endpoint::Json { .. });
                 let slots = uses_http1.then(|| Arc::new(RequestSlots::new()));
-                Arc::new(Participant { address: address.clone(), contact, slots, manager })
+                Arc::new(Participant { address: address.clone(), contact, slots, connection })
             });
         }
         self.share_requests(&participants);
     }
 
-    /// The connection for the next message. Open messages keep theirs.
     pub(crate) fn manager(&self, participant: &Participant) -> Manager {
+        self.connection(participant).map(|connection| Arc::clone(&connection.manager))
+    }
+
+    /// The connection for the next message. Open messages keep theirs.
+    pub(super) fn connection(&self, participant: &Participant) -> Result<Arc<Connection>, String> {
         let is_silent = participant.kind().has_endpoint() && participant.contact.is_silent();
-        let (manager, since) = &mut *participant.manager.lock();
+        let (connection, since) = &mut *participant.connection.lock();
         if is_silent && since.elapsed() >= RECONNECT_EVERY {
-            (*manager, *since) = (self.connect(&participant.contact.resource, &participant.address), Instant::now());
+            *connection = self.connect(&participant.contact.resource, &participant.address).map(Connection::new);
+            *since = Instant::now();
         }
-        manager.clone()
+        connection.clone()
     }
 
     /// Fails for a participant that should have a stream and has none.

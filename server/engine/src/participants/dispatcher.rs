@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use verdict_protocol::{ResourceName, internal::Event};
 
@@ -11,6 +12,7 @@ use super::{
     contacts::{Failure, MAX_CALLS},
     directory::{Directory, Participant},
     message::Message,
+    traces::Traces,
 };
 use crate::{group::Group, panics::catch_in_driver, tasks::Tasks};
 
@@ -24,12 +26,13 @@ const SECOND_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 pub(crate) struct Dispatcher {
     pub(crate) directory: Directory,
     pub(super) idle: IdleCalls,
-    tasks: Tasks,
+    pub(crate) traces: Mutex<Traces>,
+    pub(super) tasks: Tasks,
 }
 
 impl Dispatcher {
     pub(crate) fn new(directory: Directory, tasks: Tasks) -> Self {
-        Self { directory, idle: IdleCalls::default(), tasks }
+        Self { directory, idle: IdleCalls::default(), traces: Mutex::default(), tasks }
     }
 
     /// Starts an attempt. The caller holds the group's lock.

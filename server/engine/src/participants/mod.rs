@@ -12,6 +12,7 @@
 
 mod agents;
 mod call;
+mod connection;
 mod contacts;
 mod directory;
 mod dispatcher;
@@ -19,6 +20,7 @@ mod inquirer;
 mod message;
 mod request_slots;
 mod streams;
+mod traces;
 mod web;
 mod web_attempts;
 mod xa;

@@ -12,6 +12,7 @@ use std::{
 use bytes::Bytes;
 use parking_lot::RwLock;
 use tonic::transport::Channel;
+use verdict_client::wire::CallerTrace;
 use verdict_engine::{
     GrpcTransport, Participants, Transport, WebReply, WebService, WebStep,
     internal::{Attempt, Heard, WebClient, WebRequest, WebResponse, WebRules, check_references},
@@ -69,13 +70,17 @@ struct Configured {
     traces: TraceSampling,
 }
 
-/// An endpoint, and the trace to which its requests belong.
+/// An endpoint, and the trace to which its requests belong unless the caller has sent one.
 struct Traced(Arc<Endpoint>, Option<String>);
 
 impl WebClient for Traced {
     async fn send(&self, mut request: WebRequest<'_>) -> Result<WebResponse, NotAnswered> {
-        if let Some(trace) = self.1.as_ref().and_then(|trace| trace.parse().ok()) {
-            request.headers.entry(TraceSampling::HEADER).or_insert(trace);
+        if !request.headers.contains_key(TraceSampling::HEADER) {
+            for (name, value) in CallerTrace::headers(self.1.clone()) {
+                if let Ok(value) = value.parse() {
+                    request.headers.entry(name).or_insert(value);
+                }
+            }
         }
         self.0.send(request).await
     }

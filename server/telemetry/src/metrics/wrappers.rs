@@ -193,6 +193,10 @@ impl MeasuredParticipant {
 
 #[tonic::async_trait]
 impl ResourceManager for MeasuredParticipant {
+    fn ping(&self) -> Option<BoxFuture<'_, bool>> {
+        self.inner.ping()
+    }
+
     async fn prepare(&self, request: Prepare) -> Result<Voted, NotAnswered> {
         let began = Instant::now();
         let result = self.trace("prepare", request.branch, self.inner.prepare(request)).await;

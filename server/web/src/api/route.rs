@@ -14,7 +14,7 @@ use percent_encoding::percent_decode_str;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
-use verdict_client::Xid;
+use verdict_client::{Xid, wire::CallerTrace};
 use verdict_support::json::{parse_exact, parse_object};
 
 use crate::common::{
@@ -159,7 +159,7 @@ where
         let key = key.map_err(|_| Problem::invalid("the header Idempotency-Key must be printable ASCII"))?;
         run(Request { visitor, xid, key }, read_input()?).await
     };
-    match answer.await {
+    match CallerTrace::scope(CallerTrace::read(headers), answer).await {
         Ok(output) => (StatusCode::OK, Json(output)).into_response(),
         Err(problem) => problem.into_response(),
     }
