@@ -32,10 +32,9 @@ use hyper_util::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 use tonic::codegen::Service;
-use verdict_client::wire::CallerTrace;
 use verdict_client::{
     Connector, Socket,
-    wire::{FromWire, WireError, millis},
+    wire::{CallerTrace, FromWire, WireError, millis},
 };
 use verdict_proto::v1;
 use verdict_types::{BranchId, Conclusion, ResourceName, StepContext, Xid};
