@@ -28,8 +28,9 @@ TABLES = [
     "CREATE TABLE counter (id int PRIMARY KEY, notes int)",
     "INSERT INTO counter VALUES (1, 0)",
 ]
+MYSQL_PROGRAMS = f"{ROOT}/target/servers/mysql/bin"
 # After MariaDB's programs of the same names.
-os.environ["PATH"] += f":{ROOT}/target/servers/mysql/bin"
+os.environ["PATH"] += f":{MYSQL_PROGRAMS}"
 
 
 def wait_for(what, condition):
@@ -70,6 +71,12 @@ class Points(Operated):
 
         cls.servers = start_all("log-bin=log", "sync-binlog=1", "server-id=7", "max-binlog-size=200000")
         cls.spares = start_all("log-bin=log", "sync-binlog=1", "server-id=8")
+        # It refuses a replay that brings GTIDs out of order.
+        sql(
+            cls.spares["mariadb"].url,
+            "SET GLOBAL gtid_strict_mode = 1, SESSION gtid_seq_no = 1 << 40",
+            "CREATE USER late",
+        )
         for product, more in (("mariadb", "BINLOG MONITOR"), ("mysql", "REPLICATION CLIENT, XA_RECOVER_ADMIN")):
             user = [f"CREATE USER app IDENTIFIED BY '{PASSWORD}'", f"GRANT PROCESS, {more} ON *.* TO app"]
             sql(cls.servers[product].url, *user, *(f"GRANT ALL ON {name}.* TO app" for name in PRODUCTS))

@@ -3,6 +3,7 @@
 Usage: python test_points.py PATH_OF_THE_VERDICT_BINARY [TEST...]
 """
 
+import json
 import random
 import re
 import shutil
@@ -20,7 +21,7 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 import points
 from drivers.spread import connect
 from fixtures import LIMIT, start
-from points import IS_FULL, PASSWORD, PRODUCTS, contents, moved, prepared, sql, url_of, wait_for
+from points import IS_FULL, MYSQL_PROGRAMS, PASSWORD, PRODUCTS, contents, moved, prepared, sql, url_of, wait_for
 from servers import BINARY, Server
 
 only_in_full = unittest.skipUnless(IS_FULL, "only a full run has it")
@@ -53,11 +54,11 @@ class Points(points.Points):
                 return folder, manifest
         self.fail("no point had a prepared branch")
 
-    def wrap(self, name, program, script):
+    def wrap(self, name, program, script, path=None):
         """Runs shell commands before the real program, but not for the checks. Returns the flag."""
         (folder := self.files / f"programs-{name}").mkdir(exist_ok=True)
         cases = f'case "$*" in *--version*|*--where=0*|*--no-blobs*) ;; *) {script} ;; esac'
-        (folder / program).write_text(f'#!/bin/sh\n{cases}\nexec {shutil.which(program)} "$@"\n')
+        (folder / program).write_text(f'#!/bin/sh\n{cases}\nexec {shutil.which(program, path=path)} "$@"\n')
         (folder / program).chmod(0o755)
         return f"--programs={name}={folder}"
 
@@ -140,11 +141,30 @@ class Points(points.Points):
         oldest.unlink()
         self.assert_not_restored("add the file before it", *replay)
         self.copy_binary_logs("shop")
-        self.assertIn("sessions used another one: 1.", self.try_restore(*replay).stderr)
+        self.assertRegex(self.try_restore(*replay).stderr, r"the statement at \S+/log.\d+:\d+ names this database")
         self.assertEqual(sql(copy["shop"], "SELECT id FROM note"), [("old",)])
         self.assert_not_restored("name an empty one", folder, copy)
         (folder / "shop.sql").write_text("-- cut short")
         self.assert_not_restored("has 12 bytes", folder, copy)
+
+    def test_commits_around_the_snapshot_take_effect_once(self):
+        self.begin("shop", "stock")
+        sql(self.urls["stock"], "CREATE TABLE keyless (id int)")
+        client = f"{MYSQL_PROGRAMS}/mysql --no-defaults -uroot -h127.0.0.1 -P{self.servers['mysql'].port} stock"
+        writes = f'{client} -e "INSERT INTO note VALUES (UUID()); INSERT INTO keyless VALUES (1)"'
+        folder, manifest = self.take("dump", self.wrap("stock", "mysqldump", writes, MYSQL_PROGRAMS))
+        # As if MariaDB had logged this commit before the snapshot, and shown it only afterwards.
+        self.write()
+        log = manifest["databases"]["shop"]["binary_log"]
+        ((file, position, *_),) = sql(self.urls["shop"], "SHOW MASTER STATUS")
+        end = {"file": file, "position": position}
+        log |= end | {"snapshot_between": [{"file": log["file"], "position": 4}, end]}
+        (folder / "manifest.json").write_text(json.dumps(manifest))
+        copies = self.create_databases(self.spares, self.urls)
+        done = self.try_restore(folder, copies, "--to-end", *self.copy_binary_logs(*self.urls))
+        self.assertEqual(re.findall("warning: changes of (.*?),", done.stderr), ["`stock`.`keyless`"], done)
+        for name, url in copies.items():
+            self.assertEqual(contents(url), contents(self.urls[name]), done)
 
     @only_in_full
     def test_servers_that_others_have_recovered(self):
@@ -183,6 +203,7 @@ class Points(points.Points):
 
     def test_options_sagas_the_audit_and_the_metrics(self):
         self.begin("bank", "books", "shop")
+        sql(self.urls["shop"], "CREATE PROCEDURE answer() SQL SECURITY INVOKER SELECT 42")
         saga = self.client.saga("order 7", time_limit=3600)
         saga.step("approval", b"")
         xid = saga.start().xid
@@ -197,6 +218,7 @@ class Points(points.Points):
         self.assertEqual(folder.stat().st_mode & 0o777, 0o700)
         self.restore_point(folder, copies := self.create_databases(self.spares, self.urls), "--option=bank=--jobs=2")
         self.assertEqual([len(moved(url)) for url in copies.values()], [1] * 3)
+        self.assertEqual(sql(copies["shop"], "CALL answer()"), [(42,)])
         self.assertNotIn(("note",), sql(copies["shop"], "SHOW TABLES"))
 
         def age(kind):
@@ -214,6 +236,7 @@ class Points(points.Points):
         for name in ("shop", "stock"):
             sql(self.servers[PRODUCTS[name]].url, "CREATE USER weak", f"GRANT SELECT ON {name}.note TO weak")
         sql(self.servers["mysql"].url, "GRANT REPLICATION CLIENT ON *.* TO weak")
+        sql(self.urls["bank"], "ALTER TABLE note ENABLE ROW LEVEL SECURITY", "GRANT pg_read_all_data TO weak")
         for name, url in self.urls.items():
             (self.files / f"weak-{name}").write_text(re.sub("//.*@", "//weak@", url))
         (self.files / "other").write_text(self.spares["postgres"].url)
@@ -231,10 +254,10 @@ class Points(points.Points):
             ("dump", "--option=stock=--source-data=2", "leave out the option --source-data"),
             ("dump", "--option=books=--no-owner", "not among the resources"),
             ("dump", f"--dsn-file=bank={self.files}/other", "leads to another database"),
-            ("dump", f"--dsn-file=bank={self.files}/weak-bank", "permission denied"),
+            ("dump", f"--dsn-file=bank={self.files}/weak-bank", "give the role BYPASSRLS"),
             ("create", f"--dsn-file=bank={self.files}/weak-bank", "GRANT EXECUTE"),
             ("dump", f"--dsn-file=shop={self.files}/weak-shop", "BINLOG MONITOR"),
-            ("dump", f"--dsn-file=stock={self.files}/weak-stock", "INSERT command denied"),
+            ("dump", f"--dsn-file=stock={self.files}/weak-stock", "may not see all tables, triggers, routines"),
         ]:
             with self.subTest(flag):
                 self.assert_refused(why, *self.arguments(verb)[1], flag)

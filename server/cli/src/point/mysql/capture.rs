@@ -13,7 +13,7 @@ use mysql_async::{Row, prelude::Queryable as _};
 use tokio::process::Command;
 use verdict_connect::mysql::Connector;
 
-use super::{CONNECTION_OPTIONS, Program, Server, has_code};
+use super::{CONNECTION_OPTIONS, Program, Server, has_code, privileges};
 use crate::point::{
     database::Database,
     error::{Context as _, Result, failed, invalid},
@@ -21,6 +21,7 @@ use crate::point::{
     manifest::{BinaryLog, Position, Product},
     pause::Source,
     programs::Running,
+    report,
     take::Purpose,
 };
 
@@ -64,17 +65,25 @@ impl Capture {
                 database.refuse_options(&REFUSED_OPTIONS.split(' ').chain(CONNECTION_OPTIONS).collect::<Vec<_>>())?;
                 let program = capture.server.find(Program::Dump).await?;
                 let dump = Dump { program, file: folder.join(format!("{}.sql", database.name)) };
+                privileges::check(&mut capture.server).await?;
                 capture.wait_for_logged_commits().await?;
                 let mut command = capture.dump_command(&dump, &["--where=0"]);
                 Running::start(&mut command)?.wait_for_snapshot().await?.wait().await?;
                 capture.dump = Some(dump);
             }
         }
+        if has_log && capture.server.binlog_format().await? != "ROW" {
+            report(&format!(
+                "{}: note: set binlog_format = ROW if statements use several databases of this server",
+                database.name
+            ));
+        }
         Ok(capture)
     }
 
     fn dump_command(&self, dump: &Dump, options: &[&str]) -> Command {
-        let mut command = self.server.client_command(&dump.program);
+        // A view or a logged statement may call a routine.
+        let mut command = self.server.client_command(&dump.program, &["--routines"]);
         command.args(options).args(["--single-transaction", "--no-tablespaces", "--verbose"]);
         command.args(if self.server.is_mariadb {
             self.server_id.map(|_| "--master-data=2")

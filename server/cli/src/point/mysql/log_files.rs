@@ -95,7 +95,8 @@ impl LogFiles {
     /// The range lies in one file.
     pub(super) fn print(&self, range: &Range<Place>, options: &[&str]) -> Result<Printed> {
         let mut command = programs::command(&self.program, |_| false);
-        command.args(["--no-defaults", "--verify-binlog-checksum"]).args(options);
+        // MariaDB's newer programs would refuse a log into which an older one has been replayed by hand.
+        command.args(["--no-defaults", "--verify-binlog-checksum", "--loose-skip-gtid-strict-mode"]).args(options);
         command.args([
             format!("--start-position={}", range.start.offset),
             format!("--stop-position={}", range.end.offset),

@@ -5,6 +5,7 @@ use std::fmt;
 use verdict_protocol::{ClusterId, ResourceName};
 
 const DELIMITER: &str = "/*!*/;";
+const GTID_SETTINGS: [&str; 3] = ["@@session.gtid_domain_id=", "@@session.server_id=", "@@session.gtid_seq_no="];
 /// The format of Verdict's XA names.
 const FORMAT: i64 = 0x5652_4454;
 
@@ -43,6 +44,8 @@ pub(super) enum Event {
     },
     /// A transaction, a branch, or the end of a branch begins. MySQL's program hides this with `--skip-gtids`.
     Group,
+    /// MariaDB is told a part of the GTID that the group had.
+    OldGtid,
     /// Rows of this table change. The name is quoted, and has its database.
     Rows(String),
     /// A statement that may change data.
@@ -94,6 +97,9 @@ impl LogText {
             }
             Place::BetweenStatements => match line.strip_prefix('#') {
                 Some(comment) => self.read_comment(comment),
+                None if line.starts_with("/*") && GTID_SETTINGS.iter().any(|it| line.contains(it)) => {
+                    Some(Event::OldGtid)
+                }
                 None => read_control(line.strip_suffix(DELIMITER).unwrap_or(line)),
             },
         }

@@ -5,6 +5,7 @@
 mod capture;
 mod log_files;
 mod log_text;
+mod privileges;
 mod replay;
 mod restore;
 mod seam;
@@ -64,6 +65,11 @@ impl Server {
         Ok(())
     }
 
+    async fn binlog_format(&mut self) -> Result<String> {
+        let format = self.session.query_first("SELECT @@GLOBAL.binlog_format").await;
+        Ok(format.context("cannot read binlog_format")?.unwrap_or_default())
+    }
+
     /// MariaDB also installs its programs under MySQL's names.
     async fn find(&self, program: Program) -> Result<PathBuf> {
         let names = match program {
@@ -76,11 +82,14 @@ impl Server {
         programs::find(&self.database, names, &format!("{product}'s {}", names[0]), fits).await
     }
 
-    /// With the user's options. The password is in the environment, which other users cannot read.
-    fn client_command(&self, program: &Path) -> Command {
+    /// The user's options follow the `defaults`. The password is in the environment, which other users cannot read.
+    fn client_command(&self, program: &Path, defaults: &[&str]) -> Command {
         let mut command = programs::command(program, |name| name.starts_with("MYSQL_") || name == "MARIADB_HOST");
         command.arg("--no-defaults").args(self.connector.client_options(self.session.opts(), self.is_mariadb));
-        command.args(["--default-character-set=utf8mb4", "--max-allowed-packet=1G"]).args(&self.database.options);
+        command
+            .args(["--default-character-set=utf8mb4", "--max-allowed-packet=1G"])
+            .args(defaults)
+            .args(&self.database.options);
         command.envs(self.session.opts().pass().map(|password| ("MYSQL_PWD", password)));
         command
     }

@@ -68,10 +68,11 @@ impl Replay {
             replayed: range.clone(),
         };
         let seam = search.run().await?;
-        if let dropped @ 1.. = search.count_dropped_statements(&seam).await? {
+        for Place { file, offset } in search.find_dropped_statements(&seam).await? {
             report(&format!(
-                "{name}: warning: the replay leaves out statements that name this database, because their sessions used \
-                 another one: {dropped}. Search the binary log for them"
+                "{name}: warning: the statement at {}:{offset} names this database, and is left out because its session \
+                 used another one",
+                files.path(file).display()
             ));
         }
         Ok(Self { cluster, files, seam, range, snapshot_end, ends_at_point: point.is_some() })
@@ -90,9 +91,8 @@ impl Replay {
     }
 
     async fn send_all(&self, server: &mut Server, mut feed: Feed) -> Result<Branches> {
-        let format = server.session.query_first::<String, _>("SELECT @@binlog_format").await;
         // Otherwise a prepared branch would lock more rows than it did at first, and the one session would wait for ever.
-        if !format.is_ok_and(|format| format.as_deref() == Some("STATEMENT")) {
+        if server.binlog_format().await? != "STATEMENT" {
             feed.send_line(b"SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED;").await?;
         }
         let filter = format!("--database={}", server.schema);
@@ -191,9 +191,10 @@ impl Feed {
     }
 
     /// Returns a statement to send instead. The filter leaves the branches of other databases empty, and MariaDB refuses
-    /// to commit an empty branch.
+    /// to commit an empty branch. Old GTIDs would be out of order in the server's own log.
     fn observe(&mut self, event: Event) -> Option<String> {
         match event {
+            Event::OldGtid => return Some(String::new()),
             Event::XaStart => self.has_changes = false,
             Event::Rows(_) | Event::Statement => self.has_changes = true,
             Event::XaPrepare(name) => {

@@ -29,7 +29,7 @@ pub(in crate::point) async fn plan_load<'a>(
     {
         return Err(invalid(format!("the database has the table {table}: name an empty one")));
     }
-    let mut client = server.client_command(&server.find(Program::Client).await?);
+    let mut client = server.client_command(&server.find(Program::Client).await?, &[]);
     client.args(["--binary-mode", "--comments", "--skip-reconnect", &format!("--database={}", server.schema)]);
     client.stdin(File::open(&dump).context(format!("cannot read {}", dump.display()))?);
     Ok(Box::pin(async move {

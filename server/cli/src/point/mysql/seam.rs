@@ -27,7 +27,7 @@ pub(super) struct Seam {
     /// What committed after that place, but possibly before the snapshot.
     pub(super) maybe_repeated: Changes,
     /// Statements after that place which name the database.
-    pub(super) mentions: usize,
+    mentions: BTreeSet<Place>,
 }
 
 #[derive(Debug)]
@@ -72,8 +72,8 @@ impl Search<'_> {
     }
 
     /// The filter for one database drops the statements of sessions that use another one, even if they name this one.
-    pub(super) async fn count_dropped_statements(&self, seam: &Seam) -> Result<usize> {
-        Ok(self.read(self.replayed.start, &[]).await?.seam.mentions.saturating_sub(seam.mentions))
+    pub(super) async fn find_dropped_statements(&self, seam: &Seam) -> Result<BTreeSet<Place>> {
+        Ok(&self.read(self.replayed.start, &[]).await?.seam.mentions - &seam.mentions)
     }
 
     async fn read(&self, from: Place, filter: &[&str]) -> Result<Pass> {
@@ -86,7 +86,9 @@ impl Search<'_> {
                 let event = text.read(&line);
                 let at = Place { file, offset: text.start }..Place { file, offset: text.end };
                 let is_replayed_statement = text.is_in_statement() && at.start >= self.replayed.start;
-                pass.seam.mentions += usize::from(is_replayed_statement && names_table_of(&line, self.schema));
+                if is_replayed_statement && names_table_of(&line, self.schema) {
+                    pass.seam.mentions.insert(at.start);
+                }
                 match event {
                     Some(Event::File { server_id })
                         if server_id != self.server_id && file == self.replayed.start.file =>
@@ -125,7 +127,7 @@ impl Search<'_> {
                 None if is_replayed => pass.unknown = Some(name),
                 Some(_) | None => {}
             },
-            Event::File { .. } | Event::Commit | Event::XaStart => {}
+            Event::File { .. } | Event::OldGtid | Event::Commit | Event::XaStart => {}
         }
     }
 }

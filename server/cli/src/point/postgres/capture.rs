@@ -22,6 +22,21 @@ const EXPORT_SNAPSHOT: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;
         WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout');
     SELECT pg_export_snapshot(), CASE WHEN to_regproc('aurora_version') IS NULL THEN pg_current_wal_insert_lsn() END";
 
+/// What only the dump of the data would find.
+const FIND_UNREADABLE: &str = "
+    SELECT 'sequence ' || seqrelid::regclass || ': grant the role pg_read_all_data' FROM pg_sequence JOIN pg_class ON oid = seqrelid
+        WHERE relpersistence <> 't' AND NOT has_sequence_privilege(seqrelid, 'SELECT')
+        AND NOT EXISTS (SELECT FROM pg_depend WHERE objid = seqrelid AND deptype = 'e')
+    UNION ALL SELECT 'some rows of ' || oid::regclass || ': give the role BYPASSRLS' FROM pg_class
+        WHERE relrowsecurity AND relkind = 'r' AND row_security_active(oid)
+        AND NOT EXISTS (SELECT FROM pg_depend WHERE objid = pg_class.oid AND deptype = 'e')
+    UNION ALL SELECT 'large object ' || oid || ': grant the role ' || lomowner::regrole FROM pg_largeobject_metadata
+        WHERE lomacl IS NULL AND NOT pg_has_role(lomowner, 'USAGE') AND current_setting('lo_compat_privileges') = 'off'
+    LIMIT 1";
+/// Other options may leave out what the login cannot read.
+const WHOLE_DUMP_OPTIONS: [&str; 9] =
+    ["--jobs", "-j", "--format", "-F", "--compress", "-Z", "--no-owner", "--no-acl", "--verbose"];
+
 #[derive(Debug)]
 pub(in crate::point) struct Capture {
     database: Database,
@@ -75,12 +90,11 @@ async fn try_dump(database: &Database, connector: &Connector, session: &Session,
     let [major] = session.row("SELECT current_setting('server_version_num')::int / 10000").await?;
     let (wanted, major) = (format!("pg_dump {major} or newer"), number(&major)?);
     let program = programs::find(database, &["pg_dump"], &wanted, |it| major_version(it) >= Some(major)).await?;
-    // That run would not read the sequences. Options may exclude them.
-    let unreadable = "SELECT seqrelid::regclass FROM pg_sequence JOIN pg_class ON oid = seqrelid \
-        WHERE relpersistence <> 't' AND NOT has_sequence_privilege(seqrelid, 'SELECT') \
-        AND NOT EXISTS (SELECT FROM pg_depend WHERE objid = seqrelid AND deptype = 'e') LIMIT 1";
-    if let Some([sequence]) = session.rows(unreadable).await?.first().filter(|_| database.options.is_empty()) {
-        return Err(failed(format!("permission denied for sequence {sequence}: grant the role pg_read_all_data")));
+    let keeps_all_data = |option: &String| WHOLE_DUMP_OPTIONS.iter().any(|it| option.starts_with(it));
+    if database.options.iter().all(keeps_all_data)
+        && let Some([what]) = session.rows(FIND_UNREADABLE).await?.first()
+    {
+        return Err(failed(format!("permission denied for {what}")));
     }
     let mut command = dump_command(&program, database, connector, file)?;
     Running::start(command.args(["--exclude-table-data=*.*", "--no-blobs", "--no-sync"]))?.wait().await?;
