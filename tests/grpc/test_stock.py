@@ -81,6 +81,29 @@ class Libraries(unittest.TestCase):
             self.assertIn("answered Prepare with an error (PERMISSION_DENIED)", call.result(PATIENCE).reason.text)
 
 
+class BehindHaproxy(unittest.TestCase):
+    def test_error_pages_cause_no_copies_and_name_their_status(self) -> None:
+        own, dead, *fronts = free_ports(4)
+        participant = self.enterContext(serve(own))
+        lines = ["defaults", "mode http", "retries 0", *(f"timeout {it} 90s" for it in ("connect", "client", "server"))]
+        for front, port in zip(fronts, (own, dead), strict=True):
+            lines += [f"listen {front}", f"bind 127.0.0.1:{front} proto h2", f"server one 127.0.0.1:{port} proto h2"]
+            lines += ["http-request deny deny_status 404 unless { path_beg /verdict.v1.Participant/ }"]
+        config = Path(self.enterContext(tempfile.TemporaryDirectory()), "config")
+        config.write_text("\n".join(lines) + "\n")
+        self.addCleanup(self.enterContext(subprocess.Popen(["haproxy", "-db", "-n", "100", "-f", config])).kill)
+        wait_for("it listens", lambda: is_listening(f"127.0.0.1:{fronts[1]}"), PATIENCE)
+        resources = {"own": f"http://127.0.0.1:{fronts[0]}", "dead": f"http://127.0.0.1:{fronts[1]}"}
+        node = self.enterContext(Node(resources, binary=BINARY))
+        stub = services.TransactionsStub(self.enterContext(grpc.insecure_channel(node.address)))
+        slow = stub.RunSaga.future(saga(b"wait", "own"))
+        wait_for("the step runs", lambda: participant.waiting, PATIENCE)
+        reason = stub.Commit(commit(b"", "dead", seconds=3)).reason.text
+        participant.released.set()
+        self.assertEqual((slow.result(PATIENCE).outcome, len(participant.waiting)), (pb.COMMITTED, 1))
+        self.assertIn("HTTP status 503", reason)
+
+
 class Grpcio(unittest.TestCase):
     def setUp(self) -> None:
         (port,) = free_ports(1)

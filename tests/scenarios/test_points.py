@@ -150,7 +150,7 @@ class Points(points.Points):
     def test_commits_around_the_snapshot_take_effect_once(self):
         self.begin("shop", "stock")
         sql(self.urls["stock"], "CREATE TABLE keyless (id int)")
-        client = f"{MYSQL_PROGRAMS}/mysql --no-defaults -uroot -h127.0.0.1 -P{self.servers['mysql'].port} stock"
+        client = f"{MYSQL_PROGRAMS}/mysql --no-defaults -uapp -h127.0.0.1 -P{self.servers['mysql'].port} stock"
         writes = f'{client} -e "INSERT INTO note VALUES (UUID()); INSERT INTO keyless VALUES (1)"'
         folder, manifest = self.take("dump", self.wrap("stock", "mysqldump", writes, MYSQL_PROGRAMS))
         # As if MariaDB had logged this commit before the snapshot, and shown it only afterwards.

@@ -57,6 +57,10 @@ impl RemoteParticipant {
         let reply = timeout(self.timeout, send(client, request)).await;
         let reply = reply.map_err(|late| unavailable("did not answer in time", late.into()))?;
         let reply = reply.map_err(|status| match status.source() {
+            None if let Some(http) = page_status(&status) => {
+                let cause = Status::unavailable(format!("HTTP status {http}, probably from a proxy"));
+                unavailable(&format!("sent a reply to {name} that is not gRPC"), cause.into())
+            }
             None if is_from_decoder(&status) => {
                 unavailable(&format!("sent a reply to {name} that cannot be read"), status.into())
             }
@@ -69,6 +73,12 @@ impl RemoteParticipant {
         T::from_wire(reply.into_inner())
             .map_err(|error| ErrorReply::wrap(format!("{} sent an invalid reply", self.address), error))
     }
+}
+
+/// The HTTP status of an error page, such as `502 Bad Gateway`. tonic takes the page for a damaged message.
+fn page_status(status: &Status) -> Option<&str> {
+    let rest = status.message().strip_prefix("protocol error: received message with invalid compression flag")?;
+    Some(rest.rsplit_once("with status: ")?.1)
 }
 
 /// Only the text tells tonic's own refusal of a reply from a status that the participant has sent.
@@ -128,6 +138,8 @@ impl ResourceManager for RemoteParticipant {
             // Other codes may come from the network, or from a proxy that has lost the participant.
             reply.err().is_none_or(|status| {
                 matches!(status.code(), Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied)
+                    || page_status(&status)
+                        .is_some_and(|http| ["401", "403", "404"].iter().any(|it| http.starts_with(it)))
             })
         }))
     }
