@@ -118,6 +118,8 @@ class Points(points.Points):
             self.proceed()
         for name in WITH_BINARY_LOGS:
             sql(self.urls[name], "INSERT INTO note VALUES ('é\r\nXA ROLLBACK X''61'',X'''',1\n# at 4\n')")
+        # It prepares and commits an empty branch.
+        subprocess.check_output([BINARY, "resource", "check", "--all", "--config=1.toml"], cwd=self.folder)
         flags = self.copy_binary_logs(*WITH_BINARY_LOGS)
         for folder in folders:
             copies = self.create_databases(self.spares, WITH_BINARY_LOGS)
@@ -128,13 +130,16 @@ class Points(points.Points):
     def test_a_replay_finds_an_old_branch_and_names_what_it_lacks(self):
         self.begin("shop")
         admin = self.servers["mariadb"].url
-        with connect(self.urls["shop"]) as db:
-            for statement in ("XA START 'a'", "INSERT INTO note VALUES ('old')", "XA END 'a'", "XA PREPARE 'a'"):
-                db.cursor().execute(statement)
+        with connect(self.urls["shop"]) as db, connect(self.urls["shop"]) as other:
+            for statement in ("XA START %s", "INSERT INTO note VALUES (%s)", "XA END %s", "XA PREPARE %s"):
+                other.cursor().execute(statement, ["aborted"])
+                sql(admin, "FLUSH BINARY LOGS")
+                db.cursor().execute(statement, ["old"])
             oldest = self.files / "logs-shop" / sql(admin, "SHOW MASTER STATUS")[0][0]
             sql(admin, *["FLUSH BINARY LOGS"] * 3)
             folder, _ = self.take("dump")
-            db.cursor().execute("XA COMMIT 'a'")
+            db.cursor().execute("XA COMMIT 'old'")
+            other.cursor().execute("XA ROLLBACK 'aborted'")
         sql(admin, "UPDATE shop.counter SET notes = 1")
         copy = self.create_databases(self.spares, ["shop"])
         replay = [folder, copy, "--to-end", *self.copy_binary_logs("shop")]

@@ -397,4 +397,12 @@ pub const CHARTS: &[Chart] = &[
         unit: "s",
         lines: &[("max by (resource) (verdict_database_lock_wait_seconds)", "{{resource}}")],
     },
+    Chart {
+        title: "Age of the last backup of a database",
+        unit: "s",
+        lines: &[
+            ("time() - max by (resource) (verdict_database_last_dump_timestamp_seconds > 0)", "{{resource}}: dump"),
+            ("time() - max by (resource) (verdict_database_last_point_timestamp_seconds > 0)", "{{resource}}: point"),
+        ],
+    },
 ];

@@ -201,9 +201,8 @@ impl Feed {
                 self.prepared.insert(name.clone(), self.has_changes);
                 return (!self.has_changes).then(|| format!("XA ROLLBACK {name}"));
             }
-            Event::XaCommit(name) | Event::XaRollback(name) => {
-                return (self.prepared.remove(&name) == Some(false)).then(|| "DO 0".to_owned());
-            }
+            Event::XaCommit(name) => return (self.prepared.remove(&name) == Some(false)).then(|| "DO 0".to_owned()),
+            Event::XaRollback(name) => return (self.prepared.remove(&name) != Some(true)).then(|| "DO 0".to_owned()),
             Event::File { .. } | Event::Group | Event::Commit => {}
         }
         None

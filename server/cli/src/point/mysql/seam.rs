@@ -46,7 +46,7 @@ struct Pass {
     group_start: Place,
     changes: Changes,
     open: BTreeMap<XaName, (Range<Place>, Changes)>,
-    /// A branch that ends during the replay, and was prepared before the start of this pass.
+    /// A branch that commits during the replay, and was prepared before the start of this pass.
     unknown: Option<XaName>,
 }
 
@@ -118,7 +118,9 @@ impl Search<'_> {
             Event::XaPrepare(name) => {
                 pass.open.insert(name, (pass.group_start..at.end, mem::take(&mut pass.changes)));
             }
-            Event::XaCommit(name) | Event::XaRollback(name) => match pass.open.remove(&name) {
+            // The replay does not need what is rolled back.
+            Event::XaRollback(name) => drop(pass.open.remove(&name)),
+            Event::XaCommit(name) => match pass.open.remove(&name) {
                 Some((events, changes)) if is_replayed => {
                     pass.seam.prepared.extend((events.start < self.replayed.start).then_some(events));
                     pass.seam.maybe_repeated.extend(changes.into_iter().filter(|_| is_unsure_commit));
