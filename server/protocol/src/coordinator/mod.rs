@@ -41,6 +41,8 @@ use crate::{
 /// How long the answers to early prepares are kept if their list did not get into the log, in milliseconds. Clients of
 /// the SDK retry within this time. After it the branches are asked again.
 pub const KEEP_EARLY_VOTES_MS: u64 = 1_000;
+/// A call's timer runs by another clock than the log's, so it may end this much before the deadline.
+const AT_DEADLINE_MS: u64 = 10;
 
 /// The state of the leader's coordinator. It is deterministic: equal coordinators with equal ledgers return the same
 /// effects.
@@ -114,6 +116,10 @@ impl Coordinator {
                 if let Some(progress) = self.progress.get_mut(&branch.xid)
                     && let Some(call) = progress.prepare_calls.get_mut(&branch.number)
                 {
+                    // The deadline cuts the last attempt short, so the error before it says more.
+                    let is_cut_short = progress.deadline <= now.plus(AT_DEADLINE_MS)
+                        && ledger.transaction(branch.xid).is_some_and(|it| matches!(it.phase, Phase::Voting { .. }));
+                    let error = call.last_error.take().filter(|_| is_cut_short).unwrap_or(error);
                     call.retry_later(now, branch, error, &mut self.timers);
                 }
             }

@@ -240,6 +240,8 @@ fn an_abort_for_a_missing_vote_names_the_participants_last_error() {
     let (mut leader, x) = (Leader::new(), xid(1));
     leader.replicate_commit(7, x, listed(&[1, 2]));
     leader.handle(not_asked(x));
+    leader.log.now = at(MAX_RETRY_MS);
+    leader.handle(Event::PrepareFailed { branch: branch(x, 1), error: "no vote within 6ms".to_owned() });
     let abort = leader.wake(MAX_RETRY_MS);
     let reason = abort.iter().find_map(|effect| match effect {
         Effect::Propose { commands, .. } => match &commands[..] {
