@@ -62,6 +62,23 @@ class Points(points.Points):
         (folder / program).chmod(0o755)
         return f"--programs={name}={folder}"
 
+    def switch_to(self, copies):
+        for name, url in copies.items():
+            (self.files / name).write_text(url)
+        self.urls |= copies
+
+    def confirm_as_advised(self, *names):
+        for name in names:
+            advice = f"`verdict (resource confirm {name} .*?)`"
+            asked = wait_for("doctor asks", lambda it=advice: re.search(it, self.command("doctor").stdout.decode()))
+            self.ask(*asked[1].split())
+
+    def undone_since(self, folder):
+        wait_for("all have ended", lambda: not self.ask("tx", "list")["transactions"])
+        listed = self.ask("resource", "losses", f"--point={folder}")["transactions"]
+        self.assertEqual([each for each in listed if each["unclear"] or each["kept"]], [])
+        return {each["xid"] for each in listed}
+
     def test_dumps_agree_under_load_while_leaders_die(self):
         self.begin("bank", "shop", "stock")
         taken = []
@@ -75,6 +92,7 @@ class Points(points.Points):
         for earlier, folder, _ in taken:
             self.restore_point(folder, copies := self.create_databases(self.spares, self.urls))
             self.assertLessEqual(earlier, self.assert_agree(copies))
+        self.assertEqual(self.undone_since(folder), moved(self.urls["bank"]) - moved(copies["bank"]))
         pauses, attempts = ([manifest[key] for *_, manifest in taken] for key in ("paused_ms", "attempts"))
         print(f"{len(taken)} sets in {sum(attempts)} attempts, amid {len(moved(self.urls['bank']))} transactions;")
         print(f"pauses: median {statistics.median(pauses)} ms, longest {max(pauses)} ms")
@@ -96,19 +114,14 @@ class Points(points.Points):
         self.assert_not_restored("is not at the point", folder, {"bank": self.urls["bank"]})
 
         undone = moved(self.urls["bank"]) - kept
-        for name, url in copies.items():
-            (self.files / name).write_text(url)
-        self.urls = copies
+        self.switch_to(copies)
 
         def lost_everywhere():
             listed = self.ask("resource", "losses")["transactions"]
             return {each["xid"] for each in listed if len(each["lost"]) == len(PRODUCTS)}
 
         wait_for("the later commits are listed", lambda: lost_everywhere() == undone)
-        for name in PRODUCTS:
-            advice = f"`verdict (resource confirm {name} .*?)`"
-            asked = wait_for("doctor asks", lambda it=advice: re.search(it, self.command("doctor").stdout.decode()))
-            self.ask(*asked[1].split())
+        self.confirm_as_advised(*PRODUCTS)
         self.assertEqual(kept | {self.write()}, self.assert_agree(copies))
 
     def test_replays_of_the_binary_log_to_its_end_lose_nothing(self):
@@ -126,6 +139,40 @@ class Points(points.Points):
             self.restore_point(folder, copies, "--to-end", *flags)
             for name, url in copies.items():
                 self.assertTrue(contents(url) == contents(self.urls[name]), name)
+
+    def test_production_goes_on_with_dumps_and_lists_what_a_database_outside_the_point_has_kept(self):
+        self.begin("bank", "books", "shop")
+        folder, arguments = self.arguments("dump", "bank", "shop")
+        self.ask(*arguments)
+        whole, half, _ = self.write("bank", "shop"), self.write("shop", "books"), self.write("books")
+        wait_for("all have ended", lambda: not self.ask("tx", "list")["transactions"])
+        self.restore_point(folder, copies := self.create_databases(self.spares, ["bank", "shop"]))
+        self.switch_to(copies)
+        listed = self.ask("resource", "losses", f"--point={folder}")["transactions"]
+        parts = {it["xid"]: [[each["resource"] for each in it[state]] for state in ("lost", "kept")] for it in listed}
+        self.assertEqual(parts, {whole: [["bank", "shop"], []], half: [["shop"], ["books"]]})
+        self.confirm_as_advised(*copies)
+        self.write("bank", "shop")
+        self.assertEqual(len(self.assert_agree(copies)), 2)
+
+    def test_a_copy_beside_its_original_leaves_that_alone(self):
+        self.begin("shop", "stock")
+        trigger = "CREATE TRIGGER counts AFTER INSERT ON note FOR EACH ROW UPDATE {}counter SET notes = notes + 1"
+        collation = "SELECT @@collation_database"
+        for name, url in self.urls.items():
+            server = self.servers[PRODUCTS[name]]
+            original, copy = url_of(server, name), {name: url_of(server, "beside")}
+            sql(original, "CREATE DATABASE beside", f"ALTER DATABASE {name} COLLATE utf8mb4_bin")
+            sql(url, f"INSERT INTO note VALUES ('{name}.note'), ('{name}.other')")
+            sql(original, trigger.format(f"{name}."))
+            self.assert_not_restored("the copy would use the original", self.take("dump")[0], copy)
+            sql(original, "DROP TRIGGER counts", trigger.format(""), "ALTER DATABASE COLLATE utf8mb4_unicode_ci")
+            folder, _ = self.take("dump")
+            sql(original, "ALTER DATABASE COLLATE utf8mb4_general_ci")
+            self.restore_point(folder, copy)
+            self.assertEqual(sql(original, collation), [("utf8mb4_general_ci",)])
+            self.assertEqual(contents(copy[name]), contents(original))
+            sql(original, "DROP DATABASE beside")
 
     def test_a_replay_finds_an_old_branch_and_names_what_it_lacks(self):
         self.begin("shop")
@@ -146,7 +193,9 @@ class Points(points.Points):
         oldest.unlink()
         self.assert_not_restored("add the file before it", *replay)
         self.copy_binary_logs("shop")
-        self.assertRegex(self.try_restore(*replay).stderr, r"the statement at \S+/log.\d+:\d+ names this database")
+        messages = self.try_restore(*replay).stderr
+        self.assertRegex(messages, r"the statement at \S+/log.\d+:\d+ names this database")
+        self.assertRegex(messages, r"the log ends in \S+ at 20\d\d-\d\d-\d\d +\d+:.* went on in log.\d+, which is not")
         self.assertEqual(sql(copy["shop"], "SELECT id FROM note"), [("old",)])
         self.assert_not_restored("name an empty one", folder, copy)
         (folder / "shop.sql").write_text("-- cut short")

@@ -6,6 +6,7 @@ Usage: test_production.py PATH_OF_THE_VERDICT_BINARY
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -48,7 +49,7 @@ def run_in_own_network() -> int:
 
 
 def create_machine(root: Path) -> None:
-    for name in ("var/lib", "etc/default", "etc/prometheus"):
+    for name in ("var/lib", "etc/cron.d", "etc/default", "etc/prometheus"):
         (root / name).mkdir(parents=True)
     (root / "etc/hosts").write_text(HOSTS)
     (root / "etc/nsswitch.conf").write_text("hosts: files\n")
@@ -107,6 +108,7 @@ class Production(unittest.TestCase):
         outputs = [self.shell(step.text) for step in read_steps(page)]
         self.assertIn("no problems found", outputs[-1])
         self.check_transfer()
+        self.check_scheduled_dumps()
         self.check_certificates()
         self.check_prometheus()
         self.check_missing_privileges()
@@ -121,6 +123,21 @@ class Production(unittest.TestCase):
             wait_for("the transfer is there", partial(run, "SELECT 1 FROM entry WHERE amount = 30"))
         console = "curl -fsS --cacert shop/ca.pem --oauth2-bearer $(cat anna.token) https://10.0.0.1:7480/cluster"
         self.assertIn("anna", self.shell(console))
+
+    def check_scheduled_dumps(self) -> None:
+        """Runs the recipe of database-backups.md, and then its job as cron does: with only the file's variables."""
+        page = (ROOT / "docs/database-backups.md").read_text().replace("/srv/", "/var/lib/")
+        recipe = page.split("## On a schedule")[1].split("```sh")[1].split("```")[0]
+        (self.scratch / "10.0.0.4/recipe").write_text(recipe.replace("/usr/local/bin", str(self.scratch / "bin")))
+        self.in_bank("GRANT pg_read_all_data TO shop")
+        self.in_shop("GRANT SELECT, SHOW VIEW, TRIGGER, EXECUTE, EVENT ON shop.* TO shop")
+        self.in_shop("GRANT SELECT ON mysql.proc TO shop")
+        self.shell("cp shop/node-1/{*.dsn,db-ca.pem} ../10.0.0.4/etc/verdict && ssh 10.0.0.4 sh -e recipe")
+        *variables, job = (self.scratch / "10.0.0.4/etc/cron.d/verdict").read_text().splitlines()
+        command = shlex.join(["env", "-i", *variables, "sh", "-c", job.split(maxsplit=6)[6].replace(r"\%", "%")])
+        self.shell(f"ssh 10.0.0.4 {shlex.quote(command)}")
+        files = {file.name for file in self.scratch.glob("10.0.0.4/var/lib/dumps/*/*")}
+        self.assertEqual(files, {"manifest.json", "bank.dump", "shop.sql"})
 
     def check_certificates(self) -> None:
         self.shell("cat shop/ca.pem ../other/ca.pem > both.pem")

@@ -107,18 +107,18 @@ impl Restore {
         let is_replayed = self.replayed.contains(name);
         match (entry.dump.is_some(), value_for(name, &self.binary_logs), &self.base) {
             (true, None, None) if !self.to_end && !is_replayed => {
-                mysql::plan_load(server, entry.find_dump(&self.from)?, None).await
+                mysql::plan_load(server, entry, &self.from, None).await
             }
             (true, Some(logs), None) if self.to_end => {
                 let replay = mysql::Replay::plan(&server, point.cluster_id()?, logs, entry, None).await?;
-                mysql::plan_load(server, entry.find_dump(&self.from)?, Some(replay)).await
+                mysql::plan_load(server, entry, &self.from, Some(replay)).await
             }
             (false, Some(logs), Some(folder)) if !is_replayed => {
                 let base = Manifest::read(folder)?;
-                let dump = base.entry(name)?.find_dump(folder)?;
-                let replay =
-                    mysql::Replay::plan(&server, point.cluster_id()?, logs, base.entry(name)?, Some(entry)).await?;
-                mysql::plan_load(server, dump, Some(replay)).await
+                let dumped = base.entry(name)?;
+                dumped.find_dump(folder)?;
+                let replay = mysql::Replay::plan(&server, point.cluster_id()?, logs, dumped, Some(entry)).await?;
+                mysql::plan_load(server, dumped, folder, Some(replay)).await
             }
             (false, None, _) if is_replayed => mysql::plan_rollback(server, point).await,
             (true, ..) => Err(invalid(format!(
@@ -136,7 +136,7 @@ impl Restore {
             table.add_row([name.to_string(), rolled_back.to_string(), left_prepared.to_string()]);
         }
         if self.to_end {
-            return format!("{table}\n\nThese databases are at the end of their binary logs.");
+            return format!("{table}\n\nThese databases are at the end of the binary logs in the folders.");
         }
         format!(
             "{table}\n\nThese databases are at the point {} of {}.{}",

@@ -148,7 +148,10 @@ impl PointArgs {
         let configured = self.config.as_deref().map(load_connection_strings).transpose().map_err(invalid)?;
         let databases = Database::open_all(&self.resources, &configured.unwrap_or_default(), &self.dsn_file, programs)?;
         let join = async |database: Database| -> Result<Member> {
-            let source = open_source(&database, purpose).await.map_err(|error| error.at(&database.name))?;
+            let source = tokio::select! {
+                opened = open_source(&database, purpose) => opened.map_err(|error| error.at(&database.name))?,
+                never = explain_wait(&database.name) => match never {},
+            };
             Ok(Member { database, source })
         };
         let mut members = try_join_all(databases.into_iter().map(join)).await?;
@@ -171,6 +174,18 @@ async fn open_source(database: &Database, purpose: Purpose<'_>) -> Result<Box<dy
         Connector::Postgres(connector) => Box::new(postgres::Capture::open(database, connector, purpose).await?),
         Connector::Mysql(connector) => Box::new(mysql::Capture::open(database, connector, purpose).await?),
     })
+}
+
+/// A dump program waits for locks without a word, also in the dump that has no rows.
+async fn explain_wait(resource: &ResourceName) -> Infallible {
+    let mut interval = Duration::from_secs(10);
+    loop {
+        sleep(interval).await;
+        interval = Duration::from_secs(60);
+        report(&format!(
+            "{resource}: still checking, and nothing is paused. An open or prepared change of the schema may hold a lock"
+        ));
+    }
 }
 
 impl Taken {

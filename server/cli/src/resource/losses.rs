@@ -2,6 +2,8 @@
 
 mod dump;
 
+use std::path::PathBuf;
+
 use clap::Args;
 use serde::Serialize;
 use verdict_admin::{
@@ -19,8 +21,8 @@ use verdict_support::{
     output::{new_table, print},
 };
 
-use self::dump::LoadedDump;
-use crate::{client::ClientArgs, restore::parse_time};
+use self::dump::{LoadedDump, MARGIN_OF_DUMP_MS};
+use crate::{client::ClientArgs, point, restore::parse_time};
 
 #[derive(Debug, Args)]
 pub(crate) struct Losses {
@@ -31,10 +33,15 @@ pub(crate) struct Losses {
     all: bool,
     /// After you have loaded a dump into the same PostgreSQL server: when the dump began, such as 2026-03-01T14:30:00Z.
     /// The commits since then are listed from the history.
-    #[arg(long, value_parser = parse_time, value_name = "TIME", requires_all = ["name", "restored_at"], conflicts_with = "all")]
+    #[arg(long, value_parser = parse_time, value_name = "TIME", group = "backup")]
+    #[arg(requires_all = ["name", "restored_at"], conflicts_with = "all")]
     dumped_at: Option<LogTime>,
-    /// With --dumped-at: when the dump was loaded, before the applications began again.
-    #[arg(long, value_parser = parse_time, value_name = "TIME", requires = "dumped_at")]
+    /// After `verdict point restore` of all databases of a point: its folder. The commits since then are listed from the
+    /// history.
+    #[arg(long, value_name = "FOLDER", group = "backup", conflicts_with_all = ["name", "all"])]
+    point: Option<PathBuf>,
+    /// When the restore had finished, before the applications began again. With --point, the default is now.
+    #[arg(long, value_parser = parse_time, value_name = "TIME", requires = "backup")]
     restored_at: Option<LogTime>,
     #[command(flatten)]
     client: ClientArgs,
@@ -57,14 +64,21 @@ struct WaitingBranch {
 
 impl Losses {
     pub(super) async fn run(self) -> Result<(), ClientError> {
-        let Self { name, all, dumped_at, restored_at, client } = self;
+        let Self { name, all, dumped_at, point, restored_at, client } = self;
         let cluster = client.connect()?;
         let resource = name.clone().unwrap_or_default();
         // This also refuses a name that is no database.
         let mut losses = list_recorded(&cluster, resource.clone(), all).await?;
-        if let Some((dumped_at, restored_at)) = dumped_at.zip(restored_at) {
-            let dump = LoadedDump { resource: ResourceName::try_from(resource)?, dumped_at, restored_at };
-            losses = dump.list_losses(&cluster).await?;
+        let restored_at = restored_at.unwrap_or(LogTime::from_millis(u64::MAX));
+        if let Some(dumped_at) = dumped_at {
+            let resources = vec![ResourceName::try_from(resource)?];
+            let dump = LoadedDump { resources, dumped_at, margin_ms: MARGIN_OF_DUMP_MS, restored_at };
+            losses = dump.list_losses(&cluster, losses).await?;
+        } else if let Some(folder) = point {
+            let (resources, dumped_at) =
+                point::read_databases_and_time(&folder).map_err(|error| ClientError::Settings(error.to_string()))?;
+            let dump = LoadedDump { resources, dumped_at, margin_ms: 0, restored_at };
+            losses = dump.list_losses(&cluster, losses).await?;
         }
         let mut waiting_branches = Vec::new();
         let databases = cluster.list_resources().await?.into_iter().map(resource_view);

@@ -73,6 +73,10 @@ pub(super) struct LogText {
     /// The offsets of the current event in its file.
     pub(super) start: u64,
     pub(super) end: u64,
+    /// Such as `270103 18:14:33`.
+    pub(super) time: String,
+    /// Set at the end of a file that the server has closed for this one.
+    pub(super) next_file: Option<String>,
 }
 
 impl LogText {
@@ -115,11 +119,16 @@ impl LogText {
             comment.split_once('\t').filter(|_| comment.starts_with(|it: char| it.is_ascii_digit()))?;
         let number_after = |name: &str| header.split_once(name)?.1.split_whitespace().next()?.parse().ok();
         self.end = number_after(" end_log_pos ")?;
+        header.split_once(" server id ")?.0.clone_into(&mut self.time);
         let (kind, details) = kind.split_once([' ', '\t']).unwrap_or((kind, ""));
         match kind {
             "Start:" => Some(Event::File { server_id: number_after(" server id ")? }),
             "GTID" | "Anonymous_GTID" => Some(Event::Group),
             "Table_map:" => Some(Event::Rows(details.rsplit_once(" mapped to number")?.0.to_owned())),
+            "Rotate" => {
+                self.next_file = details.split_whitespace().nth(1).map(str::to_owned);
+                None
+            }
             "Query" | "Query_compressed" | "Execute_load_query" => {
                 self.place = Place::BeforeStatement;
                 None

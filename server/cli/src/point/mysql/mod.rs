@@ -3,6 +3,7 @@
 //! Nothing here locks a table or the server. Such a lock would wait for a statement that waits for a paused commit.
 
 mod capture;
+mod dump_text;
 mod log_files;
 mod log_text;
 mod privileges;
@@ -97,4 +98,13 @@ impl Server {
 
 fn has_code(error: &mysql_async::Error, code: u16) -> bool {
     matches!(error, mysql_async::Error::Server(error) if error.code == code)
+}
+
+/// Grants name `shop.*`, and are no data.
+fn names_table_of(line: &str, schema: &str) -> bool {
+    line.match_indices(schema).any(|(at, _)| {
+        let table = line[at + schema.len()..].trim_start_matches('`').strip_prefix('.');
+        !line[..at].ends_with(|it: char| it.is_alphanumeric() || "_@/.".contains(it))
+            && table.is_some_and(|it| !it.starts_with('*'))
+    })
 }

@@ -68,6 +68,9 @@ impl Replay {
             replayed: range.clone(),
         };
         let seam = search.run().await?;
+        if point.is_none() {
+            report(&format!("{name}: {}", describe_end(&files.path(end.file), &seam)));
+        }
         for Place { file, offset } in search.find_dropped_statements(&seam).await? {
             report(&format!(
                 "{name}: warning: the statement at {}:{offset} names this database, and is left out because its session \
@@ -155,6 +158,21 @@ impl Replay {
             ));
         }
         Ok(())
+    }
+}
+
+/// The files cannot show that they are the last ones, so the operator must see where they end.
+fn describe_end(last_file: &Path, Seam { last_time, next_file, .. }: &Seam) -> String {
+    let end = format!("the log ends in {}", last_file.display());
+    let end = match (last_time.get(..2), last_time.get(2..4), last_time.get(4..)) {
+        (Some(year), Some(month), Some(rest)) => format!("{end} at 20{year}-{month}-{rest}, local time"),
+        _ => end,
+    };
+    match next_file {
+        Some(next) => {
+            format!("{end}. The server went on in {next}, which is not in the folder: its commits are left out")
+        }
+        None => end,
     }
 }
 

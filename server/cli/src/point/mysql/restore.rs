@@ -1,15 +1,15 @@
 //! Loads a dump, and ends the branches that a recovery has left prepared.
 
-use std::{fs::File, path::PathBuf};
+use std::{fs::File, path::Path};
 
 use mysql_async::prelude::Queryable as _;
 use verdict_participant::xa::{BranchName, Finished};
 use verdict_protocol::Outcome;
 
-use super::{CONNECTION_OPTIONS, Program, Replay, Server};
+use super::{CONNECTION_OPTIONS, Program, Replay, Server, dump_text};
 use crate::point::{
     error::{Context as _, Result, failed, invalid},
-    manifest::Manifest,
+    manifest::{Entry, Manifest},
     programs::Running,
     restore::{Branches, Work},
 };
@@ -19,10 +19,12 @@ const AFTER_POINT_MS: u64 = 30_000;
 
 pub(in crate::point) async fn plan_load<'a>(
     mut server: Server,
-    dump: PathBuf,
+    entry: &Entry,
+    folder: &Path,
     replay: Option<Replay>,
 ) -> Result<Work<'a>> {
     server.database.refuse_options(&CONNECTION_OPTIONS)?;
+    let (dump, former) = (entry.find_dump(folder)?, entry.database.clone());
     server.reconnect().await?;
     if let Some(table) =
         server.session.query_first::<String, _>("SHOW TABLES").await.context("cannot list the tables")?
@@ -31,6 +33,14 @@ pub(in crate::point) async fn plan_load<'a>(
     }
     let mut client = server.client_command(&server.find(Program::Client).await?, &[]);
     client.args(["--binary-mode", "--comments", "--skip-reconnect", &format!("--database={}", server.schema)]);
+    // A replay has checked that the names are the same.
+    if former != server.schema {
+        dump_text::check_other_name(&mut server, &dump, &former).await?;
+        return Ok(Box::pin(async move {
+            dump_text::load_under_other_name(&mut client, &dump, &former, &server.database.name).await?;
+            Ok(Branches::default())
+        }));
+    }
     client.stdin(File::open(&dump).context(format!("cannot read {}", dump.display()))?);
     Ok(Box::pin(async move {
         Running::start(&mut client)?.finish(&server.database.name).await?;

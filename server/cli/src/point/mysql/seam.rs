@@ -12,6 +12,7 @@ use std::{
 use super::{
     log_files::{LogFiles, Place},
     log_text::{Event, LogText, XaName},
+    names_table_of,
 };
 use crate::point::error::{Result, failed};
 
@@ -28,6 +29,10 @@ pub(super) struct Seam {
     pub(super) maybe_repeated: Changes,
     /// Statements after that place which name the database.
     mentions: BTreeSet<Place>,
+    /// The date and time of the last event that was read, in this machine's zone.
+    pub(super) last_time: String,
+    /// The file in which the server went on after that event.
+    pub(super) next_file: Option<String>,
 }
 
 #[derive(Debug)]
@@ -103,6 +108,7 @@ impl Search<'_> {
                     None => {}
                 }
             }
+            (pass.seam.last_time, pass.seam.next_file) = (text.time, text.next_file);
         }
         Ok(pass)
     }
@@ -132,13 +138,4 @@ impl Search<'_> {
             Event::File { .. } | Event::OldGtid | Event::Commit | Event::XaStart => {}
         }
     }
-}
-
-/// Grants name `shop.*`, and are no data.
-fn names_table_of(line: &str, schema: &str) -> bool {
-    line.match_indices(schema).any(|(at, _)| {
-        let table = line[at + schema.len()..].trim_start_matches('`').strip_prefix('.');
-        !line[..at].ends_with(|it: char| it.is_alphanumeric() || "_@/.".contains(it))
-            && table.is_some_and(|it| !it.starts_with('*'))
-    })
 }
