@@ -15,6 +15,7 @@ import threading
 import time
 import unittest
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
@@ -97,6 +98,25 @@ class Points(points.Points):
         print(f"{len(taken)} sets in {sum(attempts)} attempts, amid {len(moved(self.urls['bank']))} transactions;")
         print(f"pauses: median {statistics.median(pauses)} ms, longest {max(pauses)} ms")
 
+    @only_in_full
+    def test_a_leader_that_dies_during_the_pause_costs_an_attempt_and_no_commit(self):
+        self.begin("bank", "shop", "stock")
+        paused, killed = self.files / "paused", self.files / "killed"
+        waits = self.wrap("shop", "mariadb-dump", f"touch {paused}; until [ -e {killed} ]; do sleep 0.05; done")
+        with self.load():
+            leader = self.ask("cluster", "status")["leader"]
+            with ThreadPoolExecutor() as pool:
+                taken = pool.submit(self.take, "dump", waits, "--max-pause=5s")
+                wait_for("commits are paused", paused.exists)
+                self.nodes.kill(leader)
+                self.proceed()
+                killed.touch()
+            self.nodes.start(leader, self.folder / f"{leader}.toml")
+        folder, manifest = taken.result()
+        self.assertGreater(manifest["attempts"], 1)
+        self.restore_point(folder, copies := self.create_databases(self.spares, self.urls))
+        self.assert_agree(copies)
+
     def test_recoveries_to_a_point_agree_and_the_cluster_goes_on_with_them(self):
         self.begin(*PRODUCTS)
         cluster = self.take("create")[1]["cluster"]
@@ -157,14 +177,14 @@ class Points(points.Points):
 
     def test_a_copy_beside_its_original_leaves_that_alone(self):
         self.begin("shop", "stock")
-        trigger = "CREATE TRIGGER counts AFTER INSERT ON note FOR EACH ROW UPDATE {}counter SET notes = notes + 1"
+        trigger = "CREATE TRIGGER counts AFTER INSERT ON note FOR EACH ROW\nINSERT INTO {}`moved` VALUES (NEW.id)"
         collation = "SELECT @@collation_database"
         for name, url in self.urls.items():
             server = self.servers[PRODUCTS[name]]
             original, copy = url_of(server, name), {name: url_of(server, "beside")}
             sql(original, "CREATE DATABASE beside", f"ALTER DATABASE {name} COLLATE utf8mb4_bin")
             sql(url, f"INSERT INTO note VALUES ('{name}.note'), ('{name}.other')")
-            sql(original, trigger.format(f"{name}."))
+            sql(original, trigger.format(f"`{name}`."))
             self.assert_not_restored("the copy would use the original", self.take("dump")[0], copy)
             sql(original, "DROP TRIGGER counts", trigger.format(""), "ALTER DATABASE COLLATE utf8mb4_unicode_ci")
             folder, _ = self.take("dump")
@@ -240,6 +260,9 @@ class Points(points.Points):
         files = sorted(it for it in (self.files / "logs-shop").iterdir() if begin["file"] <= it.name <= end["file"])
         positions = [f"--start-position={begin['position']}", f"--stop-position={end['position']}"]
         client = ["mariadb", "--no-defaults", "--user=root", "--host=127.0.0.1", f"-P{self.spares['mariadb'].port}"]
+        # The server would refuse the old GTIDs.
+        sql(self.spares["mariadb"].url, "SET GLOBAL gtid_strict_mode = 0")
+        self.addCleanup(sql, self.spares["mariadb"].url, "SET GLOBAL gtid_strict_mode = 1")
         subprocess.run(client, input=subprocess.check_output(["mariadb-binlog", *positions, *files]), check=True)
         self.restore_point(folder, copies | shop, "--replayed=shop")
         self.assert_agree(copies | shop)

@@ -21,8 +21,8 @@ use crate::point::{
     report,
 };
 
-/// How a line with rows starts. The dump escapes line breaks in values.
-const DATA: [&str; 5] = ["INSERT INTO `", "INSERT  IGNORE INTO `", "INSERT IGNORE INTO `", "REPLACE INTO `", "--"];
+/// How a line with rows starts. The dump escapes line breaks in values. A line of a trigger may start so too.
+const ROWS: [&str; 4] = ["INSERT INTO `", "INSERT  IGNORE INTO `", "INSERT IGNORE INTO `", "REPLACE INTO `"];
 const SHOWN_BYTES: usize = 200;
 
 /// Triggers, routines and views keep the names that their authors wrote.
@@ -49,11 +49,15 @@ fn find_mention(lines: impl Iterator<Item = Result<Vec<u8>>>, former: &str) -> R
     let mut is_in_rows = false;
     for line in lines {
         let line = line?;
-        // MariaDB gives each further row a line of its own.
-        is_in_rows =
-            DATA.iter().any(|start| line.starts_with(start.as_bytes())) || is_in_rows && line.starts_with(b"(");
-        if !is_in_rows && names_table_of(&String::from_utf8_lossy(&line), former) {
-            return Ok(Some(String::from_utf8_lossy(&line).trim().to_owned()));
+        // MariaDB gives each row a line of its own.
+        if is_in_rows && line.starts_with(b"(") || line.starts_with(b"--") {
+            continue;
+        }
+        let line = String::from_utf8_lossy(&line);
+        is_in_rows = ROWS.iter().any(|start| line.starts_with(start));
+        let code = line.split_once(" VALUES").filter(|_| is_in_rows).map_or(&*line, |(code, _)| code);
+        if names_table_of(code, former) {
+            return Ok(Some(code.trim().to_owned()));
         }
     }
     Ok(None)
