@@ -27,6 +27,8 @@ use verdict_proto::v1::{
 const OPEN_AFTER_CALLS: u32 = 32;
 /// A stream without calls is closed after this time, so that an idle client sends no pings.
 const MAX_IDLE: Duration = Duration::from_secs(2);
+/// How long a report waits for another call to share its frame.
+const REPORT_DELAY: Duration = Duration::from_millis(10);
 /// A larger request is sent by itself, and delays no other.
 const MAX_REQUEST_BYTES: usize = 8 << 10;
 const MAX_FRAME_CALLS: usize = 256;
@@ -106,6 +108,8 @@ enum Stage {
 pub(super) struct OpenCall {
     stream: CallStream,
     id: u64,
+    /// Whether its frame leaves only with another call.
+    is_postponed: bool,
     reply: oneshot::Receiver<Result<Bytes, Status>>,
 }
 
@@ -123,9 +127,12 @@ impl Multiplexer {
         let (sender, reply) = oneshot::channel();
         state.waiting.insert(id, sender);
         state.unsent.calls.push(MultiplexedCall { id, method: M::METHOD.into(), request: request.into() });
-        state.wake_sender();
+        let is_postponed = M::METHOD == Method::ReportSettled;
+        if !is_postponed {
+            state.wake_sender();
+        }
         drop(state);
-        Some(OpenCall { stream, id, reply })
+        Some(OpenCall { stream, id, is_postponed, reply })
     }
 
     /// Records that a node has answered a single call and offers streams. Returns a new stream if it is time to run one.
@@ -239,7 +246,17 @@ impl CallStream {
 
 impl OpenCall {
     pub(super) async fn reply<R: Message + Default>(mut self) -> Result<Response<R>, Status> {
-        let body = (&mut self.reply).await.map_err(|_| Status::unavailable("the stream of calls has ended"))??;
+        let early = if self.is_postponed { timeout(REPORT_DELAY, &mut self.reply).await.ok() } else { None };
+        let reply = match early {
+            Some(reply) => reply,
+            None => {
+                if self.is_postponed {
+                    self.stream.0.lock().wake_sender();
+                }
+                (&mut self.reply).await
+            }
+        };
+        let body = reply.map_err(|_| Status::unavailable("the stream of calls has ended"))??;
         R::decode(body).map(Response::new).map_err(|error| Status::internal(error.to_string()))
     }
 }

@@ -8,7 +8,9 @@ use futures_util::{Stream, StreamExt as _, stream};
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::{Instant, timeout};
 
+use super::spare_followers::SpareFollowers;
 use super::types::TypeConfig;
+use crate::NodeId;
 
 type Append = AppendEntriesRequest<TypeConfig>;
 
@@ -16,21 +18,30 @@ type Append = AppendEntriesRequest<TypeConfig>;
 const NOTICE_DELAY: Duration = Duration::from_millis(20);
 
 /// Holds back an append without entries, and drops it if another one follows. The first is a probe, and does not wait.
+/// Nor does one to a follower that has just rested.
 ///
 /// What is sent is always the latest request taken from `appends`. That matters because openraft counts a reply towards the
 /// leader's lease from the time at which it handed out the latest request that the reply covers.
-pub(super) fn merge(appends: impl Stream<Item = Append> + Unpin) -> impl Stream<Item = Append> {
-    stream::unfold((appends.fuse(), true), |(mut appends, is_first)| async move {
-        let mut append = appends.next().await?;
-        let due = Instant::now() + NOTICE_DELAY;
-        while !is_first
-            && append.entries.is_empty()
-            && let Ok(Some(later)) = timeout(due.saturating_duration_since(Instant::now()), appends.next()).await
-        {
-            append = later;
-        }
-        Some((append, (appends, false)))
-    })
+pub(super) fn merge(
+    appends: impl Stream<Item = Append> + Unpin,
+    spare_followers: SpareFollowers,
+    to: NodeId,
+) -> impl Stream<Item = Append> {
+    stream::unfold(
+        (appends.fuse(), spare_followers, true),
+        move |(mut appends, spare_followers, is_first)| async move {
+            let may_wait = !is_first && !spare_followers.rest(to).await;
+            let mut append = appends.next().await?;
+            let due = Instant::now() + NOTICE_DELAY;
+            while may_wait
+                && append.entries.is_empty()
+                && let Ok(Some(later)) = timeout(due.saturating_duration_since(Instant::now()), appends.next()).await
+            {
+                append = later;
+            }
+            Some((append, (appends, spare_followers, false)))
+        },
+    )
 }
 
 #[cfg(all(test, not(madsim)))]
@@ -55,7 +66,7 @@ mod tests {
             let entries = has_entry.then(|| RaftEntry::new_blank(id)).into_iter().collect();
             Append { vote, prev_log_id: None, entries, leader_commit: Some(id) }
         });
-        let sent = merge(Box::pin(appends))
+        let sent = merge(Box::pin(appends), SpareFollowers::default(), NodeId(2))
             .map(|append| (append.leader_commit.map_or(0, |id| id.index), began.elapsed().as_millis()));
         assert_eq!(sent.collect::<Vec<_>>().await, [(0, 0), (1, 1), (5, 5), (9, 26), (100, 100), (101, 101)]);
     }

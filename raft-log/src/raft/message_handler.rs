@@ -113,11 +113,14 @@ pub(crate) async fn handle<M: StateMachine>(
             let reply = Box::pin(fetch::serve(running, request)).await;
             wire::encode(&reply.map_err(|e| MessageError::NotNow(e.to_string()))?)
         }
-        (MessageKind::ReadIndex, Some(running)) => match Box::pin(running.confirm_leadership()).await {
-            Ok(at) => wire::encode(&ReadIndexReply { at: Some(at) }),
-            Err(ReadError::Stopped { reason }) => return Err(MessageError::Stopped { reason }),
-            Err(_) => wire::encode(&ReadIndexReply { at: None }),
-        },
+        (MessageKind::ReadIndex, Some(running)) => {
+            running.spare_followers.wake();
+            match Box::pin(running.confirm_leadership()).await {
+                Ok(at) => wire::encode(&ReadIndexReply { at: Some(at) }),
+                Err(ReadError::Stopped { reason }) => return Err(MessageError::Stopped { reason }),
+                Err(_) => wire::encode(&ReadIndexReply { at: None }),
+            }
+        }
     };
     encoded.map_err(|e| MessageError::NotNow(format!("the reply could not be encoded: {e}")))
 }

@@ -43,6 +43,7 @@ pub(crate) mod section_files;
 mod section_repair;
 mod snapshot_receiver;
 mod snapshot_storage;
+mod spare_followers;
 mod start;
 pub(crate) mod state_machine;
 pub(crate) mod status;

@@ -27,6 +27,7 @@ use super::commit_notices;
 use super::hello::PeerLogs;
 use super::log_storage::LogStorage;
 use super::snapshot_storage::{SnapshotData, SnapshotStorage};
+use super::spare_followers::SpareFollowers;
 use super::state_machine::StateMachine;
 use super::types::{TypeConfig, Vote};
 use super::wire::{self, ChunkReply, OfferReply, SectionChunk, SnapshotOffer};
@@ -59,6 +60,7 @@ pub(crate) struct PeerClients<M> {
     pub(crate) store: LogStorage,
     pub(crate) snapshots: SnapshotStorage,
     pub(crate) peer_logs: PeerLogs,
+    pub(crate) spare_followers: SpareFollowers,
     /// The longest timeout of an append. It is then sent again, which is harmless.
     pub(crate) append_timeout: Duration,
     pub(crate) chunk_bytes: usize,
@@ -73,6 +75,7 @@ impl<M> Clone for PeerClients<M> {
             store: self.store.clone(),
             snapshots: self.snapshots.clone(),
             peer_logs: self.peer_logs.clone(),
+            spare_followers: self.spare_followers.clone(),
             append_timeout: self.append_timeout,
             chunk_bytes: self.chunk_bytes,
             machine: std::marker::PhantomData,
@@ -240,6 +243,8 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
         let body = wire::encode_append(&request, self.shared.store.flushed())
             .map_err(|e| RPCError::Network(NetworkError::new(&e)))?;
         let sent = Instant::now();
+        let end_of_log =
+            request.entries.last().map(|entry| entry.log_id).filter(|id| Some(*id) == self.shared.store.last());
         let reply = self.call(MessageKind::Append, body, self.append_timeout).await;
         let next = match &reply {
             Err(RPCError::Timeout(_)) => self.append_timeout * 2,
@@ -258,6 +263,9 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
         if let Some(up_to) = up_to {
             self.shared.peer_logs.record(self.to, up_to, request.vote.leader_id);
         }
+        if let Some(end) = end_of_log.filter(|end| up_to == Some(*end)) {
+            self.shared.spare_followers.record_reply(self.to, end.index, sent);
+        }
         Ok(reply)
     }
 
@@ -269,7 +277,8 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for PeerClient<M> {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        stream_append_sequential(self, Box::pin(commit_notices::merge(appends)), option)
+        let appends = commit_notices::merge(appends, self.shared.spare_followers.clone(), self.to);
+        stream_append_sequential(self, Box::pin(appends), option)
     }
 
     async fn vote(

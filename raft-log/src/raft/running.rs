@@ -18,6 +18,7 @@ use super::options::Options;
 use super::replica::Applied;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_storage::SnapshotStorage;
+use super::spare_followers::SpareFollowers;
 use super::state_machine::StateMachine;
 use super::status::list_members;
 use super::status_sender::StatusSender;
@@ -44,6 +45,7 @@ pub(crate) struct Running<M: StateMachine> {
     pub(crate) roster: Roster,
     pub(crate) folder: IdentityFile,
     pub(crate) peer_logs: PeerLogs,
+    pub(crate) spare_followers: SpareFollowers,
 }
 
 impl<M: StateMachine> Running<M> {
@@ -131,6 +133,11 @@ impl<M: StateMachine> Running<M> {
         if entry.len() > self.options.max_entry_bytes {
             return Err(ProposeError::TooLarge { size: entry.len(), limit: self.options.max_entry_bytes });
         }
+        let index = |applied: &Result<Applied, _>| applied.as_ref().ok().map(|applied| applied.position.index);
+        self.spare_followers.watch(self.write(term, entry), index).await
+    }
+
+    async fn write(&self, term: Option<u64>, entry: Bytes) -> Result<Applied, ProposeError> {
         let written = match term {
             None => Box::pin(self.raft.client_write(Body(entry))).await,
             Some(term) => {
@@ -182,6 +189,7 @@ impl<M: StateMachine> Running<M> {
         }
         let to = self.choose_successor(to)?;
         self.peer_logs.record_handover(before.term);
+        self.spare_followers.wake();
         if let Err(fatal) = self.raft.trigger().transfer_leader(to.0).await {
             return Err(TransferError::Stopped { reason: self.stop_reason(&fatal) });
         }

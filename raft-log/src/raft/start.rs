@@ -29,6 +29,7 @@ use super::running::{Raft, Running, publish_status};
 use super::section_files::SectionFiles;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_storage::SnapshotStorage;
+use super::spare_followers::SpareFollowers;
 use super::state_machine::StateMachine;
 use super::status_sender::StatusSender;
 use super::{check_quorum, compaction, early_election, heartbeats, retired, section_repair, upkeep};
@@ -238,12 +239,14 @@ async fn start_raft<M: StateMachine>(
     }
     let (progress_sender, progress) = watch::channel(Progress::default());
     let applier = Applier::new(machine, restored, gone, roster.clone(), snapshots.clone(), progress_sender);
+    let spare_followers = SpareFollowers::default();
     let network = PeerClients::<M> {
         node: options.node,
         link: Arc::clone(&link),
         store: store.clone(),
         snapshots: snapshots.clone(),
         peer_logs: peer_logs.clone(),
+        spare_followers: spare_followers.clone(),
         append_timeout: options.append_timeout,
         chunk_bytes: options.chunk_bytes,
         machine: std::marker::PhantomData,
@@ -272,6 +275,7 @@ async fn start_raft<M: StateMachine>(
         roster,
         folder,
         peer_logs,
+        spare_followers,
     })
 }
 

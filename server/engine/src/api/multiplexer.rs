@@ -17,16 +17,20 @@ use futures_util::{
     future::{AbortHandle, Abortable, BoxFuture, abortable},
     stream::FuturesUnordered,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep};
 use tonic::{Request, Response, Status, Streaming};
-use verdict_proto::v1::{CallFrame, MultiplexedCall, MultiplexedReply, ReplyFrame, multiplexer_server::Multiplexer};
+use verdict_proto::v1::{
+    CallFrame, MultiplexedCall, MultiplexedReply, ReplyFrame, ReportSettledRequest, multiplexer_server::Multiplexer,
+};
 
-use super::{MultiplexedCaller, Services};
+use super::{MultiplexedCaller, Services, routing::LeaderCall as _};
 
 /// Open calls of one stream, as many as of one connection.
 const MAX_CALLS: usize = 4_096;
 /// A frame takes no more replies once it has this many bytes.
 const FRAME_BYTES: usize = 64 << 10;
+/// How long the confirmation of a report waits for the reply to an open call. No work waits for it.
+const CONFIRMATION_DELAY: Duration = Duration::from_millis(20);
 
 /// Does for the calls in a stream what a layer around the services does for single calls.
 pub trait CallMonitor: Send + Sync {
@@ -69,6 +73,8 @@ impl Multiplexer for Service {
             running: FuturesUnordered::new(),
             open: BTreeMap::new(),
             replies: Vec::new(),
+            confirmations: Vec::new(),
+            confirmations_due: None,
             busy: None,
             is_welcomed: false,
         }))
@@ -84,6 +90,9 @@ struct Exchange {
     running: FuturesUnordered<Abortable<RunningCall>>,
     open: BTreeMap<u64, AbortHandle>,
     replies: Vec<MultiplexedReply>,
+    /// The replies to reports that have succeeded.
+    confirmations: Vec<MultiplexedReply>,
+    confirmations_due: Option<Pin<Box<Sleep>>>,
     /// Held while calls are open, so that a graceful stop waits for them.
     busy: Option<Box<dyn Send>>,
     is_welcomed: bool,
@@ -153,7 +162,21 @@ impl Exchange {
             self.open.remove(&id);
             let reply = encode_reply(id, self.calls.finish(method, began.elapsed(), reply));
             bytes += reply.body.len() + reply.message.len();
-            self.replies.push(reply);
+            let is_confirmation = method == ReportSettledRequest::METHOD && reply.code == 0;
+            if is_confirmation { &mut self.confirmations } else { &mut self.replies }.push(reply);
+        }
+    }
+
+    /// Lets confirmations share the frame of another reply, if one is to be expected.
+    fn release_confirmations(&mut self, context: &mut Context<'_>) {
+        if self.confirmations.is_empty() {
+            return;
+        }
+        let may_wait = self.replies.is_empty() && !self.open.is_empty() && self.confirmations.len() < MAX_CALLS;
+        let start_timer = || Box::pin(sleep(CONFIRMATION_DELAY));
+        if !may_wait || self.confirmations_due.get_or_insert_with(start_timer).poll_unpin(context).is_ready() {
+            self.replies.append(&mut self.confirmations);
+            self.confirmations_due = None;
         }
     }
 }
@@ -168,6 +191,7 @@ impl Stream for Exchange {
         }
         this.read_frames(context)?;
         this.collect_replies(context);
+        this.release_confirmations(context);
         if this.open.is_empty() {
             this.busy = None;
         } else {
