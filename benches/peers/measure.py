@@ -18,6 +18,7 @@ WARM_UP_SECONDS = {"rust": 2, "go": 2, "python": 2, "node": 20, "java": 40}
 SPARE_SECONDS = 90
 UNCHECKED = "Verdict, unchecked"
 UNNAMED = "Verdict without names"
+EARLIER = "Verdict, earlier"
 SAGA_SERVICES = ("first", "second", "third")
 
 
@@ -26,6 +27,8 @@ class Load:
     system: str
     work: str
     clients: int = 64
+    rate: int | None = None
+    """With this many operations a second, the load is open and has no clients."""
 
     @property
     def is_verdict(self) -> bool:
@@ -63,7 +66,8 @@ def measure(load: Load, verdict: Path, seconds: int) -> Sample:
         else:
             command = (prepare_sagas if load.is_saga else prepare_commits)(processes, load, verdict)
         warm_up = WARM_UP_SECONDS[load.language]
-        options = ["--clients", str(load.clients), "--warm-up", f"{warm_up}s", "--duration", f"{seconds}s"]
+        options = ["--rate", str(load.rate)] if load.rate else ["--clients", str(load.clients)]
+        options += ["--warm-up", f"{warm_up}s", "--duration", f"{seconds}s"]
         # Otherwise forced writes would wait for what the start and the previous system have left in the page cache.
         os.sync()
         # The margin allows for the driver's start.

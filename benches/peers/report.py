@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from html import escape
 from itertools import groupby
 
-from measure import Sample
+from measure import EARLIER, Sample
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,10 @@ def format_table(comparisons: list[Comparison]) -> str:
         goal = "" if each.goal is None else f"{each.goal:g}, {'met' if each.ratio >= each.goal else 'missed'}"
         cells = [each.title, *figures(each.verdict), each.peer.system, *figures(each.peer), each.format_ratio()]
         own, other = each.verdict.processor_ms, each.peer.processor_ms
-        cells += [f"{own / other:.2f}" if own and other else "", f"{each.verdict.servers_ms:.2f} ms", goal]
+        nodes = f"{each.verdict.servers_ms:.2f} ms"
+        if each.peer.system == EARLIER:
+            nodes += f", {each.verdict.servers_ms / each.peer.servers_ms:.2f} of the earlier"
+        cells += [f"{own / other:.2f}" if own and other else "", nodes, goal]
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
 

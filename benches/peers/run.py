@@ -8,7 +8,7 @@ from pathlib import Path
 
 import install
 from arguments import executable, output_file, positive
-from measure import UNCHECKED, UNNAMED, Load, Sample, measure
+from measure import EARLIER, UNCHECKED, UNNAMED, Load, Sample, measure
 from processes import Failure, isolate, progress, run_script
 from report import Comparison, Series, draw_plot, format_table
 
@@ -45,6 +45,7 @@ TITLES = {
     "streams": "participants on streams",
     "endpoints": "participants at endpoints",
     "votes-1": "votes brought along, one client",
+    "votes-500": "votes brought along, 500 a second",
     "sagas": "sagas of three empty steps, Node",
 }
 
@@ -78,6 +79,7 @@ PAIRS = [
     beside("streams", "etcd", 64, 2),
     beside("endpoints", "etcd", 64, 1.1),
     beside("votes-1", "etcd", 1, 1.3),
+    Pair("votes-500", Load("Verdict", "votes", rate=500), Load(EARLIER, "votes", rate=500)),
     beside("sagas", "DTM", 64),
     beside("sagas", "Restate", 64, 8),
 ]
@@ -87,6 +89,7 @@ def parse_arguments() -> tuple[argparse.Namespace, list[Pair]]:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
     add("--verdict", type=executable, required=True, metavar="BINARY", help="a release build of verdict")
+    add("--earlier", type=executable, metavar="BINARY", help="an earlier release, for the row votes-500")
     add("--rounds", type=positive, default=3, help="default: 3")
     add("--seconds", type=positive, default=20, help="length of a measurement after its warm-up; default: 20")
     add("--only", nargs="+", choices=TITLES, metavar="ROW", help=f"some of: {', '.join(TITLES)}")
@@ -99,6 +102,10 @@ def parse_arguments() -> tuple[argparse.Namespace, list[Pair]]:
     if has_rust and not arguments.verdict.with_name("verdict-bench-transfers").exists():
         parser.error("transfers in Rust need verdict-bench-transfers beside the binary")
     pairs = [pair for pair in PAIRS if pair.row in rows and pair.peer.system not in arguments.without]
+    if not arguments.earlier:
+        if "votes-500" in (arguments.only or ()):
+            parser.error("the row votes-500 needs --earlier")
+        pairs = [pair for pair in pairs if pair.peer.system != EARLIER]
     if not pairs:
         parser.error("--without leaves no row to measure")
     return arguments, pairs
@@ -126,14 +133,18 @@ def measure_again_if_peer_fails(load: Load, verdict: Path, seconds: int) -> Samp
         return measure(load, verdict, seconds)
 
 
-def measure_in_turns(pairs: list[Pair], verdict: Path, rounds: int, seconds: int) -> dict[Load, list[Sample]]:
+def measure_in_turns(
+    pairs: list[Pair], verdict: Path, earlier: Path, rounds: int, seconds: int
+) -> dict[Load, list[Sample]]:
     samples: dict[Load, list[Sample]] = {load: [] for pair in pairs for load in (pair.verdict, pair.peer)}
     for number in range(1, rounds + 1):
         # Every second round runs backwards, so that a machine that slows down favours no system.
         for load in list(samples)[:: 1 if number % 2 else -1]:
-            sample = measure_again_if_peer_fails(load, verdict, seconds)
+            sample = measure_again_if_peer_fails(load, earlier if load.system == EARLIER else verdict, seconds)
             samples[load].append(sample)
-            what = f"{load.system}, {load.work}, {load.clients} at a time"
+            what = f"{load.system}, {load.work}, " + (
+                f"{load.rate} a second" if load.rate else f"{load.clients} at a time"
+            )
             figures = f"{sample.rate:,.1f}/s, p99 {sample.p99_ms:,.1f} ms"
             figures += f", processor {sample.processor_ms:.2f} ms" if sample.processor_ms else ""
             progress(f"round {number} of {rounds}: {what}: {figures}")
@@ -144,7 +155,7 @@ def main() -> None:
     arguments, pairs = parse_arguments()
     isolate(lambda: install_peers(pairs))
     rounds, seconds = arguments.rounds, arguments.seconds
-    samples = measure_in_turns(pairs, arguments.verdict, rounds, seconds)
+    samples = measure_in_turns(pairs, arguments.verdict, arguments.earlier, rounds, seconds)
     series = {load: Series.of(load.system, each) for load, each in samples.items()}
     results = [
         Comparison(pair.row, TITLES[pair.row], series[pair.verdict], series[pair.peer], pair.goal) for pair in pairs
