@@ -170,15 +170,20 @@ func (t *Tx) prepare(ctx context.Context) {
 	ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	defer cancel()
 	var others sync.WaitGroup
+	var inPostgres []*localBranch
 	for _, b := range t.local {
-		if !b.pool.IsPostgres {
-			others.Go(func() { b.Check(ctx, interruptible); b.Prepare(ctx) })
+		if b.pool.IsPostgres {
+			inPostgres = append(inPostgres, b)
+		} else {
+			others.Go(func() { b.CheckAndPrepare(ctx, interruptible) })
 		}
 	}
 	// Deferred triggers may lock rows, so they run in the order of the branches. Otherwise two transactions could wait
 	// for each other in two databases, and neither database would see a deadlock.
-	for _, b := range t.local {
-		if b.pool.IsPostgres {
+	for i, b := range inPostgres {
+		if i == len(inPostgres)-1 {
+			b.CheckAndPrepare(ctx, interruptible)
+		} else {
 			b.Check(ctx, interruptible)
 			others.Go(func() { b.Prepare(ctx) })
 		}

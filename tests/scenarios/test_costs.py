@@ -26,15 +26,15 @@ FIGURES = (
     "step: statements",
 )
 BOUNDS = {
-    "python": (3, 6, 2, 4, 6),
+    "python": (2, 7, 2, 4, 6),
     # Two branches in PostgreSQL, on new connections of asyncpg.
     "asyncio": (14, 16, 0, 4, 6),
-    "typescript": (3, 6, 2, 2, 6),
+    "typescript": (2, 7, 2, 2, 6),
     # With the reset of the session, which runs in the background.
-    "rust": (4, 8, 2, 5, 16),
+    "rust": (3, 10, 2, 5, 16),
     # Its driver has no pool, so a step includes a login.
-    "java": (3, 6, 2, 8, 10),
-    "go": (3, 6, 2, 3, 8),
+    "java": (2, 7, 2, 8, 10),
+    "go": (2, 7, 2, 3, 8),
 }
 COMMAND_COMPLETE = re.compile(rb"C\0\0\0.[A-Z][A-Z \d]+\0", re.S)
 
@@ -64,6 +64,7 @@ def begin_transfer(books, driver, name, second="shop", **urls):
             "resource": each,
             "url": urls.get(each, books[each].proxied_url),
             "sql": f"UPDATE account SET balance = balance + 1 WHERE id = {n}",
+            "keeps_pool": True,
         }
         for n, each in enumerate(resources)
     ]

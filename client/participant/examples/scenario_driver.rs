@@ -1,7 +1,7 @@
 //! The Rust driver of the scenarios that all SDKs run. `tests/scenarios/README.md` describes its protocol.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     env,
     error::Error,
     fmt, io,
@@ -15,6 +15,7 @@ use std::{
 };
 
 use mysql_async::prelude::Queryable;
+use parking_lot::Mutex;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -76,13 +77,27 @@ struct Work {
     sql: String,
     #[serde(default)]
     serializable: bool,
+    #[serde(default)]
+    keeps_pool: bool,
 }
 
 impl Work {
+    async fn open_postgres(&self, verdict: &Verdict, resource: ResourceName) -> Result<Postgres, WorkError> {
+        static KEPT: Mutex<BTreeMap<String, Postgres>> = Mutex::new(BTreeMap::new());
+        if let Some(kept) = KEPT.lock().get(&self.url) {
+            return Ok(kept.clone());
+        }
+        let database = Postgres::open(verdict, resource, postgres::pool(&self.url, 2)?).await?;
+        if self.keeps_pool {
+            KEPT.lock().insert(self.url.clone(), database.clone());
+        }
+        Ok(database)
+    }
+
     async fn run(&self, verdict: &Verdict, transaction: &mut Transaction, sql: String) -> Result<OpenPool, WorkError> {
         let resource = ResourceName::try_from(self.resource.as_str())?;
         if self.url.starts_with("postgres") {
-            let database = Postgres::open(verdict, resource, postgres::pool(&self.url, 2)?).await?;
+            let database = self.open_postgres(verdict, resource).await?;
             let session = database.enlist(transaction).await?;
             let connection = session.connection().await?;
             if self.serializable {

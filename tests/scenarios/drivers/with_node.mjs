@@ -53,6 +53,8 @@ async function openDatabase(resource, url) {
     : verdict.MysqlResource.open(client, resource, require("mysql2/promise").createPool(url));
 }
 
+const keptDatabases = new Map();
+
 const application = {
   async serve({ database, json, bytes }) {
     const table = await verdict.BranchTable.open(postgresPool(database), steps);
@@ -87,8 +89,9 @@ const application = {
   },
   async transfer({ key, work }) {
     this.transaction = key ? await client.beginOnce(key) : client.transaction();
-    for (const { resource, url, sql } of work) {
-      const database = await openDatabase(resource, url);
+    for (const { resource, url, sql, keeps_pool: keepsPool } of work) {
+      const database = keptDatabases.get(url) ?? (await openDatabase(resource, url));
+      if (keepsPool) keptDatabases.set(url, database);
       await (await database.enlist(this.transaction)).query(sql);
     }
     return { xid: this.transaction.xid };

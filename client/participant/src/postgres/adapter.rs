@@ -1,11 +1,17 @@
 //! Sessions with tokio-postgres.
 
-use std::{fmt, ops::Deref, sync::Arc};
+use std::{
+    fmt,
+    ops::Deref,
+    pin::pin,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 use deadpool::managed::Manager as _;
 use deadpool_postgres::{ClientWrapper, Pool, PoolError};
+use futures_util::TryStreamExt as _;
 use tokio::sync::MappedMutexGuard;
-use tokio_postgres::{Client, Error, SimpleQueryRow, error::DbError};
+use tokio_postgres::{Client, Error, SimpleQueryMessage, SimpleQueryRow, ToStatement, error::DbError, types::ToSql};
 
 use super::{PostgresError, database::query_rows, lease::Lease};
 use crate::driver::{
@@ -29,6 +35,49 @@ impl XaSession {
     pub async fn connection(&self) -> Result<XaConnection<'_>, PostgresError> {
         let ended = || PostgresError::SessionEnded { resource: self.0.resource().clone() };
         self.0.connection().await.map(XaConnection).ok_or_else(ended)
+    }
+}
+
+/// These stand for the methods of [`Client`], and notice changed rows. That saves the commit a round trip.
+impl XaConnection<'_> {
+    /// As [`Client::execute`].
+    ///
+    /// # Errors
+    /// Those of the driver.
+    pub async fn execute<T>(&self, statement: &T, params: &[&(dyn ToSql + Sync)]) -> Result<u64, Error>
+    where
+        T: ?Sized + ToStatement,
+    {
+        let mut rows = pin!(self.0.query_raw(statement, params.iter().copied()).await?);
+        let mut returned = 0;
+        while rows.try_next().await?.is_some() {
+            returned += 1;
+        }
+        let count = rows.rows_affected().unwrap_or(0);
+        self.notice_count(count, returned);
+        Ok(count)
+    }
+
+    /// As [`Client::batch_execute`].
+    ///
+    /// # Errors
+    /// Those of the driver.
+    pub async fn batch_execute(&self, query: &str) -> Result<(), Error> {
+        let mut messages = pin!(self.0.simple_query_raw(query).await?);
+        let mut returned = 0;
+        while let Some(message) = messages.try_next().await? {
+            match message {
+                SimpleQueryMessage::Row(_) => returned += 1,
+                SimpleQueryMessage::CommandComplete(count) => self.notice_count(count, std::mem::take(&mut returned)),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// The driver shows a statement's count of rows, and not its kind. A query counts the rows that it returns.
+    fn notice_count(&self, count: u64, returned: u64) {
+        self.0.has_written.fetch_or(count > returned, Relaxed);
     }
 }
 
@@ -88,6 +137,25 @@ impl Pooled for Lease {
         self.is_clean()
     }
 
+    fn has_written(&self) -> bool {
+        self.has_written.load(Relaxed)
+    }
+
+    async fn rows_up_to_error(&mut self, statements: &str) -> (Vec<Row>, Result<(), Error>) {
+        let mut rows = Vec::new();
+        let read = async {
+            let mut messages = pin!(self.simple_query_raw(statements).await?);
+            while let Some(message) = messages.try_next().await? {
+                if let SimpleQueryMessage::Row(row) = message {
+                    rows.push(copy(&row));
+                }
+            }
+            Ok(())
+        };
+        let result = read.await;
+        (rows, result)
+    }
+
     fn mark_prepared(&mut self) {
         self.record_prepared();
     }
@@ -125,8 +193,11 @@ impl Connection for ClientWrapper {
 }
 
 async fn text_rows(client: &Client, statements: &str) -> Result<Vec<Row>, Error> {
-    let copy = |row: &SimpleQueryRow| Row((0..row.len()).map(|column| row.get(column).map(Vec::from)).collect());
     Ok(query_rows(client, statements).await?.iter().map(copy).collect())
+}
+
+fn copy(row: &SimpleQueryRow) -> Row {
+    Row((0..row.len()).map(|column| row.get(column).map(Vec::from)).collect())
 }
 
 impl DriverError for Error {

@@ -18,6 +18,8 @@ pub(super) struct Lease {
     /// `None` only in `drop`.
     connection: Option<Object>,
     clean: AtomicBool,
+    /// Whether the application was seen to change rows.
+    pub(super) has_written: AtomicBool,
     /// For an application's own statements: what resets the connection before it returns to the pool.
     reset: Option<&'static str>,
 }
@@ -41,7 +43,7 @@ impl Lease {
     }
 
     fn of(connection: Object, reset: Option<&'static str>) -> Self {
-        Self { connection: Some(connection), clean: AtomicBool::new(false), reset }
+        Self { connection: Some(connection), clean: AtomicBool::new(false), has_written: AtomicBool::new(false), reset }
     }
 
     /// Returns the connection to the pool without the settings, roles, locks and temporary tables of its last user.

@@ -51,11 +51,17 @@ impl LocationCheck {
         (transaction.names_branches() && self.has_agent_in_nodes.load(Relaxed)).then(|| transaction.next_branch().xid)
     }
 
+    /// Whether the cluster need not be asked.
+    pub(crate) fn is_trusted(&self, location: &Location) -> bool {
+        let is_valid = |again: &Option<Instant>| again.is_none_or(|again| Instant::now() < again);
+        self.answers.lock().iter().any(|(known, again)| known == location && is_valid(again))
+    }
+
     pub(crate) async fn check(&self, location: &Location) -> Result<(), LocationError> {
-        let earlier = self.answers.lock().iter().find(|(known, _)| known == location).map(|(_, again)| *again);
-        if earlier.is_some_and(|again| again.is_none_or(|again| Instant::now() < again)) {
+        if self.is_trusted(location) {
             return Ok(());
         }
+        let was_allowed = self.answers.lock().iter().any(|(known, _)| known == location);
         let ask_again = match self.verdict.check_database(&self.resource, &location.database, &location.server).await {
             Ok(DatabaseCheck::Same) => {
                 self.has_agent_in_nodes.store(true, Relaxed);
@@ -63,13 +69,13 @@ impl LocationCheck {
             }
             Ok(DatabaseCheck::Mismatch(text)) => return Err(LocationError::Mismatch(text)),
             Ok(DatabaseCheck::Unchecked(why)) => {
-                if earlier.is_none() {
+                if !was_allowed {
                     tracing::warn!(resource = %self.resource, %location, why, "could not check the connection's database");
                 }
                 Some(Instant::now() + ASK_AGAIN)
             }
             // An outage of the cluster should not stop work that it has allowed before.
-            Err(_) if earlier.is_some() => Some(Instant::now() + ASK_AGAIN),
+            Err(_) if was_allowed => Some(Instant::now() + ASK_AGAIN),
             Err(error) => return Err(LocationError::Cluster(ClusterError::Unreachable(error))),
         };
         let mut answers = self.answers.lock();

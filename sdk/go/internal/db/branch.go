@@ -92,7 +92,7 @@ func (p *Pool) Begin(ctx context.Context, name Name, options sql.TxOptions, veri
 			return err
 		}
 		if p.IsPostgres {
-			b.protocol = &postgresBranch{Session: s, pool: p, gid: name.gid(), name: name}
+			b.protocol = &postgresBranch{Session: s, pool: p, gid: name.gid(), name: name, location: location}
 		} else {
 			b.protocol = &mysqlBranch{
 				Session: s, pool: p, key: name.xaKey(), location: location, isReadOnly: options.ReadOnly, isNamed: name.IsShown,
@@ -123,12 +123,28 @@ func (b *Branch) Check(ctx, interruptible context.Context) {
 	}
 }
 
+// CheckAndPrepare is Check and Prepare. It takes one message if the branch was seen to write to PostgreSQL.
+func (b *Branch) CheckAndPrepare(ctx, interruptible context.Context) {
+	if postgres, ok := b.protocol.(*postgresBranch); ok && b.session.Seal() == nil {
+		if evidence, err := postgres.checkAndPrepare(interruptible); err != errWrongAssumption {
+			b.recordVote(ctx, pb.Vote_PREPARED, evidence, err)
+			return
+		}
+	}
+	b.Check(ctx, interruptible)
+	b.Prepare(ctx)
+}
+
 // Prepare follows Check. A branch without writes stays open, because its commit would free locks and send notifications.
 func (b *Branch) Prepare(ctx context.Context) {
 	if b.Vote != nil {
 		return
 	}
 	vote, evidence, err := b.protocol.prepare(ctx)
+	b.recordVote(ctx, vote, evidence, err)
+}
+
+func (b *Branch) recordVote(ctx context.Context, vote pb.Vote, evidence string, err error) {
 	b.Vote = &pb.Branch{Number: b.name.Number, Resource: b.name.Resource, Vote: vote}
 	if err != nil {
 		isRolledBack := b.refuse(ctx, err)

@@ -3,6 +3,7 @@ package db
 import (
 	"fmt"
 	"sync"
+	"sync/atomic"
 
 	"verdict/internal/sqltext"
 )
@@ -16,6 +17,8 @@ type guard struct {
 	mu       sync.Mutex
 	isSealed bool
 	fault    error
+	// Whether a statement was seen to change rows.
+	hasWritten atomic.Bool
 }
 
 // fail records the first fault, unless that is nil. It returns why no statement may run, if there is a reason.
@@ -40,6 +43,20 @@ func (g *guard) admit(sql string) error {
 		return g.refuse("a statement such as BEGIN, COMMIT or ROLLBACK")
 	}
 	return g.fail(nil)
+}
+
+// noticeChange takes the number of rows that the driver has reported for a statement.
+func (g *guard) noticeChange(sql string, rows int64) {
+	if g.isPostgres && rows > 0 && sqltext.IsWrite(sql) {
+		g.hasWritten.Store(true)
+	}
+}
+
+// noticeQuery is for a statement whose result only the application sees.
+func (g *guard) noticeQuery(sql string) {
+	if g.isPostgres && sqltext.AlwaysInserts(sql) {
+		g.hasWritten.Store(true)
+	}
 }
 
 // observe passes a statement's error on. After a conflict MySQL has rolled back, and its later errors do not show why.

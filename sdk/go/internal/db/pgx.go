@@ -93,6 +93,13 @@ func (b *Branch) WasEndedByApplication(ctx context.Context) bool {
 	return err == nil && locks == nil
 }
 
+func (s *pgxSession) afterWrite() *pgconn.PgConn {
+	if !s.guard.hasWritten.Load() {
+		return nil
+	}
+	return s.conn.Conn().PgConn()
+}
+
 func (s *pgxSession) connection() any { return s.conn.Conn() }
 
 type guardedTx struct {
@@ -130,13 +137,16 @@ func (t *guardedTx) Exec(ctx context.Context, sql string, args ...any) (pgconn.C
 	if err := t.session.guard.admit(sql); err != nil {
 		return pgconn.CommandTag{}, err
 	}
-	return t.Tx.Exec(ctx, sql, args...)
+	tag, err := t.Tx.Exec(ctx, sql, args...)
+	t.session.guard.noticeChange(tag.String(), tag.RowsAffected())
+	return tag, err
 }
 
 func (t *guardedTx) Query(ctx context.Context, sql string, args ...any) (pgx.Rows, error) {
 	if err := t.session.guard.admit(sql); err != nil {
 		return pgx.FailedBatchResults(&pgx.Batch{}, err).Query()
 	}
+	t.session.guard.noticeQuery(sql)
 	return t.Tx.Query(ctx, sql, args...)
 }
 
@@ -144,6 +154,7 @@ func (t *guardedTx) QueryRow(ctx context.Context, sql string, args ...any) pgx.R
 	if err := t.session.guard.admit(sql); err != nil {
 		return pgx.FailedBatchResults(&pgx.Batch{}, err).QueryRow()
 	}
+	t.session.guard.noticeQuery(sql)
 	return t.Tx.QueryRow(ctx, sql, args...)
 }
 
@@ -158,6 +169,7 @@ func (t *guardedTx) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchRe
 	err := t.session.guard.admit("")
 	for _, query := range batch.QueuedQueries {
 		err = t.session.guard.admit(query.SQL)
+		t.session.guard.noticeQuery(query.SQL)
 	}
 	if err != nil {
 		return pgx.FailedBatchResults(batch, err)
@@ -169,7 +181,9 @@ func (t *guardedTx) CopyFrom(ctx context.Context, table pgx.Identifier, columns 
 	if err := t.session.guard.admit(""); err != nil {
 		return 0, err
 	}
-	return t.Tx.CopyFrom(ctx, table, columns, rows)
+	count, err := t.Tx.CopyFrom(ctx, table, columns, rows)
+	t.session.guard.noticeChange("INSERT", count)
+	return count, err
 }
 
 func (t *guardedTx) Conn() *pgx.Conn {

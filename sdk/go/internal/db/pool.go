@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"weak"
 
 	"github.com/jackc/pgx/v5"
@@ -62,8 +63,10 @@ type Pool struct {
 	acquire func(context.Context) (Session, error)
 	native  any
 
-	locations  cache[any, Location]
-	identities cache[string, string]
+	locations cache[any, Location]
+	// By the microsecond of their start.
+	servers    cache[string, knownServer]
+	lastServer atomic.Pointer[knownServer]
 	// The databases in which verdict_branches exists.
 	tables cache[string, bool]
 	// The connections beneath a wrapper of the driver.

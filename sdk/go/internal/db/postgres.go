@@ -14,7 +14,10 @@ const (
 	// Aurora refuses pg_current_wal_lsn() unless wal_level is logical.
 	selectIdentity = `SELECT (SELECT system_identifier FROM pg_control_system()), CASE WHEN to_regproc('aurora_version') IS NULL
 		THEN ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8
-		WHEN NOT pg_is_in_recovery() THEN (SELECT timeline_id::int8 FROM pg_control_checkpoint()) END`
+		WHEN NOT pg_is_in_recovery() THEN (SELECT timeline_id::int8 FROM pg_control_checkpoint()) END, ` + startedAt
+	// Only the role that prepares a transaction can end it. So the session returns to its login role, which the cluster
+	// also uses. Deferred triggers run before that, as the role that did the work.
+	endWork = "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE"
 	// The position in the log, and the server's start. After a failover, they show whether the branch is kept.
 	position = "CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL " +
 		"AND to_regproc('aurora_version') IS NULL THEN concat(pg_current_wal_insert_lsn() - '0/0', '-', " +
@@ -38,9 +41,10 @@ func (n Name) gid() string {
 
 type postgresBranch struct {
 	Session
-	pool *Pool
-	gid  string
-	name Name
+	pool     *Pool
+	gid      string
+	name     Name
+	location Location
 	// PostgreSQL's number of the transaction, if it has written, and the server's system, timeline and position.
 	number, identity string
 	hasRolledBack    bool
@@ -64,9 +68,7 @@ func (b *postgresBranch) begin(ctx context.Context, modes string) (any, error) {
 }
 
 func (b *postgresBranch) check(ctx context.Context) error {
-	// Only the role that prepares a transaction can end it. So the session returns to its login role, which the cluster
-	// also uses. Deferred triggers run before that, as the role that did the work.
-	state, err := b.Run(ctx, "SET CONSTRAINTS ALL IMMEDIATE", "SET LOCAL SESSION AUTHORIZATION DEFAULT", "SET LOCAL ROLE NONE", selectState)
+	state, err := b.Run(ctx, endWork, selectState)
 	if err != nil {
 		return err
 	}
@@ -83,15 +85,24 @@ func (b *postgresBranch) check(ctx context.Context) error {
 			return err
 		}
 	}
-	// It does not change while a server takes writes.
-	b.identity, err = b.pool.identities.get(state.Text(0, 2), func() (string, error) {
+	server, err := b.pool.servers.get(state.Text(0, 2), func() (knownServer, error) {
 		rows, err := b.Run(ctx, selectIdentity)
-		return rows.Text(0, 0) + "/" + rows.Text(0, 1), err
+		return knownServer{startedAt: rows.Text(0, 2), identity: rows.Text(0, 0) + "/" + rows.Text(0, 1)}, err
 	})
-	if at := state.Text(0, 3); at != "" && b.name.SendsOrigin {
+	if err != nil {
+		return err
+	}
+	at := state.Text(0, 3)
+	if b.identity = server.identity; at != "" && b.name.SendsOrigin {
 		b.identity += "+" + at
 	}
-	return err
+	// After a write to a foreign table alone, no position was read.
+	if state.Text(0, 1) != "" {
+		_, server.startedMs, _ = strings.Cut(at, "-")
+		server.location = b.location
+		b.pool.lastServer.Store(&server)
+	}
+	return nil
 }
 
 func (b *postgresBranch) prepare(ctx context.Context) (pb.Vote, string, error) {
@@ -99,12 +110,16 @@ func (b *postgresBranch) prepare(ctx context.Context) (pb.Vote, string, error) {
 		return pb.Vote_READ_ONLY, "", nil
 	}
 	_, err := b.Run(ctx, "PREPARE TRANSACTION "+b.gid)
+	return pb.Vote_PREPARED, b.number + "@" + b.identity, b.judgePrepare(err)
+}
+
+func (b *postgresBranch) judgePrepare(err error) error {
 	// A further statement could wait for a pooler's connection, and keep the other branches prepared meanwhile.
 	b.hasRolledBack = hasState(err, "0A000", "40001", "53200", "55000")
 	if hasState(err, "55000") {
-		err = fmt.Errorf("%w: check max_prepared_transactions", err)
+		return fmt.Errorf("%w: check max_prepared_transactions", err)
 	}
-	return pb.Vote_PREPARED, b.number + "@" + b.identity, err
+	return err
 }
 
 func (b *postgresBranch) isReusable() bool { return true }

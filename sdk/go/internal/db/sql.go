@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 )
 
 // FromSQL returns a pool whose transactions are a *sql.Tx.
@@ -123,6 +124,13 @@ func (s *sqlSession) Release(isClean bool) {
 	} else {
 		s.raw.discard()
 	}
+}
+
+func (s *sqlSession) afterWrite() *pgconn.PgConn {
+	if direct, ok := s.raw.rawConn.(interface{ Conn() *pgx.Conn }); ok && s.guard.hasWritten.Load() {
+		return direct.Conn().PgConn()
+	}
+	return nil
 }
 
 func (s *sqlSession) connection() any { return s.raw.rawConn }

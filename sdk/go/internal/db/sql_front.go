@@ -43,18 +43,21 @@ func (c *frontConn) PrepareContext(ctx context.Context, query string) (driver.St
 	s := c.session
 	stmt, err := watched(s, query, func() (driver.Stmt, error) { return s.raw.PrepareContext(ctx, query) })
 	if raw, ok := stmt.(rawStmt); ok && err == nil {
-		return frontStmt{raw, &s.guard}, nil
+		return frontStmt{raw, &s.guard, query}, nil
 	}
 	return stmt, err
 }
 
 func (c *frontConn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
 	s := c.session
-	return watched(s, query, func() (driver.Result, error) { return s.raw.ExecContext(ctx, query, args) })
+	result, err := watched(s, query, func() (driver.Result, error) { return s.raw.ExecContext(ctx, query, args) })
+	s.guard.noticeResult(query, result, err)
+	return result, err
 }
 
 func (c *frontConn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
 	s := c.session
+	s.guard.noticeQuery(query)
 	return watched(s, query, func() (driver.Rows, error) { return s.raw.QueryContext(ctx, query, args) })
 }
 
@@ -72,14 +75,25 @@ type rawStmt interface {
 type frontStmt struct {
 	rawStmt
 	guard *guard
+	query string
 }
 
 func (s frontStmt) ExecContext(ctx context.Context, args []driver.NamedValue) (driver.Result, error) {
-	return guarded(s.guard, "", func() (driver.Result, error) { return s.rawStmt.ExecContext(ctx, args) })
+	result, err := guarded(s.guard, "", func() (driver.Result, error) { return s.rawStmt.ExecContext(ctx, args) })
+	s.guard.noticeResult(s.query, result, err)
+	return result, err
 }
 
 func (s frontStmt) QueryContext(ctx context.Context, args []driver.NamedValue) (driver.Rows, error) {
+	s.guard.noticeQuery(s.query)
 	return guarded(s.guard, "", func() (driver.Rows, error) { return s.rawStmt.QueryContext(ctx, args) })
+}
+
+func (g *guard) noticeResult(query string, result driver.Result, err error) {
+	if err == nil {
+		rows, _ := result.RowsAffected()
+		g.noticeChange(query, rows)
+	}
 }
 
 // catchPanic turns a panic into a fault. If one passed through a query, database/sql would keep a lock that the rollback needs.

@@ -14,6 +14,7 @@ var (
 	// MariaDB and MySQL run what is within such a comment.
 	versionComment = regexp.MustCompile(`^/\*M?!\d*`)
 	dataVerbs      = []string{"select", "insert", "update", "delete", "replace", "with", "("}
+	writeVerbs     = []string{"insert", "update", "delete", "merge"}
 )
 
 // ControlsTransaction reads backslashes as the server does by default.
@@ -45,6 +46,26 @@ func ControlsTransaction(sql string, isPostgres bool) bool {
 		}
 	}
 	return false
+}
+
+// IsWrite reports whether a text of PostgreSQL begins with INSERT, UPDATE, DELETE or MERGE.
+func IsWrite(sql string) bool {
+	s := scanner{rest: sql, isPostgres: true}
+	return slices.Contains(writeVerbs, s.next())
+}
+
+// AlwaysInserts reports whether a text of PostgreSQL is an INSERT that adds rows unless it fails.
+func AlwaysInserts(sql string) bool {
+	s := scanner{rest: sql, isPostgres: true}
+	if s.next() != "insert" {
+		return false
+	}
+	for token := s.next(); token != ""; token = s.next() {
+		if token == "select" || token == "table" || token == "conflict" {
+			return false
+		}
+	}
+	return true
 }
 
 // FindCall reports whether a text of MariaDB or MySQL has a CALL, an EXECUTE or a compound statement, in which a handler can hide a

@@ -8,7 +8,7 @@
 
 import { setImmediate } from "node:timers/promises";
 import { CommandTap } from "../adapters/drivers/mysql2.js";
-import { failPgStream } from "../adapters/drivers/pg.js";
+import { failPgStream, hasChangedRows } from "../adapters/drivers/pg.js";
 import { type Awaitable, NeededCalls } from "../core/awaited.js";
 import { messageOf } from "../core/report.js";
 import { hasMethod } from "../core/shapes.js";
@@ -49,6 +49,8 @@ export class Guard<Connection extends object> {
   cause: unknown;
   /** The error of the last statement that has failed. */
   lastError: unknown;
+  /** Whether PostgreSQL has reported changed rows since the transaction began. */
+  hasWritten = false;
   readonly #raw: Methods;
   readonly #dialect: Dialect;
   readonly #tap: CommandTap | undefined;
@@ -187,7 +189,9 @@ export class Guard<Connection extends object> {
     const running = this.#run(method, values);
     this.#running.add(running);
     try {
-      return await running;
+      const result = await running;
+      this.hasWritten ||= hasChangedRows(result);
+      return result;
     } catch (error) {
       explainImplicitCommit(error);
       this.lastError = error;
@@ -266,7 +270,7 @@ export class Guard<Connection extends object> {
   }
 
   #restartWith(settings: string[]): Promise<unknown> {
-    this.#settings = settings;
+    [this.#settings, this.hasWritten] = [settings, false];
     const restarted = this.restart!(settings);
     this.#restarting = restarted.then(undefined, (error: unknown) => {
       this.#fault ??= `the branch could not begin anew: ${messageOf(error)}`;

@@ -6,6 +6,7 @@ pub(crate) mod evidence;
 pub(crate) mod gid;
 pub(crate) mod mark;
 mod roles;
+mod server;
 mod session;
 pub(crate) mod session_name;
 pub(crate) mod statements;
@@ -21,7 +22,7 @@ use verdict_client::{CallError, Verdict};
 use verdict_types::{ClusterId, ResourceName};
 
 pub use self::{errors::server_error, session::SessionBranch};
-use super::{Connection, DriverError, ServerError, async_trait};
+use super::{Connection, DriverError, Row, ServerError, async_trait};
 use crate::xa::{CheckResult, ClusterError, LocationCheck, LocationError, cluster_for, find_error};
 
 /// A driver's pool.
@@ -59,6 +60,16 @@ pub trait Pooled: Connection + 'static {
     /// Tells the driver that a transaction has begun.
     async fn enter_branch(&mut self) -> Result<(), Self::Error> {
         Ok(())
+    }
+
+    /// Whether the driver has reported changed rows since the connection was taken.
+    fn has_written(&self) -> bool {
+        false
+    }
+
+    /// Like `rows`, and also returns the rows before an error if the driver can.
+    async fn rows_up_to_error(&mut self, statements: &str) -> (Vec<Row>, Result<(), Self::Error>) {
+        self.rows(statements).await.map_or_else(|error| (Vec::new(), Err(error)), |rows| (rows, Ok(())))
     }
 
     fn mark_prepared(&mut self) {}
@@ -101,7 +112,7 @@ pub struct Resource<D> {
     pub(crate) cluster: ClusterId,
     pub(crate) driver: D,
     /// The server on which the last branch was prepared.
-    server: Arc<Mutex<Option<session::Server>>>,
+    server: Arc<Mutex<Option<Arc<server::Server>>>>,
     locations: Arc<LocationCheck>,
     /// The `application_name` that the last branch has found.
     own_name: Arc<Mutex<String>>,

@@ -27,6 +27,11 @@ impl Turn {
         }
     }
 
+    /// Whether no branch waits for this turn.
+    pub(crate) fn is_last(&self) -> bool {
+        PENDING.lock().range((self.0, self.1)..=(self.0, BranchNumber::MAX)).nth(1).is_none()
+    }
+
     fn earlier(&self) -> Option<watch::Receiver<()>> {
         PENDING.lock().range((self.0, 0)..(self.0, self.1)).next_back().map(|(_, turn)| turn.subscribe())
     }

@@ -29,6 +29,8 @@ from ._internals import Internals, missing
 
 # asyncio needs some turns of its loop to close a generator that was dropped.
 _STREAM_CHECKS, _STREAM_CHECK_SECONDS = 50, 0.01
+_LIBPQ_IN_TRANSACTION = 2
+_WRITES = ("INSERT", "UPDATE", "DELETE", "MERGE")
 _OPEN_STREAM = "an open `stream()` or `copy()` blocked the connection, which is closed now: finish it before the commit"
 
 
@@ -43,6 +45,7 @@ _EXCHANGE = Internals("psycopg", "3.2 to 3.3", _probe_exchange)
 
 class Psycopg(Driver):
     can_prepare = True
+    _is_plain: bool | None = None
 
     def __init__(self, raw: Any):
         super().__init__(raw)
@@ -97,8 +100,9 @@ class Psycopg(Driver):
         return result
 
     def skips_cursor(self) -> bool:
-        is_plain = is_unchanged(self.raw.cursor_factory) and not self.raw.pgconn.pipeline_status
-        return is_plain and _EXCHANGE.exist(self.raw)
+        if self._is_plain is None:
+            self._is_plain = is_unchanged(self.raw.cursor_factory) and _EXCHANGE.exist(self.raw)
+        return self._is_plain and not self.raw.pgconn.pipeline_status
 
     def control(self, *statements: str) -> Steps[Result]:
         if not self.skips_cursor():
@@ -106,6 +110,10 @@ class Psycopg(Driver):
             return (yield from (self.execute_alone if is_alone else self.execute_all)(*statements))
         rows, status = yield from _exchange(self.raw, "; ".join(statements), is_async=self.is_async)
         return Result(rows, 0, status)
+
+    def has_written(self) -> bool:
+        is_open = self.raw.pgconn.transaction_status == _LIBPQ_IN_TRANSACTION
+        return bool(self._activity and self._activity.has_written and is_open and self.skips_cursor())
 
     def application_name(self) -> str:
         name: bytes = self.raw.pgconn.parameter_status(b"application_name") or b""
@@ -159,28 +167,46 @@ class AdaptedPsycopg(Driver):
 
 
 class _Activity:
-    """Tells a running statement from a half-read stream. Both hold psycopg's lock, the stream perhaps forever."""
+    """Notices writes, and tells a running statement from a half-read stream.
+
+    Both hold psycopg's lock, the stream perhaps forever.
+    """
 
     def __init__(self, connection: Any, is_async: bool, patches: Patches):
         self._connection, self._is_async = connection, is_async
         self._waits = self._idle_checks = 0
+        self.has_written = False
+        self._cursor: Any = None
         wait = connection.wait
 
-        def counted(*arguments: Any, **options: Any) -> Any:
-            with self:
-                return wait(*arguments, **options)
+        def counted(gen: Any, *arguments: Any, **options: Any) -> Any:
+            self._begin_wait(gen)
+            try:
+                return wait(gen, *arguments, **options)
+            finally:
+                self._end_wait()
 
-        async def counted_async(*arguments: Any, **options: Any) -> Any:
-            with self:
-                return await wait(*arguments, **options)
+        async def counted_async(gen: Any, *arguments: Any, **options: Any) -> Any:
+            self._begin_wait(gen)
+            try:
+                return await wait(gen, *arguments, **options)
+            finally:
+                self._end_wait()
 
         patches.replace(connection, "wait", counted_async if is_async else counted)
 
-    def __enter__(self) -> None:
+    def _begin_wait(self, generator: Any) -> None:
         self._waits += 1
+        # A cursor waits with its own methods. If they had other names, the branch would only take one more message.
+        if not self.has_written and getattr(generator, "__name__", "").startswith("_execute"):
+            self._cursor = generator.gi_frame.f_locals.get("self")
 
-    def __exit__(self, *_: object) -> None:
+    def _end_wait(self) -> None:
         self._waits, self._idle_checks = self._waits - 1, 0
+        # In a pipeline, the result comes with a later wait.
+        if status := getattr(self._cursor, "statusmessage", None):
+            self.has_written |= status.startswith(_WRITES) and self._cursor.rowcount > 0
+            self._cursor = None
 
     def wait_until_free(self) -> Steps[None]:
         connection = self._connection
@@ -195,7 +221,7 @@ class _Activity:
 
 
 def _exchange(connection: Any, sql: str, *, is_async: bool) -> Steps[tuple[list[tuple[Any, ...]], str]]:
-    """Returns the rows of the last statement as text, and its command tag. `sql` is ASCII.
+    """Returns the rows of the last query as text, and the command tag of the last statement. `sql` is ASCII.
 
     It uses no cursor. That costs less, and adds no BEGIN.
     """
@@ -216,7 +242,7 @@ def _exchange(connection: Any, sql: str, *, is_async: bool) -> Steps[tuple[list[
     for result in results:
         if result.status == psycopg.pq.ExecStatus.FATAL_ERROR:
             raise psycopg.errors.error_from_result(result, encoding=connection.info.encoding)
-    last = results[-1]
+    last = next((result for result in reversed(results) if result.nfields), results[-1])
 
     def read(row: int, column: int) -> str | bytes | None:
         value: bytes | None = last.get_value(row, column)
@@ -226,4 +252,4 @@ def _exchange(connection: Any, sql: str, *, is_async: bool) -> Steps[tuple[list[
         return value if connection.info.encoding == "ascii" else value.decode(connection.info.encoding)
 
     rows = [tuple([read(row, column) for column in range(last.nfields)]) for row in range(last.ntuples)]
-    return rows, last.command_status.decode()
+    return rows, results[-1].command_status.decode()

@@ -93,6 +93,10 @@ class Driver:
         """
         return False
 
+    def has_written(self) -> bool:
+        """Whether the open transaction was seen to change rows. If so, `control` takes a query in any place."""
+        return False
+
     def application_name(self) -> str:
         """The value that PostgreSQL has last reported. It takes no round trip."""
         return ""

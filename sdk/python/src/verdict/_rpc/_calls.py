@@ -247,6 +247,8 @@ class Calls:
         self._cluster: bytes = b""
         self.trusted_databases: dict[tuple[str, str, str], float] = {}
         """Until when a resource, database and server need no check."""
+        self.known_servers: dict[str, Any] = {}
+        """By resource: the PostgreSQL on which its last branch has written."""
         self._pacer = Pacer(is_async=channels._is_async)
 
     @property

@@ -19,10 +19,15 @@ MYSQL_SERVER = "CONCAT(@@hostname, ', port ', @@port, ', id ', RIGHT(UUID(), 12)
 _RECHECK_SECONDS = 10
 
 
+def is_trusted(calls: Calls, resource: str, database: str, server: str) -> bool:
+    """Whether the cluster need not be asked."""
+    return time.monotonic() < calls.trusted_databases.get((resource, database, server), -math.inf)
+
+
 def find_mismatch(calls: Calls, resource: str, database: str, server: str) -> Steps[str]:
     """A text that names both databases, or nothing. Raises `Refused` for an unknown resource, and `Unknown`."""
     key, trusted_until = (resource, database, server), calls.trusted_databases
-    if time.monotonic() < trusted_until.get(key, -math.inf):
+    if is_trusted(calls, *key):
         return ""
     request = _api.message("CheckDatabaseRequest")(resource=resource, database=database, server=server)
     reply = yield from calls.call("Databases", "CheckDatabase", request, is_optional=True)

@@ -65,6 +65,8 @@ class DatabaseBranch(ABC):
         self.setup = Setup()
         self.inspects_transaction = False
         """Whether `enlist` looks at the open transaction. It then sets `earlier_work`, and `setup` for later attempts."""
+        self.may_check_late = False
+        """Whether no later branch has deferred triggers, so that its own may run while the others prepare."""
         self.error: Exception | None = None
         """What made the branch refuse."""
         self.is_own_error = False
@@ -200,8 +202,14 @@ class DatabaseBranch(ABC):
             self.message.reason.retryable |= self.is_lost and is_lost_connection(error) and not self.may_be_committed
 
     def check_database(self) -> Steps[None]:
+        try:
+            yield from self._require_database()
+        except Refusal as refusal:
+            yield from self.refuse(refusal)
+
+    def _require_database(self) -> Steps[None]:
         if mismatch := (yield from find_mismatch(self._calls, self.message.resource, *self._location)):
-            yield from self.refuse(Refusal(mismatch))
+            raise Refusal(mismatch)
 
     def vote(self) -> Steps[None]:
         self._is_prepared = yield from self._prepare()
@@ -371,6 +379,8 @@ def collect_votes(branches: list[DatabaseBranch]) -> Steps[None]:
                 yield from attempt(branch, _flush)
             if not any(branch._session.needs_flush() for branch in with_hooks if not branch.message.vote):
                 break
+    if in_postgres := [branch for branch in branches if branch._driver.dialect == "postgres"]:
+        in_postgres[-1].may_check_late = True
     for branch in branches:
         yield from attempt(branch, _end_work)
     for branch in branches:

@@ -18,9 +18,10 @@ from .._db._errors import TOO_LATE_FOR_ISOLATION
 from .._db._patches import MUST_NOT_END
 from .._rpc._calls import Steps
 from ..contract import Refusal
-from ._database_check import POSTGRES_SERVER
+from ._database_check import POSTGRES_SERVER, is_trusted
 from ._databases import MAY_BE_COMMITTED, DatabaseBranch, evidence, name_of
 from ._earlier_work import INSPECT, read_inspection
+from ._known_server import STARTED_AT, UNDO, WRONG_ASSUMPTION, KnownServer
 from ._names import naming_statement
 
 # The setting has the second value in the branch's transaction. It gets the first if the application commits that.
@@ -47,7 +48,7 @@ POSITION = (
 _EVIDENCE = f"""{_READ_MARK}, current_database(), pg_current_xact_id_if_assigned()::text::int8 AS xact,
     extract(epoch FROM pg_postmaster_start_time())::text AS started, {POSITION} AS position"""
 # Aurora refuses pg_current_wal_lsn() unless wal_level is logical.
-_IDENTITY = f"""SELECT {POSTGRES_SERVER} AS server,
+_IDENTITY = f"""SELECT {POSTGRES_SERVER} AS server, {STARTED_AT} AS started_at,
     (SELECT system_identifier FROM pg_control_system()),
     CASE WHEN to_regproc('aurora_version') IS NULL
     THEN ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8
@@ -57,7 +58,7 @@ _NUMBER_FOREIGN_WRITE = """SELECT pg_current_xact_id()::text::int8 WHERE EXISTS 
     AND EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation
         WHERE pid = pg_backend_pid() AND mode NOT IN ('AccessShareLock', 'RowShareLock'))"""
 _RESTORE_ROLES = "SELECT set_config('session_authorization', ?, false) AS login, set_config('role', ?, false)"
-_IN_FAILED_TRANSACTION, _INSUFFICIENT_PRIVILEGE = "25P02", "42501"
+_IN_FAILED_TRANSACTION, _INSUFFICIENT_PRIVILEGE, _UNDEFINED_OBJECT = "25P02", "42501", "42704"
 # The prepared transaction does not exist, or another session is ending it.
 _MISSING = ("42704", "55000")
 # PREPARE TRANSACTION has rolled back after these errors. A further statement could wait for a pooler's connection, and
@@ -73,6 +74,8 @@ _identities: dict[tuple[str, str], tuple[object, ...]] = {}
 class PostgresBranch(DatabaseBranch):
     has_guard = False
     _is_mark_read = _has_first_mark = _is_mark_unclear = False
+    _assumed: KnownServer | None = None
+    """Set if the checks are left to the message that prepares."""
 
     def _begin(self, cluster: bytes, xid: uuid.UUID) -> Steps[None]:
         self._name = name_of(cluster, xid, self.message.number)
@@ -113,6 +116,14 @@ class PostgresBranch(DatabaseBranch):
         return self._name if not mark and (yield from self._driver.value(_FIND_LOCK)) else as_text(mark)
 
     def _end_work(self) -> Steps[None]:
+        resource = self.message.resource
+        known = self._calls.known_servers.get(resource) if self.may_check_late and self._driver.has_written() else None
+        if known and is_trusted(self._calls, resource, known.database, known.server):
+            self._assumed, self._location = known, (known.database, known.server)
+        else:
+            yield from self._check()
+
+    def _check(self) -> Steps[None]:
         result = yield from self._driver.control(*["CLOSE verdict_guard"] * self.has_guard, *_OWN_ROLE, _EVIDENCE)
         ((mark, database, number, started, position),) = result.rows
         mark = yield from self._restore(mark)
@@ -125,12 +136,39 @@ class PostgresBranch(DatabaseBranch):
             if row[-1] is None:
                 raise Refusal("the server is a reader: name the one that takes writes", "25006")
             _identities[key] = row
-        server, *identity = _identities[key]
+        server, started_at, *identity = _identities[key]
         sends_position = position is not None and self._calls.router.reads_origins
         self._numbers = [number, *identity, *([as_text(position)] if sends_position else [])]
         self._location = as_text(database), as_text(server)
+        started_ms = "" if position is None else as_text(position).partition("-")[2]
+        known = KnownServer(*self._location, as_text(started_at), "/".join(map(str, identity)), started_ms)
+        if number is not None and known.can_be_assumed():
+            self._calls.known_servers[self.message.resource] = known
+
+    def _check_and_prepare(self, server: KnownServer) -> Steps[bool]:
+        """Takes one message. Returns False if an assumption was wrong, and nothing is prepared."""
+        select = server.select_evidence(self._name, has_position=self._calls.router.reads_origins)
+        prepare = [*["CLOSE verdict_guard"] * self.has_guard, f"PREPARE TRANSACTION '{self._name}'"]
+        self.message.may_be_prepared = True
+        try:
+            result = yield from self._driver.control(*_OWN_ROLE, select, *prepare)
+        except Exception as error:
+            self._is_open = not self._driver.has_no_transaction()
+            if error_code(error) != _UNDEFINED_OBJECT or WRONG_ASSUMPTION not in str(error):
+                raise
+            self.message.may_be_prepared = False
+            yield from self._driver.control(UNDO)
+            return False
+        self.message.payload = as_text(result.rows[0][0]).encode()
+        self._is_open, self._is_mark_read = False, True
+        return True
 
     def _prepare(self) -> Steps[bool]:
+        if self._assumed:
+            if (yield from self._check_and_prepare(self._assumed)):
+                return True
+            yield from self._check()
+            yield from self._require_database()
         number, *server = self._numbers
         if number is None and (number := (yield from self._driver.value(_NUMBER_FOREIGN_WRITE))) is None:
             return False

@@ -2,9 +2,10 @@
 
 import { type Library, hasMethod, kindOf, requireMembers, unsupportedVersion } from "../../core/shapes.js";
 import { type Connect, KEEPALIVE_MS, type PostgresPool } from "../../db/lease.js";
-import type { PoolConnection } from "../../db/postgres-types.js";
+import type { PoolConnection, QueryResult } from "../../db/postgres-types.js";
 
 const PG: Library = { name: "pg", versions: "8" };
+const WRITES = ["INSERT", "UPDATE", "DELETE", "MERGE"];
 
 /** All are optional, because an application may wrap its pool. */
 interface Internals {
@@ -32,6 +33,12 @@ export function processIdOf(connection: object): number | undefined {
 export function keepPostgresAlive(connection: object): void {
   const wire = (connection as Internals).connection;
   if (!wire?._keepAliveInitialDelayMillis) wire?.stream?.setKeepAlive?.(true, KEEPALIVE_MS);
+}
+
+/** False for the result of another driver. */
+export function hasChangedRows(result: unknown): boolean {
+  const { command = "", rowCount } = (result ?? {}) as Partial<QueryResult>;
+  return Boolean(rowCount) && WRITES.includes(command);
 }
 
 /** Takes the reply to a text with several statements. The vote of a branch is read from such a reply. */

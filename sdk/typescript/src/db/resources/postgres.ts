@@ -15,6 +15,9 @@ import type { LocalBranch, LocalVote, Transaction } from "../../transaction/tran
 import { postgresDriver } from "../driver.js";
 import { type Connect, type Lease, type PostgresPool, takeLive } from "../lease.js";
 import { type PoolConnection, type QueryResult, type Queryable, type ServerError, isServerError } from "../postgres-types.js";
+import {
+  type KnownServer, STARTED_AT, UNDO, isOutsideOfTransaction, isRaisedByPrepare, isWrongAssumption, selectEvidence,
+} from "./known-server.js";
 import { beginNamed } from "./session-names.js";
 
 const SYSTEM = "(SELECT system_identifier FROM pg_control_system())";
@@ -37,11 +40,11 @@ export const POSITION = "CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL 
  * Only the role that prepares a transaction can end it. So the session returns to its login role, which the cluster also uses.
  * Deferred constraints and triggers run before that, as the role that did the work.
  */
-const BEFORE_PREPARE = `SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE;
-  SELECT current_setting('verdict.branch', true) = 'open' AS open,
+const END_WORK = "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE";
+const STATE = `SELECT current_setting('verdict.branch', true) = 'open' AS open,
     pg_current_xact_id_if_assigned()::text AS transaction, extract(epoch FROM pg_postmaster_start_time())::text AS started,
     ${POSITION} AS position`;
-const IDENTITY = `SELECT ${SYSTEM}::text AS system, ${TIMELINE}::text AS timeline`;
+const IDENTITY = `SELECT ${SYSTEM}::text AS system, ${TIMELINE}::text AS timeline, ${STARTED_AT} AS "startedAt"`;
 /** A write to a foreign table assigns no transaction number. This assigns one, so that PREPARE gets to refuse the branch. */
 const NUMBER_IF_FOREIGN_WRITE = `SELECT pg_current_xact_id()::text AS transaction WHERE EXISTS (SELECT FROM pg_foreign_table)
   AND EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation
@@ -57,11 +60,13 @@ const MISSING = ["42704", "55000"];
  */
 const ROLLED_BACK = ["0A000", "40001", "53200", "55000"];
 
-/** By resource and the microsecond in which its server started. Neither value changes while a server takes writes. */
-const identities = new Map<string, { system: string; timeline: string }>();
+/** By resource and the microsecond in which its server started. */
+const identities = new Map<string, Omit<KnownServer, "startedMs">>();
+/** By pool: the server on which its last branch has written. */
+const lastServers = new WeakMap<object, KnownServer>();
 
 /**
- * The end of a transaction's latest BEFORE_PREPARE. Deferred triggers may lock rows, so its branches run them in order. Otherwise
+ * The end of a transaction's latest checks. Deferred triggers may lock rows, so its branches run them in order. Otherwise
  * two transactions could wait for each other in two databases, and neither database would see a deadlock.
  */
 const latestChecks = new WeakMap<object, Promise<unknown>>();
@@ -110,7 +115,7 @@ export async function beginPostgres<Connection extends PoolConnection>(
   });
   const lease = namedBegin ? transaction.kept.wrap(taken) : taken;
   const name = nameOf(cluster, transaction.id, number);
-  return new PostgresSession(resource, lease, name, transaction.work, client.caller.sendsOrigins, namedBegin);
+  return new PostgresSession(resource, connect, lease, name, transaction.work, client.caller.sendsOrigins, namedBegin);
 }
 
 /** A session in which the application works on its branch. */
@@ -130,6 +135,7 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
   /** @internal */
   constructor(
     private readonly resource: string,
+    private readonly pool: object,
     private readonly lease: Lease<Connection>,
     private readonly name: string,
     /** The same for all branches of a transaction. */
@@ -151,45 +157,78 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
   /** Called by `Transaction.commit`. */
   async prepare(): Promise<LocalVote> {
     if (this.#state === "open") this.#state = "busy";
-    const checked = Promise.all([this.#guard.finish(), latestChecks.get(this.siblings)])
-      .then(async ([fault]) => fault || ((await this.#send(BEFORE_PREPARE)) as unknown as QueryResult[]));
-    latestChecks.set(this.siblings, checked.catch(() => undefined));
-    let payload: string;
+    const earlier = latestChecks.get(this.siblings);
+    let endTurn!: () => void;
+    const turn = new Promise<void>((resolve) => (endTurn = resolve));
+    latestChecks.set(this.siblings, turn);
+    let checked: string | LocalVote;
     try {
-      const results = await checked;
-      const { cause } = this.#guard;
-      if (typeof results === "string") return await this.#refuse(results, isServerError(cause) ? cause.code : "25000");
-      const { open, transaction, started, position } = results.at(-1)?.rows[0] ?? {};
-      if (!open && !(await this.#send(FIND_LOCK)).rows.length) {
-        const refused = await this.#refuse("the application ended the transaction itself: its work may be committed", "25000");
-        return { ...refused, mayBeCommitted: true };
-      }
-      const number = transaction ?? (await this.#send(NUMBER_IF_FOREIGN_WRITE)).rows[0]?.transaction;
-      if (number === undefined) {
-        // Its commit would deliver notifications and free locks, so it waits for the outcome.
-        if (this.#state === "busy") this.#state = "read-only";
-        return { vote: "READ_ONLY", staysOpen: true };
-      }
-      this.#number = number;
-      const server = `${this.resource} ${started}`;
-      const identity = identities.get(server) ?? (await this.#send(IDENTITY)).rows[0];
-      identities.set(server, identity);
-      payload = evidenceOf(number, identity.system, identity.timeline, this.sendsPosition ? position : undefined);
+      const [fault] = await Promise.all([this.#guard.finish(), earlier]);
+      const { cause, hasWritten } = this.#guard;
+      if (fault) return await this.#refuse(fault, isServerError(cause) ? cause.code : "25000");
+      const server = hasWritten && latestChecks.get(this.siblings) === turn ? lastServers.get(this.pool) : undefined;
+      checked = (server && (await this.#checkAndPrepare(server))) ?? (await this.#check());
     } catch (error) {
-      return this.#refuse(error);
+      return await this.#refuse(error);
+    } finally {
+      endTurn();
     }
+    return typeof checked === "string" ? this.#prepareChecked(checked) : checked;
+  }
+
+  /** Returns the payload of a branch that has to be prepared, and otherwise its vote. */
+  async #check(): Promise<string | LocalVote> {
+    const results = (await this.#send(`${END_WORK}; ${STATE}`)) as unknown as QueryResult[];
+    const { open, transaction, started, position } = results.at(-1)?.rows[0] ?? {};
+    if (!open && !(await this.#send(FIND_LOCK)).rows.length) {
+      const refused = await this.#refuse("the application ended the transaction itself: its work may be committed", "25000");
+      return { ...refused, mayBeCommitted: true };
+    }
+    const number = transaction ?? (await this.#send(NUMBER_IF_FOREIGN_WRITE)).rows[0]?.transaction;
+    if (number === undefined) {
+      // Its commit would deliver notifications and free locks, so it waits for the outcome.
+      if (this.#state === "busy") this.#state = "read-only";
+      return { vote: "READ_ONLY", staysOpen: true };
+    }
+    this.#number = number;
+    const key = `${this.resource} ${started}`;
+    const identity = identities.get(key) ?? (await this.#send(IDENTITY)).rows[0];
+    identities.set(key, identity);
+    if (transaction) lastServers.set(this.pool, { ...identity, startedMs: position?.split("-")[1] });
+    return evidenceOf(number, identity.system, identity.timeline, this.sendsPosition ? position : undefined);
+  }
+
+  async #prepareChecked(payload: string): Promise<LocalVote> {
     try {
       const { command } = await this.#send(`PREPARE TRANSACTION '${this.name}'`);
-      if (command === "PREPARE") {
-        if (this.#state === "busy") this.#state = "prepared";
-        return { vote: "PREPARED", payload };
-      }
+      if (command === "PREPARE") return this.#votePrepared(payload);
       return await this.#refuse("a statement had failed, so PostgreSQL rolled back", "25P02");
     } catch (error) {
       if (isServerError(error) && ROLLED_BACK.includes(error.code)) this.#release(false);
       const refused = await this.#refuse(error);
       return isServerError(error) ? refused : { ...refused, mayBePrepared: true, payload };
     }
+  }
+
+  /** Takes one message. Returns undefined if an assumption was wrong, and nothing is prepared. */
+  async #checkAndPrepare(server: KnownServer): Promise<LocalVote | undefined> {
+    try {
+      const message = `${END_WORK}; ${selectEvidence(server, this.sendsPosition)}; PREPARE TRANSACTION '${this.name}'`;
+      const payload: string = ((await this.#send(message)) as unknown as QueryResult[]).at(-2)!.rows[0].evidence;
+      this.#number = payload.split("@")[0];
+      return this.#votePrepared(payload);
+    } catch (error) {
+      if (isWrongAssumption(error)) await this.#send(UNDO);
+      if (isWrongAssumption(error) || isOutsideOfTransaction(error)) return undefined;
+      if (isServerError(error) && ROLLED_BACK.includes(error.code) && isRaisedByPrepare(error)) this.#release(false);
+      const refused = await this.#refuse(error);
+      return isServerError(error) ? refused : { ...refused, mayBePrepared: true };
+    }
+  }
+
+  #votePrepared(payload: string): LocalVote {
+    if (this.#state === "busy") this.#state = "prepared";
+    return { vote: "PREPARED", payload };
   }
 
   /** @internal */

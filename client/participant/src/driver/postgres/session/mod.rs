@@ -7,6 +7,8 @@
 //!     └── rollback ── ROLLBACK, or close the connection
 //! ```
 
+mod vote;
+
 use std::{
     fmt,
     sync::{Arc, OnceLock},
@@ -18,25 +20,21 @@ use tokio::{
     time::timeout,
 };
 use verdict_client::{LocalBranch, Transaction, with_causes};
-use verdict_types::{BranchId, Outcome, Reason, ResourceName, Xid};
+use verdict_types::{BranchId, Outcome, ResourceName, Xid};
 
 use super::{
     Driver, Pooled, Problem, ProblemOf, Resource,
-    errors::{QUERY_CANCELED, ends_session, has_rolled_back, is_lost, unavailable},
+    errors::{QUERY_CANCELED, ends_session, is_lost, unavailable},
     evidence::Evidence,
     gid::Gid,
-    mark::{self, MARK},
-    roles, session_name,
-    statements::{CALL_TIMEOUT, POSITION, SERVER, SYSTEM, TIMELINE, finish_failed, finish_prepared, read_outcome},
+    mark, roles, session_name,
+    statements::{CALL_TIMEOUT, finish_failed, finish_prepared, read_outcome},
     turns::Turn,
 };
 use crate::{
     MAX_DEAD_CONNECTIONS, NotAnswered, Settled, Voted,
-    driver::{Connection, DriverError},
-    xa::{
-        BranchName, Finished, Location, LocationError, XaOutcome, settlement_after_finish, settlement_from_evidence,
-        sql_verb,
-    },
+    driver::Connection,
+    xa::{BranchName, Finished, XaOutcome, settlement_after_finish, settlement_from_evidence, sql_verb},
 };
 
 pub struct SessionBranch<D: Driver> {
@@ -77,39 +75,6 @@ const UNCHECKED: &str =
 /// COMMIT runs the query of this cursor, which fails.
 const GUARD: &str =
     "DECLARE verdict_guard CURSOR WITH HOLD FOR SELECT current_setting('the application must not end the transaction')";
-/// A write to a foreign table takes no transaction number. This assigns one then, so that the branch is prepared, which
-/// PostgreSQL refuses. Reading `pg_locks` is costly.
-const NUMBER_OF_FOREIGN_WRITER: &str = "SELECT pg_current_xact_id() WHERE EXISTS (SELECT FROM pg_foreign_table) \
-    AND EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation \
-    WHERE pid = pg_backend_pid() AND mode NOT IN ('AccessShareLock', 'RowShareLock'))";
-/// Fails outside a block and in a failed one. PREPARE TRANSACTION would succeed there, and prepare nothing.
-const IN_SOUND_BLOCK: &str = "SAVEPOINT verdict";
-/// When the server process started, in microseconds.
-const STARTED: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::int8";
-
-/// A server process that accepts writes. Its system and timeline never change, and cost more to read than its start.
-#[derive(Clone, Debug)]
-pub(crate) struct Server {
-    started: i64,
-    system: i64,
-    timeline: u32,
-    location: Arc<Location>,
-}
-
-/// Why a branch is refused before PREPARE TRANSACTION.
-enum Obstacle<E> {
-    Database(E),
-    EndedByApplication,
-    Location(LocationError),
-    Unreadable,
-}
-
-impl<E: DriverError> From<E> for Obstacle<E> {
-    fn from(error: E) -> Self {
-        Self::Database(error)
-    }
-}
-
 impl<D: Driver> SessionBranch<D> {
     pub async fn begin(database: &Resource<D>, transaction: &mut Transaction) -> Result<Arc<Self>, ProblemOf<D>> {
         let connection = Self::begin_block(database, database.locations.name_for(transaction)).await?;
@@ -201,98 +166,6 @@ impl<D: Driver> SessionBranch<D> {
         }
     }
 
-    fn refused(&self, text: &str, code: impl Into<String>, retryable: bool) -> Voted {
-        Voted::refused(Reason::refused(format!("{}: {text}", self.database.resource), code, retryable))
-    }
-
-    /// The database has rejected PREPARE TRANSACTION, or a statement before it.
-    async fn refuse(&self, state: &mut BranchState<D>, error: D::Error) -> Voted {
-        self.roll_back(state).await;
-        self.refusal(&error)
-    }
-
-    fn refusal(&self, error: &D::Error) -> Voted {
-        if self.is_intact.get() == Some(&false) {
-            return self.refused(ENDED, "25000", false);
-        }
-        let (code, text) =
-            error.server_error().map_or_else(|| (String::new(), error.to_string()), |it| (it.state, it.message));
-        // Deadlocks, lack of resources, and shutdowns: the same work may succeed in another transaction.
-        let retryable =
-            code.is_empty() || ["08", "25P03", "40", "53", "55P03", "57"].iter().any(|it| code.starts_with(it));
-        self.refused(&text, code, retryable)
-    }
-
-    /// The server of this connection, which started at `started`.
-    async fn identify(
-        &self,
-        connection: &mut D::Pooled,
-        started: i64,
-        database: &str,
-    ) -> Result<Server, Obstacle<D::Error>> {
-        let is_same = |known: &Server| known.started == started && known.location.database == database;
-        if let Some(known) = self.database.server.lock().clone().filter(is_same) {
-            return Ok(known);
-        }
-        let rows = connection.rows(&format!("SELECT {SYSTEM}, {TIMELINE}, {SERVER}")).await?;
-        let server = rows.first().and_then(|row| {
-            let (database, server) = (database.to_owned(), row.get(2)?.to_owned());
-            let location = Arc::new(Location { database, server, ignores_case: false });
-            Some(Server { started, system: row.get(0)?.parse().ok()?, timeline: row.get(1)?.parse().ok()?, location })
-        });
-        self.database.server.lock().clone_from(&server);
-        server.ok_or(Obstacle::Unreadable)
-    }
-
-    /// Ends the application's work. Returns the evidence, if it has written anything.
-    async fn finish_work(
-        &self,
-        connection: &mut D::Pooled,
-        turn: Option<Turn>,
-    ) -> Result<Option<Evidence>, Obstacle<D::Error>> {
-        if let Some(turn) = &turn {
-            turn.wait().await;
-        }
-        let own_role = roles::before_prepare::<D::Pooled>();
-        let query = format!(
-            "{own_role}; SELECT {MARK}, pg_current_xact_id_if_assigned(), {STARTED}, current_database(), {POSITION}"
-        );
-        // Fails in a block in which a statement has failed.
-        let reply = connection.rows(&query).await?;
-        let column = |at| reply.first().and_then(|row| row.get(at));
-        let is_intact = mark::is_same_block(connection, column(0).unwrap_or_default()).await?;
-        if !self.is_intact.get_or_init(|| is_intact) {
-            return Err(Obstacle::EndedByApplication);
-        }
-        let started = column(2).and_then(|started| started.parse().ok()).ok_or(Obstacle::Unreadable)?;
-        let server = self.identify(connection, started, column(3).unwrap_or_default()).await?;
-        self.database.locations.check(&server.location).await.map_err(Obstacle::Location)?;
-        if self.database.guards_commit {
-            connection.run("CLOSE verdict_guard").await?;
-        }
-        let number = match column(1) {
-            Some(number) => Some(number.parse()),
-            None => connection.rows(NUMBER_OF_FOREIGN_WRITER).await?.first().and_then(|row| row.get(0)).map(str::parse),
-        };
-        let number = number.transpose().map_err(|_| Obstacle::Unreadable)?;
-        let stage = column(4).filter(|_| self.names_position).and_then(|stage| stage.parse().ok());
-        Ok(number.map(|xid8| Evidence { xid8, system: Some(server.system), timeline: server.timeline, stage }))
-    }
-
-    async fn refuse_for(&self, state: &mut BranchState<D>, obstacle: Obstacle<D::Error>) -> Voted {
-        let voted = match obstacle {
-            Obstacle::Database(error) => return self.refuse(state, error).await,
-            Obstacle::EndedByApplication => self.refused(ENDED, "25000", false),
-            Obstacle::Location(LocationError::Mismatch(text)) => self.refused(&text, "", false),
-            Obstacle::Location(LocationError::Cluster(error)) => {
-                self.refused(&format!("can't check the connection's database: {}", with_causes(&error)), "", true)
-            }
-            Obstacle::Unreadable => self.refused("can't read its transaction number", "", false),
-        };
-        self.roll_back(state).await;
-        voted
-    }
-
     /// Judges the reply to COMMIT PREPARED or ROLLBACK PREPARED. Sets `is_broken` if the connection is lost.
     async fn settlement<C: Connection>(
         &self,
@@ -327,35 +200,7 @@ impl<D: Driver> SessionBranch<D> {
 #[tonic::async_trait]
 impl<D: Driver> LocalBranch for SessionBranch<D> {
     async fn prepare(&self, _: BranchId) -> Result<Voted, NotAnswered> {
-        let state = &mut *self.state.lock().await;
-        let turn = state.turn.take();
-        state.set_stage(BranchStage::Unknown);
-        let evidence = match self.finish_work(&mut state.connection, turn).await {
-            Ok(Some(evidence)) => evidence,
-            Ok(None) => {
-                state.set_stage(BranchStage::ReadOnly);
-                return Ok(Voted::READ_ONLY);
-            }
-            Err(obstacle) => return Ok(self.refuse_for(state, obstacle).await),
-        };
-        self.evidence.get_or_init(|| evidence);
-
-        match state.connection.run(&format!("{IN_SOUND_BLOCK}; PREPARE TRANSACTION '{}'", self.gid)).await {
-            Ok(()) => {
-                state.set_stage(BranchStage::Detached);
-                state.connection.mark_prepared();
-                Ok(Voted::PREPARED)
-            }
-            Err(error) if has_rolled_back(&error) => {
-                state.set_stage(BranchStage::Detached);
-                Ok(self.refusal(&error))
-            }
-            Err(error) if !is_lost(&error) => Ok(self.refuse(state, error).await),
-            Err(error) => Err(unavailable(
-                format!("{}: it is unknown whether {} is prepared", self.database.resource, self.gid),
-                error,
-            )),
-        }
+        self.vote(&mut *self.state.lock().await).await
     }
 
     fn payload(&self) -> Option<Bytes> {

@@ -40,6 +40,12 @@ final class Calls {
 
     /** A client opens a stream for its commits when this many are under way. */
     private static final int BUSY = 4;
+    /** It also opens one after this many calls without a pause between them. */
+    private static final int STEADY = 32;
+    private static final long PAUSE_MS = 200;
+    /** OpenTelemetry's agent adds a header to each call, for which a frame has no place. */
+    private static final boolean IS_TRACED =
+            ClassLoader.getSystemResource("io/opentelemetry/javaagent/OpenTelemetryAgent.class") != null;
     private static final int MAX_MULTIPLEXED_BYTES = 8 << 10;
     private static final long REOPEN_AFTER_MS = 1000;
 
@@ -55,6 +61,8 @@ final class Calls {
     private final AtomicInteger waiting = new AtomicInteger();
     private Multiplexer multiplexer;
     private long openedAt;
+    private int singleCalls;
+    private long lastSingleAt;
 
     Calls(Channels channels, Router router, Duration deadline, boolean isInTestMode) {
         this.isInTestMode = isInTestMode;
@@ -299,12 +307,21 @@ final class Calls {
         if (multiplexer != null && !multiplexer.hasEnded() && multiplexer.node.equals(node)) {
             return multiplexer;
         }
-        if (waiting.get() >= BUSY && (multiplexer == null || nowMillis() - openedAt >= REOPEN_AFTER_MS)) {
+        long now = nowMillis();
+        singleCalls = now - lastSingleAt < PAUSE_MS ? singleCalls + 1 : 1;
+        lastSingleAt = now;
+        boolean isBusy = waiting.get() >= BUSY || singleCalls >= STEADY && !IS_TRACED;
+        if (isBusy && (multiplexer == null || now - openedAt >= REOPEN_AFTER_MS)) {
             finishStream();
-            openedAt = nowMillis();
+            openedAt = now;
+            singleCalls = 0;
             multiplexer = Multiplexer.open(channels, node);
         }
         return null;
+    }
+
+    synchronized boolean hasStream() {
+        return multiplexer != null && !multiplexer.hasEnded();
     }
 
     synchronized void finishStream() {

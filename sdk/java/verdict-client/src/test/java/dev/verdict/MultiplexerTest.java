@@ -27,6 +27,7 @@ import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.TimeUnit;
+import java.util.stream.IntStream;
 import org.junit.jupiter.api.Test;
 
 class MultiplexerTest {
@@ -75,6 +76,20 @@ class MultiplexerTest {
             awaitEquals(State.ENDED, () -> verdict.get(last).getState());
         } finally {
             threads.shutdownNow();
+        }
+    }
+
+    @Test
+    void oneThreadThatKeepsCommittingOpensAStream() throws Exception {
+        try (TestCluster cluster = TestCluster.start(1, CONFIG); Verdict verdict = Support.client(cluster).build()) {
+            commitAndReport(verdict);
+            assertEquals(false, verdict.calls.hasStream());
+            awaitEquals(true, () -> {
+                IntStream.range(0, 20).forEach(count -> commitAndReport(verdict));
+                return verdict.calls.hasStream();
+            });
+            UUID last = commitAndReport(verdict);
+            awaitEquals(State.ENDED, () -> verdict.get(last).getState());
         }
     }
 

@@ -55,8 +55,20 @@ final class BranchNames {
 
     /** Call it before anything that may wait for a lock. All names together take the time of one round trip. */
     void writeMissing() {
+        List<XaBranch> unnamed = claimUnnamed();
+        if (!unnamed.isEmpty()) {
+            Parallel.run(unnamed, manager.workers, BranchNames::write);
+        }
+    }
+
+    /** The same in other threads, while this one starts a branch. Returns what waits for them. */
+    Runnable beginMissing() {
+        return Parallel.begin(claimUnnamed(), 0, manager.workers, BranchNames::write);
+    }
+
+    private List<XaBranch> claimUnnamed() {
         if (!isActive) {
-            return;
+            return List.of();
         }
         List<XaBranch> unnamed = new ArrayList<>();
         for (XaBranch branch : branches) {
@@ -64,9 +76,7 @@ final class BranchNames {
                 unnamed.add(branch);
             }
         }
-        if (!unnamed.isEmpty()) {
-            Parallel.run(unnamed, manager.workers, BranchNames::write);
-        }
+        return unnamed;
     }
 
     private static void write(XaBranch branch) {

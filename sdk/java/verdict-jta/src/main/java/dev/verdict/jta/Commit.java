@@ -161,6 +161,9 @@ final class Commit {
         boolean hasSeveral = spansServices || branches.size() > 1;
         XaBranch current = null;
         try {
+            if (hasSeveral) {
+                allowLateChecks();
+            }
             for (XaBranch branch : branches) {
                 current = branch;
                 branch.resource.checkWork();
@@ -195,6 +198,16 @@ final class Commit {
         }
         readers.forEach(XaBranch::voteReadOnly);
         return Optional.empty();
+    }
+
+    /** Deferred triggers may lock rows, so they run in the order of the branches. */
+    private void allowLateChecks() {
+        for (int at = branches.size() - 1; at >= 0; at--) {
+            if (branches.get(at).resource.hasDeferredTriggers()) {
+                branches.get(at).resource.allowLateChecks();
+                return;
+            }
+        }
     }
 
     private void abandonUnprepared() {

@@ -169,7 +169,7 @@ final class DatabaseSession implements XAConnection, WatchedSession {
         }
     }
 
-    private static boolean hasChangedRows(Statement statement, Object result) throws SQLException {
+    static boolean hasChangedRows(Statement statement, Object result) throws SQLException {
         return result instanceof Number count && count.longValue() > 0
                 || result instanceof int[] batch && Arrays.stream(batch).anyMatch(each -> each != 0)
                 || result instanceof long[] largeBatch && Arrays.stream(largeBatch).anyMatch(each -> each != 0)

@@ -311,7 +311,12 @@ final class JtaTransaction implements Transaction {
             }
             if (!branch.hasStarted()) {
                 names.add(branch);
-                branch.start(timeout.toSeconds());
+                Runnable awaitNames = names.beginMissing();
+                try {
+                    branch.start(timeout.toSeconds());
+                } finally {
+                    awaitNames.run();
+                }
             }
         } catch (XAException | RuntimeException error) {
             throw fail("could not start " + branch.xid + ": " + XaErrors.describe(error), error);

@@ -22,7 +22,7 @@ class NamedResource implements XAResource {
         this.recovery = recovery;
     }
 
-    /** What recovery needs to know about the branch. Read before {@code prepare}. */
+    /** What recovery needs to know about the branch. Read before {@code prepare}, and for a database after it. */
     String payload() {
         return recovery.identity(driver);
     }
@@ -57,6 +57,14 @@ class NamedResource implements XAResource {
 
     /** Throws if the application has given the branch's work up, and the resource has kept it. */
     void checkWork() throws XAException {
+    }
+
+    boolean hasDeferredTriggers() {
+        return false;
+    }
+
+    /** No later branch has deferred triggers, so those of this one may run while the others prepare. */
+    void allowLateChecks() {
     }
 
     /** Throws unless the cluster could settle a branch that this connection prepares. */

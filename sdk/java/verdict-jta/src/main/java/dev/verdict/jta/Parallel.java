@@ -33,18 +33,29 @@ final class Parallel {
 
     /** Returns when the step has ended for all. The caller takes each branch that no worker has begun. */
     static void run(List<XaBranch> group, Executor workers, Consumer<XaBranch> step) {
+        begin(group, 1, workers, step).run();
+    }
+
+    /** Offers all branches but the first {@code own} to the workers. Returns what takes the rest, and waits for all. */
+    static Runnable begin(List<XaBranch> group, int own, Executor workers, Consumer<XaBranch> step) {
         List<Task> tasks = new ArrayList<>();
         for (XaBranch branch : group) {
             tasks.add(new Task(() -> step.accept(branch), new AtomicBoolean(), new CompletableFuture<>()));
         }
         try {
-            tasks.subList(1, tasks.size()).forEach(workers::execute);
+            tasks.subList(own, tasks.size()).forEach(workers::execute);
         } catch (RejectedExecutionException closed) {
             // The manager is closing, so the caller takes them all.
-        } finally {
-            tasks.forEach(Task::run);
-            tasks.forEach(task -> task.failure.join());
+        } catch (RuntimeException | Error error) {
+            finish(tasks);
+            throw error;
         }
+        return () -> finish(tasks);
+    }
+
+    private static void finish(List<Task> tasks) {
+        tasks.forEach(Task::run);
+        tasks.forEach(task -> task.failure.join());
         tasks.forEach(Task::rethrow);
     }
 

@@ -2,9 +2,11 @@ package dev.verdict.jta;
 
 import dev.verdict.jta.internal.SessionSettings;
 import dev.verdict.jta.internal.db.Effects;
+import dev.verdict.jta.internal.db.KnownServer;
 import dev.verdict.jta.internal.db.PostgresText;
 import dev.verdict.jta.internal.xa.BranchXid;
 import dev.verdict.jta.internal.xa.XaErrors;
+import dev.verdict.v1.CheckDatabaseRequest;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
@@ -30,11 +32,12 @@ final class PostgresResource extends DatabaseResource {
             + "(extract(epoch FROM pg_postmaster_start_time()) * 1000)::int8) END";
     /**
      * Only the role that prepares a transaction can end it, so this is the role that logged in. Deferred constraints
-     * are checked before that, as the role that did the work. With the numbers the cluster can find out later whether
-     * the branch was committed.
+     * are checked before that, as the role that did the work.
      */
-    private static final String EVIDENCE = """
-            SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE;
+    private static final String END_WORK =
+            "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE; ";
+    /** With the numbers the cluster can find out later whether the branch was committed. */
+    private static final String EVIDENCE = END_WORK + """
             SELECT current_setting('verdict.branch', true), pg_current_xact_id_if_assigned()::text::int8,
                 extract(epoch FROM pg_postmaster_start_time())::text,""" + POSITION;
     /** Aurora refuses pg_current_wal_lsn() unless wal_level is logical. */
@@ -42,7 +45,8 @@ final class PostgresResource extends DatabaseResource {
             SELECT (SELECT system_identifier FROM pg_control_system()),
                 CASE WHEN to_regproc('aurora_version') IS NULL
                 THEN ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8
-                WHEN NOT pg_is_in_recovery() THEN (SELECT timeline_id::int8 FROM pg_control_checkpoint()) END""";
+                WHEN NOT pg_is_in_recovery() THEN (SELECT timeline_id::int8 FROM pg_control_checkpoint()) END,
+            """ + KnownServer.STARTED_AT;
     /**
      * PREPARE TRANSACTION and COMMIT have rolled back after these errors. A further statement could wait for a pooler's
      * connection, and keep the other branches prepared meanwhile.
@@ -68,6 +72,8 @@ final class PostgresResource extends DatabaseResource {
     private static final long FRESH_REPLY_NANOS = 1_000_000;
     /** System and timeline, by resource and the start of its server. Neither changes while a server takes writes. */
     private static final Map<String, List<String>> IDENTITIES = new ConcurrentHashMap<>();
+    /** The server on which a branch has last written, by where its connection led when it was opened. */
+    private static final Map<CheckDatabaseRequest, KnownServer> KNOWN_SERVERS = new ConcurrentHashMap<>();
 
     private final boolean isGuarded;
     private final String searchPath;
@@ -82,6 +88,10 @@ final class PostgresResource extends DatabaseResource {
     private String evidence;
     /** Whether the mark was found after the application's last statement. */
     private boolean isIntact;
+    /** Whether a statement was seen to change rows. */
+    private volatile boolean hasWritten;
+    /** Set while the checks are left to the message that prepares. */
+    private KnownServer assumed;
     private boolean mayBePrepared;
     private volatile boolean mayHaveCommitted;
     /** From the start of a text with a COMMIT, until the mark has shown what it did. */
@@ -137,6 +147,8 @@ final class PostgresResource extends DatabaseResource {
     public void start(Xid xid, int flags) throws XAException {
         evidence = null;
         isIntact = false;
+        hasWritten = false;
+        assumed = null;
         mayBePrepared = false;
         mayHaveCommitted = false;
         isCommitSuspected = false;
@@ -177,6 +189,24 @@ final class PostgresResource extends DatabaseResource {
         String own = Objects.requireNonNullElse(session.connection.getClientInfo("ApplicationName"), "");
         String escaped = xid.sessionName(own, secondsAtStart).replace("\\", "\\\\").replace("'", "''");
         session.execute("SET LOCAL application_name = E'" + escaped + "'");
+    }
+
+    @Override
+    void noticeResult(Statement statement, Object result) throws SQLException {
+        hasWritten = hasWritten || DatabaseSession.hasChangedRows(statement, result);
+    }
+
+    @Override
+    boolean hasDeferredTriggers() {
+        return true;
+    }
+
+    /** A branch without a mark has run only statements that cannot end its transaction. */
+    @Override
+    void allowLateChecks() {
+        if (hasWritten && evidence == null && !isMarked.get() && pgJdbc.state().equals("OPEN")) {
+            assumed = KNOWN_SERVERS.get(location);
+        }
     }
 
     @Override
@@ -275,6 +305,11 @@ final class PostgresResource extends DatabaseResource {
             }
             List<String> identity = IDENTITIES.get(server);
             String position = session.manager.cluster.readsOrigins() ? row.get(3) : null;
+            if (row.get(1) != null) {
+                String startedMs = row.get(3) == null ? null : row.get(3).split("-")[1];
+                KNOWN_SERVERS.put(location,
+                        new KnownServer(identity.get(2), identity.get(0) + "/" + identity.get(1), startedMs));
+            }
             evidence = number == null ? "" : formatEvidence(number, identity.get(0), identity.get(1), position);
         } catch (SQLException error) {
             throw XaErrors.create(XAException.XA_RBROLLBACK, error.getMessage(), error);
@@ -308,19 +343,23 @@ final class PostgresResource extends DatabaseResource {
     /** Empty if there is no row. As a prepared statement the query is planned once for each connection. */
     private List<String> queryRow(String sql) throws SQLException {
         try (PreparedStatement statement = session.connection.prepareStatement(sql)) {
-            boolean hasRows = statement.execute();
-            while (!hasRows && statement.getUpdateCount() != -1) {
-                hasRows = statement.getMoreResults();
-            }
-            ResultSet row = statement.getResultSet();
-            List<String> values = new ArrayList<>();
-            if (row.next()) {
-                for (int column = 1; column <= row.getMetaData().getColumnCount(); column++) {
-                    values.add(row.getString(column));
-                }
-            }
-            return values;
+            return readRow(statement, statement.execute());
         }
+    }
+
+    private static List<String> readRow(Statement statement, boolean beginsWithRows) throws SQLException {
+        boolean hasRows = beginsWithRows;
+        while (!hasRows && statement.getUpdateCount() != -1) {
+            hasRows = statement.getMoreResults();
+        }
+        ResultSet row = statement.getResultSet();
+        List<String> values = new ArrayList<>();
+        if (row.next()) {
+            for (int column = 1; column <= row.getMetaData().getColumnCount(); column++) {
+                values.add(row.getString(column));
+            }
+        }
+        return values;
     }
 
     @Override
@@ -335,17 +374,26 @@ final class PostgresResource extends DatabaseResource {
 
     @Override
     boolean isReadOnly(BranchXid xid) throws XAException {
+        if (assumed != null) {
+            return false;
+        }
         readEvidence(xid);
         return evidence.isEmpty();
     }
 
     @Override
     public void end(Xid xid, int flags) throws XAException {
-        // Without evidence the branch commits in one phase, and COMMIT would hide an earlier error.
+        if (flags == TMSUCCESS && assumed == null) {
+            requireIntact(xid);
+        }
+    }
+
+    /** Without evidence the branch commits in one phase, and COMMIT would hide an earlier error. */
+    private void requireIntact(Xid xid) throws XAException {
         try {
             isIntact |= !isMarked.get() && pgJdbc.state().equals("OPEN")
                     && System.nanoTime() - repliedAt < FRESH_REPLY_NANOS;
-            if (flags == TMSUCCESS && !isIntact) {
+            if (!isIntact) {
                 queryInBranch(MARK, xid);
             }
         } catch (SQLException error) {
@@ -355,7 +403,7 @@ final class PostgresResource extends DatabaseResource {
 
     @Override
     String payload() {
-        return evidence;
+        return Objects.requireNonNullElse(evidence, "");
     }
 
     @Override
@@ -375,17 +423,81 @@ final class PostgresResource extends DatabaseResource {
 
     @Override
     public int prepare(Xid xid) throws XAException {
+        String prepare = "PREPARE TRANSACTION '" + gid(xid) + "'";
+        if (assumed != null && checkAndPrepare(prepare)) {
+            return XA_OK;
+        }
+        try {
+            assumed = null;
+            if (isReadOnly((BranchXid) xid)) {
+                return XA_RDONLY;
+            }
+        } catch (XAException error) {
+            rollback(xid);
+            throw error;
+        }
         mayBePrepared = true;
-        finishWork("PREPARE TRANSACTION '" + gid(xid) + "'");
+        finishWork(prepare);
         return XA_OK;
+    }
+
+    @Override
+    boolean staysOpen() {
+        return true;
+    }
+
+    /** Takes one message. Returns false if an assumption was wrong, and nothing is prepared. */
+    private boolean checkAndPrepare(String prepare) throws XAException {
+        String checks = END_WORK + assumed.selectEvidence(session.manager.cluster.readsOrigins());
+        try (Statement statement = session.connection.createStatement()) {
+            forbidWrites(false);
+            mayBePrepared = true;
+            evidence = readRow(statement, statement.execute(checks + "; " + prepare)).get(0);
+            hasBegun = false;
+            return true;
+        } catch (SQLException error) {
+            if (KnownServer.isWrongAssumption(error) && undoChecks(error)) {
+                mayBePrepared = false;
+                return false;
+            }
+            hasBegun = false;
+            // A deferred trigger can fail with the same SQLSTATE as PREPARE, and leaves the transaction open.
+            throw describeFailedEnd(error, pgJdbc.state().equals("IDLE"));
+        }
+    }
+
+    private boolean undoChecks(SQLException error) {
+        try {
+            // With autosave, the driver has returned to a savepoint of its own.
+            if (pgJdbc.state().equals("FAILED")) {
+                session.execute(KnownServer.UNDO);
+            }
+            return true;
+        } catch (SQLException lost) {
+            error.addSuppressed(lost);
+            return false;
+        }
     }
 
     @Override
     public void commit(Xid xid, boolean onePhase) throws XAException {
         if (onePhase) {
+            if (assumed != null) {
+                checkForOnePhase(xid);
+            }
             finishWork("COMMIT");
         } else {
             settle("COMMIT", xid);
+        }
+    }
+
+    /** The other branches have proved read-only, so no message prepares this one. */
+    private void checkForOnePhase(Xid xid) throws XAException {
+        try {
+            requireIntact(xid);
+        } catch (XAException error) {
+            session.disconnect();
+            throw error;
         }
     }
 
@@ -413,17 +525,21 @@ final class PostgresResource extends DatabaseResource {
         try {
             session.execute(sql);
         } catch (SQLException error) {
-            int code = isRefusal(error) ? XAException.XA_RBROLLBACK : XAException.XAER_RMFAIL;
-            throw XaErrors.create(code, error.getMessage(), error);
+            throw describeFailedEnd(error, true);
         }
     }
 
+    private XAException describeFailedEnd(SQLException error, boolean mayHaveEnded) {
+        int code = isRefusal(error, mayHaveEnded) ? XAException.XA_RBROLLBACK : XAException.XAER_RMFAIL;
+        return XaErrors.create(code, error.getMessage(), error);
+    }
+
     /** Only an error that the server has sent in a working session shows that the statement had no effect. */
-    private boolean isRefusal(SQLException error) {
+    private boolean isRefusal(SQLException error, boolean mayHaveEnded) {
         if (error.getSQLState() == null || error.getSQLState().startsWith("08")) {
             return false;
         }
-        if (ROLLED_BACK.contains(error.getSQLState())) {
+        if (mayHaveEnded && ROLLED_BACK.contains(error.getSQLState())) {
             return true;
         }
         try {

@@ -110,6 +110,9 @@ final class XaBranch {
             phase = Phase.MAY_BE_PREPARED;
             int answer = resource.prepare(xid);
             preparedAt = System.nanoTime();
+            if (resource.recovery == null) {
+                next.setPayload(ByteString.copyFromUtf8(resource.payload()));
+            }
             if (answer == XAResource.XA_RDONLY) {
                 phase = resource.staysOpen() ? Phase.IDLE : Phase.FINISHED;
             } else if (answer != XAResource.XA_OK) {
