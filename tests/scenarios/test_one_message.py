@@ -100,7 +100,7 @@ class Check:
             self.commit("COMMITTED", in_one_message=False)
             assert b"PREPARE TRANSACTION" not in b"".join(self.requests)
 
-    def check_a_reported_write_that_is_none(self):
+    def check_a_trigger_that_only_notifies(self):
         """PostgreSQL could not prepare the notification."""
         self.bank.execute(f"LISTEN {self.name}")
         self.begin(f"INSERT INTO announcement VALUES ('{self.name}')")
