@@ -14,7 +14,9 @@ public enum TextKind {
     /** The database would take one of its statements for the commit of a branch. */
     COMMIT;
 
-    private static final Pattern DATA_VERB = Pattern.compile("(?i)\\s*+(?:SELECT|INSERT|UPDATE|DELETE|WITH)\\s");
+    /** Hibernate can put a comment first. PostgreSQL nests comments, and MariaDB runs those that begin with a sign. */
+    private static final Pattern DATA_VERB = Pattern.compile(
+            "(?is)\\s*+(?:/\\*\\s(?:(?!/\\*|\\*/).)*+\\*/\\s*+)?(?:SELECT|INSERT|UPDATE|DELETE|WITH)\\s");
     private static final Pattern CALL_VERB =
             Pattern.compile("(?i)\\b(?:CALL|EXECUTE|ROLLBACK(?!\\s++(?:WORK\\s++)?TO\\b))\\b");
     /** A compound statement of MariaDB. In its Oracle mode, that can call a procedure without CALL. */
@@ -37,7 +39,8 @@ public enum TextKind {
     }
 
     public static boolean isData(String sql) {
-        return sql.indexOf(';') < 0 && DATA_VERB.matcher(sql).lookingAt();
+        int end = sql.indexOf(';');
+        return (end < 0 || sql.substring(end + 1).isBlank()) && DATA_VERB.matcher(sql).lookingAt();
     }
 
     public TextKind and(TextKind other) {
