@@ -238,6 +238,30 @@ fn one_seed_gives_one_history() {
 }
 
 #[test]
+fn a_spare_follower_gets_batches_and_steps_in_when_the_other_stalls() {
+    for seed in 0..20 {
+        Runtime::with_seed_and_config(seed, madsim::Config::default()).block_on(async move {
+            let simulation = Simulation::new(seed).await;
+            *simulation.net.delay.lock().unwrap() = Some(|| Duration::from_nanos(200_099));
+            simulation.write(0..20).await;
+            let leader = NODES[simulation.leader().unwrap()];
+            let (before, began) = (simulation.net.sent_by(leader, MessageKind::Append), tokio::time::Instant::now());
+            simulation.write(20..120).await;
+            let usual = began.elapsed() / 100;
+            let appends = simulation.net.sent_by(leader, MessageKind::Append) - before;
+            assert!(appends < 150, "seed {seed}: {appends} appends for 100 entries");
+
+            for number in 120..130 {
+                simulation.net.lose.lock().unwrap().insert(MessageKind::Append.into(), u64::from(number == 120));
+                let began = tokio::time::Instant::now();
+                simulation.write(number..number + 1).await;
+                assert!(began.elapsed() < 4 * usual, "seed {seed}: {:?}, and usually {usual:?}", began.elapsed());
+            }
+        });
+    }
+}
+
+#[test]
 fn late_appends_of_a_dead_leader_do_not_put_off_the_election() {
     for seed in 0..5 {
         Runtime::with_seed_and_config(seed, madsim::Config::default()).block_on(async move {

@@ -40,3 +40,21 @@ func TestControlIsFoundAmongAnyStatements(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyAStatementThatMustWriteCountsWithoutItsResult(t *testing.T) {
+	for sql, expected := range map[string][2]bool{
+		"/* note */ insert INTO a VALUES ($1, 'select') RETURNING id":        {true, true},
+		`INSERT INTO a ("conflict") DEFAULT VALUES`:                          {true, true},
+		"INSERT INTO a VALUES ($1) ON CONFLICT DO NOTHING RETURNING id":      {true, false},
+		"INSERT INTO a SELECT * FROM b RETURNING id":                         {true, false},
+		"INSERT INTO a TABLE b":                                              {true, false},
+		"UPDATE a SET b = 1 RETURNING b":                                     {true, false},
+		"SELECT * FROM a FOR UPDATE":                                         {false, false},
+		"WITH gone AS (DELETE FROM a RETURNING b) SELECT count(*) FROM gone": {false, false},
+		"": {false, false},
+	} {
+		if found := [2]bool{IsWrite(sql), AlwaysInserts(sql)}; found != expected {
+			t.Errorf("%q: %v", sql, found)
+		}
+	}
+}

@@ -86,6 +86,30 @@ async fn a_call_that_hangs_is_invalid_or_is_cancelled_leaves_the_others_alone() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_confirmation_shares_the_frame_of_a_quick_reply_and_waits_for_no_slow_one() {
+    let cluster = Cluster::start().await;
+    let verdict = cluster.client();
+    let mut stream = RawStream::open(&cluster.nodes[&cluster.leader().await]).await;
+    let decided = stream.call(commit_call(&verdict, 1, "", 0)).await;
+    let xid = v1::TransactionStatus::decode(decided.body).unwrap().xid;
+    let request = v1::ReportSettledRequest { xid, branches: Vec::new() }.encode_to_vec().into();
+    let report = MultiplexedCall { id: 2, method: Method::ReportSettled.into(), request };
+    let shares_frame = async || {
+        stream.send(vec![report.clone(), commit_call(&verdict, 3, "", 0)], vec![]).await;
+        let is_shared = stream.next().await.unwrap().replies.len() == 2;
+        if !is_shared {
+            stream.next().await.unwrap();
+        }
+        is_shared
+    };
+    cluster.wait_until("both replies are in one frame", shares_frame).await;
+
+    cluster.control("seats").hanging.close();
+    stream.send(vec![commit_call(&verdict, 4, "hang", 1)], vec![]).await;
+    assert_eq!(stream.call(report).await.code, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_busy_client_outlives_the_leader_and_its_stream_delays_no_stop() {
     let mut cluster = Cluster::start().await;
     let verdict = cluster.client().with_deadline(MAX_WAIT);
