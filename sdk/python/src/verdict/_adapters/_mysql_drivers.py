@@ -118,12 +118,8 @@ class Mysql(Driver):
 
 
 class Pymysql(Mysql):
-    _is_plain: bool | None = None
-
     def skips_cursor(self) -> bool:
-        if self._is_plain is None:
-            self._is_plain = _PYMYSQL.exist(self.raw) and is_unchanged(self.raw.cursorclass)
-        return self._is_plain
+        return _PYMYSQL.exist(self.raw) and is_unchanged(self.raw.cursorclass)
 
     def connect_another(self) -> Mysql | None:
         if not _PYMYSQL.exist(raw := unwrap(self.raw)):

@@ -45,7 +45,6 @@ _EXCHANGE = Internals("psycopg", "3.2 to 3.3", _probe_exchange)
 
 class Psycopg(Driver):
     can_prepare = True
-    _is_plain: bool | None = None
 
     def __init__(self, raw: Any):
         super().__init__(raw)
@@ -100,9 +99,8 @@ class Psycopg(Driver):
         return result
 
     def skips_cursor(self) -> bool:
-        if self._is_plain is None:
-            self._is_plain = is_unchanged(self.raw.cursor_factory) and _EXCHANGE.exist(self.raw)
-        return self._is_plain and not self.raw.pgconn.pipeline_status
+        is_plain = is_unchanged(self.raw.cursor_factory) and not self.raw.pgconn.pipeline_status
+        return is_plain and _EXCHANGE.exist(self.raw)
 
     def control(self, *statements: str) -> Steps[Result]:
         if not self.skips_cursor():
