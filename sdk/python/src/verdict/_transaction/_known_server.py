@@ -1,7 +1,8 @@
 """What lets a branch in PostgreSQL send its checks and its PREPARE in one message.
 
-The message assumes what the checks usually find: the transaction is the branch's own, has written, and runs on the server
-of the last branch. Otherwise a statement fails before PREPARE. The branch then returns to a savepoint, and takes two messages.
+The message assumes what the checks usually find: the transaction is the branch's own, has written, and runs on the
+server of the last branch. Otherwise a statement fails before PREPARE. The branch then returns to a savepoint, and takes
+two messages.
 """
 
 from __future__ import annotations
@@ -29,11 +30,13 @@ class KnownServer(NamedTuple):
 
     def select_evidence(self, mark: str, *, has_position: bool) -> str:
         """Statements whose only value is the payload of the branch. They fail unless the assumptions hold."""
-        position = f", '+', pg_current_wal_insert_lsn() - '0/0', '-{self.started_ms}'"
+        position = ""
+        if has_position and self.started_ms:
+            position = f", '+', pg_current_wal_insert_lsn() - '0/0', '-{self.started_ms}'"
         return (
             "SAVEPOINT verdict_checks; SELECT CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL "
             f"AND pg_postmaster_start_time() = '{self.started_at}' AND current_database() = '{self.database}' "
             f"AND current_setting('verdict.branch', true) = '{mark}' "
-            f"THEN concat(pg_current_xact_id(), '@{self.identity}'{position * (has_position and bool(self.started_ms))}) "
+            f"THEN concat(pg_current_xact_id(), '@{self.identity}'{position}) "
             f"ELSE current_setting('{WRONG_ASSUMPTION}') END"
         )

@@ -11,7 +11,7 @@ import org.junit.jupiter.params.provider.ValueSource;
 
 class TextKindTest {
     @ParameterizedTest
-    @ValueSource(strings = {"UPDATE a SET b = 1", "\n select\n1 ;\n", "/* insert for\nOrder */insert into a values (1)"})
+    @ValueSource(strings = {"UPDATE a SET b = 1", "\n select\n1 ;\n", "/* insert for\nItem */insert into a values (1)"})
     void isData(String sql) {
         assertTrue(TextKind.isData(sql));
     }
