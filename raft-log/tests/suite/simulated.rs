@@ -268,9 +268,9 @@ fn late_appends_of_a_dead_leader_do_not_put_off_the_election() {
             let mut simulation = Simulation::new(seed).await;
             simulation.write(0..5).await;
             simulation.net.copies.lock().unwrap().replace(Vec::new());
-            simulation.write(5..30).await;
+            simulation.write(5..45).await;
             let late = simulation.net.copies.lock().unwrap().take().unwrap();
-            simulation.write(30..35).await;
+            simulation.write(45..50).await;
             simulation.kill(simulation.leader().unwrap(), false);
             for message in &late[..40] {
                 simulation.repeat(message.clone()).await;

@@ -76,8 +76,8 @@ impl fmt::Display for Situation {
     }
 }
 
-/// The number of runs of which the fastest counts. Messages that arrive at the same instant are processed in random
-/// order, and an entry that just misses an append waits for the next one.
+/// Runs differ: messages that arrive at the same instant are processed in random order, and an entry that just misses
+/// an append waits for the next one. Without a crash, the fastest run counts.
 const RUNS: u64 = 32;
 
 fn simulate<F: Future + Send + 'static>(seed: u64, scenario: F) -> F::Output
@@ -105,14 +105,14 @@ pub fn classic(situation: Situation) -> Figures {
 /// Runs the situation on Verdict.
 #[must_use]
 pub fn verdict(situation: Situation) -> Figures {
-    let run = |seed| simulate(seed, verdict::transaction(situation));
-    match situation {
-        Situation::AllYes | Situation::OneNo => {
-            (1..=RUNS).map(run).min_by_key(|figures| figures.held).expect("some run")
-        }
-        // An election takes a random time anyway.
-        Situation::CrashAfterPrepare | Situation::CrashAfterCommit => run(1),
-    }
+    let mut runs: Vec<_> = (1..=RUNS).map(|seed| simulate(seed, verdict::transaction(situation))).collect();
+    runs.sort_by_key(|figures| figures.held);
+    let place = match situation {
+        Situation::AllYes | Situation::OneNo => 0,
+        // An election takes a random time.
+        Situation::CrashAfterPrepare | Situation::CrashAfterCommit => runs.len() / 2,
+    };
+    runs.swap_remove(place)
 }
 
 /// Commits per second on one row that every transaction locks: on the classic coordinator, and on Verdict.
