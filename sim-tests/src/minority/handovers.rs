@@ -111,3 +111,22 @@ pub(super) async fn a_participant_stalls(mut random: StdRng) {
     join(world.commit(), stalls).await;
     assert_eq!(world.term().await, term, "the leader has handed over");
 }
+
+/// The node that is asked knows no leader yet, and repeats the call at each new one. Only the first may hand over.
+pub(super) async fn a_transfer_is_asked_for_during_an_election(mut random: StdRng) {
+    let world = World::start(&mut random, 3).await;
+    let (leader, term) = (world.leader().await, world.term().await);
+    let others = world.others(leader);
+    world.cut(others[0], others[1]);
+    world.nodes[&leader].kill();
+    sleep(SECOND * 3).await;
+    let heals = async {
+        sleep(Duration::from_millis(random.random_range(1..300))).await;
+        world.network.cuts.lock().clear();
+    };
+    let (transferred, ()) = join(world.verdict.transfer_leader(None), heals).await;
+    transferred.expect("the leadership moves");
+    sleep(SECOND * 2).await;
+    let elections = world.term().await - term;
+    assert!(elections <= 2, "one election and one transfer took {elections} terms");
+}

@@ -33,7 +33,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const BOUND: Duration = Duration::from_secs(6);
 const RESOURCES: [&str; 2] = ["seats", "wallet"];
 
-pub(crate) const SCRIPTS: [Script; 7] = [
+pub(crate) const SCRIPTS: [Script; 8] = [
     Script {
         name: "! two nodes missed participants in turn",
         invariant: PROGRESS,
@@ -58,6 +58,11 @@ pub(crate) const SCRIPTS: [Script; 7] = [
         name: "! a participant stalled for all nodes",
         invariant: STAYING,
         play: |random, _| Box::pin(handovers::a_participant_stalls(random)),
+    },
+    Script {
+        name: "! a transfer was asked for during an election",
+        invariant: STAYING,
+        play: |random, _| Box::pin(handovers::a_transfer_is_asked_for_during_an_election(random)),
     },
     Script {
         name: "! the leader had slow links",
