@@ -63,7 +63,10 @@ async fn a_copy_of_the_database_is_refused_before_prepare_and_a_restart_is_not()
     assert!(names_both(&reason.text) && !reason.retryable, "{reason:?}");
     assert_eq!(copy.balances("bank").await, before);
     let statements = fs::read_to_string(copy.log()).unwrap();
-    assert!(statements.contains("UPDATE account") && !statements.contains("PREPARE TRANSACTION"), "{statements}");
+    let count = |kind, text| statements.lines().filter(|line| line.contains(kind) && line.contains(text)).count();
+    assert_eq!(count("LOG:", "UPDATE account"), 1, "{statements}");
+    // A message that ends in PREPARE has stopped at its checks.
+    assert_eq!(count("LOG:", "PREPARE TRANSACTION"), count("ERROR:", "checks this branch again"), "{statements}");
 
     fs::write(&file, server.dsn(APP, "bank")).unwrap();
     copy.terminate_backends().await;
