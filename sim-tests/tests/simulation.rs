@@ -33,6 +33,8 @@ fn seeds_with_crashes_and_partitions_keep_all_invariants() {
     cargo.args(["--", "run", "--first=1", &format!("--seeds={SEEDS}")]);
     let flags = env::var("RUSTFLAGS").unwrap_or_default() + " --cfg madsim";
     cargo.env("RUSTFLAGS", flags).env_remove("CARGO_ENCODED_RUSTFLAGS");
+    // A runner other than Cargo does not set it, and rustup then obeys the `rust-toolchain.toml` of each dependency.
+    cargo.envs(option_env!("RUSTUP_TOOLCHAIN").map(|toolchain| ("RUSTUP_TOOLCHAIN", toolchain)));
     let output = cargo.stderr(Stdio::inherit()).output().unwrap();
     let report = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{report}");
