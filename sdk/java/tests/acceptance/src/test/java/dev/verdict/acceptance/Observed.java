@@ -88,6 +88,6 @@ record Observed(String resource, Object target, AtomicReference<Worker> worker) 
             return method.getName();
         }
         String sql = method.getName().equals("execute") ? (String) arguments[0] : "";
-        return sql.startsWith("PREPARE TRANSACTION") ? "prepare" : sql.startsWith("COMMIT PREPARED") ? "commit" : null;
+        return sql.contains("PREPARE TRANSACTION") ? "prepare" : sql.startsWith("COMMIT PREPARED") ? "commit" : null;
     }
 }
