@@ -114,19 +114,21 @@ pub(super) async fn a_participant_stalls(mut random: StdRng) {
 
 /// The node that is asked knows no leader yet, and repeats the call at each new one. Only the first may hand over.
 pub(super) async fn a_transfer_is_asked_for_during_an_election(mut random: StdRng) {
-    let world = World::start(&mut random, 3).await;
-    let (leader, term) = (world.leader().await, world.term().await);
-    let others = world.others(leader);
-    world.cut(others[0], others[1]);
+    let count = *pick(&mut random, &[3, 5]);
+    let world = World::start(&mut random, count).await;
+    let leader = world.leader().await;
     world.nodes[&leader].kill();
-    sleep(SECOND * 3).await;
-    let heals = async {
-        sleep(Duration::from_millis(random.random_range(1..300))).await;
-        world.network.cuts.lock().clear();
+    let lag = Duration::from_millis(random.random_range(20..50));
+    world.network.lags.lock().extend(world.others(leader).into_iter().map(|node| (NodeId(node), lag)));
+    let term = loop {
+        let status = world.verdict.cluster_status().await.expect("a node answers");
+        if status.leader != Some(leader) {
+            break status.term;
+        }
+        sleep(Duration::from_millis(1)).await;
     };
-    let (transferred, ()) = join(world.verdict.transfer_leader(None), heals).await;
-    transferred.expect("the leadership moves");
+    world.network.lags.lock().clear();
+    world.verdict.transfer_leader(None).await.expect("the leadership moves");
     sleep(SECOND * 2).await;
-    let elections = world.term().await - term;
-    assert!(elections <= 2, "one election and one transfer took {elections} terms");
+    assert_eq!(world.term().await, term + 1, "the leadership must move once");
 }
