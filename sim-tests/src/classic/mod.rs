@@ -102,10 +102,16 @@ pub fn classic(situation: Situation) -> Figures {
     simulate(1, baseline::transaction(situation))
 }
 
-/// Runs the situation on Verdict.
+/// Runs the situation on Verdict once.
+#[must_use]
+pub fn verdict_with_seed(situation: Situation, seed: u64) -> Figures {
+    simulate(seed, verdict::transaction(situation))
+}
+
+/// The run on Verdict that the table shows.
 #[must_use]
 pub fn verdict(situation: Situation) -> Figures {
-    let mut runs: Vec<_> = (1..=RUNS).map(|seed| simulate(seed, verdict::transaction(situation))).collect();
+    let mut runs: Vec<_> = (1..=RUNS).map(|seed| verdict_with_seed(situation, seed)).collect();
     runs.sort_by_key(|figures| figures.held);
     let place = match situation {
         Situation::AllYes | Situation::OneNo => 0,

@@ -45,11 +45,13 @@ fn verdict_frees_the_locks_within_one_election() {
 
     let bound = Millis::from(classic::one_election());
     for situation in [Situation::CrashAfterPrepare, Situation::CrashAfterCommit] {
-        let figures @ Figures { outcome, held, .. } = classic::verdict(situation);
-        // In both situations the votes, or the request for them, had reached a majority, so the transaction commits.
-        assert_eq!(outcome, Outcome::Committed, "{situation}");
-        assert!(held < bound, "{situation}: {held} is above {bound}: {figures:?}");
-        assert!(held > ms(100), "{situation}: the leader did not die: {figures:?}");
+        for figures in [classic::verdict_with_seed(situation, 1), classic::verdict(situation)] {
+            let Figures { outcome, held, .. } = figures;
+            // The votes, or the request for them, had reached a majority, so the transaction commits.
+            assert_eq!(outcome, Outcome::Committed, "{situation}");
+            assert!(held < bound, "{situation}: {held} is above {bound}: {figures:?}");
+            assert!(held > ms(100), "{situation}: the leader did not die: {figures:?}");
+        }
     }
     assert!(classic::one_election() < Duration::from_secs(1));
 }
