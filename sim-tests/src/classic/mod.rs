@@ -111,13 +111,13 @@ pub fn verdict_with_seed(situation: Situation, seed: u64) -> Figures {
 /// The run on Verdict that the table shows.
 #[must_use]
 pub fn verdict(situation: Situation) -> Figures {
-    let (count, place) = match situation {
-        Situation::AllYes | Situation::OneNo => (RUNS, 0),
-        // An election takes a random time, so the median counts. Many of these runs exhaust the memory.
-        Situation::CrashAfterPrepare | Situation::CrashAfterCommit => (5, 2),
-    };
-    let mut runs: Vec<_> = (1..=count).map(|seed| verdict_with_seed(situation, seed)).collect();
+    let mut runs: Vec<_> = (1..=RUNS).map(|seed| verdict_with_seed(situation, seed)).collect();
     runs.sort_by_key(|figures| figures.held);
+    let place = match situation {
+        Situation::AllYes | Situation::OneNo => 0,
+        // An election takes a random time.
+        Situation::CrashAfterPrepare | Situation::CrashAfterCommit => runs.len() / 2,
+    };
     runs.swap_remove(place)
 }
 

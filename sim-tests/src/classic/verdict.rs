@@ -126,6 +126,8 @@ impl Clock for TrueClock {
 fn options(node: u64) -> Options {
     let address = |node| (NodeId(node), format!("{}:{NODE_PORT}", node_ip(node)));
     let mut options = Options::new(CLUSTER, NodeId(node), (1..=NODES).map(address).collect());
+    // The simulated disks outlive their run, so segments of the default size would add up to gigabytes.
+    options.log.segment_bytes = 1 << 20;
     // Only the names are used: [`WatchedLinks`] needs no addresses.
     options.resources =
         (0..PARTICIPANTS.len()).map(|row| (resource(row), ParticipantAddress::Endpoint(String::new()))).collect();
