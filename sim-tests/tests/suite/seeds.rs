@@ -149,16 +149,18 @@ fn new_seeds_pass() {
 
 fn run(kind: Kind, first: u64, seeds: u64) -> Totals {
     let batch = Batch { kind, first, seeds, jobs: 2, flaw: None };
+    let mut without_tables = Vec::new();
     let totals = runner::run_batch(&sim(), &batch, |report| {
         if !report.passed() {
             println!("{}: {:?}", batch.scenario(report.seed).replay_command(), report.violations);
         }
+        if kind == Kind::Long && report.counters.get("seeds that read tables") != Some(&1) {
+            without_tables.push(report.seed);
+        }
         Flow::Continue
     });
     assert_eq!(totals.problems(), Vec::<String>::new());
-    if kind == Kind::Long {
-        assert_eq!(totals.counters["seeds that read tables"], seeds);
-    }
+    assert!(without_tables.is_empty(), "these long seeds have read no table: {without_tables:?}");
     totals
 }
 
