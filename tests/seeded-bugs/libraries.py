@@ -171,8 +171,8 @@ BUGS = {
     ),
     "M129": Bug(
         "NATS is not told which number a message must get",
-        "nats_stores_each_event_once",
-        DISORDER,
+        "a_paused_relay_repeats_no_event_of_its_successor",
+        r"each event is stored once",
         "nats.rs",
         [(".expected_last_sequence(sequence)", "")],
     ),

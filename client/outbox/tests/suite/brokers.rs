@@ -111,9 +111,35 @@ mod nats {
         Nats,
         async_nats::{connect, jetstream},
     };
-    use verdict_testkit::broker_server::nats_cluster;
+    use verdict_testkit::broker_server::{Broker, BrokerServer, nats_cluster};
 
     use super::*;
+    use crate::common::brokers::{TestBroker as _, TestNats};
+
+    /// The paused relay does not know that its successor has stored the second event.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs NATS"]
+    async fn a_paused_relay_repeats_no_event_of_its_successor() {
+        use verdict_outbox::relay::{Broker as _, Connect as _};
+        let broker = TestNats(BrokerServer::start(Broker::Nats).await);
+        let [first, second, third] = [1, 2, 3].map(|position| Message {
+            event: Event::new("trip.booked", "trip 7", "").version(position),
+            written_at: std::time::SystemTime::now(),
+            source: uuid::Uuid::nil(),
+            position,
+        });
+        let mut paused = broker.connect().connect(0).await.unwrap();
+        paused.publish(&[first]).await.unwrap();
+        let mut successor = broker.connect().connect(0).await.unwrap();
+        successor.publish(std::slice::from_ref(&second)).await.unwrap();
+
+        let batch = [second, third];
+        if paused.publish(&batch).await.is_err() {
+            paused.publish(&batch).await.unwrap();
+        }
+        let positions: Vec<_> = broker.messages().await.iter().map(|message| message.position).collect();
+        assert_eq!(positions, [1, 2, 3], "each event is stored once");
+    }
 
     /// The leader of the stream is killed while events are published. Each is stored once.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
