@@ -332,6 +332,8 @@ class Writer:
         program.features += names
         if "reread" in names and undoes_first_put(program.steps):
             program.features.append("first_put_undone")
+        if "unawaited" in names and "read_only" in program.features:
+            program.features.append("ignored_error")
         program.ending, program.is_second_first = ending, self.random.random() < 0.5
         program.afterwards = [{"begin": True, "steps": [self.settings()], "end": "rollback"}]
         uses = [(True, "commit"), (True, "rollback"), (True, "abandon"), (False, "abandon")]
@@ -435,6 +437,10 @@ def known_faults(stack, abilities, first):
     if (writer := start(["guard"])) and (ways := [way for way in writer.ways("isolation") if way != "statement"]):
         writer.set_isolation(ways[0], "REPEATABLE READ")
         yield writer.finish(["guard", "reread"], "commit")
+    # Nobody sees the error of this write. Few generated programs have one.
+    if "postgres" in databases and (writer := Writer(f"{stack} known", stack, abilities, "postgres")).can("unawaited"):
+        writer.set_read_only("statement")
+        yield writer.finish(["unawaited"], "commit")
     writer = start([])
     program = writer.finish(["write"], "commit")
     program.afterwards.append({"begin": True, "steps": [writer.insert(AFTERWARDS + 9)], "end": "abandon"})
