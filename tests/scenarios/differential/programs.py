@@ -330,7 +330,7 @@ class Writer:
             program.steps += getattr(self, name)()
         program.steps += self.last
         program.features += names
-        if "reread" in names and undoes_first_put(program.steps):
+        if {"reread", "lost_update"} & set(names) and undoes_first_put(program.steps):
             program.features.append("first_put_undone")
         if "unawaited" in names and "read_only" in program.features:
             program.features.append("ignored_error")
@@ -405,6 +405,7 @@ KNOWN = [
     (["write", "half_stream"], "commit"),
     (["write", "half_stream"], "rollback"),
     (["write", "pool", "write"], "commit"),
+    (["after_rollback", "deferred_violation"], "commit"),
 ]
 
 

@@ -46,6 +46,14 @@ final class ServiceRun extends SpringRun {
         } catch (RuntimeException error) {
             throw failure == null ? error : failure;
         }
+        // A read-only method's own error aborts nothing, so the caller decides. Any other has to fail the call.
+        if (request.setup().isReadOnlyBy("definition") && isApplicationError(failure)) {
+            throw failure;
+        }
+    }
+
+    private static boolean isApplicationError(Throwable error) {
+        return error != null && (error instanceof ApplicationError || isApplicationError(error.getCause()));
     }
 
     /** An ordinary synchronization is called after those of Spring. */
