@@ -127,8 +127,12 @@ async fn a_killed_node_keeps_its_history_and_reports_the_gaps() {
     // sled writes to disk within a second.
     commit_for(&client, Duration::from_secs(2)).await;
     cluster.kill(node);
-    // The others drop entries that the killed node needs, so that it gets a snapshot.
-    commit_for(&client, Duration::ZERO).await;
+    let missed = commit(client.transaction(), &["seats"], "count").await.log_index;
+    let needs_snapshot = async || {
+        commit(client.transaction(), &["seats"], "count").await;
+        cluster.has_purged(missed)
+    };
+    cluster.wait_until("the killed node needs a snapshot", needs_snapshot).await;
     cluster.start_node(node);
     let (_, history) = commit_into_history(&cluster, node).await;
     assert!(history.transactions.iter().any(|one| one.xid == early), "{:?}\n{}", history.gaps, cluster.log(node));

@@ -224,6 +224,7 @@ async fn a_node_that_started_from_a_snapshot_reports_a_gap() {
     while cluster.last_index().await < 600 {
         load.wait_for_more(&cluster, 20).await;
     }
+    cluster.wait_for("the killed node needs a snapshot", |cluster| cluster.has_purged(300)).await;
     cluster.start_node(restarted);
     // A client that has learnt of the leader would ask that one.
     let status = async || cluster.client_of(restarted).with_deadline(Duration::from_secs(20)).cluster_status().await;

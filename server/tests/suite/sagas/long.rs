@@ -99,11 +99,13 @@ async fn many_waiting_sagas_reach_a_late_node_in_sections_of_their_own_and_outla
     let mut cluster = Cluster::start_with_config(config).await;
     let verdict = cluster.client();
     cluster.kill(3);
+    let missed = cluster.last_index().await + 1;
     let mut sagas = Vec::new();
     // At least half of them share an hour.
     for number in 0..140 {
         sagas.push(waiting(&verdict, &format!("order {number}"), step("seats")).start().await.unwrap());
     }
+    cluster.wait_for("node 3 needs a snapshot", |cluster| cluster.has_purged(missed)).await;
     cluster.start_node(3);
     let has_part = |cluster: &Cluster| {
         let manifest = std::fs::read(cluster.data_folder(3).join("snapshot.manifest")).unwrap_or_default();

@@ -22,8 +22,8 @@ use verdict_participant::{ParticipantOptions, Participants, ResourceManager, Str
 use verdict_proto::v1::participant_server::ParticipantServer;
 
 use super::{
-    Control, Effects, MAX_WAIT, NodeProcess, RESOURCES, STEADY_LEADER, free_addresses, name, participant, stdout,
-    verdict,
+    Control, Effects, MAX_WAIT, NodeProcess, RESOURCES, STEADY_LEADER, free_addresses, log_marks::last_purged, name,
+    participant, stdout, verdict,
 };
 
 pub(crate) struct Cluster {
@@ -292,6 +292,12 @@ impl Cluster {
     pub(crate) async fn last_index(&self) -> u64 {
         // Another node may lack the last entries.
         self.client_of(self.leader().await).cluster_status().await.unwrap().last_index
+    }
+
+    /// Whether all running nodes have purged this entry, so that a node that lacks it needs a snapshot. A leader keeps the
+    /// entries of a killed follower until a repeated append has failed, however many snapshots it takes meanwhile.
+    pub(crate) fn has_purged(&self, index: u64) -> bool {
+        self.processes.keys().all(|node| last_purged(&self.data_folder(*node)) >= Some(index))
     }
 
     /// The name under which PostgreSQL has the first branch of a transaction prepared.

@@ -5,6 +5,7 @@ mod cluster;
 mod http;
 mod load;
 mod local_node;
+mod log_marks;
 mod node_process;
 mod participant;
 pub(crate) mod relay;
