@@ -172,15 +172,17 @@ impl Store {
 
     fn add_gap(&self, first: LogTime, last: LogTime) -> Result<(), Error> {
         let (mut first, mut last) = (first.as_millis(), last.as_millis());
+        // In one step, so that neither a search nor a crash finds the earlier gap missing.
+        let mut change = sled::Batch::default();
         if let Some((earlier, _)) = self.rows.gaps.last()? {
             let (earlier_first, earlier_last) = pair(&earlier);
             if first <= earlier_last.saturating_add(MERGE_GAPS_MS) {
-                self.rows.gaps.remove(earlier)?;
+                change.remove(earlier);
                 (first, last) = (first.min(earlier_first), last.max(earlier_last));
             }
         }
-        self.rows.gaps.insert(two(first, last), &[])?;
-        Ok(())
+        change.insert(&two(first, last)[..], &[]);
+        self.rows.gaps.apply_batch(change)
     }
 
     fn remove_old(&mut self, now: LogTime, added: Size) -> Result<(), Error> {

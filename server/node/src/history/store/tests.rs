@@ -133,6 +133,22 @@ fn a_snapshot_that_the_history_had_not_reached_is_a_gap() {
 }
 
 #[test]
+fn a_search_finds_a_gap_while_later_ones_are_merged_into_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = Store::open(folder.path(), KEEP_ALL).unwrap();
+    store.add_gap(at(1), at(2)).unwrap();
+    let gaps = || store.rows().search(&HistoryQuery::default()).unwrap().gaps;
+    thread::scope(|scope| {
+        let merging = scope.spawn(|| (2..2_000).for_each(|millis| store.add_gap(at(millis), at(millis + 1)).unwrap()));
+        while !merging.is_finished() {
+            assert_eq!(gaps().first().map(|(first, _)| *first), Some(at(1)));
+        }
+    });
+    store.add_gap(at(5), at(6)).unwrap();
+    assert_eq!(gaps(), [(at(1), at(2_000))]);
+}
+
+#[test]
 fn a_page_of_the_audit_ends_with_an_entry_of_the_log() {
     let folder = tempfile::tempdir().unwrap();
     let mut store = Store::open(folder.path(), KEEP_ALL).unwrap();
