@@ -154,12 +154,16 @@ class Cluster:
         for _ in range(count):
             self.call("Transactions/Rollback", xid=self.machine.new_xid(), reason="fills the log")
 
-    def rejoin_by_snapshot(self, node: int, binary: Path | None = None) -> None:
-        """Starts a node after the others, which need FREQUENT_SNAPSHOTS, have purged entries that it lacks."""
-        missed = self.catch_up()
+    def purge_log(self) -> None:
+        """Makes the running nodes, which need FREQUENT_SNAPSHOTS, purge the entries that they have now."""
         self.append_entries(70)
         # A purge follows its snapshot later, and no call shows it.
         time.sleep(2)
+
+    def rejoin_by_snapshot(self, node: int, binary: Path | None = None) -> None:
+        """Starts a node after the others, which need FREQUENT_SNAPSHOTS, have purged entries that it lacks."""
+        missed = self.catch_up()
+        self.purge_log()
         self.start(node, binary=binary)
         self.catch_up()
         events = self.call("Transactions/Watch", at=node, after_index=missed, only_past=True)

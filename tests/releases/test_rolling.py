@@ -172,7 +172,10 @@ class FromSecond(Rolling, unittest.TestCase):
                     cluster.kill(3)
                 load.proceed()
                 cluster.run("cluster", "upgrade", *([] if "own" in meets else ["--without=3"]))
-                cluster.append_entries(70)
+                if "snapshot" in meets:
+                    cluster.purge_log()
+                else:
+                    cluster.append_entries(70)
                 cluster.catch_up()
                 if "own" in meets:
                     cluster.kill(3)
