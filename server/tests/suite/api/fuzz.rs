@@ -9,7 +9,9 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _}
 use serde_json::{Value, value::RawValue};
 use verdict_client::{BranchId, LogTime, Xid};
 use verdict_participant::NotAnswered;
-use verdict_protocol::{Backup, DecodedSnapshot, Ledger, OperatorNote, RestorePlan, Secret, StepResult};
+use verdict_protocol::{
+    Backup, DecodedSnapshot, Ledger, OperatorNote, RestorePlan, Secret, StepResult, internal::is_table,
+};
 use verdict_server::{
     WebReply, WebStep,
     internal::{self, Answers, Shape, Target, WebClient, WebRequest, WebRules, check_references},
@@ -141,7 +143,8 @@ async fn the_sections_of_a_backup_are_refused_or_can_be_restored() {
     let sections: Vec<_> = whole.snapshot().sections().into_iter().map(|(id, body)| (id, body())).collect();
     let note = OperatorNote { who: "ada".to_owned(), why: "a test".to_owned() };
     let plan = RestorePlan::new(whole.at().plus(1_000).as_millis() * 1_000, Secret([1; 32]), note);
-    for (place, (_, body)) in sections.iter().enumerate() {
+    // A new minute seals a table. Its own checksums refuse each mutation, as the protocol's tests of tables show.
+    for (place, (_, body)) in sections.iter().enumerate().filter(|(_, (name, _))| !is_table(name)) {
         fuzz(&[body], 2_000, |body| {
             let (mut sections, mut ledger) = (sections.clone(), Ledger::new());
             sections[place].1 = Bytes::copy_from_slice(body);
