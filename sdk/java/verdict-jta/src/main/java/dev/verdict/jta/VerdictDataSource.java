@@ -170,7 +170,7 @@ public final class VerdictDataSource implements DataSource {
             PoolSource.NEXT.set(() -> DatabaseSession.open(manager, source, resources, routines));
             try {
                 AgroalDataSource pool = AgroalDataSource.from(settings, new Warnings(resource));
-                manager.closeLast(pool);
+                manager.closeLast(new PoolShutdown(resource, pool));
                 return new VerdictDataSource(resource, pool, integration, login);
             } finally {
                 PoolSource.NEXT.remove();

@@ -13,6 +13,7 @@ import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.List;
 import java.util.UUID;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Predicate;
 import javax.sql.DataSource;
 import javax.sql.XAConnection;
@@ -111,6 +112,36 @@ class OtherDatabasesTest extends ScriptedBase {
         assertEquals(1, sql(pool, "SELECT COUNT(*) FROM item"));
         manager.rollback();
         assertEquals(0, sql(plain, "SELECT COUNT(*) FROM item"));
+    }
+
+    @Test
+    void closeWaitsForConnectionsThatThePoolHasDiscarded() throws Exception {
+        JdbcDataSource source = new JdbcDataSource();
+        source.setURL("jdbc:h2:mem:" + UUID.randomUUID());
+        AtomicInteger open = new AtomicInteger();
+        Proxies.Interceptor closingSlowly = (method, arguments, call) -> {
+            if (method.getName().equals("close")) {
+                Thread.sleep(100);
+                open.decrementAndGet();
+            }
+            return call.proceed();
+        };
+        XADataSource slow = Proxies.wrap(source, (method, arguments, call) -> {
+            if (method.getReturnType() != XAConnection.class) {
+                return call.proceed();
+            }
+            Object connection = Proxies.wrap(call.proceed(), closingSlowly, XAConnection.class);
+            open.incrementAndGet();
+            return connection;
+        }, XADataSource.class);
+        pool = VerdictDataSource.builder(manager, "c", slow).identity("one").build();
+        List<Connection> connections = List.of(pool.getConnection(), pool.getConnection(), pool.getConnection());
+        source.getConnection().createStatement().execute("SHUTDOWN");
+        for (Connection connection : connections) {
+            connection.close();
+        }
+        manager.close();
+        assertEquals(0, open.get());
     }
 
     @Test
