@@ -8,12 +8,12 @@ import java.time.Duration;
 import java.util.concurrent.locks.LockSupport;
 
 /**
- * Closes a pool after the connections that it has discarded. Agroal closes those on a thread of its own. Its
- * {@code close} interrupts that thread, and leaves the connections open that are still queued there.
+ * Waits until a pool has closed the connections that it has discarded, and then closes the pool. Agroal closes them on
+ * a background thread. Closing the pool interrupts that thread, and connections in its queue would stay open.
  */
 record PoolShutdown(String resource, AgroalDataSource pool) implements AutoCloseable {
     private static final Logger LOG = System.getLogger(PoolShutdown.class.getName());
-    /** That thread also connects, so an unreachable database can hold it up. */
+    /** The background thread also opens connections, so an unreachable database can block it. */
     private static final Duration MAX_WAIT = Duration.ofSeconds(2);
     private static final Duration PAUSE = Duration.ofMillis(5);
 
@@ -22,7 +22,7 @@ record PoolShutdown(String resource, AgroalDataSource pool) implements AutoClose
         long began = System.nanoTime();
         while (countDiscarded() > 0) {
             if (System.nanoTime() - began > MAX_WAIT.toNanos() || Thread.currentThread().isInterrupted()) {
-                LOG.log(Level.WARNING, "the pool of " + resource + " stops before it has closed all connections");
+                LOG.log(Level.WARNING, "stopped waiting for the pool of " + resource + " to close its connections");
                 break;
             }
             LockSupport.parkNanos(PAUSE.toNanos());
