@@ -17,16 +17,16 @@ DATABASES = {"snapshot": ("returned", [SYSTEM + 1, SYSTEM]), "log": ("moved", [S
 NAMES = [name for name, _ in DATABASES.values()]
 
 
-def declare(tables: str) -> str:
+def declare(tables: str, names: list[str]) -> str:
     """Adds the databases to the configuration of a node."""
-    for name in NAMES:
+    for name in names:
         tables = tables.replace("[resources]\n", f'[resources]\n{name} = "postgres"\n')
         tables += f'[databases.{name}]\ndsn_file = "{name}.dsn"\n'
     return tables
 
 
-def disconnect(machine: Machine) -> None:
-    for name in NAMES:
+def disconnect(machine: Machine, names: list[str]) -> None:
+    for name in names:
         (machine.folder / f"{name}.dsn").write_text(f"postgres://postgres@{machine.address('nothing')}/postgres")
 
 
@@ -56,5 +56,5 @@ def record_identities(cluster: Cluster, part: str) -> None:
                 wait_for_doubt(cluster, name)
             else:
                 wait_for(f"the leader reaches {name}", lambda: read_status(cluster, name).reached)
-            disconnect(cluster.machine)
+            disconnect(cluster.machine, NAMES)
             cluster.restart()

@@ -6,6 +6,7 @@ from typing import Any
 
 import grpc
 import identities
+import losses
 from cluster import NODES, RETIRED, WALLETS, Cluster, debit
 from google.protobuf.json_format import MessageToDict
 from machine import Machine, wait_for
@@ -31,7 +32,7 @@ class RecordedCluster(Cluster):
         release.unpack("cluster", machine.folder)
         disconnect_databases(machine)
         if release.has_version_7:
-            identities.disconnect(machine)
+            identities.disconnect(machine, identities.NAMES + losses.NAMES)
         self.work = release.read("work")
         self.xids = {name: bytes.fromhex(xid) for name, xid in self.work["xids"].items()}
         self.payments: set[str] = set()
@@ -57,6 +58,8 @@ class RecordedCluster(Cluster):
             answers[f"credential {part}"] = self.answer("Transactions/Enlist", xid=xid, branches=branches)
         if not self.release.is_first:
             answers |= self._history_answers(history_at)
+        if self.release.has_version_8:
+            answers["vote of a former server"] = losses.former_server_answer(self)
         return answers if self.release.is_early else answers | self._member_answers()
 
     def ledger_answers(self) -> dict[str, Any]:
@@ -66,6 +69,8 @@ class RecordedCluster(Cluster):
         answers["open"] = sorted(found.xid.hex() for found in self.call("Transactions/List", limit=1000).transactions)
         if self.release.has_version_6:
             answers["parked"] = self.answer("WebSteps/ListParked").get("steps")
+        if self.release.has_version_8:
+            answers["losses"] = self.answer("Doctor/ListLosses", limit=100)
         return answers if self.release.is_first else answers | self._operator_answers()
 
     def key_answers(self) -> dict[str, Any]:

@@ -56,6 +56,11 @@ class Release:
         return self.has_version_6 and self.version != "0.1.3"
 
     @property
+    def has_version_8(self) -> bool:
+        """It records the servers of databases, and the commits that they have lost."""
+        return self.has_version_7 and self.version != "0.1.4"
+
+    @property
     def cluster_version(self) -> int:
         return {"0.1.0": 1, "0.1.1": 4}.get(self.version) or int(self.read("work")["cluster_version"])
 
@@ -94,8 +99,8 @@ def select_for_run(releases: list[Release]) -> list[Release]:
     return releases if FULL or len(releases) < 2 else [releases[0], releases[-1]]
 
 
-NAMED = [Release(version) for version in ("0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.1.4")]
-FIRST, SECOND, THIRD, FOURTH, FIFTH = NAMED
+NAMED = [Release(version) for version in ("0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5")]
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = NAMED
 # From the oldest to the newest.
 RELEASES = sorted(
     {*NAMED, *(Release(folder.name) for folder in HERE.glob("fixtures/*"))},

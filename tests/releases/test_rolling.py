@@ -13,7 +13,7 @@ import verdict
 from build import build, check_out
 from cluster import CURRENT_VERSION, FREQUENT_SNAPSHOTS, NODES, WALLETS, Cluster, debit
 from machine import BINARY, FULL, PATIENCE_SECONDS, Machine, stop, wait_for
-from release import FIFTH, FOURTH, SECOND, THIRD
+from release import FIFTH, FOURTH, SECOND, SIXTH, THIRD
 
 NEW = BINARY
 TABLES = """
@@ -282,6 +282,10 @@ class FromFourth(RollingFromRecent, unittest.TestCase):
 
 class FromFifth(RollingFromRecent, unittest.TestCase):
     release, variable = FIFTH, "VERDICT_RELEASED_BINARY_0_1_4"
+
+
+class FromSixth(RollingFromRecent, unittest.TestCase):
+    release, variable = SIXTH, "VERDICT_RELEASED_BINARY_0_1_5"
 
 
 if __name__ == "__main__":

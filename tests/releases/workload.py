@@ -16,6 +16,7 @@ from typing import Any
 
 import grpc
 import identities
+import losses
 import payments
 from cluster import FREQUENT_SNAPSHOTS, NODES, RETIRED, Cluster, debit
 from databases import Postgres
@@ -94,8 +95,9 @@ class Workload:
         tables = TABLES if release.is_first else re.sub(r"_ms = (\d+)", r' = "\1ms"', TABLES)
         tables = tables.replace("OPEN_LIMIT", str(self.open_limit))
         if release.has_version_7:
-            tables = identities.declare(tables)
-            identities.disconnect(self.machine)
+            names = identities.NAMES + (losses.NAMES if release.has_version_8 else [])
+            tables = identities.declare(tables, names)
+            identities.disconnect(self.machine, names)
         cluster.configure(tables)
         disconnect_databases(self.machine)
         cluster.variables |= FREQUENT_SNAPSHOTS
@@ -208,6 +210,8 @@ class Workload:
         if self.cluster.release.has_version_7:
             self.add_named_refusal(part)
             identities.record_identities(self.cluster, part)
+        if self.cluster.release.has_version_8:
+            losses.lose_commit(self.cluster, part, self.xid(f"{part} lost"))
 
     def add_sagas(self, part: str) -> None:
         for kind, state, resource, step in [
@@ -330,6 +334,7 @@ class Workload:
     def check_folders(self) -> None:
         later = ["sealed-keys-", "sealed-outcomes-"] if self.cluster.release.has_version_6 else []
         later += ["identities-at-"] if self.cluster.release.has_version_7 else []
+        later += ["servers-at-", "losses-"] if self.cluster.release.has_version_8 else []
         for folder in (self.machine.folder / f"node-{node}" for node in NODES):
             for section in ("open-part-", "remarks-part-", "raft.retired-", *later):
                 assert any(folder.glob(f"section-{section}*")), f"the snapshot of {folder.name} has no {section}"

@@ -76,7 +76,7 @@ def record(version: str, sources: Path) -> None:
 
 def releases() -> list[str]:
     found = {path.parents[1].name for path in FIXTURES.glob("*/rust/recorded.json.xz")}
-    versions = {FIRST, "0.1.1", "0.1.2", "0.1.3", "0.1.4", *found}
+    versions = {FIRST, "0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5", *found}
     return sorted(versions, key=lambda version: [int(part) for part in version.split(".")])
 
 
