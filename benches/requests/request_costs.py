@@ -72,7 +72,7 @@ class Target:
         capped.write_text(f'#!/bin/sh\necho $$ > "$0.pid"\nexec {command} "$@"\n')
         capped.chmod(0o700)
         config = "".join(f'{kind} = "{kind}"\n' for kind in ("stream", "signal", "web", "xa"))
-        config += f'[web.web]\naction = "http://{service}/"\nundo = "none"\n'
+        config += f'[web.web]\naction = "http://{service}/"\nundo = "none"\nreferences = "payload"\n'
         self.node = stack.enter_context(Node({"shop": f"http+json://{service}"}, binary=capped, config=config))
         self.pid = int(capped.with_suffix(".pid").read_text())
         self.channel = stack.enter_context(

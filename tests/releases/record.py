@@ -86,12 +86,11 @@ def main() -> None:
     sources = check_out(commit)
     binary = (arguments.binary or build(sources)).resolve()
     release.folder.mkdir(parents=True)
-    # The first two releases do not have this example. Their ledgers and Rust APIs are in the repository.
+    # The first two releases do not have this example. Their ledgers and Rust examples are in the repository.
     if not release.is_early:
         ledger = release.folder / "protocol.ledger"
         cargo(sources, "run", "-p", "verdict-protocol", "--example", "record_ledger", str(ledger))
-        guard = HERE / "api-guard/guard.py"
-        subprocess.run([sys.executable, guard, "record", release.version, sources], check=True)
+        subprocess.run([sys.executable, HERE / "rust_examples.py", "record", release.version, sources], check=True)
     with Machine() as machine:
         record_interfaces(machine, release, binary, sources)
         if not release.is_first:

@@ -105,7 +105,8 @@ class Workload:
         if not release.is_early:
             # A node with `join` founds no cluster, so the key comes after the first start.
             cluster.catch_up()
-            cluster.configure(f'join = ["127.0.0.1:7401"]\n{tables}{payments.TABLE}')
+            references = 'references = "payload"\n' if release.has_version_8 else ""
+            cluster.configure(f'join = ["127.0.0.1:7401"]\n{tables}{payments.TABLE}{references}')
             cluster.variables |= payments.payment_variables(self.machine)
             cluster.variables["VERDICT_JOIN"] = ",".join(cluster.addresses.values())
             payments.serve_payments(self.machine)

@@ -6,6 +6,7 @@ Usage: python test_failovers.py PATH_OF_THE_VERDICT_BINARY [TEST...]
 import contextlib
 import os
 import re
+import subprocess
 import sys
 import tempfile
 import threading
@@ -25,7 +26,7 @@ import servers
 import verdict
 from fixtures import LIMIT, Driver, start
 from operated import FOUNDERS, Operated
-from servers import BINARY, free_ports, is_listening
+from servers import BINARY, free_ports
 from test_scenarios import DRIVERS, ONLY_POSTGRES, expect
 
 IS_FULL = bool(os.environ.get("VERDICT_TEST_FULL"))
@@ -368,7 +369,7 @@ class Restores(Failovers):
         self.wait_for_list(keys)
 
         (port,) = free_ports(1)
-        start(
+        console = start(
             self.stack,
             [
                 BINARY,
@@ -376,10 +377,12 @@ class Restores(Failovers):
                 f"--listen=127.0.0.1:{port}",
                 f"--node={self.addresses[1]}",
             ],
+            stdout=subprocess.PIPE,
         )
-        wait_for("the console listens", lambda: is_listening(f"127.0.0.1:{port}"))
+        browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
+        browser.open(console.stdout.readline().strip()).close()
         overview, page, lost_one, kept_one = [
-            urllib.request.urlopen(f"http://127.0.0.1:{port}/{it}").read().decode()
+            browser.open(f"http://127.0.0.1:{port}/{it}").read().decode()
             for it in ("", "losses", f"transactions/{keys[1]}", f"transactions/{kept}")
         ]
         loss = "its commit in bank is lost"

@@ -17,8 +17,7 @@ ESLINT = [".ci/node_modules/.bin/eslint", "--config", ".ci/eslint.config.js", "-
 NODE_DRIVERS = "benches/peers/node"
 # mypy skips tests, except for these.
 TYPED_TESTS = (
-    "tests/releases/api-guard/guard.py",
-    "tests/releases/api-guard/rust_",
+    "tests/releases/rust_examples.py",
     "tests/support/",
     "tests/tutorials/test_readme.py",
 )

@@ -16,6 +16,13 @@ pub struct SecretError {
     cause: io::Error,
 }
 
+impl SecretError {
+    #[must_use]
+    pub fn kind(&self) -> io::ErrorKind {
+        self.cause.kind()
+    }
+}
+
 impl Secret {
     /// Returns the text. Of a file, without a byte-order mark and surrounding white space.
     pub fn read(&self) -> Result<String, SecretError> {

@@ -116,14 +116,26 @@ impl Verdict {
 
     /// Starts a transaction under an idempotency key, unless the key already has one that is open or committed.
     ///
-    /// So only one attempt works under a key at a time, and none once one has committed. If an attempt is aborted, the
-    /// key is free again. A key is text of 1 to 128 bytes. It is kept for the server's `retention.keys` after the
+    /// So only one attempt works under a key at a time, and none once one has committed. If an attempt is aborted, or
+    /// its program has died or dropped it, the key is free again. A key is text of 1 to 128 bytes. It is kept for the server's `retention.keys` after the
     /// commit. `timeout` is that of [`Verdict::begin`].
     ///
     /// # Errors
     /// [`CallError`] if the call failed; [`RefusalCode::Invalid`] if the key is empty or too long.
     pub async fn begin_once(&self, key: impl Into<String>, timeout: Duration) -> Result<BeginOnce, CallError> {
+        self.begin_work_once(key, timeout, 0).await
+    }
+
+    /// As [`Verdict::begin_once`], and refuses a key whose transaction began with another digest.
+    #[doc(hidden)]
+    pub async fn begin_work_once(
+        &self,
+        key: impl Into<String>,
+        timeout: Duration,
+        work_digest: u64,
+    ) -> Result<BeginOnce, CallError> {
         let mut transaction = self.transaction();
+        transaction.work_digest = work_digest;
         let existing = self.register(&mut transaction, timeout, Some(parse_key(key.into())?), None).await?;
         Ok(existing.map_or(BeginOnce::Started(transaction), BeginOnce::Existing))
     }
@@ -141,7 +153,9 @@ impl Verdict {
                 Err(error) if error.is_misdated() => {}
                 result => return result,
             }
+            let work_digest = transaction.work_digest;
             *transaction = session.cloned().into_iter().fold(self.transaction(), Transaction::in_session);
+            transaction.work_digest = work_digest;
         }
     }
 
@@ -159,6 +173,8 @@ impl Verdict {
             timeout_ms: millis(timeout),
             key: key.map(String::from).unwrap_or_default(),
             session: session.cloned().map(ToWire::to_wire),
+            sends_holds: has_key && transaction.hold().cover_key(),
+            work_digest: transaction.work_digest,
         };
         let read = |reply: v1::TransactionStatus| {
             let status = TransactionStatus::from_wire(reply.clone())?;

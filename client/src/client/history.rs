@@ -27,6 +27,9 @@ pub struct HistoryQuery {
     pub text: Option<String>,
     /// Only sagas.
     pub sagas: bool,
+    /// Set by the node for a reader: `text` is not looked for in the texts of reasons.
+    #[doc(hidden)]
+    pub skips_reason_texts: bool,
 }
 
 /// A page of ended transactions.

@@ -85,14 +85,23 @@ pub(super) struct Hold {
     is_needed: AtomicBool,
     is_started: AtomicBool,
     is_handed_out: AtomicBool,
+    /// Another request takes the key of a silent transaction, so that one is held before it has prepared anything.
+    has_key: AtomicBool,
     /// Whether only this handle can commit, because it has the sessions.
     drives: bool,
 }
 
 impl Hold {
     pub(super) fn new(caller: Arc<Caller>, xid: Xid, is_needed: bool) -> Self {
-        let (is_started, is_handed_out) = Default::default();
-        Self { caller, xid, is_needed: is_needed.into(), is_started, is_handed_out, drives: false }
+        let (is_started, is_handed_out, has_key) = Default::default();
+        Self { caller, xid, is_needed: is_needed.into(), is_started, is_handed_out, has_key, drives: false }
+    }
+
+    /// Holds the transaction until its outcome. Returns false if this client sends no holds.
+    pub(super) fn cover_key(&self) -> bool {
+        self.has_key.store(true, Relaxed);
+        self.start();
+        self.is_needed.load(Relaxed)
     }
 
     pub(super) fn start(&self) {
@@ -120,7 +129,7 @@ impl Hold {
     /// The handle drives a branch. If it drives all, none is prepared before its commit.
     pub(super) fn drive(&mut self, drives_all: bool) {
         self.drives = true;
-        if drives_all && !*self.is_handed_out.get_mut() {
+        if drives_all && !*self.is_handed_out.get_mut() && !*self.has_key.get_mut() {
             self.release(|_, _| {});
         }
     }

@@ -44,6 +44,8 @@ pub struct Transaction {
     session: Option<SessionRef>,
     /// The last branch number that was reserved for a call.
     last_call: Option<BranchNumber>,
+    /// For Begin. 0 if the work is not known in advance.
+    pub(super) work_digest: u64,
     hold: OnceLock<Hold>,
 }
 
@@ -65,10 +67,11 @@ impl Transaction {
             last_resource: None,
             session: None,
             last_call: None,
+            work_digest: 0,
         }
     }
 
-    fn hold(&self) -> &Hold {
+    pub(super) fn hold(&self) -> &Hold {
         self.hold.get_or_init(|| {
             let verdict = &self.verdict;
             let xid = self.proposed_xid;

@@ -82,6 +82,7 @@ impl FromWire<v1::ListHistoryRequest> for HistoryQuery {
             until: time(wire.until_ms),
             text: text(wire.text),
             sagas: wire.sagas,
+            skips_reason_texts: false,
         })
     }
 }

@@ -1100,6 +1100,8 @@ type BeginRequest struct {
 	TimeoutMs     uint64                 `protobuf:"varint,2,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	Key           string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
 	Session       *SessionRef            `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
+	SendsHolds    bool                   `protobuf:"varint,5,opt,name=sends_holds,json=sendsHolds,proto3" json:"sends_holds,omitempty"`
+	WorkDigest    uint64                 `protobuf:"fixed64,6,opt,name=work_digest,json=workDigest,proto3" json:"work_digest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1160,6 +1162,20 @@ func (x *BeginRequest) GetSession() *SessionRef {
 		return x.Session
 	}
 	return nil
+}
+
+func (x *BeginRequest) GetSendsHolds() bool {
+	if x != nil {
+		return x.SendsHolds
+	}
+	return false
+}
+
+func (x *BeginRequest) GetWorkDigest() uint64 {
+	if x != nil {
+		return x.WorkDigest
+	}
+	return 0
 }
 
 type EnlistRequest struct {
@@ -9767,13 +9783,17 @@ const file_verdict_v1_verdict_proto_rawDesc = "" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12\x1e\n" +
 	"\n" +
 	"credential\x18\x02 \x01(\fR\n" +
-	"credential\"\x83\x01\n" +
+	"credential\"\xc5\x01\n" +
 	"\fBeginRequest\x12\x10\n" +
 	"\x03xid\x18\x01 \x01(\fR\x03xid\x12\x1d\n" +
 	"\n" +
 	"timeout_ms\x18\x02 \x01(\x04R\ttimeoutMs\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\tR\x03key\x120\n" +
-	"\asession\x18\x04 \x01(\v2\x16.verdict.v1.SessionRefR\asession\"Q\n" +
+	"\asession\x18\x04 \x01(\v2\x16.verdict.v1.SessionRefR\asession\x12\x1f\n" +
+	"\vsends_holds\x18\x05 \x01(\bR\n" +
+	"sendsHolds\x12\x1f\n" +
+	"\vwork_digest\x18\x06 \x01(\x06R\n" +
+	"workDigest\"Q\n" +
 	"\rEnlistRequest\x12\x10\n" +
 	"\x03xid\x18\x01 \x01(\fR\x03xid\x12.\n" +
 	"\bbranches\x18\x02 \x03(\v2\x12.verdict.v1.BranchR\bbranches\"\xd9\x01\n" +

@@ -91,7 +91,8 @@ impl Contexts {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             text => text?,
         };
-        toml::from_str(&text).map_err(|error| ClientError::Settings(format!("{}: {error}", path.display())))
+        verdict_support::toml_file::parse(&text)
+            .map_err(|error| ClientError::Settings(format!("{}: {error}", path.display())))
     }
 
     pub(super) fn get(&self, name: &str) -> Result<&Access, ClientError> {

@@ -7,13 +7,14 @@ use verdict_admin::connect::ClientError;
 use verdict_engine::address::{is_loopback, parse_address};
 use verdict_relay::console::ConfiguredOutbox;
 use verdict_support::{listener, shutdown::StopSignals};
-use verdict_web::Site;
+use verdict_web::{ConsoleSecret, Site};
 
 use super::client::ClientArgs;
 
 /// Show the console of a cluster in your browser.
 ///
-/// It runs on this machine and calls the cluster with your own certificate or token. It ends with Ctrl-C.
+/// It runs on this machine and calls the cluster with your own certificate or token. The address that it prints has a
+/// secret, which keeps other users out. It ends with Ctrl-C.
 #[derive(Debug, Args)]
 pub(crate) struct Console {
     /// Address for the browser, on this machine.
@@ -28,7 +29,7 @@ pub(crate) struct Console {
 
 impl Console {
     pub(crate) async fn run(self) -> Result<ExitCode, ClientError> {
-        // Everybody who reaches the port has the rights of the person who started it.
+        // The port has no TLS, so its secret must not cross a network.
         if !parse_address(&self.listen).is_ok_and(is_loopback) {
             let problem =
                 format!("--listen: {} is not an address of this machine, such as 127.0.0.1:7480", self.listen);
@@ -38,7 +39,9 @@ impl Console {
         let mut site = Site::new("localhost", self.client.target()?, None)?;
         site.outboxes = self.outboxes.into_iter().map(|config| Box::new(ConfiguredOutbox { config }) as _).collect();
         let listening = listener::bind(&self.listen).await.map_err(|error| ClientError::Settings(error.to_string()))?;
-        println!("http://{}\nPress Ctrl-C to end it.", listening.1);
+        let secret = ConsoleSecret::new(listening.1.port())?;
+        println!("http://{}{}\nPress Ctrl-C to end it.", listening.1, secret.entrance());
+        site.secret = Some(secret);
         tokio::select! {
             _ = stop.received() => {}
             () = verdict_web::serve(listening.0, None, site, None) => {}

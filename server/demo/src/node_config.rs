@@ -52,7 +52,7 @@ impl ResourceConfig {
     /// Reads a file with tables `[web.NAME]`. The nodes check their keys.
     pub(super) fn read_web_services(file: &Path) -> Result<Vec<Self>, String> {
         let text = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
-        let WebFile { web } = toml::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| error.to_string())?;
+        let WebFile { web } = verdict_support::toml_file::parse(text.trim_start_matches('\u{feff}'))?;
         let folder = std::path::absolute(file).map_err(|error| error.to_string())?.with_file_name("");
         let read = |(name, mut table): (String, Table)| {
             let name = check_name(&name)?;

@@ -118,6 +118,9 @@ impl Command {
             Self::Remark { remark: Remark::Note { .. }, .. } => {
                 Properties { first_version: ClusterVersion::V6, has_answer: false, ..usual }
             }
+            Self::Remark { remark: Remark::Claim(_), .. } => {
+                Properties { first_version: ClusterVersion::V9, has_answer: false, ..usual }
+            }
             Self::Remark { .. } => Properties { has_answer: false, ..usual },
             Self::InitCluster { .. }
             | Self::Begin { .. }

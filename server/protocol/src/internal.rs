@@ -5,9 +5,10 @@ pub use verdict_types::{ServerMark, Survival};
 
 pub use crate::{
     command::{Answer, Command, Entry, Refusal, decode_response, encode_response},
-    coordinator::{Coordinator, Effect, Event, Reply, Request},
+    coordinator::{Coordinator, Effect, Event, Reply, Request, retries::work_timeout_reason},
     formats::{
         codec::VersionedEntry,
+        digest::branches_digest,
         snapshot::{add_tables, read_sections},
         upgrade::apply_versioned,
     },
@@ -15,6 +16,7 @@ pub use crate::{
         Applied,
         aborting::needs_holds,
         apply,
+        claims::{Claim, WorkDigest, holds_its_key},
         failovers::{
             KnownServer, Losses, LostCommit, ServerChange, ServerRecord, Sighting, Tenure, UnclearPeriod, known_server,
             losses, take_ended_commits,

@@ -13,4 +13,5 @@ pub mod private_file;
 pub mod runtime;
 pub mod shutdown;
 pub mod stderr;
+pub mod toml_file;
 pub mod turns;

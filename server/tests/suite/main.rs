@@ -6,6 +6,7 @@ mod cli;
 mod cluster;
 mod commit;
 mod databases;
+mod defaults;
 mod load;
 mod participants;
 mod relay;

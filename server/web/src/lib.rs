@@ -36,7 +36,10 @@ use verdict_support::{
 };
 
 use self::common::guard;
-pub use self::{common::visitor::Site, node::NodePages};
+pub use self::{
+    common::{console_secret::ConsoleSecret, visitor::Site},
+    node::NodePages,
+};
 
 /// How long a browser may take to send the head of a request, and how long a connection may be idle.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);

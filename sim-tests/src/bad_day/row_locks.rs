@@ -78,7 +78,7 @@ impl RowLocks {
                 queued_behind: ahead.get(1).map(transaction),
                 ..Wait::default()
             });
-            Session { id: *id, transaction: transaction(id), xid: Some(open.xid), is_overdue: false, wait }
+            Session { id: *id, transaction: transaction(id), xid: Some(open.xid), wait, ..Session::default() }
         };
         self.open.iter().map(session).collect()
     }

@@ -318,6 +318,16 @@ impl XaDatabase for Database {
         Some(finding_for("two-phase commit", tried.await.err()))
     }
 
+    async fn find_undurable_setting(&self) -> Result<Option<CheckResult>, NotAnswered> {
+        with_timeout(async {
+            let unreadable = |error| unavailable("can't read the server's settings", error);
+            let mut connection = self.connect().await.map_err(unreadable)?;
+            let settings = Settings::read(&mut connection).await.map_err(unreadable)?;
+            Ok(settings.findings().into_iter().find(CheckResult::is_undurable))
+        })
+        .await
+    }
+
     async fn find_foreign_branches(&self, own: ClusterId, age: Duration) -> Result<Vec<String>, NotAnswered> {
         let (_, _, rows) = with_timeout(self.connect_and_query(|_| "XA RECOVER", NOT_LISTED)).await?;
         // The server does not show when a branch was prepared, so the age is that of its transaction.

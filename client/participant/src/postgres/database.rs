@@ -205,6 +205,12 @@ impl XaDatabase for Database {
         Ok(findings)
     }
 
+    async fn find_undurable_setting(&self) -> Result<Option<CheckResult>, NotAnswered> {
+        let what = || "can't read its settings".to_owned();
+        let findings = self.ask(what, async |client| check(&mut client.as_client()).await).await?;
+        Ok(findings.into_iter().find(CheckResult::is_undurable))
+    }
+
     async fn find_foreign_branches(&self, own: ClusterId, age: Duration) -> Result<Vec<String>, NotAnswered> {
         let list = format!(
             "SELECT 'ROLLBACK PREPARED ' || quote_literal(gid) FROM pg_prepared_xacts WHERE database = current_database() \

@@ -127,6 +127,17 @@ pub struct CheckResult {
     pub advice: String,
 }
 
+impl CheckResult {
+    /// Whether a crash can lose a vote or a commit with this value.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_undurable(&self) -> bool {
+        const OF_POSTGRES: [&str; 3] = ["fsync", "full_page_writes", "synchronous_commit"];
+        const OF_MYSQL: [&str; 3] = ["innodb_flush_log_at_trx_commit", "sync_binlog", "innodb_force_recovery"];
+        self.severity == Severity::Error && OF_POSTGRES.iter().chain(&OF_MYSQL).any(|name| *name == self.setting)
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
     Fine,
@@ -199,6 +210,12 @@ pub trait XaDatabase: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// [`NotAnswered`] if the database is unreachable.
     async fn check(&self) -> Result<Vec<CheckResult>, NotAnswered>;
+
+    /// Finds a setting with which a crash can lose a vote or a commit. It takes one statement.
+    #[doc(hidden)]
+    async fn find_undurable_setting(&self) -> Result<Option<CheckResult>, NotAnswered> {
+        Ok(None)
+    }
 
     /// For each branch of another cluster that is at least this old, the statement that rolls it back.
     #[doc(hidden)]

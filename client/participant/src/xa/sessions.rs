@@ -15,9 +15,17 @@ pub struct Session {
     pub transaction: String,
     /// Set if the branch has named itself.
     pub xid: Option<Xid>,
-    /// Whether its name has a timeout that has passed.
-    pub is_overdue: bool,
+    pub timeout: NamedTimeout,
     pub wait: Option<Wait>,
+}
+
+/// The timeout in the name of a session.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum NamedTimeout {
+    #[default]
+    Missing,
+    Running,
+    Passed,
 }
 
 /// A statement that waits for a lock. Sessions are given by their `transaction`.

@@ -15,7 +15,7 @@ pub struct CallView {
     /// `run`, `undo`, `confirm`, or `prevent`: the undo of a step without a recorded call, which an earlier leader may have sent.
     pub action: &'static str,
     /// `not started`, `running`, `waiting`, `failing`, `parked`, `done`, `refused`, `given up`, `never sent`,
-    /// `may have happened`, `has no undo` or `by hand`.
+    /// `may have happened`, `has no undo`, `has only read` or `by hand`.
     pub state: &'static str,
     pub started_ms: Option<u64>,
     pub ended_ms: Option<u64>,
@@ -50,7 +50,7 @@ fn skip(step: &StepDetails) -> Option<&'static str> {
 }
 
 pub(super) fn named_skip(text: &str) -> Option<&'static str> {
-    [Skip::NeverSent, Skip::MayHaveHappened, Skip::NoUndo].map(Skip::name).into_iter().find(|name| *name == text)
+    Skip::ALL.map(Skip::name).into_iter().find(|name| *name == text)
 }
 
 /// A signal that is rejected has no vote: only the reason of the abort names it.

@@ -67,6 +67,7 @@ impl History {
             until: self.until.map(ago),
             text: self.text,
             sagas: self.sagas,
+            skips_reason_texts: false,
         };
         list(&self.client, query).await
     }

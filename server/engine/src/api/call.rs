@@ -11,7 +11,7 @@ use verdict_protocol::{
     internal::{self, Owner, Refusal},
 };
 
-use super::{access, context::ApiContext, error::ApiError, wire};
+use super::{access, context::ApiContext, error::ApiError, redaction::Redact, wire};
 
 /// Entries of a list in one reply, unless the call sets a limit.
 const DEFAULT_PAGE: u32 = 100;
@@ -131,9 +131,22 @@ impl<'a> Call<'a> {
         self.caller.is_some_and(|caller| caller.role == Role::Client)
     }
 
-    /// Whether the caller sees results of steps, which are data of the business.
-    pub(super) fn sees_results(&self) -> bool {
-        self.caller.is_none_or(|caller| caller.role != Role::Reader)
+    /// Removes the data of the business from a reply, if the caller is a reader.
+    pub(super) fn redact(&self, reply: &mut impl Redact) {
+        if is_reader(self.caller) {
+            reply.redact(&self.settings());
+        }
+    }
+
+    /// A participant serves many tenants, and learns xids of all. So it sees no results, and of a transaction in which it
+    /// has no open branch only the outcome.
+    pub(super) fn limit_for_participant(&self, status: &mut v1::TransactionStatus) {
+        let Some(participant) = self.caller.filter(|caller| caller.role == Role::Participant) else { return };
+        if status.branches.iter().all(|branch| branch.resource != participant.name) {
+            status.branches.clear();
+            status.words.clear();
+        }
+        status.redact(&self.settings());
     }
 
     pub(super) fn sight(&self, xid: Xid) -> Sight {
@@ -282,6 +295,10 @@ impl<'a> Call<'a> {
             self.record_action(action()).await;
         }
     }
+}
+
+pub(super) fn is_reader(caller: Option<&Caller>) -> bool {
+    caller.is_some_and(|caller| caller.role == Role::Reader)
 }
 
 /// The length of a page, for the limit that a call has set. 0 means that it has set none.

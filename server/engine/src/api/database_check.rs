@@ -49,7 +49,11 @@ impl LeaderCall for CheckDatabaseRequest {
         let given = Location { database: self.database, server: self.server, ignores_case: false };
         Ok(match ResourceKind::parse(&api.address_of(&resource)?) {
             ResourceKind::Database { .. } => match api.locate(&resource).await? {
-                Ok(own) if is_same(&own, &given) => CheckDatabaseResponse::default(),
+                Ok(own) if is_same(&own, &given) => {
+                    // The application is new, or the server has restarted. Its first commit follows at once.
+                    api.agents.read_durability(&resource).await;
+                    CheckDatabaseResponse::default()
+                }
                 Ok(own) => mismatch(format!(
                     "the connection leads to another database than the resource: to {given}, and {resource} is {own}. \
                      Correct the resource's name or a connection string"

@@ -24,8 +24,8 @@ pub(crate) enum ApiError {
     #[error(transparent)]
     Refused(#[from] Refusal),
     #[error(
-        "saga {holder} holds this idempotency key, has other steps or payloads, and {state}. Nothing new has started: \
-         find that saga by the key, or run `verdict tx show {holder}`"
+        "transaction {holder} holds this idempotency key, has other steps or payloads, and {state}. Nothing new has \
+         started: repeat the same request, use a new key for other work, or run `verdict tx show {holder}`"
     )]
     KeyMismatch { holder: Xid, state: &'static str },
     #[error(

@@ -75,7 +75,7 @@ impl LeaderCall for ForwardedHold {
         for xid in &self.xids {
             let xid = wire::xid(xid).map_err(ApiError::Invalid)?;
             if api.sight(xid) == Sight::All {
-                api.group.holds.record(xid, now);
+                api.group.record_hold(xid, now);
             }
         }
         Ok(HoldResponse::default())

@@ -29,6 +29,7 @@ mod paused_holds;
 mod peer;
 mod points;
 mod readiness;
+mod redaction;
 mod restores;
 mod routing;
 mod saga_history;

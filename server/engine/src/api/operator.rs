@@ -25,9 +25,10 @@ use verdict_raft_log::NodeId;
 use super::{
     DatabaseProblem,
     access::Credentials,
-    call::{Call, page_size},
+    call::{Call, is_reader, page_size},
     context::ApiContext,
     error::ApiError,
+    redaction::Redact as _,
     routing::LeaderCall,
     wire,
 };
@@ -84,7 +85,7 @@ impl Operator for Service {
         request: Request<ListHistoryRequest>,
     ) -> Result<Response<ListHistoryResponse>, Status> {
         let result = match self.0.admit_caller(&Credentials::of(&request), "Operator/ListHistory").await {
-            Ok(_) => self.0.search_history(request.into_inner()).await,
+            Ok(caller) => self.0.search_history(request.into_inner(), caller.as_ref()).await,
             Err(error) => Err(error),
         };
         self.0.respond(result)
@@ -251,7 +252,9 @@ impl LeaderCall for ListResourcesRequest {
             let status = if is_blocked { resource_status(name, Some(Err(BLOCKED.to_owned()))) } else { status };
             api.with_backlog(name, status)
         };
-        Ok(ListResourcesResponse { resources: settings.resources.iter().map(status).collect() })
+        let mut resources: Vec<_> = settings.resources.iter().map(status).collect();
+        api.redact(&mut resources);
+        Ok(ListResourcesResponse { resources })
     }
 }
 
@@ -281,16 +284,26 @@ impl ApiContext {
         status
     }
 
-    async fn search_history(&self, request: ListHistoryRequest) -> Result<ListHistoryResponse, ApiError> {
+    async fn search_history(
+        &self,
+        request: ListHistoryRequest,
+        caller: Option<&protocol::Caller>,
+    ) -> Result<ListHistoryResponse, ApiError> {
         let mut query = HistoryQuery::from_wire(request).map_err(|error| ApiError::Invalid(error.to_string()))?;
         query.limit = page_size(query.limit);
+        // A search would reveal a hidden text piece by piece.
+        query.skips_reason_texts = is_reader(caller);
         let Some(history) = &self.history else {
             return Err(ApiError::NoHistory { reason: "it was started without one".to_owned() });
         };
         let _permit = self.calls.try_acquire().map_err(|_| self.too_many_calls())?;
         let mut page = history.search(query).await.map_err(|reason| ApiError::NoHistory { reason })?;
         self.group.read(|ledger, _| late_doubts::correct_history(ledger, &mut page.transactions));
-        Ok(HistoryPage { node: self.options.node.0, ..page }.to_wire())
+        let mut page = HistoryPage { node: self.options.node.0, ..page }.to_wire();
+        if is_reader(caller) {
+            page.transactions.redact(&self.settings());
+        }
+        Ok(page)
     }
 
     fn cluster_status(&self) -> ClusterStatusResponse {

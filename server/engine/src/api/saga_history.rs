@@ -30,7 +30,7 @@ impl Call<'_> {
     ) -> Result<SagaStatus, ApiError> {
         let open = xid.and_then(|xid| self.group.saga_record(xid));
         let is_open = |status: &SagaStatus| status.transaction.as_ref().is_some_and(|it| !it.branches.is_empty());
-        let mut status = match (status, open) {
+        Ok(match (status, open) {
             (Ok(status), Some(open)) => SagaStatus { steps: saga_details::steps(&open), ..status },
             (Ok(status), None) if is_open(&status) && status.transaction.as_ref().is_some_and(|it| !it.saga) => status,
             (Err(error), Some(_)) => return Err(error),
@@ -42,13 +42,7 @@ impl Call<'_> {
                 },
                 None => status?,
             },
-        };
-        if !self.sees_results() {
-            for step in &mut status.steps {
-                (step.input, step.result) = Default::default();
-            }
-        }
-        Ok(status)
+        })
     }
 
     /// The transaction with this xid, or else the latest saga with this key. A client finds only its tenant's sagas.

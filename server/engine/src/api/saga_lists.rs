@@ -82,6 +82,7 @@ impl LeaderCall for ListSagasRequest {
                 last
             });
             if after.is_none() {
+                api.redact(&mut page.sagas);
                 return Ok(page);
             }
             yield_now().await;

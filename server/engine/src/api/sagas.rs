@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use verdict_client::wire::{FromWire as _, ToWire};
 use verdict_proto::v1::{self, RunSagaRequest, SagaRequest, TransactionStatus};
 use verdict_protocol::{
-    ClusterVersion, NewBranch, Outcome, PlannedStep, ReplyWhen, ResourceName, RetryPolicy, SagaPlan, Settings,
-    StepKind, StepOrder, Xid, format_duration,
+    ClusterVersion, NewBranch, PlannedStep, ReplyWhen, ResourceName, RetryPolicy, SagaPlan, Settings, StepKind,
+    StepOrder, Xid, format_duration,
     internal::{self, Refusal, ResourceKind, timer_delay_ms},
 };
 
@@ -104,14 +104,7 @@ async fn run(
         {
             Refusal::KeyTaken { holder }.into()
         }
-        ApiError::Refused(Refusal::KeyMismatch { holder }) => {
-            let state = match api.group.read(|ledger, _| ledger.outcome(holder)).map(|outcome| outcome.value()) {
-                Some(Outcome::Committed) => "has committed",
-                Some(Outcome::Aborted) => "was aborted",
-                None => "is still running",
-            };
-            ApiError::KeyMismatch { holder, state }
-        }
+        ApiError::Refused(Refusal::KeyMismatch { holder }) => api.key_mismatch(key.as_ref(), holder),
         error => error,
     });
     match submitted {

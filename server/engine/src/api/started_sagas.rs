@@ -61,11 +61,13 @@ impl LeaderCall for FindSagaRequest {
         };
         let status = xid.map_or(Err(Refusal::UnknownTransaction.into()), |xid| api.saga_status(xid, key.as_ref()));
         // Only the history has an aborted saga that has freed its key.
-        if !self.details && xid.is_some() {
-            return status;
+        let needs_history = self.details || xid.is_none();
+        let mut found = if needs_history { api.add_details(xid, key, status).await? } else { status? };
+        if !self.details {
+            found.steps.clear();
         }
-        let found = api.add_details(xid, key, status).await?;
-        Ok(if self.details { found } else { SagaStatus { steps: Vec::new(), ..found } })
+        api.redact(&mut found);
+        Ok(found)
     }
 }
 
@@ -138,13 +140,13 @@ fn find_signal(
 impl Call<'_> {
     fn saga_status(&self, xid: Xid, key: Option<&Key>) -> Result<SagaStatus, ApiError> {
         self.check_transaction(xid)?;
-        let mut transaction = with_long_results(self, xid, self.conceal(xid, self.status_of_key(key, xid)));
+        let transaction = with_long_results(self, xid, self.conceal(xid, self.status_of_key(key, xid)));
         match transaction.state() {
             v1::State::Expired => return Err(Refusal::Expired.into()),
             v1::State::Unknown => return Err(Refusal::UnknownTransaction.into()),
             _ => {}
         }
-        let (key, mut inputs) = self.group.read(|ledger, _| {
+        let (key, inputs) = self.group.read(|ledger, _| {
             let open = ledger.transaction(xid);
             let inputs = open.into_iter().flat_map(|open| &open.branches).map(|(number, step)| v1::StepResult {
                 number: *number,
@@ -153,10 +155,6 @@ impl Call<'_> {
             });
             (open.and_then(|open| open.key.as_ref()).or(key).map(Key::to_string), inputs.collect::<Vec<_>>())
         });
-        if !self.sees_results() {
-            transaction.results.clear();
-            inputs.clear();
-        }
         Ok(SagaStatus { transaction: Some(transaction), key: key.unwrap_or_default(), inputs, steps: Vec::new() })
     }
 }

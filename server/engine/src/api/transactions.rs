@@ -6,19 +6,20 @@ use tokio::task::yield_now;
 use tonic::{Request, Response, Status};
 use verdict_client::wire::{CallerTrace, ToWire as _};
 use verdict_proto::v1::{
-    BeginRequest, BranchCredential, CommitRequest, EnlistRequest, GetRequest, ListRequest, ListResponse,
+    BeginRequest, BranchCredential, CommitRequest, EnlistRequest, GetRequest, ListRequest, ListResponse, Outcome,
     RollbackRequest, RunSagaRequest, Settlement, TransactionStatus, WatchRequest, transactions_server::Transactions,
 };
 use verdict_protocol::{
     self as protocol, BranchId, BranchNumber, Key, Ledger, OpenTransaction, Reason, ReasonCode, ResourceName, Xid,
-    internal::{self, Refusal},
+    internal::{self, Claim, Refusal, WorkDigest},
 };
 
 use super::{
     access::Credentials,
-    call::{Call, Sight, page_size},
+    call::{Call, Sight, is_reader, page_size},
     context::ApiContext,
     error::ApiError,
+    redaction::Redact as _,
     routing::LeaderCall,
     watch::EventStream,
     wire,
@@ -86,8 +87,14 @@ impl LeaderCall for BeginRequest {
         let key = api.key(self.key).map_err(ApiError::Invalid)?;
         let session = api.session(self.session).map_err(ApiError::Invalid)?;
         let tenant = api.tenant.clone();
-        let begin = internal::Request::Begin { xid, timeout_ms, key: key.clone(), session, tenant };
+        let mut claim = Claim::default();
+        if let Some(key) = &key {
+            claim = Claim { work: WorkDigest::new(self.work_digest), is_held: self.sends_holds };
+            api.abort_silent_holder(key, xid).await?;
+        }
+        let begin = internal::Request::Begin { xid, timeout_ms, key: key.clone(), claim, session, tenant };
         match api.change(xid, begin).await {
+            Err(ApiError::Refused(Refusal::KeyMismatch { holder })) => Err(api.key_mismatch(key.as_ref(), holder)),
             Err(ApiError::Refused(Refusal::KeyTaken { holder })) => Ok(api.status_of_key(key.as_ref(), holder)),
             result => result,
         }
@@ -119,10 +126,11 @@ impl LeaderCall for EnlistRequest {
         }
         let timeout_ms = api.timeout_ms(0)?;
         let numbers: Vec<_> = branches.iter().map(|branch| branch.number).collect();
-        let status = api
+        let mut status = api
             .change(xid, internal::Request::Enlist { xid, branches, timeout_ms, tenant: api.tenant_for(xid) })
             .await
             .map_err(without_retry)?;
+        api.limit_for_participant(&mut status);
         Ok(api.with_credentials(status, xid, numbers))
     }
 }
@@ -171,9 +179,11 @@ impl LeaderCall for CommitRequest {
         }
         let is_open =
             |ledger: &Ledger| matches!(ledger.status(xid).state, protocol::State::Unknown | protocol::State::Active);
-        let former =
-            api.group.read(|ledger, _| api.agents.refuse_former_server(ledger, &branches).filter(|_| is_open(ledger)));
-        if let Some(reason) = former {
+        let unsafe_vote = api.group.read(|ledger, _| {
+            let former = api.agents.refuse_former_server(ledger, &branches);
+            former.or_else(|| api.agents.refuse_undurable(&branches)).filter(|_| is_open(ledger))
+        });
+        if let Some(reason) = unsafe_vote {
             // The commit below then returns this outcome.
             Box::pin(api.change(xid, internal::Request::Rollback { xid, reason })).await?;
         }
@@ -234,13 +244,12 @@ impl LeaderCall for GetRequest {
             }
             Sight::Nothing => return Ok(bare(wire::state(protocol::State::Unknown).into(), 0)),
         }
-        if !api.sees_results() {
-            status.results.clear();
-        }
         if status.reason.is_none() {
             let now = api.group.now();
             status.words.extend(api.group.read(|_, coordinator| wire::lock_wait_note(coordinator, xid, now)));
         }
+        api.redact(&mut status);
+        api.limit_for_participant(&mut status);
         Ok(status)
     }
 }
@@ -283,8 +292,8 @@ impl LeaderCall for ListRequest {
                             return None;
                         }
                         let mut status = wire::transaction_status(ledger, coordinator, now, xid, None);
-                        if !api.sees_results() {
-                            status.results.clear();
+                        if is_reader(api.caller) {
+                            status.redact(ledger.settings());
                         }
                         bytes += status.results.iter().map(|result| result.value.len()).sum::<usize>();
                         page.transactions.push(status);
@@ -331,6 +340,28 @@ impl Call<'_> {
             self.sweep_results.locks.wait_for_round(xid).await;
         }
         Ok(status)
+    }
+
+    /// Frees the key of a request whose application has died or given up.
+    ///
+    /// A silent application may only be paused. So its transaction is left alone until another request needs the key.
+    async fn abort_silent_holder(&self, key: &Key, asker: Xid) -> Result<(), ApiError> {
+        let holder = self.group.read(|ledger, _| ledger.key_holder(key)).map(|(holder, _)| holder);
+        let Some(xid) = holder.filter(|holder| *holder != asker && self.group.has_left_key(*holder)) else {
+            return Ok(());
+        };
+        let text = "the application was silent for longer than timeouts.hold, and another request has come for its key";
+        let abort = internal::Request::Rollback { xid, reason: Reason::new(ReasonCode::Presumed, text) };
+        Box::pin(self.request(abort)).await.map(drop)
+    }
+
+    pub(super) fn key_mismatch(&self, key: Option<&Key>, holder: Xid) -> ApiError {
+        let state = match self.status_of_key(key, holder).outcome() {
+            Outcome::Committed => "has committed",
+            Outcome::Aborted => "was aborted",
+            Outcome::Unspecified => "is still running",
+        };
+        ApiError::KeyMismatch { holder, state }
     }
 
     /// Refuses a list that `apply` would refuse for its length, so that it never reaches the log.

@@ -13,8 +13,10 @@ use verdict_protocol::{Role, TenantName, Transition, internal::Refusal};
 
 use super::{
     access::Credentials,
+    call::is_reader,
     context::ApiContext,
     error::ApiError,
+    redaction::Redact as _,
     wire::{self, WatchFilter},
 };
 use crate::group::{BufferRead, EntryEvents};
@@ -37,6 +39,7 @@ struct Watcher {
     credentials: Credentials,
     /// The tenant whose transactions it sees. None if it sees those of all.
     tenant: Option<Option<TenantName>>,
+    is_reader: bool,
     /// When the rights of the caller were checked last.
     checked_at: Instant,
     /// When this node last had a new entry, or was known to have all.
@@ -58,10 +61,19 @@ impl ApiContext {
         credentials: Credentials,
     ) -> Result<Response<EventStream>, Status> {
         let admitted = self.admit_caller(&credentials, METHOD).await;
-        self.respond(admitted.and_then(|_| self.watcher(request, credentials)).map(Watcher::events))
+        self.respond(
+            admitted
+                .and_then(|caller| self.watcher(request, credentials, is_reader(caller.as_ref())))
+                .map(Watcher::events),
+        )
     }
 
-    fn watcher(self: &Arc<Self>, request: WatchRequest, credentials: Credentials) -> Result<Watcher, ApiError> {
+    fn watcher(
+        self: &Arc<Self>,
+        request: WatchRequest,
+        credentials: Credentials,
+        is_reader: bool,
+    ) -> Result<Watcher, ApiError> {
         let tenant = self.watched_tenant(&credentials)?;
         let filter = WatchFilter::from_wire(request.filter).map_err(ApiError::Invalid)?;
         if !self.group.is_initialized() {
@@ -77,6 +89,7 @@ impl ApiContext {
             filter,
             credentials,
             tenant,
+            is_reader,
             checked_at: Instant::now(),
             confirmed_at: Instant::now(),
             after,
@@ -169,12 +182,14 @@ impl Watcher {
         let numbered = (1..).zip(entry.transitions.iter());
         let matching = numbered.filter(|(_, transition)| filter.matches(transition) && is_visible(transition));
         let begin = self.pending.len();
-        self.pending.extend(matching.map(|(number, transition)| WatchEvent {
-            index: entry.position.index,
-            number,
-            more: true,
-            event: Some(Event::Transition(wire::transition(entry, transition))),
-        }));
+        for (number, transition) in matching {
+            let mut transition = wire::transition(entry, transition);
+            if self.is_reader {
+                transition.reason.redact(&self.api.settings());
+            }
+            let event = Some(Event::Transition(transition));
+            self.pending.push_back(WatchEvent { index: entry.position.index, number, more: true, event });
+        }
         if let Some(last) = self.pending.range_mut(begin..).next_back() {
             last.more = false;
         }

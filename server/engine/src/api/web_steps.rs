@@ -94,7 +94,9 @@ impl LeaderCall for ListParkedRequest {
             }
         });
         let has_any = |it: &ResourceProblems| it.parked > 0 || it.searches_payloads || !it.undo_problem.is_empty();
-        Ok(ListParkedResponse { steps, resources: resources.into_values().filter(has_any).collect() })
+        let mut page = ListParkedResponse { steps, resources: resources.into_values().filter(has_any).collect() };
+        api.redact(&mut page);
+        Ok(page)
     }
 }
 

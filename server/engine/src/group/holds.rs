@@ -7,7 +7,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use verdict_client::{Caller, Role};
-use verdict_protocol::{BranchId, ResourceName, Settings, TenantName, Xid, internal::needs_holds};
+use verdict_protocol::{
+    BranchId, ResourceName, Settings, TenantName, Xid,
+    internal::{holds_its_key, needs_holds},
+};
 use verdict_raft_log::Replica;
 
 use super::{Group, hold_pace::HoldPace};
@@ -52,6 +55,8 @@ struct State {
     listening: Option<(Instant, Instant)>,
     /// Only sweeps add transactions, so callers cannot fill it.
     prepared: BTreeMap<Xid, Prepared>,
+    /// The last hold of each transaction that has a key and is not asked to commit yet.
+    keyed: BTreeMap<Xid, Instant>,
     pace: HoldPace,
     /// The longest of the recent pauses that clients were given, and when the last one ends.
     pauses: BTreeMap<Holders, (Duration, Instant)>,
@@ -73,7 +78,7 @@ impl Holds {
         self.0.lock().timeout = Some(timeout);
     }
 
-    pub(crate) fn record(&self, xid: Xid, now: Instant) {
+    fn record(&self, xid: Xid, now: Instant) {
         self.0.lock().prepared.entry(xid).and_modify(|prepared| prepared.heard_at = now);
     }
 
@@ -109,22 +114,36 @@ impl Holds {
         let mut state = self.0.lock();
         state.listening = Some((state.listening_since(now), now));
         state.prepared.retain(|_, prepared| now - prepared.swept_at <= KEEP_FOR);
+        let longest_silence = KEEP_FOR.max(state.timeout());
+        state.keyed.retain(|_, heard_at| now - *heard_at <= longest_silence);
     }
 
     fn time_left(&self, xid: Xid, may_hold: impl Fn(&Holders) -> bool, now: Instant) -> Option<Duration> {
         let mut state = Some(self.0.lock()).filter(|state| state.is_served)?;
-        let listening_since = state.listening_since(now);
         let prepared = state.prepared.entry(xid).or_insert(Prepared { heard_at: now, swept_at: now });
         prepared.swept_at = now;
-        let heard_at = prepared.heard_at.max(listening_since);
-        let pauses = state.pauses.iter().filter(|(holders, _)| may_hold(holders));
-        let silent_since =
-            pauses.map(|(_, (longest, end))| (heard_at + *longest).min(*end)).fold(heard_at, Instant::max);
-        Some((silent_since + state.timeout()).saturating_duration_since(now))
+        let heard_at = prepared.heard_at;
+        Some(state.time_left_after(heard_at, may_hold, now))
+    }
+
+    /// For a transaction with a key, which began `age` ago.
+    fn is_silent(&self, xid: Xid, age: Duration, may_hold: impl Fn(&Holders) -> bool, now: Instant) -> bool {
+        let state = self.0.lock();
+        let began_at = now.checked_sub(age).unwrap_or_else(|| state.listening_since(now));
+        let heard_at = state.keyed.get(&xid).copied().unwrap_or(began_at);
+        state.is_served && state.time_left_after(heard_at, may_hold, now).is_zero()
     }
 }
 
 impl State {
+    fn time_left_after(&self, heard_at: Instant, may_hold: impl Fn(&Holders) -> bool, now: Instant) -> Duration {
+        let heard_at = heard_at.max(self.listening_since(now));
+        let pauses = self.pauses.iter().filter(|(holders, _)| may_hold(holders));
+        let silent_since =
+            pauses.map(|(_, (longest, end))| (heard_at + *longest).min(*end)).fold(heard_at, Instant::max);
+        (silent_since + self.timeout()).saturating_duration_since(now)
+    }
+
     fn timeout(&self) -> Duration {
         self.timeout.unwrap_or(DEFAULT_HOLD)
     }
@@ -135,6 +154,25 @@ impl State {
 }
 
 impl Group {
+    pub(crate) fn record_hold(&self, xid: Xid, now: Instant) {
+        self.holds.record(xid, now);
+        if self.read(|ledger, _| holds_its_key(ledger, xid)) {
+            self.holds.0.lock().keyed.insert(xid, now);
+        }
+    }
+
+    /// Whether the application of a transaction has promised holds for its key, and is silent.
+    pub(crate) fn has_left_key(&self, xid: Xid) -> bool {
+        let now = self.now();
+        let open = self.read(|ledger, _| {
+            let open = ledger.transaction(xid).filter(|_| holds_its_key(ledger, xid))?;
+            Some((Holders::Clients(open.tenant.clone()), Duration::from_millis(now.since(open.began_at))))
+        });
+        let Some((clients, age)) = open else { return false };
+        let may_hold = |holders: &Holders| *holders == Holders::Unrestricted || *holders == clients;
+        self.holds.is_silent(xid, age, may_hold, Instant::now())
+    }
+
     /// How long the application of a prepared branch may still be silent. None if silence does not abort its transaction.
     pub(crate) fn until_abandoned(&self, resource: &ResourceName, branch: BranchId) -> Option<Duration> {
         let settings = self.read(|ledger, _| needs_holds(ledger, branch).then(|| Arc::clone(ledger.settings())))?;

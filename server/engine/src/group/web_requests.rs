@@ -214,11 +214,14 @@ impl Group {
                 return Ok(true);
             }
             let has_notes = state.ledger.version() >= ClusterVersion::V6;
+            let only_reads = state.ledger.version() >= ClusterVersion::V9
+                && rules.action.as_ref().is_some_and(|action| action.target.method.is_safe());
             let sent = state.sent(step, term)?;
             let is_done = saga.transaction.branches.get(&step.number).is_some_and(|branch| branch.vote.is_some())
                 || sent.answer.is_some();
             let skip = match &rules.undo {
                 _ if sent.actions == 0 && !is_done && rules.action.is_some() && has_notes => Skip::NeverSent,
+                None if only_reads => Skip::OnlyRead,
                 None if is_done => Skip::NoUndo,
                 None => Skip::MayHaveHappened,
                 Some(_) if sent.is_skipped => Skip::MayHaveHappened,

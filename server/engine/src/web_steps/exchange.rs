@@ -13,7 +13,7 @@ use verdict_protocol::{
 };
 
 use super::{
-    Gate, Meaning, Shape, WebClient, WebRequest, WebResponse, WebRules,
+    Encoding, Gate, Meaning, Shape, WebClient, WebRequest, WebResponse, WebRules,
     answers::{NOT_IN_REFUSE, NOT_IN_UNDONE, Reading},
     references::{resolve, resolve_declared, with_references},
     released_form,
@@ -187,6 +187,22 @@ fn excerpt(reply: &WebResponse) -> String {
     if text.is_empty() { text } else { format!(": {}", shorten(&text, EXCERPT_BYTES)) }
 }
 
+/// Whether a successful reply to a JSON request is a web page, as proxies and gateways send for a login.
+///
+/// Flask and Express call any text `text/html`, even "ok". So the body must begin with a tag too.
+fn is_stray_page(shape: &Shape, reply: &WebResponse) -> bool {
+    if shape.encoding != Encoding::Json || !reply.status.is_success() {
+        return false;
+    }
+    let content_type = reply.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let media_type = content_type.and_then(|text| text.split(';').next()).unwrap_or_default().trim();
+    if !["text/html", "application/xhtml+xml"].iter().any(|html| media_type.eq_ignore_ascii_case(html)) {
+        return false;
+    }
+    // Before its first tag, a page may have white space and a byte-order mark.
+    reply.body.as_ref().is_none_or(|body| body.iter().find(|byte| byte.is_ascii_graphic()) == Some(&b'<'))
+}
+
 fn kept_headers(undo: &Shape, uri: &Uri, headers: &HeaderMap) -> NamedTexts {
     let kept = undo.needed_headers().into_iter().filter_map(|name| {
         let text = match name {
@@ -239,6 +255,14 @@ impl WebRules {
             let shared = Arc::clone(shape);
             let bytes = reply.body.as_ref().filter(|_| answers.reads_body(reply.status)).map_or(0, Bytes::len);
             let (reading, reply) = run(client, bytes, move || (shared.answers.read(&reply), reply)).await?;
+            if reading.meaning == Meaning::Done && reading.is_by_default && is_stray_page(shape, &reply) {
+                let (host, port, status) = (&target.host, target.port, reply.status.as_u16());
+                let text = format!(
+                    "the {name} at {host} port {port} answered with an HTML page, which may be a login or an error. If it \
+                     means success, add {{ status = [{status}], means = \"done\" }} to {name}_replies"
+                );
+                return Err(ErrorReply::wrap(text, ""));
+            }
             if reading.meaning != Meaning::Done {
                 let status = reply.status.as_u16();
                 let mut head =

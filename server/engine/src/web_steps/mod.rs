@@ -20,6 +20,7 @@ use verdict_protocol::{
     internal::{KeyForm, NamedTexts, RequestForm},
 };
 
+use self::references::has_result_field;
 pub(crate) use self::references::{check_declared, resolve_declared};
 pub use self::{
     answers::{Answers, Meaning, NOT_IN_REFUSE, NOT_IN_UNDONE, ReplyRule},
@@ -33,6 +34,10 @@ pub use self::{
     template::Template,
 };
 
+const RESULT_FIELD: &str = "its payload has a field `$result`, with which your users' data could read earlier results. \
+    Give the step `references`. Or set references = \"declared\" in the resource's [web] table to send such fields as \
+    data, or \"payload\" to fill them in";
+
 /// How the steps at one web service are done and undone. It has an action or an undo, or both.
 #[derive(Debug)]
 pub struct WebRules {
@@ -42,6 +47,8 @@ pub struct WebRules {
     pub is_undo_safe: bool,
     /// For new sagas.
     pub form: RequestForm,
+    /// Nobody has said whether `$result` in a payload is a reference or data, so a step with one is refused.
+    pub refuses_result_fields: bool,
     pub bounds: Bounds,
     /// With these statuses the service turns a request away, without an effect and without keeping its key.
     pub not_processed: Vec<u16>,
@@ -85,6 +92,7 @@ impl WebRules {
             undo,
             is_undo_safe: false,
             form,
+            refuses_result_fields: false,
             bounds: Bounds::DEFAULT,
             not_processed: Vec::new(),
             abort_after_attempts: None,
@@ -98,7 +106,9 @@ impl WebRules {
 
     /// Whether it needs cluster version 6.
     pub(crate) fn needs_notes(&self) -> bool {
-        self.form != released_form(&self.form.key_header, self.form.digest)
+        // A payload that is accepted then has nothing to be found by a search.
+        let searches_payload = self.form.searches_payload || self.refuses_result_fields;
+        RequestForm { searches_payload, ..self.form.clone() } != released_form(&self.form.key_header, self.form.digest)
             || self.bounds != Bounds::DEFAULT
             || self.shapes().any(|shape| shape.answers.may_park() || !shape.needed_headers().is_empty())
     }
@@ -114,6 +124,7 @@ impl WebRules {
         let payload = match references {
             Some(references) => check_declared(payload, references, earlier)?,
             None if self.form.searches_payload => check_references(payload, earlier).map(|()| payload.clone())?,
+            None if self.refuses_result_fields && has_result_field(payload) => return Err(RESULT_FIELD.to_owned()),
             None => payload.clone(),
         };
         for (name, shape) in [("action", &self.action), ("undo", &self.undo)] {

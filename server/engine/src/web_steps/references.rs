@@ -37,6 +37,21 @@ pub(super) fn with_references(payload: &[u8]) -> Option<&str> {
     str::from_utf8(payload).ok().filter(|text| text.contains(REFERENCE))
 }
 
+/// Whether any object in the payload has the field `$result`.
+pub(super) fn has_result_field(payload: &Bytes) -> bool {
+    let Some(json) = with_references(payload).and_then(JsonIndex::parse) else { return false };
+    let mut unvisited = vec![json.root()];
+    while let Some(value) = unvisited.pop() {
+        match &value.members {
+            Members::Fields(fields) if fields.contains_key(REFERENCE) => return true,
+            Members::Fields(fields) => unvisited.extend(fields.values().map(|member| json.get(*member))),
+            Members::Items(items) => unvisited.extend(items.iter().map(|member| json.get(*member))),
+            Members::None => {}
+        }
+    }
+    false
+}
+
 fn among_results(results: &[StepResult]) -> impl Fn(u32, &str) -> Result<String, String> {
     let selectors: BTreeMap<_, _> = results.iter().map(|result| (result.number, selector(&result.value))).collect();
     move |step, path| {
@@ -225,6 +240,7 @@ mod tests {
         let (mut random, result) = (StdRng::seed_from_u64(1), json!([{REFERENCE: "1"}, null]));
         for _ in 0..500 {
             let (payload, expected) = draw(&mut random, &result, 4);
+            assert_eq!(has_result_field(&payload.to_string().into()), payload != expected, "{payload}");
             let body = resolved(&payload.to_string(), &result.to_string()).unwrap();
             assert_eq!(serde_json::from_str::<Value>(&body).unwrap(), expected, "{payload}");
         }

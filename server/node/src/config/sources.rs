@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, fmt::Display, fs, path::Path};
 use serde::Deserialize;
 use thiserror::Error;
 use toml::{Table, Value};
-use verdict_support::deprecated::translate_keys;
+use verdict_support::{deprecated::translate_keys, toml_file};
 
 use super::Settings;
 
@@ -60,7 +60,7 @@ pub(super) fn read(
 ) -> Result<(Settings, Sources), ConfigError> {
     let file = path.display().to_string();
     let text = fs::read_to_string(path).map_err(|error| ConfigError(format!("{file}: cannot be read: {error}")))?;
-    let mut table = toml::from_str(&text).map_err(|error| ConfigError(format!("{file}: invalid TOML\n{error}")))?;
+    let mut table = toml_file::parse(&text).map_err(|error| ConfigError(format!("{file}: invalid TOML: {error}")))?;
     let mut sources = Sources { file, variables: BTreeMap::new(), warnings: Vec::new() };
     for (name, text) in environment {
         let Some(key) = name.strip_prefix("VERDICT_") else { continue };

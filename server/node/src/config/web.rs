@@ -57,7 +57,7 @@ pub(super) struct Web {
     undone: Vec<u16>,
     not_processed: Vec<u16>,
     undo_is_safe: bool,
-    references: References,
+    references: Option<References>,
     key_header: Option<String>,
     key_form: KeyForm,
     key_field: Option<String>,
@@ -74,10 +74,9 @@ pub(super) struct Web {
     key: Option<PathBuf>,
 }
 
-#[derive(Clone, Copy, Default, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 enum References {
-    #[default]
     Payload,
     Declared,
 }
@@ -135,13 +134,14 @@ impl Web {
             action: action.read_optional(insecure, taken)?.map(encoded),
             undo: undo.read_optional(insecure, taken)?.map(encoded),
             is_undo_safe: self.undo_is_safe,
+            refuses_result_fields: self.references.is_none(),
             not_processed: self.not_processed.clone(),
             abort_after_attempts: self.abort_after_attempts.and_then(NonZeroU32::new),
             form: RequestForm {
                 key: self.key_form,
                 key_header: key_header.to_string(),
                 key_field: self.key_field.clone(),
-                searches_payload: self.references == References::Payload,
+                searches_payload: self.references == Some(References::Payload),
                 digest: digest(&serde_json::json!([request, self.encoding == Encoding::Form]).to_string()),
             },
             bounds: Bounds {
@@ -246,7 +246,8 @@ impl Settings {
 pub(super) fn parse_header(name: &str) -> Result<HeaderName, String> {
     let own = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING, header::ACCEPT_ENCODING];
     let parsed = HeaderName::try_from(name).ok().filter(|name| !own.contains(name));
-    parsed.ok_or_else(|| format!("{name:?} is invalid, or is a header that Verdict sets"))
+    // An invalid name is often a whole header with its secret, so it is not shown.
+    parsed.ok_or_else(|| "has an invalid name of a header, or one that Verdict sets: write NAME = \"VALUE\"".to_owned())
 }
 
 #[cfg(test)]

@@ -334,13 +334,14 @@ fn matches(query: &HistoryQuery, transaction: &EndedTransaction) -> bool {
         && query.session.as_ref().is_none_or(|session| transaction.session.as_ref() == Some(session))
         && query.outcome.is_none_or(|outcome| transaction.outcome == outcome)
         && (!query.sagas || transaction.is_saga)
-        && query.text.as_ref().is_none_or(|text| contains(transaction, &text.to_lowercase()))
+        && query.text.as_ref().is_none_or(|text| contains(transaction, &text.to_lowercase(), query.skips_reason_texts))
 }
 
 /// Whether its id, key or reason contains `text`, which is in lower case.
-fn contains(transaction: &EndedTransaction, text: &str) -> bool {
+fn contains(transaction: &EndedTransaction, text: &str, skips_reason_text: bool) -> bool {
     let reason = transaction.reason.as_ref();
-    let reason = reason.into_iter().flat_map(|reason| [reason.text.as_str(), &reason.source_code]);
+    let reason_text = reason.filter(|_| !skips_reason_text).map(|reason| reason.text.as_str());
+    let reason = reason_text.into_iter().chain(reason.map(|reason| reason.source_code.as_str()));
     let key = transaction.key.as_ref().map(Key::as_str);
     transaction.xid.to_string().contains(text)
         || key.into_iter().chain(reason).any(|part| part.to_lowercase().contains(text))

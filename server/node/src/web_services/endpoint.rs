@@ -89,7 +89,8 @@ impl Endpoint {
     }
 
     pub(crate) fn read_header(secret: &Secret) -> Result<HeaderValue, String> {
-        let text = secret.read().map_err(|error| error.to_string())?;
+        // The file's name is not shown, because people write the secret itself there.
+        let text = secret.read().map_err(|error| format!("its file cannot be read: {}", error.kind()))?;
         let value = HeaderValue::from_str(&text).ok().filter(|value| !value.is_empty());
         let mut value = value.ok_or("its value must be one line of text")?;
         value.set_sensitive(true);

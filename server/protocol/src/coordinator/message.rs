@@ -6,7 +6,7 @@ use crate::{
     BranchId, BranchNumber, Change, Conclusion, Instance, Instruction, Key, ListedBranch, NewBranch, OperatorNote,
     Outcome, Reason, Recorded, Resolution, ResourceName, SagaPlan, SessionName, SessionRef, Settings, SettledItem,
     Settlement, StepOutput, StepResult, TenantName, Vote, Xid,
-    internal::{Answer, Command, Refusal, StepNote},
+    internal::{Answer, Claim, Command, Refusal, StepNote},
 };
 
 /// Identifies a waiting call. The server creates it, receives it back with the reply, and never uses it again.
@@ -24,6 +24,8 @@ pub enum Request {
         xid: Xid,
         timeout_ms: u64,
         key: Option<Key>,
+        /// Dropped before cluster version 9.
+        claim: Claim,
         session: Option<SessionRef>,
         tenant: Option<TenantName>,
     },

@@ -16,7 +16,7 @@ mod message;
 pub(crate) mod outcomes;
 pub(crate) mod progress;
 pub(crate) mod proposals;
-mod retries;
+pub(crate) mod retries;
 pub(crate) mod scheduler;
 mod stats;
 pub(crate) mod timers;
@@ -34,8 +34,8 @@ use timers::Timers;
 use voting::CommitList;
 
 use crate::{
-    BranchId, Change, Instruction, Ledger, LogTime, Outcome, Phase, Remark, State, Xid,
-    internal::{Command, Refusal},
+    BranchId, Change, ClusterVersion, Instruction, Ledger, LogTime, Outcome, Phase, Remark, State, Xid,
+    internal::{Claim, Command, Refusal},
 };
 
 /// How long the answers to early prepares are kept if their list did not get into the log, in milliseconds. Clients of
@@ -220,9 +220,12 @@ impl Coordinator {
             return effects.push(Effect::Reply { token, reply });
         }
         match request {
-            Request::Begin { xid, timeout_ms, key, session, tenant } => {
-                let command = Command::Begin { xid, timeout_ms, key, session, tenant };
-                self.propose(Pending::Change { token, xid }, vec![command], effects);
+            Request::Begin { xid, timeout_ms, key, claim, session, tenant } => {
+                let mut commands = vec![Command::Begin { xid, timeout_ms, key, session, tenant }];
+                if claim != Claim::default() && ledger.version() >= ClusterVersion::V9 {
+                    commands.push(Command::Remark { xid, remark: Remark::Claim(claim) });
+                }
+                self.propose(Pending::Change { token, xid }, commands, effects);
             }
             Request::Enlist { xid, branches, timeout_ms, tenant } => {
                 let command = Command::Enlist { xid, branches, timeout_ms, tenant };

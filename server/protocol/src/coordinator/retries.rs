@@ -136,9 +136,7 @@ impl Coordinator {
         if !progress.votes_proposed && !std::mem::replace(&mut progress.abort_proposed, true) {
             let reason = match give_up.filter(|(at, _)| *at <= now) {
                 Some((_, number)) => give_up_reason(transaction, number, progress, &self.timers.scheduler),
-                None if matches!(transaction.phase, Phase::Active { .. }) => {
-                    work_timeout_reason(self.lock_waits.get(&xid))
-                }
+                None if matches!(transaction.phase, Phase::Active { .. }) => work_timeout_reason(self.lock_wait(xid)),
                 None => timeout_reason(transaction, progress, &self.timers.scheduler),
             };
             let command = Command::Abort { xid, reason };
@@ -155,11 +153,14 @@ impl Coordinator {
 }
 
 /// The reason of an abort before the commit was requested.
-fn work_timeout_reason(lock_wait: Option<&String>) -> Reason {
-    match lock_wait {
-        Some(wait) => Reason::new(ReasonCode::Timeout, format!("the transaction's timeout has passed: {wait}")),
-        None => Reason::new(ReasonCode::Timeout, "no client asked to commit the transaction within its timeout"),
-    }
+#[must_use]
+pub fn work_timeout_reason(lock_wait: Option<&str>) -> Reason {
+    let text = match lock_wait {
+        Some(wait) => format!("the transaction's timeout has passed: {wait}"),
+        None => "no client asked to commit the transaction within its timeout".to_owned(),
+    };
+    let advice = "to allow more time, begin it with a longer timeout, or raise timeouts.transaction";
+    Reason::new(ReasonCode::Timeout, format!("{text}; {advice}"))
 }
 
 /// The reason of an abort at the deadline: which branches have not voted, and the errors of their participants.

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, mem};
 use sha2::{Digest as _, Sha256};
 
 use super::canonical_json::canonical_json;
-use crate::{BranchNumber, ClusterVersion, LedgerSnapshot, ListedBranch, NewBranch, SagaPlan};
+use crate::{BranchNumber, ClusterVersion, LedgerSnapshot, ListedBranch, NewBranch, SagaPlan, internal::WorkDigest};
 
 /// Computes digests of one ledger. A section that has not changed since the last digest is not encoded again.
 #[derive(Debug, Default)]
@@ -71,4 +71,14 @@ pub(crate) fn plan_digest(plan: &SagaPlan, version: ClusterVersion) -> u64 {
     });
     let steps = postcard::to_allocvec(&(steps.collect::<Vec<_>>(), plan.undo_at_once, plan.sender_commits, &plan.key));
     fnv(FNV_OFFSET, &steps.expect("a plan has no unserializable value"))
+}
+
+/// Identifies the branches with which a transaction begins, however their JSON is written.
+#[must_use]
+pub fn branches_digest(branches: impl IntoIterator<Item = NewBranch>) -> WorkDigest {
+    let canonical = branches.into_iter().map(|branch| {
+        let payload = canonical_json(&branch.payload).map_or_else(|| branch.payload.clone(), Into::into);
+        ListedBranch { branch: NewBranch { payload, ..branch }, vote: None }
+    });
+    WorkDigest::new(list_digest(&canonical.collect::<Vec<_>>(), None)).unwrap_or(WorkDigest::MIN)
 }

@@ -25,13 +25,15 @@ impl ClusterVersion {
     pub const V7: Self = Self(7);
     /// The ledger records the servers of each database, and the commits that were lost between them.
     pub const V8: Self = Self(8);
+    /// A key is kept with a digest of its work, and stays taken after an abort that has left an effect.
+    pub const V9: Self = Self(9);
     /// The highest version that this program supports.
-    pub const HIGHEST: Self = Self::V8;
+    pub const HIGHEST: Self = Self::V9;
 
     /// The version with this number. None if this program does not support it.
     #[must_use]
     pub fn new(number: u32) -> Option<Self> {
-        [Self::V1, Self::V4, Self::V5, Self::V6, Self::V7, Self::V8]
+        [Self::V1, Self::V4, Self::V5, Self::V6, Self::V7, Self::V8, Self::V9]
             .into_iter()
             .find(|version| version.number() == number)
     }

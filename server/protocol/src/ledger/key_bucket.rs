@@ -6,14 +6,46 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
+use super::claims::WorkDigest;
 use crate::{
     ClusterVersion, Key, Xid,
     formats::codec::{self, decode_whole},
     sealed::{FULL_BUCKET, PREFIX_BYTES, Sealable},
 };
 
-/// The committed transaction and the log index of its decision, or an aborted saga and [`super::keys::ABORTED`].
-type Holder = (Xid, u64);
+/// The transaction that keeps a key: a committed one, or an aborted saga.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(from = "StoredHolder", into = "StoredHolder")]
+pub(crate) struct Holder {
+    pub(super) xid: Xid,
+    /// Of its decision in the log, or [`super::keys::ABORTED`].
+    pub(super) index: u64,
+    /// None before version 9, and if its client did not say what the work is.
+    pub(super) work: Option<WorkDigest>,
+}
+
+/// Tables are never written again, so all versions must share one layout. Postcard writes a small `u128` as it writes
+/// a `u64`. So the digest is the upper half of the index, and a record without one has the bytes of version 8.
+#[derive(Serialize, Deserialize)]
+struct StoredHolder {
+    xid: Xid,
+    work_and_index: u128,
+}
+
+impl From<Holder> for StoredHolder {
+    fn from(Holder { xid, index, work }: Holder) -> Self {
+        let work = work.map_or(0, WorkDigest::get);
+        Self { xid, work_and_index: u128::from(work) << u64::BITS | u128::from(index) }
+    }
+}
+
+impl From<StoredHolder> for Holder {
+    #[expect(clippy::cast_possible_truncation, reason = "the lower half is wanted")]
+    fn from(StoredHolder { xid, work_and_index }: StoredHolder) -> Self {
+        let work = WorkDigest::new((work_and_index >> u64::BITS) as u64);
+        Self { xid, index: work_and_index as u64, work }
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeyHash([u8; 16]);

@@ -1,5 +1,5 @@
 //! Idempotency keys: which transaction holds a key, because it is undecided or has committed. An aborted transaction
-//! frees its key, unless it is a saga that asked to keep it.
+//! frees its key, unless it is a saga that asked to keep it or has left an effect.
 //!
 //! Keys of committed transactions are stored in buckets by the log time of the decision, and kept until no retry can
 //! arrive any more. Like a bucket of outcomes, a bucket that lies before log time never changes.
@@ -7,9 +7,12 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 pub(crate) use super::key_bucket::Bucket;
-use super::key_bucket::KeyHash;
+use super::{
+    claims::WorkDigest,
+    key_bucket::{Holder, KeyHash},
+};
 use crate::{
-    ClusterVersion, Key, LogTime, Outcome, Rules, TenantName, Xid,
+    ClusterVersion, Key, LogTime, Rules, TenantName, Xid,
     sealed::{Place, Prefetch, Sealable as _, Sealed},
 };
 
@@ -39,6 +42,15 @@ impl Keys {
         if let Some(xid) = self.open.get(key) {
             return Some((*xid, None));
         }
+        self.find_kept(key, prefetch).map(|holder| (holder.xid, Some(holder.index)))
+    }
+
+    /// The work of the decided transaction that keeps the key.
+    pub(super) fn kept_work(&self, key: &Key) -> Option<WorkDigest> {
+        self.find_kept(key, None)?.work
+    }
+
+    fn find_kept(&self, key: &Key, prefetch: Option<&mut Prefetch>) -> Option<&Holder> {
         let hash = KeyHash::of(key);
         let sealed = || {
             self.sealed.places(hash, 0, prefetch).find_map(|place| match place {
@@ -46,8 +58,7 @@ impl Keys {
                 Place::Record(holder) => Some(holder),
             })
         };
-        let (xid, index) = self.committed.values().rev().find_map(|bucket| bucket.get(key, hash)).or_else(sealed)?;
-        Some((*xid, Some(*index)))
+        self.committed.values().rev().find_map(|bucket| bucket.get(key, hash)).or_else(sealed)
     }
 
     pub(crate) fn seal(&mut self, at: LogTime, index: u64, rules: &Rules) {
@@ -106,27 +117,19 @@ impl Keys {
         }
     }
 
-    pub(super) fn record_outcome(
+    /// Keeps the key of an open transaction beyond its end. `index` is that of its commit, or [`ABORTED`].
+    pub(super) fn keep(
         &mut self,
         key: &Key,
-        outcome: Outcome,
-        at: LogTime,
         index: u64,
+        work: Option<WorkDigest>,
+        at: LogTime,
         rules: &Rules,
         version: ClusterVersion,
     ) {
         let Some(xid) = self.open.remove(key) else { return };
-        if outcome == Outcome::Committed {
-            let bucket = self.committed.entry(number(at, rules)).or_default();
-            Arc::make_mut(bucket).insert(key, (xid, index), version);
-        } else {
-            self.subtract(key);
-        }
-    }
-
-    /// Keeps the key of an aborted saga as long as that of a committed one.
-    pub(super) fn keep_aborted(&mut self, key: &Key, at: LogTime, rules: &Rules, version: ClusterVersion) {
-        self.record_outcome(key, Outcome::Committed, at, ABORTED, rules, version);
+        let bucket = self.committed.entry(number(at, rules)).or_default();
+        Arc::make_mut(bucket).insert(key, Holder { xid, index, work }, version);
     }
 
     /// Drops buckets that lie entirely before `horizon`.

@@ -8,6 +8,7 @@
 pub(crate) mod aborting;
 pub(crate) mod audit;
 pub(crate) mod bucket;
+pub(crate) mod claims;
 pub(crate) mod clocks;
 mod deciding;
 mod ended;
@@ -289,8 +290,9 @@ impl Ledger {
         changes: &mut Vec<Change>,
     ) -> Answer {
         let key_check = key.map_or(Ok(()), |key| self.check_key(key, xid));
-        if let Err(refusal @ Refusal::KeyTaken { .. }) = key_check {
-            return Err(refusal);
+        if let Err(Refusal::KeyTaken { holder }) = key_check {
+            let is_other_work = key.is_some_and(|key| self.claims_other_work(xid, key));
+            return Err(if is_other_work { Refusal::KeyMismatch { holder } } else { Refusal::KeyTaken { holder } });
         }
         match next_action(self.txn_state(xid), Input::Begin) {
             Action::Register => {

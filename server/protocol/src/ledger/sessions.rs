@@ -134,8 +134,13 @@ impl Ledger {
         session: Option<&SessionRef>,
         outcome: Outcome,
     ) {
-        if let Some(key) = key {
-            self.keys.record_outcome(key, outcome, self.at, self.index, &self.settings.rules, self.version);
+        match (key, outcome) {
+            (Some(key), Outcome::Committed) => {
+                let work = self.work_of_open(xid);
+                self.keys.keep(key, self.index, work, self.at, &self.settings.rules, self.version);
+            }
+            (Some(key), Outcome::Aborted) => self.keys.release(key),
+            (None, _) => {}
         }
         if let Some(session) = session.and_then(|session| self.sessions.get_mut(&session.name)) {
             session.undecided.remove(&xid);

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::{Change, Ledger, OpenTransaction, Phase, Step};
 use crate::{
-    BranchId, BranchNumber, OperatorNote, Outcome, Reason, ReasonCode, Remark, Resolution, SettledItem, Settlement,
-    StepKind, Vote, Xid,
+    BranchId, BranchNumber, OperatorNote, Outcome, Reason, ReasonCode, Resolution, SettledItem, Settlement, StepKind,
+    Vote, Xid,
     internal::{Answer, Refusal},
 };
 
@@ -63,17 +63,10 @@ impl Ledger {
         self.record_end(xid);
         changes.push(Change::Ended { xid });
         self.usage.remove_transaction(xid, self.open.get(&xid).and_then(|open| open.tenant.as_ref()));
+        self.end_key_of_aborted_saga(xid);
         let Some(open) = self.open.remove(&xid) else { return };
         self.usage.subtract_bytes(xid, open.tenant.as_ref(), open.data_bytes());
-        let remarks = self.remarks.remove(&xid).unwrap_or_default();
-        // That of an aborted saga; others are released by the decision.
-        if let Some(key) = open.key.as_ref().filter(|key| self.keys.open.get(key) == Some(&xid)) {
-            if remarks.contains(&Remark::KeepAborted) {
-                self.keys.keep_aborted(key, self.at, &self.settings.rules, self.version);
-            } else {
-                self.keys.release(key);
-            }
-        }
+        self.remarks.remove(&xid);
         for (&number, branch) in open.branches.iter().filter(|(_, branch)| self.version.counts_branch(branch)) {
             self.usage.remove_branch(BranchId { xid, number }, &branch.resource, open.tenant.as_ref());
         }

@@ -249,7 +249,7 @@ impl Request {
     fn into_live(self) -> LiveRequest {
         match self {
             Self::Begin { xid, timeout_ms, key, session, tenant } => {
-                LiveRequest::Begin { xid, timeout_ms, key, session, tenant }
+                LiveRequest::Begin { xid, timeout_ms, key, claim: crate::internal::Claim::default(), session, tenant }
             }
             Self::Enlist { xid, branches, timeout_ms, tenant } => {
                 LiveRequest::Enlist { xid, branches, timeout_ms, tenant }

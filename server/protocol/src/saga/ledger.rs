@@ -38,9 +38,7 @@ impl Ledger {
         plan.check(self.version)?;
         if let Some(key) = &plan.key {
             self.check_key(key, xid).map_err(|refusal| match refusal {
-                Refusal::KeyTaken { holder }
-                    if self.closed_list_digest(holder).is_some_and(|other| !self.is_digest_of(other, plan)) =>
-                {
+                Refusal::KeyTaken { holder } if self.is_other_than_saga(holder, key, plan) => {
                     Refusal::KeyMismatch { holder }
                 }
                 refusal => refusal,
@@ -81,7 +79,7 @@ impl Ledger {
     }
 
     /// The saga may have begun before version 7.
-    fn is_digest_of(&self, stored: u64, plan: &SagaPlan) -> bool {
+    pub(crate) fn is_digest_of(&self, stored: u64, plan: &SagaPlan) -> bool {
         [ClusterVersion::V6, self.version].into_iter().any(|version| plan_digest(plan, version) == stored)
     }
 

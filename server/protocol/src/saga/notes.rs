@@ -59,6 +59,8 @@ pub enum Skip {
     MayHaveHappened,
     /// It has an answer, and no undo.
     NoUndo,
+    /// It has no undo, and its action changes nothing. This needs cluster version 9.
+    OnlyRead,
 }
 
 /// Whether the calls of a step wait for an operator.
@@ -90,12 +92,15 @@ pub enum AtAbort {
 }
 
 impl Skip {
+    pub const ALL: [Self; 4] = [Self::NeverSent, Self::MayHaveHappened, Self::NoUndo, Self::OnlyRead];
+
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::NeverSent => "never sent",
             Self::MayHaveHappened => "may have happened",
             Self::NoUndo => "has no undo",
+            Self::OnlyRead => "has only read",
         }
     }
 }

@@ -8,7 +8,11 @@ use serde::{Deserialize, Serialize};
 use super::notes::{Skip, StepNote};
 use crate::{
     BranchId, BranchNumber, Change, EndedTransaction, Ledger, LogTime, OpenTransaction, Phase, Reason, ReasonCode,
-    Settings, StepKind, Xid, internal::Entry, ledger::xid_map::XidMap, resource::ResourceKind, shorten,
+    Settings, StepKind, Xid,
+    internal::{Claim, Entry},
+    ledger::xid_map::XidMap,
+    resource::ResourceKind,
+    shorten,
 };
 
 /// The log stores variants by position: add new ones at the end.
@@ -26,6 +30,9 @@ pub enum Remark {
     Result { number: BranchNumber, start: Box<[u8]>, bytes: usize },
     #[doc(hidden)]
     Note { number: BranchNumber, note: Arc<StepNote> },
+    /// It counts only in the entry that begins the transaction.
+    #[doc(hidden)]
+    Claim(Claim),
 }
 
 /// A call of a step with all its attempts, or the wait for a signal or timer.
@@ -58,7 +65,7 @@ impl Remark {
     #[must_use]
     pub fn size(&self) -> usize {
         64 + match self {
-            Self::KeepAborted | Self::PresumedDone { .. } => 0,
+            Self::KeepAborted | Self::PresumedDone { .. } | Self::Claim(_) => 0,
             Self::Call { call, .. } => call.last_error.len(),
             Self::Result { start, .. } => start.len(),
             Self::Note { note, .. } => note.size(),
@@ -147,6 +154,9 @@ impl Ledger {
             {
                 continue;
             }
+            if matches!(remark, Remark::Claim(_)) && self.open.contains_key(&xid) {
+                continue;
+            }
             let all = with_remark(self.remarks_on(xid), remark);
             self.remarks.insert(xid, all);
         }
@@ -169,7 +179,7 @@ impl Ledger {
         }
     }
 
-    pub(super) fn remarks_on(&self, xid: Xid) -> &[Remark] {
+    pub(crate) fn remarks_on(&self, xid: Xid) -> &[Remark] {
         self.remarks.get(&xid).map_or(&[], |remarks| remarks)
     }
 

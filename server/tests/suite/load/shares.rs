@@ -12,7 +12,10 @@ const DAY_MS: u64 = 86_400_000;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thousands_of_references_to_a_long_result_are_replaced() {
     let service = WebService::start().await;
-    let cluster = Cluster::start_with_config(&[service.table("list"), service.table("pick")].concat()).await;
+    let cluster = Cluster::start_with_config(
+        &[service.table("list"), service.table("pick") + "references = 'payload'\n"].concat(),
+    )
+    .await;
     let ids: Vec<_> = (0..30_000).map(|place| place % 10).collect();
     service.answer("list", Answer::With(200, json!({"ids": ids}).to_string().leak()));
     let payload: Vec<_> = (0..2_500).map(|place| json!({"$result": format!("1/ids/{place}")})).collect();
@@ -24,7 +27,8 @@ async fn thousands_of_references_to_a_long_result_are_replaced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_size_of_a_saga_is_checked_before_its_payloads() {
-    let cluster = Cluster::start_with_config(&WebService::start().await.table("pay")).await;
+    let cluster =
+        Cluster::start_with_config(&(WebService::start().await.table("pay") + "references = 'payload'\n")).await;
     let steps = vec![json!({"resource": "pay", "payload": {"$result": "malformed"}}); 65];
     let refused = http(&cluster.http[&1], "POST /v1/sagas", &[], &json!({"steps": steps}).to_string());
     assert!(refused.status == 400 && refused.body.contains("64 steps"), "{refused:?}");

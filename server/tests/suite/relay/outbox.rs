@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs,
-    net::TcpStream,
+    io::{BufRead as _, BufReader},
     process::{Child, Stdio},
     time::{Duration, Instant, SystemTime},
 };
@@ -271,13 +271,14 @@ async fn an_event_that_the_broker_refuses_holds_back_its_key_until_it_is_discard
     let node = &cluster.nodes[&1];
     let mut console = verdict(["console", "--listen", &address, "--node", node, "--outbox", "relay.toml"])
         .current_dir(&shop.folder)
-        .stdout(Stdio::null())
+        .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    cluster.wait_for("the console listens", |_| TcpStream::connect(&address).is_ok()).await;
-    let page = http(&address, "GET /outbox", &[], "").body;
+    let printed = BufReader::new(console.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap();
+    let secret = ("Verdict-Console-Secret", printed.rsplit('/').next().unwrap());
+    let page = http(&address, "GET /outbox", &[secret], "").body;
     assert!(page.contains("max_payload") && page.contains("behind an earlier event of its key"), "{page}");
-    let form = [("Content-Type", "application/x-www-form-urlencoded")];
+    let form = [("Content-Type", "application/x-www-form-urlencoded"), secret];
     assert_eq!(
         http(&address, "POST /outbox", &form, &format!("outbox=0&event={}", parked[1]["id"].as_str().unwrap())).status,
         303

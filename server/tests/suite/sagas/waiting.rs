@@ -22,7 +22,8 @@ fn xid(saga: &Value) -> Xid {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_approval_and_a_timer_outlast_a_restart_of_all_nodes() {
     let service = WebService::start().await;
-    let mut cluster = Cluster::start_with_config(&format!("{RESOURCES}{}", service.table("mail"))).await;
+    let mut cluster =
+        Cluster::start_with_config(&format!("{RESOURCES}{}references = 'payload'\n", service.table("mail"))).await;
     let letter = json!({"resource": "mail", "kind": "RETRIABLE", "payload": {"$result": "2/by"}});
     let seat = json!({"resource": "seats", "payload": "A3"});
     let steps = json!([seat, {"resource": "approval"}, {"resource": "pause", "payload": "3s"}, letter]);

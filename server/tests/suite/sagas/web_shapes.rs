@@ -27,6 +27,7 @@ async fn values_are_encoded_for_their_places_and_a_missing_one_refuses_the_saga(
         action = "PUT URL/rooms/{$payload/room}?for={$result/1/id}"
         action_headers = { X-Note = "{$payload/note}" }
         action_fields = { key = "{$key}", price = "{$result/1/price}", notes = ["{{{$payload/note}}}", 2] }
+        references = "payload"
         undo = "URL/free/{$payload/room}"
         undo_body = "none"
         undo_headers = { X-Keys = "{$action_key} {$undo_key}" }

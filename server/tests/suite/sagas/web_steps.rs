@@ -50,8 +50,11 @@ async fn payloads_and_results_pass_unchanged_and_a_refusal_undoes_the_steps_befo
         service.address
     );
     let (pay, mail) = (service.table("pay"), service.table("mail"));
-    let cluster =
-        Cluster::start_with_config(&format!("{rooms}undone = [404]\n{pay}undo_body = 'result'\n{mail}")).await;
+    let searches = "references = 'payload'\n";
+    let cluster = Cluster::start_with_config(&format!(
+        "{rooms}undone = [404]\n{pay}undo_body = 'result'\n{searches}{mail}{searches}"
+    ))
+    .await;
     service.answer("rooms", Answer::With(201, r#"{"id": "a/b", "price": 12345678901234567890.10}"#));
     service.answer("pay", Answer::With(200, r#"{"charge": 7}"#));
     let body = r#"{"steps": [

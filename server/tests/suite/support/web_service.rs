@@ -32,6 +32,8 @@ pub(crate) enum Answer {
     RetryAfter(u16, &'static str),
     Header(u16, &'static str, &'static str),
     Gzip(Vec<u8>),
+    /// With status 200.
+    Html(&'static str),
     /// Only when the test gives another answer.
     Later,
 }
@@ -62,6 +64,7 @@ impl WebService {
                 Some(Answer::RetryAfter(status, pause)) => (status, Some([("retry-after", pause)]), Vec::new()),
                 Some(Answer::Header(status, name, value)) => (status, Some([(name, value)]), Vec::new()),
                 Some(Answer::Gzip(body)) => (200, Some([("content-encoding", "gzip")]), body),
+                Some(Answer::Html(body)) => (200, Some([("content-type", "text/html; charset=utf-8")]), body.into()),
                 _ => (200, None, "{}".into()),
             };
             (StatusCode::from_u16(status).unwrap(), header, body)

@@ -26,6 +26,7 @@ use verdict_client::{
     BeginOnce, Branch, BranchId, CallError, Decision, Instruction, OperatorNote, Settlement, Verdict, WatchQuery,
     wire::millis,
 };
+use verdict_protocol::{NewBranch, internal::branches_digest};
 
 use self::route::{Request, Route};
 use super::common::{
@@ -95,7 +96,7 @@ async fn begin(request: Request, input: input::Begin) -> Reply<TransactionView> 
     let branches = branches.collect::<Reply<Vec<_>>>()?;
     let has_key = request.key.is_some();
     let mut transaction = match request.key {
-        Some(key) => match cluster.begin_once(key, timeout).await? {
+        Some(key) => match cluster.begin_work_once(key, timeout, work_digest(&branches)).await? {
             BeginOnce::Started(transaction) => transaction,
             // An earlier request may have failed before all branches were there, or before the commit.
             BeginOnce::Existing(status) if status.decision.is_none() => cluster.resume(status.xid),
@@ -123,6 +124,12 @@ async fn begin(request: Request, input: input::Begin) -> Reply<TransactionView> 
         commit_and_wait(cluster, &transaction).await.map_err(about)?;
     }
     Ok(view(cluster.get(xid).await.map_err(about)?))
+}
+
+fn work_digest(branches: &[Branch]) -> u64 {
+    let branches = branches.iter().cloned();
+    branches_digest(branches.map(|Branch { number, resource, payload, .. }| NewBranch { number, resource, payload }))
+        .get()
 }
 
 async fn commit_new(cluster: &Verdict, branches: &[Branch]) -> Reply<TransactionView> {

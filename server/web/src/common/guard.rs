@@ -26,6 +26,9 @@ pub(crate) async fn check(State(site): State<Site>, request: Request, next: Next
     if let Some(problem) = find_problem(&site, &request) {
         return problem.into_response();
     }
+    if let Some(response) = site.secret.as_ref().and_then(|secret| secret.intercept(&request)) {
+        return response;
+    }
     let (parts, body) = request.into_parts();
     let problem = match timeout(BODY_TIMEOUT, to_bytes(body, MAX_BODY)).await {
         Ok(Ok(body)) => {

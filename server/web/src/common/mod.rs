@@ -1,5 +1,6 @@
 //! What the JSON API and the console share.
 
+pub(crate) mod console_secret;
 pub(crate) mod guard;
 pub(crate) mod operations;
 pub(crate) mod problem;

@@ -227,6 +227,7 @@ impl History {
             until: self.until_ms.map(LogTime::from_millis),
             text: given(self.text),
             sagas: self.sagas,
+            skips_reason_texts: false,
         })
     }
 }

@@ -15,7 +15,7 @@ use verdict_client::{Clock, Verdict};
 use verdict_engine::Services;
 use verdict_telemetry::metrics::Metrics;
 
-use super::problem::Problem;
+use super::{console_secret::ConsoleSecret, problem::Problem};
 
 /// The cookie with the token of a person who has logged in at the console.
 pub(crate) const TOKEN_COOKIE: &str = "verdict_token";
@@ -28,6 +28,8 @@ pub struct Site {
     pub other_names: Arc<[String]>,
     /// Whether each visitor needs a token.
     pub(crate) needs_token: bool,
+    /// For `verdict console`: what each request must show.
+    pub secret: Option<ConsoleSecret>,
     pub target: Target,
     /// Whether browsers connect with TLS.
     pub(crate) is_encrypted: bool,
@@ -53,6 +55,7 @@ impl Site {
             name: name.into(),
             other_names: Arc::default(),
             needs_token,
+            secret: None,
             target,
             is_encrypted,
             cluster,
@@ -125,12 +128,15 @@ impl FromRequestParts<Site> for Visitor {
 pub(crate) fn token(headers: &HeaderMap) -> Option<String> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let bearer = text(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
+    bearer.map(str::trim).or_else(|| cookie(headers, TOKEN_COOKIE)).filter(|token| !token.is_empty()).map(str::to_owned)
+}
+
+pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     // HTTP/2 may send a header for each cookie, and those of other programs on this host may have any bytes.
     let cookies =
         headers.get_all(header::COOKIE).into_iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b';'));
-    let cookies = cookies.filter_map(|cookie| std::str::from_utf8(cookie).ok());
-    let mut cookies = cookies.filter_map(|cookie| cookie.trim().strip_prefix(TOKEN_COOKIE)?.strip_prefix('='));
-    bearer.map(str::trim).or_else(|| cookies.next()).filter(|token| !token.is_empty()).map(str::to_owned)
+    let mut cookies = cookies.filter_map(|cookie| std::str::from_utf8(cookie).ok());
+    cookies.find_map(|cookie| cookie.trim().strip_prefix(name)?.strip_prefix('='))
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use crate::{
     },
     xa::{
         BranchName, CheckResult, Severity, finding_for_waits,
-        sessions::{Interruption, Reading, Session, Sessions, Wait},
+        sessions::{Interruption, NamedTimeout, Reading, Session, Sessions, Wait},
     },
 };
 
@@ -154,7 +154,11 @@ impl Known {
             id: *session,
             transaction: id.to_string(),
             xid: name.map(|name| name.xid),
-            is_overdue: name.and_then(|name| name.deadline).is_some_and(|deadline| deadline <= Instant::now()),
+            timeout: match name.and_then(|name| name.deadline) {
+                None => NamedTimeout::Missing,
+                Some(deadline) if Instant::now() < deadline => NamedTimeout::Running,
+                Some(_) => NamedTimeout::Passed,
+            },
             wait: wait.clone(),
         }
     }

@@ -12,7 +12,7 @@ use crate::{
         gid::branch_of,
         session_name::{self, PATTERN},
     },
-    xa::sessions::{Interruption, Reading, Session, Sessions, Wait},
+    xa::sessions::{Interruption, NamedTimeout, Reading, Session, Sessions, Wait},
 };
 
 /// A role sees only the name of another role's session.
@@ -123,7 +123,11 @@ impl Sessions for Database {
                 id: row.pid,
                 transaction: row.transaction.to_owned(),
                 xid: name.map(|(xid, _)| xid),
-                is_overdue: name.and_then(|(_, seconds)| seconds).is_some_and(|seconds| row.age.as_secs() >= seconds),
+                timeout: match name.and_then(|(_, seconds)| seconds) {
+                    None => NamedTimeout::Missing,
+                    Some(seconds) if row.age.as_secs() < seconds => NamedTimeout::Running,
+                    Some(_) => NamedTimeout::Passed,
+                },
                 wait: (!row.blockers.is_empty()).then(|| row.wait(&rows)),
             });
             reading.sessions.extend(row.prepared_blocker.map(|gid| Session {

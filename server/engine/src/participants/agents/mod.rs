@@ -12,6 +12,7 @@
 
 mod checks;
 mod deadlocks;
+mod durability;
 mod failovers;
 mod identity;
 mod results;
@@ -63,6 +64,7 @@ struct Database {
     agent: Arc<Agent<dyn XaDatabase>>,
     options: DatabaseOptions,
     checks: checks::Checks,
+    durability: durability::Durability,
     lateness: Mutex<stand_in::Lateness>,
     sights: failovers::Sights,
 }
@@ -107,8 +109,8 @@ impl Agents {
             };
             let agent = Arc::new(agent);
             let options = options.clone();
-            let (checks, lateness, sights) = Default::default();
-            let database = Database { name: name.clone(), agent, options, checks, lateness, sights };
+            let (checks, durability, lateness, sights) = Default::default();
+            let database = Database { name: name.clone(), agent, options, checks, durability, lateness, sights };
             agents.insert(name.clone(), Arc::new(database));
         }
         Ok(Self(agents))
@@ -174,6 +176,10 @@ impl Agents {
             let parts = (Arc::clone(&database), Arc::clone(&inquirer), Arc::clone(&results));
             tasks.keep_running("the agent of a database", parts, |(database, inquirer, results)| {
                 sweeps::run(database, inquirer, results)
+            });
+            let parts = (Arc::clone(&database), Arc::clone(group));
+            tasks.keep_running("reading the durability of a database", parts, |(database, group)| {
+                durability::run(database, group)
             });
             let parts = (database, inquirer, Arc::clone(&turns));
             tasks.keep_running("checking a database", parts, |(database, inquirer, turns)| {

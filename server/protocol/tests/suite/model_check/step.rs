@@ -165,7 +165,14 @@ impl World {
                 progress.begins_sent += 1;
                 (
                     RequestKind::Begin,
-                    Request::Begin { xid, timeout_ms: 100, key: plan.key.then(key), session, tenant: None },
+                    Request::Begin {
+                        xid,
+                        timeout_ms: 100,
+                        key: plan.key.then(key),
+                        claim: Default::default(),
+                        session,
+                        tenant: None,
+                    },
                 )
             }
             Call::Enlist => {

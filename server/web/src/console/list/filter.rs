@@ -122,6 +122,7 @@ impl Filter {
             until: parse_time("until", &self.until)?,
             text: given(&self.text),
             sagas: self.sagas,
+            skips_reason_texts: false,
         };
         if is_open && ended.session.is_some() {
             return Err(Problem::invalid("session: only ended transactions can be searched by it"));

@@ -1,7 +1,8 @@
-//! The leader's task that ends deadlocks across databases, and the open sessions of aborted transactions.
+//! The leader's task that ends deadlocks across databases, transactions that stay open, and the sessions of aborted ones.
 //!
 //! ```text
 //!   read all databases ──▶ a cycle whose waits the last round had too? ──▶ log the abort of its youngest transaction
+//!                     ├──▶ a transaction without a timeout of its own that stays open? ──▶ log its abort
 //!                     └──▶ a session of an ABORTED transaction? ──▶ cancel its statement; if it stays, disconnect it
 //! ```
 //!
@@ -11,6 +12,7 @@
 
 mod graph;
 mod results;
+mod untimed;
 mod watched;
 
 use std::{
@@ -21,12 +23,16 @@ use std::{
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
-use verdict_participant::xa::sessions::Reading;
-use verdict_protocol::{ClusterId, Ledger, Outcome, Reason, ResourceName, State, Xid, internal::Request};
+use verdict_participant::xa::sessions::{NamedTimeout, Reading};
+use verdict_protocol::{
+    ClusterId, Ledger, Outcome, Reason, ResourceName, State, Xid,
+    internal::{Request, work_timeout_reason},
+};
 
 pub(crate) use self::{graph::waits, results::LockWaits};
 use self::{
     graph::{Deadlock, Edge, Party},
+    untimed::Untimed,
     watched::Watched,
 };
 use super::{Agents, SweepResults};
@@ -49,6 +55,7 @@ struct Search {
     edges: BTreeSet<Edge>,
     /// The transactions that lose if this round shows the same waits.
     suspects: BTreeSet<Xid>,
+    untimed: Untimed,
 }
 
 /// The named transactions of one round, by what the ledger knows of them.
@@ -57,6 +64,8 @@ struct Named {
     undecided: BTreeSet<Xid>,
     /// Aborted, or past the timeout in their name.
     ended: BTreeSet<Xid>,
+    /// Neither the ledger nor a name has a timeout for them.
+    untimed: BTreeSet<Xid>,
     /// Aborted in an earlier round.
     victims: BTreeSet<Xid>,
 }
@@ -80,6 +89,7 @@ pub(super) async fn run(agents: Agents, group: Arc<Group>, results: Arc<SweepRes
         read_all_at: Instant::now(),
         edges: BTreeSet::new(),
         suspects: BTreeSet::new(),
+        untimed: Untimed::default(),
     };
     loop {
         let cluster = search.group.read(|ledger, coordinator| ledger.cluster().filter(|_| coordinator.leads()));
@@ -87,6 +97,7 @@ pub(super) async fn run(agents: Agents, group: Arc<Group>, results: Arc<SweepRes
             search.round(cluster).await
         } else {
             search.results.locks.readings.lock().clear();
+            search.untimed = Untimed::default();
             PAUSE
         };
         search.results.locks.end_round();
@@ -100,6 +111,7 @@ impl Search {
         let Some(mut round) = self.read(cluster).await else { return PAUSE };
         self.report_waits(&round.edges);
         self.confirm(&mut round).await;
+        self.abort_overdue(&mut round.named).await;
         self.end(cluster, &round.named).await;
         self.settle_late_blockers().await;
         self.schedule(round)
@@ -140,6 +152,20 @@ impl Search {
                 }
             }
         }
+    }
+
+    /// Gives `timeouts.transaction` to the transactions that began without a call. The cluster sees only their sessions.
+    async fn abort_overdue(&mut self, named: &mut Named) {
+        let limit = Duration::from_millis(self.group.read(|ledger, _| ledger.settings().timeouts.transaction_ms));
+        let overdue = self.untimed.find_overdue(&named.untimed, limit, Instant::now());
+        self.results.locks.judge(overdue.iter().copied());
+        let group = &self.group;
+        let aborts = overdue.iter().map(|&xid| {
+            let reason = group.read(|_, coordinator| work_timeout_reason(coordinator.lock_wait(xid)));
+            group.request(Request::Rollback { xid, reason })
+        });
+        join_all(aborts.collect::<Vec<_>>()).await;
+        group.read(|ledger, _| named.ended.extend(overdue.into_iter().filter(|xid| is_aborted(ledger, *xid))));
     }
 
     /// Cancels or disconnects the sessions of the ended transactions.
@@ -199,6 +225,7 @@ impl Search {
             self.group.prefetch(|prefetch, ledger| xids.iter().for_each(|xid| prefetch.add(ledger, Some(*xid), None)));
         let _blocks = blocks.await.ok()?;
         let mut named = Named::default();
+        let mut timed = BTreeSet::new();
         self.group.read(|ledger, _| {
             for Watched { database, reading, .. } in &mut self.databases {
                 for session in &mut reading.sessions {
@@ -209,7 +236,13 @@ impl Search {
                     let state = status.state;
                     named.victims.extend(status.reason.filter(|it| it.source_code == SOURCE_CODE).map(|_| xid));
                     let awaits_commit = matches!(state, State::Unknown | State::Active);
-                    if is_aborted(ledger, xid) || session.is_overdue && awaits_commit {
+                    // A prepared branch without a session ends by holds and the grace period.
+                    if session.timeout != NamedTimeout::Missing {
+                        timed.insert(xid);
+                    } else if state == State::Unknown && session.id != 0 {
+                        named.untimed.insert(xid);
+                    }
+                    if is_aborted(ledger, xid) || session.timeout == NamedTimeout::Passed && awaits_commit {
                         named.ended.insert(xid);
                     } else if awaits_commit || state == State::Voting {
                         named.undecided.insert(xid);
@@ -217,6 +250,7 @@ impl Search {
                 }
             }
         });
+        named.untimed = &named.untimed - &timed;
         Some(named)
     }
 

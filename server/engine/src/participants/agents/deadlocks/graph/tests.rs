@@ -20,7 +20,7 @@ fn session(id: u64, holder: Option<u64>, queued_behind: Option<u64>) -> Session 
         id,
         transaction: text(id),
         xid: Some(xid(id)),
-        is_overdue: false,
+        timeout: Default::default(),
         wait: holder.or(queued_behind).map(|_| wait),
     }
 }

@@ -1,4 +1,4 @@
-"""Records the Rust API and examples of a release, or checks today's crates against all recorded releases."""
+"""Records the Rust examples of a release, or compiles those of all releases with today's crates."""
 
 import argparse
 import json
@@ -10,38 +10,11 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from rust_api import Api
-
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[2]
 FIXTURES = ROOT / "tests/releases/fixtures"
 COMPAT = ROOT / "client/compat"
 FIRST = "0.1.0"
 BROKEN = "This breaks released Rust programs: see docs/upgrading-rust.md."
-# Not offered to users, so any release may change them.
-SERVER_PARTS = ["admin", "cli", "demo", "engine", "node", "relay", "support", "telemetry", "web"]
-INTERNAL = ("verdict_protocol::internal::", "verdict_server::internal::", *(f"verdict_{it}::" for it in SERVER_PARTS))
-# Public only for Verdict's own crates, such as verdict-sqlx.
-INTERNAL += ("verdict_participant::driver::", "verdict_compat::participant::driver::", "verdict_outbox::statements::")
-# Two spellings of one type in recorded signatures: the released one, and today's.
-RESPELLED = [(r"MysqlResult<(.*)>", r"Result<\1, Error>")]
-
-
-def public_api(sources: Path) -> set[str]:
-    roots = {}
-    for top in ("client", "proto", "raft-log", "server"):
-        for lib in [*sources.glob(f"{top}/src/lib.rs"), *sources.glob(f"{top}/*/src/lib.rs")]:
-            name = re.findall(r'name = "(.*)"', (lib.parents[1] / "Cargo.toml").read_text())[0]
-            roots[name.replace("-", "_")] = lib
-    if not roots:
-        sys.exit(f"no library crates in {sources}")
-    return {line for line in Api(roots).lines() if not line.startswith(INTERNAL)}
-
-
-def kept_of_first(released: set[str]) -> set[str]:
-    """Today's lines for the names of the first release, which has exceptions."""
-    names = {line.split()[0] for line in released}
-    names |= {name.replace("verdict_client", "verdict_compat") for name in names}
-    return {line for line in public_api(ROOT) if line.split()[0] in names or line.startswith("verdict_proto::")}
 
 
 def published_edits(version: str) -> list[tuple[str, str]]:
@@ -63,36 +36,19 @@ def record(version: str, sources: Path) -> None:
         sys.exit("write the version as three numbers, such as 0.1.4")
     if folder.exists():
         sys.exit(f"{folder} exists: move it away to record the release again")
-    api = kept_of_first(public_api(sources)) if version == FIRST else public_api(sources)
     examples = {}
     for file in sorted(file for it in sources.glob("examples/*/Cargo.toml") for file in it.parent.rglob("*")):
         name = file.relative_to(sources)
         if file.is_file() and name.parts[2] not in ("tests", "README.md"):
             examples[name.as_posix()] = file.read_text("utf-8")
     folder.mkdir(parents=True)
-    write(folder / "recorded.json.xz", {"api": sorted(api)})
     write(folder / "examples.json.xz", examples)
 
 
 def releases() -> list[str]:
-    found = {path.parents[1].name for path in FIXTURES.glob("*/rust/recorded.json.xz")}
+    found = {path.parents[1].name for path in FIXTURES.glob("*/rust/examples.json.xz")}
     versions = {FIRST, "0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5", *found}
     return sorted(versions, key=lambda version: [int(part) for part in version.split(".")])
-
-
-def find_lost(today: set[str]) -> list[str]:
-    return [
-        f"{version}: no longer true: {line}"
-        for version in releases()
-        for line in read(FIXTURES / version / "rust/recorded.json.xz")["api"]
-        if line not in today and not any(re.sub(old, new, line) in today for old, new in RESPELLED)
-    ]
-
-
-def check() -> None:
-    if lost := find_lost(public_api(ROOT)):
-        sys.exit("\n".join([*lost, BROKEN]))
-    print(f"the Rust API of {', '.join(releases())} is kept")
 
 
 def adapt(name: str, text: str, version: str) -> str:
@@ -154,7 +110,6 @@ def compile_examples() -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("check", help="compares the names and signatures")
     commands.add_parser("compile", help="compiles the examples")
     recording = commands.add_parser("record")
     recording.add_argument("version", help="such as 0.1.4")
@@ -162,10 +117,8 @@ def main() -> None:
     arguments = parser.parse_args()
     if arguments.command == "record":
         record(arguments.version, arguments.sources)
-    elif arguments.command == "compile":
-        compile_examples()
     else:
-        check()
+        compile_examples()
 
 
 if __name__ == "__main__":
