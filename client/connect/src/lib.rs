@@ -24,4 +24,7 @@ mod tests;
 pub mod tls;
 
 pub use error::ConnectError;
+#[cfg(any(feature = "mysql", feature = "postgres"))]
+#[doc(hidden)]
+pub use parameters::with_default_password;
 pub use secret::{Secret, SecretError};

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, str::FromStr, time::Duration};
 
-use percent_encoding::percent_decode_str;
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use crate::ConnectError;
 
@@ -135,6 +135,18 @@ impl Parameters {
             |seconds: i64| if seconds > 0 { Duration::from_secs(seconds.unsigned_abs()) } else { Duration::MAX };
         Ok(self.number(name)?.map(limit))
     }
+}
+
+/// Adds the password to a URL that has neither one nor a password file.
+#[must_use]
+pub fn with_default_password(url: &str, password: &str) -> String {
+    let rest = url.split_once("://").map_or("", |(_, rest)| rest);
+    let lacks_one = |all: Parameters| !all.0.contains_key("password") && !all.0.contains_key("passfile");
+    if !Parameters::from_url(rest).is_some_and(lacks_one) {
+        return url.to_owned();
+    }
+    let separator = if split_login(rest).1.contains('?') { '&' } else { '?' };
+    format!("{url}{separator}password={}", utf8_percent_encode(password, NON_ALPHANUMERIC))
 }
 
 fn split(text: &str, at: char) -> (&str, &str) {

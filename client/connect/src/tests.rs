@@ -16,19 +16,47 @@ fn parse(text: &str) -> Result<Option<String>, String> {
 }
 
 #[test]
-fn a_remote_host_is_unprotected_unless_tls_is_required() {
+fn a_remote_host_is_unprotected_if_tls_is_optional() {
     for (text, host) in [
-        ("postgresql://u@[::1]:1,db.invalid/d?target_session_attrs=primary", Some("db.invalid")),
+        ("postgresql://u@[::1]:1,db.invalid/d?sslmode=prefer", Some("db.invalid")),
+        ("postgresql://u@[::1]:1,db.invalid/d?target_session_attrs=primary", None),
+        ("host=db.invalid sslmode=disable", None),
         ("host=localhost hostaddr=192.0.2.1 sslmode=allow", Some("192.0.2.1")),
         ("host=db.invalid sslmode=require client_encoding=utf8 gssencmode=disable keepalives_count=3", None),
         ("postgres:///d?host=/run/db&user=a@b&keepalives_retries=2", None),
-        ("mariadb://u@localhost,db.invalid/d?charset=utf8mb4", Some("db.invalid")),
+        ("mariadb://u@localhost,db.invalid/d?ssl-mode=PREFERRED", Some("db.invalid")),
+        ("mariadb://u@localhost,db.invalid/d?charset=utf8mb4", None),
         ("mysql://u@db.invalid/d?ssl-mode=required&reset_connection=false", None),
         ("mysql://u@db.invalid/d?require_ssl=true&verify_ca=false", None),
         ("mysql://u@db.invalid/d?require_ssl=true&verify_ca=false&verify_identity=false", None),
         ("mysql://u@db.invalid/d?socket=/run/db", None),
     ] {
         assert_eq!(parse(text), Ok(host.map(str::to_owned)), "{text}");
+    }
+}
+
+#[test]
+fn the_drivers_own_options_get_verified_tls_for_another_machine() {
+    for (host, is_verified) in [("db.invalid", true), ("localhost", false)] {
+        let url = format!("mysql://u:p@{host}/d");
+        let options = mysql_async::Opts::from_url(&url).unwrap();
+        for connector in [mysql::Connector::new(url).unwrap(), options.into()] {
+            assert_eq!(connector.verifies(), is_verified, "{host}");
+        }
+        let config: tokio_postgres::Config = format!("host={host}").parse().unwrap();
+        assert_eq!(postgres::Connector::from(config).verifies(), is_verified, "{host}");
+    }
+}
+
+#[test]
+fn a_default_password_replaces_none() {
+    for (url, expected) in [
+        ("postgres://u@a/d", "postgres://u@a/d?password=p%26"),
+        ("mysql://u@a/d?ssl=true", "mysql://u@a/d?ssl=true&password=p%26"),
+        ("postgres://u:own@a/d", "postgres://u:own@a/d"),
+        ("postgres://u@a/d?passfile=f", "postgres://u@a/d?passfile=f"),
+    ] {
+        assert_eq!(crate::with_default_password(url, "p&"), expected);
     }
 }
 
@@ -57,11 +85,17 @@ fn what_is_not_supported_is_refused_by_name() {
         ("host=a sslmode=require sslrootcert=system", "sslmode"),
         ("host=a sslrootcert=/missing.pem", "/missing.pem"),
         ("host=a,b,c port=1,2", "port"),
+        ("host=a require_auth=md5", "require_auth"),
+        ("host=a require_auth=scram", "require_auth"),
+        ("host=a require_auth=!password,md5", "require_auth"),
+        ("host=a require_auth=scram-sha-256 sslmode=disable", "require_auth"),
+        ("host=a require_auth=scram-sha-256 channel_binding=disable", "require_auth"),
         ("mysql://a/d?charset=latin1", "charset"),
         ("mysql://a/d?ssl-crl=x", "ssl-crl"),
         ("mysql://a/d?ssl-mode=VERIFY_CA", "ssl-ca"),
-        ("mysql://a/d?verify_identity=true", "verify_identity"),
-        ("mysql://a/d?verify_ca=true", "verify_ca"),
+        ("mysql://localhost/d?verify_identity=true", "verify_identity"),
+        ("mysql://localhost/d?verify_ca=true", "verify_ca"),
+        ("mysql://a/d?verify_ca=false", "verify_ca"),
         ("mysql://a/d?require_ssl=false&verify_ca=true", "verify_ca"),
         ("mysql://a/d?ssl-mode=REQUIRED&verify_identity=true", "verify_identity"),
         ("mysql://a/d?require_ssl=true&verify_ca=false&verify_identity=true", "verify_identity"),

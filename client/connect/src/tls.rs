@@ -101,6 +101,14 @@ pub(crate) fn advise(error: &dyn std::fmt::Debug) -> &'static str {
     let error = format!("{error:?}");
     if error.contains("UnknownIssuer") {
         " (no trusted CA signed the server's certificate: name its CA, for example with sslrootcert or ssl-ca)"
+    } else if error.contains("NotValidForName") {
+        " (connect by a name that the certificate has, or check only its CA with sslmode=verify-ca or ssl-mode=VERIFY_CA)"
+    } else if error.contains("server does not support TLS") {
+        " (turn on TLS in the server, or add sslmode=disable if you trust everybody on the network)"
+    } else if error.contains("NoClientSslFlagFromServer") {
+        " (turn on TLS in the server, or add ssl-mode=DISABLED if you trust everybody on the network)"
+    } else if error.contains("did not use channel binding") {
+        " (require_auth and channel_binding=require need a server with TLS and SCRAM-SHA-256-PLUS)"
     } else if error.contains("UnsupportedCertVersion") {
         " (the certificate has X.509 version 1: sign it again with a subjectAltName, as docs/connections.md shows)"
     } else {

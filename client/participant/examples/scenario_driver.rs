@@ -82,12 +82,17 @@ struct Work {
 }
 
 impl Work {
+    fn url_with(&self, parameter: &str) -> String {
+        format!("{}{}{parameter}", self.url, if self.url.contains('?') { '&' } else { '?' })
+    }
+
     async fn open_postgres(&self, verdict: &Verdict, resource: ResourceName) -> Result<Postgres, WorkError> {
         static KEPT: Mutex<BTreeMap<String, Postgres>> = Mutex::new(BTreeMap::new());
         if let Some(kept) = KEPT.lock().get(&self.url) {
             return Ok(kept.clone());
         }
-        let database = Postgres::open(verdict, resource, postgres::pool(&self.url, 2)?).await?;
+        let pool = postgres::pool(&self.url_with("sslmode=disable"), 2)?;
+        let database = Postgres::open(verdict, resource, pool).await?;
         if self.keeps_pool {
             KEPT.lock().insert(self.url.clone(), database.clone());
         }
@@ -107,7 +112,7 @@ impl Work {
             Ok(Box::new(database))
         } else {
             // The server's Unix socket would bypass the proxy.
-            let pool = mysql::pool(&self.url, 2)?;
+            let pool = mysql::pool(&self.url_with("ssl-mode=DISABLED"), 2)?;
             let database = Mysql::open(verdict, resource, pool).await?;
             let session = database.enlist(transaction).await?;
             session.connection().await?.query_drop(sql).await?;

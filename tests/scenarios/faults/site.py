@@ -112,7 +112,8 @@ class Site:
             # The databases listen on loopback only, and the nodes must not meet the faults of the applications' proxy.
             url = urlsplit(book.url)
             address = f"{HUB.address}:{Proxy(url.port, HUB.address).port}"
-            (folder / name).write_text(book.url.replace(f"127.0.0.1:{url.port}", address))
+            without_tls = "?sslmode=disable" if book.is_postgres else "?ssl-mode=DISABLED"
+            (folder / name).write_text(book.url.replace(f"127.0.0.1:{url.port}", address) + without_tls)
             common += [f'resources.{name} = "{url.scheme}"', f'databases.{name}.dsn_file = "{name}"']
         for name in services:
             execute(self.books["bank"].url, f"CREATE DATABASE {name}")

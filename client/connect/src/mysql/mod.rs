@@ -39,7 +39,7 @@ impl Connector {
         Self { refuses_unprotected: true, ..self }
     }
 
-    /// A host on another machine that may be reached without TLS.
+    /// A host on another machine for which `ssl-mode=PREFERRED` lets the network decide about TLS.
     #[must_use]
     pub fn unprotected_host(&self) -> Option<String> {
         self.first.unprotected_host()
@@ -74,8 +74,8 @@ impl Connector {
         })
     }
 
-    /// Creates a pool of the driver. Unlike a [`Pool`], it has one host and one password for ever, and uses TLS only if
-    /// the URL requires it.
+    /// Creates a pool of the driver. Unlike a [`Pool`], it has one host and one password for ever. On this machine it
+    /// uses TLS only if the URL requires it.
     pub fn driver_pool(&self, connections: NonZeroUsize) -> Result<mysql_async::Pool, ConnectError> {
         let options = match (self.first.hosts.as_slice(), self.first.mode) {
             (_, Some(Mode::Preferred)) => {
@@ -89,7 +89,8 @@ impl Connector {
     }
 }
 
-/// Turns `prefer_socket` off, because it can lead to another server.
+/// Turns `prefer_socket` off, because it can lead to another server. Without `ssl_opts`, a host on another machine is
+/// verified against the system's CAs.
 impl From<Opts> for Connector {
     fn from(options: Opts) -> Self {
         Self { secret: None, first: Plan::of(options).into(), dialer: Dialer::default(), refuses_unprotected: false }
@@ -122,6 +123,11 @@ async fn is_writable(connection: &mut Conn) -> Result<bool, Error> {
 
 #[cfg(test)]
 impl Connector {
+    pub(crate) fn verifies(&self) -> bool {
+        let is_strict = |tls: &mysql_async::SslOpts| !tls.accept_invalid_certs() && !tls.skip_domain_validation();
+        self.first.requires_tls() && self.first.hosts[0].0.ssl_opts().is_some_and(is_strict)
+    }
+
     /// The servers and the database that the string names.
     pub(crate) fn destination(&self) -> (Vec<String>, Option<String>) {
         (self.first.hosts.iter().map(Host::to_string).collect(), self.first.hosts[0].0.db_name().map(str::to_owned))

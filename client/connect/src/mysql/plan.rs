@@ -24,7 +24,7 @@ const ANY_NAME: &str = "NotValidForName.invalid";
 pub(super) struct Plan {
     /// At least one.
     pub(super) hosts: Vec<Host>,
-    /// `None` if the URL has no parameter about TLS.
+    /// `None` if all hosts are on this machine, and the URL has no parameter about TLS.
     pub(super) mode: Option<Mode>,
     pub(super) tls: Tls,
     pub(super) timeout: Duration,
@@ -87,7 +87,8 @@ impl Plan {
         let timeout = all.timeout("connect-timeout")?.unwrap_or(default_timeout(names.len()));
         // The driver always uses utf8mb4, which includes the others.
         all.choice("charset", &[("utf8mb4", ()), ("utf8mb3", ()), ("utf8", ())])?;
-        let (mode, tls, ssl_options) = take_tls(&mut all)?;
+        let is_remote = socket.is_none() && !names.iter().all(|name| is_local(name));
+        let (mode, tls, ssl_options) = take_tls(&mut all, is_remote)?;
         let options = driver_options(all)?;
         let host = |(name, port): (String, u16)| {
             let socket = socket.clone().or_else(|| name.starts_with('/').then(|| name.clone()));
@@ -99,9 +100,16 @@ impl Plan {
     }
 
     pub(super) fn of(options: Opts) -> Self {
-        let mode = Some(if options.ssl_opts().is_some() { Mode::Required } else { Mode::Disabled });
         let name = options.ip_or_hostname().trim_matches(['[', ']']).to_owned();
-        let host = Host(OptsBuilder::from_opts(options).ip_or_hostname(name).prefer_socket(false).into());
+        let is_remote = options.socket().is_none() && !is_local(&name);
+        let verifying = || {
+            let roots = Tls::default().trusted().unwrap_or_default();
+            SslOpts::default().with_root_certs(roots.iter().map(|root| root.to_vec().into()).collect())
+        };
+        let ssl_options = options.ssl_opts().cloned().or_else(|| is_remote.then(verifying));
+        let mode = Some(if ssl_options.is_some() { Mode::Required } else { Mode::Disabled });
+        let options = OptsBuilder::from_opts(options).ip_or_hostname(name).prefer_socket(false).ssl_opts(ssl_options);
+        let host = Host(options.into());
         Self { hosts: vec![host], mode, tls: Tls::default(), timeout: default_timeout(1) }
     }
 
@@ -114,11 +122,12 @@ impl Plan {
     }
 
     pub(super) fn unprotected_host(&self) -> Option<String> {
-        self.tcp_hosts().find(|host| !self.requires_tls() && !is_local(host))
+        self.tcp_hosts().find(|host| self.mode == Some(Mode::Preferred) && !is_local(host))
     }
 }
 
-fn take_mode(all: &mut Parameters) -> Result<Option<Mode>, ConnectError> {
+/// Whatever answers at a remote address can ask for the password. So its certificate is verified unless a mode is named.
+fn take_mode(all: &mut Parameters, is_remote: bool) -> Result<Option<Mode>, ConnectError> {
     let mut flag = |name| all.choice(name, FLAG);
     let (verify_ca, verify_identity) = (flag("verify_ca")?, flag("verify_identity")?);
     let of_driver = match (flag("require_ssl")?, verify_ca, verify_identity) {
@@ -128,11 +137,17 @@ fn take_mode(all: &mut Parameters) -> Result<Option<Mode>, ConnectError> {
         (Some(true), _, Some(false)) => Some(Mode::VerifyCa),
         (Some(true), ..) => Some(Mode::VerifyIdentity),
     };
-    let of_mariadb = match (flag("ssl")?, flag("ssl-verify-server-cert")?) {
+    let (ssl, verifies_server) = (flag("ssl")?, flag("ssl-verify-server-cert")?);
+    let named = all.choice("ssl-mode", MODES)?;
+    let remote_default = if verifies_server == Some(false) { Mode::Required } else { Mode::VerifyIdentity };
+    let default = (is_remote && named.or(of_driver).is_none()).then_some(remote_default);
+    let of_mariadb = match (ssl, verifies_server) {
         (_, Some(true)) => Some(Mode::VerifyIdentity),
-        (ssl, _) => ssl.map(|is_on| if is_on { Mode::Required } else { Mode::Disabled }),
+        (Some(true), _) => default.or(Some(Mode::Required)),
+        (Some(false), _) => Some(Mode::Disabled),
+        (None, _) => default,
     };
-    let mut modes = [all.choice("ssl-mode", MODES)?, of_driver, of_mariadb].into_iter().flatten();
+    let mut modes = [named, of_driver, of_mariadb].into_iter().flatten();
     let mode = modes.next();
     if modes.any(|other| Some(other) != mode) {
         return Err(ConnectError::parameter("ssl-mode", "must agree with require_ssl and ssl: keep one of them"));
@@ -150,10 +165,10 @@ fn take_mode(all: &mut Parameters) -> Result<Option<Mode>, ConnectError> {
     Ok(mode)
 }
 
-fn take_tls(all: &mut Parameters) -> Result<(Option<Mode>, Tls, Option<SslOpts>), ConnectError> {
+fn take_tls(all: &mut Parameters, is_remote: bool) -> Result<(Option<Mode>, Tls, Option<SslOpts>), ConnectError> {
     let [ca, certificate, key] = ["ssl-ca", "ssl-cert", "ssl-key"].map(|name| all.take(name).map(PathBuf::from));
     let implied = ca.as_ref().map(|_| Mode::VerifyCa).or(certificate.as_ref().map(|_| Mode::Required));
-    let mode = take_mode(all)?.or(implied);
+    let mode = take_mode(all, is_remote)?.or(implied);
     let has_system_roots = all.choice("built_in_roots", FLAG)? != Some(false);
     let verify = match mode {
         Some(Mode::Disabled) => return Ok((mode, Tls::default(), None)),

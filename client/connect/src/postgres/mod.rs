@@ -2,6 +2,7 @@
 
 mod changes;
 mod libpq;
+mod login;
 mod passfile;
 mod plan;
 
@@ -74,7 +75,7 @@ impl Connector {
         self.changes.last(self.secret.as_ref()?)
     }
 
-    /// A host on another machine that may be reached without TLS.
+    /// A host on another machine for which `sslmode=allow` or `prefer` lets the network decide about TLS.
     #[must_use]
     pub fn unprotected_host(&self) -> Option<String> {
         self.first.unprotected_host()
@@ -139,6 +140,7 @@ impl Connector {
     }
 }
 
+/// `SslMode::Prefer`, the default, verifies a host on another machine against the system's CAs.
 impl From<Config> for Connector {
     fn from(config: Config) -> Self {
         Self {
@@ -167,7 +169,8 @@ fn load_tls(tls: &Tls) -> Result<MakeRustlsConnect, ConnectError> {
 
 impl Plan {
     fn unprotected_host(&self) -> Option<String> {
-        self.hosts.iter().map(Host::destination).find(|host| self.mode < Mode::Require && !is_local(host))
+        let is_optional = matches!(self.mode, Mode::Allow | Mode::Prefer);
+        self.hosts.iter().map(Host::destination).find(|host| is_optional && !is_local(host))
     }
 }
 
@@ -219,6 +222,10 @@ fn may_depend_on_tls(error: &tokio_postgres::Error) -> bool {
 
 #[cfg(test)]
 impl Connector {
+    pub(crate) fn verifies(&self) -> bool {
+        self.first.mode == Mode::VerifyFull && self.first.tls.verify == Verify::Full
+    }
+
     /// The servers and the database that the string names.
     pub(crate) fn destination(&self) -> (Vec<String>, Option<String>) {
         (self.first.hosts.iter().map(Host::to_string).collect(), self.first.config.get_dbname().map(str::to_owned))

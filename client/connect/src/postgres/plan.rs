@@ -7,9 +7,10 @@ use tokio_postgres::{
     config::{self, SslMode, SslNegotiation, TargetSessionAttrs},
 };
 
-use super::passfile;
+use super::{login::Login, passfile};
 use crate::{
     ConnectError,
+    hosts::is_local,
     parameters::Parameters,
     tls::{Tls, Verify},
 };
@@ -40,6 +41,7 @@ pub(super) struct Plan {
     pub(super) target: Target,
     pub(super) timeout: Option<Duration>,
     pub(super) passfile: Option<PathBuf>,
+    pub(super) login: Login,
 }
 
 #[derive(Clone, Debug)]
@@ -99,15 +101,16 @@ impl Plan {
     pub(super) fn parse(text: &str) -> Result<Self, ConnectError> {
         let mut all = parse_parameters(text)?;
         let hosts = take_hosts(&mut all)?;
-        let (mode, tls) = take_tls(&mut all)?;
+        let (mode, tls) = take_tls(&mut all, has_remote(&hosts))?;
         let target = all.choice("target_session_attrs", TARGETS)?.unwrap_or(Target::Any);
         let timeout = all.timeout("connect_timeout")?;
+        let login = Login::take(&mut all, mode)?;
         let passfile = all.take("passfile").map(PathBuf::from);
         let config = driver_config(all)?;
         if config.get_ssl_negotiation() == SslNegotiation::Direct && mode < Mode::Require {
             return Err(ConnectError::parameter("sslnegotiation", "needs sslmode=require or stronger"));
         }
-        Ok(Self { config, hosts, mode, tls, target, timeout, passfile })
+        Ok(Self { config, hosts, mode, tls, target, timeout, passfile, login })
     }
 
     /// The driver cannot remove hosts from a configuration, so this copies everything else.
@@ -134,15 +137,20 @@ impl Plan {
             address: addresses.get(at).copied(),
             port: *ports.get(at).or(ports.first()).unwrap_or(&PORT),
         };
+        let hosts: Vec<Host> = (0..names.len().max(addresses.len())).map(host).collect();
+        let mode = match from.get_ssl_mode() {
+            SslMode::Disable => Mode::Disable,
+            // A configuration without a mode has this one.
+            SslMode::Prefer if has_remote(&hosts) => Mode::VerifyFull,
+            SslMode::Prefer => Mode::Prefer,
+            _ => Mode::Require,
+        };
+        let verify = if mode == Mode::VerifyFull { Verify::Full } else { Verify::Nothing };
         Self {
             config,
-            hosts: (0..names.len().max(addresses.len())).map(host).collect(),
-            mode: match from.get_ssl_mode() {
-                SslMode::Disable => Mode::Disable,
-                SslMode::Prefer => Mode::Prefer,
-                _ => Mode::Require,
-            },
-            tls: Tls { verify: Verify::Nothing, ..Tls::default() },
+            hosts,
+            mode,
+            tls: Tls { verify, ..Tls::default() },
             target: match from.get_target_session_attrs() {
                 TargetSessionAttrs::ReadWrite => Target::ReadWrite,
                 TargetSessionAttrs::ReadOnly => Target::ReadOnly,
@@ -150,6 +158,7 @@ impl Plan {
             },
             timeout: from.get_connect_timeout().copied(),
             passfile: None,
+            login: Login::Any,
         }
     }
 
@@ -191,11 +200,17 @@ fn take_hosts(all: &mut Parameters) -> Result<Vec<Host>, ConnectError> {
     Ok(names.into_iter().enumerate().map(host).collect())
 }
 
-fn take_tls(all: &mut Parameters) -> Result<(Mode, Tls), ConnectError> {
+fn has_remote(hosts: &[Host]) -> bool {
+    hosts.iter().any(|host| !is_local(&host.destination()))
+}
+
+/// Whatever answers at a remote address can ask for the password. So its certificate is verified unless a mode is named.
+fn take_tls(all: &mut Parameters, is_remote: bool) -> Result<(Mode, Tls), ConnectError> {
     let mut ca = all.take("sslrootcert");
     let is_system = ca.take_if(|ca| ca == "system").is_some();
-    let mode = all.choice("sslmode", MODES)?.or(all.choice("ssl", &[("true", Mode::Require)])?);
-    let mode = mode.unwrap_or(if is_system { Mode::VerifyFull } else { Mode::Prefer });
+    let on_this_machine = all.choice("ssl", &[("true", Mode::Require)])?.unwrap_or(Mode::Prefer);
+    let default = if is_remote || is_system { Mode::VerifyFull } else { on_this_machine };
+    let mode = all.choice("sslmode", MODES)?.unwrap_or(default);
     let (certificate, key) = (all.take("sslcert").map(PathBuf::from), all.take("sslkey").map(PathBuf::from));
     let verify = match mode {
         Mode::VerifyFull => Verify::Full,

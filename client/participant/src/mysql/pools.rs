@@ -55,7 +55,7 @@ pub fn hosts(url: &str) -> Result<Vec<String>, DsnError> {
 /// session state and prepared statements; `?reset_connection=false` avoids this cost if applications change no session
 /// state.
 ///
-/// It uses TLS only if the URL requires it. Several hosts and `ssl-mode=PREFERRED` need [`pool_with`].
+/// On this machine it uses TLS only if the URL requires it. Several hosts and `ssl-mode=PREFERRED` need [`pool_with`].
 ///
 /// # Errors
 /// [`DsnError`]

@@ -86,6 +86,24 @@ async fn each_tls_mode_checks_what_it_does_in_psql() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
+async fn require_auth_refuses_other_logins() {
+    let mut server = PostgresServer::start_with_tls(&[]).await;
+    server.superuser("postgres").await.batch_execute("ALTER ROLE app PASSWORD 'quince'").await.unwrap();
+    for (method, accepting, refusing) in [
+        ("scram-sha-256", &["scram-sha-256", "!password"][..], &["none"][..]),
+        ("password", &["!gss"], &["scram-sha-256", "!password", "none"]),
+        ("trust", &["none"], &["scram-sha-256", "!none"]),
+    ] {
+        require_login(&mut server, &format!("hostssl all app all {method}")).await;
+        for list in accepting.iter().chain(refusing) {
+            let result = connect(&server, "localhost", &format!("password=quince require_auth={list}")).await;
+            assert_eq!(result == "encrypted", accepting.contains(list), "{method}, {list}: {result}");
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn a_pool_follows_a_changed_password() {
     let mut server = PostgresServer::start_with_tls(&[]).await;
     require_login(&mut server, "hostssl all app all scram-sha-256").await;
@@ -112,7 +130,7 @@ async fn a_pool_follows_a_changed_password() {
     }
 
     let guarded = Connector::new(Secret::File(file.clone().into())).unwrap().refusing_unprotected_hosts();
-    fs::write(&file, format!("host=0.0.0.0 port={}", server.port)).unwrap();
+    fs::write(&file, format!("host=0.0.0.0 port={} sslmode=prefer", server.port)).unwrap();
     assert!(guarded.connect().await.unwrap_err().to_string().contains("must require TLS"));
 }
 

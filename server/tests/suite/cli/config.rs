@@ -160,13 +160,17 @@ fn an_error_in_an_environment_variable_names_the_variable() {
 #[test]
 fn an_error_in_a_connection_string_does_not_show_the_password() {
     for (kinds, dsn, expected) in [
-        (&["postgres"][..], "host=0.0.0.0 user=a dbname=b password=secret", "0.0.0.0 is not on this machine"),
+        (
+            &["postgres"][..],
+            "host=0.0.0.0 user=a dbname=b sslmode=prefer password=secret",
+            "0.0.0.0 is not on this machine",
+        ),
         (&["postgres"], "host=127.0.0.1 user=a dbname=b pasword=secret", "the parameter pasword"),
         (&["postgres"], "postgres://a:secret@127.0.0.1:port/b", "is no connection string of PostgreSQL"),
         (&["postgres"], "host=127.0.0.1 dbname=b password=secret", "names no user"),
         (&["postgres"], "host=127.0.0.1 user=a password=secret", "names no dbname"),
         (&["postgres"], "host=127.0.0.1 user=a dbname=b password=secret sslmode=verify-ca", "sslrootcert"),
-        (&["mariadb", "mysql"], "mysql://a:secret@0.0.0.0/b", "0.0.0.0 is not on this machine"),
+        (&["mariadb", "mysql"], "mysql://a:secret@0.0.0.0/b?ssl-mode=PREFERRED", "0.0.0.0 is not on this machine"),
         (&["mariadb", "mysql"], "host=127.0.0.1 user=a password=secret", "is no URL of MariaDB's or MySQL's"),
         (&["mariadb", "mysql"], "mysql://a:secret@127.0.0.1:port/b", "is no URL of MariaDB's or MySQL's"),
         (&["mariadb", "mysql"], "mysql://127.0.0.1/b", "names no user"),
@@ -199,12 +203,12 @@ fn a_resource_name_that_is_too_long_for_its_database_is_refused() {
         (
             61,
             "mariadb",
-            "mysql://a@0.0.0.0/b",
+            "mysql://a@0.0.0.0/b?ssl-mode=PREFERRED",
             "must have at most 60 bytes to fit into an XA transaction name, but it has 61",
         ),
-        (60, "mariadb", "mysql://a@0.0.0.0/b", "0.0.0.0 is not on this machine"),
-        (64, "postgres", "host=0.0.0.0 user=a dbname=b", "0.0.0.0 is not on this machine"),
-        (65, "postgres", "host=0.0.0.0 user=a dbname=b", "1 to 64"),
+        (60, "mariadb", "mysql://a@0.0.0.0/b?ssl-mode=PREFERRED", "0.0.0.0 is not on this machine"),
+        (64, "postgres", "host=0.0.0.0 user=a dbname=b sslmode=prefer", "0.0.0.0 is not on this machine"),
+        (65, "postgres", "host=0.0.0.0 user=a dbname=b sslmode=prefer", "1 to 64"),
     ] {
         let name = "r".repeat(length);
         let variable = format!("VERDICT_DATABASES__{}__DSN", name.to_ascii_uppercase());
