@@ -29,6 +29,7 @@ use super::{
     folder::{Folder, FolderError},
     keyboard::Keyboard,
     leftovers::databases_with_branches,
+    logins::{hide_connection_strings, read_connection_string},
     node_config::ResourceConfig,
     processes::{self, PORT_COUNT, Processes, Role},
     services::Kind,
@@ -58,7 +59,8 @@ pub struct Dev {
     /// Add a resource of your own, and repeat the flag for others. The address is that of your participant
     /// (http://host:port for gRPC, http+json://host:port for JSON), "stream" if it connects to the cluster, a database
     /// (postgres://… or mysql://…), "xa" for a broker that a Java application uses, or "signal" or "timer" for
-    /// steps of sagas that wait.
+    /// steps of sagas that wait. A database's password comes from PGPASSWORD or MYSQL_PWD, unless its URL has one.
+    /// With the address "postgres" or "mysql", the URL comes from VERDICT_DATABASES__NAME__DSN.
     #[arg(long = "resource", value_name = "NAME=ADDRESS", value_parser = ResourceConfig::parse)]
     resources: Vec<ResourceConfig>,
     /// Add existing web services as steps of sagas. The file has a table `[web.NAME]` for each, as in a node's
@@ -82,6 +84,8 @@ impl Dev {
         if let Some(ResourceConfig { name, .. }) = self.resources.iter().find(|it| !names.insert(&it.name)) {
             return Err(DemoError::Resources(format!("two resources have the name {name}")));
         }
+        hide_connection_strings(&self.resources).map_err(processes::ProcessError::Program)?;
+        self.resources.iter_mut().try_for_each(read_connection_string).map_err(DemoError::Resources)?;
         let mut stop = StopSignals::listen().map_err(DemoError::Signals)?;
         let mut ports = processes::consecutive_ports(self.port)?;
         let folder = Folder::create("--data", self.data.as_deref(), |path| path.join("node-1.toml").exists())?;

@@ -22,6 +22,7 @@ mod folder;
 mod keyboard;
 mod leftovers;
 mod load;
+mod logins;
 mod node_config;
 mod processes;
 mod progress;

@@ -42,7 +42,11 @@ impl ResourceConfig {
         if ResourceKind::parse(address).calls_web_service() {
             return Err(format!("a web service needs its URLs: write [web.{name}] into a file, and use --web FILE"));
         }
-        let database = ["postgres", "mysql"].into_iter().find(|dbms| address.starts_with(&format!("{dbms}://")));
+        let database = match address.split_once("://") {
+            Some(("postgres" | "postgresql", _)) => Some("postgres"),
+            Some(("mysql" | "mariadb", _)) => Some("mysql"),
+            _ => None,
+        };
         Ok(match database {
             Some(dbms) => Self { name, value: dbms.to_owned(), dsn: Some(address.to_owned()), web: None },
             None => Self { name, value: address.to_owned(), dsn: None, web: None },

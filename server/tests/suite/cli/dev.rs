@@ -27,8 +27,13 @@ struct Dev {
 impl Dev {
     /// Starts `verdict dev`, and waits until it has printed its last line.
     fn start(folder: &Path, arguments: &[&str]) -> Self {
+        Self::start_with(folder, arguments, &[])
+    }
+
+    fn start_with(folder: &Path, arguments: &[&str], variables: &[(&str, &str)]) -> Self {
         let port = first_port();
         let mut command = verdict(["dev", "--port", &port.to_string()]);
+        command.envs(variables.iter().copied());
         let mut process = command.args(arguments).env("TMPDIR", folder).stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = Vec::new();
         for line in BufReader::new(process.stdout.take().unwrap()).lines() {
@@ -206,6 +211,32 @@ async fn its_data_stays_while_a_branch_is_prepared() {
     drop(transaction);
     assert!(dev.run(&cancel).status.success());
     server.wait_for_row("SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_prepared_xacts)").await;
+    assert_eq!(dev.interrupt(), Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL"]
+async fn no_command_line_shows_a_password() {
+    let (mut server, folder) = (PostgresServer::start_with_tls(&[]).await, tempfile::tempdir().unwrap());
+    let roles = "ALTER ROLE app PASSWORD 'quince&1'; CREATE ROLE other LOGIN PASSWORD 'quince2'";
+    server.superuser("postgres").await.batch_execute(roles).await.unwrap();
+    let rules = "hostssl all postgres all trust\nhostssl all all all scram-sha-256\n";
+    fs::write(server.file("hba.conf"), rules).unwrap();
+    server.kill();
+    server.start_again().await;
+    let url = |login: &str, name: &str| {
+        format!("postgresql://{login}@127.0.0.1:{}/postgres?application_name={name}", server.port)
+    };
+    let [plain, secret] = [format!("a={}", url("app", "a")), format!("--resource=b={}", url("other:quince2", "b"))];
+    let variables = [("PGPASSWORD", "quince&1"), ("VERDICT_DATABASES__C__DSN", &url("other:quince2", "c"))];
+    let dev = Dev::start_with(folder.path(), &["--resource", &plain, &secret, "--resource", "c=postgres"], &variables);
+    for name in ["a", "b", "c"] {
+        server.wait_for_row(&format!("SELECT 1 FROM pg_stat_activity WHERE application_name = '{name}'")).await;
+    }
+    let own = fs::read_to_string(format!("/proc/{}/cmdline", dev.process.id())).unwrap();
+    for line in processes(folder.path()).into_iter().chain([own]) {
+        assert!(!line.contains("quince"), "{line}");
+    }
     assert_eq!(dev.interrupt(), Some(0));
 }
 
