@@ -136,6 +136,11 @@ groups:
         for: 10m
         annotations:
           summary: "Events are parked for 10 minutes. `verdict outbox parked` shows why."
+      - alert: VerdictEventsLost
+        expr: "sum by (job, lane) (increase(verdict_outbox_rewinds_total[1h])) > 0"
+        for: 0m
+        annotations:
+          summary: "A broker has lost events that it had confirmed. The relay's log names the stream."
       - alert: VerdictRelayTakeovers
         expr: "sum by (job, lane) (increase(verdict_outbox_takeovers_total[1h])) > 10"
         for: 0m

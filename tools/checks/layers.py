@@ -60,6 +60,7 @@ MAY_START_NODES = (
     "examples/python/tests/test_examples.py",
     "sdk/python/tests/test_first_examples.py",
     "tests/console/cluster.js",
+    "tests/scenarios/test_passwords.py",
     *(f"server/tests/suite/cli/{name}.rs" for name in ("basics", "config", "dev")),
     *(f"server/tests/suite/cluster/{name}.rs" for name in ("backup/mod", "settings", "tls")),
     # It runs the three nodes of `verdict init` with TLS. Go's launcher is public, and has one plain node.

@@ -20,18 +20,38 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Endpoint {
     pub(crate) urls: Secret,
     pub(crate) tls: Option<Tls>,
+    pub(crate) is_insecure: bool,
 }
 
 impl Endpoint {
     /// One URL, or several with commas between them.
     pub fn new(urls: impl Into<Secret>) -> Self {
-        Self { urls: urls.into(), tls: None }
+        Self { urls: urls.into(), tls: None, is_insecure: false }
     }
 
     /// Requires TLS, with this CA or client certificate.
     #[must_use]
     pub fn tls(self, tls: Tls) -> Self {
         Self { tls: Some(tls), ..self }
+    }
+
+    /// Lets a password or token cross the network without TLS. In a relay's file this is `insecure = true`.
+    #[must_use]
+    pub fn insecure(self) -> Self {
+        Self { is_insecure: true, ..self }
+    }
+
+    /// Checks a host that would get a password without TLS. `remedy` turns TLS on. The error names no host, because a
+    /// part of a password that lacks its escapes can pass for one.
+    pub(crate) fn check_plain_login(&self, host: &str, remedy: &str) -> Result<(), Error> {
+        if self.is_insecure || is_local(host) {
+            return Ok(());
+        }
+        Err(format!(
+            "the password or token would reach another machine without TLS: use {remedy}, or set insecure = true if you \
+             trust everybody on that network"
+        )
+        .into())
     }
 
     /// The settings for a server whose scheme decides about TLS.
@@ -80,7 +100,8 @@ pub(crate) fn validate<T>(servers: Vec<Server<T>>) -> Result<Option<String>, Err
 }
 
 pub(crate) fn is_local(host: &str) -> bool {
-    host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|address: IpAddr| address.is_loopback())
+    host.eq_ignore_ascii_case("localhost")
+        || host.trim_matches(['[', ']']).parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
 /// Splits at the commas before a scheme. Others may be part of a password.

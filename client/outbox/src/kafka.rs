@@ -4,10 +4,11 @@
 //! Each batch is a transaction of an idempotent producer. Kafka refuses a relay that another one has replaced. If the reply to
 //! a commit is lost, the batch is published again: an [`Inbox`](crate::Inbox) drops the repeated events.
 //!
-//! Use `min.insync.replicas=2` and three replicas. Consumers read with `isolation.level=read_committed`.
+//! In a cluster a batch counts as stored once two replicas have it. Consumers read with `isolation.level=read_committed`.
 
 mod connect;
 mod producer;
+mod replicas;
 
 /// The driver, in the version whose types are used here.
 pub use rdkafka;
@@ -20,9 +21,10 @@ use rdkafka::{
 use tokio::task::spawn_blocking;
 use verdict_connect::Secret;
 
-use self::producer::Producer;
+use self::{producer::Producer, replicas::Written};
 use crate::{
     Endpoint, Error, Event, InvalidMessage, Message,
+    durability::{Progress, unconfirmed},
     headers::{check_headers, from_headers},
     relay::{Broker, Connect, PublishError},
 };
@@ -39,6 +41,8 @@ pub struct Kafka {
     endpoint: Option<Endpoint>,
     properties: Option<Secret>,
     name: String,
+    allows_loss: bool,
+    progress: Progress,
 }
 
 impl Kafka {
@@ -65,31 +69,85 @@ impl Kafka {
         self
     }
 
+    /// Publishes also to a partition that only one server of a cluster has. The relay then deletes events that the broker can lose.
+    #[must_use]
+    pub fn allow_event_loss(self) -> Self {
+        Self { allows_loss: true, ..self }
+    }
+
     /// With further settings of the client library, for example for TLS.
     pub fn with_config(config: ClientConfig, name: impl Into<String>) -> Self {
-        Self { config, endpoint: None, properties: None, name: name.into() }
+        Self {
+            config,
+            endpoint: None,
+            properties: None,
+            name: name.into(),
+            allows_loss: false,
+            progress: Progress::default(),
+        }
     }
 }
 
 impl Connect for Kafka {
     type Connection = KafkaBroker;
 
-    async fn connect(&self, _lane: u16) -> Result<KafkaBroker, Error> {
+    async fn connect(&self, lane: u16) -> Result<KafkaBroker, Error> {
         let config = self.client_config()?;
         let max_bytes = config.get("message.max.bytes").and_then(|max| max.parse().ok()).unwrap_or(MAX_MESSAGE_BYTES);
         // A relay that cannot log in must not take the lane.
-        spawn_blocking(move || Producer::connect(&config).map(drop)).await??;
-        Ok(KafkaBroker { settings: self.clone(), max_bytes, producer: None })
+        let settings = self.clone();
+        spawn_blocking(move || settings.check_cluster(&config)).await??;
+        Ok(KafkaBroker { settings: self.clone(), lane, max_bytes, producer: None, unconfirmed: Written::new() })
     }
 }
 
 /// A producer for one lane.
 pub struct KafkaBroker {
     settings: Kafka,
+    lane: u16,
     max_bytes: usize,
     /// Created for the first batch: a new one makes Kafka refuse the one before, which may belong to the relay that holds the
     /// lane. `None` after an error, too.
     producer: Option<Producer>,
+    /// What was committed without enough replicas. Nothing more is sent until they are back, because Kafka would store each
+    /// repeat.
+    unconfirmed: Written,
+}
+
+impl KafkaBroker {
+    /// Runs a call that blocks.
+    async fn ask<T: Send + 'static>(&mut self, call: impl FnOnce(&Producer) -> T + Send + 'static) -> Result<T, Error> {
+        let producer = self.producer.take().ok_or("there is no producer")?;
+        let (answer, producer) = spawn_blocking(move || (call(&producer), producer)).await?;
+        self.producer = Some(producer);
+        Ok(answer)
+    }
+
+    async fn wait_for_replicas(&mut self) -> Result<(), Error> {
+        if self.unconfirmed.is_empty() || self.producer.is_none() {
+            return Ok(());
+        }
+        let written = self.unconfirmed.clone();
+        self.ask(move |producer| producer.find_refusal(&written)).await?.map_or(Ok(()), Err)
+    }
+
+    /// Checks the replicas after the commit: one may have dropped out while Kafka waited for it.
+    async fn confirm(&mut self) -> Result<(), Error> {
+        self.unconfirmed = self.producer.as_ref().map(Producer::take_written).unwrap_or_default();
+        if !self.settings.allows_loss {
+            let written = self.unconfirmed.clone();
+            self.ask(move |producer| producer.check_replicas(&written)).await??;
+        }
+        for (topic, partitions) in std::mem::take(&mut self.unconfirmed) {
+            // The library has no offset for a record that it had to send twice.
+            for (number, offsets) in partitions.into_iter().filter(|(_, offsets)| offsets.first >= 0) {
+                let stream = format!("{topic}, partition {number}");
+                self.settings.progress.compare(self.lane, &stream, offsets.first - 1);
+                self.settings.progress.confirm(self.lane, &stream, offsets.last);
+            }
+        }
+        Ok(())
+    }
 }
 
 impl std::fmt::Debug for KafkaBroker {
@@ -113,8 +171,13 @@ impl Broker for KafkaBroker {
         if size > max { Err(format!("the event needs {size} bytes, message.max.bytes is {max}")) } else { Ok(()) }
     }
 
+    fn take_rewound(&mut self) -> Vec<String> {
+        self.settings.progress.take_rewound(self.lane)
+    }
+
     async fn publish(&mut self, messages: &[Message]) -> Result<(), PublishError> {
         let Some(first) = messages.first() else { return Ok(()) };
+        self.wait_for_replicas().await.map_err(unconfirmed)?;
         let settings = self.settings.clone();
         let source = first.source;
         let producer = self.producer.take();
@@ -127,7 +190,8 @@ impl Broker for KafkaBroker {
         });
         let (producer, published) = publishing.await.map_err(|error| PublishError::failed(0, error))?;
         self.producer = producer;
-        published
+        published?;
+        self.confirm().await.map_err(unconfirmed)
     }
 }
 

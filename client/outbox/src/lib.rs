@@ -30,6 +30,7 @@
 //! | `nats`, `rabbitmq`, `redis`, `kafka` | the brokers (features of these names) |
 //! | [`relay`] | the relay, and the traits behind which databases and brokers are |
 
+mod durability;
 mod endpoint;
 mod error;
 mod event;

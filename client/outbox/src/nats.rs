@@ -4,13 +4,15 @@
 //! Each message names the number that it must get in the stream, so that NATS stores every message once, in order, also
 //! when a relay that was paused goes on beside its successor.
 //!
-//! By default NATS writes files to disk every 2 minutes. So use 3 replicas that don't lose power together, or a server with
-//! `sync_interval: always`, which newer servers have. The relay creates a missing stream with one replica; create it
-//! yourself for other settings.
+//! In a cluster a stream gets three replicas. A stream that is in memory, or that drops unread events, is refused.
 
 mod connect;
+mod stream;
 
-use std::{error::Error as _, time::Duration};
+use std::{
+    error::Error as _,
+    time::{Duration, Instant},
+};
 
 /// The driver, in the version whose types are used here.
 pub use async_nats;
@@ -29,6 +31,7 @@ use verdict_connect::Secret;
 
 use crate::{
     Endpoint, Error, Event, InvalidMessage, Message,
+    durability::{Progress, Unsafe, unconfirmed},
     headers::{check_headers, from_headers, to_headers},
     relay::{Broker, Connect, LastMessage, PublishError},
 };
@@ -39,6 +42,8 @@ const MAX_TOPIC: usize = 1000;
 const MAX_HEADERS: usize = 65_535;
 /// How long a confirmation may take, and how much longer for each byte of the message.
 const ACK_TIMEOUT: (Duration, Duration) = (Duration::from_secs(5), Duration::from_micros(20));
+/// How often a busy lane reads the settings of its stream, which can change at any time.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Connects a relay to NATS.
 #[derive(Clone, Debug)]
@@ -46,6 +51,8 @@ pub struct Nats {
     endpoint: Endpoint,
     credentials: Option<Secret>,
     name: String,
+    allows_loss: bool,
+    progress: Progress,
 }
 
 impl Nats {
@@ -56,7 +63,13 @@ impl Nats {
 
     /// The same, with certificates or with URLs from a file.
     pub fn at(endpoint: Endpoint, name: impl Into<String>) -> Self {
-        Self { endpoint, credentials: None, name: name.into() }
+        Self { endpoint, credentials: None, name: name.into(), allows_loss: false, progress: Progress::default() }
+    }
+
+    /// Publishes also to a stream that is in memory, lacks replicas, or drops unread events. The relay then deletes events that the broker can lose.
+    #[must_use]
+    pub fn allow_event_loss(self) -> Self {
+        Self { allows_loss: true, ..self }
     }
 
     /// Logs in with a `.creds` file, or with the seed of an NKey.
@@ -83,8 +96,21 @@ impl Connect for Nats {
         let subject = format!("{}.{lane}", self.name);
         let name = format!("{}-{lane}", self.name);
         let stream = Config { name, subjects: vec![format!("{subject}.>")], ..Config::default() };
-        let stream = context.get_or_create_stream(stream).await?;
-        Ok(NatsBroker { settings: self.clone(), lane, errors, has_failed: false, context, stream, subject, last: None })
+        let stream = stream::open(&context, stream, self.allows_loss).await?;
+        let settings = self.clone();
+        let mut broker = NatsBroker {
+            settings,
+            lane,
+            errors,
+            has_failed: false,
+            context,
+            stream,
+            subject,
+            last: None,
+            checked: None,
+        };
+        broker.check_stream().await?;
+        Ok(broker)
     }
 }
 
@@ -100,11 +126,32 @@ pub struct NatsBroker {
     subject: String,
     /// The number of the stream's last message, and what it is. Unknown after an error.
     last: Option<(u64, LastMessage)>,
+    /// When the stream's settings were last found safe.
+    checked: Option<Instant>,
 }
 
 impl NatsBroker {
+    async fn check_stream(&mut self) -> Result<(), Error> {
+        if self.settings.allows_loss || self.checked.is_some_and(|checked| checked.elapsed() < CHECK_EVERY) {
+            return Ok(());
+        }
+        stream::secure(&self.context, self.stream.info().await?).await?;
+        self.checked = Some(Instant::now());
+        Ok(())
+    }
+
+    fn name(&self) -> &str {
+        &self.stream.cached_info().config.name
+    }
+
     async fn read_last(&self) -> Result<(u64, LastMessage), Error> {
-        let sequence = self.stream.get_info().await?.state.last_sequence;
+        let info = self.stream.get_info().await?;
+        if !self.settings.allows_loss {
+            stream::secure(&self.context, &info).await?;
+        }
+        stream::check_in_sync(&info)?;
+        let sequence = info.state.last_sequence;
+        self.settings.progress.compare(self.lane, self.name(), sequence.cast_signed());
         if sequence == 0 {
             return Ok((0, LastMessage::default()));
         }
@@ -126,7 +173,7 @@ impl NatsBroker {
         if self.has_failed || !is_connected {
             match self.settings.connect(self.lane).await {
                 Ok(broker) => *self = broker,
-                Err(error) if !is_connected => return Err(error),
+                Err(error) if !is_connected || error.is::<Unsafe>() => return Err(error),
                 Err(error) => tracing::debug!(%error, "kept the connection to NATS"),
             }
         }
@@ -226,17 +273,24 @@ impl Broker for NatsBroker {
         Ok(())
     }
 
+    fn take_rewound(&mut self) -> Vec<String> {
+        self.settings.progress.take_rewound(self.lane)
+    }
+
     async fn publish(&mut self, messages: &[Message]) -> Result<(), PublishError> {
-        self.reconnect_if_needed().await.map_err(|error| PublishError::failed(0, error))?;
+        self.reconnect_if_needed().await.map_err(unconfirmed)?;
         self.has_failed = true;
+        self.check_stream().await.map_err(unconfirmed)?;
         let (sequence, last) = match self.last.take() {
             Some(last) => last,
-            None => self.read_last().await.map_err(|error| PublishError::failed(0, error))?,
+            None => self.read_last().await.map_err(unconfirmed)?,
         };
         let stored = last.count_stored(messages)?;
         self.send(&messages[stored..], sequence).await.map_err(|error| error.after(stored))?;
         let last = messages.last().map_or(last, |last| LastMessage { position: last.position, id: last.event.id });
-        self.last = Some((sequence + (messages.len() - stored) as u64, last));
+        let sequence = sequence + (messages.len() - stored) as u64;
+        self.settings.progress.confirm(self.lane, self.name(), sequence.cast_signed());
+        self.last = Some((sequence, last));
         self.has_failed = false;
         Ok(())
     }

@@ -4,7 +4,8 @@
 //! RabbitMQ can refuse a message and accept those behind it. So at most one event of a key is under way at a time. It also
 //! stores what is sent again, so a takeover repeats up to one batch: an [`Inbox`](crate::Inbox) drops the repeated ones.
 //!
-//! Use quorum queues: others lose confirmed messages with their server.
+//! A transient exchange is refused. AMQP does not show a publisher which queues are bound, so use quorum queues: a transient
+//! queue loses confirmed messages in a crash, and a classic one with its server's disk.
 
 mod connect;
 
@@ -24,6 +25,7 @@ use lapin::{
 
 use crate::{
     Endpoint, Error, Event, InvalidMessage, Message,
+    durability::{Unsafe, unconfirmed},
     headers::{check_headers, from_headers, to_headers},
     relay::{Broker, Connect, PublishError},
 };
@@ -47,6 +49,7 @@ pub struct RabbitMq {
     drop_unroutable: bool,
     max_message_bytes: usize,
     content_type: Option<String>,
+    allows_loss: bool,
 }
 
 impl RabbitMq {
@@ -62,7 +65,14 @@ impl RabbitMq {
             drop_unroutable: false,
             max_message_bytes: MAX_MESSAGE_BYTES,
             content_type: None,
+            allows_loss: false,
         }
+    }
+
+    /// Publishes also to a transient exchange, whose bindings end with a restart. The relay then deletes events that the broker can lose.
+    #[must_use]
+    pub fn allow_event_loss(self) -> Self {
+        Self { allows_loss: true, ..self }
     }
 
     /// Lets RabbitMQ drop events that no queue receives. Otherwise the relay waits until one does.
@@ -103,22 +113,39 @@ impl RabbitMq {
     async fn open(&self) -> Result<(Connection, Channel), Error> {
         let connection = self.client().await?;
         // An existing exchange may have other arguments, and the user may lack the permission to configure it.
-        let channel = match self.declare(&connection, true).await {
-            Err(error) if reply_code(&error) == Some(NOT_FOUND) => self.declare(&connection, false).await?,
+        let passive = ExchangeDeclareOptions { passive: true, ..durable() };
+        let channel = match self.declare(&connection, passive).await {
+            Err(error) if reply_code(&error) == Some(NOT_FOUND) => self.declare(&connection, durable()).await?,
             Err(error) if reply_code(&error) == Some(ACCESS_REFUSED) => connection.create_channel().await?,
             channel => channel?,
         };
+        if !self.allows_loss && self.is_transient(&connection).await {
+            return Err(Unsafe::error(
+                "the exchange loses its bindings in a restart: create it again as a durable one",
+            ));
+        }
         channel.confirm_select(ConfirmSelectOptions::default()).await?;
         Ok((connection, channel))
     }
 
-    async fn declare(&self, connection: &Connection, passive: bool) -> Result<Channel, lapin::Error> {
+    /// Only a declaration that matches shows a property of an exchange. None matches for a user that may not configure it,
+    /// or for an exchange with other arguments.
+    async fn is_transient(&self, connection: &Connection) -> bool {
+        let Err(error) = self.declare(connection, durable()).await else { return false };
+        reply_code(&error) == Some(PRECONDITION_FAILED)
+            && self.declare(connection, ExchangeDeclareOptions::default()).await.is_ok()
+    }
+
+    async fn declare(&self, connection: &Connection, options: ExchangeDeclareOptions) -> Result<Channel, lapin::Error> {
         let channel = connection.create_channel().await?;
-        let options = ExchangeDeclareOptions { passive, durable: true, ..ExchangeDeclareOptions::default() };
         let exchange = self.exchange.as_str().into();
         channel.exchange_declare(exchange, ExchangeKind::Topic, options, FieldTable::default()).await?;
         Ok(channel)
     }
+}
+
+fn durable() -> ExchangeDeclareOptions {
+    ExchangeDeclareOptions { durable: true, ..ExchangeDeclareOptions::default() }
 }
 
 fn fits_property(text: &str) -> bool {
@@ -187,7 +214,7 @@ impl Broker for RabbitMqBroker {
     async fn publish(&mut self, messages: &[Message]) -> Result<(), PublishError> {
         let (connection, channel) = match self.connection.take() {
             Some(connection) => connection,
-            None => self.settings.open().await.map_err(|error| PublishError::failed(0, error))?,
+            None => self.settings.open().await.map_err(unconfirmed)?,
         };
         let mut keys: BTreeMap<&str, Vec<&Message>> = BTreeMap::new();
         for message in messages.iter().filter(|message| !self.stored.contains(&message.position)) {

@@ -1,11 +1,12 @@
 //! Redis Streams. Each topic has a stream in each lane: `shop:0:trip.booked`. The id of an entry is the event's position, so
 //! Redis stores no event twice.
 //!
-//! Redis confirms what it may lose, unless it runs with `appendfsync always` and `maxmemory-policy noeviction`.
+//! A batch counts as stored once it is in the append-only file on disk. A server without that file is refused.
 
 mod connect;
+mod durability;
 
-use std::collections::{BTreeMap, btree_map::Entry};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 /// The driver, in the version whose types are used here.
 pub use redis;
@@ -19,6 +20,7 @@ use redis::{
 
 use crate::{
     Endpoint, Error, Event, InvalidMessage, Message,
+    durability::{Progress, unconfirmed},
     headers::{check_headers, from_headers, to_headers},
     relay::{Broker, Connect, LastMessage, PublishError},
 };
@@ -33,13 +35,15 @@ const MAX_VALUE: usize = 512 << 20;
 pub struct Redis {
     endpoint: Endpoint,
     name: String,
+    allows_loss: bool,
+    progress: Progress,
 }
 
 impl Redis {
     /// `name` begins the keys of all streams.
     ///
     /// # Errors
-    /// The URL is invalid.
+    /// The URL is invalid, or would send a password to another machine without TLS.
     pub fn new(url: &str, name: impl Into<String>) -> Result<Self, RedisError> {
         let redis = Self::at(Endpoint::new(url), name);
         redis.servers().map_err(|error| (ErrorKind::InvalidClientConfig, "invalid URL", error.to_string()))?;
@@ -48,7 +52,13 @@ impl Redis {
 
     /// The same, with certificates or with URLs from a file.
     pub fn at(endpoint: Endpoint, name: impl Into<String>) -> Self {
-        Self { endpoint, name: name.into() }
+        Self { endpoint, name: name.into(), allows_loss: false, progress: Progress::default() }
+    }
+
+    /// Publishes also to a server that does not sync its writes, or that evicts streams. The relay then deletes events that the broker can lose.
+    #[must_use]
+    pub fn allow_event_loss(self) -> Self {
+        Self { allows_loss: true, ..self }
     }
 
     /// Checks the settings without connecting. Returns a host on another machine that is reached without TLS.
@@ -67,8 +77,11 @@ impl Connect for Redis {
         let settings = self.clone();
         let prefix = format!("{}:{lane}", self.name);
         let mut broker =
-            RedisBroker { settings, max_value: MAX_VALUE, connection: None, prefix, last: BTreeMap::new() };
+            RedisBroker { settings, lane, max_value: MAX_VALUE, connection: None, prefix, last: BTreeMap::new() };
         broker.refresh_limits().await?;
+        if let Some(connection) = broker.connection.as_mut().filter(|_| !self.allows_loss) {
+            durability::confirm(connection).await?;
+        }
         Ok(broker)
     }
 }
@@ -77,6 +90,7 @@ impl Connect for Redis {
 #[derive(Debug)]
 pub struct RedisBroker {
     settings: Redis,
+    lane: u16,
     max_value: usize,
     /// `None` after an error.
     connection: Option<MultiplexedConnection>,
@@ -98,7 +112,8 @@ impl RedisBroker {
         for message in messages {
             let stream = self.stream(&message.event.topic);
             if let Entry::Vacant(last) = self.last.entry(message.event.topic.clone()) {
-                last.insert(read_last(connection, &stream).await.map_err(classify)?);
+                let last = last.insert(read_last(connection, &stream).await.map_err(classify)?);
+                self.settings.progress.compare(self.lane, &stream, last.position);
             }
         }
         let mut new = Vec::new();
@@ -107,13 +122,40 @@ impl RedisBroker {
             let stored = last.count_stored(&of_topic)?;
             new.extend(of_topic.into_iter().skip(stored));
         }
-        if new.is_empty() {
-            return Ok(());
+        if !new.is_empty() {
+            self.add(connection, &new).await?;
         }
+        if !self.settings.allows_loss {
+            if new.is_empty() {
+                self.write_marker(connection).await.map_err(unconfirmed)?;
+            }
+            durability::confirm(connection).await.map_err(unconfirmed)?;
+        }
+        for message in messages {
+            self.settings.progress.confirm(self.lane, &self.stream(&message.event.topic), message.position);
+        }
+        for message in new {
+            let last = LastMessage { position: message.position, id: message.event.id };
+            self.last.insert(message.event.topic, last);
+        }
+        Ok(())
+    }
+
+    /// An earlier connection may have left messages only in memory, and Redis waits only for the writes of this one.
+    async fn write_marker(&self, connection: &mut MultiplexedConnection) -> Result<(), Error> {
+        let stream = format!("{}:sync", self.settings.name);
+        Ok(redis::cmd("XADD").arg(stream).arg(&["MAXLEN", "0", "*", "sync", ""]).exec_async(connection).await?)
+    }
+
+    async fn add(&self, connection: &mut MultiplexedConnection, new: &[Message]) -> Result<(), PublishError> {
         // Redis adds all of them, or none.
         let mut transaction = redis::pipe();
         transaction.atomic();
-        for message in &new {
+        let streams: BTreeSet<String> = new.iter().map(|message| self.stream(&message.event.topic)).collect();
+        for stream in &streams {
+            transaction.exists(stream);
+        }
+        for message in new {
             let id = format!("{}-{}", message.position / 1000, message.position % 1000);
             let add = transaction.cmd("XADD").arg(self.stream(&message.event.topic)).arg(id);
             for (name, value) in to_headers(message) {
@@ -121,10 +163,9 @@ impl RedisBroker {
             }
             add.arg(PAYLOAD).arg(message.event.payload.as_ref()).ignore();
         }
-        transaction.exec_async(connection).await.map_err(|error| classify(error.into()))?;
-        for message in new {
-            let last = LastMessage { position: message.position, id: message.event.id };
-            self.last.insert(message.event.topic, last);
+        let existed: Vec<bool> = transaction.query_async(connection).await.map_err(|error| classify(error.into()))?;
+        for (stream, _) in streams.iter().zip(existed).filter(|(_, existed)| !existed) {
+            self.settings.progress.compare(self.lane, stream, 0);
         }
         Ok(())
     }
@@ -169,6 +210,10 @@ impl Broker for RedisBroker {
         self.max_value = limit.unwrap_or(MAX_VALUE);
         self.last.clear();
         Ok(())
+    }
+
+    fn take_rewound(&mut self) -> Vec<String> {
+        self.settings.progress.take_rewound(self.lane)
     }
 
     async fn publish(&mut self, messages: &[Message]) -> Result<(), PublishError> {

@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::{net::TcpStream, time::sleep};
 
@@ -55,6 +56,8 @@ pub struct BrokerServer {
     /// If set, the server requires TLS, a client certificate, and this password of the user `relay`.
     password: Option<String>,
     arguments: Vec<String>,
+    /// In the place of the one in PATH.
+    program: Option<PathBuf>,
     /// `None` while the server is down.
     process: Option<Child>,
     /// RabbitMQ's port mapper, with its port. RabbitMQ would start one that outlives it.
@@ -69,6 +72,32 @@ impl BrokerServer {
     /// With further lines in the server's configuration file.
     pub async fn start_configured(broker: impl Into<BrokerKind>, settings: &str) -> Self {
         Self::start_with(broker.into(), |server| settings.clone_into(&mut server.settings)).await
+    }
+
+    /// Redis as it comes from its package, with further lines. The newest one is in `target/servers`.
+    pub async fn start_stock_redis(is_newest: bool, settings: &str) -> Self {
+        let newest = installed("redis").join("bin/redis-server");
+        Self::start_with(BrokerKind::Redis, |server| {
+            server.settings = format!("appendonly no\nappendfsync everysec\nsave 3600 1 300 100 60 10000\n{settings}");
+            server.program = is_newest.then_some(newest);
+        })
+        .await
+    }
+
+    /// A second server in the cluster of this Kafka.
+    pub async fn start_kafka_peer(&self) -> Self {
+        Self::start_with(BrokerKind::Kafka, |peer| {
+            let (port, [controller, _], [_, inner]) = (peer.port, self.inner_ports, peer.inner_ports);
+            peer.settings = format!(
+                "{}
+                 process.roles=broker
+                 node.id=2
+                 listeners=CLIENT://127.0.0.1:{port},PLAINTEXT://127.0.0.1:{inner}
+                 controller.quorum.voters=1@127.0.0.1:{controller}",
+                self.settings
+            );
+        })
+        .await
     }
 
     /// A server that requires TLS, a client certificate, and the login of the user `relay`. See [`Self::file`].
@@ -130,6 +159,7 @@ impl BrokerServer {
             settings: String::new(),
             password: None,
             arguments: Vec::new(),
+            program: None,
             process: None,
             port_mapper,
         };
@@ -161,6 +191,21 @@ impl BrokerServer {
             process.kill().unwrap();
             process.wait().unwrap();
         }
+    }
+
+    /// Kills the server, and deletes all its files.
+    pub fn lose_disk(&mut self) {
+        self.kill();
+        self.folder = tempfile::tempdir().unwrap();
+    }
+
+    /// Stops the process, whose connections stay open.
+    pub fn pause(&self) {
+        kill_process(Pid::from_child(self.process.as_ref().unwrap()), Signal::STOP).unwrap();
+    }
+
+    pub fn resume(&self) {
+        kill_process(Pid::from_child(self.process.as_ref().unwrap()), Signal::CONT).unwrap();
     }
 
     /// Starts the server on the same port and data, and waits until it accepts connections.
@@ -225,9 +270,8 @@ impl BrokerServer {
                 command
             }
             BrokerKind::Redis => {
-                let mut command = server_command(find_program("redis-server"));
+                let mut command = server_command(self.program.clone().unwrap_or_else(|| find_program("redis-server")));
                 command.arg(config).args(["--bind", "127.0.0.1", "--dir"]).arg(folder);
-                command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", ""]);
                 command
             }
         }
@@ -244,9 +288,14 @@ fn server_command(program: PathBuf) -> Command {
     command
 }
 
+fn installed(server: &str) -> PathBuf {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/servers").join(server);
+    assert!(folder.is_dir(), "{server} is missing: run `.ci/setup servers`");
+    folder
+}
+
 fn kafka(class: &str) -> Command {
-    let jars = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/servers/kafka");
-    assert!(jars.is_dir(), "Kafka is missing: run `.ci/setup servers`");
+    let jars = installed("kafka");
     let mut java = server_command(find_program("java"));
     java.args(["-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-XX:-UsePerfData"]);
     java.args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp"]).arg(jars.join("*")).arg(class);

@@ -18,6 +18,8 @@ pub(crate) struct BrokerTable {
     name: String,
     #[serde(default)]
     pub(crate) on_refused: OnRefused,
+    #[serde(default)]
+    allow_event_loss: bool,
     ca: Option<PathBuf>,
     cert: Option<PathBuf>,
     key: Option<PathBuf>,
@@ -75,7 +77,7 @@ impl BrokerTable {
     }
 
     /// Reads and checks the files. Also returns a host on another machine that is reached without TLS.
-    pub(crate) fn open(&self, folder: &Path) -> Result<(Option<String>, Broker), Error> {
+    pub(crate) fn open(&self, folder: &Path, insecure: bool) -> Result<(Option<String>, Broker), Error> {
         let secret = |file: &Path| Secret::File(folder.join(file));
         let [ca, certificate, key] = [&self.ca, &self.cert, &self.key].map(|file| Some(folder.join(file.as_ref()?)));
         let tls = Tls { ca, certificate, key, ..Tls::default() };
@@ -83,7 +85,10 @@ impl BrokerTable {
         if tls != Tls::default() {
             endpoint = endpoint.tls(tls);
         }
-        Ok(match self.kind {
+        if insecure {
+            endpoint = endpoint.insecure();
+        }
+        let (unprotected, broker) = match self.kind {
             Kind::Nats => {
                 let mut nats = Nats::at(endpoint, &self.name);
                 if let Some(file) = &self.credentials_file {
@@ -119,6 +124,19 @@ impl BrokerTable {
             }
             #[cfg(not(feature = "kafka"))]
             Kind::Kafka => return Err("this program was built without Kafka: build it with `--features kafka`".into()),
-        })
+        };
+        Ok((unprotected, if self.allow_event_loss { broker.allow_event_loss() } else { broker }))
+    }
+}
+
+impl Broker {
+    fn allow_event_loss(self) -> Self {
+        match self {
+            Self::Nats(broker) => Self::Nats(broker.allow_event_loss()),
+            Self::RabbitMq(broker) => Self::RabbitMq(broker.allow_event_loss()),
+            Self::Redis(broker) => Self::Redis(broker.allow_event_loss()),
+            #[cfg(feature = "kafka")]
+            Self::Kafka(broker) => Self::Kafka(broker.allow_event_loss()),
+        }
     }
 }

@@ -29,6 +29,7 @@ pub(crate) struct EventMetrics {
     repeated: Family<Label, Counter>,
     takeovers: Family<Label, Counter>,
     fenced: Family<Label, Counter>,
+    rewinds: Family<Label, Counter>,
     batch_seconds: Family<Label, Histogram, fn() -> Histogram>,
     ready: Mutex<BTreeMap<u16, bool>>,
     /// None while the database cannot be read, so that no old value is exported.
@@ -49,6 +50,7 @@ impl EventMetrics {
             repeated: zeros(),
             takeovers: zeros(),
             fenced: zeros(),
+            rewinds: zeros(),
             batch_seconds: Family::new_with_constructor(new_histogram),
             ready: Mutex::new(lanes.iter().map(|lane| (*lane, false)).collect()),
             tables: Mutex::new(None),
@@ -81,6 +83,7 @@ impl EventMetrics {
         register(all, "outbox_repeated", self.repeated.clone());
         register(all, "outbox_takeovers", self.takeovers.clone());
         register(all, "outbox_fenced", self.fenced.clone());
+        register(all, "outbox_rewinds", self.rewinds.clone());
         register(all, "outbox_batch_seconds", self.batch_seconds.clone());
         if let Some(Tables { lanes, consumers }) = &*self.tables.lock() {
             let by_lane =
@@ -111,6 +114,7 @@ impl Observer for EventMetrics {
             Activity::Repeated(events) => add(&self.repeated, events),
             Activity::TookOver => add(&self.takeovers, 1),
             Activity::Fenced => add(&self.fenced, 1),
+            Activity::Rewound => add(&self.rewinds, 1),
             Activity::BatchStored(took) => {
                 self.batch_seconds.get_or_create(&lane_label(lane)).observe(took.as_secs_f64())
             }

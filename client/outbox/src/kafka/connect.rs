@@ -3,7 +3,7 @@
 use rdkafka::{ClientConfig, error::KafkaError};
 use verdict_connect::tls::{Tls, Verify};
 
-use super::Kafka;
+use super::{Kafka, producer::Producer};
 use crate::{Error, endpoint::is_local};
 
 /// The relay sets these itself.
@@ -40,6 +40,7 @@ impl Kafka {
                 }
             }
         }
+        self.check_login(&config, listed_hosts(&config))?;
         for (name, value) in DEFAULTS {
             if config.get(name).is_none() {
                 config.set(name, value);
@@ -60,10 +61,32 @@ impl Kafka {
     /// What is invalid or not supported.
     pub fn validate(&self) -> Result<Option<String>, Error> {
         let config = self.client_config()?;
-        let servers = config.get("bootstrap.servers").unwrap_or_default().split(',');
-        let mut hosts = servers.map(|server| server.rsplit_once(':').map_or(server, |(host, _)| host).trim());
-        Ok(hosts.find(|host| !uses(&config, "ssl") && !is_local(host)).map(str::to_owned))
+        Ok(listed_hosts(&config).find(|host| !uses(&config, "ssl") && !is_local(host)).map(str::to_owned))
     }
+
+    /// Logs in, and blocks. A server on this machine may announce others, to which a producer would send the login.
+    pub(super) fn check_cluster(&self, config: &ClientConfig) -> Result<(), Error> {
+        let producer = Producer::connect(config)?;
+        if has_plain_login(config) {
+            self.check_login(config, producer.hosts()?.iter().map(String::as_str))?;
+        }
+        Ok(())
+    }
+
+    fn check_login<'a>(&self, config: &ClientConfig, mut hosts: impl Iterator<Item = &'a str>) -> Result<(), Error> {
+        let Some(endpoint) = self.endpoint.as_ref().filter(|_| has_plain_login(config)) else { return Ok(()) };
+        hosts.try_for_each(|host| endpoint.check_plain_login(host, "security.protocol=SASL_SSL"))
+    }
+}
+
+fn listed_hosts(config: &ClientConfig) -> impl Iterator<Item = &str> {
+    let servers = config.get("bootstrap.servers").unwrap_or_default().split(',');
+    let addresses = servers.map(|server| server.rsplit_once("://").map_or(server, |(_, address)| address));
+    addresses.map(|address| address.rsplit_once(':').map_or(address, |(host, _)| host).trim())
+}
+
+fn has_plain_login(config: &ClientConfig) -> bool {
+    uses(config, "sasl") && !uses(config, "ssl")
 }
 
 fn uses(config: &ClientConfig, layer: &str) -> bool {

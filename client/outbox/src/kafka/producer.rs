@@ -6,14 +6,15 @@ use std::{
 };
 
 use rdkafka::{
-    ClientConfig, ClientContext,
+    ClientConfig, ClientContext, Message as _,
     error::{KafkaError, RDKafkaErrorCode as Code},
     message::{DeliveryResult, Header, OwnedHeaders},
     producer::{BaseProducer, BaseRecord, Producer as _, ProducerContext},
 };
 use uuid::Uuid;
 
-use crate::{Error, Message, headers::to_headers, relay::PublishError};
+use super::replicas::{self, Offsets, Written};
+use crate::{Error, Message, durability::Unsafe, headers::to_headers, relay::PublishError};
 
 /// How long Kafka may take for a step.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -21,29 +22,30 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Producer(BaseProducer<Context>);
 
 #[derive(Default)]
-struct Context(Mutex<Problems>);
+struct Context(Mutex<Reports>);
 
 #[derive(Default)]
-struct Problems {
+struct Reports {
     connection: Option<String>,
     /// The library would go on with the same password and certificates.
     is_denied: bool,
     refusal: Option<KafkaError>,
+    written: Written,
 }
 
 impl Context {
-    fn lock(&self) -> MutexGuard<'_, Problems> {
+    fn lock(&self) -> MutexGuard<'_, Reports> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl ClientContext for Context {
     fn error(&self, error: KafkaError, reason: &str) {
-        let mut problems = self.lock();
+        let mut reports = self.lock();
         let code = error.rdkafka_error_code();
-        if !problems.is_denied && code != Some(Code::AllBrokersDown) {
-            problems.connection = Some(reason.to_owned());
-            problems.is_denied = matches!(code, Some(Code::Authentication | Code::SSL));
+        if !reports.is_denied && code != Some(Code::AllBrokersDown) {
+            reports.connection = Some(reason.to_owned());
+            reports.is_denied = matches!(code, Some(Code::Authentication | Code::SSL));
         }
     }
 }
@@ -52,6 +54,11 @@ impl ProducerContext for Context {
     type DeliveryOpaque = ();
 
     fn delivery(&self, result: &DeliveryResult<'_>, (): ()) {
+        if let Ok(record) = result {
+            let (written, offset) = (&mut self.lock().written, record.offset());
+            let partition = written.entry(record.topic().to_owned()).or_default().entry(record.partition());
+            partition.or_insert(Offsets { first: offset, last: offset }).last = offset;
+        }
         if let Err((error, _)) = result {
             // The others of a transaction fail as a consequence.
             let refusal = &mut self.lock().refusal;
@@ -109,7 +116,7 @@ impl Producer {
 
     /// Publishes in one transaction. Also returns the producer, if it can go on.
     pub(super) fn publish(self, name: &str, messages: &[Message]) -> (Option<Self>, Result<(), PublishError>) {
-        *self.0.context().lock() = Problems::default();
+        *self.0.context().lock() = Reports::default();
         let Err(error) = self.commit(name, messages) else { return (Some(self), Ok(())) };
         let refusal = self.0.context().lock().refusal.take();
         let error = refusal.filter(is_permanent).unwrap_or(error);
@@ -122,6 +129,30 @@ impl Producer {
         let lacks_topic =
             matches!(error.rdkafka_error_code(), Some(Code::UnknownTopic | Code::UnknownTopicOrPartition));
         ((aborted.is_ok() && lacks_topic).then_some(self), Err(PublishError::permanent(0, error)))
+    }
+
+    /// What the last call of [`Self::publish`] has written.
+    pub(super) fn take_written(&self) -> Written {
+        std::mem::take(&mut self.0.context().lock().written)
+    }
+
+    /// The hosts of all servers of the cluster.
+    pub(super) fn hosts(&self) -> Result<Vec<String>, Error> {
+        let metadata = self.0.client().fetch_metadata(None, TIMEOUT)?;
+        Ok(metadata.brokers().iter().map(|server| server.host().to_owned()).collect())
+    }
+
+    pub(super) fn check_replicas(&self, written: &Written) -> Result<(), Error> {
+        for (topic, partitions) in written {
+            let metadata = self.0.client().fetch_metadata(Some(topic), TIMEOUT)?;
+            partitions.keys().try_for_each(|number| replicas::check(&metadata, topic, *number))?;
+        }
+        Ok(())
+    }
+
+    /// The refusal, if one of these partitions still lacks replicas. A topic that was deleted has none.
+    pub(super) fn find_refusal(&self, written: &Written) -> Option<Error> {
+        self.check_replicas(written).err().filter(|error| error.is::<Unsafe>())
     }
 
     fn commit(&self, name: &str, messages: &[Message]) -> Result<(), KafkaError> {

@@ -24,12 +24,20 @@ impl Nats {
         let is_secure = self.endpoint.tls.is_some() || urls.iter().any(|url| url.scheme() == "tls");
         let has_login = |url: &&Url| !url.username().is_empty() || url.password().is_some();
         let server = |url: &Url| {
+            let host = url.host_str().ok_or("the URL has no host: write nats://HOST:4222")?.to_owned();
+            let with_login = [url].into_iter().chain(&urls).find(has_login);
+            let mut options = self.options(with_login)?;
+            if with_login.is_some() && !is_secure && !self.endpoint.is_insecure {
+                self.endpoint.check_plain_login(&host, "tls://")?;
+                // A server on this machine may announce others, to which the driver would send the login.
+                options = options.ignore_discovered_servers();
+            }
             Ok(Server {
-                host: url.host_str().ok_or("the URL has no host: write nats://HOST:4222")?.to_owned(),
+                host,
                 port: url.port().unwrap_or(4222),
                 tls: self.endpoint.tls_if(is_secure, "tls")?,
                 timeout: CONNECT_TIMEOUT,
-                login: self.options([url].into_iter().chain(&urls).find(has_login))?,
+                login: options,
             })
         };
         urls.iter().map(server).collect()

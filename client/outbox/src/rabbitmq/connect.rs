@@ -39,6 +39,9 @@ impl RabbitMq {
                 _ => return Err("the parameter \"verify\" must be verify_peer or verify_none".into()),
             }
         }
+        if tls.is_none() && url::Url::parse(url)?.password().is_some() {
+            self.endpoint.check_plain_login(&login.authority.host, "amqps://")?;
+        }
         let timeout = login.query.connection_timeout().unwrap_or(CONNECT_TIMEOUT);
         Ok(Server { host: login.authority.host.clone(), port: login.authority.port, tls, timeout, login })
     }

@@ -33,9 +33,19 @@ impl Redis {
             parameters(url, known)?;
             let login = complete_login(url, login);
             let tls = self.endpoint.tls_if(matches!(login.addr(), ConnectionAddr::TcpTls { .. }), "rediss")?;
-            Ok(Server { host, port, tls, timeout: CONNECT_TIMEOUT, login })
+            let server = Server { host, port, tls, timeout: CONNECT_TIMEOUT, login };
+            self.check_login(&server)?;
+            Ok(server)
         };
         split_urls(&self.endpoint.urls.read()?).into_iter().map(server).collect()
+    }
+
+    fn check_login(&self, server: &Server<ConnectionInfo>) -> Result<(), Error> {
+        let has_password = server.login.redis_settings().password().is_some_and(|password| !password.is_empty());
+        if has_password && server.tls.is_none() {
+            self.endpoint.check_plain_login(&server.host, "rediss://")?;
+        }
+        Ok(())
     }
 
     /// Connects as the relay does, for example for a consumer. Replies have no timeout.
@@ -71,6 +81,7 @@ impl Redis {
                 host.clone_into(&mut server.host);
             }
             server.port = port.parse()?;
+            self.check_login(&server)?;
             return connect(&server).await;
         }
         Ok(connection)

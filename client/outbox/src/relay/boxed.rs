@@ -20,6 +20,7 @@ impl<B: Connect<Connection: Broker>> AnyBroker for B {
 trait AnyConnection: Send {
     fn check(&self, event: &Event) -> Result<(), String>;
     fn refresh_limits(&mut self) -> BoxFuture<'_, Result<(), Error>>;
+    fn take_rewound(&mut self) -> Vec<String>;
     fn publish<'a>(&'a mut self, messages: &'a [Message]) -> BoxFuture<'a, Result<(), PublishError>>;
 }
 
@@ -30,6 +31,10 @@ impl<B: Broker> AnyConnection for B {
 
     fn refresh_limits(&mut self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(Broker::refresh_limits(self))
+    }
+
+    fn take_rewound(&mut self) -> Vec<String> {
+        Broker::take_rewound(self)
     }
 
     fn publish<'a>(&'a mut self, messages: &'a [Message]) -> BoxFuture<'a, Result<(), PublishError>> {
@@ -46,6 +51,10 @@ impl Broker for BoxedConnection {
 
     async fn refresh_limits(&mut self) -> Result<(), Error> {
         self.0.refresh_limits().await
+    }
+
+    fn take_rewound(&mut self) -> Vec<String> {
+        self.0.take_rewound()
     }
 
     async fn publish(&mut self, messages: &[Message]) -> Result<(), PublishError> {

@@ -18,6 +18,11 @@ pub trait Broker: Send {
         async { Ok(()) }
     }
 
+    /// The streams that have lost confirmed messages since the last call.
+    fn take_rewound(&mut self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Publishes messages in this order, and returns once the broker has stored them all. If it can't store one, it must
     /// not store a later one of the same key.
     ///

@@ -19,7 +19,7 @@ use std::{
 };
 
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 use verdict_types::Xid;
 
 use super::{
@@ -347,6 +347,10 @@ impl<S: Store, B: Broker> Lane<'_, S, B> {
                 }
             }
         };
+        for stream in self.broker.take_rewound() {
+            error!(stream, "a stream has moved backwards: the broker has lost events that it had confirmed");
+            self.report(Activity::Rewound);
+        }
         let is_stored = matches!(published, Some(Ok(())));
         self.portion.adapt(messages, began.elapsed(), is_stored);
         if is_stored {

@@ -45,7 +45,7 @@ pub use self::{
     },
     transactions::Transactions,
 };
-use crate::Error;
+use crate::{Error, durability::Unsafe};
 
 /// Pause before the next attempt, after the connection to the database or the broker has failed.
 const RECONNECT: Duration = Duration::from_secs(1);
@@ -220,7 +220,9 @@ async fn run_lane(
                 match broker.connect(lane).await {
                     Ok(broker) => Ok((store, broker)),
                     Err(error) => {
-                        let text = format!("cannot connect to the broker: {}", holder::describe(&*error));
+                        let what =
+                            if error.is::<Unsafe>() { "refused the broker" } else { "cannot connect to the broker" };
+                        let text = format!("{what}: {}", holder::describe(&*error));
                         // The log needs the broker's error, also if the database fails now.
                         let _ = lease::leave_problem(store, text, &mut seen).await;
                         Err(End::Failed(error))
@@ -259,7 +261,7 @@ impl Shared {
             Activity::Published(events) => _ = self.counters.published.fetch_add(events, Relaxed),
             Activity::Repeated(events) => _ = self.counters.repeated.fetch_add(events, Relaxed),
             Activity::Fenced => _ = self.counters.fenced.fetch_add(1, Relaxed),
-            Activity::BatchStored(_) | Activity::TookOver | Activity::Ready(_) => {}
+            Activity::BatchStored(_) | Activity::TookOver | Activity::Rewound | Activity::Ready(_) => {}
         }
         if let Some(observer) = &self.settings.observer {
             observer.observe(lane, activity);

@@ -51,6 +51,8 @@ pub enum Activity {
     TookOver,
     /// Another relay took the lane from this one.
     Fenced,
+    /// A stream ends before an event that the broker had confirmed to this relay.
+    Rewound,
     /// Whether the relay works on the lane or stands by, without an error.
     Ready(bool),
 }

@@ -65,6 +65,21 @@ fn unsupported_properties_of_kafka_are_refused_by_name() {
     }
 }
 
+#[cfg(feature = "kafka")]
+#[test]
+#[ignore = "needs librdkafka"]
+fn a_login_of_kafka_needs_tls_for_another_machine() {
+    let validate = |endpoint: Endpoint, protocol: &str| {
+        let login = format!("security.protocol={protocol}\nsasl.mechanism=PLAIN\nsasl.username=a\nsasl.password=b");
+        verdict_outbox::kafka::Kafka::at(endpoint, "shop").properties(login.into()).validate()
+    };
+    let remote = || Endpoint::new("localhost:1,b.invalid:1");
+    assert!(validate(remote(), "SASL_PLAINTEXT").unwrap_err().to_string().contains("SASL_SSL"));
+    validate(remote(), "SASL_SSL").unwrap();
+    validate(remote().insecure(), "SASL_PLAINTEXT").unwrap();
+    validate(Endpoint::new("localhost:1"), "SASL_PLAINTEXT").unwrap();
+}
+
 #[test]
 fn no_error_shows_a_password_however_it_is_written() {
     let mut random = StdRng::seed_from_u64(1);

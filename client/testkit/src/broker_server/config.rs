@@ -5,6 +5,8 @@ use std::{collections::BTreeMap, fs, path::Path};
 use super::{BrokerKind, BrokerServer};
 use crate::database_server::new_certificates;
 
+const DURABLE_REDIS: &str = "appendonly yes\nappendfsync always\nsave \"\"";
+
 impl BrokerServer {
     pub(super) fn config(&self) -> String {
         let (port, folder) = (self.port, self.folder.path().display());
@@ -15,15 +17,16 @@ impl BrokerServer {
                 "tls {{ca_file: {ca:?}, cert_file: {own:?}, key_file: {own:?}, verify: true, timeout: 30}}
                  authorization {{user: relay, password: {password:?}, timeout: 30}}"
             ),
-            (BrokerKind::Redis, None) => format!("port {port}"),
+            (BrokerKind::Redis, None) => format!("port {port}\n{DURABLE_REDIS}"),
             (BrokerKind::Redis, Some(password)) => format!(
                 "port 0
+                 {DURABLE_REDIS}
                  tls-port {port}
                  tls-ca-cert-file {ca}
                  tls-cert-file {own}
                  tls-key-file {own}
                  requirepass administrator
-                 user relay on >{password} ~shop:* +xadd +xinfo +exists +multi +exec +xrange"
+                 user relay on >{password} ~shop:* +xadd +xinfo +exists +multi +exec +info +wait +config|get +xrange"
             ),
             (BrokerKind::RabbitMq, None) => format!("listeners.tcp.1 = 127.0.0.1:{port}"),
             (BrokerKind::RabbitMq, Some(password)) => format!(

@@ -53,7 +53,8 @@ impl Relay {
         let invalid_in =
             |table: &str, error: Error| invalid(&self.config, format!("{table}: {}", with_causes(&*error)));
         let table = broker.ok_or_else(|| invalid(&self.config, "the table [broker] is missing"))?;
-        let (unprotected, broker) = table.open(folder(&self.config)).map_err(|error| invalid_in("broker", error))?;
+        let (unprotected, broker) =
+            table.open(folder(&self.config), insecure).map_err(|error| invalid_in("broker", error))?;
         for host in [database.unprotected_host(), unprotected].into_iter().flatten().filter(|_| !insecure) {
             warn!(host, "events and passwords may cross the network unprotected: require TLS, or set insecure = true");
         }

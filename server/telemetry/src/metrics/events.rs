@@ -11,6 +11,7 @@ pub const METRICS: &[Metric] = &[
     counter("outbox_repeated", &["lane"], "Events that this relay sent again for lack of a confirmation"),
     counter("outbox_takeovers", &["lane"], "How often this relay took a lane that was not released"),
     counter("outbox_fenced", &["lane"], "How often another relay took the lane from this one"),
+    counter("outbox_rewinds", &["lane"], "How often a stream had lost events that the broker had confirmed"),
     histogram("outbox_batch_seconds", &["lane"], "Time until the broker had stored a batch"),
     gauge("inbox_parked", &["consumer"], "Parked messages"),
     gauge("inbox_parked_oldest_seconds", &["consumer"], "How long the oldest of them has been parked"),
@@ -31,6 +32,12 @@ pub const ALERTS: &[Alert] = &[
         expression: "max by (job, lane) (verdict_outbox_parked) > 0",
         lasts: "10m",
         summary: "Events are parked for 10 minutes. `verdict outbox parked` shows why.",
+    },
+    Alert {
+        name: "VerdictEventsLost",
+        expression: "sum by (job, lane) (increase(verdict_outbox_rewinds_total[1h])) > 0",
+        lasts: "0m",
+        summary: "A broker has lost events that it had confirmed. The relay's log names the stream.",
     },
     Alert {
         name: "VerdictRelayTakeovers",
