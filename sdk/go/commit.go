@@ -183,9 +183,10 @@ func (t *Tx) prepare(ctx context.Context) {
 	for i, b := range inPostgres {
 		if i == len(inPostgres)-1 {
 			b.CheckAndPrepare(ctx, interruptible)
+		} else if b.Check(ctx, interruptible); b.KeepsTurn() {
+			b.Prepare(ctx, interruptible)
 		} else {
-			b.Check(ctx, interruptible)
-			others.Go(func() { b.Prepare(ctx) })
+			others.Go(func() { b.Prepare(ctx, interruptible) })
 		}
 	}
 	others.Wait()

@@ -101,8 +101,6 @@ impl Driver for Pool {
 
 #[async_trait]
 impl Pooled for Lease<Postgres> {
-    const KEEPS_SETTINGS: bool = true;
-
     fn set_reusable(&mut self, is_reusable: bool) {
         self.is_reusable = is_reusable;
     }

@@ -127,8 +127,6 @@ impl Driver for Deadpool {
 
 #[async_trait]
 impl Pooled for Lease {
-    const KEEPS_SETTINGS: bool = false;
-
     fn set_reusable(&mut self, is_reusable: bool) {
         self.set_clean(is_reusable);
     }

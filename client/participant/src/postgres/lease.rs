@@ -28,8 +28,8 @@ pub(super) struct Lease {
 /// that of a new connection.
 const RESET: &str = "CLOSE ALL; RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; UNLISTEN *; \
                      SELECT pg_advisory_unlock_all(); DISCARD TEMP; DISCARD SEQUENCES";
-/// The role was reset for PREPARE TRANSACTION, which refuses cursors that stay open, LISTEN and temporary objects.
-const RESET_AFTER_PREPARE: &str = "RESET ALL; SELECT pg_advisory_unlock_all(); DISCARD SEQUENCES";
+/// PREPARE TRANSACTION refuses cursors that stay open, LISTEN and temporary objects.
+const RESET_AFTER_PREPARE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; SELECT pg_advisory_unlock_all(); DISCARD SEQUENCES";
 
 impl Lease {
     /// Takes a connection for statements that leave nothing in the session.

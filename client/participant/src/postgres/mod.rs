@@ -34,7 +34,7 @@
 //! - PostgreSQL refuses to prepare after LISTEN, NOTIFY, or work on temporary tables, and while a cursor WITH HOLD is
 //!   open.
 //! - Only its owner or a superuser may finish a prepared transaction, and only in the same database. So a session that
-//!   took another role (`SET ROLE`) prepares as its login role.
+//!   took another role (`SET ROLE`) prepares as its login role. Its deferred triggers keep the other role.
 //! - A connection returns to the pool without the roles, settings, advisory locks and temporary tables of its user.
 
 mod adapter;

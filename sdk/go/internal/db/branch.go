@@ -112,7 +112,7 @@ func (p *Pool) Begin(ctx context.Context, name Name, options sql.TxOptions, veri
 // that hold RawBytes.
 func (b *Branch) Seal() { b.session.Seal() }
 
-// Check follows Seal, and runs deferred constraints until interruptible ends.
+// Check follows Seal, and ends the application's work, unless interruptible ends first.
 func (b *Branch) Check(ctx, interruptible context.Context) {
 	err := b.session.Seal()
 	if err == nil {
@@ -132,15 +132,19 @@ func (b *Branch) CheckAndPrepare(ctx, interruptible context.Context) {
 		}
 	}
 	b.Check(ctx, interruptible)
-	b.Prepare(ctx)
+	b.Prepare(ctx, interruptible)
 }
 
 // Prepare follows Check. A branch without writes stays open, because its commit would free locks and send notifications.
-func (b *Branch) Prepare(ctx context.Context) {
+func (b *Branch) Prepare(ctx, interruptible context.Context) {
 	if b.Vote != nil {
 		return
 	}
-	vote, evidence, err := b.protocol.prepare(ctx)
+	if !b.KeepsTurn() {
+		// Only a deferred trigger can wait for a lock.
+		interruptible = ctx
+	}
+	vote, evidence, err := b.protocol.prepare(interruptible)
 	b.recordVote(ctx, vote, evidence, err)
 }
 

@@ -28,7 +28,7 @@ type knownServer struct {
 }
 
 // selectEvidence returns statements whose only value is the payload of the branch. They fail unless the transaction is the
-// branch's own, has written, and runs on this server.
+// branch's own, has written, has its login role, and runs on this server.
 func (s *knownServer) selectEvidence(hasPosition bool) string {
 	position := ""
 	if hasPosition && s.startedMs != "" {
@@ -36,7 +36,7 @@ func (s *knownServer) selectEvidence(hasPosition bool) string {
 	}
 	return "SAVEPOINT verdict_checks; SELECT CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL " +
 		"AND pg_postmaster_start_time() = '" + s.startedAt + "' AND current_setting('verdict.branch', true) = 'open' " +
-		"THEN concat(pg_current_xact_id(), '@" + s.identity + "'" + position + ") " +
+		"AND " + isLoginRole + " THEN concat(pg_current_xact_id(), '@" + s.identity + "'" + position + ") " +
 		"ELSE current_setting('" + wrongAssumption + "') END"
 }
 
@@ -53,7 +53,7 @@ func (b *postgresBranch) checkAndPrepare(ctx context.Context) (evidence string, 
 	if server == nil || server.location != b.location || conn == nil || conn.TxStatus() != 'T' || ctx.Err() != nil {
 		return "", errWrongAssumption
 	}
-	rows, err := runBatch(ctx, conn, []string{endWork, server.selectEvidence(b.name.SendsOrigin), "PREPARE TRANSACTION " + b.gid})
+	rows, err := runBatch(ctx, conn, b.afterWork(server.selectEvidence(b.name.SendsOrigin), "PREPARE TRANSACTION "+b.gid))
 	if hasState(err, "42704") && strings.Contains(err.Error(), wrongAssumption) {
 		if _, err = b.Run(ctx, "ROLLBACK TO SAVEPOINT verdict_checks"); err == nil {
 			err = errWrongAssumption

@@ -67,6 +67,8 @@ type Pool struct {
 	// By the microsecond of their start.
 	servers    cache[string, knownServer]
 	lastServer atomic.Pointer[knownServer]
+	// Whether a branch has ended its work with another role. Later ones are expected to.
+	changesRoles atomic.Bool
 	// The databases in which verdict_branches exists.
 	tables cache[string, bool]
 	// The connections beneath a wrapper of the driver.

@@ -15,15 +15,13 @@ const (
 	selectIdentity = `SELECT (SELECT system_identifier FROM pg_control_system()), CASE WHEN to_regproc('aurora_version') IS NULL
 		THEN ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8
 		WHEN NOT pg_is_in_recovery() THEN (SELECT timeline_id::int8 FROM pg_control_checkpoint()) END, ` + startedAt
-	// Only the role that prepares a transaction can end it. So the session returns to its login role, which the cluster
-	// also uses. Deferred triggers run before that, as the role that did the work.
-	endWork = "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE"
 	// The position in the log, and the server's start. After a failover, they show whether the branch is kept.
 	position = "CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL " +
 		"AND to_regproc('aurora_version') IS NULL THEN concat(pg_current_wal_insert_lsn() - '0/0', '-', " +
 		"(extract(epoch FROM pg_postmaster_start_time()) * 1000)::int8) END"
 	selectState = `SELECT current_setting('verdict.branch', true), pg_current_xact_id_if_assigned()::text,
-		extract(epoch FROM pg_postmaster_start_time())::text, ` + position
+		extract(epoch FROM pg_postmaster_start_time())::text, ` + position +
+		", (" + isLoginRole + ")::text, (" + mayHaveTriggers + ")::text"
 	findLock = `SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid()
 		AND relation = 'pg_catalog.pg_settings'::regclass AND mode = 'RowShareLock'`
 	// A write to a foreign table assigns no transaction number. This assigns one, so that PREPARE gets to refuse the branch.
@@ -48,6 +46,7 @@ type postgresBranch struct {
 	// PostgreSQL's number of the transaction, if it has written, and the server's system, timeline and position.
 	number, identity string
 	hasRolledBack    bool
+	mayHaveTriggers bool
 }
 
 func (b *postgresBranch) begin(ctx context.Context, modes string) (any, error) {
@@ -68,7 +67,7 @@ func (b *postgresBranch) begin(ctx context.Context, modes string) (any, error) {
 }
 
 func (b *postgresBranch) check(ctx context.Context) error {
-	state, err := b.Run(ctx, endWork, selectState)
+	state, err := b.Run(ctx, b.afterWork(selectState)...)
 	if err != nil {
 		return err
 	}
@@ -79,6 +78,13 @@ func (b *postgresBranch) check(ctx context.Context) error {
 			return ErrEnded
 		}
 	}
+	if state.Text(0, 4) != "true" {
+		b.pool.changesRoles.Store(true)
+		if _, err := b.Run(ctx, leaveRole); err != nil {
+			return err
+		}
+	}
+	b.mayHaveTriggers = state.Text(0, 5) == "true"
 	if b.number = state.Text(0, 1); b.number == "" {
 		rows, err := b.Run(ctx, numberIfForeignWrite)
 		if b.number = rows.Text(0, 0); b.number == "" || err != nil {
@@ -115,7 +121,7 @@ func (b *postgresBranch) prepare(ctx context.Context) (pb.Vote, string, error) {
 
 func (b *postgresBranch) judgePrepare(err error) error {
 	// A further statement could wait for a pooler's connection, and keep the other branches prepared meanwhile.
-	b.hasRolledBack = hasState(err, "0A000", "40001", "53200", "55000")
+	b.hasRolledBack = hasState(err, "0A000", "23", "40", "53200", "55000", "P0")
 	if hasState(err, "55000") {
 		return fmt.Errorf("%w: check max_prepared_transactions", err)
 	}

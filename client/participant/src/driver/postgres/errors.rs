@@ -32,7 +32,8 @@ pub(crate) fn is_lost(error: &impl DriverError) -> bool {
 /// Whether PREPARE TRANSACTION has rolled back with this error. A further statement could wait for a pooler's connection,
 /// and keep the other branches prepared meanwhile.
 pub(crate) fn has_rolled_back(error: &impl DriverError) -> bool {
-    ["0A000", "40001", "53200", "55000"].iter().any(|state| has_state(error, state))
+    let states = ["0A000", "23", "40", "53200", "55000", "P0"];
+    error.server_error().is_some_and(|error| states.iter().any(|it| error.state.starts_with(it)))
 }
 
 /// 25P03 is `idle_in_transaction_session_timeout`.

@@ -50,9 +50,6 @@ pub trait Driver: Clone + Send + Sync + 'static {
 /// A connection that is closed when it is dropped, unless it was set reusable.
 #[async_trait]
 pub trait Pooled: Connection + 'static {
-    /// Whether the pool's next user inherits the session's role and settings.
-    const KEEPS_SETTINGS: bool;
-
     fn set_reusable(&mut self, is_reusable: bool);
 
     fn is_reusable(&self) -> bool;
@@ -118,6 +115,8 @@ pub struct Resource<D> {
     own_name: Arc<Mutex<String>>,
     /// Whether a session has had another role than its login role after PREPARE.
     has_roles: Arc<AtomicBool>,
+    /// Whether a branch has had another role at the end of its work. Later ones are expected to.
+    changes_roles: Arc<AtomicBool>,
 }
 
 impl<D: Driver> Resource<D> {
@@ -136,7 +135,7 @@ impl<D: Driver> Resource<D> {
         }
         let locations = Arc::new(LocationCheck::new(verdict, &resource));
         locations.check(&location).await?;
-        let (server, own_name, has_roles) = Default::default();
-        Ok(Self { resource, guards_commit: false, cluster, driver, server, locations, own_name, has_roles })
+        let (server, own_name, has_roles, changes_roles) = Default::default();
+        Ok(Self { resource, guards_commit: false, cluster, driver, server, locations, own_name, has_roles, changes_roles })
     }
 }

@@ -1,4 +1,11 @@
-//! Only the role that prepares a transaction can end it. So a session prepares as its login role, which the agents also use.
+//! The role with which a session prepares and ends its branch.
+//!
+//! PREPARE TRANSACTION runs deferred triggers as COMMIT does. But only the role that prepares a transaction can end
+//! it, so a session with another role first returns to its login role, which the cluster also uses.
+//!
+//! Before PostgreSQL 18, the triggers would then have that role's rights. So they run early, with SET CONSTRAINTS.
+//! That also runs the triggers that they cause at once, and not at the end, so a branch with such triggers is
+//! refused.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -16,14 +23,13 @@ use crate::xa::Finished;
 const LEAVE_ROLE: &str = "SELECT format('SET SESSION AUTHORIZATION %I; SET ROLE %I', session_user, current_setting('role')); \
     RESET SESSION AUTHORIZATION; SET ROLE NONE";
 
-/// Deferred constraints and triggers run first, as the role that did the work.
-pub(crate) fn before_prepare<C: Pooled>() -> &'static str {
-    if C::KEEPS_SETTINGS {
-        "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE"
-    } else {
-        "SET CONSTRAINTS ALL IMMEDIATE; RESET SESSION AUTHORIZATION; RESET ROLE"
-    }
-}
+/// Whether the session has its login role. Only a reset shows that role, so this resets the user and sets it again.
+pub(crate) const IS_LOGIN_ROLE: &str = "CASE WHEN current_user = session_user THEN ( \
+    SELECT login = set_config('session_authorization', worker, true) \
+    FROM (SELECT session_user::text AS worker, set_config('session_authorization', NULL, true) AS login) AS users) \
+    ELSE false END";
+/// Runs the deferred triggers if it has to, and returns to the login role. With a semicolon.
+pub(crate) const BEFORE_PREPARE: &str = include_str!("leave_role.sql");
 
 /// Ends a prepared transaction in its own session. After the first refusal, `has_roles` keeps more out of the server's log.
 pub(crate) async fn finish<C: Pooled>(
@@ -34,7 +40,7 @@ pub(crate) async fn finish<C: Pooled>(
 ) -> Result<Finished, C::Error> {
     if !has_roles.load(Relaxed) {
         match finish_prepared(connection, gid, outcome).await {
-            Err(error) if C::KEEPS_SETTINGS && has_state(&error, INSUFFICIENT_PRIVILEGE) => {
+            Err(error) if has_state(&error, INSUFFICIENT_PRIVILEGE) => {
                 has_roles.store(true, Relaxed)
             }
             finished => return finished,

@@ -1,7 +1,8 @@
 //! The server on which a resource's last branch was checked.
 //!
 //! It lets the next branch send its checks and its PREPARE in one message. That message assumes what the checks usually
-//! find: the transaction is the branch's own, has written, and runs on this server. Otherwise a statement fails before
+//! find: the transaction is the branch's own, has written, has its login role, and runs on this server.
+//! Otherwise a statement fails before
 //! PREPARE. The branch then returns to a savepoint, and takes two messages.
 
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use super::{
     errors::UNDEFINED_OBJECT,
     mark::MARK,
+    roles::IS_LOGIN_ROLE,
     statements::{SERVER, SYSTEM, TIMELINE},
 };
 use crate::{
@@ -57,6 +59,7 @@ impl Server {
         format!(
             "SAVEPOINT verdict_checks; SELECT CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL \
              AND pg_postmaster_start_time() = '{started}' AND current_database() = E'{database}' AND {MARK} = 'open' \
+             AND {IS_LOGIN_ROLE} \
              THEN concat(pg_current_xact_id(), '@{system}/{timeline}'{position}) \
              ELSE current_setting('{WRONG_ASSUMPTION}') END"
         )

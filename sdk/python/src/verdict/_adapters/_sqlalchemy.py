@@ -15,6 +15,7 @@ from typing import Any
 
 from .._core._logs import log
 from .._core._proxies import unwrap
+from .._db._deferred import CHECK_LOCAL_WORK
 from .._db._drivers import Driver
 from .._db._patches import MUST_NOT_END, NOT_ENLISTED, EndHandler, Patches
 from .._rpc._calls import Steps, run, run_async, with_block
@@ -321,7 +322,8 @@ class SqlAlchemySession(DatabaseSession):
         for connection in self._other_connections():
             if connection.dialect.name == "postgresql":
                 try:
-                    yield self._call(partial(connection.exec_driver_sql, "SET CONSTRAINTS ALL IMMEDIATE"))
+                    for statement in CHECK_LOCAL_WORK:
+                        yield self._call(partial(connection.exec_driver_sql, statement))
                 except Exception:
                     self.failed_work = f"the work failed on {_describe_engines([connection.engine])}"
                     raise

@@ -67,6 +67,8 @@ class DatabaseBranch(ABC):
         """Whether `enlist` looks at the open transaction. It then sets `earlier_work`, and `setup` for later attempts."""
         self.may_check_late = False
         """Whether no later branch has deferred triggers, so that its own may run while the others prepare."""
+        self.prepares_in_turn = False
+        """Whether its PREPARE may run deferred triggers, for which later branches have to wait."""
         self.error: Exception | None = None
         """What made the branch refuse."""
         self.is_own_error = False
@@ -386,6 +388,10 @@ def collect_votes(branches: list[DatabaseBranch]) -> Steps[None]:
     for branch in branches:
         if not branch.message.vote and not refused():
             yield from branch.check_database()
+    # Deferred triggers may lock rows. In another order, two transactions could wait for each other in two databases.
+    for branch in branches:
+        if branch.prepares_in_turn:
+            yield from in_parallel([branch], lambda each: attempt(each, DatabaseBranch.vote))
     yield from in_parallel(branches, lambda branch: attempt(branch, DatabaseBranch.vote))
     if first := refused():
         for branch in branches:

@@ -1,13 +1,15 @@
 """What lets a branch in PostgreSQL send its checks and its PREPARE in one message.
 
-The message assumes what the checks usually find: the transaction is the branch's own, has written, and runs on the
-server of the last branch. Otherwise a statement fails before PREPARE. The branch then returns to a savepoint, and takes
-two messages.
+The message assumes what the checks usually find: the transaction is the branch's own, has written, has its login
+role, and runs on the server of the last branch. Otherwise a statement fails before PREPARE. The branch then returns to
+a savepoint, and takes two messages.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
+
+from .._db._deferred import IS_LOGIN_ROLE
 
 STARTED_AT = "to_char(pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US+00')"
 WRONG_ASSUMPTION = "harmless: verdict checks this branch again"
@@ -36,7 +38,7 @@ class KnownServer(NamedTuple):
         return (
             "SAVEPOINT verdict_checks; SELECT CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL "
             f"AND pg_postmaster_start_time() = '{self.started_at}' AND current_database() = '{self.database}' "
-            f"AND current_setting('verdict.branch', true) = '{mark}' "
+            f"AND current_setting('verdict.branch', true) = '{mark}' AND {IS_LOGIN_ROLE} "
             f"THEN concat(pg_current_xact_id(), '@{self.identity}'{position}) "
             f"ELSE current_setting('{WRONG_ASSUMPTION}') END"
         )

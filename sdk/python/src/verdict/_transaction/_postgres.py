@@ -13,6 +13,7 @@ from __future__ import annotations
 import uuid
 
 from .._core._values import as_text
+from .._db._deferred import IS_LOGIN_ROLE, LEAVE_ROLE, MAY_HAVE_TRIGGERS
 from .._db._drivers import error_code
 from .._db._errors import TOO_LATE_FOR_ISOLATION
 from .._db._patches import MUST_NOT_END
@@ -35,9 +36,6 @@ _FIND_LOCK = """SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid()
     AND relation = 'pg_catalog.pg_settings'::regclass AND mode = 'RowShareLock'"""
 # A commit reads the rows of such a cursor, and fails with the name of the missing setting.
 _GUARD = f"DECLARE verdict_guard CURSOR WITH HOLD FOR SELECT current_setting('{MUST_NOT_END}')"
-# Only the role that prepares a transaction can end it, so this is the role that logged in. Deferred constraints are
-# checked before that, as the role that did the work.
-_OWN_ROLE = ("SET CONSTRAINTS ALL IMMEDIATE", "SET LOCAL SESSION AUTHORIZATION DEFAULT", "SET LOCAL ROLE NONE")
 # The position in the log, and the server's start. After a failover, they show whether the branch is kept.
 POSITION = (
     "CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL "
@@ -46,7 +44,8 @@ POSITION = (
 )
 # With the evidence the cluster can find out later whether the branch was committed.
 _EVIDENCE = f"""{_READ_MARK}, current_database(), pg_current_xact_id_if_assigned()::text::int8 AS xact,
-    extract(epoch FROM pg_postmaster_start_time())::text AS started, {POSITION} AS position"""
+    extract(epoch FROM pg_postmaster_start_time())::text AS started, {POSITION} AS position,
+    ({IS_LOGIN_ROLE})::text AS is_login"""
 # Aurora refuses pg_current_wal_lsn() unless wal_level is logical.
 _IDENTITY = f"""SELECT {POSTGRES_SERVER} AS server, {STARTED_AT} AS started_at,
     (SELECT system_identifier FROM pg_control_system()),
@@ -63,12 +62,14 @@ _IN_FAILED_TRANSACTION, _INSUFFICIENT_PRIVILEGE, _UNDEFINED_OBJECT = "25P02", "4
 _MISSING = ("42704", "55000")
 # PREPARE TRANSACTION has rolled back after these errors. A further statement could wait for a pooler's connection, and
 # keep the other branches prepared meanwhile.
-_ROLLED_BACK = ("0A000", "40001", "53200", "55000")
+_ROLLED_BACK = ("0A000", "23", "40", "53200", "55000", "P0")
 # Deadlocks, lack of resources and shutdowns: the same work may succeed in another transaction.
 _RETRYABLE = ("08", "40", "53", "55P03", "57")
 
 # By resource and the microsecond in which its server started. No value changes while a server takes writes.
 _identities: dict[tuple[str, str], tuple[object, ...]] = {}
+# The resources in which a branch has ended its work with another role. Later ones are expected to.
+_changes_roles: set[str] = set()
 
 
 class PostgresBranch(DatabaseBranch):
@@ -123,14 +124,22 @@ class PostgresBranch(DatabaseBranch):
         else:
             yield from self._check()
 
+    def _leave_role(self) -> tuple[str, ...]:
+        return LEAVE_ROLE if self.message.resource in _changes_roles else ()
+
     def _check(self) -> Steps[None]:
-        result = yield from self._driver.control(*["CLOSE verdict_guard"] * self.has_guard, *_OWN_ROLE, _EVIDENCE)
-        ((mark, database, number, started, position),) = result.rows
+        query = f"{_EVIDENCE}, ({'false' if self.may_check_late else MAY_HAVE_TRIGGERS})::text AS keeps_turn"
+        result = yield from self._driver.control(*["CLOSE verdict_guard"] * self.has_guard, *self._leave_role(), query)
+        ((mark, database, number, started, position, is_login, keeps_turn),) = result.rows
+        self.prepares_in_turn = as_text(keeps_turn) == "true"
         mark = yield from self._restore(mark)
         self._is_mark_read = True
         if mark != self._name:
             self.may_be_committed = True
             raise Refusal(MAY_BE_COMMITTED, "25000")
+        if as_text(is_login) != "true":
+            _changes_roles.add(self.message.resource)
+            yield from self._driver.control(*LEAVE_ROLE)
         if (key := (self.message.resource, as_text(started))) not in _identities:
             (row,) = (yield from self._driver.execute(_IDENTITY)).rows
             if row[-1] is None:
@@ -151,7 +160,7 @@ class PostgresBranch(DatabaseBranch):
         prepare = [*["CLOSE verdict_guard"] * self.has_guard, f"PREPARE TRANSACTION '{self._name}'"]
         self.message.may_be_prepared = True
         try:
-            result = yield from self._driver.control(*_OWN_ROLE, select, *prepare)
+            result = yield from self._driver.control(*self._leave_role(), select, *prepare)
         except Exception as error:
             self._is_open = not self._driver.has_no_transaction()
             if error_code(error) != _UNDEFINED_OBJECT or WRONG_ASSUMPTION not in str(error):
@@ -177,7 +186,7 @@ class PostgresBranch(DatabaseBranch):
         try:
             result = yield from self._driver.control(f"PREPARE TRANSACTION '{self._name}'")
         except Exception as error:
-            self._is_open = error_code(error) not in _ROLLED_BACK
+            self._is_open = not error_code(error).startswith(_ROLLED_BACK)
             raise
         # PostgreSQL answers ROLLBACK, and reports no error, if it could not prepare.
         if result.status != "PREPARE TRANSACTION":

@@ -1,11 +1,13 @@
 /**
  * What lets a branch in PostgreSQL send its checks and its PREPARE in one message.
  *
- * The message assumes what the checks usually find: the transaction is the branch's own, has written, and runs on the server of
- * the last branch. Otherwise a statement fails before PREPARE. The branch then returns to a savepoint, and takes two messages.
+ * The message assumes what the checks usually find: the transaction is the branch's own, has written, has its login role, and
+ * runs on the server of the last branch. Otherwise a statement fails before PREPARE. The branch then returns to a savepoint, and
+ * takes two messages.
  */
 
 import { type ServerError, isServerError } from "../postgres-types.js";
+import { IS_LOGIN_ROLE } from "./deferred-triggers.js";
 
 export const STARTED_AT = "to_char(pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US+00')";
 export const UNDO = "ROLLBACK TO SAVEPOINT verdict_checks";
@@ -28,7 +30,7 @@ export function selectEvidence({ startedAt, system, timeline, startedMs }: Known
   const position = hasPosition && startedMs ? `, '+', pg_current_wal_insert_lsn() - '0/0', '-${startedMs}'` : "";
   return "SAVEPOINT verdict_checks; SELECT CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL "
     + `AND pg_postmaster_start_time() = '${startedAt}' AND current_setting('verdict.branch', true) = 'open' `
-    + `THEN concat(pg_current_xact_id(), '@${system}/${timeline}'${position}) `
+    + `AND ${IS_LOGIN_ROLE} THEN concat(pg_current_xact_id(), '@${system}/${timeline}'${position}) `
     + `ELSE current_setting('${WRONG_ASSUMPTION}') END AS evidence`;
 }
 
@@ -41,7 +43,8 @@ export function isOutsideOfTransaction(error: unknown): boolean {
   return isServerError(error) && error.code === NO_ACTIVE_TRANSACTION;
 }
 
-/** A deferred trigger can fail with the same SQLSTATE as PREPARE. `pg` shows only where in the server an error was raised. */
-export function isRaisedByPrepare({ routine = "", where }: ServerError & { routine?: string; where?: string }): boolean {
-  return !where && /PreCommit|Prepar/.test(routine);
+/** A statement before PREPARE can fail with the same SQLSTATE. `pg` shows only where in the server an error was raised. */
+export function isRaisedByPrepare({ code, routine = "", where }: ServerError & { routine?: string; where?: string }): boolean {
+  const isFromTrigger = where !== undefined || code.startsWith("23");
+  return isFromTrigger ? !where?.includes("inline_code_block") : /PreCommit|Prepar/.test(routine);
 }

@@ -15,6 +15,7 @@ import type { LocalBranch, LocalVote, Transaction } from "../../transaction/tran
 import { postgresDriver } from "../driver.js";
 import { type Connect, type Lease, type PostgresPool, takeLive } from "../lease.js";
 import { type PoolConnection, type QueryResult, type Queryable, type ServerError, isServerError } from "../postgres-types.js";
+import { IS_LOGIN_ROLE, LEAVE_ROLE_FOR_PREPARE, MAY_HAVE_TRIGGERS } from "./deferred-triggers.js";
 import {
   type KnownServer, STARTED_AT, UNDO, isOutsideOfTransaction, isRaisedByPrepare, isWrongAssumption, selectEvidence,
 } from "./known-server.js";
@@ -36,14 +37,9 @@ const FIND_LOCK = `SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid()
 export const POSITION = "CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL "
   + "AND to_regproc('aurora_version') IS NULL THEN concat(pg_current_wal_insert_lsn() - '0/0', '-', "
   + "(extract(epoch FROM pg_postmaster_start_time()) * 1000)::int8) END";
-/**
- * Only the role that prepares a transaction can end it. So the session returns to its login role, which the cluster also uses.
- * Deferred constraints and triggers run before that, as the role that did the work.
- */
-const END_WORK = "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE";
 const STATE = `SELECT current_setting('verdict.branch', true) = 'open' AS open,
     pg_current_xact_id_if_assigned()::text AS transaction, extract(epoch FROM pg_postmaster_start_time())::text AS started,
-    ${POSITION} AS position`;
+    ${POSITION} AS position, (${IS_LOGIN_ROLE})::text AS login`;
 const IDENTITY = `SELECT ${SYSTEM}::text AS system, ${TIMELINE}::text AS timeline, ${STARTED_AT} AS "startedAt"`;
 /** A write to a foreign table assigns no transaction number. This assigns one, so that PREPARE gets to refuse the branch. */
 const NUMBER_IF_FOREIGN_WRITE = `SELECT pg_current_xact_id()::text AS transaction WHERE EXISTS (SELECT FROM pg_foreign_table)
@@ -58,15 +54,17 @@ const MISSING = ["42704", "55000"];
  * PREPARE TRANSACTION has rolled back after these errors. A further statement could wait for a pooler's connection, and keep
  * the other branches prepared meanwhile.
  */
-const ROLLED_BACK = ["0A000", "40001", "53200", "55000"];
+const ROLLED_BACK = /^(0A000|23|40|53200|55000|P0)/;
 
 /** By resource and the microsecond in which its server started. */
 const identities = new Map<string, Omit<KnownServer, "startedMs">>();
 /** By pool: the server on which its last branch has written. */
 const lastServers = new WeakMap<object, KnownServer>();
+/** The pools in which a branch has ended its work with another role. Later ones are expected to. */
+const changesRoles = new WeakSet<object>();
 
 /**
- * The end of a transaction's latest checks. Deferred triggers may lock rows, so its branches run them in order. Otherwise
+ * The end of a transaction's latest turn. Deferred triggers may lock rows, so its branches run them in order. Otherwise
  * two transactions could wait for each other in two databases, and neither database would see a deadlock.
  */
 const latestChecks = new WeakMap<object, Promise<unknown>>();
@@ -131,6 +129,8 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
   #state: "open" | "busy" | "read-only" | "prepared" | "released" = "open";
   /** PostgreSQL's number of the transaction. */
   #number?: string;
+  /** Whether its PREPARE may run deferred triggers, for which later branches have to wait. */
+  #keepsTurn = false;
 
   /** @internal */
   constructor(
@@ -166,8 +166,10 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
       const [fault] = await Promise.all([this.#guard.finish(), earlier]);
       const { cause, hasWritten } = this.#guard;
       if (fault) return await this.#refuse(fault, isServerError(cause) ? cause.code : "25000");
-      const server = hasWritten && latestChecks.get(this.siblings) === turn ? lastServers.get(this.pool) : undefined;
-      checked = (server && (await this.#checkAndPrepare(server))) ?? (await this.#check());
+      const isLast = latestChecks.get(this.siblings) === turn;
+      const server = hasWritten && isLast ? lastServers.get(this.pool) : undefined;
+      checked = (server && (await this.#checkAndPrepare(server))) ?? (await this.#check(isLast));
+      if (this.#keepsTurn && typeof checked === "string") return await this.#prepareChecked(checked);
     } catch (error) {
       return await this.#refuse(error);
     } finally {
@@ -177,12 +179,17 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
   }
 
   /** Returns the payload of a branch that has to be prepared, and otherwise its vote. */
-  async #check(): Promise<string | LocalVote> {
-    const results = (await this.#send(`${END_WORK}; ${STATE}`)) as unknown as QueryResult[];
-    const { open, transaction, started, position } = results.at(-1)?.rows[0] ?? {};
+  async #check(isLast: boolean): Promise<string | LocalVote> {
+    const results = await this.#send(`${this.#leaveRole()} ${STATE}, (${isLast ? "false" : MAY_HAVE_TRIGGERS})::text AS triggers`);
+    const { open, transaction, started, position, login, triggers } = [results].flat().at(-1)?.rows[0] ?? {};
+    this.#keepsTurn = triggers === "true";
     if (!open && !(await this.#send(FIND_LOCK)).rows.length) {
       const refused = await this.#refuse("the application ended the transaction itself: its work may be committed", "25000");
       return { ...refused, mayBeCommitted: true };
+    }
+    if (login !== "true") {
+      changesRoles.add(this.pool);
+      await this.#send(LEAVE_ROLE_FOR_PREPARE);
     }
     const number = transaction ?? (await this.#send(NUMBER_IF_FOREIGN_WRITE)).rows[0]?.transaction;
     if (number === undefined) {
@@ -198,13 +205,17 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
     return evidenceOf(number, identity.system, identity.timeline, this.sendsPosition ? position : undefined);
   }
 
+  #leaveRole(): string {
+    return changesRoles.has(this.pool) ? LEAVE_ROLE_FOR_PREPARE : "";
+  }
+
   async #prepareChecked(payload: string): Promise<LocalVote> {
     try {
       const { command } = await this.#send(`PREPARE TRANSACTION '${this.name}'`);
       if (command === "PREPARE") return this.#votePrepared(payload);
       return await this.#refuse("a statement had failed, so PostgreSQL rolled back", "25P02");
     } catch (error) {
-      if (isServerError(error) && ROLLED_BACK.includes(error.code)) this.#release(false);
+      if (isServerError(error) && ROLLED_BACK.test(error.code)) this.#release(false);
       const refused = await this.#refuse(error);
       return isServerError(error) ? refused : { ...refused, mayBePrepared: true, payload };
     }
@@ -213,14 +224,14 @@ export class PostgresSession<Connection extends PoolConnection = PoolConnection>
   /** Takes one message. Returns undefined if an assumption was wrong, and nothing is prepared. */
   async #checkAndPrepare(server: KnownServer): Promise<LocalVote | undefined> {
     try {
-      const message = `${END_WORK}; ${selectEvidence(server, this.sendsPosition)}; PREPARE TRANSACTION '${this.name}'`;
+      const message = `${this.#leaveRole()} ${selectEvidence(server, this.sendsPosition)}; PREPARE TRANSACTION '${this.name}'`;
       const payload: string = ((await this.#send(message)) as unknown as QueryResult[]).at(-2)!.rows[0].evidence;
       this.#number = payload.split("@")[0];
       return this.#votePrepared(payload);
     } catch (error) {
       if (isWrongAssumption(error)) await this.#send(UNDO);
       if (isWrongAssumption(error) || isOutsideOfTransaction(error)) return undefined;
-      if (isServerError(error) && ROLLED_BACK.includes(error.code) && isRaisedByPrepare(error)) this.#release(false);
+      if (isServerError(error) && ROLLED_BACK.test(error.code) && isRaisedByPrepare(error)) this.#release(false);
       const refused = await this.#refuse(error);
       return isServerError(error) ? refused : { ...refused, mayBePrepared: true };
     }

@@ -1,6 +1,6 @@
 //! The checks at the end of a branch's work, and its PREPARE TRANSACTION.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use verdict_client::with_causes;
 use verdict_types::Reason;
@@ -15,7 +15,7 @@ use crate::{
             errors::{NO_ACTIVE_TRANSACTION, has_rolled_back, has_state, is_lost, unavailable},
             evidence::Evidence,
             mark::{self, MARK},
-            roles,
+            roles::{self, IS_LOGIN_ROLE},
             server::{STARTED, Server, UNDO, is_wrong_assumption},
             statements::POSITION,
             turns::Turn,
@@ -32,6 +32,16 @@ const NUMBER_OF_FOREIGN_WRITER: &str = "SELECT pg_current_xact_id() WHERE EXISTS
 /// Fails outside a block and in a failed one. PREPARE TRANSACTION would succeed there, and prepare nothing.
 const IN_SOUND_BLOCK: &str = "SAVEPOINT verdict";
 const CLOSE_GUARD: &str = "CLOSE verdict_guard; ";
+
+const MAY_HAVE_TRIGGERS: &str =
+    "pg_current_xact_id_if_assigned() IS NOT NULL AND EXISTS (SELECT FROM pg_trigger WHERE tgdeferrable)";
+
+/// A branch that has to be prepared.
+struct Writer {
+    evidence: Evidence,
+    /// Whether its PREPARE may run deferred triggers, for which later branches have to wait.
+    keeps_turn: bool,
+}
 
 /// Why a branch is refused before PREPARE TRANSACTION.
 enum Obstacle<E> {
@@ -54,17 +64,18 @@ impl<D: Driver> SessionBranch<D> {
         if let Some(turn) = &turn {
             turn.wait().await;
         }
+        let is_last = turn.as_ref().is_some_and(Turn::is_last);
         if state.connection.has_written()
-            && turn.as_ref().is_some_and(Turn::is_last)
+            && is_last
             && let Some(server) = self.trusted_server()
             && let Some(voted) = self.check_and_prepare(state, &server).await?
         {
             return Ok(voted);
         }
-        let checked = self.check(&mut state.connection).await;
-        drop(turn);
+        let checked = self.check(&mut state.connection, is_last).await;
+        let _turn = turn.filter(|_| matches!(checked, Ok(Some(Writer { keeps_turn: true, .. }))));
         match checked {
-            Ok(Some(evidence)) => {
+            Ok(Some(Writer { evidence, .. })) => {
                 self.evidence.get_or_init(|| evidence);
                 let prepare = format!("{IN_SOUND_BLOCK}; PREPARE TRANSACTION '{}'", self.gid);
                 let prepared = state.connection.run(&prepare).await;
@@ -82,15 +93,19 @@ impl<D: Driver> SessionBranch<D> {
         self.database.server.lock().clone().filter(|server| self.database.locations.is_trusted(&server.location))
     }
 
+    fn leave_role(&self) -> &'static str {
+        if self.database.changes_roles.load(Relaxed) { roles::BEFORE_PREPARE } else { "" }
+    }
+
     /// Takes one message. Returns `None` if an assumption was wrong, and nothing is prepared.
     async fn check_and_prepare(
         &self,
         state: &mut BranchState<D>,
         server: &Server,
     ) -> Result<Option<Voted>, NotAnswered> {
-        let (own_role, select) = (roles::before_prepare::<D::Pooled>(), server.select_evidence(self.names_position));
+        let (leave_role, select) = (self.leave_role(), server.select_evidence(self.names_position));
         let close_guard = if self.database.guards_commit { CLOSE_GUARD } else { "" };
-        let message = format!("{own_role}; {select}; {close_guard}PREPARE TRANSACTION '{}'", self.gid);
+        let message = format!("{leave_role}{select}; {close_guard}PREPARE TRANSACTION '{}'", self.gid);
         let (rows, prepared) = state.connection.rows_up_to_error(&message).await;
         if let Some(evidence) = rows.first().and_then(|row| row.parse(0)) {
             self.is_intact.get_or_init(|| true);
@@ -135,11 +150,13 @@ impl<D: Driver> SessionBranch<D> {
         unavailable(format!("{}: it is unknown whether {} is prepared", self.resource(), self.gid), error)
     }
 
-    /// Ends the application's work. Returns the evidence, if it has written anything.
-    async fn check(&self, connection: &mut D::Pooled) -> Result<Option<Evidence>, Obstacle<D::Error>> {
-        let own_role = roles::before_prepare::<D::Pooled>();
+    /// Ends the application's work. Returns `None` if it has written nothing.
+    async fn check(&self, connection: &mut D::Pooled, is_last: bool) -> Result<Option<Writer>, Obstacle<D::Error>> {
+        let keeps_turn = if is_last { "false" } else { MAY_HAVE_TRIGGERS };
         let query = format!(
-            "{own_role}; SELECT {MARK}, pg_current_xact_id_if_assigned(), {STARTED}, current_database(), {POSITION}"
+            "{}SELECT {MARK}, pg_current_xact_id_if_assigned(), {STARTED}, current_database(), {POSITION}, \
+             {IS_LOGIN_ROLE}, {keeps_turn}",
+            self.leave_role()
         );
         // Fails in a block in which a statement has failed.
         let reply = connection.rows(&query).await?;
@@ -147,6 +164,10 @@ impl<D: Driver> SessionBranch<D> {
         let is_intact = mark::is_same_block(connection, column(0).unwrap_or_default()).await?;
         if !self.is_intact.get_or_init(|| is_intact) {
             return Err(Obstacle::EndedByApplication);
+        }
+        if column(5) != Some("t") {
+            self.database.changes_roles.store(true, Relaxed);
+            connection.run(roles::BEFORE_PREPARE).await?;
         }
         let started = column(2).ok_or(Obstacle::Unreadable)?;
         let server = self.identify(connection, started, column(3).unwrap_or_default()).await?;
@@ -160,7 +181,8 @@ impl<D: Driver> SessionBranch<D> {
         };
         let number = number.transpose().map_err(|_| Obstacle::Unreadable)?;
         let stage = column(4).filter(|_| self.names_position).and_then(|stage| stage.parse().ok());
-        Ok(number.map(|xid8| Evidence { xid8, system: Some(server.system), timeline: server.timeline, stage }))
+        let evidence = number.map(|xid8| Evidence { xid8, system: Some(server.system), timeline: server.timeline, stage });
+        Ok(evidence.map(|evidence| Writer { evidence, keeps_turn: column(6) == Some("t") }))
     }
 
     /// The server of this connection, which started at `started`.

@@ -254,7 +254,7 @@ final class Commit {
 
     /** Returns the refusal, if a branch has refused. */
     private Optional<Result> prepareWriters() {
-        for (List<XaBranch> group : Parallel.group(writers)) {
+        for (List<XaBranch> group : Parallel.groupForPrepare(writers)) {
             Parallel.run(group, workers, XaBranch::prepare);
             for (XaBranch branch : group) {
                 if (branch.refusal() != null) {

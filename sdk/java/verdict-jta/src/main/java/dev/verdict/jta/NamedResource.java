@@ -67,6 +67,11 @@ class NamedResource implements XAResource {
     void allowLateChecks() {
     }
 
+    /** Whether its PREPARE may run deferred triggers, for which later branches have to wait. */
+    boolean keepsTurn() {
+        return false;
+    }
+
     /** Throws unless the cluster could settle a branch that this connection prepares. */
     void checkDatabase() {
     }

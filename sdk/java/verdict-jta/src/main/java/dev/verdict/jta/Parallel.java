@@ -7,6 +7,7 @@ import java.util.concurrent.Executor;
 import java.util.concurrent.RejectedExecutionException;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Consumer;
+import java.util.function.Predicate;
 
 /**
  * Drives neighbouring branches in PostgreSQL, MariaDB and MySQL at the same time. Any other keeps its thread, which its
@@ -18,6 +19,15 @@ final class Parallel {
 
     /** The groups have to run one after the other. */
     static List<List<XaBranch>> group(List<XaBranch> branches) {
+        return group(branches, branch -> false);
+    }
+
+    /** Deferred triggers may lock rows, so a branch that may run some ends its group. */
+    static List<List<XaBranch>> groupForPrepare(List<XaBranch> branches) {
+        return group(branches, branch -> branch.resource.keepsTurn());
+    }
+
+    private static List<List<XaBranch>> group(List<XaBranch> branches, Predicate<XaBranch> endsGroup) {
         List<List<XaBranch>> groups = new ArrayList<>();
         boolean followsDatabase = false;
         for (XaBranch branch : branches) {
@@ -26,7 +36,7 @@ final class Parallel {
                 groups.add(new ArrayList<>());
             }
             groups.get(groups.size() - 1).add(branch);
-            followsDatabase = isDatabase;
+            followsDatabase = isDatabase && !endsGroup.test(branch);
         }
         return groups;
     }

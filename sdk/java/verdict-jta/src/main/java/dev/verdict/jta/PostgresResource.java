@@ -1,6 +1,7 @@
 package dev.verdict.jta;
 
 import dev.verdict.jta.internal.SessionSettings;
+import dev.verdict.jta.internal.db.DeferredTriggers;
 import dev.verdict.jta.internal.db.Effects;
 import dev.verdict.jta.internal.db.KnownServer;
 import dev.verdict.jta.internal.db.PostgresText;
@@ -15,6 +16,7 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicBoolean;
 import javax.transaction.xa.XAException;
@@ -30,16 +32,11 @@ final class PostgresResource extends DatabaseResource {
     static final String POSITION = "CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL "
             + "AND to_regproc('aurora_version') IS NULL THEN concat(pg_current_wal_insert_lsn() - '0/0', '-', "
             + "(extract(epoch FROM pg_postmaster_start_time()) * 1000)::int8) END";
-    /**
-     * Only the role that prepares a transaction can end it, so this is the role that logged in. Deferred constraints
-     * are checked before that, as the role that did the work.
-     */
-    private static final String END_WORK =
-            "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE; ";
     /** With the numbers the cluster can find out later whether the branch was committed. */
-    private static final String EVIDENCE = END_WORK + """
+    private static final String EVIDENCE = """
             SELECT current_setting('verdict.branch', true), pg_current_xact_id_if_assigned()::text::int8,
-                extract(epoch FROM pg_postmaster_start_time())::text,""" + POSITION;
+                extract(epoch FROM pg_postmaster_start_time())::text,""" + POSITION
+            + ", (" + DeferredTriggers.IS_LOGIN_ROLE + ")::text";
     /** Aurora refuses pg_current_wal_lsn() unless wal_level is logical. */
     private static final String IDENTITY = """
             SELECT (SELECT system_identifier FROM pg_control_system()),
@@ -51,7 +48,7 @@ final class PostgresResource extends DatabaseResource {
      * PREPARE TRANSACTION and COMMIT have rolled back after these errors. A further statement could wait for a pooler's
      * connection, and keep the other branches prepared meanwhile.
      */
-    private static final List<String> ROLLED_BACK = List.of("0A000", "40001", "53200", "55000");
+    private static final List<String> ROLLED_BACK = List.of("0A000", "23", "40", "53200", "55000", "P0");
     private static final String MARK = "SELECT current_setting('verdict.branch', true)";
     /** With this first mark, an empty one after a rollback shows that a RESET ALL was committed. */
     private static final String OPEN_SESSION =
@@ -74,6 +71,8 @@ final class PostgresResource extends DatabaseResource {
     private static final Map<String, List<String>> IDENTITIES = new ConcurrentHashMap<>();
     /** The server on which a branch has last written, by where its connection led when it was opened. */
     private static final Map<CheckDatabaseRequest, KnownServer> KNOWN_SERVERS = new ConcurrentHashMap<>();
+    /** Where a branch has ended its work with another role. Later ones are expected to. */
+    private static final Set<CheckDatabaseRequest> CHANGES_ROLES = ConcurrentHashMap.newKeySet();
 
     private final boolean isGuarded;
     private final String searchPath;
@@ -92,6 +91,9 @@ final class PostgresResource extends DatabaseResource {
     private volatile boolean hasWritten;
     /** Set while the checks are left to the message that prepares. */
     private KnownServer assumed;
+    /** Whether no later branch has deferred triggers. */
+    private boolean isLast;
+    private boolean keepsTurn;
     private boolean mayBePrepared;
     private volatile boolean mayHaveCommitted;
     /** From the start of a text with a COMMIT, until the mark has shown what it did. */
@@ -149,6 +151,8 @@ final class PostgresResource extends DatabaseResource {
         isIntact = false;
         hasWritten = false;
         assumed = null;
+        isLast = false;
+        keepsTurn = false;
         mayBePrepared = false;
         mayHaveCommitted = false;
         isCommitSuspected = false;
@@ -204,9 +208,19 @@ final class PostgresResource extends DatabaseResource {
     /** A branch without a mark has run only statements that cannot end its transaction. */
     @Override
     void allowLateChecks() {
+        isLast = true;
         if (hasWritten && evidence == null && !isMarked.get() && pgJdbc.state().equals("OPEN")) {
             assumed = KNOWN_SERVERS.get(location);
         }
+    }
+
+    @Override
+    boolean keepsTurn() {
+        return keepsTurn;
+    }
+
+    private String leaveRole() {
+        return CHANGES_ROLES.contains(location) ? DeferredTriggers.LEAVE_ROLE : "";
     }
 
     @Override
@@ -294,7 +308,13 @@ final class PostgresResource extends DatabaseResource {
         try {
             // Deferred triggers may write.
             forbidWrites(false);
-            List<String> row = queryInBranch(EVIDENCE, xid);
+            String triggers = isLast ? "false" : DeferredTriggers.MAY_EXIST;
+            List<String> row = queryInBranch(leaveRole() + EVIDENCE + ", (" + triggers + ")::text", xid);
+            if (!row.get(4).equals("true")) {
+                CHANGES_ROLES.add(location);
+                session.execute(DeferredTriggers.LEAVE_ROLE);
+            }
+            keepsTurn = row.get(5).equals("true");
             String number = row.get(1);
             if (number == null) {
                 number = queryRow(NUMBER_IF_FOREIGN_WRITE).stream().findFirst().orElse(null);
@@ -448,7 +468,7 @@ final class PostgresResource extends DatabaseResource {
 
     /** Takes one message. Returns false if an assumption was wrong, and nothing is prepared. */
     private boolean checkAndPrepare(String prepare) throws XAException {
-        String checks = END_WORK + assumed.selectEvidence(session.manager.cluster.readsOrigins());
+        String checks = leaveRole() + assumed.selectEvidence(session.manager.cluster.readsOrigins());
         try (Statement statement = session.connection.createStatement()) {
             forbidWrites(false);
             mayBePrepared = true;
@@ -461,7 +481,7 @@ final class PostgresResource extends DatabaseResource {
                 return false;
             }
             hasBegun = false;
-            // A deferred trigger can fail with the same SQLSTATE as PREPARE, and leaves the transaction open.
+            // A statement before PREPARE can fail with the same SQLSTATE, and leaves the transaction open.
             throw describeFailedEnd(error, pgJdbc.state().equals("IDLE"));
         }
     }
@@ -539,7 +559,7 @@ final class PostgresResource extends DatabaseResource {
         if (error.getSQLState() == null || error.getSQLState().startsWith("08")) {
             return false;
         }
-        if (mayHaveEnded && ROLLED_BACK.contains(error.getSQLState())) {
+        if (mayHaveEnded && ROLLED_BACK.stream().anyMatch(error.getSQLState()::startsWith)) {
             return true;
         }
         try {

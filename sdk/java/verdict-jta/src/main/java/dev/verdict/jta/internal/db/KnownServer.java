@@ -4,8 +4,8 @@ import java.sql.SQLException;
 
 /**
  * The PostgreSQL on which a branch has written. It lets the next one send its checks and its PREPARE in one message.
- * That message assumes that the branch has written too, and on this server. Otherwise a statement fails before PREPARE.
- * The branch then returns to a savepoint, and takes two messages.
+ * That message assumes that the branch has written too, has its login role, and runs on this server. Otherwise a
+ * statement fails before PREPARE. The branch then returns to a savepoint, and takes two messages.
  *
  * @param identity the system and the timeline, as in the evidence
  * @param startedMs null if the server shows no position in its log
@@ -23,6 +23,7 @@ public record KnownServer(String startedAt, String identity, String startedMs) {
                 ? ", '+', pg_current_wal_insert_lsn() - '0/0', '-" + startedMs + "'" : "";
         return "SAVEPOINT verdict_checks; SELECT CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL "
                 + "AND pg_postmaster_start_time() = '" + startedAt + "' "
+                + "AND " + DeferredTriggers.IS_LOGIN_ROLE + " "
                 + "THEN concat(pg_current_xact_id(), '@" + identity + "'" + position + ") "
                 + "ELSE current_setting('" + WRONG_ASSUMPTION + "') END";
     }
