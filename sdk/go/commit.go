@@ -75,7 +75,7 @@ func (t *Tx) Commit(ctx context.Context) error {
 }
 
 // Rollback aborts the transaction, also if ctx has ended. After Commit or Rollback it only returns [ErrTxDone].
-// It returns a [HeuristicError] if the application has ended a branch through pgx's Conn.
+// It returns a [HeuristicError] if the application has ended a branch through pgx's Conn, or if a table has ignored the rollback.
 func (t *Tx) Rollback(ctx context.Context) error {
 	if err := t.check(); err != nil {
 		return err
@@ -113,6 +113,8 @@ func (t *Tx) abandon(ctx context.Context, cause error) {
 	for _, b := range t.local {
 		if b.settlement != 0 {
 			ended = append(ended, b.resource+": "+db.ErrEnded.Error())
+		} else if damage := b.Damage(); damage != "" {
+			ended = append(ended, damage)
 		}
 	}
 	if ended != nil {
@@ -275,7 +277,9 @@ func (t *Tx) checkEnds(ctx context.Context, reply *pb.TransactionStatus) error {
 	var against []string
 	var unknown error
 	for _, b := range t.local {
-		if b.settlement > pb.Settlement_DONE {
+		if damage := b.Damage(); damage != "" {
+			against = append(against, damage)
+		} else if b.settlement > pb.Settlement_DONE {
 			against = append(against, b.Vote.Resource+": "+b.settlement.String())
 		} else if b.settlement == 0 && b.ending == db.Missing {
 			text := "it is decided as %v, but its branch at %s is no longer prepared, and nothing shows yet how it ended"

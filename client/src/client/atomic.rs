@@ -111,7 +111,8 @@ impl Transaction {
                 let patience = if transaction.may_be_victim(&*error) { Duration::MAX } else { ROLLBACK_PATIENCE };
                 // The guard sends the rollback again.
                 let Ok(reply) = timeout(patience, transaction.rollback(own.text.clone())).await else {
-                    return Err(AtomicError::Work(error));
+                    let heuristic = |source| AtomicError::Commit { xid: transaction.id(), source };
+                    return Err(transaction.find_damage().map_or(AtomicError::Work(error), heuristic));
                 };
                 Err(transaction.explain(error, own, reply))
             }

@@ -84,6 +84,12 @@ pub trait LocalBranch: fmt::Debug + Send + Sync + 'static {
         false
     }
 
+    /// What the branch's rollback has not undone. The outcome is heuristic then.
+    #[doc(hidden)]
+    fn damage(&self) -> Option<&'static str> {
+        None
+    }
+
     /// The database's code, if this error of its driver is a conflict with another transaction, or a lost connection.
     #[doc(hidden)]
     fn conflict_code(&self, _: &(dyn std::error::Error + 'static)) -> Option<String> {
@@ -340,7 +346,7 @@ impl Transaction {
                 self.report_settled(settled);
             }
         }
-        self.disclose(decision?)
+        self.disclose(decision.map_err(|error| self.find_damage().unwrap_or(error))?)
     }
 
     async fn end_read_only(&self, outcome: Outcome) {
@@ -353,8 +359,18 @@ impl Transaction {
         .await;
     }
 
+    /// The heuristic outcome, if a rollback has left changes. It needs no reply of the cluster.
+    pub(super) fn find_damage(&self) -> Option<CallError> {
+        let (number, damage) = self.driven.iter().find_map(|(number, it)| Some((number, it.branch.damage()?)))?;
+        let xid = self.id();
+        Some(CallError::heuristic(&format!("transaction {xid} rolled back, but in branch {number} {damage}. Check the data")))
+    }
+
     /// The cluster's reason is that of one branch, or of the application. It may hide that another one has committed.
     fn disclose(&self, mut decision: Decision) -> Result<Decision, CallError> {
+        if let Some(heuristic) = self.find_damage() {
+            return Err(heuristic);
+        }
         for (number, driven) in &self.driven {
             if let Some(damage) = &driven.progress.lock().damage {
                 let xid = self.id();

@@ -21,6 +21,7 @@ use super::{
         driver::mysql::{
             SET_UP_SESSION,
             finishing::{Finisher, NOT_LISTED, RecoveredRow, with_timeout},
+            kept_writes::check_engines,
             location::locate,
         },
         xa::{
@@ -299,6 +300,8 @@ impl XaDatabase for Database {
                 findings.push(finding_for("statements", refused.map(|error| unavailable("one is refused", error))));
                 findings.push(self.check_privileges(&mut connection).await?);
             }
+            let engines = check_engines(&mut connection).await;
+            findings.extend(engines.map_err(|error| unavailable("can't list the database's tables", error))?);
             // Only a user with the privilege `PROCESS` sees the sessions of replicas.
             let replicas = "SELECT 1 FROM information_schema.PROCESSLIST WHERE COMMAND LIKE 'Binlog Dump%'";
             let replica = connection.query_first::<u8, _>(replicas).await;

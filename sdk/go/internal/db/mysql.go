@@ -37,6 +37,8 @@ type mysqlBranch struct {
 	isNamed, hasRow bool
 	// Whether XA END has succeeded. It fails after a deadlock.
 	hasEnded bool
+	// Whether its rollback has left changes.
+	hasKeptWrites bool
 }
 
 func (b *mysqlBranch) xa(verb string) string {
@@ -142,11 +144,14 @@ func (b *mysqlBranch) endUnprepared(ctx context.Context, verb string) error {
 		_, err := b.Run(ctx, b.xa(verb)+" ONE PHASE")
 		return err
 	}
+	// The rollback of a deadlock's victim has its warning at the statement that failed.
+	wasWarned := !b.hasEnded && b.hasRollbackWarning(ctx)
 	if !b.hasEnded {
 		_, err := b.Run(ctx, b.xa("END"))
 		b.hasEnded = err == nil
 	}
 	_, err := b.Run(ctx, b.xa(verb))
+	b.inspectRollback(ctx, wasWarned)
 	return err
 }
 
@@ -164,6 +169,8 @@ func (b *mysqlBranch) endPrepared(ctx context.Context, verb string) (Ending, err
 		return Missing, err
 	case err != nil:
 		return Unreached, err
+	case verb == "ROLLBACK":
+		b.inspectRollback(ctx, false)
 	}
 	return AsDecided, nil
 }

@@ -19,7 +19,7 @@ export type Doubt = "committed" | "missing" | "may be missing";
 export interface EndingBranch {
   number: number;
   resource: string;
-  local?: { doubt?: Doubt };
+  local?: { doubt?: Doubt; damage?: string };
   /** How it has ended, if that was found out. */
   settlement?: Settlement;
 }
@@ -40,8 +40,18 @@ export function recordSettlements(branches: EndingBranch[], status: Status): voi
   }
 }
 
+/** The error for a rollback that has left changes. It needs no reply of the cluster. */
+export function findDamage(xid: string, branches: EndingBranch[], cause?: unknown): HeuristicOutcome | undefined {
+  const damage = branches.flatMap(({ resource, local }) => (local?.damage ? [`in ${resource} ${local.damage}`] : []));
+  if (damage.length === 0) return undefined;
+  const text = `transaction ${xid} rolled back, but ${damage.join("; ")}. Check the data, and do not run the work again`;
+  return new HeuristicOutcome(text, cause === undefined ? undefined : { cause });
+}
+
 /** Throws if a branch has ended against the outcome, or is missing and the cluster does not say why in time. */
 export async function checkEnds(client: Cluster, xid: string, outcome: Outcome, branches: EndingBranch[]): Promise<void> {
+  const damage = findDamage(xid, branches);
+  if (damage) throw damage;
   // The cluster has no record of a branch whose vote came after the abort.
   for (const branch of branches) {
     if (branch.local?.doubt === "committed") branch.settlement = outcome === "ABORTED" ? "HEURISTIC_COMMIT" : "DONE";

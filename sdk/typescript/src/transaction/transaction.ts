@@ -13,7 +13,7 @@ import type { Hold } from "../rpc/holds.js";
 import type { Work } from "../rpc/pacing.js";
 import { MAX_STEP, TransactionContext, type TransactionScope, ownedBy, runInScope } from "../services/context.js";
 import { Aborted, warnIfUnread } from "./aborted.js";
-import { type Doubt, type EndingBranch, HeuristicOutcome, checkEnds, recordSettlements } from "./doubtful-ends.js";
+import { type Doubt, type EndingBranch, HeuristicOutcome, checkEnds, findDamage, recordSettlements } from "./doubtful-ends.js";
 import { explainNoRetry, findConflict, isInterruption, isOwnRollback } from "./failures.js";
 import { Hooks } from "./hooks.js";
 import { KeptConnections } from "./kept-connections.js";
@@ -66,6 +66,8 @@ export interface LocalBranch {
   release?(): void;
   /** @internal */
   doubt?: Doubt;
+  /** What its rollback has not undone. The outcome is heuristic then. @internal */
+  damage?: string;
   /** Set before `settle` if the connection must not be used again. @internal */
   dropsConnection?: boolean;
   /** Called before `settle` if the cluster has ended the prepared branch as decided. @internal */
@@ -367,6 +369,8 @@ export class Transaction implements TransactionScope {
       // It may have committed with other branches than these. Then the cluster settles them.
       if (decision.outcome === "ABORTED") await this.#settle("ABORTED");
       return await this.#confirm(decision);
+    } catch (error) {
+      throw findDamage(this.id, this.#branches) ?? error;
     } finally {
       this.#hold?.end();
       this.#releaseAll();
@@ -395,6 +399,8 @@ export class Transaction implements TransactionScope {
   async fail(error: unknown): Promise<unknown> {
     // If the rollback gets lost, the transaction's timeout has the same effect.
     if (!this.decision) await this.rollback(this.#rollbackReason ?? diagnostic(error)).catch(() => undefined);
+    const damage = findDamage(this.id, this.#branches, error);
+    if (damage) return damage;
     const { decision } = this;
     if (!decision || this.#outcome !== "ABORTED" || this.#rollbackReason === undefined) return error;
     const [sourceCode, isTransient] = [findConflict(error), this.#isTransient(error)];

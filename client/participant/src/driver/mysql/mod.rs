@@ -4,6 +4,7 @@ mod check;
 pub(crate) mod errors;
 pub(crate) mod evidence;
 pub(crate) mod finishing;
+pub(crate) mod kept_writes;
 pub(crate) mod location;
 pub(crate) mod name;
 mod procedures;

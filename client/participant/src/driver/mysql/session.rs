@@ -9,7 +9,10 @@
 //!
 //! A read-only branch has nothing to prepare. It keeps its locks after XA END, and ends in one phase with the outcome.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::{Arc, OnceLock},
+};
 
 use bytes::Bytes;
 use tokio::{
@@ -25,6 +28,7 @@ use super::{
         OUT_OF_RANGE, QUERY_INTERRUPTED, READ_ONLY_TRANSACTION, conflict_code, error_code, is_not_prepared,
         is_refused_row, refusal, unavailable,
     },
+    kept_writes,
     location::locate_after,
     name::XaName,
     procedures,
@@ -51,6 +55,8 @@ pub struct SessionBranch<D: Driver> {
     /// The server, if the cluster reads it in the vote.
     server: Option<String>,
     begun: Instant,
+    /// Set if its rollback has left changes.
+    damage: OnceLock<&'static str>,
     state: Mutex<BranchState<D>>,
 }
 
@@ -108,6 +114,7 @@ impl<D: Driver> SessionBranch<D> {
             connection,
             server: transaction.sends_origins().then_some(server),
             begun,
+            damage: OnceLock::new(),
             state: Mutex::new(state),
         });
         transaction
@@ -166,6 +173,11 @@ impl<D: Driver> BranchState<D> {
 
     async fn run(&mut self, statement: &str) -> Result<(), D::Error> {
         self.connection()?.run(statement).await
+    }
+
+    async fn has_rollback_warning(&mut self) -> bool {
+        let Some(connection) = &mut self.connection else { return false };
+        kept_writes::has_warning(connection).await
     }
 
     fn connection(&mut self) -> Result<&mut D::Connection, D::Error> {
@@ -248,16 +260,28 @@ impl<D: Driver> SessionBranch<D> {
     /// returns false.
     async fn roll_back(&self, state: &mut BranchState<D>) -> bool {
         let name = &self.xa_name;
+        // The rollback of a deadlock's victim has its warning at the statement that failed.
+        let was_warned = state.has_rollback_warning().await;
         // Fails in a branch that a deadlock has ended.
         drop(state.run(&format!("XA END {name}")).await);
         let result = state.run_all(&format!("XA ROLLBACK {name}")).await;
         let is_rolled_back = result.is_ok_and(|is_complete| is_complete);
         if is_rolled_back {
+            self.inspect_rollback(state, was_warned).await;
             state.stage = BranchStage::Detached;
         } else {
             state.close().await;
         }
         is_rolled_back
+    }
+
+    async fn inspect_rollback(&self, state: &mut BranchState<D>, was_warned: bool) {
+        let is_incomplete = was_warned || state.has_rollback_warning().await;
+        let Some(connection) = state.connection.as_mut().filter(|_| is_incomplete) else { return };
+        if !kept_writes::is_only_temporary(connection).await {
+            tracing::error!(branch = %self.name, resource = %self.resource(), "{}", kept_writes::REASON);
+            self.damage.get_or_init(|| kept_writes::REASON);
+        }
     }
 
     /// Commits or rolls back a prepared branch in its own session. Returns false if this did not work: the caller must
@@ -267,6 +291,9 @@ impl<D: Driver> SessionBranch<D> {
         state.stage = BranchStage::Unknown;
         match state.run(&statement).await {
             Ok(()) => {
+                if outcome == Outcome::Aborted {
+                    self.inspect_rollback(state, false).await;
+                }
                 state.stage = BranchStage::Detached;
                 Ok(true)
             }
@@ -311,6 +338,10 @@ impl<D: Driver> LocalBranch for SessionBranch<D> {
     fn payload(&self) -> Option<Bytes> {
         let server = self.server.as_ref().map(|server| format!("@{server}")).unwrap_or_default();
         (self.access == AccessMode::ReadWrite).then(|| format!("{}{server}", self.connection).into())
+    }
+
+    fn damage(&self) -> Option<&'static str> {
+        self.damage.get().copied()
     }
 
     async fn discard_connection(&self) {

@@ -14,7 +14,8 @@ from .._db._drivers import (
     is_unchanged,
     libraries,
 )
-from .._db._mysql import XAER_RMFAIL
+from .._db._kept_writes import has_rollback_warning
+from .._db._mysql import DEADLOCK, XAER_RMFAIL
 from .._db._parallel import SENT
 from .._db._patches import EndHandler, Patches
 from .._guards._stray_calls import guard_commit_and_rollback
@@ -40,15 +41,18 @@ _PYMYSQL = Internals(
 class Mysql(Driver):
     dialect = "mysql"
     can_prepare = True
+    was_rollback_incomplete = False
+    """Whether a deadlock has ended the branch with that warning. The next statement would clear it."""
     _sender: Any = None
     """The connection of PyMySQL or mysqlclient through which all cursors send, also for `callproc`."""
 
     def enter_branch(self, patches: Patches) -> None:
+        self.was_rollback_incomplete = False
         self._sender = _find_owner(self.raw, "query")
         if self._sender is not None:
-            _explain_refusals(self._sender, "query", patches)
+            _inspect_errors(self, self._sender, "query", patches)
         elif (connector := _find_owner(self.raw, "cmd_query")) is not None:
-            _explain_refusals(connector, "cmd_query", patches)
+            _inspect_errors(self, connector, "cmd_query", patches)
 
     def intercept_end(self, branch: EndHandler, patches: Patches) -> bool:
         is_guarded = guard_commit_and_rollback(self, branch, patches)
@@ -153,7 +157,7 @@ def _find_owner(raw: Any, method: str) -> Any:
     return owner if is_own and hasattr(owner, "__dict__") else None
 
 
-def _explain_refusals(owner: Any, method: str, patches: Patches) -> None:
+def _inspect_errors(driver: Mysql, owner: Any, method: str, patches: Patches) -> None:
     """The hint goes into the message: Django and SQLAlchemy would not copy a note into their own errors."""
     send = getattr(owner, method)
 
@@ -163,6 +167,8 @@ def _explain_refusals(owner: Any, method: str, patches: Patches) -> None:
         except Exception as error:
             if error_number(error) == XAER_RMFAIL and "ACTIVE" in str(error):
                 _add_hint(error)
+            elif error_number(error) == DEADLOCK:
+                driver.was_rollback_incomplete |= run(has_rollback_warning(driver))
             raise
 
     patches.replace(owner, method, explained)

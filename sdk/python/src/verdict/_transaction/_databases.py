@@ -60,6 +60,8 @@ class DatabaseBranch(ABC):
         self.message = _api.message("Branch")(number=number, resource=resource)
         self.may_be_committed = False
         """Whether the application has ended the transaction in a way that could not be stopped."""
+        self.damage = ""
+        """What its rollback has not undone. The outcome is heuristic then."""
         self.earlier_work = session.held_work()
         """What the session did before it was enlisted, if a rollback undoes that too and no retry may follow."""
         self.setup = Setup()

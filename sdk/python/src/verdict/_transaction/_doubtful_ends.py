@@ -29,9 +29,15 @@ def record_settlements(branches: list[DatabaseBranch], status: Any) -> None:
         branch.settlement = branch.settlement or recorded.get(branch.message.number, otherwise)
 
 
+def check_rollbacks(xid: uuid.UUID, branches: list[DatabaseBranch]) -> None:
+    """Raises if a rollback has left changes. That needs no reply of the cluster."""
+    if damage := "; ".join(f"in {each.message.resource} {each.damage}" for each in branches if each.damage):
+        raise HeuristicOutcome(f"transaction {xid} rolled back, but {damage}. Check the data, and do not run the work again")
+
+
 def check_ends(calls: Calls, xid: uuid.UUID, outcome: str, branches: list[DatabaseBranch]) -> Steps[None]:
     """Raises if a branch has ended against the outcome, or is missing and the cluster does not say why in time."""
-
+    check_rollbacks(xid, branches)
     if not any(each.may_be_missing or each.settlement for each in branches):
         return
 

@@ -17,7 +17,7 @@ from .._adapters import _sessions
 from .._rpc._calls import Calls, Steps, millis, run
 from ._databases import MAY_BE_COMMITTED, UNCHECKED, DatabaseBranch, collect_votes, in_parallel
 from .._rpc._dating import OwnXid
-from ._doubtful_ends import check_ends, record_settlements
+from ._doubtful_ends import check_ends, check_rollbacks, record_settlements
 from ._earlier_work import Setup, isolation_level
 from .._db._drivers import type_name
 from .._db._errors import conflict_code, is_interruption, is_lost_connection
@@ -328,6 +328,9 @@ class BaseTransaction:
             if not self._decision:
                 yield from self._settle({})
             return (yield from self._confirm(self._decision))
+        except (Refused, Unknown, OSError):
+            check_rollbacks(self._hold.xid, self._databases)
+            raise
         finally:
             self._hold.end()
             yield from self._detach(None if self._decision is None or self._decision else False)

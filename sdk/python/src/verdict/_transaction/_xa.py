@@ -22,6 +22,7 @@ from .._adapters._mysql_drivers import Mysql
 from .._core._values import as_text
 from .._db._drivers import error_number
 from .._db._errors import CONFLICTS
+from .._db._kept_writes import KEPT_WRITES, has_rollback_warning, is_only_temporary
 from .._db._mysql import DEADLOCK, NO_SUCH_TABLE, XAER_RMFAIL, check_server, quote, read_statements
 from .._guards._procedures import ProcedureWatch
 from .._rpc._calls import Steps
@@ -278,6 +279,8 @@ class XaBranch(DatabaseBranch):
         if not self._is_open:
             yield from self._driver.execute("ROLLBACK")
             return
+        # The rollback of a deadlock's victim has its warning at the statement that failed.
+        self._driver.was_rollback_incomplete |= yield from has_rollback_warning(self._driver)
         # It fails in a branch that a deadlock has ended.
         with contextlib.suppress(Exception):
             yield from self._driver.execute(f"XA END {self._name}")
@@ -293,8 +296,15 @@ class XaBranch(DatabaseBranch):
     def _finish(self, verb: str) -> Steps[None]:
         yield from self._driver.control(f"XA {verb} {self._name}")
         self._is_open = False
+        if verb == "ROLLBACK":
+            yield from self._inspect_rollback()
         if self._driver.may_have_left_transaction():
             yield from self._driver.control("COMMIT")
+
+    def _inspect_rollback(self) -> Steps[None]:
+        is_incomplete = self._driver.was_rollback_incomplete or (yield from has_rollback_warning(self._driver))
+        if is_incomplete and not (yield from is_only_temporary(self._driver)):
+            self.damage = KEPT_WRITES
 
     def _means_missing(self, error: Exception) -> bool:
         return error_number(error) in (_XAER_NOTA, *_ROLLED_BACK)

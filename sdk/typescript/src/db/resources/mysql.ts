@@ -19,6 +19,7 @@ import {
   COMMIT, DEADLOCK, LOCK_WAIT_TIMEOUT, XAER_RMFAIL, checkServer, createTables, hasErrno, isEmptyDatabase, isMysqlError, probe,
   sourceCodeOf,
 } from "../mysql-server.js";
+import { KEPT_WRITES, hasRollbackWarning, isOnlyTemporary } from "./kept-writes.js";
 
 /** "VRDT". */
 const FORMAT_ID = 0x56524454;
@@ -198,6 +199,8 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
   doubt: Doubt | undefined = undefined;
   /** @internal */
   dropsConnection = false;
+  /** @internal */
+  damage: string | undefined = undefined;
   readonly #guard: Guard<Connection>;
   readonly #procedures: ProcedureWatch<Connection>;
   /** "busy" while a statement of ours runs that ends or prepares the branch. "read-only" after that vote. */
@@ -297,6 +300,7 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     // Fails in a branch that a deadlock has ended.
     runControl(connection, `XA END ${name}`).catch(() => undefined);
     const rolledBack = connection.query({ sql: `XA ROLLBACK ${name}` });
+    const warned = hasRollbackWarning(mysqlDriver(connection));
     const restart = ++this.#restarts;
     const send = async (sql: string) => {
       // After a rollback in between, the row would be written outside the branch.
@@ -307,7 +311,9 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
     const started = startBranch(this.branch, send, settings).then((evidence) => (this.evidence = evidence));
     // The work of earlier calls is undone.
     this.#procedures.start();
-    return (await Promise.all([rolledBack, started]))[0];
+    const [reply, wasWarned] = await Promise.all([rolledBack, warned, started]);
+    if (wasWarned) await this.#inspectRollback(true);
+    return reply;
   }
 
   async #finish(verb: string): Promise<void> {
@@ -323,12 +329,21 @@ export class MysqlSession<Connection extends MysqlPoolConnection = MysqlPoolConn
       }
       throw error;
     }
+    if (verb === "ROLLBACK" && state === "prepared") await this.#inspectRollback(false);
   }
 
   async #rollBack(): Promise<boolean> {
+    // The rollback of a deadlock's victim has its warning at the statement that failed.
+    const warned = this.#state !== "released" && hasRollbackWarning(mysqlDriver(this.lease.connection));
     // Fails in a branch that a deadlock has ended.
     await this.#xa("END").catch(() => undefined);
-    return this.#end(this.#xa("ROLLBACK"));
+    return this.#end(this.#xa("ROLLBACK").then(async () => this.#inspectRollback(await warned)));
+  }
+
+  async #inspectRollback(wasWarned: boolean): Promise<void> {
+    const db = mysqlDriver(this.lease.connection);
+    const isIncomplete = wasWarned || (await hasRollbackWarning(db));
+    if (isIncomplete && !(await isOnlyTemporary(db))) this.damage = KEPT_WRITES;
   }
 
   /** Waits for the last statement, and returns the connection to its pool, or closes it after an error. */

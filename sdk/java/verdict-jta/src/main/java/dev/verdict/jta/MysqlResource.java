@@ -3,6 +3,7 @@ package dev.verdict.jta;
 import dev.verdict.jta.internal.SessionSettings;
 import dev.verdict.jta.internal.db.BranchesTable;
 import dev.verdict.jta.internal.db.Effects;
+import dev.verdict.jta.internal.db.KeptWrites;
 import dev.verdict.jta.internal.db.ProcedureWatch;
 import dev.verdict.jta.internal.xa.BranchXid;
 import dev.verdict.jta.internal.xa.XaErrors;
@@ -22,6 +23,7 @@ final class MysqlResource extends DatabaseResource {
     /** In connection_id: the row was written before PREPARE. Bits 40 to 61 then have the seconds until the timeout. */
     private static final long NAME_FLAG = 1L << 62;
     private static final int DUPLICATE_KEY = 1062;
+    private static final int DEADLOCK = 1213;
     private static final int REFUSED_IN_BRANCH = 1399;
     private static final int READ_ONLY_TRANSACTION = 1792;
     private static final String LOST = "the connection was lost, and the branch with it";
@@ -41,6 +43,9 @@ final class MysqlResource extends DatabaseResource {
     /** Whether the branch's row and its XA END are left to {@link #prepare}. */
     private boolean isEndDeferred;
     private boolean staysOpen;
+    /** The rollback of a deadlock's victim has its warning at the statement that failed. */
+    private volatile boolean wasWarned;
+    private volatile boolean hasKeptWrites;
     /** Whether the branch's row was written as its name. */
     private volatile boolean hasEarlyRow;
     /** Whether a statement may have rolled back to a savepoint before that row. */
@@ -116,6 +121,8 @@ final class MysqlResource extends DatabaseResource {
     public void start(Xid xid, int flags) throws XAException {
         isEndDeferred = false;
         staysOpen = false;
+        wasWarned = false;
+        hasKeptWrites = false;
         hasEarlyRow = false;
         mayHaveLostRow = false;
         stream = null;
@@ -277,6 +284,9 @@ final class MysqlResource extends DatabaseResource {
     /** The driver's class is kept, because the application may catch it. */
     @Override
     SQLException explain(SQLException error) {
+        if (error.getErrorCode() == DEADLOCK && session.hasStartedBranch()) {
+            wasWarned |= KeptWrites.hasWarning(session.connection);
+        }
         if (!isRefusedInBranch(error)) {
             return error;
         }
@@ -458,7 +468,17 @@ final class MysqlResource extends DatabaseResource {
         } catch (XAException error) {
             // Usual after a deadlock. The rollback shows whether the connection works.
         }
-        driver.rollback(xid);
+        try {
+            driver.rollback(xid);
+        } finally {
+            boolean isIncomplete = wasWarned || KeptWrites.hasWarning(session.connection);
+            hasKeptWrites = isIncomplete && !KeptWrites.isOnlyTemporary(session.connection);
+        }
+    }
+
+    @Override
+    boolean hasKeptWrites() {
+        return hasKeptWrites;
     }
 
     @Override

@@ -59,6 +59,11 @@ class NamedResource implements XAResource {
     void checkWork() throws XAException {
     }
 
+    /** Whether the rollback has left changes in a table without transactions. */
+    boolean hasKeptWrites() {
+        return false;
+    }
+
     boolean hasDeferredTriggers() {
         return false;
     }

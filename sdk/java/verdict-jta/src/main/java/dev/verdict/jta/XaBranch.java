@@ -1,6 +1,7 @@
 package dev.verdict.jta;
 
 import com.google.protobuf.ByteString;
+import dev.verdict.jta.internal.db.KeptWrites;
 import dev.verdict.jta.internal.xa.BranchXid;
 import dev.verdict.jta.internal.xa.XaErrors;
 import dev.verdict.v1.Branch;
@@ -121,6 +122,7 @@ final class XaBranch {
             next.setVote(mayBePrepared() ? Vote.PREPARED : Vote.READ_ONLY);
         } catch (XAException | RuntimeException error) {
             refusal = error;
+            noteKeptWrites();
             if (XaErrors.isRolledBack(error)) {
                 phase = Phase.FINISHED;
             }
@@ -195,6 +197,7 @@ final class XaBranch {
                 resource.commit(xid, false);
             } else {
                 resource.rollback(xid);
+                noteKeptWrites();
             }
             settlement = Settlement.DONE;
         } catch (XAException | RuntimeException error) {
@@ -269,7 +272,7 @@ final class XaBranch {
         return allowsPresumption && System.nanoTime() - preparedAt >= XaRecovery.BETWEEN_SCANS.toNanos();
     }
 
-    /** Why work may be committed although the branch was never prepared and had to roll back, or null. */
+    /** Why work may be committed although the branch had to roll back, or null. */
     String damage() {
         return damage;
     }
@@ -308,6 +311,13 @@ final class XaBranch {
             }
         }
         noteEarlyCommit();
+        noteKeptWrites();
+    }
+
+    private void noteKeptWrites() {
+        if (resource.hasKeptWrites()) {
+            damage = "in " + xid.resource() + " " + KeptWrites.REASON;
+        }
     }
 
     private void noteEarlyCommit() {
