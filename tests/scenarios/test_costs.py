@@ -15,7 +15,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 from fixtures import Driver, Servers
-from servers import start_pgbouncer
+from servers import execute, start_pgbouncer
 from test_scenarios import DRIVERS, ONLY_POSTGRES
 
 FIGURES = (
@@ -113,14 +113,16 @@ def check_order_of_triggers(books, driver, name):
     def delay_first(request):
         if found := re.search(rb"WHERE id = (\d)", request):
             connection.account = int(found[1])
-        if b"SET CONSTRAINTS" in request:
+        if b"PREPARE TRANSACTION" in request:
             time.sleep(0.3 * (connection.account == 0))
             order.append(connection.account)
         return True
 
     books["bank"].proxy.inspect = delay_first
+    execute(books["bank"].url, "CREATE TABLE receipt (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
     begin_transfer(books, driver, name, second="bank")
     assert driver.ask(do="commit")["outcome"] == "COMMITTED"
+    execute(books["bank"].url, "DROP TABLE receipt")
     assert order == [0, 1], (name, order)
 
 
@@ -144,6 +146,8 @@ def main(names):
     wrong = []
     with contextlib.ExitStack() as stack:
         servers = Servers(stack, names, accounts=2)
+        # Branches in PostgreSQL take turns only if their database has deferred triggers.
+        execute(servers.books["bank"].url, "DROP TABLE receipt, contended")
         pooled = start_pgbouncer(stack, servers.books["bank"].proxied_url)
         for name in names:
             with contextlib.ExitStack() as own:

@@ -31,7 +31,7 @@ SCHEMA = """
     CREATE FUNCTION run_late() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN EXECUTE NEW.statement; RETURN NULL; END';
     CREATE CONSTRAINT TRIGGER late AFTER INSERT ON late INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION run_late();
     CREATE FUNCTION fail(state text) RETURNS void LANGUAGE plpgsql AS 'BEGIN RAISE USING errcode = state; END'"""
-ONE_MESSAGE = rb"SET CONSTRAINTS.*PREPARE TRANSACTION"
+ONE_MESSAGE = rb"SAVEPOINT verdict_checks.*PREPARE TRANSACTION"
 EVIDENCE = re.compile(rb"(\d+)@(\d+)/(\d+)\+(\d+)-(\d+)")
 
 
@@ -108,11 +108,11 @@ class Check:
         assert list(self.bank.notifies(timeout=LIMIT, stop_after=1))
 
     def check_a_lost_mark(self):
-        self.begin("INSERT INTO late VALUES ('RESET ALL')")
+        self.begin("UPDATE account SET balance = 99 WHERE id = {id} AND set_config('verdict.branch', '', true) = ''")
         self.commit("COMMITTED")
 
     def check_refusals(self):
-        """The first two fail before PREPARE, and leave the transaction open. The last one fails in it."""
+        """Each fails in PREPARE. The second has the code of a wrong assumption."""
         refusals = {"40001": "SELECT fail(''40001'')", "42704": "SELECT fail(''42704'')", "0A000": "NOTIFY a"}
         for state, statement in refusals.items():
             self.begin(f"INSERT INTO late VALUES ('{statement}')")

@@ -33,7 +33,7 @@ DRIVERS = {
     "java": ["java", *SMALL_JVM, "-jar", HERE.parents[1] / "sdk/java/tests/scenario-driver/target/scenario-driver.jar"],
     "go": [HERE.parents[1] / "target/go/scenario"],
 }
-# These SDKs check deferred constraints before they prepare anything.
+# These SDKs may prepare nothing after a first branch has refused.
 CHECKS_FIRST = {"python", "asyncio", "java"}
 # These SDKs support no library for MariaDB, so the second branch of their transfers is in PostgreSQL too.
 ONLY_POSTGRES = {"asyncio"}

@@ -39,12 +39,28 @@ impl PgResource {
     /// # Errors
     /// [`Error`]
     pub async fn enlist(&self, transaction: &mut Transaction) -> Result<PgSession, Error> {
-        let begun = SessionBranch::begin(&self.0, transaction).await;
+        self.enlist_with(transaction, "").await
+    }
+
+    /// As [`Self::enlist`], and runs `setup` first: statements such as `SET TRANSACTION` and `LOCK`, which have to come
+    /// before the guard against `COMMIT`, because that takes the snapshot.
+    ///
+    /// # Errors
+    /// [`Error`]
+    pub async fn enlist_with(&self, transaction: &mut Transaction, setup: &str) -> Result<PgSession, Error> {
+        let begun = SessionBranch::begin(&self.0, transaction, setup).await;
         begun.map(PgSession).map_err(|problem| explain(self.0.resource.clone(), problem))
     }
 
-    /// Makes a `COMMIT` among the application's statements fail and roll back. Without the guard it is noticed only
-    /// afterwards. With it, a branch cannot run `SET TRANSACTION`: set the isolation level for the pool's connections.
+    /// Turns the guard off. A `COMMIT` among the application's statements then commits the branch's work alone, and is
+    /// noticed only afterwards.
+    #[must_use]
+    pub fn without_commit_guard(mut self) -> Self {
+        self.0.guards_commit = false;
+        self
+    }
+
+    /// Makes a `COMMIT` among the application's statements fail and roll back. That is the default.
     #[must_use]
     pub fn guard_commit(mut self) -> Self {
         self.0.guards_commit = true;

@@ -174,8 +174,15 @@ impl Transaction {
             {
                 self.aborted(cancel, Some(error))
             }
-            (_, None) => AtomicError::Work(error),
+            (_, None) => match self.remedy(&*error) {
+                Some(remedy) => self.aborted(Reason { text: format!("{}. {remedy}", own.text), ..own }, Some(error)),
+                None => AtomicError::Work(error),
+            },
         }
+    }
+
+    fn remedy(&self, error: &(dyn Error + 'static)) -> Option<&'static str> {
+        causes(error).find_map(|cause| self.driven.values().find_map(|it| it.branch.remedy(cause)))
     }
 
     fn may_be_committed(&self) -> bool {

@@ -96,6 +96,12 @@ pub trait LocalBranch: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// What to change, if this error of its driver would not occur outside of a branch.
+    #[doc(hidden)]
+    fn remedy(&self, _: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
+        None
+    }
+
     /// Whether this error of its driver is that of a cancelled statement.
     #[doc(hidden)]
     fn is_cancel(&self, _: &(dyn std::error::Error + 'static)) -> bool {
@@ -363,7 +369,9 @@ impl Transaction {
     pub(super) fn find_damage(&self) -> Option<CallError> {
         let (number, damage) = self.driven.iter().find_map(|(number, it)| Some((number, it.branch.damage()?)))?;
         let xid = self.id();
-        Some(CallError::heuristic(&format!("transaction {xid} rolled back, but in branch {number} {damage}. Check the data")))
+        Some(CallError::heuristic(&format!(
+            "transaction {xid} rolled back, but in branch {number} {damage}. Check the data"
+        )))
     }
 
     /// The cluster's reason is that of one branch, or of the application. It may hide that another one has committed.

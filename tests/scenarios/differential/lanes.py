@@ -51,6 +51,10 @@ ONLY_POSTGRES = """
     CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS
         'BEGIN INSERT INTO item VALUES (NEW.run, NEW.n, current_user); RETURN NULL; END';
     CREATE CONSTRAINT TRIGGER audit AFTER INSERT ON audited INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION audit();
+    CREATE TABLE relayed (run int, n int);
+    CREATE FUNCTION relay() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO audited VALUES (NEW.run, NEW.n);
+        UPDATE item SET note = ''too early'' WHERE run = NEW.run AND n = NEW.n; RETURN NULL; END';
+    CREATE CONSTRAINT TRIGGER relay AFTER INSERT ON relayed INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION relay();
     CREATE EXTENSION postgres_fdw;
     CREATE SERVER second FOREIGN DATA WRAPPER postgres_fdw OPTIONS (host '127.0.0.1', port '{port}', dbname '{name}');
     CREATE USER MAPPING FOR PUBLIC SERVER second OPTIONS (user 'postgres', password_required 'false');

@@ -8,6 +8,8 @@ LEVELS = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"]
 # Rows from this number on are written after the transaction.
 AFTERWARDS = 900
 ENDINGS = {"commit": 110, "rollback": 30, "refusal": 35, "late refusal": 23, "kill": 1, "late kill": 1}
+# Their drivers of this check have the guard before the first step.
+GUARDED = ("psycopg2", "sqlx-postgres", "tokio-postgres")
 COUNT = "SELECT count(*) FROM item WHERE run = {run}"
 SHARED = "SELECT amount FROM shared WHERE run = {run}"
 DIGITS = "(" + " UNION ALL ".join(f"SELECT {digit} AS n" for digit in range(10)) + ")"
@@ -141,6 +143,20 @@ class Writer:
     def deferred_trigger(self):
         """The trigger writes an item with the name of the role."""
         return [sql(f"INSERT INTO audited VALUES ({{run}}, {next(self.numbers)})")]
+
+    @feature(is_hazard=True, on="postgres")
+    def nested_triggers(self):
+        """A trigger causes that of `deferred_trigger`, and changes the item only if that has run before."""
+        return [sql(f"INSERT INTO relayed VALUES ({{run}}, {next(self.numbers)})")]
+
+    @feature(is_hazard=True, on="postgres", writes=False)
+    def exported_snapshot(self):
+        return [sql("SELECT count(*) FROM pg_export_snapshot()")]
+
+    @feature(is_hazard=True, on="postgres", writes=False)
+    def lock_at_both_levels(self):
+        self.clean_up.append(sql("SELECT count(*) FROM pg_advisory_unlock_all()"))
+        return [sql("SELECT count(*) FROM pg_advisory_lock(-{run}) AS a, pg_advisory_xact_lock(-{run}) AS b")]
 
     @feature(on="postgres")
     def deferred_constraint(self):
@@ -309,7 +325,10 @@ class Writer:
 
     def set_isolation(self, way, level):
         self.program.features.append("isolation")
+        if self.program.stack in GUARDED:
+            self.program.features.append("guard")
         if way == "statement":
+            self.program.features.append("isolation_statement")
             self.program.steps.append(sql(f"SET TRANSACTION ISOLATION LEVEL {level}"))
         else:
             self.program.setup["isolation"] = {"way": way, "level": level}
@@ -394,6 +413,8 @@ KNOWN = [
     (["write", "failing_hook"], "commit"),
     (["stray_commit"], "commit"),
     (["guarded_commit"], "commit"),
+    (["write", "commit_statement"], "commit"),
+    (["nested_triggers"], "commit"),
     (["unawaited_enlist"], "commit"),
     (["unawaited_enlist"], "rollback"),
     (["write", "session_role"], "commit"),

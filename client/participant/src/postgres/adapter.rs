@@ -9,14 +9,14 @@ use std::{
 
 use deadpool::managed::Manager as _;
 use deadpool_postgres::{ClientWrapper, Pool, PoolError};
-use futures_util::TryStreamExt as _;
+use futures_util::{FutureExt as _, TryStreamExt as _};
 use tokio::sync::MappedMutexGuard;
 use tokio_postgres::{Client, Error, SimpleQueryMessage, SimpleQueryRow, ToStatement, error::DbError, types::ToSql};
 
 use super::{PostgresError, database::query_rows, lease::Lease};
 use crate::driver::{
     Connection, DriverError, Row, ServerError, async_trait,
-    postgres::{Driver, Pooled, SessionBranch, server_error},
+    postgres::{Driver, Guard, Pooled, SessionBranch, guard, server_error},
 };
 
 /// A session in which the application works on its branch. Once the session and its transaction are both dropped, the
@@ -48,6 +48,7 @@ impl XaConnection<'_> {
     where
         T: ?Sized + ToStatement,
     {
+        self.declare_guard();
         let mut rows = pin!(self.0.query_raw(statement, params.iter().copied()).await?);
         let mut returned = 0;
         while rows.try_next().await?.is_some() {
@@ -63,6 +64,11 @@ impl XaConnection<'_> {
     /// # Errors
     /// Those of the driver.
     pub async fn batch_execute(&self, query: &str) -> Result<(), Error> {
+        if !guard::may_precede(query) {
+            self.declare_guard();
+        } else if let Some(guard) = self.0.guard.lock().as_mut().filter(|guard| !guard.is_declared) {
+            guard.notice(query);
+        }
         let mut messages = pin!(self.0.simple_query_raw(query).await?);
         let mut returned = 0;
         while let Some(message) = messages.try_next().await? {
@@ -75,6 +81,14 @@ impl XaConnection<'_> {
         Ok(())
     }
 
+    /// The first poll queues the statement, and the driver keeps the order. So nothing has to wait for the reply.
+    fn declare_guard(&self) {
+        if let Some(guard) = self.0.guard.lock().as_mut().filter(|guard| !guard.is_declared) {
+            guard.is_declared = true;
+            drop(self.0.batch_execute(guard::DECLARE).now_or_never());
+        }
+    }
+
     /// The driver shows a statement's count of rows, and not its kind. A query counts the rows that it returns.
     fn notice_count(&self, count: u64, returned: u64) {
         self.0.has_written.fetch_or(count > returned, Relaxed);
@@ -85,6 +99,7 @@ impl Deref for XaConnection<'_> {
     type Target = Client;
 
     fn deref(&self) -> &Client {
+        self.declare_guard();
         &self.0
     }
 }
@@ -127,6 +142,16 @@ impl Driver for Deadpool {
 
 #[async_trait]
 impl Pooled for Lease {
+    const DEFERS_GUARD: bool = true;
+
+    fn defer_guard(&mut self) {
+        *self.guard.get_mut() = Some(Guard::default());
+    }
+
+    fn deferred_guard(&self) -> Option<Guard> {
+        *self.guard.lock()
+    }
+
     fn set_reusable(&mut self, is_reusable: bool) {
         self.set_clean(is_reusable);
     }

@@ -7,10 +7,11 @@ use std::{
 };
 
 use deadpool_postgres::{Object, Pool, PoolError, Transaction};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio_postgres::{Client, Error, IsolationLevel, Statement};
 
-use crate::driver::postgres::errors::is_lost;
+use crate::driver::postgres::{Guard, errors::is_lost};
 
 /// If it is dropped before it is [marked clean](Lease::set_clean), for example because the caller was cancelled, the
 /// connection is closed. Nobody waits for its last statement then, and PostgreSQL rolls back its open transaction.
@@ -20,6 +21,8 @@ pub(super) struct Lease {
     clean: AtomicBool,
     /// Whether the application was seen to change rows.
     pub(super) has_written: AtomicBool,
+    /// Set in a branch that has left its guard to the first statement.
+    pub(super) guard: Mutex<Option<Guard>>,
     /// For an application's own statements: what resets the connection before it returns to the pool.
     reset: Option<&'static str>,
 }
@@ -29,7 +32,8 @@ pub(super) struct Lease {
 const RESET: &str = "CLOSE ALL; RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; UNLISTEN *; \
                      SELECT pg_advisory_unlock_all(); DISCARD TEMP; DISCARD SEQUENCES";
 /// PREPARE TRANSACTION refuses cursors that stay open, LISTEN and temporary objects.
-const RESET_AFTER_PREPARE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; SELECT pg_advisory_unlock_all(); DISCARD SEQUENCES";
+const RESET_AFTER_PREPARE: &str = "RESET ALL; SELECT set_config('session_authorization', NULL, false), \
+                                   set_config('role', NULL, false), pg_advisory_unlock_all(); DISCARD SEQUENCES";
 
 impl Lease {
     /// Takes a connection for statements that leave nothing in the session.
@@ -43,7 +47,13 @@ impl Lease {
     }
 
     fn of(connection: Object, reset: Option<&'static str>) -> Self {
-        Self { connection: Some(connection), clean: AtomicBool::new(false), has_written: AtomicBool::new(false), reset }
+        Self {
+            connection: Some(connection),
+            clean: AtomicBool::new(false),
+            has_written: AtomicBool::new(false),
+            guard: Mutex::default(),
+            reset,
+        }
     }
 
     /// Returns the connection to the pool without the settings, roles, locks and temporary tables of its last user.

@@ -119,8 +119,15 @@ impl Postgres {
         Ok(Self { shared: shared.map_err(|problem| PostgresError::new(resource, problem))? })
     }
 
-    /// Makes a `COMMIT` among the application's statements fail and roll back. Without the guard it is noticed only
-    /// afterwards. With it, a branch cannot run `SET TRANSACTION`: set the isolation level for the pool's connections.
+    /// Turns the guard off. A `COMMIT` among the application's statements then commits the branch's work alone, and is
+    /// noticed only afterwards.
+    #[must_use]
+    pub fn without_commit_guard(mut self) -> Self {
+        self.shared.guards_commit = false;
+        self
+    }
+
+    /// Makes a `COMMIT` among the application's statements fail and roll back. That is the default.
     #[must_use]
     pub fn guard_commit(self) -> Self {
         let mut shared = self.shared;
@@ -135,7 +142,16 @@ impl Postgres {
     /// # Errors
     /// [`PostgresError`]
     pub async fn enlist(&self, transaction: &mut Transaction) -> Result<XaSession, PostgresError> {
-        let begun = SessionBranch::begin(&self.shared, transaction).await;
+        self.enlist_with(transaction, "").await
+    }
+
+    /// As [`Self::enlist`], and runs `setup` first: statements such as `SET TRANSACTION` and `LOCK`, which have to come
+    /// before the guard against `COMMIT`, because that takes the snapshot.
+    ///
+    /// # Errors
+    /// [`PostgresError`]
+    pub async fn enlist_with(&self, transaction: &mut Transaction, setup: &str) -> Result<XaSession, PostgresError> {
+        let begun = SessionBranch::begin(&self.shared, transaction, setup).await;
         begun.map(XaSession).map_err(|problem| PostgresError::new(self.shared.resource.clone(), problem))
     }
 

@@ -247,9 +247,9 @@ async fn a_deadlock_across_databases_has_one_victim_which_is_retried() -> Fallib
 
 async fn pay(verdict: &Verdict, key: &str, bank: &PgResource, shop: &Resource) -> Fallible {
     let payment = verdict.retrying_once(key, Retries::default(), async |tx| {
-        let (in_bank, in_shop) = (bank.enlist(tx).await?, shop.enlist(tx).await?);
+        let in_bank = bank.enlist_with(tx, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE").await?;
+        let in_shop = shop.enlist(tx).await?;
         let mut db = in_bank.connection().await?;
-        db.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE").await?;
         db.execute("UPDATE account SET balance = balance - 30 WHERE id = 1").await?;
         in_shop.connection().await?.execute("UPDATE account SET balance = balance + 30 WHERE id = 1").await?;
         Ok(())

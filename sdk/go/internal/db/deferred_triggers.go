@@ -25,7 +25,7 @@ DO $verdict$ /* before PREPARE TRANSACTION */ DECLARE
         WHERE tgdeferrable AND tgenabled <> ''D''';
     earlier record; later record;
 BEGIN
-    IF ` + isLoginRole + ` OR current_setting('server_version_num')::int >= 180000 AND NOT EXISTS (
+    IF (` + isLoginRole + `) OR current_setting('server_version_num')::int >= 180000 AND NOT EXISTS (
         SELECT FROM pg_proc WHERE oid >= 16384 AND prosrc ~* 'session_user|current_setting *[(] *''role''')
     THEN RETURN; END IF;
     EXECUTE count_writes INTO earlier;

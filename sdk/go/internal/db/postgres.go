@@ -46,7 +46,7 @@ type postgresBranch struct {
 	// PostgreSQL's number of the transaction, if it has written, and the server's system, timeline and position.
 	number, identity string
 	hasRolledBack    bool
-	mayHaveTriggers bool
+	mayHaveTriggers  bool
 }
 
 func (b *postgresBranch) begin(ctx context.Context, modes string) (any, error) {

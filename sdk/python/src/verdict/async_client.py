@@ -176,7 +176,7 @@ class AsyncTransaction(steps.BaseTransaction):
 
     @_awaiting.returns_coroutine
     def enlist_database(
-        self, resource: str, session: Any, *, guard_commit: bool = False, isolation: str | None = None
+        self, resource: str, session: Any, *, guard_commit: bool | None = None, isolation: str | None = None
     ) -> Coroutine[Any, Any, None]:
         """Like `Transaction.enlist_database`, with asyncpg, or the async classes of psycopg 3 or SQLAlchemy.
 

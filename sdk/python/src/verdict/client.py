@@ -193,7 +193,7 @@ class Transaction(steps.BaseTransaction):
     `commit` can be repeated after `Unknown`: it returns the outcome of the first call.
     """
 
-    def enlist_database(self, resource: str, session: Any, *, guard_commit: bool = False, isolation: str | None = None) -> None:
+    def enlist_database(self, resource: str, session: Any, *, guard_commit: bool | None = None, isolation: str | None = None) -> None:
         """Makes the open transaction of a database session a branch: all that it has done, and will do before the commit.
 
         `session` is a connection of psycopg 3 or 2, PyMySQL or Django, or a session or connection of SQLAlchemy. With MariaDB
@@ -201,7 +201,8 @@ class Transaction(steps.BaseTransaction):
         The resource is the same database in the cluster's configuration; the commit refuses another one.
 
         `isolation` is the branch's level: "serializable", "repeatable read", "read committed" or "read uncommitted".
-        With `guard_commit`, PostgreSQL also refuses COMMIT as a statement. SET TRANSACTION can't follow then.
+        COMMIT as a statement is refused. With psycopg 2 that takes a cursor, the guard, which SET TRANSACTION can't follow.
+        `guard_commit` turns the guard off, or on for another driver.
         """
         run(self._enlist_steps(resource, session, guard_commit, isolation))
 

@@ -8,6 +8,7 @@ use crate::{
 const FEATURE_NOT_SUPPORTED: &str = "0A000";
 pub(crate) const INVALID_PARAMETER_VALUE: &str = "22023";
 pub(crate) const QUERY_CANCELED: &str = "57014";
+pub(crate) const ACTIVE_TRANSACTION: &str = "25001";
 pub(crate) const NO_ACTIVE_TRANSACTION: &str = "25P01";
 pub(crate) const IN_FAILED_SQL_TRANSACTION: &str = "25P02";
 pub(crate) const INSUFFICIENT_PRIVILEGE: &str = "42501";

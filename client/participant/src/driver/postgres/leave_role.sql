@@ -10,11 +10,11 @@ DO $verdict$ /* before PREPARE TRANSACTION */ DECLARE
         WHERE tgdeferrable AND tgenabled <> ''D''';
     earlier record; later record;
 BEGIN
-    IF CASE WHEN current_user = session_user THEN (
+    IF (CASE WHEN current_user = session_user THEN (
         SELECT login = set_config('session_authorization', worker, true)
         FROM (SELECT session_user::text AS worker,
             set_config('session_authorization', NULL, true) AS login) AS users)
-        ELSE false END OR current_setting('server_version_num')::int >= 180000 AND NOT EXISTS (
+        ELSE false END) OR current_setting('server_version_num')::int >= 180000 AND NOT EXISTS (
         SELECT FROM pg_proc WHERE oid >= 16384 AND prosrc ~* 'session_user|current_setting *[(] *''role''')
     THEN RETURN; END IF;
     EXECUTE count_writes INTO earlier;

@@ -4,6 +4,7 @@ pub(crate) mod check;
 pub(crate) mod errors;
 pub(crate) mod evidence;
 pub(crate) mod gid;
+pub(crate) mod guard;
 pub(crate) mod mark;
 mod roles;
 mod server;
@@ -21,7 +22,7 @@ use parking_lot::Mutex;
 use verdict_client::{CallError, Verdict};
 use verdict_types::{ClusterId, ResourceName};
 
-pub use self::{errors::server_error, session::SessionBranch};
+pub use self::{errors::server_error, guard::Guard, session::SessionBranch};
 use super::{Connection, DriverError, Row, ServerError, async_trait};
 use crate::xa::{CheckResult, ClusterError, LocationCheck, LocationError, cluster_for, find_error};
 
@@ -50,6 +51,9 @@ pub trait Driver: Clone + Send + Sync + 'static {
 /// A connection that is closed when it is dropped, unless it was set reusable.
 #[async_trait]
 pub trait Pooled: Connection + 'static {
+    /// Whether the driver can declare the guard before the first statement that needs it.
+    const DEFERS_GUARD: bool = false;
+
     fn set_reusable(&mut self, is_reusable: bool);
 
     fn is_reusable(&self) -> bool;
@@ -57,6 +61,14 @@ pub trait Pooled: Connection + 'static {
     /// Tells the driver that a transaction has begun.
     async fn enter_branch(&mut self) -> Result<(), Self::Error> {
         Ok(())
+    }
+
+    /// Leaves the guard to a driver that defers it.
+    fn defer_guard(&mut self) {}
+
+    /// The guard that was deferred.
+    fn deferred_guard(&self) -> Option<Guard> {
+        None
     }
 
     /// Whether the driver has reported changed rows since the connection was taken.
@@ -136,6 +148,16 @@ impl<D: Driver> Resource<D> {
         let locations = Arc::new(LocationCheck::new(verdict, &resource));
         locations.check(&location).await?;
         let (server, own_name, has_roles, changes_roles) = Default::default();
-        Ok(Self { resource, guards_commit: false, cluster, driver, server, locations, own_name, has_roles, changes_roles })
+        Ok(Self {
+            resource,
+            guards_commit: true,
+            cluster,
+            driver,
+            server,
+            locations,
+            own_name,
+            has_roles,
+            changes_roles,
+        })
     }
 }

@@ -40,9 +40,7 @@ pub(crate) async fn finish<C: Pooled>(
 ) -> Result<Finished, C::Error> {
     if !has_roles.load(Relaxed) {
         match finish_prepared(connection, gid, outcome).await {
-            Err(error) if has_state(&error, INSUFFICIENT_PRIVILEGE) => {
-                has_roles.store(true, Relaxed)
-            }
+            Err(error) if has_state(&error, INSUFFICIENT_PRIVILEGE) => has_roles.store(true, Relaxed),
             finished => return finished,
         }
     }

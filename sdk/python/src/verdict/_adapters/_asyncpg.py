@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator
+import sys
+import weakref
+from collections.abc import Callable, Iterator
 from importlib import import_module
 from typing import Any
 
@@ -20,12 +22,13 @@ from ._internals import Internals, missing
 
 
 def _probe(_: object) -> Iterator[str]:
-    yield from missing(import_module("asyncpg").Connection, "_top_xact", "_check_open")
+    yield from missing(import_module("asyncpg").Connection, "_top_xact", "_check_open", "_get_statement")
     yield from missing(import_module("asyncpg.transaction").Transaction, "_nested", "_id")
     yield from missing(import_module("asyncpg.pool").PoolConnectionProxy, "_con")
 
 
 _INTERNALS = Internals("asyncpg", "0.29 to 0.32", _probe)
+_watchers: weakref.WeakKeyDictionary[object, Callable[[str], None]] = weakref.WeakKeyDictionary()
 
 
 class Asyncpg(Driver):
@@ -40,6 +43,15 @@ class Asyncpg(Driver):
 
     def intercept_end(self, branch: EndHandler, patches: Patches) -> bool:
         _disarm_transaction(self.raw._top_xact, patches)
+        return True
+
+    def watch_texts(self, see: Callable[[str], None], patches: Patches) -> bool:
+        connection: Any = self.identity()
+        if connection not in _watchers:
+            patches.callback(setattr, connection, "__class__", kind := connection.__class__)
+            connection.__class__ = _watched_class(kind)
+        _watchers[connection] = see
+        patches.callback(_watchers.pop, connection, None)
         return True
 
     def block_writes(self, patches: Patches) -> None:
@@ -63,7 +75,7 @@ class Asyncpg(Driver):
 
     def execute_all(self, *statements: str) -> Steps[Result]:
         # It returns the rows only of a statement that is sent alone.
-        if statements[-1].startswith("SELECT"):
+        if len(statements) > 1 and statements[-1].startswith("SELECT"):
             yield from super().execute_all(*statements[:-1])
             statements = statements[-1:]
         return (yield from super().execute_all(*statements))
@@ -105,6 +117,27 @@ def _disarm_transaction(transaction: Any, patches: Patches) -> None:
     if transaction is not None:
         patches.replace(transaction, "_nested", True)
         patches.replace(transaction, "_id", f'"{MUST_NOT_END}"')
+
+
+@functools.cache
+def _watched_class(kind: Any) -> type:
+    """Each text passes one of these two methods."""
+
+    async def execute(self: Any, query: str, *arguments: Any, **options: Any) -> Any:
+        # A pool has to roll back the connection that it takes back.
+        is_by_library = sys._getframe(1).f_globals.get("__name__", "").startswith("asyncpg.")
+        if not is_by_library and (see := _watchers.get(self)):
+            see(query)
+        return await kind.execute(self, query, *arguments, **options)
+
+    async def get_statement(self: Any, query: str, *arguments: Any, **options: Any) -> Any:
+        if see := _watchers.get(self):
+            see(query)
+        return await kind._get_statement(self, query, *arguments, **options)
+
+    members = {"__slots__": (), "execute": execute, "_get_statement": get_statement}
+    watched: type = type(kind)(kind.__name__, (kind,), members)
+    return watched
 
 
 @functools.cache

@@ -6,7 +6,7 @@ import asyncio
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from importlib import import_module
 from types import FrameType
 from typing import Any
@@ -31,6 +31,8 @@ from ._internals import Internals, missing
 _STREAM_CHECKS, _STREAM_CHECK_SECONDS = 50, 0.01
 _LIBPQ_IN_TRANSACTION = 2
 _WRITES = ("INSERT", "UPDATE", "DELETE", "MERGE")
+# The methods of a cursor that send a text of the application.
+_SENDERS = ("_execute", "_stream_send", "_start_copy")
 _OPEN_STREAM = "an open `stream()` or `copy()` blocked the connection, which is closed now: finish it before the commit"
 
 
@@ -63,6 +65,12 @@ class Psycopg(Driver):
         if is_guarded and not getattr(getattr(self.raw, "_pool", None), "close_returns", False):
             guard_close(self, branch, patches)
         return is_guarded
+
+    def watch_texts(self, see: Callable[[str], None], patches: Patches) -> bool:
+        if self._activity is None or not hasattr(sys.modules["psycopg"].Cursor, "_execute_gen"):
+            return False
+        self._activity.see = see
+        return True
 
     def is_pool(self, caller: FrameType) -> bool:
         tracer = unwrap(self.raw) is not self.raw and type(self.raw).__module__.partition(".")[0]
@@ -174,6 +182,7 @@ class _Activity:
         self._connection, self._is_async = connection, is_async
         self._waits = self._idle_checks = 0
         self.has_written = False
+        self.see: Callable[[str], None] | None = None
         self._cursor: Any = None
         wait = connection.wait
 
@@ -194,6 +203,9 @@ class _Activity:
         patches.replace(connection, "wait", counted_async if is_async else counted)
 
     def _begin_wait(self, generator: Any) -> None:
+        if self.see and getattr(generator, "__name__", "").startswith(_SENDERS):
+            arguments = generator.gi_frame.f_locals
+            self.see(_as_text(arguments.get("query", arguments.get("statement", "")), self._connection))
         self._waits += 1
         # A cursor waits with its own methods. If they had other names, the branch would only take one more message.
         if not self.has_written and getattr(generator, "__name__", "").startswith("_execute"):
@@ -216,6 +228,15 @@ class _Activity:
                 connection.lock = asyncio.Lock() if self._is_async else threading.Lock()
                 raise Refusal(_OPEN_STREAM)
             yield (asyncio.sleep if self._is_async else time.sleep)(_STREAM_CHECK_SECONDS)
+
+
+def _as_text(query: Any, connection: Any) -> str:
+    if isinstance(query, bytes):
+        return query.decode(connection.info.encoding, "replace")
+    if hasattr(query, "as_string"):
+        return str(query.as_string(connection))
+    # A template string has its values between these parts.
+    return " ? ".join(query.strings) if hasattr(query, "strings") else str(query)
 
 
 def _exchange(connection: Any, sql: str, *, is_async: bool) -> Steps[tuple[list[tuple[Any, ...]], str]]:

@@ -51,7 +51,7 @@ END $verdict$"""
 
 LEAVE_ROLE = (
     *_run_early(
-        is_needless=f"""{IS_LOGIN_ROLE} OR current_setting('server_version_num')::int >= 180000 AND NOT EXISTS (
+        is_needless=f"""({IS_LOGIN_ROLE}) OR current_setting('server_version_num')::int >= 180000 AND NOT EXISTS (
         SELECT FROM pg_proc WHERE oid >= 16384 AND prosrc ~* 'session_user|current_setting *[(] *''role''')""",
         advice="""'Deferred triggers of a changed role run early in a branch, and these '
         || 'write to a table with deferred triggers or constraints. Run RESET ROLE or SET CONSTRAINTS ALL IMMEDIATE '

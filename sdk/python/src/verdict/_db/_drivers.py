@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import itertools
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from types import FrameType
 from typing import Any, Literal, NamedTuple
@@ -53,6 +53,10 @@ class Driver:
 
     def intercept_end(self, branch: EndHandler, patches: Patches) -> bool:
         """Call it before the branch begins. Returns whether the library's `commit` is stopped."""
+        return False
+
+    def watch_texts(self, see: Callable[[str], None], patches: Patches) -> bool:
+        """Shows each text for PostgreSQL to `see` before it is sent. Returns False if the library offers no way."""
         return False
 
     def is_pool(self, caller: FrameType) -> bool:

@@ -17,6 +17,7 @@ from .._db._deferred import IS_LOGIN_ROLE, LEAVE_ROLE, MAY_HAVE_TRIGGERS
 from .._db._drivers import error_code
 from .._db._errors import TOO_LATE_FOR_ISOLATION
 from .._db._patches import MUST_NOT_END
+from .._guards._statements import ends_transaction
 from .._rpc._calls import Steps
 from ..contract import Refusal
 from ._database_check import POSTGRES_SERVER, is_trusted
@@ -35,7 +36,12 @@ _LOCK = "LOCK pg_catalog.pg_settings IN ROW SHARE MODE"
 _FIND_LOCK = """SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid()
     AND relation = 'pg_catalog.pg_settings'::regclass AND mode = 'RowShareLock'"""
 # A commit reads the rows of such a cursor, and fails with the name of the missing setting.
-_GUARD = f"DECLARE verdict_guard CURSOR WITH HOLD FOR SELECT current_setting('{MUST_NOT_END}')"
+_GUARD = f"DECLARE verdict_guard CURSOR WITH HOLD FOR SELECT current_setting('{MUST_NOT_END}: remove its COMMIT')"
+# The guard takes the snapshot. Above READ COMMITTED, the work would miss what was committed while it waited for LOCK.
+_REFUSE_LATE_LOCK = """SELECT current_setting(
+    'a branch with the guard cannot lock a table before its snapshot: pass guard_commit=False')
+    FROM pg_lock_status() WHERE current_setting('transaction_isolation') !~ '^read' AND pid = pg_backend_pid()
+    AND relation >= 16384 AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')"""
 # The position in the log, and the server's start. After a failover, they show whether the branch is kept.
 POSITION = (
     "CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL "
@@ -73,7 +79,11 @@ _changes_roles: set[str] = set()
 
 
 class PostgresBranch(DatabaseBranch):
+    guard_commit: bool | None = None
+    """As the application has passed it. By default, there is a guard only if the statements cannot be seen."""
     has_guard = False
+    _is_working = False
+    """Whether statements come from the application."""
     _is_mark_read = _has_first_mark = _is_mark_unclear = False
     _assumed: KnownServer | None = None
     """Set if the checks are left to the message that prepares."""
@@ -82,6 +92,8 @@ class PostgresBranch(DatabaseBranch):
         self._name = name_of(cluster, xid, self.message.number)
         is_named = self._calls.names_branches
         self._naming = [naming_statement(self._driver.application_name(), cluster, xid)] if is_named else []
+        sees_texts = self._driver.watch_texts(self._refuse_end, self._session._patches)
+        self.has_guard = not sees_texts if self.guard_commit is None else self.guard_commit
         had_no_transaction = self._driver.has_no_transaction()
         try:
             yield from self._start(inspects=self.inspects_transaction)
@@ -99,6 +111,20 @@ class PostgresBranch(DatabaseBranch):
                 ) from error
             raise
 
+    def _refuse_end(self, sql: str) -> None:
+        if self._is_working and ends_transaction(sql) and self.is_enlisted() and self._has_connection():
+            # The application may ignore the error, and work that it has given up would then commit.
+            self._is_doomed = True
+            raise RuntimeError(
+                f"{self.message.resource}: {MUST_NOT_END} with a statement such as COMMIT or ROLLBACK, so its work is "
+                "rolled back: remove the statement, and let `atomic` end the transaction"
+            )
+
+    def _close_guard(self) -> list[str]:
+        if not self.has_guard:
+            return []
+        return [*[_REFUSE_LATE_LOCK] * (self.guard_commit is None), "CLOSE verdict_guard"]
+
     def _start(self, *, inspects: bool = False) -> Steps[None]:
         self._has_first_mark = self._driver.is_idle()
         marks = [*_FIRST_MARK * self._has_first_mark, *(mark.format(self._name) for mark in _MARKS)]
@@ -107,7 +133,7 @@ class PostgresBranch(DatabaseBranch):
         # SET TRANSACTION can follow, unless one of these queries takes a snapshot.
         queries = [*[_GUARD] * self.has_guard, *[INSPECT] * inspects]
         result = yield from self._driver.begin_with(*marks, *self._naming, _LOCK, *setup, *queries)
-        self._is_open, self._is_mark_read = True, False
+        self._is_open, self._is_mark_read, self._is_working = True, False, True
         if inspects:
             obstacle, self.setup = read_inspection(result.rows[0])
             self.earlier_work = self.earlier_work or obstacle
@@ -117,6 +143,7 @@ class PostgresBranch(DatabaseBranch):
         return self._name if not mark and (yield from self._driver.value(_FIND_LOCK)) else as_text(mark)
 
     def _end_work(self) -> Steps[None]:
+        self._is_working = False
         resource = self.message.resource
         known = self._calls.known_servers.get(resource) if self.may_check_late and self._driver.has_written() else None
         if known and is_trusted(self._calls, resource, known.database, known.server):
@@ -129,7 +156,7 @@ class PostgresBranch(DatabaseBranch):
 
     def _check(self) -> Steps[None]:
         query = f"{_EVIDENCE}, ({'false' if self.may_check_late else MAY_HAVE_TRIGGERS})::text AS keeps_turn"
-        result = yield from self._driver.control(*["CLOSE verdict_guard"] * self.has_guard, *self._leave_role(), query)
+        result = yield from self._driver.control(*self._close_guard(), *self._leave_role(), query)
         ((mark, database, number, started, position, is_login, keeps_turn),) = result.rows
         self.prepares_in_turn = as_text(keeps_turn) == "true"
         mark = yield from self._restore(mark)
@@ -195,6 +222,7 @@ class PostgresBranch(DatabaseBranch):
         return True
 
     def _roll_back(self) -> Steps[None]:
+        self._is_working = False
         if self._is_open:
             if not self._is_mark_read:
                 self.may_be_committed |= yield from self._has_statement_ended_it()
@@ -212,7 +240,7 @@ class PostgresBranch(DatabaseBranch):
             mark = as_text((yield from self._driver.value(_READ_MARK)))
             self._is_mark_unclear |= not (mark or self._has_first_mark or self.has_guard)
             return mark == f"{self._name} has ended" or (not mark and self._has_first_mark)
-        was_stopped_by_guard = self.has_guard and f'parameter "{MUST_NOT_END}"' in self._rollback_reason
+        was_stopped_by_guard = self.has_guard and f'parameter "{MUST_NOT_END}' in self._rollback_reason
         return mark != self._name and (mark == f"{self._name} has ended" or not was_stopped_by_guard)
 
     @property

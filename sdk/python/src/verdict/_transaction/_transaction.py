@@ -20,7 +20,7 @@ from .._rpc._dating import OwnXid
 from ._doubtful_ends import check_ends, check_rollbacks, record_settlements
 from ._earlier_work import Setup, isolation_level
 from .._db._drivers import type_name
-from .._db._errors import conflict_code, is_interruption, is_lost_connection
+from .._db._errors import conflict_code, is_interruption, is_late_isolation, is_lost_connection
 from .._rpc._holds import Hold
 from .._core._logs import log
 from .._rpc._pacing import Work
@@ -32,6 +32,7 @@ from ..types import Aborted, Decision, Existing, HeuristicOutcome, Refused, Stat
 
 _STATES, _OUTCOMES = _api.enum("State"), _api.enum("Outcome")
 _COMPARED_CHARACTERS = 50
+_LATE_ISOLATION = "SET TRANSACTION cannot follow the guard against COMMIT: pass `isolation` to `enlist_database`"
 
 
 class BaseTransaction:
@@ -147,14 +148,14 @@ class BaseTransaction:
         if self._is_commit_sent or self._decision is not None:
             raise ValueError("commit or rollback was requested: enlist the database in a new transaction")
 
-    def _enlist_steps(self, resource: str, session: Any, guard_commit: bool, isolation: str | None) -> Steps[None]:
+    def _enlist_steps(self, resource: str, session: Any, guard_commit: bool | None, isolation: str | None) -> Steps[None]:
         try:
             yield from self._add_database(resource, session, guard_commit, isolation)
         except Exception:
             self._has_failed_enlist = True
             raise
 
-    def _add_database(self, resource: str, session: Any, guard_commit: bool, isolation: str | None) -> Steps[None]:
+    def _add_database(self, resource: str, session: Any, guard_commit: bool | None, isolation: str | None) -> Steps[None]:
         self._require_open()
         level = "" if isolation is None else isolation_level(isolation)
         opened = yield from _sessions.open_session(session, is_async=self._calls.channels._is_async, user="Client")
@@ -172,7 +173,7 @@ class BaseTransaction:
         kind = XaBranch if opened.driver.dialect == "mysql" else PostgresBranch
         branch = kind(self._next_number(), resource, opened, self._calls)
         if isinstance(branch, PostgresBranch):
-            branch.has_guard = guard_commit
+            branch.guard_commit = guard_commit
         setup = (self._setups or {}).get((branch.message.number, resource))
         # What came before `retrying` was rolled back with the first attempt.
         branch.inspects_transaction = opened.has_transaction() and self._setups is not None and setup is None
@@ -305,6 +306,8 @@ class BaseTransaction:
     def _report_doubt(self, error: BaseException) -> None:
         if unchecked := self._unchecked():
             add_note(error, unchecked)
+        if is_late_isolation(error) and any(isinstance(each, PostgresBranch) and each.has_guard for each in self._databases):
+            add_note(error, _LATE_ISOLATION)
         if doubt := self._doubt():
             add_note(error, doubt)
             log.warning("rolled back transaction %s only in part: %s", self._hold.xid, doubt)

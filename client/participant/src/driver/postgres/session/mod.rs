@@ -24,9 +24,10 @@ use verdict_types::{BranchId, Outcome, ResourceName, Xid};
 
 use super::{
     Driver, Pooled, Problem, ProblemOf, Resource,
-    errors::{QUERY_CANCELED, ends_session, is_lost, unavailable},
+    errors::{ACTIVE_TRANSACTION, QUERY_CANCELED, ends_session, is_lost, unavailable},
     evidence::Evidence,
     gid::Gid,
+    guard::{self, Guard},
     mark, roles, session_name,
     statements::{CALL_TIMEOUT, finish_failed, finish_prepared, read_outcome},
     turns::Turn,
@@ -46,6 +47,8 @@ pub struct SessionBranch<D: Driver> {
     names_position: bool,
     /// Whether the application has left the transaction open. Not set until the session has shown it.
     is_intact: OnceLock<bool>,
+    /// Unless it is deferred.
+    guard: Guard,
     state: Mutex<BranchState<D>>,
 }
 
@@ -72,12 +75,27 @@ enum BranchStage {
 const ENDED: &str = "the application ended the transaction itself: its work may be committed";
 const UNCHECKED: &str =
     "its session did not answer: its work is rolled back, unless the application ran COMMIT or ROLLBACK as a statement";
-/// COMMIT runs the query of this cursor, which fails.
-const GUARD: &str =
-    "DECLARE verdict_guard CURSOR WITH HOLD FOR SELECT current_setting('the application must not end the transaction')";
+
 impl<D: Driver> SessionBranch<D> {
-    pub async fn begin(database: &Resource<D>, transaction: &mut Transaction) -> Result<Arc<Self>, ProblemOf<D>> {
-        let connection = Self::begin_block(database, database.locations.name_for(transaction)).await?;
+    /// `setup` has the application's statements that come before the guard, or is empty.
+    pub async fn begin(
+        database: &Resource<D>,
+        transaction: &mut Transaction,
+        setup: &str,
+    ) -> Result<Arc<Self>, ProblemOf<D>> {
+        let mut guard = Guard::default();
+        guard.notice(setup);
+        let declare = if database.guards_commit { guard::DECLARE } else { "" };
+        let is_at_start = setup.is_empty() && !D::Pooled::DEFERS_GUARD;
+        let xid = database.locations.name_for(transaction);
+        let mut connection = Self::begin_block(database, xid, if is_at_start { declare } else { "" }).await?;
+        if !setup.is_empty() {
+            // Not with BEGIN, whose time limit is too short for a LOCK.
+            connection.run(&format!("{setup}\n; {declare}")).await.map_err(Problem::Database)?;
+        } else if database.guards_commit {
+            connection.defer_guard();
+        }
+        guard.is_declared = database.guards_commit;
         let branch = transaction.add(database.resource.clone(), Bytes::new()).map_err(Problem::Enlist)?;
         let gid = Gid(BranchName { cluster: database.cluster, branch });
         let state = Mutex::new(BranchState { connection, stage: BranchStage::Open, turn: Some(Turn::of(branch)) });
@@ -87,6 +105,7 @@ impl<D: Driver> SessionBranch<D> {
             evidence: OnceLock::new(),
             names_position: transaction.sends_origins(),
             is_intact: OnceLock::new(),
+            guard,
             state,
         });
         transaction
@@ -96,11 +115,11 @@ impl<D: Driver> SessionBranch<D> {
     }
 
     /// Takes a connection from the pool and begins a transaction block, with the name of `xid` if there is one.
-    async fn begin_block(database: &Resource<D>, xid: Option<Xid>) -> Result<D::Pooled, ProblemOf<D>> {
+    async fn begin_block(database: &Resource<D>, xid: Option<Xid>, guard: &str) -> Result<D::Pooled, ProblemOf<D>> {
         /// Each costs a timeout.
         const MAX_HUNG_CONNECTIONS: usize = 8;
         let (mut dead, mut hung) = (0, 0);
-        let begin = &format!("{}; {}", mark::BEGIN, if database.guards_commit { GUARD } else { "" });
+        let begin = &format!("{}; {guard}", mark::BEGIN);
         loop {
             let mut connection = database.driver.take_for_application().await.map_err(Problem::Connect)?;
             let begun = async {
@@ -243,6 +262,11 @@ impl<D: Driver> LocalBranch for SessionBranch<D> {
 
     fn is_cancel(&self, error: &(dyn std::error::Error + 'static)) -> bool {
         D::downcast(error).is_some_and(|error| error.state == QUERY_CANCELED)
+    }
+
+    fn remedy(&self, error: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
+        let is_late = D::downcast(error)?.state == ACTIVE_TRANSACTION;
+        (is_late && self.database.guards_commit).then_some(guard::LATE_SETTING)
     }
 
     fn frees_connection_at_prepare(&self) -> bool {

@@ -31,8 +31,9 @@ const NUMBER_OF_FOREIGN_WRITER: &str = "SELECT pg_current_xact_id() WHERE EXISTS
     WHERE pid = pg_backend_pid() AND mode NOT IN ('AccessShareLock', 'RowShareLock'))";
 /// Fails outside a block and in a failed one. PREPARE TRANSACTION would succeed there, and prepare nothing.
 const IN_SOUND_BLOCK: &str = "SAVEPOINT verdict";
-const CLOSE_GUARD: &str = "CLOSE verdict_guard; ";
 
+/// The agent reads this in `pg_stat_activity`, which cuts a long message.
+const ANNOUNCEMENT: &str = "/* ends with PREPARE TRANSACTION */ ";
 const MAY_HAVE_TRIGGERS: &str =
     "pg_current_xact_id_if_assigned() IS NOT NULL AND EXISTS (SELECT FROM pg_trigger WHERE tgdeferrable)";
 
@@ -93,6 +94,10 @@ impl<D: Driver> SessionBranch<D> {
         self.database.server.lock().clone().filter(|server| self.database.locations.is_trusted(&server.location))
     }
 
+    fn close_guard(&self, connection: &D::Pooled) -> String {
+        connection.deferred_guard().unwrap_or(self.guard).close()
+    }
+
     fn leave_role(&self) -> &'static str {
         if self.database.changes_roles.load(Relaxed) { roles::BEFORE_PREPARE } else { "" }
     }
@@ -104,8 +109,8 @@ impl<D: Driver> SessionBranch<D> {
         server: &Server,
     ) -> Result<Option<Voted>, NotAnswered> {
         let (leave_role, select) = (self.leave_role(), server.select_evidence(self.names_position));
-        let close_guard = if self.database.guards_commit { CLOSE_GUARD } else { "" };
-        let message = format!("{leave_role}{select}; {close_guard}PREPARE TRANSACTION '{}'", self.gid);
+        let close_guard = self.close_guard(&state.connection);
+        let message = format!("{ANNOUNCEMENT}{leave_role}{select}; {close_guard}PREPARE TRANSACTION '{}'", self.gid);
         let (rows, prepared) = state.connection.rows_up_to_error(&message).await;
         if let Some(evidence) = rows.first().and_then(|row| row.parse(0)) {
             self.is_intact.get_or_init(|| true);
@@ -154,8 +159,9 @@ impl<D: Driver> SessionBranch<D> {
     async fn check(&self, connection: &mut D::Pooled, is_last: bool) -> Result<Option<Writer>, Obstacle<D::Error>> {
         let keeps_turn = if is_last { "false" } else { MAY_HAVE_TRIGGERS };
         let query = format!(
-            "{}SELECT {MARK}, pg_current_xact_id_if_assigned(), {STARTED}, current_database(), {POSITION}, \
+            "{}{}SELECT {MARK}, pg_current_xact_id_if_assigned(), {STARTED}, current_database(), {POSITION}, \
              {IS_LOGIN_ROLE}, {keeps_turn}",
+            self.close_guard(connection),
             self.leave_role()
         );
         // Fails in a block in which a statement has failed.
@@ -172,16 +178,14 @@ impl<D: Driver> SessionBranch<D> {
         let started = column(2).ok_or(Obstacle::Unreadable)?;
         let server = self.identify(connection, started, column(3).unwrap_or_default()).await?;
         self.database.locations.check(&server.location).await.map_err(Obstacle::Location)?;
-        if self.database.guards_commit {
-            connection.run(CLOSE_GUARD).await?;
-        }
         let number = match column(1) {
             Some(number) => Some(number.parse()),
             None => connection.rows(NUMBER_OF_FOREIGN_WRITER).await?.first().and_then(|row| row.get(0)).map(str::parse),
         };
         let number = number.transpose().map_err(|_| Obstacle::Unreadable)?;
         let stage = column(4).filter(|_| self.names_position).and_then(|stage| stage.parse().ok());
-        let evidence = number.map(|xid8| Evidence { xid8, system: Some(server.system), timeline: server.timeline, stage });
+        let evidence =
+            number.map(|xid8| Evidence { xid8, system: Some(server.system), timeline: server.timeline, stage });
         Ok(evidence.map(|evidence| Writer { evidence, keeps_turn: column(6) == Some("t") }))
     }
 

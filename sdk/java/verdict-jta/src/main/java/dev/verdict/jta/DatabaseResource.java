@@ -83,6 +83,11 @@ class DatabaseResource extends NamedResource {
         return !canForbidWrites();
     }
 
+    /** Whether the text surely ends the transaction, and the database would not refuse that in a branch. */
+    boolean wouldEnd(String sql) {
+        return false;
+    }
+
     /** Whether the text has a statement that the database would take for the commit of a branch. */
     boolean wouldCommit(String sql) {
         return false;

@@ -299,6 +299,9 @@ final class DatabaseSession implements XAConnection, WatchedSession {
         if (CHANGES_SESSION.matcher(sql).lookingAt()) {
             wasChangedInSql = true;
         }
+        if (resource.wouldEnd(sql)) {
+            return TextKind.END;
+        }
         return resource.wouldCommit(sql) ? TextKind.COMMIT : TextKind.ofOther(sql);
     }
 
@@ -439,6 +442,9 @@ final class DatabaseSession implements XAConnection, WatchedSession {
         running = statement;
         try {
             checkTransaction();
+            if (kind == TextKind.END) {
+                refuseEnd();
+            }
             resource.beforeStatement();
             startBranch(kind);
             if (kind == TextKind.COMMIT && transaction != null) {
@@ -466,6 +472,18 @@ final class DatabaseSession implements XAConnection, WatchedSession {
             return result;
         } finally {
             running = null;
+        }
+    }
+
+    /** The application may ignore the error, and work that it has given up would then commit. */
+    private void refuseEnd() throws SQLException {
+        JtaTransaction own = transaction;
+        if (own != null) {
+            SQLException error = new SQLException(resource.name + ": the application must not end the transaction with "
+                    + "a statement such as COMMIT or ROLLBACK: remove it, and leave that to the transaction manager",
+                    "2D000");
+            own.doom(error.getMessage(), error);
+            throw error;
         }
     }
 

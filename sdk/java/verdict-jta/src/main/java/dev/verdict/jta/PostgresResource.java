@@ -254,6 +254,11 @@ final class PostgresResource extends DatabaseResource {
     }
 
     @Override
+    boolean wouldEnd(String sql) {
+        return PostgresText.endsTransaction(sql);
+    }
+
+    @Override
     boolean wouldCommit(String sql) {
         return PostgresText.hasCommit(sql);
     }

@@ -113,8 +113,8 @@ public final class VerdictDataSource implements DataSource {
         }
 
         /**
-         * Whether COMMIT as a statement fails and rolls back in PostgreSQL, where it would commit a part of the
-         * transaction. SET TRANSACTION then fails too. Other databases always refuse it. The default is false.
+         * Whether a commit through the driver's own, unwrapped connection fails and rolls back in PostgreSQL. SET
+         * TRANSACTION then fails too. COMMIT as a statement is always refused. The default is false.
          */
         public Builder guardCommit(boolean enabled) {
             guardCommit = enabled;

@@ -180,7 +180,7 @@ public record VerdictProperties(
      * @param resource Name of the database in the cluster.
      * @param identity Name of the server, equal in all instances. Not for PostgreSQL, MariaDB and MySQL.
      * @param pool Its pool.
-     * @param guardCommit Whether COMMIT as a statement fails in PostgreSQL. SET TRANSACTION then fails too.
+     * @param guardCommit Whether an unwrapped connection's commit fails in PostgreSQL. SET TRANSACTION fails too.
      */
     public record Datasource(
             String resource,
@@ -209,7 +209,7 @@ public record VerdictProperties(
      * @param xaProperties Further properties of the XADataSource.
      * @param identity Name of the server, equal in all instances. Not for PostgreSQL, MariaDB and MySQL.
      * @param pool Its pool.
-     * @param guardCommit Whether COMMIT as a statement fails in PostgreSQL. SET TRANSACTION then fails too.
+     * @param guardCommit Whether an unwrapped connection's commit fails in PostgreSQL. SET TRANSACTION fails too.
      */
     public record FurtherDatasource(
             String resource,

@@ -35,7 +35,7 @@ public final class DeferredTriggers {
                     WHERE tgdeferrable AND tgenabled <> ''D''';
                 earlier record; later record;
             BEGIN
-                IF IS_LOGIN_ROLE
+                IF (IS_LOGIN_ROLE)
                     OR current_setting('server_version_num')::int >= 180000 AND NOT EXISTS (
                     SELECT FROM pg_proc WHERE oid >= 16384 AND prosrc ~* 'session_user|current_setting *[(] *''role''')
                 THEN RETURN; END IF;

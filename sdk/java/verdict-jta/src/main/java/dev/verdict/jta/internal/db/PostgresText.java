@@ -6,6 +6,9 @@ import java.util.regex.Pattern;
 /** Finds statements in a text for PostgreSQL, outside of its strings, quoted names and comments. */
 public final class PostgresText {
     private static final Pattern COMMIT = Pattern.compile("(?i)(COMMIT|END|PREPARE\\s+TRANSACTION)\\b");
+    private static final Pattern ENDS = Pattern.compile(
+            "(?i)(COMMIT|ABORT|PREPARE\\s+TRANSACTION|ROLLBACK(?!(\\s+(WORK|TRANSACTION))?\\s+TO\\b))\\b");
+    private static final Pattern FUNCTION_BODY = Pattern.compile("(?i)\\bBEGIN\\s+ATOMIC\\b");
     private static final Pattern DOLLAR_QUOTE = Pattern.compile("\\$([\\p{L}_][\\p{L}\\d_]*+)?\\$");
 
     private PostgresText() {
@@ -14,6 +17,11 @@ public final class PostgresText {
     /** Also true for the END of a function's body after BEGIN ATOMIC. */
     public static boolean hasCommit(String sql) {
         return hasStatement(sql, COMMIT);
+    }
+
+    /** Whether the text surely has a statement that commits or rolls back. */
+    public static boolean endsTransaction(String sql) {
+        return hasStatement(sql, ENDS) || hasCommit(sql) && !FUNCTION_BODY.matcher(sql).find();
     }
 
     public static boolean hasStatement(String sql, Pattern start) {

@@ -12,7 +12,9 @@ public enum TextKind {
     /** It may run ROLLBACK, as in a procedure or a compound statement. */
     CALL,
     /** The database would take one of its statements for the commit of a branch. */
-    COMMIT;
+    COMMIT,
+    /** It surely ends the transaction, so a branch refuses it. */
+    END;
 
     /** Hibernate can put a comment first. PostgreSQL nests comments, and MariaDB runs those that begin with a sign. */
     private static final Pattern DATA_VERB = Pattern.compile(

@@ -13,6 +13,14 @@ class PostgresTextTest {
         "PREPARE TRANSACTION 'a'; BEGIN"})
     void findsCommit(String sql) {
         assertTrue(PostgresText.hasCommit(sql));
+        assertTrue(PostgresText.endsTransaction(sql));
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"ROLLBACK TO a", "rollback work to savepoint a",
+        "CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT 1; END"})
+    void refusesNoSavepointOrFunction(String sql) {
+        assertFalse(PostgresText.endsTransaction(sql));
     }
 
     @ParameterizedTest

@@ -1,0 +1,48 @@
+//! The guard makes a COMMIT among the application's statements fail and roll back.
+//!
+//! It is a cursor, and so takes the transaction's snapshot. SET TRANSACTION and LOCK have to come before it.
+
+/// COMMIT runs the query of this cursor, which fails.
+pub(crate) const DECLARE: &str = "DECLARE verdict_guard CURSOR WITH HOLD FOR \
+    SELECT current_setting('the application must not end the transaction: remove its COMMIT')";
+pub(super) const LATE_SETTING: &str = "SET TRANSACTION cannot follow the guard against COMMIT: pass it to enlist_with";
+const CLOSE: &str = "CLOSE verdict_guard; ";
+/// Above READ COMMITTED, the work would miss what was committed while it waited for LOCK.
+const REFUSE_LATE_LOCK: &str = "SELECT current_setting( \
+    'a branch with the guard cannot lock a table before its snapshot: pass LOCK to enlist_with') \
+    FROM pg_lock_status() WHERE current_setting('transaction_isolation') !~ '^read' AND pid = pg_backend_pid() \
+    AND relation >= 16384 AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock'); ";
+
+/// The guard of one branch.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Guard {
+    pub(crate) is_declared: bool,
+    /// Whether the application has had its LOCK before the guard.
+    has_locked: bool,
+}
+
+impl Guard {
+    /// Records statements that run before the guard.
+    pub(crate) fn notice(&mut self, statements: &str) {
+        self.has_locked |= verbs(statements).any(|verb| verb.eq_ignore_ascii_case("LOCK"));
+    }
+
+    /// The statements that lift it, with a semicolon. They return no rows.
+    pub(super) fn close(self) -> String {
+        match self {
+            Self { is_declared: false, .. } => String::new(),
+            Self { has_locked: true, .. } => CLOSE.to_owned(),
+            Self { has_locked: false, .. } => format!("{REFUSE_LATE_LOCK}{CLOSE}"),
+        }
+    }
+}
+
+/// Whether the text has only SET and LOCK, which neither commit nor take a snapshot.
+pub(crate) fn may_precede(statements: &str) -> bool {
+    verbs(statements).all(|verb| verb.eq_ignore_ascii_case("SET") || verb.eq_ignore_ascii_case("LOCK"))
+}
+
+/// A semicolon in a string adds a word, but never hides a statement.
+fn verbs(statements: &str) -> impl Iterator<Item = &str> {
+    statements.split(';').filter_map(|statement| statement.split_whitespace().next())
+}
