@@ -139,12 +139,36 @@ class Branches(BranchTest):
             db.cursor().execute(PAY)
         self.assertEqual(self.balances(), (100, 100))
 
+    def test_a_commit_statement_is_refused(self):
+        def scenario(library, client):
+            def work(order):
+                yield order.enlist_database("bank", library.db)
+                yield library.execute(PAY)
+                yield library.execute("COMMIT")
+
+            with self.assertRaisesRegex(Exception, "must not end the transaction.*remove"):
+                yield from with_block(client.atomic(), work)
+            self.assertEqual(self.balances(), (100, 100))
+
+        self.for_each(scenario, lambda each: each.server is self.postgres)
+
+    def test_the_guard_of_psycopg2_names_the_remedy_for_its_snapshot(self):
+        with contextlib.closing(psycopg2.connect(self.postgres.url)) as db:
+            with self.assertRaises(psycopg2.Error) as raised, self.client.atomic() as order:
+                order.enlist_database("bank", db)
+                db.cursor().execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+            self.assertIn("pass `isolation`", str(raised.exception.__notes__))
+            with self.assert_aborted("guard_commit=False"), self.client.atomic() as order:
+                order.enlist_database("bank", db, isolation="repeatable read")
+                db.cursor().execute(f"LOCK account; {PAY}")
+        self.assertEqual(self.balances(), (100, 100))
+
     def test_a_commit_statement_is_reported_however_the_block_ends(self):
         def scenario(library, client):
             for last in ("SELECT 1", "SELECT missing"):
 
                 def work(order, last=last):
-                    yield order.enlist_database("bank", library.db)
+                    yield order.enlist_database("bank", library.db, guard_commit=False)
                     yield library.execute("COMMIT")
                     yield library.execute(last)
                     raise ZeroDivisionError
@@ -163,7 +187,7 @@ class Branches(BranchTest):
                 ("ROLLBACK AND CHAIN", "RESET ALL", "SELECT 1 FROM pg_settings, pg_timezone_abbrevs LIMIT 1"),
             ):
                 order = client.transaction()
-                yield order.enlist_database("bank", library.db)
+                yield order.enlist_database("bank", library.db, guard_commit=False)
                 for sql in statements:
                     try:
                         yield library.execute(sql)
@@ -177,7 +201,7 @@ class Branches(BranchTest):
         def scenario(library, client):
             for end in ("commit", "rollback"):
                 order = client.transaction()
-                yield order.enlist_database("bank", library.db)
+                yield order.enlist_database("bank", library.db, guard_commit=False)
                 yield library.execute("SELECT 1")
                 self.assertNotIn("unless", (yield order.rollback()).reason)
                 order = client.transaction()
@@ -189,7 +213,7 @@ class Branches(BranchTest):
                 yield from library.open()
 
         def lose(order, library):
-            yield order.enlist_database("bank", library.db)
+            yield order.enlist_database("bank", library.db, guard_commit=False)
             yield library.execute("COMMIT")
             with self.assertRaisesRegex(Exception, "terminating|closed"):
                 yield library.execute("SELECT pg_terminate_backend(pg_backend_pid())")

@@ -336,9 +336,9 @@ class Deadlocks(SharedRowsTest):
         self.addCleanup((engine := engine_for(self.postgres, "psycopg")).dispose)
         foreign = verdict.Aborted(verdict.Decision("ABORTED", retryable=True), self.client.transaction().xid)
 
-        def assert_one_run(kind, action):
+        def assert_one_run(kind, action, **options):
             def enlist_and_act(order):
-                order.enlist_database("bank", db)
+                order.enlist_database("bank", db, **options)
                 action(order, db)
 
             with self.subTest(kind.__name__), orm.Session(engine) as db:
@@ -356,8 +356,9 @@ class Deadlocks(SharedRowsTest):
         assert_one_run(verdict.Aborted, lambda order, _: order.rollback())
         assert_one_run(sqlalchemy.exc.DataError, sending("SELECT 1 / 0"))
         assert_one_run(sqlalchemy.exc.OperationalError, sending("SET statement_timeout = 50", "SELECT pg_sleep(9)"))
+        assert_one_run(RuntimeError, sending("COMMIT", CONFLICT))
         with self.assertLogs("verdict", "WARNING"):
-            assert_one_run(sqlalchemy.exc.OperationalError, sending("COMMIT", CONFLICT))
+            assert_one_run(sqlalchemy.exc.OperationalError, sending("COMMIT", CONFLICT), guard_commit=False)
         assert_one_run(psycopg.errors.SerializationFailure, add_failing_hook)
         with lose_reply_to_commit(self.client):
             assert_one_run(verdict.Unknown, sending("SELECT 1"))

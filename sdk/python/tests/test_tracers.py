@@ -17,8 +17,7 @@ from verdict.testing import Node
 # PREPARE takes longer than the cluster waits for a hold.
 SLOW_PREPARE = """CREATE TABLE slow (step int);
     CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-        IF current_query() LIKE '%PREPARE TRANSACTION%' THEN PERFORM pg_sleep(3.5);
-        ELSE SET CONSTRAINTS ALL DEFERRED; INSERT INTO slow VALUES (2); END IF;
+        PERFORM pg_sleep(3.5);
         RETURN NULL; END $$;
     CREATE CONSTRAINT TRIGGER pause AFTER INSERT ON slow INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION pause()"""
 

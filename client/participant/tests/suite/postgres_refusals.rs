@@ -25,7 +25,7 @@ async fn failed_transactions_vote_refused() {
         ("UPDATE account SET balance = 1; SELECT 1 / 0", "25P02"),
         ("UPDATE account SET balance = 1; NOTIFY somebody", "0A000"),
         ("UPDATE account SET balance = 1; CREATE TEMP TABLE mine (id int)", "0A000"),
-        ("UPDATE account SET balance = 1 WHERE id = 7; COMMIT", "25000"),
+        ("UPDATE account SET balance = 1; COMMIT", "25000"),
         ("UPDATE account SET balance = 1; ROLLBACK", "25000"),
         ("ROLLBACK; BEGIN; UPDATE account SET balance = 1", "25000"),
     ] {
@@ -37,6 +37,36 @@ async fn failed_transactions_vote_refused() {
         assert_eq!(bank.server.prepared().await, [""; 0], "{work}");
     }
     bank.assert_pool_is_clean().await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn settings_and_locks_come_before_the_guard() {
+    const SETUP: &str = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; LOCK account";
+    const PAY: &str = "UPDATE account SET balance = balance - 5 WHERE id = 1";
+    let bank = Bank::open(PREPARES).await;
+    let (accounts, unguarded) = (&bank.accounts, &bank.accounts.clone().without_commit_guard());
+    let level = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ";
+    for (database, setup, work, error) in [
+        (accounts, "", &[SETUP, PAY][..], ""),
+        (accounts, SETUP, &[PAY], ""),
+        (accounts, SETUP, &[PAY, "COMMIT"], "remove its COMMIT"),
+        (accounts, "", &["SELECT 1", level], "pass it to enlist_with"),
+        (accounts, level, &["LOCK account", PAY], "pass LOCK to enlist_with"),
+        (unguarded, "", &[PAY, "COMMIT"], "may be committed"),
+    ] {
+        let result = bank.verdict.atomic(async |transaction| {
+            let session = database.enlist_with(transaction, setup).await?;
+            for statement in work {
+                session.connection().await?.batch_execute(statement).await?;
+            }
+            Ok(())
+        });
+        let text = result.await.err().map(|error| verdict_client::with_causes(&error)).unwrap_or_default();
+        let text = if text.is_empty() || text.contains(error) { text } else { bank.refused().1 };
+        assert!(text.contains(error) && text.is_empty() == error.is_empty(), "{work:?}: {text}");
+    }
+    assert_eq!(bank.server.balances("bank").await, ["85", "100"]);
 }
 
 #[tokio::test]

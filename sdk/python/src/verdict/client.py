@@ -202,7 +202,7 @@ class Transaction(steps.BaseTransaction):
 
         `isolation` is the branch's level: "serializable", "repeatable read", "read committed" or "read uncommitted".
         COMMIT as a statement is refused. With psycopg 2 that takes a cursor, the guard, which SET TRANSACTION can't follow.
-        `guard_commit` turns the guard off, or on for another driver.
+        With `guard_commit=False`, COMMIT runs, and is noticed only afterwards. True adds the guard with any driver.
         """
         run(self._enlist_steps(resource, session, guard_commit, isolation))
 

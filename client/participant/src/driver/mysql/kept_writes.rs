@@ -1,7 +1,10 @@
 //! Notices a rollback that a table without transactions has ignored. The server reports that only with a warning.
 
 use super::MysqlConnection;
-use crate::xa::{CheckResult, Severity};
+use crate::{
+    driver::Row,
+    xa::{CheckResult, Severity},
+};
 
 pub(super) const REASON: &str = "the rollback did not undo its changes to a table without transactions, such as MyISAM or Aria. \
     Convert the tables that `verdict resource check` lists to InnoDB";
@@ -18,7 +21,10 @@ const MAX_LISTED: usize = 20;
 
 /// Whether the last statement has that warning.
 pub(super) async fn has_warning(connection: &mut impl MysqlConnection) -> bool {
-    let warnings = connection.rows("SHOW WARNINGS").await.unwrap_or_default();
+    is_among(&connection.rows("SHOW WARNINGS").await.unwrap_or_default())
+}
+
+pub(super) fn is_among(warnings: &[Row]) -> bool {
     warnings.iter().any(|row| row.parse(1) == Some(INCOMPLETE_ROLLBACK))
 }
 

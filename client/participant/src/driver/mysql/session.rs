@@ -35,7 +35,7 @@ use super::{
 };
 use crate::{
     MAX_DEAD_CONNECTIONS, NotAnswered, Settled, Voted,
-    driver::{Connection as _, DriverError as _},
+    driver::{Connection as _, DriverError as _, Row},
     xa::BranchName,
 };
 
@@ -188,9 +188,14 @@ impl<D: Driver> BranchState<D> {
     /// the application cancelled a statement, the driver is one answer behind and has read that of an earlier
     /// statement.
     async fn run_all(&mut self, statements: &str) -> Result<bool, D::Error> {
+        Ok(self.query_all(statements).await?.is_some())
+    }
+
+    /// As [`Self::run_all`], and returns the rows.
+    async fn query_all(&mut self, statements: &str) -> Result<Option<Vec<Row>>, D::Error> {
         const DONE: &str = "verdict: done";
         let rows = self.connection()?.rows(&format!("{statements}; SELECT '{DONE}'")).await?;
-        Ok(rows.last().and_then(|row| row.get(0)) == Some(DONE))
+        Ok((rows.last().and_then(|row| row.get(0)) == Some(DONE)).then_some(rows))
     }
 
     /// Closes the connection. The server then rolls back a branch that is not prepared.
@@ -264,20 +269,19 @@ impl<D: Driver> SessionBranch<D> {
         let was_warned = state.has_rollback_warning().await;
         // Fails in a branch that a deadlock has ended.
         drop(state.run(&format!("XA END {name}")).await);
-        let result = state.run_all(&format!("XA ROLLBACK {name}")).await;
-        let is_rolled_back = result.is_ok_and(|is_complete| is_complete);
-        if is_rolled_back {
-            self.inspect_rollback(state, was_warned).await;
-            state.stage = BranchStage::Detached;
-        } else {
+        let Ok(Some(warnings)) = state.query_all(&format!("XA ROLLBACK {name}; SHOW WARNINGS")).await else {
             state.close().await;
+            return false;
+        };
+        if was_warned || kept_writes::is_among(&warnings) {
+            self.record_kept_writes(state).await;
         }
-        is_rolled_back
+        state.stage = BranchStage::Detached;
+        true
     }
 
-    async fn inspect_rollback(&self, state: &mut BranchState<D>, was_warned: bool) {
-        let is_incomplete = was_warned || state.has_rollback_warning().await;
-        let Some(connection) = state.connection.as_mut().filter(|_| is_incomplete) else { return };
+    async fn record_kept_writes(&self, state: &mut BranchState<D>) {
+        let Some(connection) = &mut state.connection else { return };
         if !kept_writes::is_only_temporary(connection).await {
             tracing::error!(branch = %self.name, resource = %self.resource(), "{}", kept_writes::REASON);
             self.damage.get_or_init(|| kept_writes::REASON);
@@ -291,8 +295,8 @@ impl<D: Driver> SessionBranch<D> {
         state.stage = BranchStage::Unknown;
         match state.run(&statement).await {
             Ok(()) => {
-                if outcome == Outcome::Aborted {
-                    self.inspect_rollback(state, false).await;
+                if outcome == Outcome::Aborted && state.has_rollback_warning().await {
+                    self.record_kept_writes(state).await;
                 }
                 state.stage = BranchStage::Detached;
                 Ok(true)

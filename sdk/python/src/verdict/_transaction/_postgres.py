@@ -92,8 +92,9 @@ class PostgresBranch(DatabaseBranch):
         self._name = name_of(cluster, xid, self.message.number)
         is_named = self._calls.names_branches
         self._naming = [naming_statement(self._driver.application_name(), cluster, xid)] if is_named else []
-        sees_texts = self._driver.watch_texts(self._refuse_end, self._session._patches)
-        self.has_guard = not sees_texts if self.guard_commit is None else self.guard_commit
+        if self.guard_commit is not False:
+            sees_texts = self._driver.watch_texts(self._refuse_end, self._session._patches)
+            self.has_guard = self.guard_commit or not sees_texts
         had_no_transaction = self._driver.has_no_transaction()
         try:
             yield from self._start(inspects=self.inspects_transaction)

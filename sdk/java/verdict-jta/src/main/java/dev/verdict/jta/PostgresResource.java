@@ -50,9 +50,7 @@ final class PostgresResource extends DatabaseResource {
      */
     private static final List<String> ROLLED_BACK = List.of("0A000", "23", "40", "53200", "55000", "P0");
     private static final String MARK = "SELECT current_setting('verdict.branch', true)";
-    /** With this first mark, an empty one after a rollback shows that a RESET ALL was committed. */
-    private static final String OPEN_SESSION =
-            "SELECT current_setting('search_path'), set_config('verdict.branch', 'none', false)";
+    private static final String OPEN_SESSION = "SELECT current_setting('search_path')";
     /** RESET ALL empties the mark. This lock then shows that the transaction is the same. It takes no snapshot. */
     private static final String LOCK = "LOCK pg_catalog.pg_settings IN ROW SHARE MODE";
     private static final String FIND_LOCK = "SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid() "
@@ -96,8 +94,6 @@ final class PostgresResource extends DatabaseResource {
     private boolean keepsTurn;
     private boolean mayBePrepared;
     private volatile boolean mayHaveCommitted;
-    /** From the start of a text with a COMMIT, until the mark has shown what it did. */
-    private volatile boolean isCommitSuspected;
     private volatile Xid current;
     /** The agent counts from the start of the database's transaction, which is no earlier than that of the branch. */
     private volatile long secondsAtStart;
@@ -155,7 +151,6 @@ final class PostgresResource extends DatabaseResource {
         keepsTurn = false;
         mayBePrepared = false;
         mayHaveCommitted = false;
-        isCommitSuspected = false;
         current = xid;
         secondsAtStart = session.secondsLeft();
         isNamed.set(false);
@@ -259,16 +254,6 @@ final class PostgresResource extends DatabaseResource {
     }
 
     @Override
-    boolean wouldCommit(String sql) {
-        return PostgresText.hasCommit(sql);
-    }
-
-    @Override
-    void expectCommitByStatement() {
-        isCommitSuspected = true;
-    }
-
-    @Override
     boolean hasEndedByStatement(boolean hasFailed) {
         boolean hasEnded = pgJdbc.state().equals("IDLE");
         repliedAt = System.nanoTime() - (hasFailed ? FRESH_REPLY_NANOS : 0);
@@ -277,33 +262,14 @@ final class PostgresResource extends DatabaseResource {
             // The driver has sent nothing, as for an empty batch.
             return false;
         }
-        // A COMMIT that fails rolls back. The mark shows whether an earlier one in the same text did not.
-        if (hasEnded && !hasFailed) {
-            mayHaveCommitted = true;
-            return true;
-        }
-        if (!isCommitSuspected) {
-            return hasEnded;
-        }
-        // After COMMIT AND CHAIN, or a BEGIN in the same text, the server reports an open transaction.
-        try {
-            String mark = queryRow(MARK).get(0);
-            boolean isMarkLost = !isSameTransaction(mark, current);
-            if (isMarkLost && (!hasFailed || showsCommit(mark, current))) {
-                mayHaveCommitted = true;
-            }
-            isCommitSuspected = false;
-            return isMarkLost;
-        } catch (SQLException error) {
-            // The transaction has failed or the connection is lost. Only a rollback can clear the suspicion.
-            return hasEnded;
-        }
+        // A COMMIT that fails rolls back.
+        mayHaveCommitted |= hasEnded && !hasFailed;
+        return hasEnded;
     }
 
     @Override
     boolean mayHaveCommitted() {
-        // In this order: the suspicion is cleared after the other flag is set.
-        return isCommitSuspected || mayHaveCommitted;
+        return mayHaveCommitted;
     }
 
     private void readEvidence(Xid xid) throws XAException {
@@ -354,11 +320,6 @@ final class PostgresResource extends DatabaseResource {
         }
         isIntact = true;
         return row;
-    }
-
-    /** For a mark that was read after the end of the transaction. The guard lets no COMMIT pass. */
-    private boolean showsCommit(String mark, Xid xid) {
-        return afterCommit(xid).equals(mark) || "".equals(mark) && isCommitSuspected && !isGuarded;
     }
 
     private boolean isSameTransaction(String mark, Xid xid) throws SQLException {
@@ -534,10 +495,9 @@ final class PostgresResource extends DatabaseResource {
         }
         try {
             noticeUnseenEnd();
-            if (!isIntact && isMarked.get() && showsCommit(queryRow("ROLLBACK; " + MARK).get(0), xid)) {
+            if (!isIntact && isMarked.get() && afterCommit(xid).equals(queryRow("ROLLBACK; " + MARK).get(0))) {
                 mayHaveCommitted = true;
             }
-            isCommitSuspected = false;
             // It sends nothing if no transaction is open.
             session.connection.rollback();
         } catch (SQLException error) {

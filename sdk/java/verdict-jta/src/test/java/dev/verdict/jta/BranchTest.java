@@ -40,6 +40,7 @@ import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.postgresql.PGConnection;
+import org.postgresql.core.BaseConnection;
 import org.postgresql.xa.PGXADataSource;
 
 /** A branch behaves like the driver's own transaction. */
@@ -428,30 +429,24 @@ class BranchTest extends ServersBase {
     }
 
     @ParameterizedTest
-    @CsvSource({"COMMIT AND CHAIN, timeout", "COMMIT AND CHAIN, loss", "END; BEGIN; SELECT 1 / 0, timeout",
-        "COMMIT; SELECT 1 / 0, loss", "COMMIT AND CHAIN; SELECT pg_sleep(60), running", "COMMIT AND CHAIN, batch"})
-    void commitAsStatementIsReportedAfterTheConnectionIsGone(String text, String end) throws Exception {
-        manager.setTransactionTimeout(end.equals("timeout") || end.equals("running") ? 3 : 0);
-        begin();
-        add("bank", 5);
-        String backend = sql("bank", "SELECT pg_backend_pid()");
-        if (end.equals("batch")) {
-            Statement statement = connect("bank").createStatement();
-            statement.addBatch(text);
-            statement.executeBatch();
-        } else if (text.contains("SELECT")) {
-            assertThrows(SQLException.class, () -> sql("bank", text));
-        } else {
-            connect("bank").prepareStatement(text).execute();
-            assertThrows(SQLException.class, () -> add("bank", 50));
+    @ValueSource(strings = {"COMMIT", "COMMIT AND CHAIN", "SELECT 1; END; BEGIN", "ROLLBACK"})
+    void endAsStatementIsRefused(String text) throws Exception {
+        for (String way : List.of("plain", "prepared", "batch")) {
+            begin();
+            add("maria", 5);
+            add("bank", 5);
+            Statement batch = connect("bank").createStatement();
+            batch.addBatch(text);
+            SQLException error = assertThrows(SQLException.class, switch (way) {
+                case "plain" -> () -> sql("bank", text);
+                case "prepared" -> connect("bank").prepareStatement(text)::execute;
+                default -> batch::executeBatch;
+            });
+            assertEquals("2D000", error.getSQLState());
+            assertThrows(RollbackException.class, manager::commit);
         }
-        if (end.equals("loss") || end.equals("batch")) {
-            bank().sql("SELECT pg_terminate_backend(" + backend + ", 30000)");
-        } else {
-            manager.current().released.join();
-        }
-        assertThrows(HeuristicMixedException.class, manager::commit);
-        assertBalance(105, "bank");
+        assertBalance(100, "bank");
+        assertBalance(100, "maria");
     }
 
     @Test
@@ -467,19 +462,13 @@ class BranchTest extends ServersBase {
         assertBalance(105, "bank");
     }
 
-    @ParameterizedTest
-    @ValueSource(strings = {"COMMIT", "COMMIT AND CHAIN", "COMMIT; BEGIN; SELECT 1 / 0",
-        "RESET ALL; COMMIT; BEGIN; SELECT 1 / 0", "RESET ALL; COMMIT; SELECT 1 / 0"})
-    void commitAsStatementIsNeverReportedAsRollback(String text) throws Exception {
+    @Test
+    void commitOfTheDriverIsNeverReportedAsRollback() throws Exception {
         for (boolean commits : List.of(true, false)) {
             begin();
             add("maria", 5);
             add("bank", 5);
-            if (text.endsWith("0")) {
-                assertThrows(SQLException.class, () -> sql("bank", text));
-            } else {
-                sql("bank", text);
-            }
+            connect("bank").unwrap(BaseConnection.class).execSQLUpdate("COMMIT");
             Transaction transaction = manager.getTransaction();
             Exception error = commits ? assertThrows(HeuristicMixedException.class, manager::commit)
                     : assertThrows(IllegalStateException.class, manager::rollback);
@@ -491,27 +480,15 @@ class BranchTest extends ServersBase {
     }
 
     @Test
-    void commitAsStatementIsReportedAfterTheSessionIsLost() throws Exception {
-        begin();
-        add("maria", 5);
-        add("bank", 5);
-        assertThrows(SQLException.class, () -> sql("bank", "COMMIT; SELECT pg_terminate_backend(pg_backend_pid())"));
-        Exception error = assertThrows(HeuristicMixedException.class, manager::commit);
-        assertTrue(error.getMessage().contains("may be committed"), error.getMessage());
-        assertBalance(105, "bank");
-        assertBalance(100, "maria");
-    }
-
-    @Test
-    void guardStopsCommitAsStatement() throws Exception {
+    void guardStopsCommitOfTheDriver() throws Exception {
         DataSource guarded = VerdictDataSource.builder(manager, "bank", bank().xaDataSource()).guardCommit(true)
                 .maxSize(1).build();
         begin();
         Statement statement = guarded.getConnection().createStatement();
         statement.execute(addition(50));
-        assertThrows(SQLException.class, () -> statement.execute("COMMIT"));
-        assertThrows(SQLException.class, () -> statement.execute(addition(50) + "; COMMIT"));
-        assertThrows(RollbackException.class, manager::commit);
+        BaseConnection driver = statement.getConnection().unwrap(BaseConnection.class);
+        assertThrows(SQLException.class, () -> driver.execSQLUpdate("COMMIT"));
+        assertThrows(Exception.class, manager::commit);
         for (boolean isAlone : List.of(true, false)) {
             begin();
             guarded.getConnection().createStatement().execute(addition(1));

@@ -47,6 +47,7 @@ import org.junit.jupiter.params.provider.ValueSource;
 import org.mariadb.jdbc.MariaDbDataSource;
 import org.postgresql.PGConnection;
 import org.postgresql.copy.CopyOut;
+import org.postgresql.core.BaseConnection;
 import org.postgresql.xa.PGXADataSource;
 
 /** Named branches, the victims of deadlocks, and retries. */
@@ -400,7 +401,8 @@ class DeadlocksTest extends ServersBase {
             throw new SQLException("a conflict after a commit", "40001");
         }));
         assertEquals(1, countAttempts(HeuristicMixedException.class, () -> {
-            sql("bank", addition(1) + "; COMMIT");
+            add("bank", 1);
+            POOLS.get("bank").getConnection().unwrap(BaseConnection.class).execSQLUpdate("COMMIT");
             manager.commit();
         }));
     }

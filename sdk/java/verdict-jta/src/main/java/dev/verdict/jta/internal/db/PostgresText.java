@@ -5,28 +5,24 @@ import java.util.regex.Pattern;
 
 /** Finds statements in a text for PostgreSQL, outside of its strings, quoted names and comments. */
 public final class PostgresText {
-    private static final Pattern COMMIT = Pattern.compile("(?i)(COMMIT|END|PREPARE\\s+TRANSACTION)\\b");
     private static final Pattern ENDS = Pattern.compile(
-            "(?i)(COMMIT|ABORT|PREPARE\\s+TRANSACTION|ROLLBACK(?!(\\s+(WORK|TRANSACTION))?\\s+TO\\b))\\b");
-    private static final Pattern FUNCTION_BODY = Pattern.compile("(?i)\\bBEGIN\\s+ATOMIC\\b");
+            "(?i)(COMMIT|END|ABORT|PREPARE\\s+TRANSACTION|ROLLBACK(?!(\\s+(WORK|TRANSACTION))?\\s+TO\\b))\\b");
+    private static final Pattern BODY = Pattern.compile("(?i)BEGIN\\s+ATOMIC\\b(?!\\s+END\\b)");
     private static final Pattern DOLLAR_QUOTE = Pattern.compile("\\$([\\p{L}_][\\p{L}\\d_]*+)?\\$");
 
     private PostgresText() {
     }
 
-    /** Also true for the END of a function's body after BEGIN ATOMIC. */
-    public static boolean hasCommit(String sql) {
-        return hasStatement(sql, COMMIT);
-    }
-
-    /** Whether the text surely has a statement that commits or rolls back. */
+    /** Whether the text has a statement that commits or rolls back. */
     public static boolean endsTransaction(String sql) {
-        return hasStatement(sql, ENDS) || hasCommit(sql) && !FUNCTION_BODY.matcher(sql).find();
+        return hasStatement(sql, ENDS);
     }
 
     public static boolean hasStatement(String sql, Pattern start) {
         int lastSemicolon = sql.lastIndexOf(';');
         boolean isAtStart = true;
+        // The body of a function has semicolons of its own, and its last statement is END.
+        boolean isInBody = false;
         int at = 0;
         while (at < sql.length() && (isAtStart || at <= lastSemicolon)) {
             char next = sql.charAt(at);
@@ -37,10 +33,14 @@ public final class PostgresText {
             } else if (next == ';' || Character.isWhitespace(next)) {
                 isAtStart |= next == ';';
                 at++;
+            } else if (isAtStart && isInBody) {
+                isInBody = !sql.regionMatches(true, at, "END", 0, 3);
+                isAtStart = false;
             } else if (isAtStart && start.matcher(sql).region(at, sql.length()).lookingAt()) {
                 return true;
             } else {
                 isAtStart = false;
+                isInBody |= (next == 'b' || next == 'B') && BODY.matcher(sql).region(at, sql.length()).lookingAt();
                 at = skipToken(sql, at);
             }
         }

@@ -10,9 +10,9 @@ class PostgresTextTest {
     @ParameterizedTest
     @ValueSource(strings = {"commit", " End and chain", "SELECT 1;COMMIT", "/* a /* b */ ' */ COMMIT", "-- '\nCOMMIT",
         "SELECT '\\'; COMMIT", "SELECT E'\\'', 'it''s', \"'\"; COMMIT", "SELECT $1, a$b$, $x$ $$ ' $x$; COMMIT",
-        "PREPARE TRANSACTION 'a'; BEGIN"})
+        "PREPARE TRANSACTION 'a'; BEGIN", "abort", "ROLLBACK AND CHAIN",
+        "CREATE PROCEDURE p() BEGIN ATOMIC SELECT 1; END; END"})
     void findsCommit(String sql) {
-        assertTrue(PostgresText.hasCommit(sql));
         assertTrue(PostgresText.endsTransaction(sql));
     }
 
@@ -28,6 +28,6 @@ class PostgresTextTest {
         "SELECT 1 AS \"; COMMIT\"", "DO $$BEGIN NULL; END$$", "SELECT 1 -- ; COMMIT", "/* /* */ ; COMMIT */",
         "PREPARE one AS SELECT 1", "committed", "SELECT '; COMMIT", "SELECT $a$; COMMIT"})
     void findsNone(String sql) {
-        assertFalse(PostgresText.hasCommit(sql));
+        assertFalse(PostgresText.endsTransaction(sql));
     }
 }

@@ -38,7 +38,7 @@ class TextKindTest {
             random.ints(1 + random.nextInt(8), 0, parts.size()).forEach(at -> sql.append(parts.get(at)));
             if (TextKind.isData(sql.toString())) {
                 accepted++;
-                assertFalse(PostgresText.hasCommit(sql.toString()), sql::toString);
+                assertFalse(PostgresText.endsTransaction(sql.toString()), sql::toString);
             }
         }
         assertTrue(accepted > 10_000);
