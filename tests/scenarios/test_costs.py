@@ -26,15 +26,15 @@ FIGURES = (
     "step: statements",
 )
 BOUNDS = {
-    "python": (2, 7, 2, 4, 6),
+    "python": (2, 4, 2, 4, 6),
     # Two branches in PostgreSQL, on new connections of asyncpg.
-    "asyncio": (14, 16, 0, 4, 6),
-    "typescript": (2, 7, 2, 2, 6),
+    "asyncio": (14, 10, 0, 4, 6),
+    "typescript": (2, 4, 2, 2, 6),
     # With the reset of the session, which runs in the background.
-    "rust": (3, 10, 2, 5, 16),
+    "rust": (3, 9, 2, 5, 16),
     # Its driver has no pool, so a step includes a login.
-    "java": (2, 7, 2, 8, 10),
-    "go": (2, 7, 2, 3, 8),
+    "java": (2, 4, 2, 8, 10),
+    "go": (2, 4, 2, 3, 8),
 }
 COMMAND_COMPLETE = re.compile(rb"C\0\0\0.[A-Z][A-Z \d]+\0", re.S)
 

@@ -9,7 +9,7 @@ LEVELS = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"]
 AFTERWARDS = 900
 ENDINGS = {"commit": 110, "rollback": 30, "refusal": 35, "late refusal": 23, "kill": 1, "late kill": 1}
 # Their drivers of this check have the guard before the first step.
-GUARDED = ("psycopg2", "sqlx-postgres", "tokio-postgres")
+GUARDED = ("psycopg2", "sqlalchemy-core", "sqlalchemy-orm", "sqlx-postgres", "tokio-postgres")
 COUNT = "SELECT count(*) FROM item WHERE run = {run}"
 SHARED = "SELECT amount FROM shared WHERE run = {run}"
 DIGITS = "(" + " UNION ALL ".join(f"SELECT {digit} AS n" for digit in range(10)) + ")"

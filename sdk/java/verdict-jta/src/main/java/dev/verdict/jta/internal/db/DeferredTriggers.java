@@ -28,7 +28,8 @@ public final class DeferredTriggers {
                     || 'write to a table with deferred triggers or constraints. Run RESET ROLE or SET \
             CONSTRAINTS ALL IMMEDIATE '
                     || 'before the commit, or use PostgreSQL 18 and current_user';
-                count_writes text := 'SELECT sum(n) AS total, sum(n) FILTER (WHERE tgfoid >= 16384) AS own FROM pg_trigger,
+                count_writes text := 'SELECT sum(n) AS total, sum(n) FILTER (WHERE tgfoid >= 16384) AS own
+                    FROM pg_trigger,
                     LATERAL (SELECT (tgtype & 4) * pg_stat_get_xact_tuples_inserted(tgrelid)
                         + (tgtype & 8) * pg_stat_get_xact_tuples_deleted(tgrelid)
                         + (tgtype & 16) * pg_stat_get_xact_tuples_updated(tgrelid) AS n) AS writes
