@@ -193,7 +193,9 @@ class Check:
             with ThreadPoolExecutor() as threads:
                 first = threads.submit(self.retry, self.work("second", update), self.work("older", trigger))
                 wait_for("PREPARE waits", lambda: query(self.urls["older"], waits)[0])
-                other = threads.submit(self.retry, self.work("older", update), self.work("second", update), driver=rival)
+                other = threads.submit(
+                    self.retry, self.work("older", update), self.work("second", update), driver=rival
+                )
                 wait_for("the rival waits", lambda: query(self.urls["second"], waits)[0])
                 gate.rollback()
         replies = [first.result(), other.result()]

@@ -21,7 +21,9 @@ _ONLY_TEMPORARY = """SELECT 1 FROM information_schema.SESSION_STATUS
 def has_rollback_warning(driver: Driver) -> Steps[bool]:
     """Whether the last statement has that warning."""
     try:
-        return any(int(code) == _INCOMPLETE_ROLLBACK for _, code, _ in (yield from driver.execute("SHOW WARNINGS")).rows)
+        return any(
+            int(code) == _INCOMPLETE_ROLLBACK for _, code, _ in (yield from driver.execute("SHOW WARNINGS")).rows
+        )
     except Exception:
         return False
 

@@ -32,7 +32,9 @@ def record_settlements(branches: list[DatabaseBranch], status: Any) -> None:
 def check_rollbacks(xid: uuid.UUID, branches: list[DatabaseBranch]) -> None:
     """Raises if a rollback has left changes. That needs no reply of the cluster."""
     if damage := "; ".join(f"in {each.message.resource} {each.damage}" for each in branches if each.damage):
-        raise HeuristicOutcome(f"transaction {xid} rolled back, but {damage}. Check the data, and do not run the work again")
+        raise HeuristicOutcome(
+            f"transaction {xid} rolled back, but {damage}. Check the data, and do not run the work again"
+        )
 
 
 def check_ends(calls: Calls, xid: uuid.UUID, outcome: str, branches: list[DatabaseBranch]) -> Steps[None]:
