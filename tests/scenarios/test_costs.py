@@ -15,7 +15,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "sdk/python/tests"))
 from fixtures import Driver, Servers
-from servers import start_pgbouncer
+from servers import execute, start_pgbouncer
 from test_scenarios import DRIVERS, ONLY_POSTGRES
 
 FIGURES = (
@@ -26,15 +26,15 @@ FIGURES = (
     "step: statements",
 )
 BOUNDS = {
-    "python": (2, 7, 2, 4, 6),
+    "python": (2, 4, 2, 4, 6),
     # Two branches in PostgreSQL, on new connections of asyncpg.
-    "asyncio": (14, 16, 0, 4, 6),
-    "typescript": (2, 7, 2, 2, 6),
+    "asyncio": (14, 10, 0, 4, 6),
+    "typescript": (2, 4, 2, 2, 6),
     # With the reset of the session, which runs in the background.
-    "rust": (3, 10, 2, 5, 16),
+    "rust": (3, 9, 2, 5, 16),
     # Its driver has no pool, so a step includes a login.
-    "java": (2, 7, 2, 8, 10),
-    "go": (2, 7, 2, 3, 8),
+    "java": (2, 4, 2, 8, 10),
+    "go": (2, 4, 2, 3, 8),
 }
 COMMAND_COMPLETE = re.compile(rb"C\0\0\0.[A-Z][A-Z \d]+\0", re.S)
 
@@ -113,14 +113,16 @@ def check_order_of_triggers(books, driver, name):
     def delay_first(request):
         if found := re.search(rb"WHERE id = (\d)", request):
             connection.account = int(found[1])
-        if b"SET CONSTRAINTS" in request:
+        if b"PREPARE TRANSACTION" in request:
             time.sleep(0.3 * (connection.account == 0))
             order.append(connection.account)
         return True
 
     books["bank"].proxy.inspect = delay_first
+    execute(books["bank"].url, "CREATE TABLE receipt (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
     begin_transfer(books, driver, name, second="bank")
     assert driver.ask(do="commit")["outcome"] == "COMMITTED"
+    execute(books["bank"].url, "DROP TABLE receipt")
     assert order == [0, 1], (name, order)
 
 
@@ -144,6 +146,8 @@ def main(names):
     wrong = []
     with contextlib.ExitStack() as stack:
         servers = Servers(stack, names, accounts=2)
+        # Branches in PostgreSQL take turns only if their database has deferred triggers.
+        execute(servers.books["bank"].url, "DROP TABLE receipt, contended")
         pooled = start_pgbouncer(stack, servers.books["bank"].proxied_url)
         for name in names:
             with contextlib.ExitStack() as own:

@@ -111,7 +111,8 @@ impl Transaction {
                 let patience = if transaction.may_be_victim(&*error) { Duration::MAX } else { ROLLBACK_PATIENCE };
                 // The guard sends the rollback again.
                 let Ok(reply) = timeout(patience, transaction.rollback(own.text.clone())).await else {
-                    return Err(AtomicError::Work(error));
+                    let heuristic = |source| AtomicError::Commit { xid: transaction.id(), source };
+                    return Err(transaction.find_damage().map_or(AtomicError::Work(error), heuristic));
                 };
                 Err(transaction.explain(error, own, reply))
             }
@@ -173,8 +174,15 @@ impl Transaction {
             {
                 self.aborted(cancel, Some(error))
             }
-            (_, None) => AtomicError::Work(error),
+            (_, None) => match self.remedy(&*error) {
+                Some(remedy) => self.aborted(Reason { text: format!("{}. {remedy}", own.text), ..own }, Some(error)),
+                None => AtomicError::Work(error),
+            },
         }
+    }
+
+    fn remedy(&self, error: &(dyn Error + 'static)) -> Option<&'static str> {
+        causes(error).find_map(|cause| self.driven.values().find_map(|it| it.branch.remedy(cause)))
     }
 
     fn may_be_committed(&self) -> bool {

@@ -8,6 +8,7 @@ use crate::{
 const FEATURE_NOT_SUPPORTED: &str = "0A000";
 pub(crate) const INVALID_PARAMETER_VALUE: &str = "22023";
 pub(crate) const QUERY_CANCELED: &str = "57014";
+pub(crate) const ACTIVE_TRANSACTION: &str = "25001";
 pub(crate) const NO_ACTIVE_TRANSACTION: &str = "25P01";
 pub(crate) const IN_FAILED_SQL_TRANSACTION: &str = "25P02";
 pub(crate) const INSUFFICIENT_PRIVILEGE: &str = "42501";
@@ -32,7 +33,8 @@ pub(crate) fn is_lost(error: &impl DriverError) -> bool {
 /// Whether PREPARE TRANSACTION has rolled back with this error. A further statement could wait for a pooler's connection,
 /// and keep the other branches prepared meanwhile.
 pub(crate) fn has_rolled_back(error: &impl DriverError) -> bool {
-    ["0A000", "40001", "53200", "55000"].iter().any(|state| has_state(error, state))
+    let states = ["0A000", "23", "40", "53200", "55000", "P0"];
+    error.server_error().is_some_and(|error| states.iter().any(|it| error.state.starts_with(it)))
 }
 
 /// 25P03 is `idle_in_transaction_session_timeout`.

@@ -59,12 +59,22 @@ class NamedResource implements XAResource {
     void checkWork() throws XAException {
     }
 
+    /** Whether the rollback has left changes in a table without transactions. */
+    boolean hasKeptWrites() {
+        return false;
+    }
+
     boolean hasDeferredTriggers() {
         return false;
     }
 
     /** No later branch has deferred triggers, so those of this one may run while the others prepare. */
     void allowLateChecks() {
+    }
+
+    /** Whether its PREPARE may run deferred triggers, for which later branches have to wait. */
+    boolean keepsTurn() {
+        return false;
     }
 
     /** Throws unless the cluster could settle a branch that this connection prepares. */
