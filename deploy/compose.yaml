@@ -16,6 +16,8 @@ x-node: &node
 x-configuration: &configuration
   VERDICT_CLUSTER: compose
   VERDICT_INSECURE: "true"
+  # So `down --volumes` and `up` give a new cluster.
+  VERDICT_FORM_WHEN_EMPTY: "true"
   VERDICT_DATA: /var/lib/verdict/data
   VERDICT_LISTEN: 0.0.0.0:7401
   VERDICT_HTTP: 0.0.0.0:7480

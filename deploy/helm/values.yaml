@@ -9,6 +9,9 @@ founders: 3
 # The numbers of the nodes that run, such as { first: 1, last: 5 }: see docs/install.md. Set it only after the cluster has
 # formed, and keep it from then on. Default: the founders.
 members: {}
+# Until this time, such as "2027-01-31T14:00:00Z", empty pods form a new cluster. Default: an hour after `helm install`, or the first
+# upgrade. Set it if you render the chart with `helm template`, as Argo CD does, because each rendering counts as an installation.
+formUntil: ""
 
 # Secret with ca.pem, and node-N.pem and node-N.key for each node.
 tlsSecret: ""

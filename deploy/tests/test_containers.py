@@ -8,6 +8,7 @@ import shutil
 import ssl
 import subprocess
 import tempfile
+import time
 import unittest
 from pathlib import Path
 
@@ -118,6 +119,16 @@ class Chart(unittest.TestCase):
         ]:
             self.assertIn(error, run_helm("template", "shop", fails=True, **{"insecure": True, **values}))
 
+    def test_only_an_installation_lets_empty_pods_form_a_cluster(self):
+        def seconds_left(*flags, **values):
+            documents = yaml.safe_load_all(run_helm("template", "shop", *flags, insecure=True, **values))
+            (data,) = [each["data"] for each in documents if each["kind"] == "ConfigMap"]
+            return int(data["formUntil"]) - time.time()
+
+        self.assertAlmostEqual(seconds_left(), 3600, delta=60)
+        self.assertLess(seconds_left("--is-upgrade"), 0)
+        self.assertLess(seconds_left(members={"last": 3}), 0)
+
     def test_pods_find_each_other_before_they_are_ready_and_leave_one_at_a_time(self):
         release = Release({}, insecure=True)
         self.assertEqual(release.set["podManagementPolicy"], "Parallel")
@@ -175,6 +186,16 @@ class Nodes(unittest.TestCase):
             update.start(ordinal, pod)
             update.wait_until_ready(pods)
         self.assertIn("wallet", pods[3].run("settings", "show", *admin))
+
+    def test_a_pod_that_has_lost_its_volume_forms_no_second_cluster(self):
+        pod = self.start_alone(Release({}, insecure=True, founders=1))
+        pod.stop()
+        later = Release({}, insecure=True, founders=1, formUntil="2020-01-01T00:00:00Z")
+        self.start_alone(later, pod).stop()
+        shutil.rmtree(pod.path("/var/lib/verdict/data"))
+        later.start(1, pod)
+        wait_for("the node waits", lambda: "forms no cluster by itself" in pod.path("log").read_text())
+        self.assertEqual(later.probe("readiness", pod), 503)
 
     def test_the_chart_grows_from_one_node_and_drops_it(self):
         release = Release({}, insecure=True, founders=1)

@@ -73,7 +73,8 @@ impl Event {
     #[cfg(any(feature = "postgres", feature = "mysql", feature = "sqlite"))]
     pub(crate) fn read_headers(text: &str) -> BTreeMap<String, String> {
         let headers: BTreeMap<String, serde_json::Value> = serde_json::from_str(text).unwrap_or_else(|_| {
-            tracing::warn!(text, "published an event without its headers, which are no JSON object");
+            // They may contain a credential, so they are not logged.
+            tracing::warn!("published an event without its headers, which are no JSON object");
             BTreeMap::new()
         });
         let text = |value| match value {

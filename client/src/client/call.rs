@@ -86,7 +86,10 @@ fn authorization(token: &str) -> Result<MetadataValue<Ascii>, OptionsError> {
 impl Caller {
     pub(super) fn new(options: &Options) -> Result<Self, OptionsError> {
         let mut random = options.random()?;
-        let routes = Routes::new(options, random.next_u64())?;
+        let mut routes = Routes::new(options, random.next_u64())?;
+        if options.token.is_some() {
+            routes.protect_token()?;
+        }
         let Options { attempt_timeout, backoff, .. } = *options;
         let authorization = options.token.as_deref().map(authorization).transpose()?;
         let state = Arc::new(Mutex::new(CallerState {
@@ -110,6 +113,7 @@ impl Caller {
     /// The same caller with another token.
     pub(super) fn with_token(&self, token: &str) -> Result<Self, OptionsError> {
         let authorization = Some(authorization(token)?);
+        self.state().routes.protect_token()?;
         let state = Arc::clone(&self.state);
         Ok(Self {
             attempt_timeout: self.attempt_timeout,

@@ -54,6 +54,8 @@ pub struct Options {
     pub connector: Connector,
     /// A token that is sent with each call, for a caller without a certificate. Default: none.
     pub token: Option<String>,
+    /// Allows a token to go to other machines without TLS. Default: `false`.
+    pub insecure: bool,
     /// The wall clock. Default: [`SystemClock`].
     pub clock: Arc<dyn Clock>,
     /// The seed of the random numbers in xids and pauses, for reproducible tests. Default: `None`, a seed from the
@@ -72,6 +74,7 @@ impl Options {
             backoff: Backoff { initial: Duration::from_millis(10), max: Duration::from_secs(1) },
             connector: Connector::default(),
             token: None,
+            insecure: false,
             clock: Arc::new(SystemClock),
             seed: None,
         }
@@ -119,6 +122,8 @@ pub enum OptionsError {
     Address { address: String },
     #[error("the token has characters that a token never has")]
     Token,
+    #[error("the token would go to {address} unencrypted: give the client TLS, or set `insecure` in its options")]
+    PlainToken { address: String },
     #[error("could not get a random seed from the operating system")]
     Random(#[source] rand::rngs::SysError),
 }

@@ -4,7 +4,7 @@
 //! is known. A node that leaves an attempt unanswered is suspected until it answers a probe or a call: it is tried last,
 //! and is not preferred even if another node names it as the leader.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
@@ -43,6 +43,10 @@ pub(super) struct Routes {
     preferred: usize,
     connect_timeout: Duration,
     connector: Connector,
+    /// Whether a token is safe, or allowed, on the way to any machine.
+    may_send_token_anywhere: bool,
+    /// Calls have a token that must not leave this machine, so no other address is learnt.
+    stays_on_this_machine: bool,
 }
 
 impl Routes {
@@ -50,8 +54,16 @@ impl Routes {
     pub(super) fn new(options: &Options, start: u64) -> Result<Self, OptionsError> {
         let connect_timeout = options.connect_timeout;
         let connector = options.connector.clone();
-        let mut routes =
-            Self { nodes: Vec::new(), configured: 0, members: String::new(), preferred: 0, connect_timeout, connector };
+        let mut routes = Self {
+            nodes: Vec::new(),
+            configured: 0,
+            members: String::new(),
+            preferred: 0,
+            connect_timeout,
+            may_send_token_anywhere: options.insecure || connector.is_private(),
+            stays_on_this_machine: false,
+            connector,
+        };
         for address in &options.nodes {
             let node = routes.node(address).ok_or_else(|| OptionsError::Address { address: address.clone() })?;
             routes.nodes.push(node);
@@ -63,8 +75,26 @@ impl Routes {
         Ok(routes)
     }
 
+    /// Call it before a token is sent.
+    pub(super) fn protect_token(&mut self) -> Result<(), OptionsError> {
+        if self.may_send_token_anywhere {
+            return Ok(());
+        }
+        if let Some(remote) = self.nodes[..self.configured].iter().find(|node| !is_on_this_machine(&node.address)) {
+            return Err(OptionsError::PlainToken { address: remote.address.clone() });
+        }
+        self.stays_on_this_machine = true;
+        let preferred = self.nodes[self.preferred].address.clone();
+        self.nodes.retain(|node| is_on_this_machine(&node.address));
+        self.preferred = self.index(&preferred).unwrap_or(0);
+        Ok(())
+    }
+
     fn node(&self, address: &str) -> Option<Node> {
         let address = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/').to_owned();
+        if self.stays_on_this_machine && !is_on_this_machine(&address) {
+            return None;
+        }
         let channel = self.connector.connect(&endpoint(&address, self.connect_timeout)?, Server::AnyNode);
         Some(Node {
             address,
@@ -247,6 +277,11 @@ impl Routes {
     }
 }
 
+fn is_on_this_machine(address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
 impl Node {
     fn is_suspected(&self) -> bool {
         self.suspected_at.is_some()
@@ -315,5 +350,29 @@ mod tests {
         routes.record_probe(leader, Health::Serving, start);
         routes.record_answer(follower, Some(leader), start);
         assert_eq!(routes.pick().0, leader);
+    }
+
+    #[test]
+    fn a_token_without_tls_goes_to_no_other_machine_unless_that_is_allowed() {
+        use crate::Verdict;
+
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("it needs no resources");
+        let _context = runtime.enter();
+        let remote = || Options::new(["127.0.0.1:1", "node.invalid:1"]);
+        let token = || Some("vdt_anna_1".to_owned());
+        let is_refused =
+            |result| matches!(result, Err(OptionsError::PlainToken { address }) if address == "node.invalid:1");
+        assert!(is_refused(Verdict::new(Options { token: token(), ..remote() })));
+        assert!(is_refused(Verdict::new(remote()).and_then(|verdict| verdict.with_token("vdt_anna_1"))));
+        assert!(Verdict::new(Options { token: token(), insecure: true, ..remote() }).is_ok());
+
+        let mut routes = Routes::new(&Options::new(["localhost:1", "[::1]:1"]), 0).expect("they are valid");
+        routes.set_members("early.invalid:1,127.0.0.2:1");
+        routes.prefer("early.invalid:1");
+        routes.protect_token().expect("all are on this machine");
+        routes.set_members("late.invalid:1,127.0.0.2:1");
+        routes.prefer("leader.invalid:1");
+        let addresses: Vec<_> = routes.nodes.iter().map(|node| node.address.as_str()).collect();
+        assert_eq!(addresses, ["localhost:1", "[::1]:1", "127.0.0.2:1"]);
     }
 }

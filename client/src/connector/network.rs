@@ -50,6 +50,11 @@ pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 impl Connector {
+    /// Whether nobody on the network can read its traffic.
+    pub(crate) fn is_private(&self) -> bool {
+        !matches!(self.security, Security::Plain)
+    }
+
     /// Opens a connection to a participant that serves HTTP without gRPC. With `https` its certificate must be that of the
     /// resource.
     ///

@@ -9,6 +9,10 @@ use super::Server;
 pub struct Connector {}
 
 impl Connector {
+    pub(crate) fn is_private(&self) -> bool {
+        true
+    }
+
     /// Returns a channel that connects when it is first used.
     #[must_use]
     pub fn connect(&self, endpoint: &Endpoint, _: Server<'_>) -> Channel {

@@ -89,7 +89,16 @@ securityContext:
 {{- $found }}
 {{- end }}
 
-{{- /* Empty while the founders run without `join`. */}}
+{{- /* Until when empty pods form a new cluster, in seconds since 1970. */}}
+{{- define "verdict.formUntil" -}}
+{{- if .Values.members }}0
+{{- else if .Values.formUntil }}{{ mustToDate "2006-01-02T15:04:05Z07:00" .Values.formUntil | unixEpoch }}
+{{- else if .Release.IsInstall }}{{ now | dateModify "1h" | unixEpoch }}
+{{- else }}0
+{{- end }}
+{{- end }}
+
+{{- /* Empty while the founders are the members. */}}
 {{- define "verdict.members" -}}
 {{- if .Values.members }}{{ include "verdict.nodes" . }}{{ end }}
 {{- end }}

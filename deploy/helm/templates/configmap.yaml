@@ -5,6 +5,7 @@ metadata:
   labels: {{ include "verdict.labels" . }}
 data:
   founders: {{ quote .Values.founders }}
+  formUntil: {{ include "verdict.formUntil" . | quote }}
   guardedSince: {{ include "verdict.guardedSince" . | quote }}
   {{- with (.Values.restore).path }}
   restore: {{ quote . }}

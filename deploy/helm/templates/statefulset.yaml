@@ -44,8 +44,18 @@ spec:
               labelSelector:
                 matchLabels: {{ include "verdict.labels" $ }}
       {{- end }}
-      {{- if $restore.path }}
       initContainers:
+      {{- if not $restore.path }}
+        - name: bootstrap
+          {{- include "verdict.container" . | nindent 10 }}
+          command: [sh, -c, {{ .Files.Get "files/bootstrap.sh" | quote }}, bootstrap]
+          args: [--config, /etc/verdict/config/node-$(NODE).toml]
+          env:
+            {{- include "verdict.env" . | nindent 12 }}
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            {{- include "verdict.mounts" . | nindent 12 }}
+      {{- else }}
         - name: restore
           {{- include "verdict.container" . | nindent 10 }}
           command: [sh, -c, {{ .Files.Get "files/restore.sh" | quote }}, restore]

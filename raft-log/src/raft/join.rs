@@ -130,9 +130,9 @@ pub(crate) async fn join_cluster(parts: &StartParts, reporter: &mut JoinReporter
             options.election_max
         } else if options.join_existing {
             reporter.report(format!(
-                "this node has no data, and forms no cluster because `join` is set: it must reach a member, and be added \
-                 with `verdict cluster add`. Only if the cluster is new, run `verdict bootstrap` for each node, and restart \
-                 them. {}",
+                "this node has no data, and forms no cluster by itself. If the cluster is new, run `verdict bootstrap` \
+                 for each node, and restart them. If all have lost their data, use `verdict restore`. A new member must reach \
+                 the others, and be added with `verdict cluster add`. {}",
                 silent(&replies)
             ));
             options.election_max

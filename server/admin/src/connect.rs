@@ -63,9 +63,10 @@ impl Target {
         self.client(&self.nodes, |options| options)
     }
 
-    /// A client whose xids have the time of this clock.
+    /// A node's client, whose xids have the time of this clock. A node without TLS has other machines in its configuration
+    /// only with `insecure`, so its visitors' tokens may go there.
     pub fn connect_with_clock(&self, clock: Arc<dyn Clock>) -> Result<Verdict, ClientError> {
-        self.client(&self.nodes, |options| Options { clock, ..options })
+        self.client(&self.nodes, |options| Options { clock, insecure: true, ..options })
     }
 
     /// A client for calls during which the leader waits for others: each of two attempts may take the whole timeout.

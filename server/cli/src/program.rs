@@ -3,7 +3,7 @@
 //! ```text
 //!   serve         runs a node                      config ─▶ verdict_engine::Node ─▶ gRPC, health, reflection, history
 //!   init, certs   make configuration files and certificates
-//!   bootstrap     lets a node with `join` form a new cluster once
+//!   bootstrap     lets a node form a new cluster once
 //!   tx, cluster   query and change a cluster       verdict_client
 //!   console       the same in a browser            verdict_client
 //!   node, doctor  look for problems                verdict_client

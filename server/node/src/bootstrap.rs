@@ -18,7 +18,7 @@ use crate::{config::Config, serve::ServeError};
 
 const FILE: &str = "bootstrap";
 
-/// Allow a node with `join` to form a new cluster at its next start.
+/// Allow a node to form a new cluster at its next start.
 ///
 /// Run it once on each node of a new cluster, as the node's user. Never run it for a node that has lost its data.
 #[derive(Debug, Args)]

@@ -80,7 +80,7 @@ impl Database {
 
 pub(crate) fn load(path: &Path) -> Result<RelayConfig, ConfigError> {
     let File { insecure, database, broker, wait_for_end } =
-        toml::from_str(&read(path)?).map_err(|error| invalid(path, error.to_string().trim_end()))?;
+        verdict_support::toml_file::parse(&read(path)?).map_err(|error| invalid(path, error))?;
     let secret = |file| Secret::File(folder(path).join(file));
     let database = match database {
         DatabaseTable::Postgres { dsn_file } => postgres::Connector::new(secret(dsn_file)).map(Database::Postgres),

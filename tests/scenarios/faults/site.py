@@ -101,7 +101,7 @@ class Site:
         """By xid. Each gets the statements of all applications before the database does, and may delay them."""
         self.nodes = [Node(stack, folder, number) for number in (1, 2, 3)]
         self.addresses = [node.address for node in self.nodes]
-        common = ['cluster = "failures"', "insecure = true", "open_metrics = true"]
+        common = ['cluster = "failures"', "insecure = true", "form_when_empty = true", "open_metrics = true"]
         common += [f'nodes.{node.number} = "{node.address}"' for node in self.nodes]
         services = [*sdks, "other"]
         common += [f'resources.{name}-{kind} = "stream"' for name in services for kind in ("json", "bytes")]

@@ -93,6 +93,7 @@ impl Inbox {
         order: Order,
         mut handler: impl AsyncFnMut(&mut D, &Message) -> Result<(), NotApplied<D::Error>>,
     ) -> Result<Applied, D::Error> {
+        database.require_transaction().await?;
         let database = &mut database;
         let key = message.event.key.as_str();
         if let (Order::Version, Some(version)) = (order, message.event.version) {
@@ -200,6 +201,7 @@ impl Inbox {
         mut database: D,
         mut handler: impl AsyncFnMut(&mut D, &Message) -> Result<(), NotApplied<D::Error>>,
     ) -> Result<u64, D::Error> {
+        database.require_transaction().await?;
         let keys = "SELECT DISTINCT event_key FROM verdict_inbox_parked WHERE consumer = ? AND released = 1 \
                     ORDER BY event_key LIMIT 100";
         let mut applied = 0;

@@ -66,6 +66,11 @@ pub trait Database {
 
     fn query(&mut self, sql: &str, values: Vec<Value>) -> impl Future<Output = Result<Vec<Vec<Value>>, Self::Error>>;
 
+    /// Without a transaction, a message would count as applied although its handler fails, and an event would be published
+    /// although its change is rolled back. So this fails then.
+    #[doc(hidden)]
+    fn require_transaction(&mut self) -> impl Future<Output = Result<(), Self::Error>>;
+
     /// Whether the role may read and update `verdict_inbox` and `verdict_inbox_parked`. The transaction can go on.
     #[doc(hidden)]
     fn may_mark(&mut self) -> impl Future<Output = Result<bool, Self::Error>> {

@@ -73,6 +73,7 @@ impl Inbox {
     /// # Errors
     /// The database's errors. Roll the transaction back.
     pub async fn once<D: Database>(&self, mut database: D, message: &Message) -> Result<bool, D::Error> {
+        database.require_transaction().await?;
         Ok(self.counters.record(self.remember(&mut database, message, true).await?))
     }
 
@@ -82,6 +83,7 @@ impl Inbox {
     /// # Errors
     /// The database's errors. Roll the transaction back.
     pub async fn newer<D: Database>(&self, mut database: D, key: &str, version: i64) -> Result<bool, D::Error> {
+        database.require_transaction().await?;
         let insert = "INSERT INTO verdict_inbox_key (consumer, event_key, version) VALUES (?, ?, ?)";
         if database.insert(insert, vec![self.consumer(), key.into(), version.into()]).await? {
             return Ok(self.counters.record(true));
@@ -132,6 +134,7 @@ impl Inbox {
     /// # Errors
     /// The database's errors. Roll the transaction back.
     pub async fn advance<D: Database>(&self, mut database: D, log: &str, from: i64, to: i64) -> Result<bool, D::Error> {
+        database.require_transaction().await?;
         let insert = "INSERT INTO verdict_inbox_log (consumer, log, position) VALUES (?, ?, ?)";
         if from == 0 && database.insert(insert, vec![self.consumer(), log.into(), to.into()]).await? {
             return Ok(true);

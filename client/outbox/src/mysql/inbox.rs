@@ -36,6 +36,13 @@ impl<C: Queryable> Database for &mut C {
         Ok(rows.into_iter().map(|row| row.unwrap().into_iter().map(read_value).collect()).collect())
     }
 
+    async fn require_transaction(&mut self) -> Result<(), Error> {
+        if Database::execute(self, shared::PROBE_TRANSACTION, Vec::new()).await.is_err() {
+            Database::execute(self, shared::REFUSE_AUTOCOMMIT, Vec::new()).await?;
+        }
+        Ok(())
+    }
+
     async fn may_mark(&mut self) -> Result<bool, Error> {
         match self.query_drop(shared::TRY_MARK).await {
             Err(Error::Server(error)) if ACCESS_DENIED.contains(&error.code) => Ok(false),

@@ -29,7 +29,7 @@ pub use self::store::MysqlStore;
 use crate::{
     Error, Event, OpenError,
     relay::Connect,
-    statements::mysql::{ACCESS_DENIED, COUNT_LANES, CURRENT_LANES, INSERT_EVENT, NO_SUCH_TABLE},
+    statements::mysql::{ACCESS_DENIED, COUNT_LANES, CURRENT_LANES, INSERT_EVENT, NO_SUCH_TABLE, PROBE_TRANSACTION},
 };
 
 /// The tables. [`Outbox::init`] creates them.
@@ -84,7 +84,11 @@ impl Outbox {
     /// # Errors
     /// The server's errors.
     pub async fn add(&self, transaction: &mut impl Queryable, event: &Event) -> Result<(), mysql_async::Error> {
-        let lanes: Option<u16> = match transaction.query_first(CURRENT_LANES).await {
+        let read = transaction.query_first(format!("{CURRENT_LANES}; {PROBE_TRANSACTION}")).await;
+        if read.is_err() {
+            crate::inbox::Database::require_transaction(&mut &mut *transaction).await?;
+        }
+        let lanes: Option<u16> = match read {
             Err(mysql_async::Error::Server(error)) if ACCESS_DENIED.contains(&error.code) => None,
             lanes => lanes?,
         };

@@ -33,6 +33,13 @@ impl<C: GenericClient> Database for &C {
         rows.iter().map(read_row).collect()
     }
 
+    async fn require_transaction(&mut self) -> Result<(), Error> {
+        if Database::execute(self, shared::PROBE_TRANSACTION, Vec::new()).await.is_err() {
+            Database::execute(self, shared::REFUSE_AUTOCOMMIT, Vec::new()).await?;
+        }
+        Ok(())
+    }
+
     async fn may_mark(&mut self) -> Result<bool, Error> {
         GenericClient::query_one(*self, shared::MAY_MARK, &[]).await?.try_get(0)
     }

@@ -89,7 +89,12 @@ impl Outbox {
     /// # Errors
     /// PostgreSQL's errors. The transaction can't commit after one.
     pub async fn add(&self, transaction: &impl GenericClient, event: &Event) -> Result<(), tokio_postgres::Error> {
-        let may_read = transaction.query_typed(sql::MAY_READ_LANES, &[]).await?.first().is_some_and(|row| row.get(0));
+        // Both are sent before the first reply.
+        let mut probed = transaction;
+        let read = transaction.query_typed(sql::MAY_READ_LANES, &[]);
+        let ((), rows) =
+            futures_util::future::try_join(crate::inbox::Database::require_transaction(&mut probed), read).await?;
+        let may_read = rows.first().is_some_and(|row| row.get(0));
         let (insert, hash) = sql::insert_event(event, may_read, self.lanes);
         let headers = event.headers_as_json();
         let payload = event.payload.as_ref();

@@ -108,6 +108,10 @@ impl Database for Blocking<'_> {
         Ok(self.0.prepare_cached(sql)?.execute(parameters(values))? as u64)
     }
 
+    async fn require_transaction(&mut self) -> Result<()> {
+        super::require_transaction(self.0)
+    }
+
     async fn insert(&mut self, sql: &str, values: Vec<Value>) -> Result<bool> {
         Ok(self.execute(&format!("{sql} ON CONFLICT DO NOTHING"), values).await? == 1)
     }

@@ -87,6 +87,7 @@ impl Outbox {
     /// # Errors
     /// SQLite's errors.
     pub fn add(&self, transaction: &Connection, event: &Event) -> rusqlite::Result<()> {
+        require_transaction(transaction)?;
         let insert = "INSERT INTO verdict_outbox (lane, id, topic, key, version, payload, headers, xid, at) \
                       VALUES (?1 % (SELECT COUNT(*) FROM verdict_relay), ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)";
         let values = params![
@@ -127,6 +128,14 @@ fn is_connection_string(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let has_keyword = name.split(' ').any(|word| word.starts_with("host=") || word.starts_with("dbname="));
     (has_keyword || text.contains("://")) && !text.starts_with("file:") && !path.exists()
+}
+
+fn require_transaction(database: &Connection) -> rusqlite::Result<()> {
+    if !database.is_autocommit() {
+        return Ok(());
+    }
+    let text = "an outbox or inbox needs an open transaction: begin one on this connection";
+    Err(rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_MISUSE), Some(text.to_owned())))
 }
 
 fn count_lanes(database: &Connection) -> Result<u16, OpenError> {

@@ -69,3 +69,9 @@ pub fn visibility_test([table, role, permitted, restricted]: [&str; 4]) -> (Stri
     );
     (format!("SELECT (({permitted}) AND ({restricted})) IS TRUE"), advice)
 }
+
+/// Fails outside of a transaction, and changes nothing in one.
+pub const PROBE_TRANSACTION: &str = "SAVEPOINT verdict_probe; RELEASE SAVEPOINT verdict_probe";
+/// The drivers have no error for a text of ours, so the server raises it.
+pub const REFUSE_AUTOCOMMIT: &str = "DO $$ BEGIN RAISE no_active_sql_transaction \
+    USING MESSAGE = 'an outbox or inbox needs an open transaction: begin one on this connection'; END $$";

@@ -98,7 +98,9 @@ mod rabbitmq {
                 delivery.nack(BasicNackOptions { requeue: true, ..BasicNackOptions::default() }).await.unwrap();
                 continue;
             }
+            database.execute_batch("BEGIN").unwrap();
             applied += u64::from(inbox.once(&database, &message).unwrap());
+            database.execute_batch("COMMIT").unwrap();
             delivery.ack(Default::default()).await.unwrap();
         }
         applied

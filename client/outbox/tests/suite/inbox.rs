@@ -395,3 +395,57 @@ verdict_inbox_repeated_total{consumer="blocking"} 1
 "#;
     assert_eq!(SqliteInbox::metrics(&[&inbox, &odd[0], &odd[1]]), expected);
 }
+
+/// `$connection` has no open transaction. `$add` is the result of writing an event on it.
+macro_rules! check_autocommit {
+    ($connection:expr, $add:expr) => {{
+        let (inbox, message) = (Inbox::new("wallet", WINDOW), version(1));
+        let results = [
+            $add,
+            inbox.once($connection, &message).await.map(drop),
+            inbox.newer($connection, "trip 7", 1).await.map(drop),
+            inbox.advance($connection, "log", 0, 1).await.map(drop),
+            inbox.apply($connection, &message, Order::Any, accept).await.map(drop),
+            inbox.apply_released($connection, accept).await.map(drop),
+        ];
+        for result in results {
+            assert!(format!("{result:?}").contains("needs an open transaction"), "{result:?}");
+        }
+        for table in ["verdict_outbox", "verdict_inbox", "verdict_inbox_key", "verdict_inbox_log"] {
+            let select = format!("SELECT 1 FROM {table}");
+            assert_eq!(Database::query(&mut $connection, &select, Vec::new()).await.unwrap().len(), 0, "{table}");
+        }
+        check_repeat!($connection);
+    }};
+}
+
+#[cfg(feature = "postgres")]
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn postgresql_refuses_work_outside_of_a_transaction() {
+    let shop = crate::common::postgres::PostgresEntities::start(1).await;
+    let client = shop.client().await;
+    check_autocommit!(&client, shop.outbox.add(&client, &version(1).event).await);
+}
+
+#[cfg(feature = "mysql")]
+#[tokio::test]
+#[ignore = "needs MariaDB"]
+async fn mariadb_refuses_work_outside_of_a_transaction() {
+    let shop = crate::common::mariadb::MariadbEntities::start(1).await;
+    let mut connection = shop.server.root("bank").await;
+    check_autocommit!(&mut connection, shop.outbox.add(&mut connection, &version(1).event).await);
+    // Such a session is always in a transaction.
+    run(&mut &mut connection, &["SET autocommit = 0"]).await.unwrap();
+    shop.outbox.add(&mut connection, &version(1).event).await.unwrap();
+}
+
+#[cfg(feature = "sqlite")]
+#[tokio::test]
+async fn sqlite_refuses_work_outside_of_a_transaction() {
+    use verdict_outbox::sqlite::Blocking;
+
+    let shop = crate::common::sqlite::SqliteEntities::create(1);
+    let database = shop.connect();
+    check_autocommit!(Blocking(&database), shop.outbox.add(&database, &version(1).event));
+}

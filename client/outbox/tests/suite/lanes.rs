@@ -30,7 +30,7 @@ fn in_sqlite() {
     let mut database = entities.connect();
     for (lanes, lane) in CHANGES {
         sqlite::Outbox::init(&mut database, lanes).unwrap();
-        entities.outbox.add(&database, &event()).unwrap();
+        crate::common::sqlite::commit_event(&entities.outbox, &database, &event());
         assert_eq!(database.query_row(TAKE, [], |row| row.get(0)), Ok(lane));
     }
 }
@@ -41,11 +41,11 @@ async fn in_postgresql() {
     let entities = PostgresEntities::start(FIRST_LANES).await;
     let (mut client, guest) = (entities.client().await, entities.server.superuser(DATABASE).await);
     guest.batch_execute("CREATE ROLE guest; GRANT INSERT ON verdict_outbox TO guest; SET ROLE guest").await.unwrap();
-    entities.outbox.add(&guest, &event()).await.unwrap();
+    crate::common::postgres::commit_event(&entities.outbox, &guest, &event()).await;
     assert_eq!(client.query_one(TAKE, &[]).await.unwrap().get::<_, i16>(0), 2);
     for (lanes, lane) in CHANGES {
         postgres::Outbox::init(&mut client, lanes).await.unwrap();
-        entities.outbox.add(&client, &event()).await.unwrap();
+        crate::common::postgres::commit_event(&entities.outbox, &client, &event()).await;
         assert_eq!(client.query_one(TAKE, &[]).await.unwrap().get::<_, i16>(0), lane);
     }
 }
@@ -57,7 +57,7 @@ async fn in_mariadb_without_locking_the_relay() {
     let (mut writer, mut relay) = (entities.server.root("bank").await, entities.server.root("bank").await);
     for (lanes, lane) in CHANGES {
         mysql::Outbox::init(&mut writer, lanes).await.unwrap();
-        entities.outbox.add(&mut writer, &event()).await.unwrap();
+        crate::common::mariadb::commit_event(&entities.outbox, &mut writer, &event()).await;
         assert_eq!(writer.query_first(TAKE).await.unwrap(), Some(lane));
     }
     for level in ["REPEATABLE READ", "SERIALIZABLE"] {

@@ -47,7 +47,7 @@ async fn a_relay_is_not_ready_while_rows_may_be_hidden() {
 
     admin.batch_execute(&secure("verdict_outbox")).await.unwrap();
     for _ in 0..3 {
-        shop.outbox.add(&admin, &Event::new("a", "k", "")).await.unwrap();
+        crate::common::postgres::commit_event(&shop.outbox, &admin, &Event::new("a", "k", "")).await;
     }
     eventually("it is not ready", WAIT, async || !readiness.0.load(Relaxed)).await;
     let status = format!("{:?}", client.lanes().await.unwrap_err());

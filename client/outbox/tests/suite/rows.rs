@@ -72,11 +72,11 @@ async fn unusual_rows_in_sqlite() {
         "xid = 7",
     ] {
         let events = three_events();
-        events.iter().for_each(|event| shop.outbox.add(&database, event).unwrap());
+        events.iter().for_each(|event| crate::common::sqlite::commit_event(&shop.outbox, &database, event));
         database.execute_batch(&format!("UPDATE verdict_outbox SET {damage} WHERE id = '{}'", events[0].id)).unwrap();
         assert_parks_the_first(shop.relay(), &mut database, "unreadable").await;
     }
-    large_headers().for_each(|event| shop.outbox.add(&database, &event).unwrap());
+    large_headers().for_each(|event| crate::common::sqlite::commit_event(&shop.outbox, &database, &event));
     assert_batch_is_bounded(shop.relay()).await;
 }
 
@@ -92,7 +92,7 @@ async fn unusual_rows_in_postgresql() {
     assert_parks_the_first(shop.relay(), &mut client, "no topic").await;
     client.query_one("SELECT FROM verdict_discarded WHERE reason = 'damaged'", &[]).await.unwrap();
     for event in large_headers() {
-        shop.outbox.add(&client, &event).await.unwrap();
+        crate::common::postgres::commit_event(&shop.outbox, &client, &event).await;
     }
     assert_batch_is_bounded(shop.relay()).await;
 }
@@ -112,7 +112,7 @@ async fn text_that_is_no_utf8_is_parked_in_postgresql() {
     for column in ["topic", "headers"] {
         let events = three_events();
         for event in &events {
-            outbox.add(&client, event).await.unwrap();
+            crate::common::postgres::commit_event(&outbox, &client, event).await;
         }
         let damage = format!(r"UPDATE verdict_outbox SET {column} = convert_from('\xe9', 'SQL_ASCII') WHERE id = $1");
         client.execute(&damage, &[&events[0].id]).await.unwrap();
@@ -125,7 +125,7 @@ async fn text_that_is_no_utf8_is_parked_in_postgresql() {
     client.batch_execute(insert).await.unwrap();
     for redrives in [0, 1] {
         assert_eq!(client.redrive(None).await.unwrap(), redrives);
-        outbox.add(&client, &Event::new("a", "other", "")).await.unwrap();
+        crate::common::postgres::commit_event(&outbox, &client, &Event::new("a", "other", "")).await;
         assert_publishes(database.clone(), &["other"]).await;
         let parked = client.parked(10).await.unwrap().remove(0);
         assert!(parked.reason.contains("key is no UTF-8") && !parked.redrive, "{parked:?}");
@@ -135,7 +135,7 @@ async fn text_that_is_no_utf8_is_parked_in_postgresql() {
     assert_publishes(database, &["é"]).await;
 
     let (client, outbox, database) = create("latin1").await;
-    outbox.add(&client, &Event::new("a", "é", "")).await.unwrap();
+    crate::common::postgres::commit_event(&outbox, &client, &Event::new("a", "é", "")).await;
     assert_publishes(database, &["é"]).await;
 }
 
@@ -157,13 +157,15 @@ async fn check_rows_and_migration(server: MariaDb) {
     root.query_drop(include_str!("mysql-0.1.1.sql")).await.unwrap();
     root.query_drop("INSERT INTO verdict_relay (lane, n) VALUES (0, 0)").await.unwrap();
     let (outbox, inbox) = (mysql::Outbox::open(root).await.unwrap(), Inbox::new("wallet", WINDOW));
+    root.query_drop("BEGIN").await.unwrap();
     assert!(inbox.newer(&mut *root, "é", 5).await.unwrap());
     assert!(!inbox.newer(&mut *root, "é ", 1).await.unwrap(), "the old tables ignore the space");
+    root.query_drop("COMMIT").await.unwrap();
 
     // The relay needs no migration. The broker refuses the first two, and the next relay holds back both keys.
     for topic in ["", "a"] {
         for (topic, key) in [(topic, "é"), (topic, "é "), ("a", "other")] {
-            outbox.add(root, &Event::new(topic, key, "")).await.unwrap();
+            crate::common::mariadb::commit_event(&outbox, root, &Event::new(topic, key, "")).await;
         }
         assert_publishes(database.clone(), &["other"]).await;
     }
@@ -172,8 +174,10 @@ async fn check_rows_and_migration(server: MariaDb) {
     assert_publishes(database.clone(), &["é ", "é "]).await;
 
     root.init(1).await.unwrap();
+    root.query_drop("BEGIN").await.unwrap();
     assert!(inbox.newer(&mut *root, "é ", 1).await.unwrap());
     assert!(!inbox.newer(&mut *root, "é", 5).await.unwrap(), "rows are kept");
+    root.query_drop("COMMIT").await.unwrap();
     root.redrive(Some("é")).await.unwrap();
     assert_publishes(database.clone(), &["é", "é"]).await;
     root.query_drop("CREATE DATABASE fresh").await.unwrap();
@@ -185,13 +189,13 @@ async fn check_rows_and_migration(server: MariaDb) {
     assert_eq!(root.query::<String, _>(columns).await.unwrap(), fresh.query::<String, _>(columns).await.unwrap());
 
     for event in three_events() {
-        outbox.add(root, &event).await.unwrap();
+        crate::common::mariadb::commit_event(&outbox, root, &event).await;
     }
     root.query_drop("UPDATE verdict_outbox SET id = 'order-17' ORDER BY seq LIMIT 1").await.unwrap();
     assert_parks_the_first(database.clone(), root, "order-17").await;
     assert_eq!(root.query::<String, _>("SELECT reason FROM verdict_discarded").await.unwrap(), ["damaged"]);
     for event in large_headers() {
-        outbox.add(root, &event).await.unwrap();
+        crate::common::mariadb::commit_event(&outbox, root, &event).await;
     }
     assert_batch_is_bounded(database).await;
 }

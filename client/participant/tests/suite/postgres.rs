@@ -345,11 +345,9 @@ async fn the_check_reports_unsafe_settings() {
     };
     assert_eq!(graded(APP, Severity::Error).await, ["synchronous_commit"]);
     assert_eq!(graded("other", Severity::Error).await, ["synchronous_commit"]);
-    let idle = "idle_in_transaction_session_timeout";
-    assert_eq!(graded(APP, Severity::Warning).await, ["max_prepared_transactions", "lock_timeout", idle]);
-    assert_eq!(graded("other", Severity::Warning).await, ["max_prepared_transactions", "role", "lock_timeout", idle]);
-    let set = format!("ALTER ROLE app SET lock_timeout = '5s'; ALTER ROLE app SET {idle} = '60s'");
-    server.superuser("postgres").await.batch_execute(&set).await.unwrap();
+    assert_eq!(graded(APP, Severity::Warning).await, ["max_prepared_transactions", "lock_timeout"]);
+    assert_eq!(graded("other", Severity::Warning).await, ["max_prepared_transactions", "role", "lock_timeout"]);
+    server.superuser("postgres").await.batch_execute("ALTER ROLE app SET lock_timeout = '5s'").await.unwrap();
     assert_eq!(graded(APP, Severity::Warning).await, ["max_prepared_transactions"]);
     let right = "REVOKE EXECUTE ON FUNCTION pg_control_system() FROM public";
     server.superuser("bank").await.batch_execute(right).await.unwrap();

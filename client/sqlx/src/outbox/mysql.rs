@@ -38,6 +38,7 @@ impl MySqlOutbox {
     /// # Errors
     /// The server's errors.
     pub async fn add(&self, transaction: &mut MySqlConnection, event: &Event) -> Result<(), Error> {
+        InboxConnection(&mut *transaction).require_transaction().await?;
         let lanes = match transaction.fetch_all(shared::CURRENT_LANES).await {
             Err(error) if has_code(&error, &shared::ACCESS_DENIED) => self.lanes,
             rows => rows?.first().map_or(Ok(self.lanes), |row| row.try_get_unchecked(0))?,
@@ -78,6 +79,13 @@ impl Database for InboxConnection<'_, MySqlConnection> {
     async fn query(&mut self, sql: &str, values: Vec<Value>) -> Result<Vec<Vec<Value>>, Error> {
         let rows = self.0.fetch_all(bind::<MySql>(sql.to_owned(), values)).await?;
         rows.iter().map(|row| (0..row.len()).map(|column| read_value(row, column)).collect()).collect()
+    }
+
+    async fn require_transaction(&mut self) -> Result<(), Error> {
+        if Database::execute(self, shared::PROBE_TRANSACTION, Vec::new()).await.is_err() {
+            Database::execute(self, shared::REFUSE_AUTOCOMMIT, Vec::new()).await?;
+        }
+        Ok(())
     }
 
     async fn may_mark(&mut self) -> Result<bool, Error> {

@@ -37,6 +37,7 @@ impl PgOutbox {
     /// # Errors
     /// The server's errors.
     pub async fn add(&self, transaction: &mut PgConnection, event: &Event) -> Result<(), Error> {
+        InboxConnection(&mut *transaction).require_transaction().await?;
         let may_read = transaction.fetch_one(shared::MAY_READ_LANES).await?.try_get(0)?;
         let (insert, hash) = shared::insert_event(event, may_read, self.lanes);
         let insert = sqlx::query(AssertSqlSafe(insert))
@@ -72,6 +73,13 @@ impl Database for InboxConnection<'_, PgConnection> {
     async fn query(&mut self, sql: &str, values: Vec<Value>) -> Result<Vec<Vec<Value>>, Error> {
         let rows = self.0.fetch_all(bind::<Postgres>(shared::numbered(sql), values)).await?;
         rows.iter().map(|row| (0..row.len()).map(|column| read_value(row, column)).collect()).collect()
+    }
+
+    async fn require_transaction(&mut self) -> Result<(), Error> {
+        if Database::execute(self, shared::PROBE_TRANSACTION, Vec::new()).await.is_err() {
+            Database::execute(self, shared::REFUSE_AUTOCOMMIT, Vec::new()).await?;
+        }
+        Ok(())
     }
 
     async fn may_mark(&mut self) -> Result<bool, Error> {

@@ -21,6 +21,7 @@ use std::{
 use clap::{Args, Subcommand};
 use thiserror::Error;
 use verdict_client::{Caller, Role, tls::Identity};
+use verdict_engine::address::{is_loopback, parse_address};
 use verdict_engine::settings::parse_duration;
 use verdict_support::private_file::{self, with_ending};
 
@@ -43,8 +44,7 @@ pub(crate) struct Init {
     /// Folder for the files. It must not exist.
     #[arg(long, value_name = "FOLDER")]
     out: PathBuf,
-    /// Configure each node for a machine of its own: data in /var/lib/verdict, HTTPS at port 7480, and `join`, so that the
-    /// members can change. Each node then needs `verdict bootstrap` before its first start.
+    /// Configure each node for a machine of its own: data in /var/lib/verdict, and HTTPS at port 7480.
     #[arg(long)]
     production: bool,
 }
@@ -167,7 +167,7 @@ impl Init {
 
         let out = out.display();
         println!("Copy {out}/node-1 to the first machine, node-2 to the second, and so on. Start each node there:");
-        if production {
+        if production || !addresses.iter().all(|address| parse_address(address).is_ok_and(is_loopback)) {
             println!("  verdict bootstrap --config node.toml    # only before the first start");
         }
         println!("  verdict serve --config node.toml");
@@ -176,11 +176,6 @@ impl Init {
         );
         println!("Add each participant that connects to the cluster: verdict resource add NAME stream");
         println!("Keep {out}/ca.key secret: it can make a certificate for anybody.");
-        if !production {
-            println!(
-                "For a cluster whose members can change without edits to these files, use `verdict init --production`."
-            );
-        }
         Ok(ExitCode::SUCCESS)
     }
 }

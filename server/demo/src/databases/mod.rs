@@ -69,7 +69,6 @@ impl Server {
                 format!("max_connections={connections}"),
                 format!("max_prepared_transactions={connections}"),
                 "lock_timeout=5s".to_owned(),
-                "idle_in_transaction_session_timeout=60s".to_owned(),
             ],
             Dbms::Mariadb => vec![
                 format!("max-connections={connections}"),

@@ -89,6 +89,7 @@ struct Settings {
     insecure: bool,
     bare_error_details: bool,
     join: Vec<String>,
+    form_when_empty: bool,
     restart: Restart,
     tls: Option<TlsFiles>,
     nodes: BTreeMap<String, String>,
@@ -200,6 +201,20 @@ impl TlsFiles {
 }
 
 impl Settings {
+    /// Nodes that have all lost their data would form a second cluster, which knows no key and no outcome. A node with
+    /// addresses to join forms none by itself, so each has some, unless its cluster is for development.
+    fn addresses_to_join(&self) -> Result<Vec<String>, &'static str> {
+        if !self.join.is_empty() {
+            return if self.form_when_empty {
+                Err("contradicts `join`: remove one of them")
+            } else {
+                Ok(self.join.clone())
+            };
+        }
+        let is_on_one_machine = self.nodes.values().all(|address| parse_address(address).is_ok_and(is_loopback));
+        Ok(if self.form_when_empty || is_on_one_machine { Vec::new() } else { self.nodes.values().cloned().collect() })
+    }
+
     /// Relative paths start at `folder`.
     fn validate(mut self, sources: &Sources, folder: &Path) -> Result<Config, ConfigError> {
         let missing = |key: &str, hint: &str| sources.error(key, format!("is missing: {hint}"));
@@ -243,7 +258,8 @@ impl Settings {
             check_host("join", parse_address(address))?;
         }
         let mut membership = Membership::default();
-        (membership.join, membership.strict_restart) = (self.join.clone(), self.restart == Restart::Strict);
+        membership.join = self.addresses_to_join().map_err(|problem| sources.error("form_when_empty", problem))?;
+        membership.strict_restart = self.restart == Restart::Strict;
         let mut options = Options::new(cluster, NodeId(node), nodes);
         let mut databases = BTreeMap::new();
         for (name, text) in &self.resources {

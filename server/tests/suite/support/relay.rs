@@ -71,7 +71,11 @@ impl RelayProcess {
     }
 
     pub(crate) fn add(&self, event: &Event) {
-        Outbox::open(&self.database).unwrap().add(&self.database, event).unwrap();
+        let outbox = Outbox::open(&self.database).unwrap();
+        // It also works within a test's own transaction.
+        self.database.execute_batch("SAVEPOINT event").unwrap();
+        outbox.add(&self.database, event).unwrap();
+        self.database.execute_batch("RELEASE event").unwrap();
     }
 
     pub(crate) fn count(&self, rows: &str) -> i64 {

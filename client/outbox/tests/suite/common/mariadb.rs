@@ -90,3 +90,10 @@ impl Entities for MariadbEntities {
         self.server.root("bank").await.query_first(count).await.unwrap().unwrap()
     }
 }
+
+/// Writes an event in a transaction of its own.
+pub async fn commit_event(outbox: &Outbox, connection: &mut Conn, event: &Event) {
+    connection.query_drop("BEGIN").await.unwrap();
+    outbox.add(connection, event).await.unwrap();
+    connection.query_drop("COMMIT").await.unwrap();
+}

@@ -83,3 +83,10 @@ impl Entities for PostgresEntities {
         self.client().await.query_one(count, &[]).await.unwrap().get(0)
     }
 }
+
+/// Writes an event in a transaction of its own.
+pub async fn commit_event(outbox: &Outbox, client: &Client, event: &Event) {
+    client.batch_execute("BEGIN").await.unwrap();
+    outbox.add(client, event).await.unwrap();
+    client.batch_execute("COMMIT").await.unwrap();
+}

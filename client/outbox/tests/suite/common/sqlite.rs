@@ -85,3 +85,10 @@ impl Entities for SqliteEntities {
         self.connect().query_row(count, [], |row| row.get(0)).unwrap()
     }
 }
+
+/// Writes an event in a transaction of its own.
+pub fn commit_event(outbox: &Outbox, database: &Connection, event: &Event) {
+    database.execute_batch("BEGIN IMMEDIATE").unwrap();
+    outbox.add(database, event).unwrap();
+    database.execute_batch("COMMIT").unwrap();
+}

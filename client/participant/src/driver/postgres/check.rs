@@ -141,15 +141,7 @@ fn findings(row: &Row) -> Vec<CheckResult> {
                 "only this timeout ends waits that deadlock detection cannot see: ALTER ROLE … SET lock_timeout = '5s' for the applications",
             ),
         ),
-        finding(
-            "idle_in_transaction_session_timeout",
-            text(14),
-            warning(
-                is(14, "0"),
-                "an application that hangs before it commits keeps its locks: ALTER ROLE … SET \
-                 idle_in_transaction_session_timeout = '60s'",
-            ),
-        ),
+        finding("idle_in_transaction_session_timeout", text(14), None),
         finding("synchronous_standby_names", text(15), warning(has_standby && is(15, ""), "the standbys are asynchronous, so a failover can lose votes: name those that may be promoted")),
         finding("track_commit_timestamp", text(17), warning(has_standby && is(17, "off"), "with SDKs before 0.1.5, commits in the last second before a failover may need an operator: set it to on, on standbys too")),
     ]
