@@ -64,12 +64,15 @@ impl XaConnection<'_> {
     /// # Errors
     /// Those of the driver.
     pub async fn batch_execute(&self, query: &str) -> Result<(), Error> {
-        if !guard::may_precede(query) {
-            self.declare_guard();
-        } else if let Some(guard) = self.0.guard.lock().as_mut().filter(|guard| !guard.is_declared) {
-            guard.notice(query);
+        let (setup, work) = query.split_at(self.take_setup(query));
+        if !setup.is_empty() {
+            self.0.batch_execute(setup).await?;
+            if work.is_empty() {
+                return Ok(());
+            }
         }
-        let mut messages = pin!(self.0.simple_query_raw(query).await?);
+        self.declare_guard();
+        let mut messages = pin!(self.0.simple_query_raw(work).await?);
         let mut returned = 0;
         while let Some(message) = messages.try_next().await? {
             match message {
@@ -79,6 +82,15 @@ impl XaConnection<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns how many bytes of the text run before the guard.
+    fn take_setup(&self, query: &str) -> usize {
+        let mut deferred = self.0.guard.lock();
+        let Some(guard) = deferred.as_mut().filter(|guard| !guard.is_declared) else { return 0 };
+        let setup = guard::setup_of(query);
+        guard.notice(setup);
+        setup.len()
     }
 
     /// The first poll queues the statement, and the driver keeps the order. So nothing has to wait for the reply.

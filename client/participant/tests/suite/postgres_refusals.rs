@@ -49,7 +49,7 @@ async fn settings_and_locks_come_before_the_guard() {
     let level = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ";
     for (database, setup, work, error) in [
         (accounts, "", &[SETUP, PAY][..], ""),
-        (accounts, SETUP, &[PAY], ""),
+        (accounts, SETUP, &[PAY, "CLOSE ALL"], ""),
         (accounts, SETUP, &[PAY, "COMMIT"], "remove its COMMIT"),
         (accounts, "", &["SELECT 1", level], "pass it to enlist_with"),
         (accounts, level, &["LOCK account", PAY], "pass LOCK to enlist_with"),

@@ -11,6 +11,7 @@ pub(crate) const QUERY_CANCELED: &str = "57014";
 pub(crate) const ACTIVE_TRANSACTION: &str = "25001";
 pub(crate) const NO_ACTIVE_TRANSACTION: &str = "25P01";
 pub(crate) const IN_FAILED_SQL_TRANSACTION: &str = "25P02";
+pub(crate) const INVALID_CURSOR_NAME: &str = "34000";
 pub(crate) const INSUFFICIENT_PRIVILEGE: &str = "42501";
 pub(crate) const UNDEFINED_OBJECT: &str = "42704";
 const OBJECT_NOT_IN_PREREQUISITE_STATE: &str = "55000";

@@ -37,9 +37,17 @@ impl Guard {
     }
 }
 
-/// Whether the text has only SET and LOCK, which neither commit nor take a snapshot.
-pub(crate) fn may_precede(statements: &str) -> bool {
-    verbs(statements).all(|verb| verb.eq_ignore_ascii_case("SET") || verb.eq_ignore_ascii_case("LOCK"))
+/// The start of the text that has only SET and LOCK, which neither commit nor take a snapshot.
+pub(crate) fn setup_of(text: &str) -> &str {
+    let is_setup =
+        |statements| verbs(statements).all(|it| it.eq_ignore_ascii_case("SET") || it.eq_ignore_ascii_case("LOCK"));
+    if is_setup(text) {
+        return text;
+    }
+    // After a quote or a comment, a semicolon may end no statement.
+    let is_plain = |statement: &str| !statement.contains(['\'', '"', '$', '-', '/']);
+    let length = text.split_inclusive(';').take_while(|it| is_setup(it) && is_plain(it)).map(str::len).sum();
+    &text[..length]
 }
 
 /// A semicolon in a string adds a word, but never hides a statement.

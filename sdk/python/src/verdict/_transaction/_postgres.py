@@ -64,6 +64,7 @@ _NUMBER_FOREIGN_WRITE = """SELECT pg_current_xact_id()::text::int8 WHERE EXISTS 
         WHERE pid = pg_backend_pid() AND mode NOT IN ('AccessShareLock', 'RowShareLock'))"""
 _RESTORE_ROLES = "SELECT set_config('session_authorization', ?, false) AS login, set_config('role', ?, false)"
 _IN_FAILED_TRANSACTION, _INSUFFICIENT_PRIVILEGE, _UNDEFINED_OBJECT = "25P02", "42501", "42704"
+_MISSING_CURSOR = "34000"
 # The prepared transaction does not exist, or another session is ending it.
 _MISSING = ("42704", "55000")
 # PREPARE TRANSACTION has rolled back after these errors. A further statement could wait for a pooler's connection, and
@@ -157,7 +158,12 @@ class PostgresBranch(DatabaseBranch):
 
     def _check(self) -> Steps[None]:
         query = f"{_EVIDENCE}, ({'false' if self.may_check_late else MAY_HAVE_TRIGGERS})::text AS keeps_turn"
-        result = yield from self._driver.control(*self._close_guard(), *self._leave_role(), query)
+        try:
+            result = yield from self._driver.control(*self._close_guard(), *self._leave_role(), query)
+        except Exception as error:
+            # The guard has ended with its transaction, and statements before the next one may have committed.
+            self.may_be_committed |= self.has_guard and error_code(error) == _MISSING_CURSOR
+            raise
         ((mark, database, number, started, position, is_login, keeps_turn),) = result.rows
         self.prepares_in_turn = as_text(keeps_turn) == "true"
         mark = yield from self._restore(mark)

@@ -9,10 +9,10 @@ use super::{BranchStage, BranchState, ENDED, SessionBranch};
 use crate::{
     NotAnswered, Voted,
     driver::{
-        Connection as _, DriverError,
+        Connection as _, DriverError, Row,
         postgres::{
             Driver, Pooled as _,
-            errors::{NO_ACTIVE_TRANSACTION, has_rolled_back, has_state, is_lost, unavailable},
+            errors::{INVALID_CURSOR_NAME, NO_ACTIVE_TRANSACTION, has_rolled_back, has_state, is_lost, unavailable},
             evidence::Evidence,
             mark::{self, MARK},
             roles::{self, IS_LOGIN_ROLE},
@@ -98,6 +98,18 @@ impl<D: Driver> SessionBranch<D> {
         connection.deferred_guard().unwrap_or(self.guard).close()
     }
 
+    /// The guard is missing after CLOSE ALL, or in another transaction block. The mark shows which it is.
+    async fn close_guard_before(&self, connection: &mut D::Pooled, query: &str) -> Result<Vec<Row>, D::Error> {
+        let close = self.close_guard(connection);
+        if close.is_empty() {
+            return connection.rows(query).await;
+        }
+        match connection.rows(&format!("SAVEPOINT verdict_checks; {close}{query}")).await {
+            Err(error) if has_state(&error, INVALID_CURSOR_NAME) => connection.rows(&format!("{UNDO}; {query}")).await,
+            rows => rows,
+        }
+    }
+
     fn leave_role(&self) -> &'static str {
         if self.database.changes_roles.load(Relaxed) { roles::BEFORE_PREPARE } else { "" }
     }
@@ -112,14 +124,15 @@ impl<D: Driver> SessionBranch<D> {
         let close_guard = self.close_guard(&state.connection);
         let message = format!("{ANNOUNCEMENT}{leave_role}{select}; {close_guard}PREPARE TRANSACTION '{}'", self.gid);
         let (rows, prepared) = state.connection.rows_up_to_error(&message).await;
-        if let Some(evidence) = rows.first().and_then(|row| row.parse(0)) {
+        let has_lost_guard = prepared.as_ref().is_err_and(|error| has_state(error, INVALID_CURSOR_NAME));
+        if let Some(evidence) = rows.first().and_then(|row| row.parse(0)).filter(|_| !has_lost_guard) {
             self.is_intact.get_or_init(|| true);
             self.evidence.get_or_init(|| evidence);
             return self.judge_prepare(state, prepared).await.map(Some);
         }
         match prepared {
             Err(error) if has_state(&error, NO_ACTIVE_TRANSACTION) => Ok(None),
-            Err(error) if is_wrong_assumption(&error) => match state.connection.run(UNDO).await {
+            Err(error) if has_lost_guard || is_wrong_assumption(&error) => match state.connection.run(UNDO).await {
                 Ok(()) => Ok(None),
                 Err(error) => Ok(Some(self.refuse(state, error).await)),
             },
@@ -159,13 +172,12 @@ impl<D: Driver> SessionBranch<D> {
     async fn check(&self, connection: &mut D::Pooled, is_last: bool) -> Result<Option<Writer>, Obstacle<D::Error>> {
         let keeps_turn = if is_last { "false" } else { MAY_HAVE_TRIGGERS };
         let query = format!(
-            "{}{}SELECT {MARK}, pg_current_xact_id_if_assigned(), {STARTED}, current_database(), {POSITION}, \
+            "{}SELECT {MARK}, pg_current_xact_id_if_assigned(), {STARTED}, current_database(), {POSITION}, \
              {IS_LOGIN_ROLE}, {keeps_turn}",
-            self.close_guard(connection),
             self.leave_role()
         );
         // Fails in a block in which a statement has failed.
-        let reply = connection.rows(&query).await?;
+        let reply = self.close_guard_before(connection, &query).await?;
         let column = |at| reply.first().and_then(|row| row.get(at));
         let is_intact = mark::is_same_block(connection, column(0).unwrap_or_default()).await?;
         if !self.is_intact.get_or_init(|| is_intact) {

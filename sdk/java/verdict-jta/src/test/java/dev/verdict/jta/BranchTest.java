@@ -429,7 +429,7 @@ class BranchTest extends ServersBase {
     }
 
     @ParameterizedTest
-    @ValueSource(strings = {"COMMIT", "COMMIT AND CHAIN", "SELECT 1; END; BEGIN", "ROLLBACK"})
+    @ValueSource(strings = {"COMMIT", "COMMIT AND CHAIN", "/* ; */ END", "ROLLBACK"})
     void endAsStatementIsRefused(String text) throws Exception {
         for (String way : List.of("plain", "prepared", "batch")) {
             begin();
