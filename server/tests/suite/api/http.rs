@@ -73,7 +73,7 @@ async fn transactions_are_begun_committed_and_explained_at_any_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repeated_request_adds_the_branches_that_an_earlier_one_did_not() {
+async fn an_invalid_request_leaves_its_key_to_the_corrected_one() {
     let cluster = Cluster::start().await;
     let begin = |node: u64, resources: [&str; 2]| {
         let branches = resources.map(|resource| json!({"resource": resource, "payload": "work"}));

@@ -94,13 +94,13 @@ async fn the_console_of_an_admin_serves_only_those_who_have_its_address() {
     let mut command = verdict(["console", "--listen", &address, "--node", &cluster.nodes[&1]]);
     let mut console = command.env("VERDICT_TOKEN", admin).stdout(Stdio::piped()).spawn().unwrap();
     let printed = BufReader::new(console.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap();
-    let entrance = printed.strip_prefix(&format!("http://{address}")).unwrap();
+    let entrance = printed.strip_prefix(&format!("http://{address}")).filter(|path| !path.is_empty()).unwrap_or("/");
     let secret = entrance.rsplit('/').next().unwrap();
 
     let strangers = ["GET /", "GET /v1/transactions", "POST /v1/transactions", "GET /enter/0", "GET /v1/watch?x"]
         .map(|request| http(&address, request, &[("Verdict-Console-Secret", "0")], "{}").status);
     let entered = http(&address, &format!("GET {entrance}"), &[], "");
-    let cookie = entered.head.split("set-cookie: ").nth(1).unwrap().split(';').next().unwrap();
+    let cookie = entered.head.split("set-cookie: ").nth(1).unwrap_or_default().split(';').next().unwrap();
     let owners = [("Cookie", cookie), ("Verdict-Console-Secret", secret)]
         .map(|header| http(&address, "GET /v1/transactions", &[header], "").status);
     console.kill().unwrap();
@@ -123,7 +123,7 @@ fn an_error_in_a_configuration_quotes_no_secret() {
     ] {
         let head = "cluster = 'a'\nnode = 1\ndata = 'data'\n[nodes]\n1 = '127.0.0.1:1'\n[web.pay]\naction = 'http://localhost/'\nundo = 'none'";
         fs::write(&config, format!("{head}\n{line}\n")).unwrap();
-        let error = stderr(&verdict(["serve", "--config", config.to_str().unwrap()]).output().unwrap());
+        let error = stderr(&verdict(["bootstrap", "--config", config.to_str().unwrap()]).output().unwrap());
         assert!(error.contains(hint) && !error.contains("hunter2"), "{line}: {error}");
     }
 }

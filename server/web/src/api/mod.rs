@@ -23,8 +23,8 @@ use verdict_admin::{
     },
 };
 use verdict_client::{
-    BeginOnce, Branch, BranchId, CallError, Decision, Instruction, OperatorNote, Settlement, Verdict, WatchQuery,
-    wire::millis,
+    BeginOnce, Branch, BranchId, CallError, Decision, Instruction, OperatorNote, RefusalCode, Settlement, Verdict,
+    WatchQuery, wire::millis,
 };
 use verdict_protocol::{NewBranch, internal::branches_digest};
 
@@ -95,11 +95,15 @@ async fn begin(request: Request, input: input::Begin) -> Reply<TransactionView> 
     let branches = (1..).zip(input.branches).map(|(place, input)| branch(input, Some(place)));
     let branches = branches.collect::<Reply<Vec<_>>>()?;
     let has_key = request.key.is_some();
+    let mut is_new = true;
     let mut transaction = match request.key {
         Some(key) => match cluster.begin_work_once(key, timeout, work_digest(&branches)).await? {
             BeginOnce::Started(transaction) => transaction,
             // An earlier request may have failed before all branches were there, or before the commit.
-            BeginOnce::Existing(status) if status.decision.is_none() => cluster.resume(status.xid),
+            BeginOnce::Existing(status) if status.decision.is_none() => {
+                is_new = false;
+                cluster.resume(status.xid)
+            }
             BeginOnce::Existing(status) => return Ok(view(status)),
         },
         None if input.commit => return commit_new(cluster, &branches).await,
@@ -107,22 +111,22 @@ async fn begin(request: Request, input: input::Begin) -> Reply<TransactionView> 
     };
     let xid = transaction.xid();
     let about = |error: CallError| Problem::from(error).about(xid);
-    let mut added = branches.into_iter().try_for_each(|branch| transaction.add_branch(branch).map(drop));
-    if !input.commit {
-        if added.is_ok() {
-            added = transaction.enlist_added().await;
+    let done = async {
+        branches.into_iter().try_for_each(|branch| transaction.add_branch(branch).map(drop))?;
+        if input.commit {
+            commit_and_wait(cluster, &transaction).await.map(drop)
+        } else {
+            transaction.enlist_added().await
         }
-        // Without a key, the caller cannot find the transaction again.
-        if let Err(refused @ CallError::Refused { .. }) = &added
-            && !has_key
-        {
-            drop(transaction.rollback(format!("its branches were refused: {refused}")).await);
-        }
+    };
+    let done = done.await;
+    // Without a key, the caller cannot find the transaction again. With one, its corrected request would be a mismatch.
+    if let Err(refused @ CallError::Refused { code, .. }) = &done
+        && (!has_key || is_new && *code == RefusalCode::Invalid)
+    {
+        drop(transaction.rollback(format!("its branches were refused: {refused}")).await);
     }
-    added.map_err(about)?;
-    if input.commit {
-        commit_and_wait(cluster, &transaction).await.map_err(about)?;
-    }
+    done.map_err(about)?;
     Ok(view(cluster.get(xid).await.map_err(about)?))
 }
 
